@@ -1,4 +1,8 @@
-"""Compiled by Numba: digits of words, and numbers in steps, as `codecs.words` and `codecs.levels` have them."""
+"""Compiled by Numba: the loops of `codecs.words`, `codecs.levels` and `codecs.signs`, with the bits of NumPy's there.
+
+Each inner loop does the same to neighbouring numbers, without a branch, so that it becomes vector instructions. All
+arguments are addresses or counts; codes are small whole numbers, held as float32.
+"""
 
 from __future__ import annotations
 
@@ -7,27 +11,17 @@ from typing import Any
 import numpy as np
 from llvmlite import ir
 from numba import carray, types
+from numpy.typing import NDArray
 
 from hpcdist.kernels.native import elements_at, inner, intrinsic
 
-FLOAT, WORD = np.float32(0), np.uint64(0)
-
-
-@inner
-def _largest(block: np.ndarray) -> float:
-    """The number of the largest magnitude; the first NaN if there is one."""
-    largest = block[0]
-    for number in block:
-        if number != number:
-            return number
-        if abs(number) > abs(largest):
-            largest = number
-    return largest
+ZERO, ONE, TWO = np.float32(0), np.float32(1), np.float32(2)
+WORD = np.uint64(0)
 
 
 @intrinsic
 def _bits_of(_context: Any, number: Any) -> Any:
-    """Those of a float32."""
+    """The bits of a float32."""
     return types.uint32(types.float32), lambda _context, builder, _, values: builder.bitcast(values[0], ir.IntType(32))
 
 
@@ -38,135 +32,133 @@ def _number_of(_context: Any, bits: Any) -> Any:
 
 
 @inner
-def _scale(step: Any, shift: int) -> Any:
-    """The upper bits of a step, rounded."""
-    if not np.isfinite(step):
-        return 0x7FC00000 >> shift
-    return (np.int64(_bits_of(step)) + (1 << (shift - 1))) >> shift
-
-
-def encode(
-    values: int,
-    count: int,
-    drawn: int,
-    words: int,
-    scales: int,
-    blocks: int,
-    in_block: int,
-    base: int,
-    shift: int,
-    aside: int,
-) -> None:
-    """Write words and scales, for whole blocks.
-
-    Args:
-        values: Address of float32 [count].
-        count: How many.
-        drawn: Address of float32 [blocks x numbers], from 0 up to 1, by which numbers are rounded; 0 for to nearest.
-        words: Address of uint64 [blocks x words].
-        scales: Address of a scale for each block, of 2 bytes if `shift` is 16, else of 4.
-        blocks: How many.
-        in_block: Words of each.
-        base: Levels.
-        shift: Bits that a scale has less than a float32.
-        aside: Address of float32 [numbers of a block], to work in.
-    """
-    digits = int(64 / np.log2(base))
-    size, most = in_block * digits, np.float32(base // 2)
-    given, packed = carray(elements_at(values, FLOAT), count), carray(elements_at(words, WORD), blocks * in_block)
-    short, long = carray(elements_at(scales, np.uint16(0)), blocks), carray(elements_at(scales, np.uint32(0)), blocks)
-    chance = carray(elements_at(drawn, FLOAT), blocks * size)
-    block = carray(elements_at(aside, FLOAT), size)
-    last, top = np.float32(2.0**-7 - 1) * most, np.float32(base - 1 - base // 2)
-    for row in range(blocks):
-        there = min(size, count - row * size)
-        for at in range(there):
-            block[at] = given[row * size + at]
-        for at in range(there, size):
-            block[at] = 0
-        scale = _scale(_largest(block) / -most, shift)
-        if shift == 16:
-            short[row] = scale
-        else:
-            long[row] = scale
-        step = _number_of(np.uint32(scale << shift))
-        for place in range(in_block):
-            word = np.uint64(0)
-            for digit in range(digits):
-                at = place * digits + digit
-                code = block[at] / step if step != 0 else np.float32(0)
-                near = np.rint(code)
-                if drawn and near != code and not code < last:
-                    near = np.floor(code + chance[row * size + at])
-                near = min(max(near, -most), top) + most
-                word = word * np.uint64(base) + (np.uint64(near) if near == near else np.uint64(0))
-            packed[row * in_block + place] = word
+def _floats(address: int, start: int, count: int) -> NDArray:
+    """`count` elements of the float32 array at an address, from element `start` on."""
+    return carray(elements_at(address + 4 * start, ZERO), count)
 
 
 @inner
-def _halves(word: Any, by: Any, share: float) -> tuple[float, float]:
-    """(word // by, word % by), where `share` is 1 / by: floating point divides sooner than integers do."""
-    higher = np.uint64(np.float64(word) * share)  # or one more, or one less
-    rest = np.int64(word - higher * by)
-    off = np.int64(rest >= np.int64(by)) - np.int64(rest < 0)
-    return np.float64(higher) + off, np.float64(rest - off * np.int64(by))
+def _starts(count: int, length: int) -> range:
+    """Where pieces of a length begin; a step that might be 0 would need Python, to raise an error."""
+    return range(0, count, max(1, length))
 
 
-@inner
-def _split(word: Any, base: float, power: Any, codes: np.ndarray) -> None:
-    """Write the digits of a word; `power` is the base to the power of the digits of the lower half."""
-    count, share = len(codes), 1 / np.float64(base)
-    high, low = _halves(word, power, 1 / np.float64(power))
-    middle = count - count // 2
-    for place in range(1, count // 2 + 1):  # a digit of each half, as these do not wait for each other
-        above, below = np.floor((high + 0.5) * share), np.floor((low + 0.5) * share)
-        codes[middle - place], codes[count - place] = high - above * base, low - below * base
-        high, low = above, below
-    if count % 2:
-        codes[0] = high
+# --- digits of words ---
 
 
-@inner
-def _power(base: int, exponent: int) -> Any:
-    power = np.uint64(1)
-    for _ in range(exponent):
-        power *= np.uint64(base)
-    return power
-
-
-def pack(codes: int, words: int, count: int, base: int) -> None:
-    """Make uint64 [count] of float32 [count x digits] at these addresses."""
-    digits = int(64 / np.log2(base))
-    given, packed = carray(elements_at(codes, FLOAT), (count, digits)), carray(elements_at(words, WORD), count)
-    for place in range(count):
-        word = np.uint64(0)
+def pack(codes: int, words: int, count: int, digits: int, base: int, tile: int) -> None:
+    """Make uint64 [count] of codes [digits, count], `tile` words at a time."""
+    for start in _starts(count, tile):
+        size = min(tile, count - start)
+        packed = carray(elements_at(words + 8 * start, WORD), size)
+        for i in range(size):
+            packed[i] = 0
         for digit in range(digits):
-            word = word * np.uint64(base) + np.uint64(given[place, digit])
-        packed[place] = word
+            row = _floats(codes, digit * count + start, size)
+            for i in range(size):
+                packed[i] = packed[i] * np.uint64(np.uint32(base)) + np.uint64(np.uint32(np.int32(row[i])))
 
 
-def unpack(codes: int, words: int, count: int, base: int) -> None:
-    """The other way round."""
-    digits = int(64 / np.log2(base))
-    found, packed = carray(elements_at(codes, FLOAT), (count, digits)), carray(elements_at(words, WORD), count)
-    power = _power(base, digits // 2)
-    for place in range(count):
-        _split(packed[place], base, power, found[place])
+@inner
+def _divmod(word: Any, by: Any, inverse: float) -> tuple[float, float]:
+    """(word // by, word % by), where `inverse` is 1 / by: floating point divides sooner than integers do."""
+    higher = np.int64(np.float64(word) * inverse)  # or one more, or one less
+    rest = np.int64(word - np.uint64(higher) * by)
+    off = np.int64(rest >= np.int64(by)) - np.int64(rest < 0)
+    return np.float64(higher + off), np.float64(rest - off * np.int64(by))
 
 
-def decode(
-    values: int, count: int, words: int, scales: int, blocks: int, in_block: int, base: int, shift: int, aside: int
-) -> None:
-    """Write what `encode` was given, as far as it is still there."""
-    digits = int(64 / np.log2(base))
-    found, packed = carray(elements_at(values, FLOAT), count), carray(elements_at(words, WORD), blocks * in_block)
-    short, long = carray(elements_at(scales, np.uint16(0)), blocks), carray(elements_at(scales, np.uint32(0)), blocks)
-    most, power = np.float32(base // 2), _power(base, digits // 2)
-    codes = carray(elements_at(aside, FLOAT), digits)
-    for row in range(blocks):
-        step = _number_of(np.uint32((np.int64(short[row]) if shift == 16 else np.int64(long[row])) << shift))
-        for place in range(in_block):
-            _split(packed[row * in_block + place], base, power, codes)
-            at = (row * in_block + place) * digits
-            for digit in range(min(digits, count - at)):
-                found[at + digit] = (codes[digit] - most) * step + np.float32(0)
+def unpack(codes: int, words: int, count: int, digits: int, base: int, tile: int, scratch: int) -> None:
+    """Undo `pack`. Half of a word's digits are exact in a float64; `scratch` has room for [2, tile] of those."""
+    power, inverse = np.uint64(1), 1 / base
+    for _ in range(digits // 2):
+        power *= np.uint64(base)
+    high, low = carray(elements_at(scratch, inverse), tile), carray(elements_at(scratch + 8 * tile, inverse), tile)
+    for start in _starts(count, tile):
+        size = min(tile, count - start)
+        packed = carray(elements_at(words + 8 * start, WORD), size)
+        for i in range(size):
+            high[i], low[i] = _divmod(packed[i], power, 1 / np.float64(power))
+        for place in range(digits):
+            half = low if place < digits // 2 else high
+            row = _floats(codes, (digits - 1 - place) * count + start, size)
+            for i in range(size):
+                above = np.floor((half[i] + 0.5) * inverse)
+                row[i], half[i] = half[i] - above * base, above
+
+
+# --- numbers in steps ---
+
+
+def largest(values: int, count: int, block: int, found: int) -> None:
+    """Write the number of the largest magnitude in each block; NaN is the largest, and -x comes before x."""
+    for start in _starts(count, block):
+        given, most = _floats(values, start, min(block, count - start)), np.uint32(0)
+        for i in range(len(given)):
+            bits = _bits_of(given[i])
+            most = max(most, np.uint32(bits << 1 | bits >> 31))
+        _floats(found, start // block, 1)[0] = _number_of(np.uint32(most >> 1 | most << 31))
+
+
+def to_levels(values: int, count: int, block: int, steps: int, codes: int, base: int, drawn: int) -> None:
+    """Write each number's multiple of its block's step, plus base // 2.
+
+    It is rounded to the nearest if `drawn` is 0, else up or down as the uint16 [count] there say.
+    """
+    most, top = np.float32(base // 2), np.float32(base - 1)
+    last = np.float32(2.0**-7 - 1) * most
+    for start in _starts(count, block):
+        size, step = min(block, count - start), _floats(steps, start // block, 1)[0]
+        given, found = _floats(values, start, size), _floats(codes, start, size)
+        chance = carray(elements_at(drawn + 2 * start, np.uint16(0)), size)
+        step = step if step != 0 else np.float32(np.inf)
+        for i in range(size):
+            exact = given[i] / step
+            code = np.rint(exact)
+            if drawn:
+                other = np.floor(exact + np.float32(chance[i]) * np.float32(2.0**-16))
+                code = code if (code == exact) | (exact < last) else other
+            code += most
+            code = code if code > ZERO else ZERO  # also for NaN
+            found[i] = code if code < top else top
+
+
+def from_levels(values: int, count: int, block: int, steps: int, codes: int, base: int) -> None:
+    """Write the numbers that the codes of `to_levels` stand for."""
+    most = np.float32(base // 2)
+    for start in _starts(count, block):
+        size, step = min(block, count - start), _floats(steps, start // block, 1)[0]
+        given, found = _floats(codes, start, size), _floats(values, start, size)
+        for i in range(size):
+            found[i] = (given[i] - most) * step + ZERO
+
+
+# --- signs ---
+
+
+def to_signs(values: int, count: int, block: int, means: int, codes: int) -> None:
+    """Write 0, 1 or 2 for each zero, positive or negative number, and the means of both signs, [blocks, 2]."""
+    for start in _starts(count, block):
+        size, both = min(block, count - start), _floats(means, 2 * (start // block), 2)
+        given, found = _floats(values, start, size), _floats(codes, start, size)
+        positive = negative = 0
+        for i in range(size):
+            found[i] = ONE if given[i] > ZERO else TWO if given[i] < ZERO else ZERO
+            positive += given[i] > ZERO
+            negative += given[i] < ZERO
+        above = below = 0.0
+        for i in range(size):
+            number = np.float64(given[i])
+            above += number + abs(number)
+            below += number - abs(number)
+        both[0], both[1] = above / (2 * max(1, positive)), below / (2 * max(1, negative))
+
+
+def from_signs(values: int, count: int, block: int, means: int, codes: int) -> None:
+    """Write the numbers that the codes of `to_signs` stand for."""
+    for start in _starts(count, block):
+        size, both = min(block, count - start), _floats(means, 2 * (start // block), 2)
+        given, found = _floats(codes, start, size), _floats(values, start, size)
+        positive, negative = both[0], both[1]
+        for i in range(size):
+            found[i] = np.float32(given[i] == ONE) * positive + np.float32(given[i] == TWO) * negative

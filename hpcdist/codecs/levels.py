@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.codecs.codec import Codec, Floats, Message
-from hpcdist.codecs.words import WORD, digits_in, loop, pack, unpack
+from hpcdist.codecs.words import WORD, codes_for, compiled, digits_in, pack, rows_of, unpack
 
 
 class Levels(Codec):
@@ -62,38 +62,44 @@ class Levels(Codec):
     def encode(self, values: Floats, message: Message) -> None:
         """A block that holds an infinity or NaN becomes NaN, so that the trouble is seen by all."""
         words, scales = self._parts(message)
-        drawn = self._random.random(len(scales) * self.block, np.float32) if self._random else None
-        if (compiled := loop("encode")) and values.flags.aligned:
-            given = values.ctypes.data, len(values), 0 if drawn is None else drawn.ctypes.data
-            sizes, aside = (len(scales), self._words, self.base, self._shift), np.empty(self.block, np.float32)
-            compiled(*given, words.ctypes.data, scales.ctypes.data, *sizes, aside.ctypes.data)
-            return
-        rows = np.zeros((len(scales), self.block), np.float32)
-        rows.reshape(-1)[: len(values)] = values
-        largest = np.take_along_axis(rows, np.abs(rows).argmax(axis=1)[:, np.newaxis], axis=1)
+        count, codes = len(values), codes_for(len(values), words, self.base)
         with np.errstate(all="ignore"):
-            scales[...] = self._narrow(largest[:, 0] / np.float32(-self.most))
-            steps = self._wide(scales)
-            rows = np.where(steps != 0, rows / steps, np.float32(0))
-        near = np.rint(rows)
-        if drawn is not None:
-            drawn = np.floor(rows + drawn.reshape(rows.shape))
-            last = rows < (2.0**-7 - 1) * self.most  # of which the next scale is made
-            near = np.where((rows == near) | last, near, drawn)
-        codes = np.clip(near, -self.most, self.base - 1 - self.most) + self.most
-        pack(np.nan_to_num(codes), self.base, words)
+            scales[...] = self._narrow(self._largest(values) / np.float32(-self.most))
+            steps, drawn = self._wide(scales), self._drawn(count)
+            chance = 0 if drawn is None else drawn
+            if not compiled("to_levels", values, count, self.block, steps, codes, self.base, chance):
+                codes[:count] = self._codes(values, steps, drawn)
+        pack(codes, self.base, words)
 
     def decode(self, message: Message, values: Floats) -> None:
         """Integers times scales."""
         words, scales = self._parts(message)
-        if (compiled := loop("decode")) and values.flags.aligned:
-            sizes = len(scales), self._words, self.base, self._shift
-            aside = np.empty(self.block, np.float32)
-            compiled(values.ctypes.data, len(values), words.ctypes.data, scales.ctypes.data, *sizes, aside.ctypes.data)
-            return
-        codes = unpack(words, self.base).reshape(len(scales), self.block) - self.most
-        rows = codes * self._wide(scales) + np.float32(0)  # and not -0
-        values[...] = rows.reshape(-1)[: len(values)]
+        steps, codes = self._wide(scales), unpack(words, self.base)
+        if not compiled("from_levels", values, len(values), self.block, steps, codes, self.base):
+            rows = (codes.reshape(-1, self.block) - self.most) * steps + np.float32(0)  # and not -0
+            values[...] = rows.reshape(-1)[: len(values)]
+
+    def _largest(self, values: Floats) -> Floats:
+        """The number of the largest magnitude in each block; NaN is the largest, and -x comes before x."""
+        found = np.empty(-(-len(values) // self.block), np.float32)
+        if compiled("largest", values, len(values), self.block, found):
+            return found
+        rows = rows_of(values, self.block).view(np.uint32)
+        most = (rows << 1 | rows >> 31).max(axis=1)  # the sign as the lowest bit
+        return (most >> 1 | most << 31).view(np.float32)
+
+    def _drawn(self, count: int) -> NDArray[np.uint16] | None:
+        """Random numbers to round by, if any; four come of each draw, which would else take most of the time."""
+        return self._random.bit_generator.random_raw(-(-count // 4)).view(np.uint16)[:count] if self._random else None
+
+    def _codes(self, values: Floats, steps: Floats, drawn: NDArray[np.uint16] | None) -> Floats:
+        """Each number as a multiple of its block's step, counted from the lowest."""
+        exact = (rows_of(values, self.block) / np.where(steps != 0, steps, np.inf)).reshape(-1)[: len(values)]
+        near = np.rint(exact)
+        if drawn is not None:
+            last = exact < (2.0**-7 - 1) * self.most  # of which the next scale is made
+            near = np.where((exact == near) | last, near, np.floor(exact + drawn * np.float32(2.0**-16)))
+        return np.fmin(np.fmax(near + self.most, 0), self.base - 1)
 
     def _narrow(self, numbers: Floats) -> NDArray:
         """The upper bits of numbers, rounded."""

@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.codecs.codec import Codec, Floats, Message
-from hpcdist.codecs.words import WORD, digits_in, pack, unpack
+from hpcdist.codecs.words import WORD, codes_for, compiled, digits_in, pack, rows_of, unpack
 
 WORDS = 3  # of a block
 BLOCK = WORDS * digits_in(3)  # numbers
@@ -32,19 +32,23 @@ class OneBit(Codec):
     def encode(self, values: Floats, message: Message) -> None:
         """Sums are float64, in which the mean of equal numbers is that number. A NaN makes a mean one."""
         words, means = self._parts(message)
-        rows = np.zeros((len(means), BLOCK), np.float32)
-        rows.reshape(-1)[: len(values)] = values
-        signs = ~(rows <= 0), rows < 0
-        pack(signs[0] + 2 * signs[1].view(np.uint8), 3, words)
-        with np.errstate(all="ignore"):
-            for place, chosen in enumerate(signs):
-                sums = np.einsum("ij,ij->i", rows, chosen, dtype=np.float64)
-                means[:, place] = sums / np.maximum(1, chosen.sum(axis=1))
+        codes = codes_for(len(values), words, 3)
+        if not compiled("to_signs", values, len(values), BLOCK, means, codes):
+            rows = rows_of(values, BLOCK)
+            signs = rows > 0, rows < 0
+            codes[...] = (signs[0] + 2 * signs[1].view(np.uint8)).reshape(-1)
+            with np.errstate(all="ignore"):
+                for place, chosen in enumerate(signs):
+                    sums = np.cumsum(rows * chosen, axis=1, dtype=np.float64)[:, -1] + 0.0  # in order, and not -0
+                    means[:, place] = sums / np.maximum(1, chosen.sum(axis=1))
+        pack(codes, 3, words)
 
     def decode(self, message: Message, values: Floats) -> None:
         """Zero, or one of two means."""
         words, means = self._parts(message)
-        codes, (positive, negative) = unpack(words, 3).reshape(len(means), BLOCK), means.T[:, :, np.newaxis]
-        with np.errstate(invalid="ignore"):
-            rows = (codes == 1) * positive + (codes == 2) * negative
-        values[...] = rows.reshape(-1)[: len(values)]
+        codes = unpack(words, 3).reshape(len(means), BLOCK)
+        if not compiled("from_signs", values, len(values), BLOCK, means, codes):
+            positive, negative = means.T[:, :, np.newaxis]
+            with np.errstate(invalid="ignore"):
+                rows = (codes == 1) * positive + (codes == 2) * negative
+            values[...] = rows.reshape(-1)[: len(values)]

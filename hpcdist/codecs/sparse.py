@@ -56,12 +56,10 @@ def largest(sizes: Floats, count: int) -> NDArray[np.intp]:
 
     All are compared with one of a sample that somewhat more will reach, and only those that do with each other.
     """
-    near = np.arange(len(sizes))
     if 16 * count < len(sizes) > 4 * SAMPLE:
         sample = sizes[:: len(sizes) // SAMPLE]
         wanted = min(len(sample), 8 + 2 * count * len(sample) // len(sizes))
         reaching = np.flatnonzero(~(sizes < np.partition(sample, -wanted)[-wanted]))
-        near = reaching if len(reaching) >= count else near
-    if count == len(near):
-        return near
-    return near[np.argpartition(sizes[near], len(near) - count)[len(near) - count :]]
+        if len(reaching) >= count:
+            return reaching[np.argpartition(sizes[reaching], -count)[-count:]]
+    return np.argpartition(sizes, -count)[-count:] if count < len(sizes) else np.arange(count)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from hpcdist.codecs.codec import Codec, Floats, Message
-from hpcdist.codecs.words import WORD, digits_in, pack, unpack
+from hpcdist.codecs.words import WORD, codes_for, digits_in, pack, unpack
 
 
 class Votes(Codec):
@@ -28,12 +28,15 @@ class Votes(Codec):
     def encode(self, values: Floats, message: Message) -> None:
         """Larger numbers become the largest."""
         words = message.view(np.uint64)
-        codes = np.zeros(len(words) * self.digits, np.float32)
-        whole = np.clip(np.rint(values), -self.most, self.most) + self.most
-        codes[: len(values)] = np.where(np.isfinite(values), whole, self.base - 1)
+        codes = codes_for(len(values), words, self.base)
+        whole = np.rint(values, out=codes[: len(values)])
+        np.clip(whole, -self.most, self.most, out=whole)
+        whole += self.most
+        whole[~np.isfinite(values)] = self.base - 1
         pack(codes, self.base, words)
 
     def decode(self, message: Message, values: Floats) -> None:
         """The same numbers."""
         codes = unpack(message.view(np.uint64), self.base)[: len(values)]
-        values[...] = np.where(codes == self.base - 1, np.float32(np.nan), codes - self.most)
+        np.subtract(codes, self.most, out=values)
+        values[codes == self.base - 1] = np.nan

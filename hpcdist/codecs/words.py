@@ -1,4 +1,7 @@
-"""Small whole numbers as digits of 64-bit words, so that they take hardly more bits than they have."""
+"""Small whole numbers as digits of 64-bit words, so that they take hardly more bits than they have.
+
+Neighbouring numbers go into neighbouring words, so that a processor packs many words at once.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +15,7 @@ from numpy.typing import NDArray
 from hpcdist.kernels.jit import compiled_function
 
 WORD = 8  # bytes
+TILE = 1024  # words that compiled code works on at a time, which stay in the first-level cache
 
 
 @cache
@@ -25,28 +29,44 @@ def digits_in(base: int) -> int:
     return int(64 / math.log2(base))
 
 
-def pack(codes: NDArray, base: int, words: NDArray[np.uint64]) -> None:
-    """Write `codes` [words x digits], from 0 to base - 1, the first digit of each word first."""
-    if compiled := loop("pack"):
-        numbers = np.ascontiguousarray(codes, np.float32)
-        compiled(numbers.ctypes.data, words.ctypes.data, len(words), base)
-        return
-    digits = codes.astype(np.uint64).reshape(len(words), digits_in(base))
-    words[...] = digits[:, 0]
-    for digit in digits.T[1:]:
-        words *= np.uint64(base)
-        words += digit
+def compiled(name: str, *arguments: NDArray | int) -> bool:
+    """Run a loop on whole numbers and arrays, if there is compiled code that can take these; whether there is."""
+    arrays = (each for each in arguments if isinstance(each, np.ndarray))
+    if not (call := loop(name)) or not all(each.flags.aligned and each.flags.c_contiguous for each in arrays):
+        return False
+    call(*(each.ctypes.data if isinstance(each, np.ndarray) else each for each in arguments))
+    return True
+
+
+def codes_for(count: int, words: NDArray[np.uint64], base: int) -> NDArray[np.float32]:
+    """Memory for all digits of some words: the first `count` are the caller's to write, the others 0."""
+    codes = np.empty(len(words) * digits_in(base), np.float32)
+    codes[count:] = 0
+    return codes
+
+
+def rows_of(values: NDArray, block: int) -> NDArray[np.float32]:
+    """A copy of numbers as rows of `block`, the last one filled up with zeros."""
+    rows = np.zeros((-(-len(values) // block), block), np.float32)
+    rows.reshape(-1)[: len(values)] = values
+    return rows
+
+
+def pack(codes: NDArray[np.float32], base: int, words: NDArray[np.uint64]) -> None:
+    """Write `codes` [digits x words], from 0 to base - 1: first the highest digits of all words, then the next."""
+    if not compiled("pack", codes, words, len(words), digits_in(base), base, TILE):
+        words[...] = 0
+        for digit in codes.reshape(digits_in(base), len(words)):
+            words *= np.uint64(base)
+            words += digit.astype(np.uint64)
 
 
 def unpack(words: NDArray[np.uint64], base: int) -> NDArray[np.float32]:
     """What `pack` was given."""
-    codes = np.empty((len(words), digits_in(base)), np.float32)
-    if compiled := loop("unpack"):
-        compiled(codes.ctypes.data, words.ctypes.data, len(words), base)
-        return codes.reshape(-1)
-    left, by = words.copy(), np.uint64(base)
-    for place in range(codes.shape[1] - 1, -1, -1):
-        higher = left // by
-        codes[:, place] = left - higher * by
-        left = higher
+    codes = np.empty((digits_in(base), len(words)), np.float32)
+    if not compiled("unpack", codes, words, len(words), len(codes), base, TILE, np.empty((2, TILE))):
+        left, by = words, np.uint64(base)
+        for digit in codes[::-1]:
+            higher = left // by
+            digit[...], left = left - higher * by, higher
     return codes.reshape(-1)

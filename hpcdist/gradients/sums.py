@@ -259,11 +259,10 @@ class Majority(Sum):
         """Magnitudes, then votes."""
         self._magnitudes[:] = [np.abs(layer).mean() ** 2 if layer.size else 0 for layer in self._layers]
         yield self._adds
-        np.sign(self.values, out=self.values)
+        self.values[...] = np.sign(self.values)  # in place NumPy takes six times as long
         yield self.plan
-        np.sign(self.values, out=self.values)
         for layer, magnitude in zip(self._layers, self._magnitudes, strict=True):
-            layer *= math.sqrt(magnitude)
+            np.multiply(np.sign(layer), math.sqrt(magnitude), out=layer)
 
     @property
     def plans(self) -> list[Plan]:

@@ -97,6 +97,11 @@ class Placed:
         again = not fresh.all()  # whether any of it is sent a second time in a run
 
         def encode() -> None:
+            for values, part in pieces:
+                codec.encode(values, part)
+                codec.decode(part, values)
+
+        def encode_with_feedback() -> None:
             if again:
                 memory[fresh] += kept[fresh]
                 kept[fresh] = 0
@@ -104,12 +109,8 @@ class Placed:
             else:
                 np.add(memory, kept, out=memory)
                 np.copyto(kept, memory)
-            for values, part in pieces:
-                codec.encode(values, part)
-                codec.decode(part, values)
+            encode()
             np.subtract(kept, memory, out=kept)  # what was given, and is not in the message
-            if not codec.feedback:
-                kept[...] = 0
 
         def pass_on() -> None:
             for (_, part), as_it_came in zip(pieces, came, strict=True):
@@ -118,7 +119,8 @@ class Placed:
         if len(came) == len(pieces):
             return _Coded(coded.transport.send(message, peer, tag), before=pass_on)
         coded.sent[place] = True
-        return _Coded(coded.transport.send(message, peer, tag), before=encode)
+        before = encode_with_feedback if codec.feedback else encode
+        return _Coded(coded.transport.send(message, peer, tag), before=before)
 
     def receive(self, memory: NDArray, peer: int, tag: int) -> Request:
         """Bind a receive."""

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from hpcdist.codecs import CODECS, codec_of, levels, words
+from hpcdist.codecs import CODECS, codec_of, words
 from hpcdist.gradients.break_even import Cost
 from hpcdist.gradients.methods import check
 
@@ -94,18 +94,27 @@ def test_votes_are_exact():
     assert passed(codec_of("votes:3"), values)[0].tolist() == np.clip(values, -3, 3).tolist()
 
 
-def test_plain_and_compiled_code_make_the_same_bits(monkeypatch):
-    values = numbers(3000)
-    values[1000:1600], values[2500] = 0, np.nan
-    for name in ("blockwise8", "multihop:40", "qsgd", "terngrad", "onebit", "votes:6"):
-        codec = codec_of(name)
-        codec.begin(3)
-        found = passed(codec, values)[0]
-        with monkeypatch.context() as patch:
-            for module in (levels, words):
-                patch.setattr(module, "loop", lambda name: None)
-            codec.begin(3)
-            assert found.tobytes() == passed(codec, values)[0].tobytes()
+@pytest.mark.compiled
+@pytest.mark.parametrize("name", ["blockwise8", "multihop:40", "levels", "qsgd", "terngrad", "onebit", "votes:6"])
+def test_plain_and_compiled_code_make_the_same_bits(monkeypatch, name):
+    values = numbers(100_003)  # more than two tiles of words, and a part of a block
+    values[1000:2200], values[2500], values[5000:7000], values[9000:9002] = 0, np.nan, 1e-44, (9, -9)
+    values[12000:14000] = -np.abs(values[12000:14000])
+    assert all(map(words.loop, ("pack", "unpack", "largest", "to_levels", "from_levels", "to_signs", "from_signs")))
+    found = passed(codec_of(name), values)[0]
+    monkeypatch.setattr(words, "loop", lambda name: None)
+    assert found.tobytes() == passed(codec_of(name), values)[0].tobytes()
+
+
+def test_digits_of_any_base_come_back():
+    random = np.random.default_rng(0)
+    for base in (*range(3, 257), 65536, 65537, 2_642_245, 2_642_246, 1 << 24):
+        codes = random.choice([0, 1, base // 2, base - 1], (words.digits_in(base), 200)).astype(np.float32)
+        codes[:, 0], codes[:, 1], codes[1:, 2] = 0, base - 1, 0
+        packed = np.empty(200, np.uint64)
+        words.pack(codes.reshape(-1), base, packed)
+        assert int(packed[1]) == base ** len(codes) - 1
+        np.testing.assert_array_equal(words.unpack(packed, base), codes.reshape(-1), f"base {base}")
 
 
 def test_a_link_on_which_a_codec_takes_as_long_is_told():
