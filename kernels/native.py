@@ -87,6 +87,17 @@ def call(_context: Any, function: Any, arguments: Any) -> Any:
 
 
 @intrinsic
+def fence(_context: Any) -> Any:
+    """Let all that was stored past the caches be seen before what is stored next."""
+
+    def generate(context: Any, builder: Any, _signature: Any, _values: Any) -> Any:
+        builder.fence("seq_cst")
+        return context.get_dummy_value()
+
+    return types.void(), generate
+
+
+@intrinsic
 def words_at(_context: Any, address: Any) -> Any:
     """The address as a pointer to 64-bit words."""
     return types.CPointer(types.int64)(types.int64), _to_pointer

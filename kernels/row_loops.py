@@ -1,4 +1,7 @@
-"""Compiled by Numba: sums of rows, see `rows`."""
+"""Compiled by Numba: copies and sums of rows, see `rows`.
+
+Parts come as a table of addresses, int64 [parts, 4], whose WHERE and WEIGHT move on from row to row.
+"""
 
 from __future__ import annotations
 
@@ -8,54 +11,73 @@ import numpy as np
 from numba import carray
 from numpy.typing import NDArray
 
-from hpcdist.kernels.native import elements_at, inner, words_at
+from hpcdist.kernels.copy_loops import copy, stream
+from hpcdist.kernels.native import elements_at, fence, inner, words_at
+
+MATRIX, WHERE, TERMS, WEIGHT = range(4)
 
 
 @inner
-def _add(total: NDArray, source: NDArray, where: NDArray, weight: NDArray, fresh: bool) -> bool:
-    """Add rows to a sum, which is 0 if it is fresh; whether it still is."""
-    zero = weight.dtype.type(0)  # makes 0 of -0, as a sum from 0 on does
-    for summand in range(len(where)):
-        one, its = source[where[summand]], weight[summand]
+def _next(part: NDArray, row: int) -> NDArray:
+    """The rows of a part's matrix that belong to the next row."""
+    where = carray(words_at(part[WHERE]), words_at(part[TERMS])[row])
+    part[WHERE] += 8 * len(where)
+    return where
+
+
+def spread(source: int, count: int, nbytes: int, table: int, parts: int, past_the_caches: int) -> None:
+    """As `rows.spread_rows`, of `count` rows of `nbytes` bytes."""
+    for row in range(count):
+        for number in range(parts):
+            part = carray(words_at(table + 32 * number), 4)
+            for place in _next(part, row):
+                if past_the_caches:
+                    stream(part[MATRIX] + place * nbytes, source + row * nbytes, nbytes)
+                else:
+                    copy(part[MATRIX] + place * nbytes, source + row * nbytes, nbytes)
+    fence()
+
+
+@inner
+def _add(total: NDArray, part: NDArray, where: NDArray, fresh: bool, zero: Any) -> None:
+    """Add rows of a part to a sum, which counts as 0 if it is fresh."""
+    for place in where:
+        one = carray(elements_at(part[MATRIX] + place * total.nbytes, zero), len(total))
+        weight = elements_at(part[WEIGHT], zero)[0]
+        part[WEIGHT] += total.itemsize
         if fresh:
             for i in range(len(total)):
-                total[i] = zero + one[i] * its
+                total[i] = zero + one[i] * weight  # makes 0 of -0, as a sum from 0 on does
         else:
             for i in range(len(total)):
-                total[i] += one[i] * its
+                total[i] += one[i] * weight
         fresh = False
-    return fresh
 
 
 @inner
-def _sum_rows(out: int, count: int, width: int, part: Any, more: Any, like: Any) -> None:
-    """Fill `count` rows; a part is where a matrix is, and `where`, `terms` and `weight` of its `Sums`."""
-    total = carray(elements_at(out, like), (count, width))
-    rows, others = (
-        carray(elements_at(part[0], like), (count, width)),
-        carray(elements_at(more[0], like), (count, width)),
-    )
-    terms, theirs = carray(words_at(part[2]), count), carray(words_at(more[2]), count)
-    at = there = 0
+def _sum_rows(out: int, count: int, width: int, table: int, parts: int, scratch: int, zero: Any) -> None:
+    partial = carray(elements_at(scratch, zero), width)
     for row in range(count):
-        where, weight = carray(words_at(part[1] + 8 * at), terms[row]), part[3] + total.itemsize * at
-        fresh = _add(total[row], rows, where, carray(elements_at(weight, like), terms[row]), True)
-        where, weight = carray(words_at(more[1] + 8 * there), theirs[row]), more[3] + total.itemsize * there
-        if _add(total[row], others, where, carray(elements_at(weight, like), theirs[row]), fresh):
-            for i in range(width):
-                total[row, i] = 0
-        at, there = at + terms[row], there + theirs[row]
+        total, fresh = carray(elements_at(out + row * partial.nbytes, zero), width), True
+        for number in range(parts):
+            part = carray(words_at(table + 32 * number), 4)
+            where = _next(part, row)
+            if fresh or len(where) < 2:  # the same bits without a sum of its own
+                _add(total, part, where, fresh, zero)
+            else:
+                _add(partial, part, where, True, zero)
+                for i in range(width):
+                    total[i] += partial[i]
+            fresh = fresh and not len(where)
+        for i in range(width if fresh else 0):
+            total[i] = 0
 
 
-def float32(
-    out: int, count: int, width: int, x: int, where: int, terms: int, weight: int, y: int, its: int, of: int, by: int
-) -> None:
-    """As `rows.summed` of two parts."""
-    _sum_rows(out, count, width, (x, where, terms, weight), (y, its, of, by), np.float32(0))
+def float32(out: int, count: int, width: int, table: int, parts: int, scratch: int) -> None:
+    """As `rows.sum_rows`, of `count` rows; `scratch` has room for one."""
+    _sum_rows(out, count, width, table, parts, scratch, np.float32(0))
 
 
-def float64(
-    out: int, count: int, width: int, x: int, where: int, terms: int, weight: int, y: int, its: int, of: int, by: int
-) -> None:
+def float64(out: int, count: int, width: int, table: int, parts: int, scratch: int) -> None:
     """The same of float64."""
-    _sum_rows(out, count, width, (x, where, terms, weight), (y, its, of, by), np.float64(0))
+    _sum_rows(out, count, width, table, parts, scratch, np.float64(0))

@@ -35,7 +35,7 @@ def test_steps_are_measured_in_all_ways_and_their_sums_are_right(tmp_path):
 def test_tokens_travel_in_all_ways(tmp_path):
     part, text = measure(tmp_path, "experts", "--tokens", "50", "--width", "8", "--rounds", "1", "--seconds", "0")
     assert [row.workload for row in part.rows] == [*WORKLOADS]
-    assert all({*row.wrong} == {experts.OURS, experts.MESSAGES, experts.PLAIN, experts.PIECES} for row in part.rows)
+    assert all({*row.wrong} == {*experts.WAYS} - {experts.GLOO, experts.GLOO_PIECES} for row in part.rows)
     assert all(busiest[experts.REPAIRED] < busiest[experts.STALE] for busiest in (row.busiest for row in part.placed))
     assert "## 2 ranks" in text
 

@@ -48,6 +48,10 @@ def check(comm, dispatcher, experts):
     ).all()
     back = batch.combine((slopes * factors * batch.weights[:, None]).astype(x.dtype), weighted=False)
     assert (back == 2 * total).all()
+    shared = batch.dispatch(x, out=batch.shared())
+    assert (shared == inputs).all()
+    shared *= factors
+    assert (batch.combine(shared) == total).all()
     return batch
 
 
@@ -104,6 +108,19 @@ def test_sums_are_taken_in_one_order(comm, topology):
                 of_node += of_rank
             total += of_node
         assert found[token].tobytes() == total.tobytes()
+    dispatcher.close()
+
+
+@pytest.mark.parametrize("dtype", [np.float32, np.float16])
+def test_shared_inputs_give_the_same_bits_without_partial_sums(comm, topology, dtype, monkeypatch):
+    rng, dispatcher = np.random.default_rng(comm.rank), Dispatcher(comm, 7, 50, dtype, topology)
+    x, weights = rng.normal(size=(60, 50)).astype(dtype), rng.random((60, 5)).astype(np.float32)
+    batch = dispatcher.route(rng.integers(0, 2 if dtype is np.float32 else 7, (60, 5)), weights)  # or ranks are idle
+    wanted, shared = batch.combine(batch.dispatch(x)).tobytes(), batch.shared()
+    assert batch.combine(batch.dispatch(x, out=shared if comm.rank else None)).tobytes() == wanted  # not on all ranks
+    monkeypatch.delattr(type(batch), "_sum_partials")
+    shared[...] = 0
+    assert batch.combine(batch.dispatch(x, out=shared)).tobytes() == wanted
     dispatcher.close()
 
 
@@ -178,6 +195,7 @@ def test_what_is_wrong_on_one_rank_is_raised_on_all(comm, monkeypatch):
             patch.setattr(shared_memory, "free_memory", lambda where: (0, 0))
             many = dispatcher.route(*(np.tile(each, (5000, 1)) for each in good))
             refused("what travels between experts takes", many.dispatch, np.ones((20000, 2), np.float32))
+            refused("what travels between experts takes", many.shared)
     check(comm, dispatcher, np.zeros((20000, 2), np.int64))
     dispatcher.close()
 

@@ -10,7 +10,7 @@ from graph_cases import play_graph, programs_of
 from hpcdist.bench.experts.placements import busiest
 from hpcdist.graph.transition import transition
 from hpcdist.kernels.reduce import DTYPES
-from hpcdist.kernels.rows import Sums, sum_rows, summed
+from hpcdist.kernels.rows import Sums, spread_rows, sum_rows, summed
 from hpcdist.parallel.experts import Router, balance, layout_of, migration, rebias, repair, split, to_slots
 
 # --- routing ---
@@ -296,7 +296,7 @@ def test_sums_of_rows_have_the_same_bits_however_they_are_made(dtype):
     wide = np.float64 if dtype == "float64" else np.float32
     for count, width in ((0, 4), (7, 1), (300, 33)):
         parts = []
-        for rows in (50, 9):
+        for rows in (50, 9, 3):
             terms = rng.integers(0, 4, count)
             where, weight = rng.integers(0, rows, terms.sum()), rng.normal(size=terms.sum()).astype(np.float32)
             source = rng.normal(size=(rows, width)) * rng.integers(0, 2, (rows, width))  # with zeros of both signs
@@ -307,8 +307,25 @@ def test_sums_of_rows_have_the_same_bits_however_they_are_made(dtype):
             summed(again, *given)
             for row in range(count):
                 total = np.zeros(width, wide)
-                for source, (where, terms, weight) in given:
+                for number, (source, (where, terms, weight)) in enumerate(given):
+                    own = np.zeros(width, wide)
                     for term in range(terms[:row].sum(), terms[: row + 1].sum()):
-                        total += source[where[term]].astype(wide) * wide(weight[term])
+                        own += source[where[term]].astype(wide) * wide(weight[term])
+                    total += own.astype(kind) if number else own
                 wanted[row] = total
             assert found.tobytes() == again.tobytes() == wanted.tobytes()
+
+
+@pytest.mark.parametrize("plain", [False, True])
+@pytest.mark.parametrize(("count", "width"), [(0, 4), (7, 1), (30, 33), (2000, 301)])  # the last go past the caches
+def test_rows_are_copied_to_their_places_and_nowhere_else(monkeypatch, count, width, plain):
+    if plain:
+        monkeypatch.setattr("hpcdist.kernels.rows._loop", lambda name: None)
+    rng, source, parts = np.random.default_rng(0), np.arange(count * width, dtype=np.float32).reshape(-1, width), []
+    for terms in rng.integers(0, 4, (2, count)):
+        where = rng.permutation(terms.sum() + 5)[5:]
+        parts.append((np.full((len(where) + 5, width), -1, np.float32), Sums(where, terms, np.ones(len(where)))))
+    spread_rows(source, *parts)
+    for matrix, (where, terms, _) in parts:
+        np.testing.assert_array_equal(matrix[where], source[np.repeat(np.arange(count), terms)])
+        assert (np.delete(matrix, where, axis=0) == -1).all()

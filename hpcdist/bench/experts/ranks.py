@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from hpcdist.bench import findings
 from hpcdist.bench.experts.placements import placements
-from hpcdist.bench.experts.report import GLOO, MESSAGES, OURS, PIECES, PLAIN, Found, Part
+from hpcdist.bench.experts.report import GLOO, GLOO_PIECES, MESSAGES, OURS, PIECES, PLAIN, PRIVATE, Found, Part
 from hpcdist.bench.experts.workloads import WORKLOADS, chosen, owners
 from hpcdist.bench.findings import Findings
 from hpcdist.bench.sampling import rounds, together, until
@@ -44,14 +44,16 @@ class Micro(NamedTuple):
 class Ours:
     """By a dispatcher. `sent` are the bytes that left this rank on the last way there."""
 
-    def __init__(self, comm: MPI.Intracomm, experts: int, width: int, topology: Sequence[int] | None = None) -> None:
-        self._dispatcher = Dispatcher(comm, experts, width, topology=topology)
+    def __init__(
+        self, comm: MPI.Intracomm, experts: int, width: int, topology: Sequence[int] | None = None, shared: bool = False
+    ) -> None:
+        self._dispatcher, self._shared = Dispatcher(comm, experts, width, topology=topology), shared
         self._rank, self._inputs, self._sums, self.sent = comm.rank, *(Rows(width, FLOAT) for _ in range(2)), 0
 
     def __call__(self, micro: Micro, multiplied: bool = False) -> NDArray:
         """There and back; the sums. Collective."""
         batch = self._dispatcher.route(micro.experts, micro.weights)
-        inputs = batch.dispatch(micro.x, out=self._inputs.first(len(batch.experts)))
+        inputs = batch.dispatch(micro.x, out=batch.shared() if self._shared else self._inputs.first(len(batch.experts)))
         if multiplied:
             inputs *= (batch.experts % FACTORS + 1)[:, None]
         tokens = sum(len(its) for peer, its in batch.sent.items() if peer != self._rank)
@@ -191,13 +193,15 @@ def work(found: Findings[Part], tokens: int, width: int, experts: int, top_k: in
     comm = found.comm
     with gloo(comm) as by_gloo:
         ways: dict[str, Way] = {
-            OURS: Ours(comm, experts, width),
+            OURS: Ours(comm, experts, width, shared=True),
+            PRIVATE: Ours(comm, experts, width),
             MESSAGES: Ours(comm, experts, width, range(comm.size)),
             PLAIN: AllToAll(comm, experts, width, partial(by_mpi, comm), pieces=False),
             PIECES: AllToAll(comm, experts, width, partial(by_mpi, comm), pieces=True),
         }
         if by_gloo:
-            ways[GLOO] = AllToAll(comm, experts, width, by_gloo, pieces=True)
+            ways[GLOO] = AllToAll(comm, experts, width, by_gloo, pieces=False)
+            ways[GLOO_PIECES] = AllToAll(comm, experts, width, by_gloo, pieces=True)
         for workload in WORKLOADS:
             micros = micro_batches(comm, workload, tokens, width, experts, top_k)
             found.part.rows.append(measure(found, workload, ways, micros, experts, rounds, seconds / len(WORKLOADS)))

@@ -18,17 +18,18 @@ from hpcdist.util.sampling import Spread
 
 # Ways to experts and back
 OURS, MESSAGES, PLAIN, PIECES = "hpcdist", "hpcdist, in messages", "MPI_Alltoallv", "MPI_Alltoallv, in pieces"
-WAYS = (OURS, MESSAGES, PLAIN, PIECES, GLOO)
+PRIVATE, GLOO_PIECES = "hpcdist, ordinary arrays", "Gloo, in pieces"
+WAYS = (OURS, PRIVATE, MESSAGES, PLAIN, PIECES, GLOO, GLOO_PIECES)
 STALE, REPAIRED, ANEW = "as they lie", "repaired", "placed anew"
 
 EXPLANATION = """\
 Tokens travel to the experts that they chose, and come back as one weighted sum; experts return what they get. hpcdist
-sends a token once to each node, whose ranks share memory, or else in messages once to each rank. All-to-alls send a
-copy for each expert, and take sums by the same loops. Each expert gets its tokens in one piece, as a matrix product
-wants them; "in pieces", and by Gloo, it gets one from each rank, which saves two copies. Times are those of the slowest
-rank, with all that it takes to know who goes where. Medians over rounds, and the range of the middle 80 %. "Sent" are
-the copies of a token that leave its rank in messages on the way there; with each of ours go 8 bytes for each expert
-that the token has chosen.
+sends a token once to each node, whose ranks share memory: experts have their inputs there (`Batch.shared`), or in
+ordinary arrays. In messages it sends one to each rank. All-to-alls send a copy for each expert, put rows in order with
+`numpy.take`, and take sums by our loops. Each expert gets its tokens in one piece, as a matrix product wants them; "in
+pieces" it gets one from each rank, which saves two copies. Times are those of the slowest rank, with all that it takes
+to know who goes where. Medians over rounds, and the range of the middle 80 %. "Sent" are the copies of a token that
+leave its rank in messages on the way there; with each of ours go 8 bytes for each expert that the token has chosen.
 """
 PLACED = """\
 Copies of experts were placed for a load, which then drifted. The load of the busiest GPU over the mean, in the mean

@@ -32,7 +32,7 @@ from hpcdist.executor.intranode.bounce_job import (
 )
 from hpcdist.executor.intranode.bounce_layout import NUMBER, SLOTS
 from hpcdist.kernels.in_order import ADDRESSES, COUNT
-from hpcdist.kernels.native import call, inner, intrinsic, words_at
+from hpcdist.kernels.native import call, fence, inner, intrinsic, words_at
 from hpcdist.transport.barrier_flags import FLAGS, GOAL, ME, REDUCE, ROW, SIZE, STAGE
 from hpcdist.transport.barrier_loops import all_there, raise_flag, set_goal
 
@@ -41,17 +41,6 @@ IN, REDUCE_PART, OUT = range(3)  # what is timed
 WAITING, COMPLETE = range(2)  # stages
 MONOTONIC = 1  # the clock, of Linux
 NEVER = 1 << 40  # nanoseconds
-
-
-@intrinsic
-def _fence(_context: Any) -> Any:
-    """Let all that was streamed be seen before what is stored next."""
-
-    def generate(context: Any, builder: Any, _signature: Any, _values: Any) -> Any:
-        builder.fence("seq_cst")
-        return context.get_dummy_value()
-
-    return types.void(), generate
 
 
 @intrinsic
@@ -229,7 +218,7 @@ def begin(address: int) -> None:
         call(job[COPY], (slot + NUMBER, job[SOURCE], job[NBYTES]))
     else:
         _copy_in(job, 0)
-        _fence()
+        fence()
     raise_flag(job)
 
 
@@ -255,7 +244,7 @@ def advance(address: int, looks: int) -> int:
         if passed + 1 < job[PIECES]:
             _copy_in(job, passed + 1)
         _reduce_part(job, passed)
-        _fence()
+        fence()
         job[PASSED] += 1
         raise_flag(job)
     return DONE

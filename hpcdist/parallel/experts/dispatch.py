@@ -5,6 +5,9 @@ share, where those with an expert for it read it. On the way back the rank of an
 a token, the rank with which the token lies adds up these sums, and the one that sent it those of all nodes. Sums are
 taken in one order, so that results are the same whenever messages come: of the experts of the rank with which a token
 lies, of the other ranks of its node, and of nodes.
+
+Where the inputs of experts lie in shared memory themselves (`Batch.shared`), the rank with which a token lies writes it
+there, and reads what was made of it there: the same sums, without any copy in between.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from numpy.typing import DTypeLike, NDArray
 from hpcdist.device import accelerator_of, problem_with
 from hpcdist.errors import ArgumentError
 from hpcdist.kernels.reduce import DTYPES
-from hpcdist.kernels.rows import Sums, sum_rows
+from hpcdist.kernels.rows import Sums, spread_rows, sum_rows
 from hpcdist.mpi.collective_errors import agree_on, raise_together, who_says
 from hpcdist.parallel.experts.plan import Choices, Copies, NodePlan, choices_of, present
 from hpcdist.parallel.experts.room import Room, Rows
@@ -78,7 +81,7 @@ class Dispatcher:
         members = [np.flatnonzero(node == number) for number in range(len(numbers))]
         together: Any = self.transport.comm.Split(int(node[rank]), rank)
         self._comm: MPI.Intracomm = together
-        self.room = Room(transport_of(self._comm))
+        self.room, self.inputs = (Room(transport_of(self._comm)) for _ in range(2))
         self.copies, self.totals = (Rows(width, self.dtype) for _ in range(2))
         self.peers = [int(ranks[self.room.me % len(ranks)]) for ranks in members]
         self.node_of = node[owner]
@@ -117,13 +120,16 @@ class Dispatcher:
         self.agree(wrong, 0 if wrong else chosen.shape[1])
         return Batch(self, choices_of(chosen, weights))
 
-    def agree(self, wrong: str | None, top_k: int = 0) -> None:
+    def agree(self, wrong: str | None, top_k: int = 0, shared: bool = False) -> bool:
         """Collective: go on if nothing is wrong on any rank, and top_k is the same. Then nobody uses the room any more.
+
+        Returns:
+            Whether all ranks say `shared`.
 
         Raises:
             ArgumentError: on all ranks alike.
         """
-        most, transport = np.array([wrong is not None, top_k, -top_k]), self.transport
+        most, transport = np.array([wrong is not None, top_k, -top_k, not shared]), self.transport
         request = transport.comm.Iallreduce(MPI.IN_PLACE, most, MPI.MAX)
         with watchdog.waiting(f"rank {transport.rank} of {transport.size} waits for all ranks to go on with tokens"):
             wait_until(request.Test)
@@ -131,11 +137,13 @@ class Dispatcher:
             raise_together(transport.exchange(wrong, "say what is wrong"), ArgumentError)
             said = transport.exchange(f"top_k is {top_k}", "say what they mean")
             raise ArgumentError(f"all ranks must have the same. {who_says(said)}")
+        return not most[3]
 
     def close(self) -> None:
         """Collective: give back memory and messages."""
         self.agree(None)
         self.room.free()
+        self.inputs.free()
         self._comm.Free()
         self.transport.return_tag(self.tag)
 
@@ -147,7 +155,6 @@ class Batch:
 
     Attributes:
         experts: [inputs], for which of this rank's experts each input is; ascending.
-        weights: [inputs], of what the expert makes of it.
         sent: By rank, which tokens travel to it; those of this rank itself stay.
     """
 
@@ -165,9 +172,27 @@ class Batch:
         self._dispatcher, self._shape, self._me = dispatcher, choices[:, 0].shape, transport.rank
         self._held, self._back, self._copies = _parts(held), _parts(self.sent), Copies.of(goes)
         told = room.node.exchange(np.concatenate([*held.values()]), "say which tokens lie with them")
-        self._plan = NodePlan(told, dispatcher.member, room.me)
-        self.experts, self.weights = self._plan.experts, self._plan.weights
+        self._plan, self._count = NodePlan(told, dispatcher.member, room.me), len(told[room.me])
+        self.experts = self._plan.experts
         self._lacking = room.reserve(self._plan.rows * dispatcher.width * dispatcher.dtype.itemsize)
+
+    @property
+    def weights(self) -> NDArray[np.float32]:
+        """[inputs], of what the expert makes of each."""
+        return self._plan.weights
+
+    def shared(self) -> NDArray:
+        """Collective: memory [inputs, width] that the ranks of the node share, for `dispatch(out=...)` and `combine`.
+
+        If all ranks give theirs, tokens are copied once only. All batches of a dispatcher get the same memory, so what
+        a backward pass will need cannot stay there.
+
+        Raises:
+            AgreedError: on all ranks alike, if there is no room in shared memory.
+        """
+        dispatcher, room = self._dispatcher, self._dispatcher.inputs
+        dispatcher.agree(room.reserve(int(self._plan.inputs.max()) * dispatcher.width * dispatcher.dtype.itemsize))
+        return self._memories(room)[room.me][: len(self.experts)]
 
     def by_expert(self) -> Iterator[tuple[int, slice]]:
         """This rank's experts, each with its part of the inputs, which may be empty."""
@@ -188,19 +213,31 @@ class Batch:
         Raises:
             AgreedError: on all ranks alike, if an array does not fit, or there is no room in shared memory.
         """
-        rows, room = self._rows("x", x, self._shape[0], out, len(self.experts)), self._dispatcher.room
-        memories = self._memories()
-        held = {source: memories[room.me][part] for source, part in self._held.items()}
+        rows, shared = self._checked("x", x, self._shape[0], out, len(self.experts), out)
+        room, plan, inputs = self._dispatcher.room, self._plan, self._memory(len(self.experts), out)
+        if shared:
+            alone, memories = len(self.sent) == 1, self._memories(self._dispatcher.inputs)
+            parts = ((memories[member], its) for member, its in plan.by_member.items())
+            spread_rows(rows if alone else self._bring(rows), *parts)
+            self._dispatcher.inputs.meet()
+        else:
+            self._bring(rows)
+            room.meet()
+            for memory, its in zip(self._memories(room), plan.by_holder, strict=True):
+                spread_rows(memory[: len(its.terms)], (inputs, its))
+        return _like(x, inputs)
+
+    def _bring(self, rows: NDArray) -> NDArray:
+        """Send tokens to the nodes of their experts; returns those that lie with this rank, in its room."""
+        room = self._dispatcher.room
+        memory = self._memories(room)[room.me][: self._count]
+        held = {source: memory[part] for source, part in self._held.items()}
         leaving = {peer: self._dispatched()[part] for peer, part in self._back.items() if peer != self._me}
         for peer, copies in leaving.items():
             np.take(rows, self.sent[peer], axis=0, out=copies, mode="clip")
         with exchanging(self._dispatcher.transport, leaving, held, self._dispatcher.tag):
             np.take(rows, self.sent[self._me], axis=0, out=held[self._me], mode="clip")
-        room.meet()
-        inputs = self._memory(len(self.experts), out)
-        for start, member, its in self._plan.reads:
-            np.take(memories[member], its, axis=0, out=inputs[start : start + len(its)], mode="clip")
-        return _like(x, inputs)
+        return memory
 
     def combine(self, outputs: Array, weighted: bool = True, out: NDArray | None = None) -> Array:
         """Bring what experts made of tokens back, and add it up.
@@ -216,18 +253,34 @@ class Batch:
         Raises:
             AgreedError: as `dispatch`.
         """
-        rows = self._rows("outputs", outputs, len(self.experts), out, self._shape[0])
-        room, plan = self._dispatcher.room, self._plan
-        memories = self._memories()
-        for member, first, its in plan.given:
-            sum_rows(memories[member][first : first + len(its.terms)], (rows, _weighted(its, weighted)))
-        room.meet()
+        rows, shared = self._checked("outputs", outputs, len(self.experts), out, self._shape[0], outputs)
         found, alone = self._memory(self._shape[0], out), len(self.sent) == 1  # on this node
-        totals = found if alone else self._dispatcher.totals.first(len(plan.own.terms))
-        sum_rows(totals, (rows, _weighted(plan.own, weighted)), (memories[room.me], plan.copies.sums))
+        totals = found if alone else self._dispatcher.totals.first(self._count)
+        if shared:
+            self._sum_in_place(totals, weighted)
+        else:
+            self._sum_partials(totals, rows, weighted)
         if not alone:
             self._bring_back(totals, found)
         return _like(outputs, found)
+
+    def _sum_in_place(self, totals: NDArray, weighted: bool) -> None:
+        """Add up what the node's experts made of the tokens that lie with this rank, where it lies."""
+        room = self._dispatcher.inputs
+        memories = self._memories(room)
+        room.meet()
+        sum_rows(totals, *((memories[each], _weighted(its, weighted)) for each, its in self._plan.by_member.items()))
+        room.meet()  # after which each may write to its memory again
+
+    def _sum_partials(self, totals: NDArray, rows: NDArray, weighted: bool) -> None:
+        """The same where ranks cannot read each other's outputs: each adds up its own, for the others to read."""
+        room, plan = self._dispatcher.room, self._plan
+        memories = self._memories(room)
+        for holder, first, its in plan.given:
+            sum_rows(memories[holder][first : first + len(its.terms)], (rows, _weighted(its, weighted)))
+        room.meet()
+        own = rows, _weighted(plan.by_holder[room.me], weighted)
+        sum_rows(totals, own, *((memories[room.me], its) for its in plan.taken))
 
     def _bring_back(self, totals: NDArray, found: NDArray) -> None:
         """Add up what there is of this rank's tokens on all nodes."""
@@ -250,10 +303,10 @@ class Batch:
         room, plan, top_k, mine = self._dispatcher.room, self._plan, self._shape[1], _on_host(slopes)
         fits = mine.shape == self.experts.shape
         self._dispatcher.agree(None if fits else f"slopes must be {[*self.experts.shape]}, not {[*mine.shape]}")
-        found = np.zeros(plan.tokens * top_k, np.float32)
+        found = np.zeros(plan.ends[-1] * top_k, np.float32)
         for choices, its in room.node.exchange((plan.choices, mine), "say how much weights matter"):
             found[choices] = its
-        held = found.reshape(-1, top_k)[plan.mine]
+        held = found.reshape(-1, top_k)[plan.ends[room.me] :]
         leaving = {source: held[part] for source, part in self._held.items()}
         coming = {peer: np.empty((len(its), top_k), np.float32) for peer, its in self.sent.items()}
         with exchanging(self._dispatcher.transport, leaving, coming, self._dispatcher.tag):
@@ -263,8 +316,14 @@ class Batch:
             total[its] += coming[peer]  # zeros but for the choices of that node
         return _like(slopes, total)
 
-    def _rows(self, name: str, array: Array, count: int, out: NDArray | None, most: int) -> NDArray:
-        """Collective: an array of the caller's, in host memory, if it and `out` fit on all ranks."""
+    def _checked(
+        self, name: str, array: Array, count: int, out: NDArray | None, most: int, of_experts: Array
+    ) -> tuple[NDArray, bool]:
+        """Collective: see that an array of `count` rows, and `out` of `most` or more, fit on all ranks.
+
+        Returns:
+            The array in host memory, and whether `of_experts` is the memory of `shared` on all ranks.
+        """
         width, dtype = self._dispatcher.width, self._dispatcher.dtype
         wrong = self._lacking or problem_with(name, array, writable=False)
         rows = np.empty(0) if wrong else _on_host(array)
@@ -274,14 +333,12 @@ class Batch:
             wrong = problem_with("out", out, writable=True)
             if not wrong and (len(out) < most or out.shape[1:] != (width,) or out.dtype != dtype):
                 wrong = f"out must be {dtype}{[most, width]} or have more rows, not {out.dtype}{list(out.shape)}"
-        self._dispatcher.agree(wrong)
-        return rows
+        return rows, self._dispatcher.agree(wrong, shared=self._dispatcher.inputs.begins(of_experts))
 
-    def _memories(self) -> list[NDArray]:
-        """The room of each rank of the node, as rows."""
+    def _memories(self, room: Room) -> list[NDArray]:
+        """What each rank of the node has of a room, as rows."""
         width, dtype = self._dispatcher.width, self._dispatcher.dtype
-        nbytes = self._plan.rows * width * dtype.itemsize
-        return [part[:nbytes].view(dtype).reshape(-1, width) for part in self._dispatcher.room.parts]
+        return [np.ndarray((part.size // (width * dtype.itemsize), width), dtype, part) for part in room.parts]
 
     def _memory(self, rows: int, out: NDArray | None) -> NDArray:
         """So many rows of what the caller gave, or of new memory."""

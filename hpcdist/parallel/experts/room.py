@@ -50,7 +50,8 @@ class Room:
         if nbytes <= self._own.nbytes:
             return None
         nbytes += nbytes // 4  # the next micro-batch may need a little more
-        self._own, self.parts = np.empty(0, np.uint8), []  # so that it can be given back
+        self._own = np.empty(0, np.uint8)  # so that it can be given back
+        self.parts = [self._own] * self.node.size
         if self.node.size == 1:
             self._own = np.empty(nbytes, np.uint8)
             self.parts = [self._own]
@@ -61,6 +62,10 @@ class Room:
             return str(error)
         self.parts = views(self.node, self._own, range(self.node.size))
         return None
+
+    def begins(self, array: object) -> bool:
+        """Whether an array begins where this rank's memory does."""
+        return isinstance(array, np.ndarray) and array.ctypes.data == self._own.ctypes.data
 
     def meet(self) -> None:
         """Collective on the node: wait until all are here, and see what they have written."""
