@@ -205,7 +205,8 @@ class _Lowering:
         for source, place in places.items():
             m = first_of[source]
             self._work(Kind.COPY, step, m, Place(HERE, place), [self._source(step, m)], m.row.dst)
-        for m in sent:
+        # Each begins with its neighbour: if all began with rank 0, its link would be full and the others idle.
+        for m in sorted(sent, key=lambda m: (m.row.dst - self.rank) % self.schedule.size):
             copied = places.get((m.src_start, m.count))
             self._send(step, m, self._source(step, m).start if copied is None else copied)
 
