@@ -67,7 +67,7 @@ class Merge:
         ahead: Updates that a worker may be ahead of the slowest one, before it must wait for that; -1 for any.
         by: Weights are as the `samples` of an update, or as its `tempo`, which is samples times samples per step.
         of: The weights of all who are `present` add up to 1; or those of all `living` would, if all had come.
-        fade: Whether an update counts in inverse proportion to the versions that it is behind.
+        fade: Whether an update counts at most in inverse proportion to the versions that it is behind.
     """
 
     quorum: float = 1.0
@@ -123,7 +123,7 @@ class Merge:
         """How much each counts."""
         sizes = [each.samples * (each.samples / each.steps if self.by == TEMPO else 1.0) for each in fresh]
         whole = sum(sizes)
-        if self.of == LIVING:  # as if the others had come, and were like these
-            whole *= max(1.0, len(known.living) / len(fresh))
-        behind = [max(1, known.version - each.version) if self.fade else 1 for each in fresh]
-        return {each: size / whole / age for each, size, age in zip(fresh, sizes, behind, strict=True)}
+        # as if the others had come, and were like these
+        least = max(1.0, len(known.living) / len(fresh)) if self.of == LIVING else 1.0
+        divisors = [max(least, known.version - each.version) if self.fade else least for each in fresh]
+        return {each: size / whole / by for each, size, by in zip(fresh, sizes, divisors, strict=True)}

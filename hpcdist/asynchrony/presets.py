@@ -19,6 +19,7 @@ class Rules(Merge):
     Attributes:
         sends: `gradients`, along which servers step; or `changes` of the parameters after steps of the worker's own.
         steps: Of a worker, between two updates of a part.
+        inner: Learning rate of these steps, as a part of the run's.
         outer: Optimizer that steps along merged changes.
         rate: Its learning rate.
         momentum: What it keeps of its velocity.
@@ -32,6 +33,7 @@ class Rules(Merge):
 
     sends: str = GRADIENTS
     steps: int = 1
+    inner: float = 1.0
     outer: str = "sgd"
     rate: float = 1.0
     momentum: float = 0.0
@@ -49,7 +51,7 @@ class Rules(Merge):
         """What cannot be, in words."""
         least: dict[str, float] = {"grace": 0, "deviations": 0, "patience": 0.001, "staleness": -1, "ahead": -1}
         least |= {"quorum": 0, "steps": 1, "rate": 0, "momentum": 0, "fragments": 1, "overlap": -1, "mix": 0}
-        least |= {"clients": 0, "round": 0, "skew": 0.001}
+        least |= {"clients": 0, "round": 0, "skew": 0.001, "inner": 0}
         most = {"quorum": 1, "momentum": 0.999999, "mix": 0.999999, "overlap": self.steps, "fragments": self.steps}
         most["round"] = self.clients
         chosen = {"sends": (GRADIENTS, CHANGES), "by": (SAMPLES, TEMPO), "of": (PRESENT, LIVING), "outer": OUTER}
@@ -65,19 +67,20 @@ class Rules(Merge):
         return found
 
 
-# A. Douillard et al., "DiLoCo", 2023, have a momentum of 0.9 for hundreds of merges; 0.6 suits runs of some dozens.
-DILOCO = Rules(sends=CHANGES, steps=20, outer="nesterov", rate=0.7, momentum=0.6)
+# A. Douillard et al., "DiLoCo", 2023, have a momentum of 0.9 for hundreds of merges; 0.8 suits shorter runs, too. It
+# makes steps five times as long, so workers take short ones: at the full rate they drift apart, which cost 4 points.
+DILOCO = Rules(sends=CHANGES, steps=12, inner=0.3, outer="nesterov", rate=0.9, momentum=0.8)
 PRESETS = {
     "synchronous": Rules(),
     "backup-workers": Rules(quorum=0.66, staleness=0),
     "server": Rules(quorum=0.0, of=LIVING),
     "ssp": Rules(quorum=0.0, of=LIVING, ahead=3),
-    "staleness-aware": Rules(quorum=0.0, fade=True),
-    "local-sgd": Rules(sends=CHANGES, steps=10),
+    "staleness-aware": Rules(quorum=0.0, of=LIVING, fade=True),
+    "local-sgd": Rules(sends=CHANGES, steps=4),
     "diloco": DILOCO,
-    "streaming-diloco": replace(DILOCO, fragments=4, overlap=3, mix=0.5, rate=0.4),
+    "streaming-diloco": replace(DILOCO, fragments=4, overlap=1),
     "decoupled-diloco": replace(DILOCO, quorum=0.5, deviations=3.0, by=TEMPO, of=LIVING, overlap=-1),
-    "fedavg": Rules(sends=CHANGES, steps=20, clients=16, round=8),
+    "fedavg": Rules(sends=CHANGES, steps=5, clients=16, round=8),
 }
 
 
@@ -125,5 +128,5 @@ def _text(value: Any) -> str:
 def _said(rules: Rules) -> list[tuple[str, Any]]:
     """The settings that have an effect."""
     without = {name for name in ("clients", "round", "skew") if not rules.clients}
-    without |= {"outer", "rate", "momentum", "mix"} if rules.sends == GRADIENTS else set()
+    without |= {"inner", "outer", "rate", "momentum", "mix"} if rules.sends == GRADIENTS else set()
     return [(name, value) for name, value in asdict(rules).items() if name not in without]

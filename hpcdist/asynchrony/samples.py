@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Protocol
 
@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from hpcdist.data.sampler import Sampler, part, permutation
 
 Indices = NDArray[np.int64]
-APART = 1_000_003  # between the seeds of two workers
+APART = 1_000_003  # between the seeds of two orders
 
 
 class Samples(Protocol):
@@ -24,7 +24,9 @@ class Samples(Protocol):
 
 @dataclass(frozen=True)
 class Everything:
-    """All workers go through all samples, each in an order of its own.
+    """Workers share out each batch of one order, as ranks that step together do: an epoch has no sample twice.
+
+    Newcomers count their steps from 0, and have another order than those whose places they take.
 
     Attributes:
         sampler: Of the training set.
@@ -38,9 +40,10 @@ class Everything:
 
     def of(self, worker: int, step: int) -> Indices:
         """See `Samples`."""
-        whole, size = self.sampler, share(self.batch, self.workers, worker)
-        own = Sampler(whole.count, whole.seed + APART * (worker + 1), whole.block, whole.window)
-        return own.indices(step * size, size)
+        generation, place = divmod(worker, self.workers)
+        order = replace(self.sampler, seed=self.sampler.seed + APART * generation)
+        mine = part(self.batch, place, self.workers)
+        return order.indices(step * self.batch + mine.start, mine.stop - mine.start)
 
 
 @dataclass(frozen=True)

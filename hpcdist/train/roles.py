@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
@@ -185,6 +185,7 @@ class Making:
             decay = {"weight_decay": config.weight_decay, **config.momentum_of_optimizer()}
             optimizer = self._optimizer(config.optimizer, own, **decay)
             policy = config.policy_for(self.data.sizes["train"])
+            policy = replace(policy, rate=policy.rate * config.waits.inner)
             learner = LocalSteps(self.model, data, samples, optimizer, policy, self.delays)
             return Worker(number, learner, config.waits, owners, self.send, config.batch, config.codec, self.record)
 

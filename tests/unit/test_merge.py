@@ -87,6 +87,12 @@ def test_what_is_stale_counts_less():
     assert merged(Merge(quorum=0, fade=True), about) == {0: 0.5 / 3, 1: 0.5}
 
 
+@pytest.mark.parametrize(("behind", "weight"), [(0, 1 / 4), (4, 1 / 4), (9, 1 / 9)])
+def test_what_is_fresh_counts_no_more_than_one_of_all_who_live(behind, weight):
+    about = Known([update(0, version=9 - behind)], dict.fromkeys(range(4), 0.0), 9)
+    assert merged(rules_of("staleness-aware"), about) == {0: weight}
+
+
 def test_who_is_too_far_ahead_waits_for_the_slowest():
     rules = Merge(ahead=3)
     assert [rules.goes_on(clock, {0: 4, 1: clock}) for clock in (4, 7, 8)] == [True, True, False]
@@ -110,7 +116,7 @@ def test_presets_say_all_their_rules_and_take_them_back():
         ("outer=adam", "outer must be one of sgd, momentum, nesterov"),
         ("fade=1", "fade must be true or false, not '1'"),
         ("sends=gradients", "steps must be 1 where sends is gradients"),
-        ("fragments=21", "fragments must be at most 20"),
+        ("fragments=13", "fragments must be at most 12"),
     ],
 )
 def test_rules_that_cannot_be_are_refused_in_words(changes, said):

@@ -14,15 +14,13 @@ from hpcdist.optim.sgd import Momentum
 
 
 @pytest.mark.parametrize("workers", [1, 3, 7])
-def test_workers_share_a_batch_and_each_goes_through_all_samples(workers):
-    samples = Everything(Sampler(101, seed=4), 20, workers)
-    sizes = [len(samples.of(worker, 0)) for worker in range(workers)]
-    assert sum(sizes) == 20
-    for worker in (0, workers - 1, workers + 1):
-        steps = [samples.of(worker, step) for step in range(101 // sizes[worker % workers])]
-        taken = np.concatenate(steps)
-        assert len({*taken.tolist()}) == len(taken) >= 101 - sizes[worker % workers]
-    assert workers == 1 or not np.array_equal(samples.of(0, 0), samples.of(workers, 0))
+def test_workers_share_a_batch_and_together_go_through_all_samples(workers):
+    samples = Everything(Sampler(100, seed=4), 20, workers)
+    for first, epoch in ((0, 0), (0, 1), (workers, 0)):
+        steps = [[samples.of(first + each, 5 * epoch + step) for each in range(workers)] for step in range(5)]
+        assert [sum(map(len, step)) for step in steps] == [20] * 5
+        assert sorted(np.concatenate([each for step in steps for each in step])) == [*range(100)]
+    assert not np.array_equal(samples.of(0, 0), samples.of(workers, 0))
 
 
 @pytest.mark.parametrize(("clients", "skew"), [(1, 0.3), (8, 0.01), (8, 0.3), (8, 1e4), (100, 0.05)])

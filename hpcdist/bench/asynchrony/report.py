@@ -22,11 +22,7 @@ BOTH = "a slow host, and others that die again and again"
 CASES = {"alone": ALONE, "slow": SLOW, "killed": KILLED, "both": BOTH}
 BATCH, TRAIN = 64, 20_000  # samples of a step of all workers, and of the task
 PLAIN = "synchronous"
-RATE = 0.05  # of the steps of workers whose changes a server's momentum makes larger
-WAYS: dict[str, dict[str, Any]] = {
-    name: {"preset": name, **({"learning_rate": RATE} if rules.outer == "nesterov" else {})}
-    for name, rules in PRESETS.items()
-}
+WAYS: dict[str, dict[str, Any]] = {name: {"preset": name} for name in PRESETS}
 WAYS |= {  # local steps that send little
     "diloco-100": {**WAYS["diloco"], "rules": "steps=100"},
     "diloco-100-2bit": {**WAYS["diloco"], "rules": "steps=100", "codec": "levels:4"},
@@ -38,8 +34,7 @@ machine do not set the pace. A host that dies is replaced after as long a time a
 the samples that were merged, as a part of those that hosts could have computed while they were alive, each at its
 speed. "Time": until the test accuracy is within one point of what {PLAIN} has at its end undisturbed; and beside it,
 that over the time of the same preset undisturbed. Bytes are those of all messages for each sample that was merged,
-beside those of {PLAIN}; with deaths, of the ranks that were left. Where servers have a momentum, workers learn at a
-rate of {RATE}, else at 0.1.
+beside those of {PLAIN}; with deaths, of the ranks that were left.
 """
 
 
