@@ -14,6 +14,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from threading import Condition
 from typing import Any
 
 from mpi4py import MPI
@@ -29,6 +30,7 @@ from hpcdist.util import watchdog
 from hpcdist.util.patience import wait_until
 
 Watch = Callable[[Plan, bool], object]  # called with a plan, and whether it ends
+FAILED = 0.05  # seconds after which a caller sees that the progress thread has ended a run with an error
 
 
 class Reducer:
@@ -158,7 +160,10 @@ class Reducer:
         place, gathers, sharing = len(self.buckets) - self._of[name], self._gathers, self._sharing
         if gathers.running:
             with watchdog.waiting(gathers.describe):
-                wait_until(lambda: gathers.complete >= place or (not sharing.left and sharing.test()))
+                with gathers.advanced:  # asleep while the thread looks: two that look would take twice the cores' time
+                    while gathers.complete < place and sharing.left:
+                        gathers.advanced.wait(FAILED)
+                wait_until(lambda: gathers.complete >= place or sharing.test())
 
     def settle(self) -> None:
         """Block until all parameters are."""
@@ -194,11 +199,12 @@ class _InTurn:
 
     Attributes:
         complete: How many are.
+        advanced: Notified when there are more.
     """
 
     def __init__(self, plans: Sequence[Plan], watch: Watch) -> None:
         self.plans, self._watch = plans, watch
-        self.complete = len(plans)
+        self.complete, self.advanced = len(plans), Condition()
 
     @property
     def running(self) -> bool:
@@ -219,6 +225,8 @@ class _InTurn:
             self._watch(self.plans[self.complete], True)
             self.complete += 1
             self._begin()
+            with self.advanced:
+                self.advanced.notify()
         return not self.running
 
     def wait(self) -> None:
