@@ -266,7 +266,7 @@ def pytest_runtest_logstart(nodeid: str) -> None:
 
 
 class Reach:
-    """Folders, file, line -> the tests that reach it, found out in a run of `make test` under coverage of some files."""
+    """Folders, file, line -> the tests that reach it, from a run of all tests under coverage of some files."""
 
     def __init__(self, clone: Clone, folder: Path, files: list[str]):
         self._tests: dict[tuple[tuple[str, ...], str, int], set[str]] = defaultdict(set)

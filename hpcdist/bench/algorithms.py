@@ -22,7 +22,6 @@ from hpcdist.bench.rounds import Asked, Rounds
 from hpcdist.bench.start import place_of
 from hpcdist.bench.task import AUTO, LIBRARY, NAMES, RAW, Link, Samples, Task
 from hpcdist.cluster import plan
-from hpcdist.cluster.command import RATE
 from hpcdist.cluster.plan import Network
 from hpcdist.util.parameters import Listed
 
@@ -105,8 +104,7 @@ command = beside.verb(
     options.numbers("--ranks", "2", "Numbers of ranks on this machine; 0 for none.", none=True),
     options.numbers("--hosts", "0", "Virtual, on Open MPI alone; 0 for none.", none=True),
     options.rates("200mbit,1gbit"),
-    click.option("--racks", type=click.IntRange(min=1), default=1, show_default=True, help="Spread hosts over racks."),
-    click.option("--rack-rate", type=RATE, help="Of the link from each rack, where there are several."),
+    options.RACKS,
     options.rounds(11, "Of a size; on hosts fewer of those that take more than their part of the time."),
     options.seconds(SECONDS, "Seconds, about so many for each number of ranks or hosts."),
     options.NAME,

@@ -103,6 +103,10 @@ TORCH = click.option(
     show_default=True,
     help="A Python that has torch.",
 )
+RACKS = options(
+    click.option("--racks", type=click.IntRange(min=1), default=1, show_default=True, help="Spread hosts over racks."),
+    click.option("--rack-rate", type=RATE, help="Of the link from each rack, where there are several."),
+)
 NAME = click.option(
     "--name", default="bench", show_default=True, help="Name of the virtual cluster, which is made and ended."
 )

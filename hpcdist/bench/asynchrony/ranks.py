@@ -10,6 +10,7 @@ from pathlib import Path
 from mpi4py import MPI
 
 from hpcdist.asynchrony.local_steps import Delays
+from hpcdist.bench.timed import Device
 from hpcdist.errors import AgreedError
 from hpcdist.mpi.world import world
 from hpcdist.train import asynchronous
@@ -24,11 +25,11 @@ class Timed(Delays):
     """
 
     def __init__(self, each: float, late: float) -> None:
-        self._each, self._late = each, late
+        self._each, self._late, self._device = each, late, Device()
 
     def step(self, seconds: float) -> None:
         """Sleep for the rest of it."""
-        time.sleep(max(0.0, self._each - seconds))
+        self._device.compute(self._each - seconds)
 
     def join(self) -> None:
         """Sleep."""

@@ -15,6 +15,7 @@ from hpcdist.bench.findings import Findings
 from hpcdist.bench.gradients.report import APART, BACKWARD, BUCKETS, COMPUTES, SLEEPS, SPLIT, Found, Part, least
 from hpcdist.bench.overlap.ranks import Work
 from hpcdist.bench.sampling import rounds, together
+from hpcdist.bench.timed import Device
 from hpcdist.gradients.buckets import buckets_of
 from hpcdist.gradients.reducer import Reducer
 from hpcdist.optim.layers import layers_of
@@ -126,7 +127,7 @@ def work(found: Findings[Part], nbytes: int, bucket_bytes: int, rounds: int, sec
     """All models and lengths."""
     with threadpool_limits(1, "blas"):
         steps = Steps(found.comm, nbytes, bucket_bytes)
-        models: dict[str, Compute] = {SLEEPS: time.sleep, COMPUTES: products(found.comm)}
+        models: dict[str, Compute] = {SLEEPS: Device().compute, COMPUTES: products(found.comm)}
         each = seconds / len(models) / len(BACKWARD)
         for model, compute in models.items():
             for ratio in BACKWARD:

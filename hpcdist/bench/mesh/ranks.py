@@ -2,22 +2,31 @@
 
 from __future__ import annotations
 
+import math
 import time
 from functools import partial
+from typing import Any
 
+import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 
 from hpcdist.bench import findings
 from hpcdist.bench.findings import Findings
-from hpcdist.bench.mesh.report import Found, Part
+from hpcdist.bench.mesh.report import BLOCKS, PLACED, Found, Part
 from hpcdist.bench.sampling import together
+from hpcdist.bench.timed import Device
+from hpcdist.cluster import plan
+from hpcdist.cluster.topology import topology_of
 from hpcdist.data.dataset import Dataset
+from hpcdist.mpi.world import sleeping_barrier
 from hpcdist.parallel.mesh import Mesh
 from hpcdist.parallel.pipeline.order import Cell, text_of
 from hpcdist.parallel.pipeline.play import Costs, play
 from hpcdist.parallel.pipeline.stage import Stage
+from hpcdist.parallel.traffic import traffic
+from hpcdist.simulate.placement import place
 from hpcdist.train import resume
 from hpcdist.train.config import MOE, Config
 from hpcdist.train.mesh_trainer import MeshTrainer
@@ -26,15 +35,17 @@ from hpcdist.train.setup import open_data, order_of
 from hpcdist.train.trainer import Trainer
 from hpcdist.util.sampling import Spread
 
+SAMPLES = 4  # of a rank, in a micro-batch
+
 
 class Timed:
     """A stage whose passes take so long at least, as if a device computed them."""
 
-    def __init__(self, stage: Stage, seconds: float) -> None:
-        self.stage, self.seconds = stage, seconds
+    def __init__(self, stage: Stage, device: Device, seconds: float) -> None:
+        self.stage, self.device, self.seconds = stage, device, seconds
 
     def _pass(self, began: float) -> None:
-        time.sleep(max(0.0, began + self.seconds - time.perf_counter()))
+        self.device.compute(began + self.seconds - time.perf_counter())
 
     def forward(self, number: int, x: NDArray) -> NDArray:
         """See `pipeline.stage.Stage`."""
@@ -65,41 +76,63 @@ def work(
     found: Findings[Part],
     stages: int,
     sharers: int,
+    experts: int,
     schedule: str,
     micro_batches: int,
     milliseconds: float,
     steps: int,
+    links: dict[str, Any],
 ) -> None:
-    """Steps of one mesh."""
+    """Steps of one mesh; on racks also with its ranks where `hpcdist place` would have them."""
     comm, seconds = found.comm, milliseconds / 1e3
-    samples = 4 * micro_batches * comm.size // stages  # 4 in each part of a rank
-    config = Config(
-        model=MOE, pp=stages, ep=sharers, schedule=schedule, accumulate=micro_batches, batch=samples, epochs=99
-    )
-    mesh, order = Mesh.of(comm.size, comm.rank, stages, sharers), order_of(config)
+    samples = SAMPLES * micro_batches * comm.size // stages
+    shared: dict[str, Any] = {"pp": stages, "ep": sharers, "experts": experts, "schedule": schedule}
+    config = Config(model=MOE, accumulate=micro_batches, batch=samples, epochs=99, **shared)
+    with open_data(comm, config) as data, threadpool_limits(1, "blas"):
+        orders = {BLOCKS: [*range(comm.size)]}
+        if links["racks"] > 1:
+            orders[PLACED] = _placed(config, data, plan.network(comm.size, **links))
+        for name, hosts in orders.items():
+            ranks: Any = comm.Split(0, hosts.index(comm.rank))
+            found.part.rows.append(_measure(ranks, config, data, seconds, steps, name))
+            ranks.Free()
+            found.write()
+
+
+def _placed(config: Config, data: Dataset, network: plan.Network) -> list[int]:
+    """The host of each rank, by the bytes that ranks will send."""
+    model = model_for(config, data.sample_shape, data.classes)
+    gradients = 4 * model.size / (config.pp * config.ep)
+    activations = 4 * SAMPLES * config.parts * math.prod(model.shapes["positions"])
+    model.close()
+    sent = traffic(len(network.hosts), config.pp, config.ep, gradients, activations, config.top_k * activations)
+    return place(np.sum([*sent.values()], axis=0), topology_of(network).distances()).tolist()
+
+
+def _measure(comm: MPI.Intracomm, config: Config, data: Dataset, seconds: float, steps: int, placement: str) -> Found:
+    """Take steps whose passes last so many seconds. Collective."""
+    mesh, order = Mesh.of(comm.size, comm.rank, config.pp, config.ep), order_of(config)
     times, losses, spans = list[float](), list[float](), list[tuple[int, str, float, float]]()
 
     def watch(cell: Cell, began: float) -> None:
         spans.append((comm.rank, text_of(cell), began - zero, time.perf_counter() - zero))
 
-    with open_data(comm, config) as data, threadpool_limits(1, "blas"):
-        trainer = MeshTrainer(comm, config, data, resume.execution(config, comm.size, 1, None), mesh, order)
-        pipeline = trainer.pipeline
-        share = stages / order.depth
-        pipeline.stages = {number: Timed(stage, seconds * share) for number, stage in pipeline.stages.items()}
-        pipeline.watch = watch
-        for _ in range(steps):
-            spans.clear()
-            comm.Barrier()
-            zero = time.perf_counter()
-            times.append(together(comm, partial(_step, trainer, losses)))
-        trainer.close()
-        different = comm.bcast(_different(config, data, losses) if comm.rank == 0 else None)
+    trainer = MeshTrainer(comm, config, data, resume.execution(config, comm.size, 1, None), mesh, order)
+    pipeline, share, device = trainer.pipeline, config.pp / order.depth, Device()
+    pipeline.stages = {number: Timed(stage, device, seconds * share) for number, stage in pipeline.stages.items()}
+    pipeline.watch = watch
+    for _ in range(steps):
+        spans.clear()
+        comm.Barrier()
+        zero = time.perf_counter()
+        times.append(together(comm, partial(_step, trainer, losses)))
+    trainer.close()
+    different = _different(config, data, losses) if comm.rank == 0 else None
+    sleeping_barrier(comm)
     everywhere = sorted(span for each in comm.allgather(spans) for span in each)
     foreseen = play(order, Costs(seconds, seconds, seconds)).seconds
-    shape = mesh.copies, stages, sharers, schedule, micro_batches
-    found.part.rows.append(Found(*shape, seconds, foreseen, Spread.of(times[1:] or times), different, everywhere))
-    found.write()
+    shape = mesh.copies, config.pp, config.ep, config.schedule, config.parts
+    return Found(*shape, seconds, foreseen, Spread.of(times[1:] or times), comm.bcast(different), everywhere, placement)
 
 
 def _step(trainer: Trainer, losses: list[float]) -> None:

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from pathlib import Path
+from typing import Any
 
 import click
 
 from hpcdist.bench import jobs, options, page, saved
-from hpcdist.bench.draft import Kind
+from hpcdist.bench.draft import Draft, Kind
 from hpcdist.parallel.mesh import Mesh
 from hpcdist.parallel.pipeline.order import Action, Cell, Order, cells_of
 from hpcdist.parallel.pipeline.play import Costs, Played, Span, play
 from hpcdist.parallel.pipeline.schedules import make
 from hpcdist.util.sampling import Spread
+
+BLOCKS, PLACED = "in blocks", "by hpcdist place"  # how ranks lie on hosts
 
 EXPLANATION = """\
 A mixture of experts learns the digits. Ranks have copies of the model, stages of a pipeline, and experts of a stage.
@@ -37,6 +40,7 @@ class Found(saved.Row):
         seconds: Measured, on the slowest rank.
         different: The largest relative difference of a loss from that of one rank.
         spans: Of the last step: (rank, cell, start, end).
+        placement: BLOCKS or PLACED.
     """
 
     copies: int
@@ -49,6 +53,7 @@ class Found(saved.Row):
     seconds: Spread
     different: float
     spans: list[tuple[int, str, float, float]]
+    placement: str = BLOCKS
 
     def problems(self) -> list[str]:
         """Losses that are no longer the same to rounding."""
@@ -60,6 +65,7 @@ HEAD = (
     "copies x stages x sharers",
     "schedule",
     "micro-batches",
+    "ranks",
     "foreseen",
     "measured",
     "over foreseen",
@@ -72,7 +78,7 @@ def _lines(part: Part) -> Iterator[list[str]]:
         shape = f"{row.copies} x {row.stages} x {row.sharers}"
         times = f"{1e3 * row.foreseen:.4g} ms", f"{page.milliseconds(row.seconds)} ms"
         over = f"{row.seconds.median / row.foreseen:.3f}"
-        yield [shape, row.schedule, str(row.micro_batches), *times, over, f"{row.different:.1g}"]
+        yield [shape, row.schedule, str(row.micro_batches), row.placement, *times, over, f"{row.different:.1g}"]
 
 
 def text(report: saved.Report[Part], figures: Mapping[str, str]) -> str:
@@ -80,7 +86,12 @@ def text(report: saved.Report[Part], figures: Mapping[str, str]) -> str:
     body = [EXPLANATION]
     for name, part in report.parts.items():
         body += [f"## {name}", "", *page.rows(HEAD, _lines(part))]
-        body += [line for file in sorted(figures) if file.startswith(_slug(name)) for line in _picture(file, figures)]
+        body += [
+            line
+            for file in sorted(figures)
+            if file.rsplit("-", 2)[0] == _slug(name)
+            for line in _picture(file, figures)
+        ]
     return page.page("Models that ranks share out", report, body, "")
 
 
@@ -132,15 +143,24 @@ def moved(cell: Cell, line: int, order: Order) -> Cell:
 
 KIND = Kind("mesh", "mesh", Part, text, draw)
 
-command = jobs.verb(
+
+def _measure(draft: Draft[Part], ranks: tuple[int, ...], hosts: tuple[int, ...], name: str, **asked: Any) -> None:
+    links = {each: asked.pop(each) for each in ("rate", "racks", "rack_rate")}
+    jobs.everywhere(draft, "hpcdist.bench.mesh.ranks", {**asked, "links": links}, ranks, hosts, name=name, **links)
+
+
+command = options.verb(
     KIND,
-    "hpcdist.bench.mesh.ranks",
-    "Training steps for which ranks share out the model in all ways at once.",
+    KIND.name,
+    "Training steps for which ranks share out the model in all ways at once; on racks also as hpcdist place has them.",
+    _measure,
     options.numbers("--ranks", "0", "Numbers of ranks on this machine; 0 for none.", none=True),
     options.numbers("--hosts", "8", "Numbers of virtual hosts, with a rank on each; 0 for none.", none=True),
     options.rate("1gbit"),
+    options.RACKS,
     click.option("--stages", type=click.IntRange(1), default=2, show_default=True, help="Of a pipeline."),
     click.option("--sharers", type=click.IntRange(1), default=2, show_default=True, help="Of the experts of a stage."),
+    click.option("--experts", type=click.IntRange(2), default=8, show_default=True, help="In each block."),
     click.option("--schedule", default="1f1b", show_default=True, help="Of the pipeline."),
     click.option("--micro-batches", type=click.IntRange(1), default=8, show_default=True, help="Parts of a batch."),
     click.option(

@@ -87,10 +87,10 @@ command = options.verb(
     _measure,
     options.numbers("--hosts", "4", "Virtual, with a rank on each."),
     options.rate("200mbit"),
-    click.option("--front-rate", type=RATE, default="100mbit", show_default=True, help="Of the second network."),
+    click.option("--front-rate", type=RATE, default="200mbit", show_default=True, help="Of the second network."),
     click.option("--nbytes", type=BYTES, default="1MiB", show_default=True, help="Of gradients."),
     click.option(
-        "--batch-bytes", type=BYTES, default="256KiB", show_default=True, help="Of a rank's samples in a step."
+        "--batch-bytes", type=BYTES, default="768KiB", show_default=True, help="Of a rank's samples in a step."
     ),
     click.option("--steps", type=click.IntRange(20), default=500, show_default=True, help="Of each kind."),
     options.NAME,

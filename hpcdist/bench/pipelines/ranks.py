@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from functools import partial
-from threading import Lock
 from typing import Any
 
 import numpy as np
@@ -17,6 +15,7 @@ from hpcdist.bench.findings import Findings
 from hpcdist.bench.pipelines.report import Found, Part
 from hpcdist.bench.sampling import rounds as in_rounds
 from hpcdist.bench.sampling import together
+from hpcdist.bench.timed import Device
 from hpcdist.parallel.pipeline.order import Order
 from hpcdist.parallel.pipeline.play import Costs, play
 from hpcdist.parallel.pipeline.run import Pipeline
@@ -24,25 +23,25 @@ from hpcdist.parallel.pipeline.schedules import NAMES, make
 from hpcdist.util.sampling import Spread
 
 LAYERS = 4  # of a stage, each of which computes and then waits for tokens
+WITH_EXPERTS = ("dualpipe", "dualpipev", "1f1b")  # those that pair passes, and one of those that hide nothing
 
 
 class Sleeper:
     """A stage whose passes take a given time, on a device that computes for one pass at a time.
 
     Args:
-        device: Held while it computes, by whichever stage of the rank.
+        device: Which all stages of the rank share.
         seconds: In which a pass computes.
         traffic: Seconds for which it waits for the tokens of its experts, but for the gradient by weights.
     """
 
-    def __init__(self, device: Lock, seconds: float, traffic: float) -> None:
+    def __init__(self, device: Device, seconds: float, traffic: float) -> None:
         self.device, self.seconds, self.traffic = device, seconds, traffic
 
     def _pass(self, traffic: float) -> None:
         for _ in range(LAYERS if traffic else 1):
-            with self.device:
-                time.sleep(self.seconds / (LAYERS if traffic else 1))
-            time.sleep(traffic / LAYERS)
+            self.device.compute(self.seconds / (LAYERS if traffic else 1))
+            self.device.wait(traffic / LAYERS)
 
     def forward(self, number: int, x: NDArray) -> NDArray:
         """See `pipeline.stage.Stage`."""
@@ -64,7 +63,7 @@ class Sleeper:
 
 def pipeline(comm: MPI.Intracomm, order: Order, seconds: float, traffic: float) -> Pipeline:
     """Of sleepers, whose passes through all stages of a rank compute, and wait for tokens, for so long."""
-    share, device = comm.size / order.depth, Lock()
+    share, device = comm.size / order.depth, Device()
     mine = [stage for stage, rank in order.rank_of.items() if rank == comm.rank]
     return Pipeline(comm, order, {stage: Sleeper(device, seconds * share, traffic * share) for stage in mine})
 
@@ -86,7 +85,8 @@ def measure(
             orders[name] = make(name, comm.size, micro_batches)
         except ValueError as error:
             found.part.missing.append(str(error))
-    waits = {f"{name} {share}": (name, share * seconds) for share in {0.0, traffic} for name in orders}
+    waits = {name: (name, 0.0) for name in orders}
+    waits |= {f"{name}, experts": (name, traffic * seconds) for name in WITH_EXPERTS if traffic and name in orders}
     runs = {case: pipeline(comm, orders[name], seconds, wait) for case, (name, wait) in waits.items()}
     calls = {
         case: partial(together, comm, partial(run, lambda number: x, lambda number, y: (0.0, y)))

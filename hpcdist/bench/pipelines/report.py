@@ -17,7 +17,8 @@ from hpcdist.util.sizes import BYTES
 EXPLANATION = """\
 Each rank sleeps as long as its passes take, so that many ranks can share few cores. "Foreseen" is the same schedule in
 virtual time, without messages; "waiting" the part of the time in which a rank does nothing. Activations are the most
-micro-batches of which a rank keeps those of all its layers. Medians over rounds, and the range of the middle 80 %.
+micro-batches of which a rank keeps those of all its layers. Medians over rounds, and the range of the middle 80 %. A
+whole backward pass sends its result before it turns to the weights, and in virtual time after, so it can be sooner.
 
 Where stages have experts, forward passes and gradients by the input also wait for tokens. "Exposed" is how much longer
 a batch takes for that, as a part of all that waiting. DualPipe's pairs compute for one pass while the other waits.
@@ -114,7 +115,7 @@ command = options.verb(
     options.numbers("--ranks", "4", "Numbers of ranks on this machine; 0 for none.", none=True),
     options.numbers("--hosts", "0", "Numbers of virtual hosts, with a rank on each; 0 for none.", none=True),
     options.rate("1gbit"),
-    options.numbers("--micro-batches", "16,48", "Parts of a batch."),
+    options.numbers("--micro-batches", "16,64", "Parts of a batch."),
     click.option(
         "--milliseconds",
         type=click.FloatRange(0.1, 1e4),

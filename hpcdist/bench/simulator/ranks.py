@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 from functools import partial
+from time import perf_counter
 
 import numpy as np
 from mpi4py import MPI
@@ -12,7 +13,7 @@ from mpi4py import MPI
 import hpcdist
 from hpcdist.bench import findings
 from hpcdist.bench.findings import Findings
-from hpcdist.bench.sampling import rounds, until
+from hpcdist.bench.sampling import rounds, slowest, until
 from hpcdist.bench.simulator.report import Found, Part
 from hpcdist.cluster import plan
 from hpcdist.cluster.topology import topology_of
@@ -23,16 +24,14 @@ from hpcdist.schedule.lower import lower
 from hpcdist.simulate.network import Network
 from hpcdist.simulate.topology import Topology
 from hpcdist.simulate.virtual_time import play
-from hpcdist.sweep.measure import sample
 from hpcdist.sweep.model import fit
 from hpcdist.transport.mpi import transport_of
 from hpcdist.util.sampling import Spread
 from hpcdist.util.sizes import format_bytes
 
 CALLS = 0.2  # seconds of calls in a row, about, ...
-MOST = 30  # ... and so many at most
+MOST = 16  # ... and so many at most
 LEAST = 3  # rounds
-RUNS = 3  # in virtual time, of which the first does not count, as links begin with nothing saved up
 
 
 def work(
@@ -53,14 +52,14 @@ def work(
     def measure(nbytes: int, left: int) -> list[Found]:
         array = np.zeros(nbytes // 4, np.float32)
         plans = {name: hpcdist.plan(comm, array, algorithm=name) for name in names}
-        times = rounds(
-            {name: partial(_call, comm, each) for name, each in plans.items()}, until(comm, LEAST, most, seconds / left)
-        )
+        calls = min(MOST, math.ceil(CALLS * rate / (16 * nbytes)))  # of which each sends about twice its bytes
+        cases = {name: partial(_measured, comm, each, calls) for name, each in plans.items()}
+        times = rounds(cases, until(comm, LEAST, most, seconds / left))
         rows = []
         for name, each in plans.items():
             if comm.rank == 0:
                 case = f"{name}, {format_bytes(nbytes)}"
-                rows.append(Found(case, _simulated(each, nbytes, topology), Spread.of(times[name])))
+                rows.append(Found(case, _simulated(each, nbytes, topology, calls), Spread.of(times[name])))
             each.close()
         sleeping_barrier(comm)
         return rows
@@ -68,20 +67,24 @@ def work(
     found.sizes(sizes, measure)
 
 
-def _call(comm: MPI.Intracomm, called: Plan) -> float:
-    """Seconds of a call, of several in a row, on the slowest rank. Collective."""
-    once = comm.allreduce(sample(comm, called, 1), MPI.MAX)
-    calls = min(MOST, math.ceil(CALLS / once))
-    return comm.allreduce(sample(comm, called, calls), MPI.MAX) if calls > 1 else once
+def _measured(comm: MPI.Intracomm, called: Plan, calls: int) -> float:
+    """Seconds of a call, from when all ranks have ended a first one until all have ended so many more. Collective."""
+    comm.Barrier()
+    called()  # which uses up what idle links have saved
+    first = perf_counter()  # virtual hosts share a clock
+    for _ in range(calls):
+        called()
+    first, last = slowest(comm, first, perf_counter())
+    return (last - first) / calls
 
 
-def _simulated(called: Plan, nbytes: int, topology: Topology) -> float:
-    """Seconds of a call, in virtual time, with the programs of all ranks."""
+def _simulated(called: Plan, nbytes: int, topology: Topology, calls: int) -> float:
+    """The same in virtual time, with the programs of all ranks."""
     schedule, segment = called.schedule, called.segment_nbytes // 4
     chunk_map = ChunkMap.near_equal(schedule, nbytes // 4)
     programs = [lower(schedule, rank, chunk_map, segment) for rank in range(schedule.size)]
-    first, all_ = (play(programs, Network(topology), runs=runs).seconds for runs in (1, RUNS))
-    return (all_ - first) / (RUNS - 1)
+    first, last = (play(programs, Network(topology), runs=runs).seconds for runs in (1, 1 + calls))
+    return (last - first) / calls
 
 
 if __name__ == "__main__":

@@ -17,7 +17,6 @@ from hpcdist import algorithms
 from hpcdist.algorithms.in_network import in_network, pieces_of
 from hpcdist.bench import jobs, options, page, saved
 from hpcdist.bench.draft import Draft, Kind
-from hpcdist.cluster.command import RATE
 from hpcdist.parallel.language_model import MODELS, LanguageModel
 from hpcdist.parallel.training_step import Split, TrainingStep
 from hpcdist.simulate import collective
@@ -34,7 +33,8 @@ Each table has what the simulator says, and beside it what was measured, what a 
 what others have published. An error is the difference over that.
 
 On hosts, the programs of all ranks are played, with prices that were fitted on the same hosts to messages of 8 B and
-1 MiB. Calls follow each other without a pause, and the slowest rank counts; medians over rounds.
+1 MiB. Calls follow each other without a pause, on hosts and in virtual time; the first of a row does not
+count. Medians over rounds.
 """
 
 
@@ -191,7 +191,15 @@ def _in_network(nbytes: int, latency: float) -> collective.Simulated:
 
 def _scale() -> Iterator[Found]:
     """A step on ever more GPUs: one copy of the model stands for all; on few GPUs it is held against all of them."""
-    for copies, ranks, sharers in ((4, 4, 16), (2, 8, 16), (4, 8, 32), (8, 16, 32), (16, 16, 64), (64, 16, 64)):
+    for copies, ranks, sharers in (
+        (2, 4, 8),
+        (4, 4, 16),
+        (2, 8, 16),
+        (4, 8, 32),
+        (8, 16, 32),
+        (16, 16, 64),
+        (64, 16, 64),
+    ):
         split = Split(copies, ranks, sharers)
         step, topology = TrainingStep(MODELS["deepseek-v3"], split, "dualpipe", 32), named("h800", split.size)
         whole = step.play(Network(topology), whole=True).seconds if split.size <= 256 else 0.0
@@ -266,8 +274,7 @@ command = options.verb(
     ),
     options.numbers("--hosts", "5,8,16", "Virtual, with a rank on each."),
     options.rate("200mbit"),
-    click.option("--racks", type=click.IntRange(min=1), default=1, show_default=True, help="Spread hosts over racks."),
-    click.option("--rack-rate", type=RATE, help="Of the link from each rack, where there are several."),
+    options.RACKS,
     click.option(
         "--rounds", "most", type=click.IntRange(3), default=9, show_default=True, help="At most, of each size."
     ),
