@@ -38,7 +38,6 @@ def everywhere(
     name: str = "",
     scratch: Path | None = None,
     peer: Peer = OURS,
-    here: Place | None = None,
     **network: Any,
 ) -> None:
     """A job, and a part, for each number of ranks of this machine, then of virtual hosts; under a launcher just one.
@@ -53,7 +52,6 @@ def everywhere(
         name: Of the cluster.
         scratch: Folder for what jobs write; by default where temporary files belong.
         peer: Whose Python the ranks run, if we start them.
-        here: This machine, if its ranks want more than usual.
         network: More of what `plan.network` wants to know.
     """
     launcher = started(os.environ)
@@ -63,7 +61,7 @@ def everywhere(
         return
     for count in filter(None, ranks):
         part = draft.start(f"{count} rank{'s' if count > 1 else ''}")
-        _job(draft, part, module, asked, scratch, peer, count, here or Here())
+        _job(draft, part, module, asked, scratch, peer, count, Here())
     for count in filter(None, hosts):
         laid_out = plan.network(count, rate, **network)
         part = draft.start(f"{count} hosts, {place_of(laid_out)}")

@@ -6,7 +6,7 @@ import os
 import socket
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Protocol
@@ -53,18 +53,15 @@ class Place(Protocol):
 
 
 class Here:
-    """This machine, with variables for its ranks."""
+    """This machine."""
 
     name = HERE
-
-    def __init__(self, variables: Mapping[str, str] | None = None) -> None:
-        self.variables = dict(variables or {})
 
     def ranks(self, peer: Peer, count: int, program: Sequence[str]) -> list[Process]:
         """By `hpcdist run` of that Python, which knows what its MPI wants."""
         crowded = count > len(os.sched_getaffinity(0))
         start = [str(peer.python), *CLI, "run", "-n", str(count), "--", str(peer.python), *program]
-        return [Process(start, self.variables | (CROWDED.get(peer.name, {}) if crowded else {}))]
+        return [Process(start, CROWDED.get(peer.name, {}) if crowded else {})]
 
     def gloo(self, peer: Peer, count: int, program: Sequence[str]) -> list[Process]:
         """Over the loopback, all that Gloo has inside a machine."""

@@ -249,9 +249,9 @@ def host_commands(plan: Network, host: Host) -> list[Command]:
     return [("ip", "link", "set", "lo", "up"), *links, ("sh", "-c", control)]
 
 
-def shape(device: str, rate: int) -> Command:
-    """Limit what leaves through `device` to `rate` [bit/s] by a token bucket."""
-    return ("tc", "qdisc", "add", "dev", device, "root", "tbf", "rate", f"{rate}bit", *SHAPE)
+def shape(device: str, rate: int, verb: str = "add") -> Command:
+    """Limit what leaves through `device` to `rate` [bit/s] by a token bucket; "change" one that is there."""
+    return ("tc", "qdisc", verb, "dev", device, "root", "tbf", "rate", f"{rate}bit", *SHAPE)
 
 
 def place(ranks: int, hosts: int, per_host: int | None = None) -> list[int]:

@@ -1,4 +1,4 @@
-"""Ours beside Open MPI on real virtual hosts; wants root, or user namespaces, and iproute2."""
+"""Measuring programs on real virtual hosts; wants root, or user namespaces, and iproute2."""
 
 import os
 import subprocess
@@ -8,6 +8,8 @@ import pytest
 from mpi4py import MPI
 from virtual_hosts import missing
 
+from hpcdist.bench.compression import report as compression
+from hpcdist.bench.mesh import report as mesh
 from hpcdist.bench.peers import OPEN_MPI
 from hpcdist.bench.record import Part
 from hpcdist.bench.saved import read
@@ -47,3 +49,25 @@ def test_shares_prices_and_tables_are_measured_and_the_cluster_is_ended(tmp_path
     assert "hosts behind links of 500mbit" in (tmp_path / "out" / "bench.md").read_text()
     assert (tmp_path / "out" / "network-500mbit-2.png").exists()
     assert state.find(NAME) is None
+
+
+def rows_of(kind, out, options):
+    command = [sys.executable, "-m", "hpcdist", "bench", kind.name, *options.split(), "--name", NAME, "--out", str(out)]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    return read(out / f"{kind.name}.json", kind.part).rows
+
+
+def test_codecs_are_measured_on_links_that_keep_their_rate(tmp_path):
+    rows = rows_of(compression.KIND, tmp_path, "--hosts 2 --rates 50mbit --nbytes 1MiB --rounds 1")
+    plain = {row.rate: row for row in rows if row.codec == compression.DENSE}
+    assert {*plain} == {0, 50_000_000}
+    assert plain[50_000_000].messages.median > 0.5 * (8 << 20) / 50e6  # a bucket holds a quarter of it
+    assert all(row.wire > 0.9 * row.payload for row in rows)
+
+
+@pytest.mark.digits
+def test_a_mesh_learns_the_same_wherever_its_ranks_are_placed(tmp_path):
+    options = "--hosts 4 --sharers 1 --racks 2 --rack-rate 100mbit --micro-batches 2 --milliseconds 1 --steps 2"
+    rows = rows_of(mesh.KIND, tmp_path, options)
+    assert [(row.placement, row.different < 1e-5) for row in rows] == [(mesh.BLOCKS, True), (mesh.PLACED, True)]

@@ -49,8 +49,8 @@ def row(codec, rate, cost):
     ],
 )
 def test_a_report_reads_the_even_rate_off_the_times_that_were_measured(coded, line):
-    parts = {
-        name: Part(rows=[row(DENSE, rate, PLAIN), row("onebit", rate, coded)])
-        for name, rate in (("8 ranks", 0), ("8 hosts, 100mbit", 10**8), ("8 hosts, 200mbit", 2 * 10**8))
-    }
+    rows = [
+        row(codec, rate, cost) for rate in (2 * 10**8, 10**8, 0) for codec, cost in ((DENSE, PLAIN), ("onebit", coded))
+    ]
+    parts = {"8 hosts, 40gbit": Part(rows=rows)}
     assert f"| onebit | {line} |" in text(Report(parts), {})

@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import subprocess
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
+import numpy as np
 import psutil
+from mpi4py import MPI
+from numpy.typing import NDArray
 
 from hpcdist.bench import findings, sampling
-from hpcdist.bench.compression.report import DENSE, KERNELS, Found, Part
+from hpcdist.bench.compression.report import DENSE, FAST, KERNELS, Found, Part
 from hpcdist.bench.findings import Findings
+from hpcdist.cluster import plan
 from hpcdist.gradients.methods import METHODS
 from hpcdist.gradients.trial import Trial, cores_of
+from hpcdist.mpi.collective_errors import on_all
 from hpcdist.util.sampling import Spread
 
 
@@ -27,35 +34,44 @@ def _sent() -> dict[str, int]:
     return {name: found.bytes_sent for name, found in psutil.net_io_counters(pernic=True).items() if name != "lo"}
 
 
-def work(found: Findings[Part], nbytes: int, rate: int, rounds: int, seconds: float) -> None:
-    """All codecs."""
-    comm = found.comm
+def _at(comm: MPI.Intracomm, rate: int, steps: Mapping[str, Callable[[], float]]) -> dict[str, float]:
+    """Seconds of a step with each codec, while virtual hosts send `rate` bit/s; 0 leaves links alone. Collective."""
+    _limit(comm, rate)
+    found = {codec: step() for codec, step in steps.items()}
+    _limit(comm, rate and FAST)
+    return found
+
+
+def _limit(comm: MPI.Intracomm, rate: int) -> None:
+    if rate:
+        on_all(comm, lambda: subprocess.run(plan.shape("eth0", rate, "change"), check=True))
+
+
+def work(found: Findings[Part], nbytes: int, rates: Sequence[int], rounds: int, seconds: float) -> None:
+    """All codecs at all rates in each round, as the speed of cores drifts by a fifth from minute to minute."""
+    comm, own = found.comm, cores_of(found.comm)
     trials = {codec: Trial(comm, "" if codec == DENSE else codec, nbytes) for codec in (DENSE, *METHODS)}
     wires = {codec: _wire(trial) for codec, trial in trials.items()}  # the first step of each is slower, too
-    alone, beside = (
-        sampling.rounds(
-            {codec: partial(trial.step, computes) for codec, trial in trials.items()},
-            sampling.until(comm, 3, rounds, seconds / 2),
-        )
-        for computes in (0.0, KERNELS * comm.bcast(trials[DENSE].step()))
-    )
-    own = cores_of(comm)
+
+    def measure(computes: Mapping[int, float], seconds: float) -> dict[int, dict[str, NDArray]]:
+        """Rate -> codec -> seconds by round, of steps that compute for so long at each rate."""
+        cases = {
+            str(rate): partial(_at, comm, rate, {codec: partial(trial.step, length) for codec, trial in trials.items()})
+            for rate, length in computes.items()
+        }
+        times = sampling.rounds(cases, sampling.until(comm, 3, rounds, seconds))
+        return {
+            rate: {codec: np.array([each[codec] for each in times[str(rate)]]) for codec in trials} for rate in computes
+        }
+
+    alone = measure(dict.fromkeys([*rates, 0], 0.0), 0.8 * seconds)
+    beside = measure({rate: KERNELS * np.median(each[DENSE]) for rate, each in alone.items()}, 0.2 * seconds)
     for codec, trial in trials.items():
         sums = comm.allgather(trial.gradient.tobytes())
-        found.part.rows.append(
-            Found(
-                codec,
-                rate,
-                len(trial.reducer.buckets),
-                trial.payload,
-                wires[codec],
-                Spread.of(alone[codec]),
-                Spread.of(beside[codec]),
-                Spread.of([plain / coded for plain, coded in zip(beside[DENSE], beside[codec], strict=True)]),
-                sum(each != sums[0] for each in sums),
-                own,
-            )
-        )
+        sizes, wrong = (len(trial.reducer.buckets), trial.payload, wires[codec]), len(sums) - sums.count(sums[0])
+        for rate, steps in beside.items():
+            messages, step, faster = map(Spread.of, (alone[rate][codec], steps[codec], steps[DENSE] / steps[codec]))
+            found.part.rows.append(Found(codec, rate, *sizes, messages, step, faster, wrong, own))
         trial.reducer.close()
     found.write()
 

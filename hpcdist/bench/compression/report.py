@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import Any
@@ -11,22 +12,22 @@ import click
 
 from hpcdist.bench import jobs, options, page, saved
 from hpcdist.bench.draft import Draft, Kind
-from hpcdist.bench.start import Here
 from hpcdist.cluster.plan import format_rate
 from hpcdist.gradients.break_even import Cost
-from hpcdist.mpi.launcher import AS_HOSTS
+from hpcdist.mpi.launcher import started
 from hpcdist.util.sampling import Spread, digits
 from hpcdist.util.sizes import BYTES, format_bytes
 
 DENSE = "none"
+FAST = 40 * 10**9  # bit/s of virtual links that hold nothing up; hosts set the rate at which they send themselves
 KERNELS = 0.1  # time of a step's computation, over that of its messages as they are
 
 EXPLANATION = f"""\
 Gradients of float32 are added up by a ring, in buckets of 1 MiB of messages. Payload is what a rank's messages hold in
-a step, the wire what its interface sends, headers and acknowledgements included. "Foreseen" is what `hpcdist
-compression` says, from ranks of this machine alone, over what the messages took. A step computes for {KERNELS:g} of the
-time that plain messages take, asleep, as a GPU would leave the cores alone. Medians over rounds; for steps also the
-range of the middle 80 %.
+a step, the wire what its interface sends, headers and acknowledgements included. All rates take turns in each round.
+"Foreseen" is what the model of `hpcdist compression` makes of the times without a limit, over what the messages took.
+A step computes for {KERNELS:g} of the time that plain messages take, asleep, as a GPU would leave the cores alone.
+Medians over rounds; for steps also the range of the middle 80 %.
 """
 
 EVEN = """\
@@ -40,7 +41,7 @@ class Found(saved.Row):
 
     Attributes:
         codec: Its name; DENSE for none.
-        rate: Of links [bit/s]; 0 for ranks of this machine alone.
+        rate: Of links [bit/s]; 0 without a limit.
         buckets: How many.
         payload: Bytes of a rank's messages in a step.
         wire: Bytes that its host sends in a step.
@@ -73,20 +74,19 @@ HEAD = ("codec", "payload", "wire", "messages alone", "foreseen", "a step", "pla
 EVEN_HEAD = ("codec", "pays below", "foreseen", "over it")
 
 
-def text(report: saved.Report[Part], figures: Mapping[str, str]) -> str:
-    """The report as Markdown."""
-    body = [EXPLANATION]
-    for ranks, here in report.parts.items():
-        hosts = ranks.replace(" ranks", " hosts, ")
-        linked = {name: part.rows for name, part in report.parts.items() if name.startswith(hosts) and part.rows}
-        if hosts == ranks or not linked:
-            continue
-        costs = {row.codec: Cost(row.payload, row.messages.median, row.buckets, row.own) for row in here.rows}
-        for name, rows in linked.items():
-            body += [f"## {name}", "", *page.rows(HEAD, _lines(rows, costs))]
-        by_rate = sorted(linked.values(), key=lambda rows: rows[0].rate)
-        body += [f"## {hosts}links on which codecs pay", "", EVEN, *page.rows(EVEN_HEAD, _even(by_rate, costs))]
-    return page.page("Gradients in fewer bytes", report, body, "All ranks had the same sums.")
+def _section(name: str, part: Part) -> Iterator[str]:
+    rates = sorted({row.rate for row in part.rows})
+    free, *limited = ([row for row in part.rows if row.rate == rate] for rate in rates)
+    costs = {row.codec: Cost(row.payload, row.messages.median, row.buckets, row.own) for row in free}
+    hosts = name.partition(",")[0]
+    for rows in (*limited, free):
+        yield from [f"## {hosts}, {format_rate(rows[0].rate) if rows[0].rate else 'without a limit'}", ""]
+        yield from page.rows(HEAD, _lines(rows, costs))
+    if limited:
+        yield from [f"## {hosts}, links on which codecs pay", "", EVEN, *page.rows(EVEN_HEAD, _even(limited, costs))]
+
+
+text = page.by_part("Gradients in fewer bytes", EXPLANATION, _section, "All ranks had the same sums.")
 
 
 def _lines(rows: Sequence[Found], costs: Mapping[str, Cost]) -> Iterator[list[str]]:
@@ -94,10 +94,10 @@ def _lines(rows: Sequence[Found], costs: Mapping[str, Cost]) -> Iterator[list[st
     for row in rows:
         pairs = (row.payload, plain.payload), (row.wire, plain.wire)
         sizes = (f"{format_bytes(each)} (1/{of / max(1, each):.3g})" for each, of in pairs)
-        foreseen = costs[row.codec].took(row.rate)
+        foreseen = f"{costs[row.codec].took(row.rate) / row.messages.median:.2f}" if row.rate else ""
         faster = f"{row.faster.median:.2f} ({row.faster.low:.2f} to {row.faster.high:.2f})"
         messages, step = (f"{digits(1e3 * each.median)} ms" for each in (row.messages, row.step))
-        yield [row.codec, *sizes, messages, f"{foreseen / row.messages.median:.2f}", step, faster]
+        yield [row.codec, *sizes, messages, foreseen, step, faster]
 
 
 def _even(by_rate: Sequence[Sequence[Found]], costs: Mapping[str, Cost]) -> Iterator[list[str]]:
@@ -122,10 +122,8 @@ KIND = Kind("compression", "compression", Part, text)
 
 
 def _measure(draft: Draft, hosts: tuple[int, ...], rates: tuple[int, ...], name: str, **asked: Any) -> None:
-    here = Here(AS_HOSTS)
-    jobs.everywhere(draft, "hpcdist.bench.compression.ranks", {**asked, "rate": 0}, hosts, here=here)
-    for rate in rates:
-        jobs.everywhere(draft, "hpcdist.bench.compression.ranks", {**asked, "rate": rate}, (), hosts, rate, name)
+    asked["rates"] = () if started(os.environ) else rates  # the links of real hosts are left as they are
+    jobs.everywhere(draft, "hpcdist.bench.compression.ranks", asked, (), hosts, FAST, name)
 
 
 command = options.verb(
@@ -135,8 +133,8 @@ command = options.verb(
     _measure,
     click.option("--nbytes", type=BYTES, default="8MiB", show_default=True, help="Of the gradient, in 8 matrices."),
     options.numbers("--hosts", "8", "Numbers of virtual hosts, with a rank on each."),
-    options.rates("50mbit,200mbit,1gbit"),
-    options.rounds(15, "At most, of each codec."),
-    options.seconds(60, "Seconds, about so many for each rate."),
+    options.rates("50mbit,200mbit,750mbit,1gbit,1500mbit"),
+    options.rounds(25, "At most, of each codec."),
+    options.seconds(240, "Seconds, about so many for each number of hosts."),
     options.NAME,
 )
