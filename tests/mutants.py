@@ -3,18 +3,17 @@
     python tests/mutants.py --out results/mutants
 
 A site is a node of a syntax tree: an operator, a constant, a condition or a statement that can be changed. As many are
-drawn from each of five parts of the package. Each mutant meets the tests of `make test` and `make test-long` (and of
-`make test-mpio`, where one part has its ring) that reach the changed statement, up to the first that fails; if none
-does, the same tests in the whole matrix, that of `make test-full`, unless `survivors.toml` beside the table says why it
-does no harm.
+drawn from each of five parts of the package. Each mutant meets the tests of `make test` (and of `make test-mpio`, for
+code that needs parallel HDF5) that reach the changed statement, up to the first that fails; if none does, the whole
+matrix of their files, that of `make test-full`, unless `survivors.toml` beside the table says why it does no harm.
 
 Which tests reach a statement is found out first, in a run of them all under coverage. Mutants in what coverage does
 not see, such as compiled code, meet the tests that reach anything in their module, or all if none does. Mutants in what
 runs at import meet all: a test need not run a line of a module to look at its constants.
 
-All of it happens in a clone of HEAD, one for each commit. The table is written after each mutant, and a second call at
-the same commit goes on from there. If a mutant lives without a reason, or if only the whole matrix has killed one, the
-exit code is 1.
+All of it happens in a clone of HEAD. The table is written after each mutant, and a second call goes on from there as
+long as the package is the same; those that live without a reason then meet the tests that were changed meanwhile, too.
+If a mutant lives without a reason, or if only the whole matrix has killed one, the exit code is 1.
 """
 
 from __future__ import annotations
@@ -46,6 +45,7 @@ PARTS = {
     "train": ("train/*.py",),
 }
 LIMIT = 1800  # seconds for a ring
+SHORT = {"PYTEST_ADDOPTS": '-m "not long"'}  # the tests of `make test`
 
 
 # --- sites and what can be changed there ---
@@ -218,9 +218,14 @@ MPIO = Ring("mpio", "test-mpio", ("tests/mpio",))
 ON_OTHER_SIZES = [_mpi(size) for size in (2, 1, 4, 5, 8)]
 MEASURED = [UNIT, _mpi(3), _device(3), JOBS, MPIO]  # each test is in one of them
 RINGS = {
-    "test": [UNIT, _mpi(3), _device(3), *ON_OTHER_SIZES, _device(4), _aware(2), JOBS, MPIO],
+    "test": [_mpi(3), UNIT, _device(3), JOBS, *ON_OTHER_SIZES, _aware(2), MPIO],
     "full": [UNIT, _mpi(3), *(_device(size) for size in (2, 1, 4)), _aware(3), *ON_OTHER_SIZES, JOBS, MPIO],
 }
+
+
+def git(root: Path, *arguments: str) -> str:
+    """What it prints."""
+    return subprocess.check_output(["git", "-C", str(root), *arguments], text=True).strip()
 
 
 class Clone:
@@ -228,12 +233,15 @@ class Clone:
 
     def __init__(self, folder: Path):
         here = Path(__file__).parents[1]
-        head = subprocess.check_output(["git", "-C", str(here), "rev-parse", "--short", "HEAD"], text=True).strip()
-        self.commit, self.folder, self.root = head, folder / head, folder / head / "clone"
+        self.commit = git(here, "log", "-1", "--format=%h", "hpcdist/*.py", "kernels")  # the last of the package
+        self.folder, self.root = folder / self.commit, folder / self.commit / "clone"
         if not self.root.exists():
-            self.folder.mkdir(parents=True, exist_ok=True)
-            subprocess.run(["git", "clone", "--quiet", str(here), str(self.root)], check=True)
-            self.make("test-environment", "parallel-hdf5")
+            git(here, "clone", "--quiet", ".", str(self.root))
+            git(self.root, "tag", "cloned")
+        git(self.root, "fetch", "--quiet", "origin", "HEAD")
+        git(self.root, "reset", "--quiet", "--hard", "FETCH_HEAD")  # also of a mutant that was interrupted
+        self.make("--jobs=2", "compiled-code", "parallel-hdf5")
+        self.new_tests = git(self.root, "diff", "--name-only", "--diff-filter=d", "cloned", "tests/*/test_*").split()
 
     def make(self, *arguments: str, **variables: str) -> tuple[int, str]:
         """(exit code, output) of make; 124 if it took too long."""
@@ -248,7 +256,9 @@ class Clone:
         """The test of a ring that fails first, or ""."""
         chosen = self.folder / "tests.txt"
         chosen.write_text("\n".join(("-x", *tests)))
-        code, output = self.make(ring.target, f"TESTS=@{chosen}", f"MATRIX={matrix}", *ring.variables)
+        code, output = self.make(
+            ring.target, f"TESTS=@{chosen}", f"MATRIX={matrix}", *ring.variables, **({} if matrix == "full" else SHORT)
+        )
         named = re.search(r"^(?:FAILED|ERROR) (\S+)", output, re.MULTILINE)
         if named:
             return named[1]
@@ -296,7 +306,7 @@ class Reach:
             PYTEST_PLUGINS="mutants",
             PYTHONPATH=str(clone.root / "tests"),
             HPCDIST_TEST_TIMEOUT="600",
-            LONG="",
+            **SHORT,
         )
         for hook in hooks:
             hook.unlink()
@@ -341,6 +351,12 @@ def meet(mutant: Mutant, text: str, clone: Clone, reach: Reach, matrix: str) -> 
     try:
         for ring in RINGS[matrix]:
             tests = reach.chosen(mutant, ring)
+            if matrix == "full":  # with the long tests beside them
+                tests = sorted({test.partition("::")[0] for test in tests})
+            elif mutant.met:
+                tests = [
+                    file for file in clone.new_tests if file.startswith(tuple(f"{each}/" for each in ring.folders))
+                ]
             if tests and (test := clone.failure(ring, tests, matrix)):
                 return f"{ring.name}: {test}"
         return ""
@@ -416,13 +432,13 @@ def main() -> int:
     measured = clone.folder / f"reach-{options.seed}-{options.each}"
     reach = Reach(clone, measured, sorted({mutant.file for mutant in mutants}))
     for matrix in ("test", "full"):
-        for mutant, text in pairs:
-            if mutant.killed_by or mutant.met in (matrix, "full") or (matrix == "full" and mutant.name in reasons()):
+        for mutant, text in sorted(pairs, key=lambda pair: pair[0].name in reasons()):  # those that will live last
+            if mutant.killed_by or (mutant.met and mutant.name in reasons()) or mutant.met == matrix == "full":
                 continue
             killer = meet(mutant, text, clone, reach, matrix)
             mutant.met, mutant.reached_by = matrix, len(reach.everywhere(mutant))
             if matrix == "test":
-                mutant.killed_by = killer
+                mutant.killed_by, mutant.killed_in_full = killer, ""
             else:
                 mutant.killed_in_full = killer
             print(f"{mutant.name}: {killer or 'lives'} ({mutant.seconds:.0f} s)", flush=True)
