@@ -14,7 +14,7 @@ from hpcdist.asynchrony.presets import PRESETS
 from hpcdist.faults.command import launched
 from hpcdist.faults.strike import ranks_of
 
-pytestmark = [pytest.mark.digits, pytest.mark.long]
+pytestmark = pytest.mark.digits
 
 TRAIN = [sys.executable, "-m", "hpcdist", "train"]
 LIMIT = 90  # seconds in which all must have ended
@@ -52,11 +52,12 @@ def see(folder, seed):
     assert ends[0] == ends[1], f"seed {seed}, {preset}"
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", [pytest.param(0, marks=pytest.mark.long), 1])
 def test_the_others_end_and_the_run_is_repeated(tmp_path, seed):
     see(tmp_path, seed)
 
 
+@pytest.mark.long
 @pytest.mark.limit(600)
 @pytest.mark.parametrize("first", range(100, 160 if WHOLE else 105, 5))
 def test_more_of_them(tmp_path, first):
@@ -64,6 +65,7 @@ def test_more_of_them(tmp_path, first):
         see(tmp_path / str(seed), seed)
 
 
+@pytest.mark.long
 def test_the_death_of_the_only_server_ends_all_with_one_message_and_the_run_goes_on(tmp_path):
     options = ["--preset", "server", "--epochs", "4", "--checkpoint-every", "20"]
     code, said = trained(tmp_path, 4, {0: 400}, *options)

@@ -8,6 +8,7 @@ import pytest
 from hpcdist.bench.experts import report as experts
 from hpcdist.bench.experts.workloads import WORKLOADS
 from hpcdist.bench.gradients import report as gradients
+from hpcdist.bench.pipelines import report as pipelines
 from hpcdist.bench.saved import read
 from hpcdist.bench.training import report as training
 
@@ -19,7 +20,7 @@ def measure(out, *command):
     command = [sys.executable, "-m", "hpcdist", "bench", *command, "--ranks", "2", "--out", str(out)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
-    kind = {"gradients": gradients, "training": training, "experts": experts}[command[4]]
+    kind = {"gradients": gradients, "training": training, "experts": experts, "pipelines": pipelines}[command[4]]
     part = read(out / f"{command[4]}.json", kind.Part).parts["2 ranks"]
     assert part.missing == []
     return part, (out / f"{command[4]}.md").read_text()
@@ -38,6 +39,13 @@ def test_tokens_travel_in_all_ways(tmp_path):
     assert all({*row.wrong} == {*experts.WAYS} - {experts.GLOO, experts.GLOO_PIECES} for row in part.rows)
     assert all(busiest[experts.REPAIRED] < busiest[experts.STALE] for busiest in (row.busiest for row in part.placed))
     assert "## 2 ranks" in text
+
+
+def test_no_pipeline_is_faster_than_its_kernels(tmp_path):
+    part, text = measure(tmp_path, "pipelines", "--micro-batches", "4", "--milliseconds", "5", "--rounds", "1")
+    assert {row.schedule for row in part.rows if row.tokens} == {"dualpipe", "dualpipev", "1f1b"}
+    assert all(row.seconds.median >= row.busy for row in part.rows)
+    assert "## 2 ranks, with experts" in text
 
 
 @pytest.mark.digits

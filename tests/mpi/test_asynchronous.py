@@ -98,6 +98,7 @@ def test_what_is_wrong_is_said_on_all_ranks(shared: Path) -> None:
         ({"servers": COMM.size}, f"of {COMM.size} ranks {COMM.size} serve the parameters"),
         ({"batch": 1, "preset": "fedavg"}, "cannot share the 1 samples of a step"),
         ({"learning_rate": 1e30, "warmup": 0}, "training diverged"),
+        ({"spares": 1}, "spare ranks are of use only" if COMM.size > 2 else "start one more"),
         ({"replay": str(shared / "none")}, "No such file"),
     ):
         with pytest.raises(AgreedError, match=said):

@@ -5,6 +5,7 @@ import pytest
 from mpi4py import MPI
 
 from hpcdist.errors import AgreedError
+from hpcdist.mpi import machine
 from hpcdist.mpi.cvars import Control, setting
 from hpcdist.sweep import library
 from hpcdist.sweep.measure import Bench, Effort, Point, distinct
@@ -196,3 +197,9 @@ def test_every_call_is_made_in_the_context_that_chooses(fixed):
     for event in entered:
         assert event != "call" or last == "in"
         last = last if event == "call" else event
+
+
+@pytest.mark.parametrize("spare", [-1, 0, 1])
+def test_a_node_is_oversubscribed_only_with_more_ranks_than_cores(comm, monkeypatch, spare):
+    monkeypatch.setattr("os.sched_getaffinity", lambda process: {*range(comm.size + spare)})
+    assert machine.describe(comm, [0] * comm.size)["oversubscribed"] == (spare < 0)

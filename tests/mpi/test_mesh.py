@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 from pathlib import Path
 from typing import Any
 
@@ -115,6 +116,15 @@ def test_what_does_not_fit_is_refused_on_all_ranks(shared: Path, settings: dict[
 
 
 @pytest.mark.long
+def test_a_profile_shows_the_passes_of_all_stages(shared: Path) -> None:
+    if SIZE == 1:
+        pytest.skip("one rank has no pipeline")
+    train(shared, model="transformer", pp=SIZE, accumulate=SIZE, epochs=1, batch=256, profile=True)
+    COMM.Barrier()
+    names = {event["name"] for event in json.loads((shared / "profile.json").read_text())["traceEvents"]}
+    assert names >= {f"{kind}, stage {stage}" for kind in ("forward", "backward") for stage in range(SIZE)}
+
+
 def test_where_its_model_is_is_said(shared: Path) -> None:
     said = io.StringIO()
     train(shared, pp=SIZE, epochs=1, model="transformer", console=Console(file=said, width=500))

@@ -52,6 +52,20 @@ def test_a_registered_name_runs():
     assert (x == COMM.size - 1).all()
 
 
+@pytest.mark.parametrize("given", [None, [*range(COMM.size)]])
+def test_a_function_hears_the_topology_that_is_given_or_else_the_real_one(given):
+    heard = []
+
+    def listens(size, topology):
+        heard.append(topology and [*topology])
+        return algorithms.ring(size)
+
+    name = "listens" if given else "looks"
+    hpcdist.register(name, listens)
+    hpcdist.plan(COMM, np.zeros(10), algorithm=name, topology=given).close()
+    assert heard == [given or [0] * COMM.size]
+
+
 @pytest.mark.skipif(COMM.size == 1, reason="a lone rank is told nothing")
 def test_a_wrong_one_is_refused_by_all_with_the_guilty_step():
     with pytest.raises(ArgumentError, match="<-- here"):

@@ -211,6 +211,20 @@ def test_a_writer_that_fails_is_everybodys_error_and_nothing_is_lost(
         assert equal(restored(store, committed(shared)[-1]), arrays(2))
 
 
+def test_a_save_that_cannot_begin_on_one_rank_is_not_waited_for(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def no_thread(*_: object) -> None:
+        raise OSError(errno.EAGAIN, "there is no thread")
+
+    with Store(COMM, shared, writers=COMM.size) as store:
+        with monkeypatch.context() as patch:
+            if COMM.rank == COMM.size - 1:
+                patch.setattr(saving.Saving, "start", no_thread)
+            with pytest.raises(AgreedError, match="there is no thread"):
+                store.save(1, arrays(1), {})
+        store.save(2, arrays(2), {})
+    assert [path.name for path in committed(shared)] == ["step-00000002"]
+
+
 def test_whoever_fails_knows_it_before_it_is_asked(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     failed = threading.Event()
 

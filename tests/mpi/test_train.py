@@ -413,6 +413,7 @@ def test_a_signal_is_a_request_to_stop(shared: Path, number: signal.Signals, mon
         outcome = loop.train(COMM, {**SHORT, "out": str(shared)}, stop=stop)
     assert not outcome.completed
     assert outcome.steps in (12, 13)  # the rank may have looked just before
+    assert json.loads((shared / "stopped.json").read_text())["steps"] == outcome.steps  # which job scripts look for
     assert [look(path).step for path in committed(shared / "checkpoints")] == [outcome.steps]
 
 
