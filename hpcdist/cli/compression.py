@@ -48,14 +48,14 @@ def _measure(comm: MPI.Intracomm, nbytes: int, link: int) -> int:
     from rich.console import Console
     from rich.table import Table
 
-    from hpcdist.gradients.trial import cost_of
+    from hpcdist.gradients.trial import costs_of
 
     if len({*comm.allgather(MPI.Get_processor_name())}) > 1:
         raise AgreedError(
             "these ranks are on several hosts, and what codecs cost the cores is measured on one; start it there "
             "without mpirun or srun. To measure steps over the links between hosts: hpcdist bench compression"
         )
-    costs = {name: cost_of(comm, name, nbytes) for name in ("", *METHODS)}
+    costs = costs_of(comm, ("", *METHODS), nbytes)
     plain = costs.pop("")
     if comm.rank:
         return 0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Sequence
 
 import numpy as np
 from mpi4py import MPI
@@ -14,7 +15,8 @@ from hpcdist.gradients.methods import method_of, share_of
 from hpcdist.gradients.reducer import Reducer
 from hpcdist.optim.layers import layers_of
 
-LAYERS, ROUNDS = 8, 5
+LAYERS = 8
+ROUNDS, STEPS = 3, 3  # in which all codecs have their turn, as the speed of cores drifts; and steps of a turn
 
 
 class Trial:
@@ -52,11 +54,17 @@ class Trial:
         return sum(each.payload for each in self.reducer.sums)
 
 
-def cost_of(comm: MPI.Intracomm, codec: str, nbytes: int) -> Cost:
-    """Measure it on ranks of one machine, whose messages take hardly any time. Collective; see `Trial`."""
+def costs_of(comm: MPI.Intracomm, codecs: Sequence[str], nbytes: int) -> dict[str, Cost]:
+    """Measure them on ranks of one machine, whose messages take hardly any time. Collective; see `Trial`."""
+    rounds = [{codec: _cost_of(comm, codec, nbytes) for codec in codecs} for _ in range(ROUNDS)]
+    return {codec: sorted(each[codec] for each in rounds)[ROUNDS // 2] for codec in codecs}  # which differ in seconds
+
+
+def _cost_of(comm: MPI.Intracomm, codec: str, nbytes: int) -> Cost:
+    """One turn, with a trial of its own: those of all codecs together would take too much memory."""
     trial = Trial(comm, codec, nbytes)
     trial.step()  # the first touches all memory
-    seconds = float(np.median([trial.step() for _ in range(ROUNDS)]))
+    seconds = float(np.median([trial.step() for _ in range(STEPS)]))
     found = Cost(comm.allreduce(trial.payload, MPI.MAX), seconds, len(trial.reducer.buckets), cores_of(comm))
     trial.reducer.close()
     return found
