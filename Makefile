@@ -21,7 +21,7 @@ DEMO    := demo
 
 help:
 	@echo "make demo    install into $(VENV) and run the main job: train, resume, sweep"
-	@echo "make test    all tests that need one machine, 12 to 14 minutes (test-unit, test-mpi, test-jobs, test-device by themselves)"
+	@echo "make test    all tests that need one machine, 6 to 14 minutes (test-unit, test-mpi, test-jobs, test-device by themselves)"
 	@echo "make test-long      killed training runs, measuring programs, the doctor, CUDA sources on the host, 22 minutes"
 	@echo "make test-cluster  tests on virtual hosts; installs iproute2 if it is missing, as root"
 	@echo "make test-slurm    tests under a real Slurm on virtual hosts, as root; installs it if it is missing"

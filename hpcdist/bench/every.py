@@ -11,17 +11,22 @@ from hpcdist.bench import addresses, algorithms, beside, halves, kernels, networ
 from hpcdist.bench.asynchrony import report as asynchrony
 from hpcdist.bench.checkpoints import report as checkpoints
 from hpcdist.bench.compression import report as compression
+from hpcdist.bench.controller import report as controller
 from hpcdist.bench.crash import report as crash
 from hpcdist.bench.ddp import report as ddp
 from hpcdist.bench.draft import Draft, Kind, drafted
 from hpcdist.bench.experts import report as experts
+from hpcdist.bench.faults import report as faults
 from hpcdist.bench.gpu import report as gpu
 from hpcdist.bench.gradients import report as gradients
 from hpcdist.bench.mesh import report as mesh
+from hpcdist.bench.networks import report as networks
 from hpcdist.bench.overhead import report as overhead
 from hpcdist.bench.overlap import report as overlap
 from hpcdist.bench.pipelines import report as pipelines
 from hpcdist.bench.record import Part
+from hpcdist.bench.replicas import report as replicas
+from hpcdist.bench.simulator import report as simulator
 from hpcdist.bench.training import report as training
 
 PARTS = (node, algorithms, halves, addresses, network)
@@ -65,6 +70,11 @@ OTHERS = (
     pipelines,
     experts,
     mesh,
+    controller,
+    faults,
+    networks,
+    replicas,
+    simulator,
 )
 KINDS: tuple[Kind, ...] = (beside.KIND, *(other.KIND for other in OTHERS))
 

@@ -17,6 +17,7 @@ from hpcdist.bench import (
     algorithms,
     cases,
     commits,
+    every,
     figure,
     halves,
     network,
@@ -764,3 +765,8 @@ def test_a_commit_that_git_does_not_have_is_refused(tmp_path):
     assert done.exit_code == 1
     assert "Error: fatal: " in done.output
     assert not (tmp_path / "bench.json").exists()
+
+
+def test_each_kind_of_report_can_be_written_anew():
+    folders = {path.parent.name for path in Path(every.__file__).parent.glob("*/report.py")}
+    assert folders <= {kind.name for kind in every.KINDS}
