@@ -196,6 +196,7 @@ def test_what_is_wrong_on_one_rank_is_raised_on_all(comm, monkeypatch):
             many = dispatcher.route(*(np.tile(each, (5000, 1)) for each in good))
             refused("what travels between experts takes", many.dispatch, np.ones((20000, 2), np.float32))
             refused("what travels between experts takes", many.shared)
+        assert (batch.combine(batch.dispatch(x)) == 2).all()  # whose room was given up for them
     check(comm, dispatcher, np.zeros((20000, 2), np.int64))
     dispatcher.close()
 

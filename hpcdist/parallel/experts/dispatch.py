@@ -174,7 +174,6 @@ class Batch:
         told = room.node.exchange(np.concatenate([*held.values()]), "say which tokens lie with them")
         self._plan, self._count = NodePlan(told, dispatcher.member, room.me), len(told[room.me])
         self.experts = self._plan.experts
-        self._lacking = room.reserve(self._plan.rows * dispatcher.width * dispatcher.dtype.itemsize)
 
     @property
     def weights(self) -> NDArray[np.float32]:
@@ -325,7 +324,9 @@ class Batch:
             The array in host memory, and whether `of_experts` is the memory of `shared` on all ranks.
         """
         width, dtype = self._dispatcher.width, self._dispatcher.dtype
-        wrong = self._lacking or problem_with(name, array, writable=False)
+        # each time, as the room is gone if it could not grow for a later batch
+        lacking = self._dispatcher.room.reserve(self._plan.rows * width * dtype.itemsize)
+        wrong = lacking or problem_with(name, array, writable=False)
         rows = np.empty(0) if wrong else _on_host(array)
         if not wrong and (rows.shape != (count, width) or rows.dtype != dtype):
             wrong = f"{name} must be {dtype}{[count, width]}, not {rows.dtype}{list(rows.shape)}"
