@@ -23,10 +23,14 @@ COLOURS = {  # of the first stage of a rank, and of its others
 def draw(order: Order, played: Played, path: Path, unit: str = "") -> None:
     """Draw it to `path` (.png, .svg or .pdf); two passes at the same time are boxes of half the height."""
     ranks = len(order.rows)
-    figure = Figure(figsize=(min(16, 3 + played.seconds * 0.16 * ranks**0.3), 0.5 * ranks + 1.2), layout="constrained")
+    inches = min(16, 5 + 0.16 * max(map(len, order.rows)))  # by boxes, as time may have any unit
+    figure = Figure(figsize=(inches, 0.5 * ranks + 1.2), layout="constrained")
     FigureCanvasAgg(figure)
     axes = figure.add_subplot()
-    first = {rank: min(stage for stage, home in order.rank_of.items() if home == rank) for rank in range(ranks)}
+    first = {
+        rank: min(each.stage for span in played.spans if span.rank == rank for each in span.cell)
+        for rank in range(ranks)
+    }
     kinds = {}
     for rank, cell, start, end in played.spans:
         height = 0.86 / len(cell)
