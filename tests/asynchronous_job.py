@@ -31,7 +31,8 @@ LOOK = 5.0  # seconds between two looks at the time
 class Bowl:
     """See `worker.Learner`."""
 
-    def __init__(self):
+    def __init__(self, inner=1.0):
+        self.rate = 0.05 * inner
         self.parameters = np.linspace(-1, 1, SIZE).astype(np.float32)
         self.gradient = np.zeros(SIZE, np.float32)
 
@@ -39,7 +40,7 @@ class Bowl:
         noise = np.random.default_rng([worker, step]).normal(0, 0.1, SIZE)
         self.gradient[:] = self.parameters - 3 + noise
         if moves:
-            self.parameters -= 0.05 * self.gradient
+            self.parameters -= self.rate * self.gradient
         return Learnt(4 + worker % 3, 1.0, 1.0)
 
 
@@ -180,7 +181,7 @@ class Network:
 
 
 def worker_of(rules, owners, send, codec, record, number):
-    return Worker(number, Bowl(), rules, owners, send, BATCH, codec, record)
+    return Worker(number, Bowl(rules.inner), rules, owners, send, BATCH, codec, record)
 
 
 def job(preset, changes="", *, workers=3, servers=1, spares=0, samples=600, seed=0, codec="", log=None):

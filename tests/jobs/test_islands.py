@@ -86,6 +86,7 @@ def test_a_client_is_measured_beside_others(tmp_path):
         report.RANKS,
         report.PARALLEL,
         report.SEQUENTIAL,
+        report.PIPELINE,
     }
     assert [row.what for row in part.rows].count(report.DEVIATION) == 1
     assert "of 150." in (tmp_path / "controller.md").read_text()
