@@ -8,8 +8,8 @@ code that needs parallel HDF5) that reach the changed statement, up to the first
 matrix of their files, that of `make test-full`, unless `survivors.toml` beside the table says why it does no harm.
 
 Which tests reach a statement is found out first, in a run of them all under coverage. Mutants in what coverage does
-not see, such as compiled code, meet the tests that reach anything in their module, or all if none does. Mutants in what
-runs at import meet all: a test need not run a line of a module to look at its constants.
+not see meet the tests that reach anything in their module, or all if none does. Mutants in compiled code, and in what
+runs at import, meet all: a test need not run a line of a module to use its machine code or its constants.
 
 All of it happens in a clone of HEAD. The table is written after each mutant, and a second call goes on from there as
 long as the package is the same; those that live without a reason then meet the tests that were changed meanwhile, too.
@@ -335,6 +335,8 @@ class Reach:
 
     def chosen(self, mutant: Mutant, ring: Ring) -> list[str]:
         """What a ring is to run for a mutant: tests, or the whole ring."""
+        if mutant.file.endswith("_loops.py"):
+            return list(ring.folders)
         if self.everywhere(mutant):
             return sorted(self.of(mutant, ring.folders))
         if not mutant.at_import and any(self._of_module[each.folders, mutant.file] for each in MEASURED):
