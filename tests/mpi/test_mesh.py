@@ -115,7 +115,6 @@ def test_what_does_not_fit_is_refused_on_all_ranks(shared: Path, settings: dict[
     assert not any(shared.iterdir())
 
 
-@pytest.mark.long
 def test_a_profile_shows_the_passes_of_all_stages(shared: Path) -> None:
     if SIZE == 1:
         pytest.skip("one rank has no pipeline")
@@ -125,6 +124,7 @@ def test_a_profile_shows_the_passes_of_all_stages(shared: Path) -> None:
     assert names >= {f"{kind}, stage {stage}" for kind in ("forward", "backward") for stage in range(SIZE)}
 
 
+@pytest.mark.long
 def test_where_its_model_is_is_said(shared: Path) -> None:
     said = io.StringIO()
     train(shared, pp=SIZE, epochs=1, model="transformer", console=Console(file=said, width=500))
