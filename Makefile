@@ -33,7 +33,7 @@ help:
 	@echo "make test-device    tests of device buffers, on a simulated device"
 	@echo "make test-gpu       tests of the kernels and of device buffers on GPUs, in an environment that has CuPy"
 	@echo "make test-full      the same with every combination of types, operators, algorithms and numbers of ranks, much longer"
-	@echo "make mutants        small faults in the code, drawn by seed, and which test notices them, 90 minutes; writes to results/"
+	@echo "make mutants        small faults in the code, drawn by seed, and which test notices them, 40 minutes or more; writes to results/"
 	@echo "make soak           long seeded runs: random calls on 1 to 9 ranks, 300 kills of training runs, Raft and replicas, ranks and hosts that die, 2 hours; writes to results/"
 	@echo "make docs    pages of the API from its docstrings, in docs/; make figures: what README.md shows, made anew"
 	@echo "make lint    formatting, style, types"
