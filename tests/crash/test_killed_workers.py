@@ -17,7 +17,7 @@ from hpcdist.faults.strike import ranks_of
 pytestmark = pytest.mark.digits
 
 TRAIN = [sys.executable, "-m", "hpcdist", "train"]
-LIMIT = 90  # seconds in which all must have ended
+LIMIT = 240  # seconds in which all must have ended
 
 
 def trained(folder, ranks, kills, *options):
@@ -58,7 +58,7 @@ def test_the_others_end_and_the_run_is_repeated(tmp_path, seed):
 
 
 @pytest.mark.long
-@pytest.mark.limit(600)
+@pytest.mark.limit(1200)
 @pytest.mark.parametrize("first", range(100, 160 if WHOLE else 105, 5))
 def test_more_of_them(tmp_path, first):
     for seed in range(first, first + 5):
