@@ -3,25 +3,29 @@
 To read it: `client` is what users see, and `start` how it comes to its hosts. `trace` makes a graph of a program,
 `scheduler` says in which order islands run what all clients want, `dispatch` starts runs and waits for them, `orders`
 tells hosts, and `host` and `part` are what these do. `resources` has the devices, `members` the hosts that come and go,
-`runs` what is known of runs, and `messages` what is said.
+`runs` what is known of runs, and `messages` what is said. `memory` admits what there is room for. `sums`, `pipelines`
+and `batching` are programs that clients can use.
 """
 
 from __future__ import annotations
 
+from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from hpcdist.controller.pipelines import Pipeline, Stage
+from hpcdist.controller.sums import allreduce
 from hpcdist.controller.trace import sharded
 
 if TYPE_CHECKING:
+    from hpcdist.controller.batching import Batched
     from hpcdist.controller.client import Client, ShardedArray
     from hpcdist.controller.start import run
 
-__all__ = ["Client", "ShardedArray", "run", "sharded"]
+__all__ = ["Batched", "Client", "Pipeline", "ShardedArray", "Stage", "allreduce", "run", "sharded"]
+_START_MPI = {"Batched": "batching", "Client": "client", "ShardedArray": "client", "run": "start"}
 
 
 def __getattr__(name: str) -> Any:
-    if name in __all__:
-        from hpcdist.controller import client, start  # which start MPI
-
-        return getattr(start if name == "run" else client, name)
+    if name in _START_MPI:
+        return getattr(import_module(f"{__name__}.{_START_MPI[name]}"), name)
     raise AttributeError(f"module 'hpcdist.controller' has no attribute {name!r}")

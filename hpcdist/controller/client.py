@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import wraps
 from itertools import count
@@ -12,9 +13,10 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from hpcdist.controller.dispatch import Dispatcher
+from hpcdist.controller.memory import Footprint, Reservation, bytes_of
 from hpcdist.controller.messages import BITS, FETCHED, MOST, Kind
 from hpcdist.controller.resources import NOWHERE, Island, Slice
-from hpcdist.controller.runs import Held, Registered, stack
+from hpcdist.controller.runs import Held, Registered, Run, stack
 from hpcdist.controller.trace import Spec, is_array, leaves, mapped, spec_of, trace, with_rows
 from hpcdist.errors import ArgumentError, HostError
 from hpcdist.graph.graph import Form
@@ -29,8 +31,10 @@ FETCHES = count()
 class ShardedArray:
     """An array whose parts lie on hosts, or will: what a program returns is there before it has run.
 
-    Hosts keep it for as long as the client refers to it.
+    Hosts keep it for as long as anybody refers to it, and its client is not closed.
     """
+
+    reserved: Reservation | None = None  # its memory, where that has a limit
 
     def __init__(self, client: Client, spec: Spec, held: Held, sized: bool = True) -> None:
         self.client, self.held, self._spec, self._sized = client, held, spec, sized
@@ -46,6 +50,9 @@ class ShardedArray:
             rows = {device: run.rows[rank][number & MOST] for device, rank in ranks}
             self._spec = spec_of(with_rows(form, self._spec.replicated, rows), self._spec.replicated)
             self._sized = True
+            if ledger := self.client.dispatcher.ledger:
+                with self.client.dispatcher.lock:
+                    self.reserved = ledger.reserve(bytes_of(self._spec.form))
         return self._spec
 
     @property
@@ -101,10 +108,38 @@ class Client:
         self.dispatcher = dispatcher
         self._account = dispatcher.orders.scheduler.account(weight)
         self._programs: dict[Any, Registered] = {}
+        self._footprints: dict[Registered, Footprint] = {}  # of what has still to be reserved for a run
+        self._reserved: list[Reservation] = []  # for its programs
+        self._slices: list[Slice] = []
+        self._closed = False
 
     def another(self, weight: float = 1.0) -> Client:
-        """A client with a share of its own, for another thread."""
+        """A client with a share of its own, for another thread; at the end of a `with` block it is closed."""
         return Client(self.dispatcher, weight)
+
+    def close(self) -> None:
+        """Give back its arrays, programs and devices, whoever still refers to them; blocks for runs under way."""
+        with self.dispatcher.lock:
+            self._closed = True
+            known = [each() for each in [*self.dispatcher.members.arrays.values()]]
+        arrays = [each for each in known if isinstance(each, ShardedArray) and each.client is self]
+        self.dispatcher.close({each.program for each in self._programs.values()}, (each.held for each in arrays))
+        for each in arrays:
+            self.dispatcher.members.arrays.pop(id(each), None)
+            each.reserved = None
+        self._reserved.clear()
+        for devices in [*self._slices]:
+            self.release(devices)
+
+    def __enter__(self) -> Client:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise ArgumentError("a client was closed, and its arrays are gone: get() before that what is to last.")
 
     def timeline(self) -> list[Event]:
         """Which functions hosts have called when, for all clients; `simulate.timeline` and `draw_timeline` show it."""
@@ -138,10 +173,14 @@ class Client:
         """Get devices; see `Resources.allocate`."""
         with self.dispatcher.lock:
             self.dispatcher.listen()  # to who has come
-            return self.dispatcher.resources.allocate(shape, island)
+            self._slices.append(self.dispatcher.resources.allocate(shape, island))
+            return self._slices[-1]
 
     def release(self, devices: Slice) -> None:
-        """Give devices back."""
+        """Give back a slice, as this client has allocated it."""
+        if devices not in self._slices:
+            raise ArgumentError(f"devices {devices.devices} are no slice of this client's, or were released before.")
+        self._slices.remove(devices)
         with self.dispatcher.lock:
             self.dispatcher.resources.release(devices)
 
@@ -157,14 +196,21 @@ class Client:
 
     def _put(self, array: NDArray, layout: Layout, replicated: bool) -> ShardedArray:
         spec = spec_of(Form(layout, array.shape[1:], array.dtype), replicated)
-        with self.dispatcher.lock:
-            return ShardedArray(self, spec, self._send(array, spec))
+        if not self.dispatcher.ledger:
+            with self.dispatcher.lock:
+                return self._send(array, spec)
+        with self.dispatcher.admitted(f"an array of shape {array.shape}", [bytes_of(spec.form)]) as reserved:
+            made = self._send(array, spec)
+            made.reserved = reserved[0]
+        return made
 
-    def _send(self, array: NDArray, spec: Spec) -> Held:
+    def _send(self, array: NDArray, spec: Spec) -> ShardedArray:
+        self._check_open()
         pieces = spec.form.layout.pieces
         ranks = self.dispatcher.resources.ranks_of(piece.rank for piece in pieces)
         parts = zip(ranks, pieces, strict=True)
-        return self.dispatcher.send({rank: array[piece.start : piece.stop] for rank, piece in parts})
+        held = self.dispatcher.send({rank: array[piece.start : piece.stop] for rank, piece in parts})
+        return ShardedArray(self, spec, held)
 
     def bring(self, array: ShardedArray) -> None:
         """See `ShardedArray.bring`."""
@@ -242,6 +288,7 @@ class Client:
         Raises:
             HostError: a piece is lost.
         """
+        self._check_open()
         layout = array.spec.form.layout
         sources = dict(zip(layout.ranks, self._sources(array), strict=True))
         pieces = {next(FETCHES): piece for piece in (layout.pieces[:1] if array.spec.replicated else layout.pieces)}
@@ -278,25 +325,50 @@ class Client:
         """Run a function as a program; it is traced once for each kind of arguments.
 
         Returns:
-            What the function returns, at once.
+            What the function returns: at once, unless hosts have to make room for it.
+
+        Raises:
+            MemoryError: they cannot.
         """
+        self._check_open()
         key = function, _key(arguments)
         if key not in self._programs:
             specs = mapped(lambda each: each.spec if is_array(each) else each, arguments)
             self._programs[key] = self.dispatcher.register(trace(function, specs))
         registered = self._programs[key]
         arrays = [each for each in leaves(arguments) if is_array(each)]
-        called = stack(until=Client.run)
         self.dispatcher.prepare(self._account, arrays)
-        with self.dispatcher.lock:
-            started = self.dispatcher.submit(self._account, registered, arrays, called)
-            results = iter(
-                [
-                    ShardedArray(self, spec, Held(started, started.number << BITS | place), registered.program.sized)
-                    for place, spec in enumerate(registered.program.specs)
-                ]
-            )
+        results = iter(
+            self._admit(registered, arrays) if self.dispatcher.ledger else self._start(registered, arrays)[1]
+        )
         return mapped(lambda _: next(results), registered.program.returned)
+
+    def _start(self, registered: Registered, arrays: list[ShardedArray]) -> tuple[Run, list[ShardedArray]]:
+        """A run, and its results."""
+        program, called = registered.program, stack(until=Client.run)
+        with self.dispatcher.lock:
+            for each in arrays:
+                each.client._check_open()
+            run = self.dispatcher.submit(self._account, registered, arrays, called)
+            return run, [
+                ShardedArray(self, spec, Held(run, run.number << BITS | place), program.sized)
+                for place, spec in enumerate(program.specs)
+            ]
+
+    def _admit(self, registered: Registered, arrays: list[ShardedArray]) -> list[ShardedArray]:
+        """The results of a run that is started when there is room for all that it needs."""
+        program = registered.program
+        footprint = self._footprints.get(registered) or Footprint.of(program.graph)
+        wanted = [*footprint, *(bytes_of(spec.form) for spec in program.specs)]
+        with self.dispatcher.admitted(program.graph.name, wanted) as (lasting, running, *of_results):
+            run, results = self._start(registered, arrays)
+            run.reserved = [running, *of_results, *(each.reserved for each in arrays)]
+            for each, reserved in zip(results, of_results, strict=True):
+                each.reserved = reserved
+            if registered not in self._footprints:
+                self._footprints[registered] = footprint._replace(lasting=Counter())
+                self._reserved.append(lasting)
+        return results
 
 
 def _key(value: Any) -> Any:

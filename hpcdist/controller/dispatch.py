@@ -7,13 +7,17 @@ out by themselves when data are there.
 from __future__ import annotations
 
 import pickle
-from collections.abc import Callable, Mapping, Sequence
+import time
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
 from threading import RLock
 from typing import Any
 
 from numpy.typing import NDArray
 
 from hpcdist.controller.members import Members
+from hpcdist.controller.memory import Bytes, Ledger, Reservation
 from hpcdist.controller.messages import BITS, MOST, PASSED, SLOT, Kind, Links, words
 from hpcdist.controller.orders import Orders
 from hpcdist.controller.runs import Failure, Held, Kept, Line, Registered, Run
@@ -27,6 +31,8 @@ from hpcdist.util import watchdog
 from hpcdist.util.patience import Patience
 
 UNHEARD = 16  # programs that are started before the controller looks for messages
+LOOK = 5e-4  # seconds between two looks at messages, at most, ...
+TURN = 2.5e-4  # ... and on average where several threads wait
 WAITING = 256  # programs of a client that wait for slots, before it has to wait itself
 
 
@@ -36,19 +42,22 @@ class Dispatcher:
     Attributes:
         lock: Held by who uses it.
         members: Hosts that come and go.
+        ledger: What they keep in memory, if that has a limit.
         causes: Failures that have no earlier cause.
         programs: All that hosts were ever sent.
         open: Runs that are not settled, by number, in order.
     """
 
-    def __init__(self, links: Links, orders: Orders) -> None:
+    def __init__(self, links: Links, orders: Orders, memory: int | None = None) -> None:
         self.links, self.orders, self.resources = links, orders, orders.resources
         self.lock = RLock()
         self.causes: list[Failure] = []
         self.programs: list[Registered] = []
         self.open: dict[int, Run] = {}
         self.members = Members(self)
+        self.ledger = Ledger(self.resources, memory) if memory else None
         self._runs = 0
+        self._waiters: list[None] = []  # one for each, as `append` and `pop` need no lock
         self._calls: dict[int, list[tuple[str, int, int, float, float]]] = {}  # by rank, for the timeline
 
     # --- what clients ask for ---
@@ -94,7 +103,30 @@ class Dispatcher:
         """Wait until a client has not too many programs that wait for slots, and arrays lie where they are needed."""
         if self.orders.waiting[account] >= WAITING:
             self.wait(lambda: self.orders.waiting[account] < WAITING)
+        for run in (each.held.run for each in arguments):
+            if run.account is not account and not run.settled:  # only the runs of one client keep their order
+                self.wait(partial(self.is_settled, run))
         self.members.bring(arguments)
+
+    @contextmanager
+    def admitted(self, what: str, wanted: Sequence[Bytes]) -> Iterator[list[Reservation]]:
+        """Reserve memory, all or none, and hold the lock; blocks while runs are under way whose end may make room.
+
+        A run has its memory before its ticket, so none waits for room while others wait for it.
+
+        Raises:
+            MemoryError: there is none, and nothing is under way.
+        """
+        ledger = self.ledger
+        assert ledger
+        while True:
+            with self.lock:
+                if not (lack := ledger.lack(wanted)):
+                    yield [*map(ledger.reserve, wanted)]
+                    return
+                if not self.open:
+                    raise MemoryError(f"{what} needs {lack}: let go of arrays, close clients, or take more devices.")
+            self.wait(lambda: not (ledger.lack(wanted) and self.open))
 
     def submit(self, account: Account, program: Registered, arguments: Sequence[Kept], call: Sequence[Line]) -> Run:
         """Start a program as soon as its turn comes."""
@@ -117,6 +149,7 @@ class Dispatcher:
     def send(self, parts: Mapping[int, NDArray]) -> Held:
         """Send an array: to each rank its part."""
         with self.lock:
+            self.orders.drop()
             held = self.hold([*parts])
             for rank, part in parts.items():
                 self.links.send(rank, Kind.EXPECT, words([held.number]))
@@ -131,19 +164,37 @@ class Dispatcher:
 
     def wait(self, test: Callable[[], object]) -> None:
         """Block until something is so, while others go on."""
-        patience = Patience()
-        with watchdog.waiting(self.orders.describe):
-            while True:
-                with self.lock:
-                    heard = self.listen()
-                    self.members.begin_again()
-                    self.orders.give()
-                    if test():
-                        return
-                if heard:
-                    patience.renew()
-                else:
-                    patience.rest()
+        patience = Patience(longest=LOOK)
+        self._waiters.append(None)
+        try:
+            with watchdog.waiting(self.orders.describe):
+                while True:
+                    with self.lock:
+                        heard = self.listen()
+                        self.members.begin_again()
+                        self.orders.give()
+                        if test():
+                            return
+                    if len(self._waiters) > 1:  # each looks on behalf of all
+                        time.sleep(TURN * len(self._waiters))
+                    elif heard:
+                        patience.renew()
+                    else:
+                        patience.rest()
+        finally:
+            self._waiters.pop()
+
+    def close(self, programs: Container[Program], arrays: Iterable[Held]) -> None:
+        """Let hosts forget programs and arrays, once the runs are over that may use them."""
+        with self.lock:
+            runs = [*self.open.values()]
+        self.wait(lambda: all(map(self.is_settled, runs)))
+        with self.lock:
+            for each in self.programs:
+                if each.program in programs and not each.given_up:
+                    self.members.give_up(each)
+            self.orders.unneeded.extend(arrays)
+            self.orders.drop()
 
     def is_settled(self, run: Run) -> bool:
         """Whether a run is over, and all that it needs."""

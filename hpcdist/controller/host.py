@@ -53,7 +53,7 @@ class Host:
 
     def serve(self) -> None:
         """Do what the controller says until it says that this is the end, and nothing is under way any more."""
-        patience, quiet_until = Patience(), 0.0
+        patience, quiet_until = Patience(longest=QUIET), 0.0
         while self._busy or self._wanted or not self._over:
             moved = self._go_on()
             if moved and time.perf_counter() < quiet_until:

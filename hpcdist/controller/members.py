@@ -148,13 +148,17 @@ class Members:
                     again[run.number] = run
                     programs.add(run.program)  # type: ignore[arg-type]  # an open run has one
         for program in programs:
-            program.outdated = program.given_up = True
-            for there in self.hosts & {each for ranks in program.ranks.values() for each in ranks}:
-                self._links.send(there, Kind.GIVE_UP, SLOT.pack(program.number))
+            self.give_up(program)
         self._dispatcher.orders.withdraw(again)
         for run in again.values():
             run.ends, run.failures = {}, []
         self._again |= again
+
+    def give_up(self, program: Registered) -> None:
+        """Let hosts forget a program, and what is under way of it."""
+        program.outdated = program.given_up = True
+        for there in self.hosts & {each for ranks in program.ranks.values() for each in ranks}:
+            self._links.send(there, Kind.GIVE_UP, SLOT.pack(program.number))
 
     def begin_again(self) -> None:
         """Start these runs anew, in their order, where their arguments are still there."""

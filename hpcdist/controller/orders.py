@@ -114,6 +114,12 @@ class Orders:
             if not self.links.may_lose:
                 run.arguments = ()
 
+    def drop(self) -> None:
+        """Let hosts forget arrays now, and not with their next run."""
+        self._sort_unneeded()
+        for rank in self._drops.keys() & {rank for ranks in self.resources.islands for rank in ranks}:
+            self._dropped(rank, room=0)
+
     def _sort_unneeded(self) -> None:
         """Note for each host what it may forget; what it will hear of only later waits."""
         while self.unneeded:

@@ -179,8 +179,9 @@ class Part:
             for buffer, result, fill in zip(node.fills, kernel.results(reads, fills), fills, strict=True):
                 if buffer.name in self._moves:
                     fill[...] = result
-                is_part = result.base is not None and all(result is not read for read in reads)  # perhaps of much more
-                made[buffer.name] = result.copy() if is_part else result
+                # A view may keep much more alive, or lie where the next message will be received.
+                is_view = result.base is not None and all(result is not made.get(read.name) for read in node.reads)
+                made[buffer.name] = result.copy() if is_view else result
                 made[buffer.name].flags.writeable = False
             if not self.program.sized:
                 self._tell(Kind.ROWS, (self.runs[0].number, [len(made[buffer.name]) for buffer in node.fills]))

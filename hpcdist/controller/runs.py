@@ -10,6 +10,7 @@ from pathlib import Path
 from types import CodeType, FrameType
 from typing import NamedTuple, Protocol
 
+from hpcdist.controller.memory import Reservation
 from hpcdist.controller.messages import MOST
 from hpcdist.controller.scheduler import Account
 from hpcdist.controller.trace import Program
@@ -33,7 +34,7 @@ class Registered:
         holders: Of each result, the ranks that have a part.
         seconds: That a function takes, as far as known.
         outdated: Whether its devices have moved to other hosts, so that it runs no more here.
-        given_up: Whether hosts have it no more, as one of them is lost.
+        given_up: Whether hosts have it no more, as one of them is lost or its client closed.
         next: The same program where its devices are since.
     """
 
@@ -98,6 +99,7 @@ class Run:
         rows: By rank, how many it has of each result, if only the data know.
         cause: The first failure because of which its results are not to be used.
         settled: Whether it is over and this is known.
+        reserved: Memory that it needs until then.
     """
 
     number: int
@@ -112,6 +114,7 @@ class Run:
     rows: dict[int, Sequence[int]] = field(default_factory=dict)
     cause: Failure | None = None
     settled: bool = False
+    reserved: Sequence[Reservation | None] = ()
 
     @property
     def placed(self) -> bool:
@@ -127,7 +130,7 @@ class Run:
         """Note what came of it."""
         causes = [run.cause for run in self.needs if run.cause] or self.failures
         self.cause = min(causes, key=lambda failure: failure.place, default=None)
-        self.needs, self.arguments, self.unneeded, self.settled = (), (), [], True
+        self.needs, self.arguments, self.reserved, self.unneeded, self.settled = (), (), (), [], True
 
 
 class Held(NamedTuple):

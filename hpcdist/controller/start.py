@@ -43,6 +43,7 @@ def run(
     *,
     policy: str = "fifo",
     ahead: int | None = None,
+    memory: int | None = None,
     comm: MPI.Intracomm | None = None,
     file: Path | None = None,
 ) -> T | None:
@@ -57,6 +58,7 @@ def run(
         policy: Who is next where several clients want an island: "fifo", "share" or "priority".
         ahead: How many slots an island is given before it has passed the earlier ones. With fewer, who comes later has
             the first slot sooner; by default many for "fifo", and few for the others.
+        memory: Bytes that each host may fill with arrays; clients wait for room. None for no limit.
         comm: Of all ranks; MPI.COMM_WORLD if None.
         file: Written for jobs that attach themselves; None for that of `hpcdist controller start`, or no such jobs.
 
@@ -74,7 +76,9 @@ def run(
             sys.exit(f"hpcdist: {error}")
         return None
     file = file or (Path(os.environ[OPENED]) if OPENED in os.environ else None)
-    agree_on(comm, {"islands": islands, "policy": policy, "file": file})
+    agree_on(comm, {"islands": islands, "policy": policy, "memory": memory, "file": file})
+    if memory is not None and not (isinstance(memory, int) and memory > 0):
+        raise ArgumentError(f"memory is a number of bytes above 0, or None for no limit; not {memory!r}.")
     if islands < 1 or islands >= comm.size > (1 if file else 0):
         raise ArgumentError(
             f"{comm.size} ranks are a controller and {comm.size - 1} hosts, which cannot be {islands} islands; "
@@ -91,7 +95,7 @@ def run(
     cuts = near_equal(comm.size - 1, islands) if comm.size > 1 else []
     resources = Resources([range(1 + start, 1 + stop) for start, stop in pairwise(cuts)])
     ahead = ahead or (AHEAD if policy == "fifo" else SHORTLY_AHEAD)
-    dispatcher = Dispatcher(links, Orders(links, resources, scheduler, ahead))
+    dispatcher = Dispatcher(links, Orders(links, resources, scheduler, ahead), memory)
     dispatcher.members.contacts = contacts
     return _serve(program, dispatcher, _found_by_others(file, dispatcher, secret, islands) if file else nullcontext())
 

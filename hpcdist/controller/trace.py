@@ -262,7 +262,7 @@ class Trace:
 
     def __init__(self, name: str, sized: bool) -> None:
         self.graph, self.sized = Graph(name), sized
-        self._moved: dict[tuple[str, tuple[int, ...]], Buffer] = {}
+        self._moved: dict[tuple[str, tuple[int, ...], bool], Buffer] = {}
 
     def input(self, spec: Spec) -> Traced:
         """An array that is given for each run."""
@@ -277,38 +277,46 @@ class Trace:
 
     def call(self, function: Placed, arguments: tuple[Any, ...]) -> Any:
         """Add a node, after those that move what it reads; returns what the function returns, traced."""
+        returned = self.compute(function, arguments)
+        return mapped(self._sum, returned) if function.function.summed else returned
+
+    def compute(self, function: Placed, arguments: tuple[Any, ...]) -> Any:
+        """The same, but summands stay where they are until they are moved."""
         devices, summed = function.devices.devices, function.function.summed
         if self.sized > function.function.sized:
             raise ArgumentError(
                 f"{function} returns as many rows as the data say: call it by itself, not in a program."
             )
         arrays = [self.own(each) for each in leaves(arguments) if is_array(each)]
-        reads = [self._on(array, devices) for array in arrays]
+        reads = [self._on(array, function.devices) for array in arrays]
         kernel = Kernel(function.function, mapped(lambda each: ARRAY if is_array(each) else each, arguments))
         name = f"{kernel.function.name}#{len(self.graph.nodes)}"
         replicated = not summed and all(array.spec.replicated for array in arrays)
         returned, forms = _results(kernel, [buffer.form for buffer in reads], devices, replicated)
         if not self.sized:
             forms = (with_rows(form, replicated, dict.fromkeys(devices, 0)) for form in forms)
-        made = self.graph.compute(name, kernel, reads, *forms)
-        results = iter([self._sum(buffer) if summed else buffer for buffer in made])
-        return mapped(lambda _: Traced(self, next(results), replicated or summed), returned)
+        results = iter(self.graph.compute(name, kernel, reads, *forms))
+        return mapped(lambda _: Traced(self, next(results), replicated), returned)
 
-    def _on(self, array: Traced, devices: tuple[int, ...]) -> Buffer:
-        """The array where it is wanted; it moves there once."""
-        buffer, layout = array.buffer, array.spec.form.layout
-        if layout.ranks == devices:
-            return buffer
-        if (buffer.name, devices) not in self._moved:
-            lay = Layout.replicated if array.spec.replicated else Layout.sharded
-            self._moved[buffer.name, devices] = self.graph.move(buffer, lay(layout.length, devices))
-        return self._moved[buffer.name, devices]
+    def move(self, array: Traced, devices: Slice, replicated: bool = False) -> Traced:
+        """An array, or the sum of summands, scattered or replicated on a slice; it moves there once."""
+        lay = Layout.replicated if replicated else Layout.sharded
+        key = array.buffer.name, devices.devices, replicated
+        if key not in self._moved:
+            self._moved[key] = self.graph.move(array.buffer, lay(array.spec.form.layout.length, devices.devices))
+        return Traced(self, self._moved[key], replicated)
 
-    def _sum(self, summands: Buffer) -> Buffer:
-        layout = summands.form.layout
-        nbytes = layout.length * summands.form.row_elements * summands.form.dtype.itemsize
+    def _on(self, array: Traced, devices: Slice) -> Buffer:
+        """The array where it is wanted."""
+        there = array.spec.form.layout.ranks == devices.devices
+        return (array if there else self.move(array, devices, array.spec.replicated)).buffer
+
+    def _sum(self, summands: Traced) -> Traced:
+        form = summands.spec.form
+        nbytes = form.layout.length * form.row_elements * form.dtype.itemsize
         algorithm = "recursive_doubling" if nbytes <= SHORT else "ring"
-        return self.graph.move(summands, Layout.replicated(layout.length, layout.ranks), algorithm=algorithm)
+        everywhere = Layout.replicated(form.layout.length, form.layout.ranks)
+        return Traced(self, self.graph.move(summands.buffer, everywhere, algorithm=algorithm), replicated=True)
 
 
 def _results(

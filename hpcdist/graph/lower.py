@@ -85,8 +85,7 @@ def lower(
     if last >= len(place_of):
         raise GraphError(f"{graph.name} has a device {last}, and only {len(place_of)} devices are placed on ranks.")
     devices = [device for device in graph.devices if place_of[device] == rank]
-    nodes = [node for node in graph.sequence() if not {*devices}.isdisjoint(node.devices)]
-    memory = MemoryPlan([*_buffers(graph, nodes, devices), *_scratch(nodes, devices)])
+    nodes, memory = _planned(graph, devices)
     if memory.nbytes > most_nbytes:
         place, largest = memory.peak(len(nodes))
         raise GraphError(
@@ -135,6 +134,17 @@ class _Linking:
 
 
 # --- memory ---
+
+
+def memory_of(graph: Graph, device: int) -> MemoryPlan:
+    """What a rank needs that has just this device."""
+    return _planned(graph, [device])[1]
+
+
+def _planned(graph: Graph, devices: Sequence[int]) -> tuple[list[Node], MemoryPlan]:
+    """(its nodes in their order, its memory) of a rank with these devices."""
+    nodes = [node for node in graph.sequence() if not {*devices}.isdisjoint(node.devices)]
+    return nodes, MemoryPlan([*_buffers(graph, nodes, devices), *_scratch(nodes, devices)])
 
 
 def _buffers(graph: Graph, nodes: Sequence[Node], devices: Sequence[int]) -> Iterator[Need]:

@@ -9,6 +9,7 @@ from time import perf_counter, sleep
 SPIN = 2e-5  # seconds of looks one after the other, before others have the core in between
 AWAKE = 1e-4  # seconds of looks, before the first nap
 NAP = 5e-5  # seconds
+GROWTH = 1 / 8  # of the time waited so far that a nap lasts, where naps may grow
 
 
 class Patience:
@@ -16,10 +17,11 @@ class Patience:
 
     Args:
         awake: Seconds before the first nap.
+        longest: Seconds to which naps grow, for who may wait long beside many others.
     """
 
-    def __init__(self, awake: float = AWAKE) -> None:
-        self._awake = awake
+    def __init__(self, awake: float = AWAKE, longest: float = NAP) -> None:
+        self._awake, self._longest = awake, longest
         self.renew()
 
     def renew(self) -> None:
@@ -30,7 +32,7 @@ class Patience:
         """Nothing has happened."""
         waited = perf_counter() - self._since
         if waited > self._awake:
-            sleep(NAP)
+            sleep(max(NAP, min(self._longest, GROWTH * waited)))
         elif waited > SPIN:
             os.sched_yield()
 

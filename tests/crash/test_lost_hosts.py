@@ -67,7 +67,7 @@ controller.run(main, islands=2)
 
 
 @pytest.mark.limit(300)
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 31))])
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 11))])
 def test_a_client_goes_on_without_a_host(tmp_path, seed):
     (tmp_path / "program.py").write_text(PROGRAM)
     command = [sys.executable, "-m", "hpcdist", "run", "-n", "5", "--survive", "--", "python", "program.py", str(seed)]

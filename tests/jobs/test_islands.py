@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from hpcdist.bench.controller import report
+from hpcdist.bench.controller import tables
 from hpcdist.bench.saved import read
 
 PROGRAM = """
@@ -71,22 +71,30 @@ def test_without_tickets_they_hang_and_say_where(tmp_path):
     assert not wanted
 
 
-@pytest.mark.long
-def test_a_client_is_measured_beside_others(tmp_path):
-    """What it measures here says nothing."""
-    quick = ["--hosts", "2", "--rounds", "1", "--seconds", "0.1", "--ray", "none", "--out", tmp_path]
-    command = [sys.executable, "-m", "hpcdist", "bench", "controller", *quick]
+def measured(folder, *options):
+    """The report of `bench controller`; its times say nothing here."""
+    command = [sys.executable, "-m", "hpcdist", "bench", "controller", "--rounds", "1", "--out", folder, *options]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    part = read(tmp_path / "controller.json", report.Part).parts["3 ranks"]
-    assert part.missing == []
-    assert {row.who for row in part.rows} == {
-        report.OURS,
-        report.FUTURES,
-        report.RANKS,
-        report.PARALLEL,
-        report.SEQUENTIAL,
-        report.PIPELINE,
-    }
-    assert [row.what for row in part.rows].count(report.DEVIATION) == 1
-    assert "of 150." in (tmp_path / "controller.md").read_text()
+    return read(folder / "controller.json", tables.Part)
+
+
+@pytest.mark.long
+@pytest.mark.limit(600)
+def test_a_client_is_measured_beside_others(tmp_path):
+    report = measured(tmp_path, "--only=calls,pipelines,scale", "--hosts=2", "--seconds=0.02", "--environments=none")
+    assert [each.split()[2] for each in report.missing] == ["Ray", "Dask", "Monarch"]
+    assert {row.who for row in report.rows if row.table == tables.RATES} == {tables.OURS, tables.FUTURES, tables.RANKS}
+    text = (tmp_path / "controller.md").read_text()
+    for table in (tables.STAGES, tables.SHARES, tables.BUSY, tables.PARITY, tables.PIPELINES):
+        assert f"| {table} |" in text
+    assert "| nodes of an addition with a sum | 2 | 2 | 2 | 2 | 2 |" in text
+    assert len({row.value.median for row in report.rows if row.what.startswith("bytes of a run")}) == 1
+
+
+@pytest.mark.long
+@pytest.mark.limit(900)
+def test_results_are_right_whenever_an_island_is_killed(tmp_path):
+    report = measured(tmp_path, "--only", "kills", "--kills", "30")
+    assert report.wrong == []
+    assert next(row.value.count for row in report.rows if row.what.startswith("kill")) == 30

@@ -21,8 +21,10 @@ NEED_MPI = (
     "bench.asynchrony.runs",
     "bench.cases",
     "bench.compression.ranks",
+    "bench.controller.kills",
     "bench.controller.ranks",
-    "bench.alone.ray_actors",  # it needs Ray
+    "bench.controller.scale",
+    "bench.controller.steps",
     "bench.checkpoints.dcp",  # it needs torch
     "bench.checkpoints.ranks",
     "bench.checkpoints.state",
@@ -47,6 +49,7 @@ NEED_MPI = (
     "bench.training.ranks",
     "checkpoint",
     "collectives",
+    "controller.batching",
     "controller.client",
     "controller.desk",
     "controller.dispatch",

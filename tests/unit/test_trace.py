@@ -5,6 +5,7 @@ import pickle
 import numpy as np
 import pytest
 
+from hpcdist.controller import Pipeline, Stage, allreduce
 from hpcdist.controller.resources import Resources
 from hpcdist.controller.trace import ARRAY, sharded, spec_of, trace
 from hpcdist.errors import ArgumentError
@@ -12,6 +13,7 @@ from hpcdist.graph.graph import Form
 from hpcdist.graph.lower import lower
 from hpcdist.graph.serial import run_serially
 from hpcdist.schedule.layout import Layout
+from hpcdist.schedule.program import Kind
 
 
 @sharded
@@ -176,3 +178,34 @@ def test_an_array_of_another_program_is_refused():
     trace(lambda x: kept.append(x) or double.on(mesh)(x), (scattered(np.zeros(10), mesh),))
     with pytest.raises(ArgumentError, match="uses or returns a Traced of another program"):
         trace(lambda x: double.on(mesh)(kept[0]), (scattered(np.zeros(10), mesh),))
+
+
+@pytest.mark.parametrize("sizes", [(4, 4), (2, 3, 4), (1, 6)])
+def test_a_sum_over_slices_sends_the_least_between_them(sizes):
+    resources, count = Resources([range(20)]), len(sizes)
+    slices = [resources.allocate(size) for size in sizes]
+    graph = trace(allreduce, ([scattered(np.zeros(720 * len(each)), each) for each in slices],)).graph
+    for each in slices:
+        for device in each.devices:
+            sends = [op for op in lower(graph, device).operations if op.kind is Kind.SEND]
+            assert (
+                sum(op.count for op in sends if op.peer not in each.devices) * len(each) == 1440 * (count - 1) / count
+            )
+
+
+@pytest.mark.parametrize("other", [np.zeros(6), np.zeros(5), np.zeros((4, 1)), np.zeros(4, np.float32)])
+def test_summands_that_differ_are_refused(other):
+    devices = Resources([range(2)]).allocate(2)
+    with pytest.raises(ArgumentError, match="needs summands that are alike"):
+        trace(allreduce, ([scattered(np.zeros(4), devices), scattered(other, devices)],))
+
+
+@pytest.mark.parametrize(
+    ("schedule", "said"),
+    [("zbv", "zbv on 2 slices needs 4 stages"), ("none", "no pipeline schedule 'none'"), ("1f1b", "needs scattered")],
+)
+def test_a_pipeline_that_cannot_be_is_refused(schedule, said):
+    devices = Resources([range(2)]).allocate(2)
+    x = spec_of(Form(Layout.replicated(4, devices.devices)), True)
+    with pytest.raises(ArgumentError, match=said):
+        trace(Pipeline([Stage(double, double, double)] * 2, double, [*devices], schedule), ([x] * 2, [x] * 4, [x] * 4))

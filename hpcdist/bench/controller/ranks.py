@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
@@ -15,68 +16,28 @@ from numpy.typing import NDArray
 
 from hpcdist import controller
 from hpcdist.bench import findings
-from hpcdist.bench.controller import report
-from hpcdist.bench.controller.report import Found, Part
+from hpcdist.bench.alone import clients
+from hpcdist.bench.alone.clients import LONG
+from hpcdist.bench.controller import tables
+from hpcdist.bench.controller.functions import DEVICE, add, add_all, sleep
+from hpcdist.bench.controller.tables import Found, Part
 from hpcdist.bench.findings import Findings
 from hpcdist.bench.sampling import rounds as in_rounds
+from hpcdist.bench.sampling import timed
 from hpcdist.controller.client import Client
+from hpcdist.mpi.world import sleeping_barrier
 from hpcdist.util.sampling import Spread
 
-LONG = 128  # computations of a chain
 PREPARE, COMPUTE = 0.04, 0.01  # seconds of a stage
-PASS, MICRO_BATCHES = 0.05, 32  # seconds of one through a stage, and how many follow each other
-WEIGHTS, SLOTS = (1, 2, 4, 8), 150
-ASKING = 2.0  # seconds for which hosts are busy until all clients have asked
-SMALL, CLIENTS, CALLS = 0.0033, 16, 20  # seconds of a function of many clients, and how often each calls it
-FUNCTIONS = (1e-4, 3e-4, 1e-3, 3e-3, 1e-2, 3e-2)  # seconds
-ENOUGH = 0.95
-LATE = 3e-4  # seconds by which who sleeps may wake up late
-
-# --- functions ---
+PARALLEL, SEQUENTIAL = "parallel dispatch", "sequential dispatch"
+WEIGHTS, SLOTS = ((1, 1, 1, 1), (1, 2, 4, 8)), 150
+ASKING = 1.0  # seconds for which hosts are busy until all clients have asked
+SMALL, CLIENTS = 0.0033, (1, 4, 8, 16)  # seconds of a function of many clients
+FUNCTIONS = (3e-4, 1e-3, 2e-3, 3e-3, 5e-3, 1e-2, 3e-2)  # seconds
+ENOUGH = 95  # %
 
 
-@controller.sharded
-def add(x: NDArray, count: int = 1) -> NDArray:
-    """So many more."""
-    for _ in range(count):
-        x = x + 1
-    return x
-
-
-@controller.sharded(summed=True)
-def add_all(x: NDArray, hosts: int) -> NDArray:
-    """One more, by a sum over all hosts."""
-    return (x + 1) / hosts
-
-
-def last(seconds: float) -> None:
-    """Take so long, and leave the cores to others but for the end."""
-    end = time.perf_counter() + seconds
-    time.sleep(max(0.0, seconds - LATE))
-    while time.perf_counter() < end:
-        pass
-
-
-def first(x: NDArray, *_: Any) -> NDArray:
-    """What functions return that sleep."""
-    return x
-
-
-@controller.sharded(like=first)
-def sleep(x: NDArray, seconds: float) -> NDArray:
-    """Be busy for so long."""
-    last(seconds)
-    return x
-
-
-@controller.sharded(like=first)
-def compute(x: NDArray, prepared: NDArray) -> NDArray:
-    """What a stage does with its input when it is prepared."""
-    time.sleep(COMPUTE)
-    return x
-
-
-@controller.sharded(like=first)
+@controller.sharded(like=lambda x, _: x)
 def note(x: NDArray, number: int) -> NDArray:
     """Keep in which order hosts were called."""
     NOTED.append(number)
@@ -129,22 +90,15 @@ def ours(comm: MPI.Intracomm, seconds: float) -> dict[str, float] | None:
             return client.program(chained)
 
         ways = {
-            report.CALLS: (one, 1),
-            report.CHAIN: (chain(one), LONG),
-            report.FUSED: (lambda x: one(x, LONG), LONG),
-            report.SUMS: (lambda x: summed(x, hosts), 1),
-            report.SUM_CHAIN: (chain(lambda x: summed(x, hosts)), LONG),
+            tables.CALLS: (one, 1),
+            tables.CHAIN: (chain(one), LONG),
+            tables.FUSED: (lambda x: one(x, LONG), LONG),
+            tables.SUMS: (lambda x: summed(x, hosts), 1),
+            tables.SUM_CHAIN: (chain(lambda x: summed(x, hosts)), LONG),
         }
         return {what: rate(partial(run, function), inner, seconds) for what, (function, inner) in ways.items()}
 
     return controller.run(program, comm=comm)
-
-
-def plus(x: float, count: int = 1) -> float:
-    """What workers of mpi4py.futures do."""
-    for _ in range(count):
-        x = x + 1
-    return x
 
 
 def futures(comm: MPI.Intracomm, seconds: float) -> dict[str, float] | None:
@@ -157,17 +111,17 @@ def futures(comm: MPI.Intracomm, seconds: float) -> dict[str, float] | None:
         def run(inner: int, count: int) -> None:
             x = [0.0] * (comm.size - 1)
             for _ in range(count):
-                x = [each.result() for each in [executor.submit(plus, each, inner) for each in x]]
+                x = [each.result() for each in [executor.submit(clients.add, each, inner) for each in x]]
 
         return {
-            what: rate(partial(run, inner), inner, seconds) for what, inner in ((report.CALLS, 1), (report.FUSED, LONG))
+            what: rate(partial(run, inner), inner, seconds) for what, inner in ((tables.CALLS, 1), (tables.FUSED, LONG))
         }
 
 
 def ranks_alone(comm: MPI.Intracomm, seconds: float, sleeps: float = 0.0) -> dict[str, float]:
     """By ranks that each know what to do, without a client."""
     hosts: Any = comm.Split(comm.rank == 0, comm.rank)
-    count, x, total = 64, np.zeros(1), np.empty(1)
+    count, x, total = 8, np.zeros(1), np.empty(1)
     found = 0.0
     if comm.rank:
         took = 0.0
@@ -175,21 +129,22 @@ def ranks_alone(comm: MPI.Intracomm, seconds: float, sleeps: float = 0.0) -> dic
             began = time.perf_counter()
             for _ in range(count):
                 if sleeps:
-                    last(sleeps)
+                    DEVICE.compute(sleeps)
                 hosts.Allreduce((x + 1) / hosts.size, total)
                 x = total.copy()
             took = hosts.allreduce(time.perf_counter() - began, MPI.MAX)
             found, count = count / took, 2 * count
     hosts.Free()
+    sleeping_barrier(comm)
     found = comm.allreduce(found, MPI.MAX)
-    return {report.SUMS: found}
+    return {tables.SUMS: found}
 
 
 # --- stages, shares, and many clients ---
 
 
 def stages(comm: MPI.Intracomm, rounds: int) -> dict[str, list[float]] | None:
-    """Seconds of runs through a stage on each host: prepared at once, one after the other, and of micro-batches."""
+    """Seconds of runs through a stage on each host: prepared at once, and one after the other."""
 
     def program(client: Client) -> dict[str, list[float]]:
         hosts = [client.allocate(1) for _ in range(comm.size - 1)]
@@ -198,22 +153,15 @@ def stages(comm: MPI.Intracomm, rounds: int) -> dict[str, list[float]] | None:
         def at_once(x: Any, tokens: list[Any]) -> Any:
             prepared = [sleep.on(host)(token, PREPARE) for host, token in zip(hosts, tokens, strict=True)]
             for host, each in zip(hosts, prepared, strict=True):
-                x = compute.on(host)(x, each)
+                x = sleep.on(host)(x, COMPUTE, each)
             return x
 
         def in_turn(x: Any, tokens: list[Any]) -> Any:
             for host, token in zip(hosts, tokens, strict=True):
                 prepared = sleep.on(host)(token, PREPARE)
                 prepared.wait()
-                x = compute.on(host)(x, prepared)
+                x = sleep.on(host)(x, COMPUTE, prepared)
             return x
-
-        def pipeline(x: Any, tokens: list[Any]) -> Any:
-            for _ in range(MICRO_BATCHES):
-                passed = x
-                for host in hosts:
-                    passed = sleep.on(host)(passed, PASS)
-            return passed
 
         def seconds(call: Callable[..., Any]) -> float:
             began = time.perf_counter()
@@ -221,9 +169,8 @@ def stages(comm: MPI.Intracomm, rounds: int) -> dict[str, list[float]] | None:
             return time.perf_counter() - began
 
         ways = {
-            report.PARALLEL: partial(seconds, client.program(at_once)),
-            report.SEQUENTIAL: partial(seconds, in_turn),
-            report.PIPELINE: partial(seconds, client.program(pipeline)),
+            PARALLEL: partial(seconds, client.program(at_once)),
+            SEQUENTIAL: partial(seconds, in_turn),
         }
         for way in ways.values():
             way()  # which sends programs to hosts
@@ -232,13 +179,13 @@ def stages(comm: MPI.Intracomm, rounds: int) -> dict[str, list[float]] | None:
     return controller.run(program, comm=comm)
 
 
-def shares(comm: MPI.Intracomm) -> float | None:
+def shares(comm: MPI.Intracomm, weights: tuple[int, ...]) -> float | None:
     """By how many slots clients of several weights are ever away from their shares, while all want more."""
 
     def program(client: Client) -> float:
         devices = client.allocate(comm.size - 1)
         x = client.replicate(np.zeros(1), devices)
-        arrays = [client.another(weight).replicate(np.zeros(1), devices) for weight in WEIGHTS]
+        arrays = [client.another(weight).replicate(np.zeros(1), devices) for weight in weights]
         busy = sleep.on(devices)(x, ASKING)
         for _ in range(SLOTS // 2 + 50):
             last = [note.on(devices)(array, number) for number, array in enumerate(arrays)]
@@ -247,38 +194,38 @@ def shares(comm: MPI.Intracomm) -> float | None:
             each.wait()
         order = noted.on(devices)(x).get()
         return max(
-            abs((order[:slot] == number).sum() - slot * weight / sum(WEIGHTS))
+            abs((order[:slot] == number).sum() - slot * weight / sum(weights))
             for slot in range(SLOTS + 1)
-            for number, weight in enumerate(WEIGHTS)
+            for number, weight in enumerate(weights)
         )
 
+    NOTED.clear()
     return controller.run(program, comm=comm, policy="share", ahead=1)
 
 
-def crowd(comm: MPI.Intracomm) -> float | None:
-    """The share of the time that hosts spend in small functions of many clients."""
+def crowd(comm: MPI.Intracomm, count: int, seconds: float, rounds: int) -> list[float] | None:
+    """The share of the time [%] that hosts spend in small functions of so many clients, each in a thread."""
+    calls = math.ceil(seconds / SMALL / count)
 
-    def program(client: Client) -> float:
+    def program(client: Client) -> list[float]:
         devices = client.allocate(comm.size - 1)
 
-        def work(x: Any, calls: int = CALLS) -> None:
+        def work(x: Any, calls: int = calls) -> None:
             for _ in range(calls):
                 x = sleep.on(devices)(x, SMALL)
             x.wait()
 
-        arrays = [client.another().replicate(np.zeros(1), devices) for _ in range(CLIENTS)]
-        with ThreadPoolExecutor(CLIENTS) as pool:
-            for each in arrays:
-                work(each, 1)  # which sends programs to hosts
-            began = time.perf_counter()
-            list(pool.map(work, arrays))
-        return CLIENTS * CALLS * SMALL / (time.perf_counter() - began)
+        arrays = [client.another().replicate(np.zeros(1), devices) for _ in range(count)]
+        for each in arrays:
+            work(each, 1)  # which sends programs to hosts
+        with ThreadPoolExecutor(count) as pool:
+            return [100 * count * calls * SMALL / timed(lambda: [*pool.map(work, arrays)]) for _ in range(rounds)]
 
     return controller.run(program, comm=comm, policy="share")
 
 
-def smallest(comm: MPI.Intracomm, seconds: float) -> float:
-    """The shortest function [ms] with which a client's hosts do as much as ranks alone; infinite if there is none."""
+def parity(comm: MPI.Intracomm, seconds: float) -> Iterator[Found]:
+    """Ever longer functions, each with a sum, until a client's hosts do about as much as ranks alone."""
 
     def program(length: float, client: Client) -> float:
         hosts = comm.size - 1
@@ -296,40 +243,38 @@ def smallest(comm: MPI.Intracomm, seconds: float) -> float:
 
     for length in FUNCTIONS:
         found = comm.bcast(controller.run(partial(program, length), comm=comm))
-        if found >= ENOUGH * ranks_alone(comm, seconds, length)[report.SUMS]:
-            return 1e3 * length
-    return float("inf")
+        share = 100 * found / ranks_alone(comm, seconds, length)[tables.SUMS]
+        yield Found(tables.PARITY, "a call for each function and sum", f"{1e3 * length:g} ms", Spread.of([share]))
+        if share >= ENOUGH:
+            return
 
 
 def work(found: Findings[Part], seconds: float, rounds: int) -> None:
     """All of it."""
     comm, rows = found.comm, found.part.rows
     ways: dict[str, Callable[[], dict[str, float] | None]] = {
-        report.OURS: partial(ours, comm, seconds),
-        report.FUTURES: partial(futures, comm, seconds),
-        report.RANKS: partial(ranks_alone, comm, seconds),
+        tables.OURS: partial(ours, comm, seconds),
+        tables.FUTURES: partial(futures, comm, seconds),
+        tables.RANKS: partial(ranks_alone, comm, seconds),
     }
     for who, samples in in_rounds(ways, range(rounds)).items():
         there = [each for each in samples if each]
-        rows += [Found(what, who, Spread.of([each[what] for each in there])) for what in (there or [{}])[0]]
+        rows += [
+            Found(tables.RATES, what, who, Spread.of([each[what] for each in there])) for what in (there or [{}])[0]
+        ]
     count, longest = comm.size - 1, max(PREPARE, COMPUTE)
-    formulas = {
-        report.PARALLEL: PREPARE + count * COMPUTE,
-        report.SEQUENTIAL: PREPARE + (count - 1) * longest + COMPUTE,
-        report.PIPELINE: (MICRO_BATCHES + count - 1) * PASS,
-    }
+    formulas = {PARALLEL: PREPARE + count * COMPUTE, SEQUENTIAL: PREPARE + (count - 1) * longest + COMPUTE}
     for way, times in (stages(comm, rounds) or {}).items():
-        rows.append(Found(str(count), way, Spread.of(times), formulas[way]))
+        rows.append(Found(tables.STAGES, f"S = {count}", way, Spread.of(1e3 * np.array(times)), 1e3 * formulas[way]))
     found.write()
-    for what, measure in (
-        (report.DEVIATION, shares),
-        (report.CLIENTS, crowd),
-        (report.SMALLEST, partial(smallest, seconds=seconds)),
-    ):
-        value = measure(comm)
-        if value is not None and np.isfinite(value):
-            rows.append(Found(what, report.OURS, Spread.of([value])))
-        found.write()
+    for weights in WEIGHTS:
+        if (away := shares(comm, weights)) is not None:
+            rows.append(Found(tables.SHARES, "by weights", ":".join(map(str, weights)), Spread.of([away])))
+    for number in CLIENTS:
+        if busy := crowd(comm, number, seconds, rounds):
+            rows.append(Found(tables.BUSY, "by clients", str(number), Spread.of(busy)))
+    rows += parity(comm, seconds)
+    found.write()
 
 
 if __name__ == "__main__":

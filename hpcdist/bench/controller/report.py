@@ -1,4 +1,4 @@
-"""`hpcdist bench controller`: its options and its tables."""
+"""`hpcdist bench controller`: its options, and which parts it has."""
 
 from __future__ import annotations
 
@@ -7,129 +7,90 @@ import subprocess
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import click
 
-from hpcdist.bench import jobs, options, page, saved
+from hpcdist.bench import jobs, options
+from hpcdist.bench.controller.tables import CALLS, CHAIN, FUSED, RATES, Found, Part, text
 from hpcdist.bench.draft import Draft, Kind
 from hpcdist.bench.processes import last_words
-from hpcdist.util.sampling import Spread, digits
+from hpcdist.util.parameters import Chosen
+from hpcdist.util.sampling import Spread
 
-OURS, FUTURES, RANKS, RAY = "hpcdist.controller", "mpi4py.futures", "no client: each rank by itself", "Ray"
-CALLS, CHAIN, FUSED = "additions: a call for each", "128 in a call", "128 inside of a function"
-SUMS, SUM_CHAIN = "additions of sums over all hosts: a call for each", "128 of these in a call"
-PARALLEL, SEQUENTIAL, PIPELINE = "all stages at once", "one stage after the other", "32 micro-batches"
-CLIENTS, SMALLEST, DEVIATION = "16 clients", "smallest function", "shares"
-
-EXPLANATION = """\
-A client on a rank of its own commands hosts, each on one, on few cores.
-
-A computation adds one to a number that each host has, and takes the result of the one before. The client of
-mpi4py.futures has to wait for each result; Ray's actors get references. Where it is a sum over all hosts, they exchange
-messages in each computation.
-
-Stages lie on a host each. A stage takes 40 ms on its host to prepare, and then 10 ms for what the stage before has
-made; both are asleep, as a GPU would leave the cores alone. At once, all prepare as soon as the program is called; one
-after the other, a stage is called when the one before is prepared, as it must be where sizes are known only then.
-Micro-batches follow each other through all stages in one call, 50 ms in each.
-"""
-
-
-class Found(saved.Row):
-    """A figure.
-
-    Attributes:
-        what: Was measured.
-        who: Did it, or how.
-        value: Computations in a second, seconds, or a share.
-        wanted: What a formula says; 0 if there is none.
-    """
-
-    what: str
-    who: str
-    value: Spread
-    wanted: float = 0.0
-
-
-Part = saved.Part[Found]
-
-
-def _section(name: str, part: Part) -> Iterator[str]:
-    yield from [f"## {name}", ""]
-    found = {(row.what, row.who): row for row in part.rows}
-    who = [each for each in (OURS, FUTURES, RAY, RANKS) if {(CALLS, each), (SUMS, each)} & {*found}]
-    if who:
-        yield from page.rows(
-            ("computations in a second", *who),
-            (
-                [what, *(digits(found[what, each].value.median) if (what, each) in found else "" for each in who)]
-                for what in (CALLS, CHAIN, FUSED, SUMS, SUM_CHAIN)
-            ),
-        )
-    stages = [row for row in part.rows if row.who in (PARALLEL, SEQUENTIAL, PIPELINE)]
-    if stages:
-        yield from page.rows(
-            ("stages", "", "a run", "by the formula"),
-            (
-                [row.what, row.who, f"{page.milliseconds(row.value)} ms", f"{digits(1e3 * row.wanted)} ms"]
-                for row in stages
-            ),
-        )
-    for row in part.rows:
-        if row.what in WORDS:
-            yield from [
-                WORDS[row.what].format(value=digits(row.value.median * (100 if row.what == CLIENTS else 1))),
-                "",
-            ]
-
-
-WORDS = {
-    CLIENTS: "16 clients with functions of 3.3 ms: {value} % of the time of hosts is in functions.",
-    SMALLEST: "Functions of {value} ms or longer run at 95 % or more of the rate of ranks without a client.",
-    DEVIATION: "Clients with weights 1, 2, 4 and 8 are never further than {value} slots from their shares, of 150.",
-}
-
-
-text = page.by_part("One client, many hosts", EXPLANATION, _section)
 KIND = Kind("controller", "controller", Part, text)
+PARTS, PEERS = ("calls", "pipelines", "islands", "kills", "scale"), ("Ray", "Dask", "Monarch")
+FAST, SLOW = 10**9, 10**8  # bit/s of a host's link, and of that between islands
 
 
-def _measure(draft: Draft[Part], hosts: tuple[int, ...], ray: Path, seconds: float, rounds: int) -> None:
-    for count in hosts:
-        jobs.everywhere(draft, "hpcdist.bench.controller.ranks", {"seconds": seconds, "rounds": rounds}, [count + 1])
-        part = draft.part
-        if part is not None and ray.exists():
-            try:
-                part.rows += _by_ray(ray, count, seconds, rounds)
-            except subprocess.SubprocessError as error:
-                draft.miss(part, f"Ray: {last_words(str(getattr(error, 'stderr', '') or error))}")
-            draft.write()
+def _measure(
+    draft: Draft[Part],
+    only: tuple[str, ...],
+    hosts: tuple[int, ...],
+    environments: Path,
+    seconds: float,
+    rounds: int,
+    kills: int,
+    name: str,
+) -> None:
+    asked, steps = {"seconds": seconds, "rounds": rounds}, f"{__package__}.steps"
+    for count in hosts if "calls" in only else ():
+        jobs.everywhere(draft, f"{__package__}.ranks", asked, [count + 1])
+        _peers(draft, environments, count, seconds, rounds)
+    if "pipelines" in only:
+        jobs.everywhere(draft, steps, {**asked, "what": "pipelines"}, [17])
+    for racks, rate in ((1, None), (2, SLOW)) if "islands" in only else ():
+        jobs.everywhere(draft, steps, {**asked, "what": "islands"}, (), [9], FAST, name, racks=racks, rack_rate=rate)
+    if "kills" in only:
+        from hpcdist.bench.controller.kills import kill_islands  # which loads an MPI
+
+        kill_islands(draft.start_here("islands that are killed"), kills)
+    if "scale" in only:
+        from hpcdist.bench.controller.scale import many_hosts  # likewise
+
+        draft.start_here("many hosts").rows += many_hosts(rounds)
 
 
-def _by_ray(python: Path, hosts: int, seconds: float, rounds: int) -> list[Found]:
-    """What its actors do, in an environment of its own."""
-    program = Path(__file__).parents[1] / "alone" / "ray_actors.py"
+def _peers(draft: Draft[Part], environments: Path, *asked: float) -> None:
+    """Add what others do to the part at hand, each in an environment of its own."""
+    part = draft.part
+    assert part is not None
+    for peer in PEERS:
+        try:
+            part.rows += _by(peer, environments / peer.lower() / "bin" / "python", *asked)
+        except FileNotFoundError:
+            part.miss(f"{peer} is not in {environments}; make bench-controller installs it")
+        except subprocess.SubprocessError as error:
+            draft.miss(part, f"{peer}: {last_words(str(getattr(error, 'stderr', '') or error))}")
+        draft.write()
+
+
+def _by(peer: str, python: Path, *asked: float) -> Iterator[Found]:
+    program = Path(__file__).parents[1] / "alone" / "clients.py"
     with tempfile.TemporaryDirectory(prefix="hpcdist-bench-") as folder:
-        asked = [str(python.absolute()), str(program), str(hosts), str(seconds), str(rounds)]
-        done = subprocess.run(asked, cwd=folder, capture_output=True, text=True, timeout=600, check=True)
-    found: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
-    return [Found(what, RAY, Spread.of(found[what])) for what in (CALLS, CHAIN, FUSED)]
+        command = [*map(str, (python.absolute(), program, peer.lower(), *asked))]
+        done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=600, check=True)
+    for what, *rates in zip((CALLS, CHAIN, FUSED), *json.loads(done.stdout.splitlines()[-1]), strict=True):
+        yield Found(RATES, what, peer, Spread.of(rates))
 
 
 command = options.verb(
     KIND,
     KIND.name,
-    "One client that commands hosts: computations in a second beside others, stages, shares.",
+    "One client that commands hosts: calls beside others, pipelines, islands that are far apart or die, many hosts.",
     _measure,
-    options.numbers("--hosts", "2,4,8", "Each on a rank, beside the client's.", least=1),
     click.option(
-        "--ray",
-        type=click.Path(path_type=Path),
-        default=".venv-ray/bin/python",
-        show_default=True,
-        help="A Python that has Ray, if it is to stand beside.",
+        "--only", type=Chosen("parts", "part", PARTS), default=",".join(PARTS), show_default=True, help="Which parts."
     ),
-    options.seconds(1.0, "Of each sample, about."),
+    options.numbers("--hosts", "2,4,8", "For calls; each on a rank, beside the client's.", least=1),
+    click.option(
+        "--environments",
+        type=click.Path(file_okay=False, path_type=Path),
+        default=".venv-bench",
+        show_default=True,
+        help="Folder with the environments ray, dask and monarch.",
+    ),
+    options.seconds(1.0, "Of each sample, about; a step of a pipeline takes six times as long."),
     options.rounds(5, "In which all take turns."),
+    click.option("--kills", type=click.IntRange(1), default=100, show_default=True, help="Islands that are killed."),
+    options.NAME,
 )

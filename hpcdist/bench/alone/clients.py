@@ -1,0 +1,99 @@
+"""Computations in a second by others: `python clients.py ray|dask|monarch HOSTS SECONDS ROUNDS`, with just that one.
+
+Each host is an actor, or a worker. The client waits only after a row of calls, and sends no numbers back and forth.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from collections.abc import Callable
+from typing import Any
+
+LONG, ROW = 128, 16
+Calls = Callable[[int, int], list[float]]  # (calls in a row, additions in each) -> what the hosts have afterwards
+
+
+def add(x: float, count: int) -> float:
+    """So many more."""
+    for _ in range(count):
+        x = x + 1
+    return x
+
+
+class Host:
+    """Keeps a number."""
+
+    x = 0.0
+
+    def add(self, count: int) -> float:
+        """So many more."""
+        self.x = add(self.x, count)
+        return self.x
+
+
+def by_ray(hosts: int) -> Calls:
+    """Actors, which take a client's calls in order."""
+    import ray
+
+    ray.init(include_dashboard=False, log_to_driver=False, num_cpus=hosts)
+    actors = [ray.remote(num_cpus=0)(Host).remote() for _ in range(hosts)]
+    return lambda calls, count: ray.get([[actor.add.remote(count) for actor in actors] for _ in range(calls)][-1])
+
+
+def by_dask(hosts: int) -> Calls:
+    """Actors, which it reaches without its scheduler."""
+    from distributed import Client
+
+    client = Client(n_workers=hosts, threads_per_worker=1, dashboard_address=None)
+    actors = [client.submit(Host, actor=True, workers=[worker]).result() for worker in client.nthreads()]
+
+    def run(calls: int, count: int) -> list[float]:
+        rows = [[actor.add(count) for _ in range(calls)] for actor in actors]
+        return [max(each.result() for each in row) for row in rows]
+
+    return run
+
+
+def by_monarch(hosts: int) -> Calls:
+    """A mesh of actors. A call has a future; in a long row all but the last are broadcasts, which have none."""
+    from monarch.actor import Actor, endpoint, this_host
+
+    class Member(Actor):
+        x = 0.0
+
+        @endpoint
+        def add(self, count: int) -> float:
+            self.x = add(self.x, count)
+            return self.x
+
+    mesh: Any = this_host().spawn_procs(per_host={"procs": hosts}).spawn("hosts", Member)
+
+    def run(calls: int, count: int) -> list[float]:
+        for _ in range(calls - 1):
+            (mesh.add.broadcast if calls == LONG else mesh.add.call)(count)
+        return [*mesh.add.call(count).get().values()]
+
+    return run
+
+
+def rate(run: Calls, calls: int, count: int, seconds: float) -> float:
+    """Computations in a second."""
+    before, done, began = run(1, 0), 0, time.perf_counter()
+    while not done or time.perf_counter() - began < seconds:
+        after, done = run(calls, count), done + calls * count
+    if after != [each + done for each in before]:
+        sys.exit(f"{done} additions have made {after} of {before}")
+    return done / (time.perf_counter() - began)
+
+
+def main(name: str, hosts: int, seconds: float, rounds: int) -> None:
+    """Measure, and print for each round: a call for each computation, a long row, and many inside of a function."""
+    run = {"ray": by_ray, "dask": by_dask, "monarch": by_monarch}[name](hosts)
+    rate(run, ROW, 1, 0.5)
+    print(json.dumps([[rate(run, *way, seconds) for way in ((ROW, 1), (LONG, 1), (ROW, LONG))] for _ in range(rounds)]))
+
+
+if __name__ == "__main__":
+    main(sys.argv[1], int(sys.argv[2]), float(sys.argv[3]), int(sys.argv[4]))

@@ -1,0 +1,126 @@
+"""Islands that are MPI jobs attach themselves, one after the other, and are killed whole at moments drawn by seed.
+
+This process is the client. One island lasts; a program goes back and forth between that and the doomed one, and another
+client has its own on the first. Run as a module, this is an island.
+"""
+
+from __future__ import annotations
+
+import random
+import subprocess
+import sys
+import tempfile
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+from threading import Timer
+from typing import Any
+
+import numpy as np
+import psutil
+from mpi4py import MPI
+
+from hpcdist import controller
+from hpcdist.bench.controller.functions import add, add_all
+from hpcdist.bench.controller.tables import CHANGES, Found, Part
+from hpcdist.bench.sampling import timed
+from hpcdist.controller.client import Client
+from hpcdist.controller.start import attach
+from hpcdist.faults.command import launched
+from hpcdist.util.sampling import Spread
+
+HOSTS, SOON = 2, 0.05  # of an island; seconds within which it is killed
+ATTACH, LOWER = "start a job, until it is attached", "trace, lower and first run of a program"
+FAIL_OVER, DRAIN = "kill, until the program is lowered anew and has ended", "drain, until the next run has ended"
+
+
+class Trials:
+    """Of a client.
+
+    Args:
+        part: To which they add what they find.
+        start: Starts an island.
+    """
+
+    def __init__(self, part: Part, start: Callable[[], subprocess.Popen]) -> None:
+        self._part, self._start = part, start
+        self._seconds: dict[str, list[float]] = defaultdict(list)
+
+    def run(self, kills: int, client: Client) -> None:
+        """So many kills, and a tenth as many islands that are let go."""
+        for seed in range(kills + -(-kills // 10)):
+            with client.another() as own, client.another() as other:
+                self._try(own, other, seed, dies=seed < kills)
+        for what, seconds in self._seconds.items():
+            line, times = f"{what}, {len(seconds)} times", 1e3 * np.array(seconds)
+            self._part.rows.append(Found(CHANGES, line, "median", Spread.of(times)))
+            self._part.rows.append(Found(CHANGES, line, "longest", Spread.of([times.max()])))
+
+    def _attached(self, client: Client) -> list[psutil.Process]:
+        """The processes of a new island."""
+        began, job = time.perf_counter(), self._start()
+        while len(client.islands()) < 2:
+            if job.poll() is not None:
+                raise ChildProcessError(f"an island has ended with {job.returncode} before it was attached")
+            time.sleep(0.005)
+        self._seconds[ATTACH].append(time.perf_counter() - began)
+        return psutil.Process(job.pid).children(recursive=True)
+
+    def _try(self, client: Client, other: Client, seed: int, dies: bool) -> None:
+        draw, processes, struck = random.Random(seed), self._attached(client), list[float]()
+        island = client.islands()[1].number
+        lasting, doomed = client.allocate(HOSTS, 0), client.allocate(HOSTS, island)
+        first = np.arange(draw.choice([3.0, 1e3, 1e5]))
+        x, y, steps = client.replicate(first, lasting), other.scatter(first, lasting), 0
+
+        @client.program
+        def step(x: Any) -> Any:
+            return add_all.on(lasting)(add_all.on(doomed)(add.on(lasting)(x), HOSTS), HOSTS)
+
+        def strike() -> None:
+            struck.append(time.perf_counter())
+            _kill(processes)
+
+        if dies:
+            Timer(draw.uniform(0, SOON), strike).start()
+        else:
+            self._seconds[LOWER].append(timed(lambda: step(x).wait()))
+            struck.append(time.perf_counter())
+            client.drain(island)
+        while True:
+            gone = len(client.islands()) < 2
+            for _ in range(1 if gone else draw.randint(1, 8)):
+                x, y, steps = step(x), add.on(lasting)(y), steps + 1
+            if not (np.array_equal(x, first + 3 * steps) and np.array_equal(y, first + steps)):
+                self._part.wrong.append(f"seed {seed}: results after {steps} steps")
+            if gone:
+                break
+        self._seconds[FAIL_OVER if dies else DRAIN].append(time.perf_counter() - struck[0])
+
+
+def _kill(processes: list[psutil.Process]) -> None:
+    for each in processes:
+        with suppress(psutil.NoSuchProcess):
+            each.kill()
+
+
+def kill_islands(part: Part, kills: int) -> None:
+    """Be the client of so many islands that die."""
+    with tempfile.TemporaryDirectory(prefix="hpcdist-bench-") as folder, ExitStack() as jobs:
+        file = Path(folder) / "controller.json"
+        argv, where = launched(HOSTS, [sys.executable, "-m", __name__, str(file)])
+
+        def start() -> subprocess.Popen:
+            return jobs.enter_context(
+                subprocess.Popen(argv, env=where, stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+            )
+
+        start()
+        controller.run(partial(Trials(part, start).run, kills), comm=MPI.COMM_SELF, file=file)
+
+
+if __name__ == "__main__":
+    attach(Path(sys.argv[1]), MPI.COMM_WORLD)

@@ -1,0 +1,94 @@
+"""Thousands of hosts: what a real client spends on a run, and what the run takes on a simulated network."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+from mpi4py import MPI
+from numpy.typing import NDArray
+
+from hpcdist import algorithms
+from hpcdist.bench.alone.clients import LONG
+from hpcdist.bench.controller.functions import add_all
+from hpcdist.bench.controller.tables import SCALE, Found
+from hpcdist.bench.sampling import timed
+from hpcdist.controller.client import Client
+from hpcdist.controller.dispatch import Dispatcher
+from hpcdist.controller.messages import HEAD, PASSED, Kind, Links
+from hpcdist.controller.orders import Orders
+from hpcdist.controller.resources import Resources
+from hpcdist.controller.scheduler import GangScheduler
+from hpcdist.controller.start import AHEAD
+from hpcdist.simulate import collective
+from hpcdist.simulate.network import Network
+from hpcdist.simulate.topology import named
+from hpcdist.util.sampling import Spread
+
+HOSTS, GPUS, RUNS = (2, 8, 64, 512, 2048), 8, 32
+
+
+class Echo(Links):
+    """Hosts that are done as soon as they are told. Messages go to this process itself, so that MPI has its work.
+
+    Attributes:
+        longest: Bytes of the longest message for a run.
+    """
+
+    longest = 0
+
+    def __init__(self) -> None:
+        super().__init__(MPI.COMM_SELF)
+        self._told: deque[int] = deque()
+
+    def send(self, rank: int, kind: int, content: bytes = b"") -> None:
+        """See `Links`."""
+        if kind == Kind.RUN:
+            self.longest = max(self.longest, len(content))
+            self._told.append(rank)
+            super().send(0, kind, content)
+
+    def post(self, array: NDArray, rank: int, number: int) -> None:
+        """See `Links`; nobody needs it."""
+
+    def receive(self) -> tuple[int, int, bytes] | None:
+        """See `Links`."""
+        if not (found := super().receive()):
+            return None
+        slot = HEAD.unpack_from(found[2])[-1]
+        return self._told.popleft(), Kind.DONE, PASSED.pack(slot, slot)
+
+
+def many_hosts(rounds: int) -> Iterator[Found]:
+    """Figures for each number of them."""
+    for hosts in HOSTS:
+        for what, value in _figures(hosts, rounds).items():
+            yield Found(SCALE, what, f"{hosts} hosts", Spread.of([value]))
+
+
+def _figures(hosts: int, rounds: int) -> dict[str, float]:
+    links = Echo()
+    client = Client(Dispatcher(links, Orders(links, Resources([range(1, hosts + 1)]), GangScheduler(), AHEAD)))
+    devices = client.allocate(hosts)
+    first = client.replicate(np.zeros(1), devices)
+
+    def runs(x: Any = first) -> None:
+        for _ in range(RUNS):
+            x = add_all.on(devices)(x, hosts)
+        x.wait()
+
+    runs()  # which traces the program
+    dispatch = Spread.of([timed(runs) / RUNS for _ in range(rounds)]).median
+    one_of_each = algorithms.allreduce("recursive_doubling", hosts), GPUS * np.arange(hosts)
+    summing = collective.together([one_of_each], 8, Network(named("h100", GPUS * hosts))).seconds
+    return {
+        "nodes of an addition with a sum": len(client.dispatcher.programs[0].program.graph.nodes),
+        "bytes of a run to each host, at most": links.longest,
+        "ms of the client for a run": 1e3 * dispatch,
+        "ms of the sum": 1e3 * summing,
+        "computations in a second, a call for each": 1 / max(dispatch, summing),
+        f"computations in a second, {LONG} in a call": LONG / max(dispatch, LONG * summing),
+        "ms of the shortest function at 95 % of the rate without a client": 1e3 * max(0.0, 0.95 * dispatch - summing),
+    }

@@ -1,0 +1,111 @@
+"""What the ranks do: training steps with timed kernels, in pipelines and over islands."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+import numpy as np
+from mpi4py import MPI
+from numpy.typing import NDArray
+
+from hpcdist import controller
+from hpcdist.bench import findings
+from hpcdist.bench.controller.functions import DEVICE, add_all, sleep
+from hpcdist.bench.controller.tables import ISLANDS, PIPELINES, Found, Part
+from hpcdist.bench.findings import Findings
+from hpcdist.bench.sampling import timed
+from hpcdist.controller.client import Client
+from hpcdist.controller.trace import leaves
+from hpcdist.parallel.pipeline import schedules
+from hpcdist.parallel.pipeline.play import play
+from hpcdist.util.sampling import Spread
+
+LONGER = 6  # times a sample, for which each host computes in a step of a pipeline
+STEP, ELEMENTS = 0.5, 1 << 18  # seconds and gradients of a step over islands
+
+
+@controller.sharded
+def forward(seconds: NDArray, x: NDArray) -> tuple[NDArray, NDArray]:
+    """A pass of a stage, whose one weight says how long that takes."""
+    DEVICE.compute(float(seconds[0]))
+    return x, x
+
+
+@controller.sharded
+def backward(seconds: NDArray, kept: NDArray, dy: NDArray) -> NDArray:
+    """Either half of its backward pass."""
+    DEVICE.compute(float(seconds[0]))
+    return dy
+
+
+@controller.sharded
+def both(seconds: NDArray, kept: NDArray, dy: NDArray) -> NDArray:
+    """Both halves, so that the first stage has as much work as the others."""
+    DEVICE.compute(2 * float(seconds[0]))
+    return dy
+
+
+@controller.sharded
+def loss(y: NDArray, target: NDArray) -> tuple[NDArray, NDArray]:
+    """Which takes no time."""
+    return y, y - target
+
+
+def _seconds(call: Callable[[], Any], rounds: int) -> NDArray:
+    """Of runs of a program, each until all is over."""
+    return np.array([timed(lambda: next(leaves(call())).wait()) for _ in range(rounds)])
+
+
+def _pipeline(schedule: str, depth: int, busy: float, rounds: int, client: Client) -> Found:
+    width, batches = sum(len(each.ranks) for each in client.islands()) // depth, 4 * depth
+    slices = [client.allocate(width, number * len(client.islands()) // depth) for number in range(depth)]
+    stages = [controller.Stage(forward, backward, backward if number else both) for number in range(depth)]
+    step = client.program(controller.Pipeline(stages, loss, slices, schedule))
+    data = [[client.scatter(np.ones((width, 16)), slices[end])] * batches for end in (0, -1)]
+    idle, weights = ([client.replicate([seconds], each) for each in slices] for seconds in (0.0, busy / batches / 3))
+    _seconds(partial(step, idle, *data), 1)  # which sends the program to hosts
+    found = Spread.of(100 * busy / _seconds(partial(step, weights, *data), rounds))
+    return Found(
+        PIPELINES, f"S = {depth}", schedule, found, 100 * (1 - play(schedules.make(schedule, depth, batches)).bubble)
+    )
+
+
+def pipelines(comm: MPI.Intracomm, seconds: float, rounds: int) -> Iterator[Found | None]:
+    """The same work on the same hosts, in more and more stages."""
+    for schedule, depths in (("1f1b", (1, 4, 8, 16)), ("zb-h1", (4, 8, 16))):
+        for depth in depths:
+            yield controller.run(
+                partial(_pipeline, schedule, depth, LONGER * seconds, rounds), min(depth, 4), comm=comm
+            )
+
+
+def _summed(rounds: int, client: Client) -> Found:
+    slices = [client.allocate(len(each.ranks), each.number) for each in client.islands()]
+    arrays = [client.replicate(np.zeros(ELEMENTS, np.float32), each) for each in slices]
+
+    @client.program
+    def step(arrays: list[Any]) -> Any:
+        gradients = [sleep.on(each)(x, STEP) for each, x in zip(slices, arrays, strict=True)]
+        return controller.allreduce(gradients) if len(slices) > 1 else add_all.on(slices[0])(gradients[0], 1)
+
+    how = "two slices, in two levels" if len(slices) > 1 else "one slice, a ring"
+    return Found(ISLANDS, how, "", Spread.of(1e3 * _seconds(partial(step, arrays), 1 + rounds)[1:]))
+
+
+def islands(comm: MPI.Intracomm, seconds: float, rounds: int) -> Iterator[Found | None]:
+    """Data-parallel steps on hosts that are taken for one island, and for two."""
+    for count in (1, 2):
+        yield controller.run(partial(_summed, rounds), count, comm=comm)
+
+
+def work(found: Findings[Part], what: str, seconds: float, rounds: int) -> None:
+    """One of the two."""
+    for row in {"pipelines": pipelines, "islands": islands}[what](found.comm, seconds, rounds):
+        found.part.rows += [row] if row else []
+        found.write()
+
+
+if __name__ == "__main__":
+    findings.main(work, Part)

@@ -1,0 +1,274 @@
+"""What clients build of a controller's programs: sums over islands, pipelines, shared models; and hosts' memory."""
+
+import gc
+import time
+import tracemalloc
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import pytest
+
+from hpcdist import controller
+from hpcdist.controller.host import Host
+from hpcdist.errors import ArgumentError, HostError
+from hpcdist.parallel.pipeline import schedules
+
+pytestmark = [pytest.mark.mpi]
+MIB = 1 << 20
+
+
+def serve(comm, program, **how):
+    if comm.size == 1:
+        pytest.skip("there are no hosts")
+    controller.run(program, comm=comm, **how)
+
+
+def slices_of(client, count):
+    """Of unequal sizes, on the islands in turn."""
+    islands = (client.islands() * count)[:count]
+    return [client.allocate(max(1, len(each.ranks) - number % 2), each.number) for number, each in enumerate(islands)]
+
+
+@controller.sharded
+def same(x):
+    return x
+
+
+@controller.sharded(like=np.copy)
+def slow(x):
+    time.sleep(0.01)
+    return x + 1
+
+
+def test_a_function_may_return_what_its_host_has_received(comm):
+    """The next message is received at the same place."""
+
+    def program(client):
+        one, other = client.allocate(1), client.allocate(1)
+        there = [same.on(other)(client.scatter([float(number)], one)) for number in range(3)]
+        assert [each.get()[0] for each in there[::-1]] == [2, 1, 0]
+
+    serve(comm, program)
+
+
+# --- sums and pipelines ---
+
+
+@pytest.mark.every_size
+@pytest.mark.parametrize("count", [1, 2, 3])
+def test_all_devices_of_all_slices_get_the_sum(comm, count):
+    def program(client):
+        slices, draw = slices_of(client, count), np.random.default_rng(count)
+        for shapes in ({"w": (7, 3), "b": (1,)}, {"one": (1,)}, {"none": (0, 2), "two": (2,)}):
+            given = [{name: draw.integers(999, size=(len(each), *shapes[name])) for name in shapes} for each in slices]
+            there = [
+                {name: client.scatter(np.concatenate(x), devices) for name, x in each.items()}
+                for each, devices in zip(given, slices, strict=True)
+            ]
+            for sums, devices in zip(controller.allreduce(there), slices, strict=True):
+                for name, x in sums.items():
+                    assert x.spec.form.layout.ranks == devices.devices
+                    for device in devices:
+                        np.testing.assert_array_equal(same.on(device)(x), sum(each[name].sum(0) for each in given))
+
+    serve(comm, program, islands=max(1, (comm.size - 1) // 2))
+
+
+@controller.sharded
+def forward(weights, x):
+    y = np.tanh(x @ weights["w"] + weights["b"])
+    return y, (x, y)
+
+
+@controller.sharded
+def by_input(weights, kept, dy):
+    return (dy * (1 - kept[1] ** 2)) @ weights["w"].T
+
+
+@controller.sharded
+def by_weights(weights, kept, dy):
+    dz = dy * (1 - kept[1] ** 2)
+    return {"w": kept[0].T @ dz, "b": dz.sum(0)}
+
+
+@controller.sharded
+def squares(y, target):
+    return ((y - target) ** 2).sum(1) / 2, y - target
+
+
+def on_one_rank(weights, x, target):
+    kept, gradients = [], []
+    for each in weights:
+        x, its = forward.function(each, x)
+        kept.append(its)
+    losses, dy = squares.function(x, target)
+    for each, its in zip(weights[::-1], kept[::-1], strict=True):
+        gradients.insert(0, by_weights.function(each, its, dy))
+        dy = by_input.function(each, its, dy)
+    return losses, gradients
+
+
+@pytest.mark.every_size
+@pytest.mark.parametrize("schedule", schedules.NAMES)
+def test_a_pipeline_over_islands_gives_what_one_rank_gives(comm, schedule):
+    ranks, draw = 2 if comm.size < 5 else 4, np.random.default_rng(0)
+    depth = schedules.make(schedule, ranks, 8).depth
+    weights = [{"w": draw.normal(size=(2 + at, 3 + at)), "b": draw.normal(size=3 + at)} for at in range(depth)]
+
+    def program(client):
+        slices, stages = slices_of(client, ranks), [controller.Stage(forward, by_input, by_weights)] * depth
+        step = client.program(controller.Pipeline(stages, squares, slices, schedule))
+        there = [{name: client.replicate(x, slices[0]) for name, x in each.items()} for each in weights]
+        for _ in range(2):
+            data = draw.normal(size=(40, 2)), draw.normal(size=(40, 2 + depth))
+            losses, gradients = step(
+                there, *([client.scatter(x, slices[0]) for x in np.split(each, 8)] for each in data)
+            )
+            right, wanted = on_one_rank(weights, *data)
+            np.testing.assert_allclose(np.concatenate(losses), right)
+            for found, each in zip(gradients, wanted, strict=True):
+                np.testing.assert_allclose(found["w"], each["w"])
+                np.testing.assert_allclose(found["b"], each["b"])
+
+    serve(comm, program, islands=min(2, comm.size - 1), policy="share" if len(schedule) % 2 else "fifo")
+
+
+# --- several clients ---
+
+
+def test_a_client_may_use_what_another_has_not_made_yet(comm):
+    """Though its own programs come first."""
+
+    def program(client):
+        devices, urgent = client.allocate(1), client.another(weight=9)
+        x = client.scatter([0.0], devices)
+        for _ in range(5):
+            x = slow.on(devices)(x)
+        assert urgent.program(lambda x: slow.on(devices)(x))(x).get() == 6
+
+    serve(comm, program, policy="priority", ahead=1)
+
+
+@controller.sharded
+def embed(weights, x):
+    return x @ weights
+
+
+@controller.sharded(like=np.copy)
+def fail(x):
+    raise ValueError("no examples")
+
+
+@pytest.mark.every_size
+def test_examples_of_several_clients_go_through_a_shared_model_in_one_run(comm):
+    weights = np.arange(6.0).reshape(2, 3)
+
+    def program(client):
+        devices = client.allocate(comm.size - 1)
+        model = controller.Batched(client, embed.on(devices), client.replicate(weights, devices), most=4, window=60)
+
+        def work(number):
+            with client.another() as own:
+                mine = own.allocate(1)
+                with pytest.raises(HostError, match="no examples"):
+                    model(fail.on(mine)(own.scatter(np.ones((1, 2)), mine)))
+                for step in range(3):
+                    x = np.random.default_rng([number, step]).normal(size=(number * 3, 2))
+                    y = model(own.scatter(x, mine))
+                    assert y.client is own
+                    np.testing.assert_allclose(y, x @ weights)
+
+        with ThreadPoolExecutor(4) as pool:
+            list(pool.map(work, range(4)))
+        assert sum(event.name.startswith("embed") for event in client.timeline()) == 3 * len(devices)
+
+    serve(comm, program, policy="share")
+
+
+def test_a_batch_that_does_not_fill_runs_when_its_time_is_up_and_wrong_rows_fail_alone(comm):
+    def program(client):
+        devices = client.allocate(1)
+        model = controller.Batched(client, embed.on(devices), client.replicate(np.eye(2), devices), window=0.05)
+        with ThreadPoolExecutor(3) as pool:
+            right, *wrong = (pool.submit(model, client.scatter(np.ones((1, size)), devices)) for size in (2, 3, 3))
+        assert right.result().get().tolist() == [[1, 1]]
+        assert all(isinstance(each.exception(), ArgumentError) for each in wrong)
+
+    serve(comm, program)
+
+
+@controller.sharded(like=lambda x: np.zeros(2, int))
+def inventory(x):
+    """How many arrays and programs the host has."""
+    gc.collect()  # those of other tests
+    (host,) = (each for each in gc.get_objects() if type(each) is Host)
+    return np.array([len(host.shards), len(host._parts)])
+
+
+def test_what_a_client_had_is_collected_when_it_dies(comm):
+    def program(client):
+        devices, left = client.allocate(1), []
+        x = client.scatter([0.0], devices)
+        before = inventory.on(devices)(x).get().tolist(), client.islands()
+
+        def doomed():
+            with client.another() as own:
+                left.append(own.scatter(np.zeros(MIB // 8), own.allocate(1)))
+                left.append(slow.on(devices)(left[0]))
+                raise KeyError
+
+        for _ in range(5):  # for all of which there would be no room
+            left.clear()
+            with pytest.raises(KeyError):
+                doomed()
+        assert (inventory.on(devices)(x).get().tolist(), client.islands()) == before
+        for use in (np.asarray, slow.on(devices), client.program(lambda x: same.on(devices)(x))):
+            with pytest.raises(ArgumentError, match="a client was closed, and its arrays are gone"):
+                use(left[1])
+
+    serve(comm, program, memory=4 * MIB + 1000)
+
+
+# --- memory ---
+
+
+@controller.sharded(like=np.copy)
+def peak(x):
+    """The most bytes that the host has had since the last call."""
+    most = tracemalloc.get_traced_memory()[1]
+    (tracemalloc.stop if tracemalloc.is_tracing() else tracemalloc.start)()
+    return np.full(1, float(most))
+
+
+def test_a_client_that_is_faster_than_its_hosts_waits_for_room(comm):
+    def program(client):
+        devices = client.allocate(1)
+        token = client.scatter([0.0], devices)
+        chain = client.program(lambda x: slow.on(devices)(slow.on(devices)(slow.on(devices)(x))))
+        chain(client.scatter(np.zeros(MIB // 8), devices))  # which maps pages that are never touched
+        peak.on(devices)(token).wait()
+        for number in range(20):
+            y = chain(client.scatter(np.full(MIB // 8, float(number)), devices))
+        y.wait()
+        assert 3 * MIB < peak.on(devices)(token).get() < 6 * MIB
+        assert (y.get() == 22).all()
+
+    serve(comm, program, memory=6 * MIB)
+
+
+def test_what_can_never_fit_is_refused_and_nothing_is_lost(comm):
+    def program(client):
+        devices = client.allocate(1)
+        x, other = (client.scatter(np.zeros(MIB // 8), devices) for _ in range(2))
+        with pytest.raises(MemoryError, match="slow needs 1 MiB on rank 1, where 2 MiB of 2 MiB are taken: let go"):
+            slow.on(devices)(x)
+        with pytest.raises(MemoryError, match=r"an array of shape \(1,\) needs 8 B on rank 1"):
+            client.scatter([0.0], devices)
+        del other
+        for _ in range(4):
+            x = slow.on(devices)(x)
+        assert (x.get() == 4).all()
+
+    serve(comm, program, memory=2 * MIB)
+    with pytest.raises(ArgumentError, match="memory is a number of bytes above 0"):
+        serve(comm, program, memory="1GiB")
