@@ -161,13 +161,14 @@ def prepare(comm: MPI.Intracomm, settings: dict[str, Any], console: Console, del
     on_all(comm, lambda: Cast.of(begun.config, comm.size))  # before anything is changed on the disk
     if begun.config.spares and not survives():
         raise ArgumentError("spare ranks are of use only where a job outlives others: hpcdist run --survive")
-    fence = on_root(comm, lambda: claim(begun.config.checkpoints))
+    with open_data(comm, begun.config) as examined:
+        fence = on_root(comm, lambda: claim(begun.config.checkpoints))
     start = on_root(comm, lambda: begin(settings, fence))
     config = start.config
     serves = comm.rank < config.servers
     arrays = on_all(comm, lambda: read_checkpoint(start.checkpoint) if start.checkpoint and serves else {})
     log = arrays.pop(LINES).tobytes().decode() if arrays else ""
-    data = open_data(comm, config)
+    data = open_data(comm, config, examined)
     threads = start.record.heads[0]["threads"] if start.record else config.threads or share(comm)
     first = max(Record(log.splitlines()).ranks, default=-1) + 1 if log else 0
     cast = Cast.of(config, comm.size, comm.bcast(first))

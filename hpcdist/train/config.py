@@ -46,6 +46,7 @@ PLACES = (
     "device",
     "path",
     "profile",
+    "back_end",
     "spares",
     "replay",
 )  # which may change from start to start
@@ -116,6 +117,7 @@ class Config:
     spares: int = setting(0, "Ranks that wait to take the places of lost ones; see hpcdist run --survive.")
     threads: int = setting(0, "BLAS threads per rank; 0 for this rank's share of the cores.")
     out: str = setting("run", "Directory for results.")
+    back_end: str = setting("", "Interface kept for ranks and checkpoints, such as ib0: data and logs must not use it.")
     profile: bool = setting(False, "Write where the time of the last steps went: a timeline, and a line at the end.")
     checkpoint_dir: str = setting("", "Directory for checkpoints; empty for OUT/checkpoints.")
     checkpoint_every: int = setting(0, "Steps between checkpoints; 0 for none, but when asked to stop.")

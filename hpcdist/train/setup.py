@@ -21,6 +21,7 @@ from hpcdist.data import digits, importing, teacher, text
 from hpcdist.data.dataset import Dataset
 from hpcdist.device.host import CPU
 from hpcdist.device.kinds import by_name
+from hpcdist.doctor.mounts import mount_of
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.mpi import machine
 from hpcdist.mpi.collective_errors import agree, agree_on, on_all, on_root
@@ -40,6 +41,7 @@ from hpcdist.train.results import Results
 from hpcdist.train.survivors import Living, Memory, newest
 from hpcdist.train.threads import share
 from hpcdist.train.trainer import Trainer
+from hpcdist.util import interfaces
 
 MADE = {"digits": digits, "teacher": teacher, "text": text}  # data sets by name
 
@@ -50,6 +52,8 @@ def open_data(comm: MPI.Intracomm, config: Config, before: Dataset | None = None
     Rank 0 converts it first if need be.
     """
     path = on_root(comm, lambda: _file_of(config.data))
+    if config.back_end:
+        on_all(comm, lambda: check_planes(config.back_end, {"data": path, "out": Path(config.out)}))
     data = on_all(comm, lambda: Dataset(path))
     try:
         examine(comm, data, before)
@@ -304,6 +308,21 @@ def check_places(config: Config, size: int) -> None:
     check_arguments(config.keep, config.checkpoint_layout, writers, size, config.checkpoint_compression)
     if config.partner_every and not Path(config.partner_dir).is_dir():
         raise ValueError(f"there is no folder {config.partner_dir} for partner copies; give one with --partner-dir")
+
+
+def check_planes(back_end: str, paths: dict[str, Path]) -> None:
+    """See that front-end traffic, to the paths of these settings, stays off the back end's interface.
+
+    Raises:
+        ValueError: it does not, or that cannot be told.
+    """
+    if back_end not in (names := interfaces.names()):
+        raise ValueError(f"--back-end: there is no interface {back_end}; choose from {', '.join(names)}")
+    for name, path in paths.items():
+        server = mount_of(path).server
+        if server and (way := interfaces.leading_to(server)) in (back_end, ""):
+            how = f"over {back_end}, the back end" if way else "by an unknown way"
+            raise ValueError(f"{flag(name)} {path} is mounted from {server} {how}; give a path behind the front end")
 
 
 def describe(trainer: Trainer, start: resume.Start, console: Console, notes: list[str], explain: bool) -> None:

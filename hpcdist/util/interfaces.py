@@ -36,6 +36,11 @@ def since(before: dict[str, tuple[int, int]]) -> dict[str, dict[str, int]]:
     return found
 
 
+def names() -> list[str]:
+    """Of all interfaces."""
+    return sorted(psutil.net_if_addrs())
+
+
 def addresses() -> tuple[str, ...]:
     """The IPv4 addresses by which other hosts may reach this one."""
     ends = (end.address for card in psutil.net_if_addrs().values() for end in card if end.family == socket.AF_INET)

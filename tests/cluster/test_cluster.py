@@ -12,6 +12,7 @@ import pytest
 from virtual_hosts import eventually, missing
 
 from hpcdist.cluster import namespaces, shared_folder, state
+from hpcdist.data import teacher
 
 HPCDIST = [str(Path(sys.executable).with_name("hpcdist"))]
 NAME = f"test-{os.getpid()}"  # of the cluster that most tests share; other people's are left alone
@@ -357,6 +358,13 @@ def test_a_second_network_and_a_folder_over_both(own, tmp_path):
         assert f"{interface}=1" in lines[1].split()
         assert f"{other}=1" not in lines[1].split()
         assert (tmp_path / interface).read_text() == "y"
+    teacher.make(tmp_path / "data.h5", 64, 64)
+    train = ("run", "-n", "2", "--", "hpcdist", "train", "--back-end", "eth0", "--checkpoint-dir", f"{back}/saved")
+    hpcdist(*train, "--data", f"{front}/data.h5", "--out", f"{front}/run", "--dry-run", name=own)
+    for data, out, more in ((back, front, ()), (front, back, ("--preset", "server"))):
+        said = hpcdist(*train, "--data", f"{data}/data.h5", "--out", f"{out}/run", *more, name=own, check=False)
+        assert said.stderr.count("over eth0, the back end; give a path behind the front end") == 1, said.stderr
+        assert not {"run", "saved"} & {each.name for each in tmp_path.iterdir()}
     hpcdist("kill", "n2", name=own)
     hpcdist("heal", "n2", name=own)
     assert hpcdist("exec", "--host", "n2", "--", "cat", f"{front}/eth1", name=own).stdout == "y"
