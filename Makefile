@@ -34,14 +34,14 @@ help:
 	@echo "make test-gpu       tests of the kernels and of device buffers on GPUs, in an environment that has CuPy"
 	@echo "make test-full      the same with every combination of types, operators, algorithms and numbers of ranks, much longer"
 	@echo "make mutants        small faults in the code, drawn by seed, and which test notices them, 40 minutes or more; writes to results/"
-	@echo "make soak           long seeded runs: random calls on 1 to 9 ranks, 300 kills of training runs, Raft and replicas, ranks and hosts that die, 2 hours; writes to results/"
+	@echo "make soak           long seeded runs: random calls on 1 to 9 ranks, 300 kills of training runs, Raft and replicas, ranks, hosts, workers and islands that die, 2 hours; writes to results/"
 	@echo "make docs    pages of the API from its docstrings, in docs/; make figures: what README.md shows, made anew"
 	@echo "make lint    formatting, style, types"
 	@echo "make bench   measure ours beside Open MPI, MPICH, Intel MPI and Gloo, on this machine and on virtual hosts, as root:"
 	@echo "             4 hours, or BENCH_SECONDS and 40 minutes; installs them all; writes to results/; the two below, too"
 	@echo "make bench-overlap  measure how much of an all-reduce is hidden behind its caller's work, 10 minutes, as root"
 	@echo "make bench-algorithms  measure each algorithm on 3, 5, 6, 7, 8 and 12 hosts and on two racks, 30 minutes, as root"
-	@echo "make bench-controller  measure one client that commands hosts, beside Ray, 10 minutes"
+	@echo "make bench-controller  measure one client that commands hosts, beside Ray, Dask and Monarch, 20 minutes, as root"
 	@echo "make bench-gpu  measure all-reduces of device buffers on this machine's GPUs; writes to results/gpu/"
 	@echo "make bench-checkpoints  measure checkpoints beside h5py, torch and plain files, 40 minutes; writes to results/"
 	@echo "make crash-report  kill training runs 300 times and resume them, 40 minutes; writes to results/"
@@ -135,7 +135,11 @@ mutants: $(STAMP)
 	$(BIN)/python tests/mutants.py --seed $(SEED) --out results/mutants
 
 # Long seeded runs; each writes to results/.
-soak: random-calls crash-report replica-trials fault-report
+soak: random-calls crash-report replica-trials fault-report worker-trials island-kills
+
+.PHONY: worker-trials
+worker-trials: $(STAMP)
+	$(BIN)/python tests/worker_trials.py --runs 60 --seed $(SEED) --out results/asynchrony
 
 .PHONY: random-calls
 random-calls: $(STAMP)
@@ -308,16 +312,23 @@ $(TORCH)/.installed:
 test-torch: $(TORCH)/.installed
 	$(TORCH)/bin/python -m pytest -q tests/adapters tests/jobs/test_pages.py -k "adapter or optimizer or torch"
 
-# Ray, beside which our controller is measured.
-RAY ?= .venv-ray
-$(RAY)/.installed:
-	$(PYTHON) -m venv $(RAY)
-	$(RAY)/bin/python -m pip install --quiet ray
+# The clients beside which our controller is measured.
+PEER_ray     := ray
+PEER_dask    := distributed
+PEER_monarch := torchmonarch
+CLIENT_PEERS := $(foreach peer,ray dask monarch,$(BENCH)/$(peer)/.installed)
+$(CLIENT_PEERS): $(BENCH)/%/.installed:
+	$(PYTHON) -m venv $(BENCH)/$*
+	$(BENCH)/$*/bin/python -m pip install --quiet $(PEER_$*)
 	touch $@
 
-.PHONY: bench-controller
-bench-controller: $(STAMP) $(RAY)/.installed
-	$(HPCDIST) bench controller --ray $(RAY)/bin/python
+.PHONY: bench-controller island-kills
+bench-controller: $(STAMP) $(CLIENT_PEERS)
+	$(call debian,tc,iproute2)
+	$(HPCDIST) bench controller --environments $(BENCH)
+
+island-kills: $(STAMP)
+	$(HPCDIST) bench controller --only kills --kills 100
 
 SCRATCH ?= .
 bench-checkpoints: $(STAMP) $(TORCH)/.installed
@@ -333,4 +344,4 @@ fault-report: $(STAMP)
 	$(HPCDIST) bench crash --trials 1 --each-setting 50 --only shadow
 
 clean:
-	rm -rf $(VENV) $(MPIO) $(MPICH) $(TORCH) $(RAY) $(BENCH) $(DEMO) build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache
+	rm -rf $(VENV) $(MPIO) $(MPICH) $(TORCH) $(BENCH) $(DEMO) build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache

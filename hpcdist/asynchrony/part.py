@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from hpcdist.asynchrony.messages import Answer, Took, Update
 from hpcdist.asynchrony.presets import GRADIENTS, Rules
@@ -33,14 +34,15 @@ class Part:
         version: The last one that was taken up; -1 for none.
         sent: Updates so far.
         at: The worker's step after which the last of them was sent.
-        awaited: Whether that was not answered, or the answer not taken up.
+        taken: The worker's step after which the last version was taken up.
+        awaited: Whether the last update was not answered, or the answer not taken up.
         answer: That waits to be taken up.
         complete: Whether no more is learnt of it.
     """
 
     def __init__(self, number: int, server: int, own: Floats, gradient: Floats, wire: Wire) -> None:
         self.number, self.server, self.wire = number, server, wire
-        self.version, self.sent, self.at = -1, 0, 0
+        self.version, self.sent, self.at, self.taken = -1, 0, 0, 0
         self.awaited, self.complete = True, False
         self.answer: Answer | None = None
         self._own, self._gradient = own, gradient
@@ -55,7 +57,7 @@ class Part:
         samples, loss, correct = self._learnt
         self._learnt = Learnt(samples + learnt.samples, loss + learnt.loss, correct + learnt.correct)
 
-    def take_up(self, rules: Rules) -> Answer:
+    def take_up(self, step: int, rules: Rules) -> Answer:
         """Go on from the version that has come, with some of what was learnt since the last update."""
         answer, self.answer = self.answer, None
         assert answer
@@ -69,16 +71,24 @@ class Part:
             self._own += self._base - self._before
         else:
             self._own += (self._base - self._own) * np.float32(1 - rules.mix)
-        self.version, self.awaited = answer.version, False
+        self.version, self.taken, self.awaited = answer.version, step, False
         return answer
 
     def update(self, worker: int, step: int, rules: Rules, took: tuple[Took, ...]) -> Update:
         """What to send after so many steps of the worker."""
-        self._owed += self._gradient if rules.sends == GRADIENTS else self._base - self._own
-        message = self.wire.pack(self._owed)
-        self._owed -= self.wire.unpack(message)
-        self._before[...] = self._own
+        message = self._packed(self._gradient if rules.sends == GRADIENTS else self._base - self._own)
+        if rules.overlap < 0:
+            self._before[...] = self._own
         self.sent, self.at, self.awaited = self.sent + 1, step, True
         about = step, self._steps, *self._learnt
         self._steps, self._learnt = 0, Learnt()
         return Update(worker, self.sent, self.number, self.version, *about, took, message)
+
+    def _packed(self, change: Floats) -> NDArray[Any]:
+        """The message for a change, with error feedback where messages lose some of it."""
+        if self.wire.exact:
+            return self.wire.pack(change)
+        self._owed += change
+        message = self.wire.pack(self._owed)
+        self._owed -= self.wire.unpack(message)
+        return message

@@ -70,7 +70,6 @@ class Rules(Merge):
 # A. Douillard et al., "DiLoCo", 2023, have a momentum of 0.9 for hundreds of merges; 0.8 suits shorter runs, too. It
 # makes steps five times as long, so workers take short ones: at the full rate they drift apart, which cost 4 points.
 DILOCO = Rules(sends=CHANGES, steps=12, inner=0.3, outer="nesterov", rate=0.9, momentum=0.8)
-LATE = replace(DILOCO, steps=8, inner=0.7, momentum=0.5)  # updates that come late act as a momentum themselves
 PRESETS = {
     "synchronous": Rules(),
     "backup-workers": Rules(quorum=0.66, staleness=0),
@@ -80,7 +79,7 @@ PRESETS = {
     "local-sgd": Rules(sends=CHANGES, steps=4),
     "diloco": DILOCO,
     "streaming-diloco": replace(DILOCO, fragments=4, overlap=1),
-    "decoupled-diloco": replace(LATE, quorum=0.5, deviations=3.0, by=TEMPO, of=LIVING, overlap=-1),
+    "decoupled-diloco": replace(DILOCO, quorum=0.5, deviations=3.0, by=TEMPO, of=LIVING, overlap=-1),
     "fedavg": Rules(sends=CHANGES, steps=5, clients=16, round=8),
 }
 

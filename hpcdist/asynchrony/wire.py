@@ -26,6 +26,11 @@ class Wire:
         if self._codec:
             self._codec.begin(*seed)
 
+    @property
+    def exact(self) -> bool:
+        """Whether numbers arrive as they were."""
+        return self._codec is None
+
     def pack(self, values: Floats) -> NDArray[Any]:
         """The message for some values, which are the caller's again at once."""
         if not self._codec:

@@ -102,7 +102,7 @@ class Worker:
         self._seen += self._batch
         for each in self._parts:
             each.learn(learnt)
-            if self._sends(each.number) and not (each.awaited or each.complete):
+            if self._sends(each) and not (each.awaited or each.complete):
                 took, self._took[each.server] = tuple(self._took[each.server]), []
                 self._send(each.server, each.update(self.number, self.step, self.rules, took))
         return True
@@ -123,13 +123,20 @@ class Worker:
         return due
 
     def _take_up(self, part: Part) -> None:
-        answer = part.take_up(self.rules)
-        self._seen = max(self._seen, answer.seen)
+        answer = part.take_up(self.step, self.rules)
+        # Its own count takes all others to be as fast: beside slow or dead ones the learning rate would fall too soon.
+        self._seen = answer.seen + (self.step - part.at) * self._batch
         for told in self._took.values():
             told.append((self.step, part.number, answer.version))
 
-    def _sends(self, part: int) -> bool:
-        """Whether an update of a part is due after this step; fragments take turns."""
+    def _sends(self, part: Part) -> bool:
+        """Whether an update of a part is due after this step; fragments take turns.
+
+        Workers that never wait count from the last merge, which keeps them in phase. By their own counts they drift,
+        until the updates of some are a whole round old when they are merged.
+        """
         steps, fragments = self.rules.steps, self.rules.fragments
-        turn = part * fragments // len(self._parts)
+        if self.rules.overlap < 0 and part.sent:
+            return self.step >= part.taken + steps
+        turn = part.number * fragments // len(self._parts)
         return (self.step - steps * (turn + 1) // fragments) % steps == 0

@@ -6,13 +6,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import accumulate
-from math import comb, inf
+from math import comb, inf, sqrt
 from typing import TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 T = TypeVar("T")
+STUDENT = {1: 6.314, 2: 2.920, 3: 2.353, 4: 2.132, 5: 2.015, 6: 1.943, 7: 1.895, 8: 1.860, 9: 1.833}  # 95 %, one side
 
 
 def order(items: Sequence[T], number: int) -> list[T]:
@@ -53,6 +54,11 @@ class Spread:
         rank = sum(tail <= 0.05 for tail in tails)
         low, high = (ordered[rank - 1], ordered[-rank]) if rank else (0.0, inf)
         return cls(float(np.median(values)), low, high, count)
+
+
+def margin(values: NDArray[np.float64]) -> float:
+    """How far the true mean may lie below that of two or more values, with 95 % (Student's t)."""
+    return STUDENT[min(len(values) - 1, max(STUDENT))] * float(values.std(ddof=1)) / sqrt(len(values))
 
 
 def digits(value: float) -> str:

@@ -11,17 +11,28 @@ from hpcdist.bench.asynchrony.runs import Trial
 from hpcdist.bench.saved import Report, read
 
 
-def row(way="synchronous", case=ALONE, curve=((10.0, 0.5), (20.0, 0.9)), nbytes=1000, **more):
-    return Row("8 hosts, 20 s", way, case, 0, [*curve], 100, 0.9, nbytes, 12, [6, 2], **{"deaths": 0, **more})
+def row(way="synchronous", case=ALONE, curve=((10.0, 0.5), (20.0, 0.9)), **more):
+    usual = {"seed": 0, "workers": 8, "batch": 64, "epochs": 6, "samples": 100, "goodput": 0.9, "capacity": 1.0}
+    usual |= {"place": "8 hosts", "nbytes": 1000, "merges": 12, "behind": [6, 2], "deaths": 0}
+    return Row(way=way, case=case, curve=[*curve], **usual | more)
 
 
-def test_times_are_those_of_the_accuracy_of_synchronous_steps_and_beside_undisturbed_ones():
-    rows = [row(), row("ssp", nbytes=10), row("ssp", SLOW, ((30.0, 0.89), (40.0, 0.91))), row("ssp", KILLED, deaths=3)]
+def test_times_are_beside_undisturbed_ones_by_the_capacity_that_is_left():
+    slow = row("ssp", SLOW, ((30.0, 0.89), (40.0, 0.91)), capacity=0.75)
+    rows = [row(), row("ssp", nbytes=10), slow, row("ssp", KILLED, deaths=3)]
     text = KIND.text(Report({"8 hosts": Part(rows=rows)}), {"staleness": "staleness.png"})
-    assert "| ssp | undisturbed | 90.00 % | 19.8 s (1.00) | 90 % | 1/100 | 12 | 0.25 |" in text
-    assert "| ssp | one host at a quarter of the speed | 91.00 % | 30 s (1.52) |" in text
+    assert "Times until 89.0 %." in text
+    assert "| ssp | undisturbed | 1 | 90.00 % | +0.00 | 12 | 0.25 | 19.8 s | 1.00 | 90 % | 1/100 |" in text
+    assert "of the speed | 1 | 91.00 % | +1.00 | 12 | 0.25 | 30 s | 1.14 | 90 % | 1.00 |" in text
     assert "| ssp | a host dies again and again, 3 times |" in text
     assert "](staleness.png)" in text
+
+
+def test_accuracy_is_beside_synchronous_runs_of_the_same_seed_and_length_wherever_they_ran():
+    plain = [row(seed=seed, curve=[(1.0, each)], place="elsewhere") for seed, each in enumerate((0.8, 0.9))]
+    ours = [row("diloco", seed=seed, curve=[(1.0, each)], nbytes=0) for seed, each in enumerate((0.79, 0.87))]
+    text = KIND.text(Report({"": Part(rows=[*plain, row(epochs=40, place="longer"), *ours])}), {})
+    assert "| diloco | undisturbed | 2 | 83.00 % | -2.00 (-8.31) | 12 | 0.25 |\n" in text
 
 
 def test_a_report_is_read_back(tmp_path):

@@ -10,6 +10,7 @@ import tempfile
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -76,23 +77,26 @@ class Trial:
         return ((self.hosts - self.slow + self.slow / SLOW) * seconds - away) / self.step
 
 
-def run(place: Hosts, trial: Trial, row: Callable[..., Row]) -> Row | str:
-    """One trial; what came of it, of which `row` makes a row of the report, or what went wrong."""
+def run(place: Hosts | None, trial: Trial, row: Callable[..., Row]) -> Row | str:
+    """One trial, on hosts or else on this machine; the `row` of what came of it, or what went wrong."""
     with tempfile.TemporaryDirectory(prefix="hpcdist-asynchrony-") as name:
         folder = Path(name)
         out, order, task = folder / "run", folder / "order", folder / "task.json"
-        order.write_text("".join(f"{place.network.hosts[host].name}\n" for host in trial.places))
         slow = {trial.hosts: SLOW} if trial.slow else {}
         settings = {**trial.settings, "out": str(out), "spares": trial.spares, "threads": 1}
         task.write_text(json.dumps({"settings": settings, "step_s": trial.step, "slow": slow, "late_s": trial.period}))
-        launch = [sys.executable, *CLI, "cluster", "run", "--name", place.cluster, "-n", str(len(trial.places))]
-        launch += ["--order", str(order), "--survive", "--"]
+        verb = ["run"]
+        if place:
+            order.write_text("".join(f"{place.network.hosts[host].name}\n" for host in trial.places))
+            verb = ["cluster", "run", "--name", place.cluster, "--order", str(order)]
+        launch = [sys.executable, *CLI, *verb, "-n", str(len(trial.places)), "--survive", "--"]
         program = [sys.executable, "-m", "hpcdist.bench.asynchrony.ranks", str(task)]
         with (folder / "said").open("w") as said:
             deaths = _play([*launch, *program], trial, out, said)
         if not (out / SUMMARY).exists():
             return (folder / "said").read_text().strip()[-500:] or "it left no summary"
-        return _read(out, trial, deaths, row)
+        cards = json.loads((out / SUMMARY).read_text())["network"].values() if place else ()
+        return _read(out, trial, deaths, partial(row, nbytes=sum(card["sent"] + card["received"] for card in cards)))
 
 
 def _play(command: list[str], trial: Trial, out: Path, said: Any) -> list[float]:
@@ -123,19 +127,18 @@ def _kill(job: int, rank: int) -> None:
 
 def _read(out: Path, trial: Trial, deaths: list[float], row: Callable[..., Row]) -> Row:
     rows, record = read_rows(out / LOG), read(out / DECISIONS)
-    summary = json.loads((out / SUMMARY).read_text())
     samples, seconds = sum(each.batch for each in rows), rows[-1].elapsed or 0.0
     own = trial.settings["batch"] / trial.hosts  # samples of a worker's step
     curve = [(each.elapsed or 0.0, each.test_accuracy) for each in rows if each.test_accuracy is not None]
     merges = sum(bool(decision.merged) for decision in record.decisions[0])
-    part = samples / (own * trial.capacity(seconds, deaths))
+    steps = trial.capacity(seconds, deaths)
     found = behind(record.decisions[0])
     stale = [found[versions] for versions in range(max(found) + 1)]
     return row(
         curve=curve,
         samples=samples,
-        part=part,
-        nbytes=summary["sent_bytes"],
+        goodput=samples / (own * steps),
+        capacity=steps * trial.step / (trial.hosts * seconds),
         merges=merges,
         behind=stale,
         deaths=len(deaths),

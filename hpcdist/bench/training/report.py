@@ -5,7 +5,6 @@ A case is judged by what it does better or worse than plain SGD with the same se
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -17,6 +16,7 @@ from hpcdist.bench.draft import Kind
 from hpcdist.gradients.methods import METHODS
 from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.policy import POLICIES
+from hpcdist.util.sampling import margin
 
 PLAIN, DENSE = "sgd", "momentum"
 CODECS = "codecs, with momentum"
@@ -46,7 +46,6 @@ CASES: dict[str, dict[str, dict[str, Any]]] = {
     },
 }
 BESIDE = {CODECS: DENSE}  # what the cases of a group are compared with, if not with plain SGD
-STUDENT = {1: 6.314, 2: 2.920, 3: 2.353, 4: 2.132, 5: 2.015, 6: 1.943, 7: 1.895, 8: 1.860, 9: 1.833}  # 95 %, one side
 
 
 class Trained(saved.Row):
@@ -86,12 +85,6 @@ def lines(rows: Sequence[Trained], cases: Sequence[str], beside: str = PLAIN) ->
             least = f"{better.mean() - margin(better):+.2f}" if len(pairs) > 1 else "-"
             steps = str(pairs[0][0].steps)
             yield [case, steps, f"{accuracy:.2f} %", f"{better.mean():+.2f}", least, f"{time:.2f}"]
-
-
-def margin(values: np.ndarray) -> float:
-    """How far the true mean may lie below that of some values, with 95 %."""
-    free = len(values) - 1
-    return STUDENT.get(free, 1.7) * float(values.std(ddof=1)) / math.sqrt(len(values))
 
 
 def _section(name: str, part: Part) -> Iterator[str]:

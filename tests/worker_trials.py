@@ -1,0 +1,120 @@
+"""Runs with a preset whose workers are delayed, stopped and killed at moments drawn by seed, and then replayed.
+
+    python tests/worker_trials.py --runs 60 --out results/asynchrony
+
+Each run has real processes, of which five are ended by SIGKILL. Nobody is ever given up for being late, so a death that
+goes unnoticed is a hang. The others must complete the run, and its log must lead fewer ranks to the same bits. The exit
+code is 1 if anything was wrong.
+"""
+
+import argparse
+import json
+import random
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+
+from hpcdist.asynchrony.presets import PRESETS
+from hpcdist.faults.command import launched
+from hpcdist.faults.strike import ranks_of
+
+TRAIN = [sys.executable, "-m", "hpcdist", "train"]
+LIMIT = 240  # seconds in which all must have ended
+WORKERS, KILLS, STOPS = 6, 5, 3  # ranks that are no servers; what befalls them in a run
+
+
+def trained(folder, ranks, kills, *options, stops=()):
+    """Start a run, and wait for its end; (exit code, output, how many ranks were killed while it went on).
+
+    Args:
+        folder: Of its results.
+        ranks: How many.
+        kills: Rank -> lines that the log of decisions has when it is killed.
+        options: Of `hpcdist train`.
+        stops: (lines, rank, seconds for which it is stopped then).
+    """
+    argv, where = launched(ranks, [*TRAIN, "--out", str(folder), *options])
+    log, killed, end = folder / "decisions.jsonl", 0, time.monotonic() + LIMIT
+    with subprocess.Popen(argv, env=where, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as job:
+        processes = {}
+        for lines, rank, seconds in sorted([*stops, *((lines, rank, 0) for rank, lines in kills.items())]):
+            while job.poll() is None and time.monotonic() < end and _lines(log) < lines:
+                time.sleep(0.002 if processes else 0.01)
+            with suppress(KeyError, psutil.Error):  # it has ended meanwhile
+                processes = processes or ranks_of(job.pid)
+                killed += _hit(processes[rank], seconds)
+        try:
+            said, _ = job.communicate(timeout=end - time.monotonic())
+        except subprocess.TimeoutExpired:
+            job.terminate()
+            said = f"no end within {LIMIT} s"
+    return job.returncode, said, killed
+
+
+def _lines(log):
+    return log.read_text().count("\n") if log.exists() else 0
+
+
+def _hit(process, seconds):
+    """Stop it for so long, or kill it; whether it was killed."""
+    process.send_signal(signal.SIGSTOP if seconds else signal.SIGKILL)
+    if seconds:
+        time.sleep(seconds)
+        process.resume()
+    return not seconds
+
+
+def trial(folder, seed):
+    """(its preset, how many ranks were killed, what was wrong) of a run and its replay."""
+    draw, preset = random.Random(seed), [*PRESETS][seed % len(PRESETS)]
+    servers, spares, codec = draw.choice([1, 1, 2]), draw.randrange(3), draw.choice([[], [], ["--codec=levels:4"]])
+    others = range(servers, servers + WORKERS)
+    kills = {rank: draw.randrange(1, 100) for rank in draw.sample(others, KILLS)}
+    stops = [(draw.randrange(1, 100), draw.choice(others), draw.choice([0.003, 0.03, 0.1])) for _ in range(STOPS)]
+    options = [f"--preset={preset}", "--rules=patience=1e6", "--epochs=6", f"--{servers=}", f"--{spares=}", *codec]
+    _, said, killed = trained(folder / "run", others.stop, kills, *options, stops=stops)
+    about = f"seed {seed}, {' '.join(options)}, killed {kills}"
+    if "complete after" not in said:
+        return preset, killed, f"{about}:\n{said}"
+    logs = [folder / name / "decisions.jsonl" for name in ("run", "again")]
+    _, said, _ = trained(folder / "again", servers + 1, {}, "--replay", str(logs[0]))
+    ends = [json.loads(log.read_text().splitlines()[-1]).get("digest") for log in logs]
+    return preset, killed, "" if ends[0] and ends[0] == ends[1] else f"{about}: digests {ends}\n{said}"
+
+
+def main():
+    """All trials, and the report."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--runs", type=int, default=60)
+    parser.add_argument("--seed", type=int, default=1, help="of the first")
+    parser.add_argument("--out", type=Path, required=True, help="folder of the report")
+    asked, runs, kills, wrong = parser.parse_args(), Counter(), Counter(), []
+    asked.out.mkdir(parents=True, exist_ok=True)
+    for seed in range(asked.seed, asked.seed + asked.runs):
+        with tempfile.TemporaryDirectory(prefix="hpcdist-trial-") as folder:
+            preset, killed, why = trial(Path(folder), seed)
+        print(why or f"seed {seed}, {preset}: {killed} killed, the same bits", flush=True)
+        runs[preset], kills[preset], wrong = runs[preset] + 1, kills[preset] + killed, wrong + [why] * bool(why)
+        lines = [
+            "# Workers that are stopped and killed, and replays",
+            "",
+            f"    make worker-trials SEED={asked.seed}",
+            "",
+        ]
+        lines += ["| preset | runs | ranks killed |", "|---|---|---|"]
+        lines += [f"| {name} | {runs[name]} | {kills[name]} |" for name in PRESETS]
+        right = f"{runs.total() - len(wrong)} of {runs.total()} runs with {kills.total()} kills"
+        lines += ["", f"{time.strftime('%F')}: {right} were completed, and replayed to the same bits."]
+        (asked.out / "trials.md").write_text("\n".join([*lines, *(f"\nWRONG: {each}" for each in wrong)]) + "\n")
+    return int(bool(wrong))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
