@@ -147,13 +147,13 @@ class Links:
         try:
             if not self._comm.Iprobe(self._source, status=status):
                 return (self._lost.pop(), Kind.LOST, b"") if self._lost else None
+            content = bytearray(status.Get_count(MPI.BYTE))
+            self._comm.Recv([content, MPI.BYTE], status.source, status.tag)
         except MPI.Exception as error:
             if self.rank or not is_failure(error):
                 raise
             self._lost += self._newly_lost()
             return None
-        content = bytearray(status.Get_count(MPI.BYTE))
-        self._comm.Recv([content, MPI.BYTE], status.source, status.tag)
         return status.source, status.tag, bytes(content)
 
     def _newly_lost(self) -> list[int]:

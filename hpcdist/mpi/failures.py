@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 import weakref
+from collections.abc import Callable
 from functools import cache
 from typing import Any
 
@@ -35,14 +36,19 @@ def survives() -> bool:
     return can_revoke() and value_of("mpi_ft_enable") != 0
 
 
-def has_ended(request: MPI.Request) -> bool:
-    """Whether a message is complete, or never will be, as the other rank is lost."""
+def unless_lost(call: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
+    """What a call of MPI returns; None if the other end is lost. A request says so once, and is complete after that."""
     try:
-        return request.Test()
+        return call(*arguments, **named)
     except MPI.Exception as error:
         if not is_failure(error):
             raise
-        return True
+        return None
+
+
+def has_ended(request: MPI.Request) -> bool:
+    """Whether a message is complete, or never will be, as the other rank is lost."""
+    return unless_lost(request.Test) is not False
 
 
 def is_failure(error: Exception) -> bool:

@@ -9,7 +9,7 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist.kernels.reduce import DTYPES
-from hpcdist.mpi.failures import has_ended, is_failure
+from hpcdist.mpi.failures import has_ended, is_failure, unless_lost
 from hpcdist.util.patience import wait_until
 
 HEAD = 16  # int64 before the elements: the number, place of the dtype, how many axes, their lengths
@@ -46,16 +46,17 @@ class Mailbox:
             self._sent.append((self.comm.Isend([message, MPI.BYTE], rank), message))
 
     def look(self) -> None:
-        """Take what has come, without waiting."""
+        """Take what has come, without waiting. An array whose sender dies half-way never comes."""
         status = MPI.Status()
         while found := self._next(status):
             message = np.empty(status.Get_count(MPI.BYTE), np.uint8)
-            self._coming.append((found.Irecv([message, MPI.BYTE]), message))
+            if request := unless_lost(found.Irecv, [message, MPI.BYTE]):
+                self._coming.append((request, message))
         on_their_way, self._coming = self._coming, []
         for request, message in on_their_way:
-            if request.Test():
+            if there := unless_lost(request.Test):
                 self.put(message)
-            else:
+            elif there is not None:
                 self._coming.append((request, message))
 
     def put(self, message: NDArray[np.uint8]) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pickle
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from itertools import pairwise
 from typing import Any
 
@@ -12,10 +12,11 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.mpi.failures import acknowledged, has_ended, is_failure
+from hpcdist.mpi.failures import acknowledged, has_ended, unless_lost
 from hpcdist.mpi.quirks import eager_limit, own_limit
 
 Bytes = NDArray[np.uint8]
+Piece = tuple[MPI.Request | None, Bytes]  # without a request if its sender died before it was there
 LARGEST = 1 << 30  # bytes of a piece
 
 
@@ -35,7 +36,7 @@ class MpiMessenger:
         self.rank, self.lost, self.nbytes = comm.rank, frozenset[int](), 0
         self._piece = eager_limit([own_limit()]) or LARGEST
         self._sent: list[tuple[MPI.Request, Bytes]] = []
-        self._coming: dict[int, deque[tuple[MPI.Request, Bytes]]] = defaultdict(deque)  # by sender, pieces
+        self._coming: dict[int, deque[Piece]] = defaultdict(deque)  # by sender
         self._begun: dict[int, list[Bytes]] = defaultdict(list)  # by sender, those of a message that is not complete
 
     def send(self, rank: int, message: Any) -> None:
@@ -46,17 +47,16 @@ class MpiMessenger:
         self.nbytes += packed.size
         for start in range(0, packed.size, self._piece):
             piece = packed[start : start + self._piece]
-            if request := _unless_lost(self._comm.Isend, [piece, MPI.BYTE], rank):
+            if request := unless_lost(self._comm.Isend, [piece, MPI.BYTE], rank):
                 self._sent.append((request, piece))
 
     def receive(self) -> list[tuple[int, Any]]:
         """All that has come. Of who is lost nothing comes any more."""
         self._sent = [each for each in self._sent if not has_ended(each[0])]
         status = MPI.Status()
-        while message := _unless_lost(self._comm.Improbe, status=status):
+        while message := unless_lost(self._comm.Improbe, status=status):
             memory = np.empty(status.Get_count(MPI.BYTE), np.uint8)
-            if request := _unless_lost(message.Irecv, [memory, MPI.BYTE]):
-                self._coming[status.source].append((request, memory))
+            self._coming[status.source].append((unless_lost(message.Irecv, [memory, MPI.BYTE]), memory))
         found = [(src, message) for src in self._coming for message in self._complete(src)]
         self._see_losses()
         return found
@@ -64,7 +64,11 @@ class MpiMessenger:
     def _complete(self, src: int) -> Iterator[Any]:
         """The messages of a rank whose last pieces have come."""
         pieces, begun = self._coming[src], self._begun[src]
-        while pieces and _unless_lost(pieces[0][0].Test):
+        while pieces and (request := pieces[0][0]) is not None:
+            if (there := unless_lost(request.Test)) is None:
+                pieces[0] = None, pieces[0][1]  # asked again, MPI would call it complete, whatever the memory holds
+            if not there:
+                return
             begun.append(pieces.popleft()[1])
             if sum(each.size for each in begun) == length_of(begun[0]):
                 yield unpack(begun[0] if len(begun) == 1 else np.concatenate(begun))
@@ -76,16 +80,6 @@ class MpiMessenger:
         if failed.size > len(self.lost):
             self.lost = acknowledged(self._comm)
         failed.Free()
-
-
-def _unless_lost(call: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
-    """What a call of MPI returns; None if the other end is lost."""
-    try:
-        return call(*arguments, **named)
-    except MPI.Exception as error:
-        if not is_failure(error):
-            raise
-        return None
 
 
 def pack(message: Any) -> Bytes:

@@ -4,9 +4,10 @@ import tracemalloc
 
 import numpy as np
 import pytest
+from mpi4py import MPI
 
-from hpcdist.transport.mailbox import Mailbox
-from hpcdist.transport.messenger import MpiMessenger
+from hpcdist.transport.mailbox import Mailbox, packed
+from hpcdist.transport.messenger import MpiMessenger, pack
 from hpcdist.util.patience import wait_until
 
 pytestmark = pytest.mark.mpi
@@ -38,3 +39,27 @@ def test_a_mailbox_keeps_nothing_that_has_arrived(comm):
     tracemalloc.stop()
     mailbox.settle()
     assert most < 8 * array.nbytes
+
+
+class Torn:
+    """The receive of a message whose sender dies: it fails once, and is complete after that, as MPI's requests are."""
+
+    told = False
+
+    def Test(self):
+        if not self.told:
+            self.told = True
+            raise MPI.Exception(MPI.ERR_PROC_FAILED)
+        return True
+
+
+def test_a_message_whose_sender_dies_half_way_never_comes(comm):
+    """Its memory, fresh from the allocator, may well hold an earlier message."""
+    messenger, mailbox = MpiMessenger(comm), Mailbox(comm)
+    messenger._coming[0].extend([(Torn(), pack("earlier")), (MPI.REQUEST_NULL, pack("its second half"))])
+    mailbox._coming.append((Torn(), packed(np.zeros(1), 7)))
+    for _ in range(3):
+        mailbox.look()
+        assert messenger.receive() == []
+        assert not mailbox.has(7)
+    comm.Barrier()
