@@ -34,8 +34,8 @@ class _Steps:
         if not len(rows):
             return
         topology, nbytes = self.work.network.topology, rows.count * self.per_chunk
-        at_ends = topology.overhead / 2
-        self.owed += at_ends * np.bincount(rows.src, minlength=self.size)
+        at_ends = (topology.overhead + topology.copying * nbytes) / 2
+        self.owed += np.bincount(rows.src, at_ends, self.size)
         self.settle(what, rows.src)
         src, dst = self.ranks[rows.src], self.ranks[rows.dst]
         messages = self.work.send(what, src, dst, nbytes, after=[self.ready[rows.src]])

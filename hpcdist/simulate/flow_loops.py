@@ -134,7 +134,8 @@ def _open(found: list, time: float, tasks: Tasks, resources: Resources, now: _No
         if resources.saved[resource] > 0:
             more = (resources.rate[resource] - now.drawn[resource]) * (time - now.dated[resource])
             spare = min(resources.saved[resource], now.spare[resource] + more)
-            now.spare[resource] = spare if spare > SAME * resources.saved[resource] else 0.0
+            # what would be used up within this very moment is gone, or time would stand still
+            now.spare[resource] = spare if spare > SAME * resources.burst[resource] * time else 0.0
             if spare > LEAST * resources.saved[resource]:
                 now.fast[resource] = 1
             elif now.spare[resource] == 0:

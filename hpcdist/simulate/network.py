@@ -16,6 +16,7 @@ from hpcdist.simulate.topology import Topology
 
 Ints = NDArray[np.int64]
 NANOSECONDS = 1e9  # of a processor, which its tasks work off as messages do bytes
+AT_ONCE = 1e3  # times its rate, at which a link passes a burst
 SPREAD, ECMP = ROUTING = "spread", "ecmp"
 
 
@@ -76,7 +77,7 @@ class Network:
         self.burst, self.saved = self.rates.copy(), np.zeros(len(self.rates))
         for kind in (*self.nics, *(kind for kinds, *_ in self.links for kind in kinds)):
             of_kind = slice(kind.first, kind.first + kind.count)
-            self.burst[of_kind], self.saved[of_kind] = max(kind.rate, topology.burst_rate), topology.burst
+            self.burst[of_kind], self.saved[of_kind] = AT_ONCE * kind.rate, topology.burst
 
     def _add(self, name: str, count: int, rate: float) -> Kind:
         first = self.kinds[-1].first + self.kinds[-1].count if self.kinds else 0

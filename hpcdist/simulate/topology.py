@@ -60,8 +60,8 @@ class Topology:
         flops: What a rank computes in a second.
         eager: Bytes of the largest message that does not wait for its receiver.
         cores: Of the machine, if hosts are virtual and share it; 0 if they are real.
-        burst: What a link has saved up after a lull, as virtual machines' links do [bytes], ...
-        burst_rate: ... and how fast that goes [B/s].
+        copying: Of a byte of a message, what the processors of both ends are busy for, half of it each [s].
+        burst: What a link has saved up after a lull and passes at once, as a token bucket does [bytes].
     """
 
     hosts: tuple[str, ...]
@@ -80,8 +80,8 @@ class Topology:
     flops: float = 0.0
     eager: int = 0
     cores: int = 0
+    copying: float = 0.0
     burst: float = 0.0
-    burst_rate: float = 0.0
 
     @property
     def size(self) -> int:
@@ -203,21 +203,19 @@ def priced(model: Model, size: int) -> Topology:
 def fitted(topology: Topology, model: Model, cores: int) -> Topology:
     """Hosts that share the cores of one machine, with prices that were measured there.
 
-    Where all hosts send at once, a message takes longer than one alone, for its ends take turns on the cores. From that
-    follows for how long they are busy.
+    Prices were measured while all hosts sent at once, and took turns on the cores. What a further message or a byte of
+    a burst took then is the time of so many turns; the rest of a message's time is latency.
     """
-    alone = model.alpha if model.lone_alpha is None else model.lone_alpha
-    turns = len(topology.hosts) / cores
-    overhead = min(alone, (model.alpha - alone) / (turns - 1)) if turns > 1 else 0.0
+    turns, gap = max(1.0, len(topology.hosts) / cores), model.gap or 0.0
     return replace(
         topology,
         nic=topology.nic if topology.tiers else 1 / max(model.beta, 1e-30),  # what was measured may be a rack's link
-        latency=alone,
-        overhead=overhead,
+        latency=model.alpha - gap + gap / turns,
+        overhead=gap / turns,
+        copying=model.burst_beta / turns,
         reducing=model.gamma,
         cores=cores,
         burst=model.burst,
-        burst_rate=1 / model.burst_beta if model.burst_beta else 0.0,
     )
 
 

@@ -112,7 +112,7 @@ class _Scripts:
             return op.task.seconds
         topology = self.network.topology
         if (op.kind, act) in ((Kind.SEND, Act.START), (Kind.RECV, Act.WAIT)):
-            return topology.overhead / 2
+            return (topology.overhead + topology.copying * self._nbytes(program, op)) / 2
         return topology.reducing * self._nbytes(program, op) * (op.kind is Kind.REDUCE)
 
     def _nbytes(self, program: Program | GraphProgram, op: Operation) -> int:

@@ -21,7 +21,7 @@ from hpcdist.schedule.verify import verify
 from hpcdist.simulate import chakra, collective
 from hpcdist.simulate.cost import Model, predict
 from hpcdist.simulate.network import ECMP, Network
-from hpcdist.simulate.topology import Switches, Topology, made, named, priced
+from hpcdist.simulate.topology import Switches, Topology, fitted, made, named, priced
 from hpcdist.simulate.virtual_time import play
 from hpcdist.simulate.workload import Workload
 
@@ -299,3 +299,17 @@ def test_groups_without_a_tree_fall_back():
 
     assert seconds(8) < 0.7 * seconds(7)
     assert seconds(7) == pytest.approx(seconds(0), rel=0.01)
+
+
+@pytest.mark.parametrize("lull", [1.0, 1234.567, 1e5 / 3])
+def test_a_burst_ends_however_late_it_comes(lull):
+    """Though what is left of it may be too short for the clock."""
+    work = Workload(Network(made(2, nic=25e6, latency=0.0, burst=250e3)))
+    work.send("messages", 0, 1, 1e6, after=[work.compute("pause", 0, lull)])
+    assert work.play().seconds - lull == pytest.approx(0.03, rel=1e-3)
+
+
+def test_hosts_that_share_cores_take_as_long_as_was_measured_on_them():
+    model = Model(alpha=4e-4, beta=1e-15, gamma=0.0, gap=2e-4, burst_beta=8e-9)
+    found = collective.simulate(algorithms.allreduce("ring", 16), 16 * 4096, Network(fitted(made(16), model, cores=2)))
+    assert found.seconds == pytest.approx(30 * (model.alpha + 4096 * model.burst_beta), rel=1e-3)

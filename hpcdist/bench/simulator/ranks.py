@@ -67,10 +67,16 @@ def work(
     found.sizes(sizes, measure)
 
 
+def _warm_up(calls: int) -> int:
+    """Calls that use up what idle links have saved, before so many count."""
+    return 1 + calls // 4
+
+
 def _measured(comm: MPI.Intracomm, called: Plan, calls: int) -> float:
-    """Seconds of a call, from when all ranks have ended a first one until all have ended so many more. Collective."""
+    """Seconds of a call, from when all ranks have ended a warm-up until all have ended so many more. Collective."""
     comm.Barrier()
-    called()  # which uses up what idle links have saved
+    for _ in range(_warm_up(calls)):
+        called()
     first = perf_counter()  # virtual hosts share a clock
     for _ in range(calls):
         called()
@@ -83,7 +89,7 @@ def _simulated(called: Plan, nbytes: int, topology: Topology, calls: int) -> flo
     schedule, segment = called.schedule, called.segment_nbytes // 4
     chunk_map = ChunkMap.near_equal(schedule, nbytes // 4)
     programs = [lower(schedule, rank, chunk_map, segment) for rank in range(schedule.size)]
-    first, last = (play(programs, Network(topology), runs=runs).seconds for runs in (1, 1 + calls))
+    first, last = (play(programs, Network(topology), runs=_warm_up(calls) + more).seconds for more in (0, calls))
     return (last - first) / calls
 
 

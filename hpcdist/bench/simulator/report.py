@@ -33,7 +33,7 @@ Each table has what the simulator says, and beside it what was measured, what a 
 what others have published. An error is the difference over that.
 
 On hosts, the programs of all ranks are played, with prices that were fitted on the same hosts to messages of 8 B and
-1 MiB. Calls follow each other without a pause, on hosts and in virtual time; the first of a row does not
+1 MiB. Calls follow each other without a pause, on hosts and in virtual time; the first of a row do not
 count. Medians over rounds.
 """
 
