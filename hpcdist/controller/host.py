@@ -21,6 +21,7 @@ from hpcdist.util.patience import Patience
 from hpcdist.util.watchdog import WATCHDOG
 
 QUIET = 5e-4  # seconds for which a host goes on with what it has, without a word and without looking for messages
+BUSY = 2e-2  # the same while more than half of its turns are left
 
 
 class Host:
@@ -53,17 +54,18 @@ class Host:
 
     def serve(self) -> None:
         """Do what the controller says until it says that this is the end, and nothing is under way any more."""
-        patience, quiet_until = Patience(longest=QUIET), 0.0
+        patience, looked, backlog = Patience(longest=QUIET), 0.0, 0
         while self._busy or self._wanted or not self._over:
-            moved = self._go_on()
-            if moved and time.perf_counter() < quiet_until:
-                continue  # each look at messages may cost a time slice where ranks share cores
-            self._tell_progress()
-            if self._listen() or moved:
+            if moved := self._go_on():
                 patience.renew()
-            else:
+                if time.perf_counter() - looked < (BUSY if 2 * len(self.order) > backlog else QUIET):
+                    continue  # each look at messages may cost a time slice where ranks share cores
+            self._tell_progress()
+            if self._listen():
+                patience.renew()
+            elif not moved:
                 patience.rest()
-            quiet_until = time.perf_counter() + QUIET
+            looked, backlog = time.perf_counter(), len(self.order)
         for part in self._parts.values():
             part.bound.free()
         self.links.send(CONTROLLER, Kind.END)

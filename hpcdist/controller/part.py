@@ -182,7 +182,7 @@ class Part:
                 # A view may keep much more alive, or lie where the next message will be received.
                 is_view = result.base is not None and all(result is not made.get(read.name) for read in node.reads)
                 made[buffer.name] = result.copy() if is_view else result
-                made[buffer.name].flags.writeable = False
+                made[buffer.name].setflags(write=False)
             if not self.program.sized:
                 self._tell(Kind.ROWS, (self.runs[0].number, [len(made[buffer.name]) for buffer in node.fills]))
         except Exception as error:

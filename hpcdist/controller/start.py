@@ -33,7 +33,7 @@ from hpcdist.transport.tcp import TcpTransport
 from hpcdist.util.signals import handled
 
 T = TypeVar("T")
-AHEAD, SHORTLY_AHEAD = 1024, 8  # slots that an island is given before it has passed the earlier ones
+AHEAD, SHORTLY_AHEAD = 1024, 16  # slots that an island is given before it has passed the earlier ones
 PATIENCE = 60.0  # seconds for which a job that attaches itself waits for the controller
 
 

@@ -39,15 +39,19 @@ def allreduce(summands: Sequence[Any]) -> list[Any]:
     if not isinstance(first := arrays[0][0], Traced):
         return first.call(allreduce, (summands,))
     trace, shapes, slices = first.trace, _shapes(summands), [_slice_of(each) for each in arrays]
-    chunks = [trace.compute(_cut.on(where), (each, len(slices))) for where, each in zip(slices, arrays, strict=True)]
-    sums = [add.on(owner)(*(trace.move(each[number], owner) for each in chunks)) for number, owner in enumerate(slices)]
 
-    def gathered(where: Slice) -> Any:
-        whole = [trace.move(trace.move(each, where), where, replicated=True) for each in sums]
-        found = iter(_join.on(where)(whole, shapes))
+    def scattered(where: Slice, own: list[Traced]) -> list[Traced]:
+        return [trace.move(each, where) for each in trace.compute(_cut.on(where), (own, len(slices)))]
+
+    def gathered(where: Slice, sums: list[Traced]) -> Any:
+        found = iter(_join.on(where)([trace.move(each, where, replicated=True) for each in sums], shapes))
         return mapped(lambda _: next(found), summands[0])
 
-    return [*map(gathered, slices)]
+    # Phase by phase for all slices, so that links between them are used both ways at once.
+    chunks = [*map(scattered, slices, arrays)]
+    owned = [[trace.move(each[number], owner) for each in chunks] for number, owner in enumerate(slices)]
+    sums = [add.on(owner)(*each) for owner, each in zip(slices, owned, strict=True)]
+    return [*map(gathered, slices, [[trace.move(each, where) for each in sums] for where in slices])]
 
 
 def _slice_of(arrays: Sequence[Traced]) -> Slice:

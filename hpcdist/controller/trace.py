@@ -163,12 +163,14 @@ class Kernel:
 
     def __init__(self, function: Sharded, arguments: tuple[Any, ...]) -> None:
         self.function, self.arguments, self.__qualname__ = function, arguments, function.name
+        self._nested = any(isinstance(each, (tuple, list, dict)) for each in arguments)
 
     def call(self, function: Callable[..., Any], arrays: Sequence[NDArray]) -> Any:
-        """What a function returns for some arrays and the constants; each has an axis at least."""
+        """What a function returns for some arrays and the constants."""
         given = iter(arrays)
-        arguments = mapped(lambda each: next(given) if each is ARRAY else each, self.arguments)
-        return mapped(np.atleast_1d, function(*arguments))
+        if self._nested:
+            return function(*mapped(lambda each: next(given) if each is ARRAY else each, self.arguments))
+        return function(*[next(given) if each is ARRAY else each for each in self.arguments])
 
     def results(self, reads: Sequence[NDArray], fills: Sequence[NDArray]) -> list[NDArray]:
         """What its own function returns, compared with where it could be put.
@@ -176,7 +178,9 @@ class Kernel:
         Raises:
             ValueError: it is something else than it was for zeros.
         """
-        made = [*leaves(self.call(self.function.function, reads))]
+        returned = self.call(self.function.function, reads)
+        is_one = type(returned) is np.ndarray and returned.ndim
+        made = [returned] if is_one else [*map(np.atleast_1d, leaves(returned))]
         known = slice(0 if self.function.sized else 1, None)
         for result, fill in zip(made, fills, strict=True):
             if result.shape[known] != fill.shape[known] or result.dtype != fill.dtype:
@@ -327,7 +331,8 @@ def _results(
     def called(shapes: tuple[tuple[int, ...], ...]) -> Any:
         try:
             with np.errstate(all="ignore"):
-                return kernel.call(function.like, [np.zeros(*each) for each in zip(shapes, dtypes, strict=True)])
+                zeros = [np.zeros(*each) for each in zip(shapes, dtypes, strict=True)]
+                return mapped(np.atleast_1d, kernel.call(function.like, zeros))
         except Exception as error:
             given = ", ".join(f"{dtype}{list(shape)}" for shape, dtype in zip(shapes, dtypes, strict=True))
             raise ArgumentError(

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterator, Mapping
+from contextvars import copy_context
 from dataclasses import replace
 from functools import partial
 from itertools import islice
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -68,7 +68,7 @@ class BoundGraph(Bound):
         keys = [(epoch, 0, *op.key, transport.rank if op.kind is Kind.SEND else op.peer) for op in messages]
         self._keys = np.array(keys, np.int64).reshape(len(messages), len(Key._fields))
         free = iter(self._keys)
-        self._warnings: dict[str, Any] = {**np.geterr()}
+        self._as_caller = copy_context().run
         self._wrong_count = ""
         self.computing = False
         calls = [self._call(op, free) for op in program.operations]
@@ -101,8 +101,7 @@ class BoundGraph(Bound):
         """Call a function of the caller's, for whom NumPy warns as it would without us."""
         self.computing = True
         try:
-            with np.errstate(**self._warnings):
-                function()
+            self._as_caller(function)
         finally:
             self.computing = False
 
@@ -133,7 +132,8 @@ class BoundGraph(Bound):
     # --- a run ---
 
     def _begin(self) -> None:
-        self._keys[:, 1] = self._run
+        if self.requests:
+            self._keys[:, 1] = self._run
 
     def _attempt(self) -> bool:
         done = self._runner.attempt()

@@ -91,7 +91,7 @@ def _summed(rounds: int, client: Client) -> Found:
         return controller.allreduce(gradients) if len(slices) > 1 else add_all.on(slices[0])(gradients[0], 1)
 
     how = "two slices, in two levels" if len(slices) > 1 else "one slice, a ring"
-    return Found(ISLANDS, how, "", Spread.of(1e3 * _seconds(partial(step, arrays), 1 + rounds)[1:]))
+    return Found(ISLANDS, how, "8 hosts", Spread.of(1e3 * _seconds(partial(step, arrays), 1 + rounds)[1:]))
 
 
 def islands(comm: MPI.Intracomm, seconds: float, rounds: int) -> Iterator[Found | None]:

@@ -27,6 +27,7 @@ leaves the cores alone. Figures are medians; in brackets stands what a formula o
   parallel dispatch all prepare at once; with sequential dispatch a stage is called when the one before is prepared.
 - Pipelines have the same work on the same 16 hosts in 4 islands: S stages of 16 / S hosts, and 4 S micro-batches. With
   one stage they are data parallel (SPMD). Arrays are small, so that figures show the bubble and the cost of dispatch.
+  1F1B beats its formula, since a gradient leaves a stage before that by its weights is computed.
 - A step with a sum computes for 500 ms on 8 virtual hosts; with two racks each is an island.
 - Islands that come and go are MPI jobs of 2 hosts, killed whole at random moments. Times count from the signal.
 - In virtual time a real client dispatches to hosts that are not there, and sums take what they would on H100 hosts.
