@@ -139,7 +139,7 @@ soak: random-calls crash-report replica-trials fault-report worker-trials island
 
 .PHONY: worker-trials
 worker-trials: $(STAMP)
-	$(BIN)/python tests/worker_trials.py --runs 60 --seed $(SEED) --out results/asynchrony
+	$(BIN)/python tests/worker_trials.py --runs 62 --seed $(SEED) --out results/asynchrony
 
 .PHONY: random-calls
 random-calls: $(STAMP)

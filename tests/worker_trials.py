@@ -1,6 +1,6 @@
 """Runs with a preset whose workers are delayed, stopped and killed at moments drawn by seed, and then replayed.
 
-    python tests/worker_trials.py --runs 60 --out results/asynchrony
+    python tests/worker_trials.py --runs 62 --out results/asynchrony
 
 Each run has real processes, of which five are ended by SIGKILL. Nobody is ever given up for being late, so a death that
 goes unnoticed is a hang. The others must complete the run, and its log must lead fewer ranks to the same bits. The exit
@@ -92,7 +92,7 @@ def trial(folder, seed):
 def main():
     """All trials, and the report."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--runs", type=int, default=60)
+    parser.add_argument("--runs", type=int, default=62)
     parser.add_argument("--seed", type=int, default=1, help="of the first")
     parser.add_argument("--out", type=Path, required=True, help="folder of the report")
     asked, runs, kills, wrong = parser.parse_args(), Counter(), Counter(), []

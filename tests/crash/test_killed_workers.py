@@ -7,9 +7,9 @@ pytestmark = pytest.mark.digits
 
 
 @pytest.mark.limit(500)
-@pytest.mark.parametrize("seed", [8, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(9, 20))])
+@pytest.mark.parametrize("seed", [8, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(9, 21))])
 def test_the_others_end_and_the_run_is_repeated(tmp_path, seed):
-    """Five kills in each."""
+    """Five kills in each, unless it ends before the last."""
     _, killed, wrong = trial(tmp_path, seed)
     assert not wrong
     assert killed

@@ -4,10 +4,13 @@ import random
 
 import numpy as np
 import pytest
-from asynchronous_job import SIZE, job
+from asynchronous_job import SIZE, Bowl, job
 
 from hpcdist.asynchrony.log import Record
-from hpcdist.asynchrony.presets import PRESETS
+from hpcdist.asynchrony.messages import Answer
+from hpcdist.asynchrony.part import Learnt
+from hpcdist.asynchrony.presets import PRESETS, rules_of
+from hpcdist.asynchrony.worker import Worker
 
 CODECS = ["", "", "topk:0.2", "levels:4"]
 
@@ -160,3 +163,16 @@ def test_local_steps_send_a_hundredth_and_two_bits_a_fifteenth_of_that():
     plain, local = rate(sent("synchronous")), rate(sent("local-sgd", "steps=100"))
     assert plain / local == pytest.approx(100, rel=0.02)
     assert local / rate(sent("local-sgd", "steps=100", "levels:4")) > 7
+
+
+def test_a_worker_that_never_waits_counts_steps_and_samples_from_the_last_merge():
+    bowl, sent, seen = Bowl(), [], []
+    bowl.learn = lambda worker, step, samples, moves: seen.append(samples) or Learnt(1)
+    rules = rules_of("decoupled-diloco", "steps=4")
+    worker = Worker(0, bowl, rules, [(slice(0, SIZE), 0)], lambda rank, update: sent.append(update.step), batch=10)
+    for version, samples, steps in ((0, 0, 6), (1, 25, 4)):  # the merge comes two steps late, and of slower workers
+        worker.hear(Answer(0, 0, version, samples, -1, (np.zeros(SIZE, np.float32),)))
+        for _ in range(steps):
+            worker.act()
+    assert sent[1:] == [4, 10]
+    assert seen[5:7] == [50, 45]

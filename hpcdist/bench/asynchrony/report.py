@@ -207,7 +207,7 @@ def _measure(
         raise click.BadParameter(f"{hosts} are too few: 3 at least, but for --here --cases alone", param_hint="--hosts")
     network, step = None if here else plan.network(hosts, rate), seconds * batch / (epochs * TRAIN)
     where = f"{hosts} hosts, {place_of(network)}" if network else f"{hosts + 1} ranks of one machine"
-    where += f", {epochs} epochs in batches of {batch}, steps of {digits(1e3 * step)} ms"
+    where += f", {epochs} epochs in batches of {batch}" + f", steps of {digits(1e3 * step)} ms" * (not here)
 
     def trials(part: Part, way: str, place: Hosts | None) -> None:
         for seed, case in product(range(seeds), cases):

@@ -9,6 +9,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -102,7 +103,8 @@ def run(place: Hosts | None, trial: Trial, row: Callable[..., Row]) -> Row | str
 def _play(command: list[str], trial: Trial, out: Path, said: Any) -> list[float]:
     """Run a job to its end, and kill ranks meanwhile; when, in seconds since the first decision."""
     deaths: list[float] = []
-    with subprocess.Popen(command, stdout=said, stderr=said) as job:
+    with subprocess.Popen(command, stdout=said, stderr=said) as job, ExitStack() as ending:
+        ending.callback(job.terminate)  # if it takes too long, or we are interrupted
         began = None
         while job.poll() is None:
             time.sleep(0.05)
@@ -113,8 +115,8 @@ def _play(command: list[str], trial: Trial, out: Path, said: Any) -> list[float]
                 rank = trial.working(trial.victim(len(deaths)), len(deaths))
                 deaths.append(time.monotonic() - began)
                 _kill(job.pid, rank)
-            if time.monotonic() - (began or time.monotonic()) > 20 * trial.seconds + 60:
-                job.terminate()
+            if time.monotonic() - (began or time.monotonic()) > 20 * trial.seconds + 600:
+                break
     return deaths
 
 
