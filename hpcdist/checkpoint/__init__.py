@@ -14,8 +14,9 @@
 Nothing in a checkpoint depends on the number of ranks.
 """
 
-import importlib
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
+
+from hpcdist.util.lazy import lazy
 
 if TYPE_CHECKING:
     from hpcdist.checkpoint.fence import Fence, FencedOut
@@ -24,13 +25,13 @@ if TYPE_CHECKING:
     from hpcdist.checkpoint.store import Store, Timing
 
 # Imported when first asked for: some need MPI, and whoever uses it must load it before HDF5, which reading loads.
-_WHERE = {
-    "fence": ("Fence", "FencedOut"),
-    "reader": ("Checkpoint", "DamagedCheckpoint", "committed", "look", "newest", "read"),
-    "restoring": ("restore",),
-    "store": ("Store", "Timing"),
-}
-_HOME = {name: module for module, names in _WHERE.items() for name in names}
+__getattr__ = lazy(
+    __name__,
+    fence=("Fence", "FencedOut"),
+    reader=("Checkpoint", "DamagedCheckpoint", "committed", "look", "newest", "read"),
+    restoring=("restore",),
+    store=("Store", "Timing"),
+)
 
 __all__ = [
     "Checkpoint",
@@ -45,9 +46,3 @@ __all__ = [
     "read",
     "restore",
 ]
-
-
-def __getattr__(name: str) -> Any:
-    if name in _HOME:
-        return getattr(importlib.import_module(f"hpcdist.checkpoint.{_HOME[name]}"), name)
-    raise AttributeError(f"module 'hpcdist.checkpoint' has no attribute {name!r}")

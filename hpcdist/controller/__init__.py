@@ -9,12 +9,12 @@ and `batching` are programs that clients can use.
 
 from __future__ import annotations
 
-from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from hpcdist.controller.pipelines import Pipeline, Stage
 from hpcdist.controller.sums import allreduce
 from hpcdist.controller.trace import sharded
+from hpcdist.util.lazy import lazy
 
 if TYPE_CHECKING:
     from hpcdist.controller.batching import Batched
@@ -22,10 +22,4 @@ if TYPE_CHECKING:
     from hpcdist.controller.start import run
 
 __all__ = ["Batched", "Client", "Pipeline", "ShardedArray", "Stage", "allreduce", "run", "sharded"]
-_START_MPI = {"Batched": "batching", "Client": "client", "ShardedArray": "client", "run": "start"}
-
-
-def __getattr__(name: str) -> Any:
-    if name in _START_MPI:
-        return getattr(import_module(f"{__name__}.{_START_MPI[name]}"), name)
-    raise AttributeError(f"module 'hpcdist.controller' has no attribute {name!r}")
+__getattr__ = lazy(__name__, batching=["Batched"], client=["Client", "ShardedArray"], start=["run"])  # they start MPI

@@ -123,9 +123,8 @@ class Client:
             self._closed = True
             known = [each() for each in [*self.dispatcher.members.arrays.values()]]
         arrays = [each for each in known if isinstance(each, ShardedArray) and each.client is self]
-        self.dispatcher.close({each.program for each in self._programs.values()}, (each.held for each in arrays))
+        self.dispatcher.close({each.program for each in self._programs.values()}, arrays)
         for each in arrays:
-            self.dispatcher.members.arrays.pop(id(each), None)
             each.reserved = None
         self._reserved.clear()
         for devices in [*self._slices]:
@@ -224,6 +223,8 @@ class Client:
 
     def _has_to_move(self, array: ShardedArray) -> bool:
         """Whether an array lies elsewhere than its devices, if these are anywhere."""
+        if id(array) not in self.dispatcher.members.arrays:  # its client was closed
+            return False
         wanted = self._wanted_at(array)
         return NOWHERE not in wanted and wanted != [*array.held.ranks]
 
@@ -360,10 +361,10 @@ class Client:
         program = registered.program
         footprint = self._footprints.get(registered) or Footprint.of(program.graph)
         wanted = [*footprint, *(bytes_of(spec.form) for spec in program.specs)]
-        with self.dispatcher.admitted(program.graph.name, wanted) as (lasting, running, *of_results):
+        with self.dispatcher.admitted(program.graph.name, wanted) as (lasting, *needed):
             run, results = self._start(registered, arrays)
-            run.reserved = [running, *of_results, *(each.reserved for each in arrays)]
-            for each, reserved in zip(results, of_results, strict=True):
+            run.reserved = [needed.pop(0), *needed, *(each.reserved for each in arrays)]
+            for each, reserved in zip(results, needed, strict=True):
                 each.reserved = reserved
             if registered not in self._footprints:
                 self._footprints[registered] = footprint._replace(lasting=Counter())

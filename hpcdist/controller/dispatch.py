@@ -184,7 +184,7 @@ class Dispatcher:
         finally:
             self._waiters.pop()
 
-    def close(self, programs: Container[Program], arrays: Iterable[Held]) -> None:
+    def close(self, programs: Container[Program], arrays: Iterable[Kept]) -> None:
         """Let hosts forget programs and arrays, once the runs are over that may use them."""
         with self.lock:
             runs = [*self.open.values()]
@@ -193,7 +193,9 @@ class Dispatcher:
             for each in self.programs:
                 if each.program in programs and not each.given_up:
                     self.members.give_up(each)
-            self.orders.unneeded.extend(arrays)
+            for array in arrays:
+                self.members.arrays.pop(id(array), None)
+                self.orders.unneeded.append(array.held)
             self.orders.drop()
 
     def is_settled(self, run: Run) -> bool:

@@ -163,6 +163,18 @@ def test_an_island_is_let_go_and_nobody_notices(islands):
     assert islands.run(main) == [20, 20, 20]
 
 
+def test_an_array_of_a_closed_client_does_not_follow_its_devices(islands):
+    def main(client):
+        devices = client.allocate(1, 0)
+        with client.another() as own:
+            gone = own.scatter(np.ones(1), devices)
+        client.drain(0)
+        with pytest.raises(ArgumentError, match="a client was closed"):
+            add.on(devices)(client.scatter(np.ones(1), devices), gone)
+
+    islands.run(main)
+
+
 def test_the_last_island_with_room_stays(islands):
     def main(client):
         client.allocate(1, 0)

@@ -55,13 +55,14 @@ def work(
         calls = min(MOST, math.ceil(CALLS * rate / (16 * nbytes)))  # of which each sends about twice its bytes
         cases = {name: partial(_measured, comm, each, calls) for name, each in plans.items()}
         times = rounds(cases, until(comm, LEAST, most, seconds / left))
-        rows = []
-        for name, each in plans.items():
-            if comm.rank == 0:
-                case = f"{name}, {format_bytes(nbytes)}"
-                rows.append(Found(case, _simulated(each, nbytes, topology, calls), Spread.of(times[name])))
-            each.close()
+        rows = [
+            Found(f"{name}, {format_bytes(nbytes)}", _simulated(each, nbytes, topology, calls), Spread.of(times[name]))
+            for name, each in plans.items()
+            if comm.rank == 0
+        ]
         sleeping_barrier(comm)
+        for each in plans.values():
+            each.close()
         return rows
 
     found.sizes(sizes, measure)

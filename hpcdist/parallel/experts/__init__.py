@@ -1,7 +1,8 @@
 """Layers of experts on many ranks: which a token goes to, how it gets there and back, and where experts lie."""
 
-import importlib
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
+
+from hpcdist.util.lazy import lazy
 
 if TYPE_CHECKING:
     from hpcdist.parallel.experts.dispatch import Batch, Dispatcher
@@ -12,15 +13,15 @@ if TYPE_CHECKING:
     from hpcdist.parallel.experts.splitting import split, to_slots
 
 # Imported when first asked for: some need MPI.
-_WHERE = {
-    "dispatch": ("Batch", "Dispatcher"),
-    "migrating": ("layout_of", "migration"),
-    "placement": ("balance",),
-    "repairing": ("repair",),
-    "routing": ("Router", "rebias"),
-    "splitting": ("split", "to_slots"),
-}
-_HOME = {name: module for module, names in _WHERE.items() for name in names}
+__getattr__ = lazy(
+    __name__,
+    dispatch=("Batch", "Dispatcher"),
+    migrating=("layout_of", "migration"),
+    placement=("balance",),
+    repairing=("repair",),
+    routing=("Router", "rebias"),
+    splitting=("split", "to_slots"),
+)
 
 __all__ = [
     "Batch",
@@ -34,9 +35,3 @@ __all__ = [
     "split",
     "to_slots",
 ]
-
-
-def __getattr__(name: str) -> Any:
-    if name in _HOME:
-        return getattr(importlib.import_module(f"hpcdist.parallel.experts.{_HOME[name]}"), name)
-    raise AttributeError(f"module 'hpcdist.parallel.experts' has no attribute {name!r}")
