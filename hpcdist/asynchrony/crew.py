@@ -43,6 +43,7 @@ class Crew:
         """Take a message."""
         if isinstance(message, Join):
             self.workers[message.worker] = self._make(message.worker)
+            self.workers[message.worker].newcomer = True
         elif isinstance(message, Answer):
             self.workers[message.worker].hear(message)
         elif isinstance(message, Complete):

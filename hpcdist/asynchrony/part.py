@@ -67,7 +67,7 @@ class Part:
             self._base += self.wire.unpack(message)
         if rules.sends == GRADIENTS or not self.sent:
             self._own[...] = self._base
-        elif rules.overlap < 0:  # all of it: on top of the new version
+        elif step > self.at + rules.overlap:  # it has not waited, and keeps all of it on top of the new version
             self._own += self._base - self._before
         else:
             self._own += (self._base - self._own) * np.float32(1 - rules.mix)
@@ -77,7 +77,7 @@ class Part:
     def update(self, worker: int, step: int, rules: Rules, took: tuple[Took, ...]) -> Update:
         """What to send after so many steps of the worker."""
         message = self._packed(self._gradient if rules.sends == GRADIENTS else self._base - self._own)
-        if rules.overlap < 0:
+        if rules.sends != GRADIENTS:
             self._before[...] = self._own
         self.sent, self.at, self.awaited = self.sent + 1, step, True
         about = step, self._steps, *self._learnt

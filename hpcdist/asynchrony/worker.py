@@ -53,6 +53,7 @@ class Worker:
 
     Attributes:
         step: Its steps so far.
+        newcomer: Whether it has joined others that were at work already.
     """
 
     def __init__(
@@ -69,6 +70,7 @@ class Worker:
         self.number, self.learner, self.rules = number, learner, rules
         self._send, self._batch, self._record = send, batch, record
         self.step = self._seen = 0
+        self.newcomer = False
         own, gradient = learner.parameters, learner.gradient
         self._parts = [
             Part(part, server, own[ends], gradient[ends], Wire(codec, ends.stop - ends.start, number, part))
@@ -118,9 +120,16 @@ class Worker:
                 continue
             if each.answer:
                 due.append(each)
-            elif overlap >= 0 or not each.sent:
+            elif not each.sent or (overlap >= 0 and not self._owes_others(each)):
                 return None
         return due
+
+    def _owes_others(self, part: Part) -> bool:
+        """Whether it must send the other fragments before it may wait for the answer to this one.
+
+        A newcomer begins with the first fragment while the others may be at any, where they wait for it.
+        """
+        return self.newcomer and self.rules.fragments > 1 and self.step + 1 < part.at + self.rules.steps
 
     def _take_up(self, part: Part) -> None:
         answer = part.take_up(self.step, self.rules)

@@ -43,6 +43,7 @@ def drawn(seed):
     draw = random.Random(seed)
     workers, spares, servers = draw.choice([2, 3, 5]), draw.choice([0, 1, 2]), draw.choice([1, 1, 2])
     how = {"workers": workers, "spares": spares, "servers": servers, "samples": 900, "codec": draw.choice(CODECS)}
+    how["changes"] = "patience=1e6"  # so that waiting for each other is a hang
     others = range(servers, servers + workers + spares)
     killed = {rank: draw.uniform(0, 80) for rank in draw.sample(others, draw.randrange(1, len(others)))}
     return draw.choice([*PRESETS]), how, killed
@@ -176,3 +177,15 @@ def test_a_worker_that_never_waits_counts_steps_and_samples_from_the_last_merge(
             worker.act()
     assert sent[1:] == [4, 10]
     assert seen[5:7] == [50, 45]
+
+
+@pytest.mark.parametrize("rules", ["", "steps=4", "overlap=0", "overlap=5"])
+def test_newcomers_and_the_others_never_wait_for_each_other_at_different_fragments(rules):
+    """Nobody is given up for being late, which would hide it."""
+    for seed in range(12):
+        how = {"changes": f"patience=1e6,{rules}", "servers": 1 + seed % 2, "spares": 2, "samples": 900}
+        network, kept = job("streaming-diloco", seed=seed, **how)
+        network.kill(2, 2.0 + seed)
+        network.kill(3, 3.0 * seed)
+        network.run(limit=2000)
+        np.testing.assert_array_equal(repeated(kept.lines, seed + 1, "streaming-diloco", **how), kept.result)
