@@ -63,7 +63,8 @@ def test_digits_are_learnt_and_the_run_is_repeated(shared: Path, preset: str) ->
     outcome = train(shared / "run", preset=preset, epochs=8)
     assert outcome.completed
     assert outcome.test_accuracy is not None
-    assert outcome.test_accuracy > 0.94
+    # Where workers never wait it depends on time: 30 runs on 3 ranks had 93.6 to 97.5 %.
+    assert outcome.test_accuracy > (0.9 if preset == "decoupled-diloco" else 0.94)
     again = asynchronous.train(COMM, {"out": str(shared / "again"), "replay": str(shared / "run/decisions.jsonl")})
     assert digest(shared / "again") == digest(shared / "run")
     assert again == outcome
