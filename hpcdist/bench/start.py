@@ -122,7 +122,7 @@ def place_of(network: Network) -> str:
     fastest = max(host.rate for host in network.hosts)
     racks = [f"{network.racks} racks, {format_rate(network.rack_rate)} to each"] if network.rack_rate else []
     slow = [f"{host.name} {format_rate(host.rate)}" for host in network.hosts if host.rate < fastest]
-    return ", ".join([format_rate(fastest), *racks, *slow])
+    return ", ".join([format_rate(fastest), *racks, *slow, *["lossless"] * network.lossless])
 
 
 def free_port() -> int:

@@ -48,6 +48,7 @@ def cluster() -> None:
 @click.option("--rack-rate", type=RATE, help="Of the link between a rack and the core, each way.")
 @click.option("--slow", type=HOST_RATE, multiple=True, metavar="HOST=RATE", help="A host with a rate of its own.")
 @click.option("--front-rate", type=RATE, help="Of each host's link to a second network, which ranks do not use.")
+@click.option("--lossless", is_flag=True, help="Connections have 256 KiB under way at most, and links drop nothing.")
 @click.option(
     "--folder",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
@@ -65,6 +66,7 @@ def up(
     rack_rate: int | None,
     slow: tuple[tuple[str, int], ...],
     front_rate: int | None,
+    lossless: bool,
     folder: Path | None,
     with_slurm: bool,
     cores: int | None,
@@ -76,7 +78,7 @@ def up(
         raise ValueError("--cores and --gpus are what Slurm is told; give --slurm, too")
     equipment = plan.Equipment(cores or 4, gpus or 0) if with_slurm else None
     where = str(folder.absolute()) if folder else ""
-    network = plan.network(count, rate, racks, rack_rate, dict(slow), front_rate, where)
+    network = plan.network(count, rate, racks, rack_rate, dict(slow), front_rate, where, lossless)
     made = hosts.up(name, network, equipment)
     _show(made)
     for address, point in shared_folder.points(made).items():

@@ -16,7 +16,11 @@ MOST_HOSTS = 200
 
 # A bucket holds several of the frames that an interface is handed in one piece (up to 64 KiB); with a smaller one the
 # link reaches two thirds of its rate.
-SHAPE = ("burst", "256kb", "latency", "100ms")
+BUCKET = 256 << 10  # bytes
+
+# What a connection may have under way [bytes]. Linux's default fills the queue of a slow link until it drops packets,
+# and lets a rank run whole steps ahead of its link: the same all-reduce then takes now 0.7 s and now 1.0.
+WINDOW, LOSSLESS_WINDOW = 4 << 20, 256 << 10
 
 # BBR, the default of some machines, looks for the rate of a link anew whenever ranks change partners, and an all-reduce
 # took up to 1.4 times as long. Reno fills the link at once; cubic may not be chosen in a namespace.
@@ -58,6 +62,7 @@ class Network:
         rack_rate: Of the link from a rack to the core, if there are several [bit/s].
         front_rate: Of each host's link to a second network, if there is one [bit/s].
         folder: Of this machine, which hosts mount over each network, if there is one.
+        lossless: Whether connections have little under way and queues hold all of it, as on InfiniBand.
     """
 
     hosts: tuple[Host, ...]
@@ -65,6 +70,12 @@ class Network:
     rack_rate: int | None = None
     front_rate: int | None = None
     folder: str = ""
+    lossless: bool = False
+
+    @property
+    def window(self) -> int:
+        """Bytes that a connection may have under way."""
+        return LOSSLESS_WINDOW if self.lossless else WINDOW
 
     def host(self, name: str) -> Host:
         """The host of that name.
@@ -115,6 +126,7 @@ def network(
     slow: Mapping[str, int] | None = None,
     front_rate: int | None = None,
     folder: str = "",
+    lossless: bool = False,
 ) -> Network:
     """Lay out a cluster: hosts n1, n2, ... in racks of equal size, or nearly so.
 
@@ -126,6 +138,7 @@ def network(
         slow: host name -> its own rate [bit/s].
         front_rate: of every host's link to a second network, if there is to be one [bit/s].
         folder: of this machine, for hosts to mount.
+        lossless: see `Network`.
 
     Raises: ValueError if that makes no cluster.
     """
@@ -146,6 +159,7 @@ def network(
         rack_rate,
         front_rate,
         folder,
+        lossless,
     )
     for name in rates:
         laid_out.host(name)  # raises
@@ -183,7 +197,7 @@ def switch_commands(plan: Network) -> list[Command]:
     ]
     if plan.racks > 1 and plan.rack_rate:
         for rack in range(1, plan.racks + 1):
-            commands += _rack(rack, plan.rack_rate)
+            commands += _rack(plan, rack, plan.rack_rate)
     if plan.front_rate:
         address = on_front(HEAD_ADDRESS)
         commands += [
@@ -194,7 +208,7 @@ def switch_commands(plan: Network) -> list[Command]:
     return commands
 
 
-def _rack(rack: int, rate: int) -> list[Command]:
+def _rack(plan: Network, rack: int, rate: int) -> list[Command]:
     """A bridge for the rack, and a link from it up to the core that is limited both ways.
 
     The bridge does not ask or answer for addresses itself, or it would do so for the head, past the limited link.
@@ -206,8 +220,8 @@ def _rack(rack: int, rate: int) -> list[Command]:
         ("ip", "link", "add", up, "mtu", str(MTU), "type", "veth", "peer", "name", down, "mtu", str(MTU)),
         ("ip", "link", "set", up, "master", bridge_of(rack), "up"),
         ("ip", "link", "set", down, "master", CORE, "up"),
-        shape(up, rate),
-        shape(down, rate),
+        shape(up, rate, lossless=plan.lossless),
+        shape(down, rate, lossless=plan.lossless),
     ]
 
 
@@ -218,17 +232,17 @@ def bridge_of(rack: int, racks: int = 2) -> str:
 
 def port_commands(plan: Network, host: Host, pid: int) -> list[Command]:
     """Inside the switch: links to the host whose first process is `pid`; what the host receives is limited here."""
-    commands = _port(host.port, bridge_of(host.rack, plan.racks), "eth0", host.address, host.rate, pid)
+    commands = _port(plan, host.port, bridge_of(host.rack, plan.racks), "eth0", host.address, host.rate, pid)
     if plan.front_rate:
-        commands += _port(f"{FRONT}-{host.name}", FRONT, "eth1", host.front, plan.front_rate, pid)
+        commands += _port(plan, f"{FRONT}-{host.name}", FRONT, "eth1", host.front, plan.front_rate, pid)
     return commands
 
 
-def _port(port: str, bridge: str, device: str, address: str, rate: int, pid: int) -> list[Command]:
+def _port(plan: Network, port: str, bridge: str, device: str, address: str, rate: int, pid: int) -> list[Command]:
     return [
         ("ip", "link", "add", port, "mtu", str(MTU), "type", "veth",
          "peer", "name", device, "mtu", str(MTU), "address", hardware_address(address), "netns", str(pid)),
-        shape(port, rate),
+        shape(port, rate, lossless=plan.lossless),
         ("ip", "link", "set", port, "master", bridge, "up"),
     ]  # fmt: skip
 
@@ -241,17 +255,20 @@ def host_commands(plan: Network, host: Host) -> list[Command]:
         for device, address, rate in ends
         for command in (
             ("ip", "address", "add", f"{address}/{PREFIX}", "dev", device),
-            shape(device, rate),
+            shape(device, rate, lossless=plan.lossless),
             ("ip", "link", "set", device, "up"),
         )
     ]
     control = f"echo {CONGESTION_CONTROL} > /proc/sys/net/ipv4/tcp_congestion_control"
+    if plan.lossless:
+        control += f" && echo 4096 {plan.window} {plan.window} > /proc/sys/net/ipv4/tcp_wmem"
     return [("ip", "link", "set", "lo", "up"), *links, ("sh", "-c", control)]
 
 
-def shape(device: str, rate: int, verb: str = "add") -> Command:
+def shape(device: str, rate: int, verb: str = "add", lossless: bool = False) -> Command:
     """Limit what leaves through `device` to `rate` [bit/s] by a token bucket; "change" one that is there."""
-    return ("tc", "qdisc", verb, "dev", device, "root", "tbf", "rate", f"{rate}bit", *SHAPE)
+    queue = ("limit", "1gb") if lossless else ("latency", "100ms")
+    return ("tc", "qdisc", verb, "dev", device, "root", "tbf", "rate", f"{rate}bit", "burst", str(BUCKET), *queue)
 
 
 def place(ranks: int, hosts: int, per_host: int | None = None) -> list[int]:

@@ -34,7 +34,7 @@ class _Steps:
         if not len(rows):
             return
         topology, nbytes = self.work.network.topology, rows.count * self.per_chunk
-        at_ends = (topology.overhead + topology.copying * nbytes) / 2
+        at_ends = topology.at_each_end(nbytes)
         self.owed += np.bincount(rows.src, at_ends, self.size)
         self.settle(what, rows.src)
         src, dst = self.ranks[rows.src], self.ranks[rows.dst]

@@ -28,7 +28,7 @@ def _compiled(function: Callable) -> Any:
     import numba
 
     config: Any = numba.config  # whose names come from the environment
-    compile_it = partial(numba.njit, f"void({', '.join(8 * ['float64[::1]'] + 7 * ['int64[::1]'])})", nogil=True)
+    compile_it = partial(numba.njit, f"void({', '.join(8 * ['float64[::1]'] + 8 * ['int64[::1]'])})", nogil=True)
     before = config.CACHE_DIR
     try:
         config.CACHE_DIR = str(folder_of("simulate.flow_loops"))  # Numba's own place would not see changes of `flows`
@@ -46,7 +46,7 @@ if find_spec("numba"):
 
     compiled = _compiled
 
-WAITS, STARTS, WORKS, DONE = range(4)
+WAITS, STARTS, WORKS, QUEUES, DONE = range(5)
 SAME = 1e-12  # relative difference of moments, or of rates, that are one
 LEAST = 0.02  # of what can be saved up: less does not begin a burst, or there would be no end of short ones
 
@@ -196,14 +196,25 @@ def _end(task: int, time: float, agenda: list, tasks: Tasks, now: _Now, played: 
 
 
 @inner
+def _queue(task: int, time: float, tasks: Tasks, resources: Resources, now: _Now, played: Played) -> float:
+    """A task joins the queue of a token bucket, which is in debt for all that waits: when it will have passed."""
+    resource = tasks.uses[tasks.first[task]]
+    rate = resources.rate[resource]
+    spare = min(resources.saved[resource], now.spare[resource] + rate * (time - now.dated[resource]))
+    now.spare[resource], now.dated[resource] = spare - tasks.amount[task], time
+    now.state[task], played.limit[task] = QUEUES, resource
+    return time + max(0.0, -now.spare[resource]) / rate if rate > 0 else np.inf
+
+
+@inner
 def _look(task: int, when: float, time: float, agenda: list, tasks: Tasks, now: _Now, played: Played) -> bool:
     """Something may happen to a task now: whether its resources have to be shared out anew."""
     first, last = tasks.first[task], tasks.first[task + 1]
-    if now.state[task] == STARTS:
-        if tasks.amount[task] > 0 and first < last:
-            now.state[task], now.since[task] = WORKS, time
-            _join(task, tasks, now)
-            return True
+    if now.state[task] == STARTS and tasks.amount[task] > 0 and first < last:
+        now.state[task], now.since[task] = WORKS, time
+        _join(task, tasks, now)
+        return True
+    if now.state[task] == STARTS or now.state[task] == QUEUES:
         _end(task, time, agenda, tasks, now, played)
         return False
     if now.state[task] == DONE or when != now.looked[task]:
@@ -248,6 +259,10 @@ def _run(tasks: Tasks, resources: Resources, now: _Now, played: Played) -> None:
             when, task = heapq.heappop(agenda)
             if task < 0:
                 changed.append(~task)
+            elif tasks.queued[task] and now.state[task] == STARTS:
+                passed = _queue(task, time, tasks, resources, now, played)
+                if passed < np.inf:
+                    heapq.heappush(agenda, (passed, task))
             elif _look(task, when, time, agenda, tasks, now, played):
                 for use in range(tasks.first[task], tasks.first[task + 1]):
                     changed.append(tasks.uses[use])
@@ -280,11 +295,12 @@ def _play(
     first_after: NDArray,
     after: NDArray,
     missing: NDArray,
+    queued: NDArray,
     cause: NDArray,
     limit: NDArray,
 ) -> None:
     """Fill `start`, `end`, `cause` and `limit`; `missing` is used up. See `Tasks`, `Resources` and `Played`."""
-    tasks = Tasks(latency, amount, first, uses, weights, first_after, after, missing)
+    tasks = Tasks(latency, amount, first, uses, weights, first_after, after, missing, queued)
     count, shared, owner = len(latency), len(rate), np.empty(len(uses), np.int64)
     for task in range(count):
         owner[first[task] : first[task + 1]] = task
@@ -297,7 +313,7 @@ def _play(
         np.full(count, np.inf),
         np.zeros(count, np.int64),
         np.full(shared, -1),
-        np.zeros(shared),
+        saved.copy(),
         np.zeros(shared),
         np.zeros(shared),
         np.zeros(shared, np.int64),
@@ -317,6 +333,6 @@ def play(tasks: Tasks, resources: Resources) -> Played:
     count = len(tasks.latency)
     played = Played(np.full(count, np.nan), np.full(count, np.nan), np.full(count, -1), np.full(count, -1))
     floats = tasks.latency, tasks.amount, tasks.weights, *resources, played.start, played.end
-    order = tasks.first, tasks.uses, tasks.first_after, tasks.after, tasks.missing.copy()
+    order = tasks.first, tasks.uses, tasks.first_after, tasks.after, tasks.missing.copy(), tasks.queued
     _play(*floats, *order, played.cause, played.limit)
     return played

@@ -2,7 +2,8 @@
 
 A task begins when those before it have ended, waits for its latency, and then works off its amount: bytes of a message,
 or nanoseconds of a processor. Resources are shared fairly (max-min): the rates of all tasks rise alike until a
-resource is full, which settles those that use it; the others rise on.
+resource is full, which settles those that use it; the others rise on. A task that is `queued` uses one
+resource, and has it to itself when its turn has come. The tasks of a resource are all of one sort.
 
 D. Bertsekas, R. Gallager, "Data Networks", 1992, section 6.5.2: max-min flow control by progressive filling.
 """
@@ -26,10 +27,11 @@ class Tasks(NamedTuple):
     first_after: NDArray[np.int64]  # [tasks + 1]
     after: NDArray[np.int64]  # tasks that wait for it
     missing: NDArray[np.int64]  # how many tasks it waits for
+    queued: NDArray[np.int64]  # 1 or 0
 
 
 class Resources(NamedTuple):
-    """What they share, [resources] each; a `saved` amount goes at the rate of a `burst` after a lull."""
+    """What they share, [resources] each; a `saved` amount goes at the rate of a `burst`, at first and after a lull."""
 
     rate: NDArray[np.float64]  # per s
     burst: NDArray[np.float64]  # per s

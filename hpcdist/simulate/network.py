@@ -57,7 +57,6 @@ class Network:
         self.kinds: list[Kind] = []
         hosts, size = len(topology.hosts), topology.size
         self.processors = self._add("processor", size, NANOSECONDS)
-        self.cores = self._add("the machine's cores", 1, topology.cores * NANOSECONDS) if topology.cores else None
         inside = topology.inside if topology.inside < inf else 0.0
         self.inside = [self._add(f"fast link {way}", size, inside) for way in ("out", "in")] if inside else []
         self.nics = [self._add(f"NIC {way}", hosts * topology.nics, topology.nic) for way in ("out", "in")]
@@ -167,8 +166,13 @@ class Network:
             latency += np.where(crosses, 2 * topology.switch, 0.0)
         return np.stack(columns, axis=1), latency
 
+    def hops(self, src: Ints, dst: Ints) -> tuple[Ints, NDArray[np.float64]]:
+        """The `way` between ranks, in the order in which a packet passes it: out and up, then down and in."""
+        uses, latency = self.way(src, dst)
+        return np.concatenate([uses[:, ::2], uses[:, ::-2]], axis=1), latency
+
     def _to_switches(self, src: Ints, dst: Ints) -> tuple[Ints, NDArray[np.float64]]:
-        """The same where one end is a switch: leaf switches are numbered behind the ranks, and then the one above."""
+        """The `way` where one end is a switch: leaf switches are numbered behind the ranks, and then the one above."""
         size, columns, latency = self.topology.size, [], np.full(len(src), self.topology.switch)
         above = size + len(np.unique(self.leaves))
         of_leaf = np.zeros(above, np.int64)  # what the leaf switch of a rank, or a leaf switch, is called in `links`

@@ -59,9 +59,10 @@ class Topology:
         reducing: Of a byte that a rank adds to what it has [s].
         flops: What a rank computes in a second.
         eager: Bytes of the largest message that does not wait for its receiver.
-        cores: Of the machine, if hosts are virtual and share it; 0 if they are real.
         copying: Of a byte of a message, what the processors of both ends are busy for, half of it each [s].
         burst: What a link has saved up after a lull and passes at once, as a token bucket does [bytes].
+        window: What a connection may have under way [bytes], if the messages of programs are to be played as
+            `packets`; with 0 they share links fairly, as those of schedules and training steps always do.
     """
 
     hosts: tuple[str, ...]
@@ -79,14 +80,18 @@ class Topology:
     reducing: float = 0.0
     flops: float = 0.0
     eager: int = 0
-    cores: int = 0
     copying: float = 0.0
     burst: float = 0.0
+    window: int = 0
 
     @property
     def size(self) -> int:
         """How many ranks there is a place for."""
         return len(self.hosts) * self.ranks
+
+    def at_each_end(self, nbytes: Any) -> Any:
+        """Seconds that a message of so many bytes takes of its sender's processor, and of its receiver's."""
+        return (self.overhead + self.copying * nbytes) / 2
 
     def distances(self) -> NDArray:
         """The cost of a byte between any two places [size, size], if all send at once: 1 below a leaf, 0 in a host."""
@@ -200,22 +205,20 @@ def priced(model: Model, size: int) -> Topology:
     return Topology(hosts, nic=nic, latency=model.alpha, overhead=min(overhead, model.alpha), reducing=model.gamma)
 
 
-def fitted(topology: Topology, model: Model, cores: int) -> Topology:
-    """Hosts that share the cores of one machine, with prices that were measured there.
+def fitted(topology: Topology, model: Model) -> Topology:
+    """The same hosts, with prices that were measured while all of them sent at once.
 
-    Prices were measured while all hosts sent at once, and took turns on the cores. What a further message or a byte of
-    a burst took then is the time of so many turns; the rest of a message's time is latency.
+    These hold for hosts that share cores, too, whether others have work or not: a rank that waits polls, and so keeps
+    its share of the cores.
     """
-    turns, gap = max(1.0, len(topology.hosts) / cores), model.gap or 0.0
     return replace(
         topology,
         nic=topology.nic if topology.tiers else 1 / max(model.beta, 1e-30),  # what was measured may be a rack's link
-        latency=model.alpha - gap + gap / turns,
-        overhead=gap / turns,
-        copying=model.burst_beta / turns,
+        latency=model.alpha,
+        overhead=model.gap or 0.0,
+        copying=model.burst_beta,
         reducing=model.gamma,
-        cores=cores,
-        burst=model.burst,
+        burst=topology.burst or model.burst,
     )
 
 

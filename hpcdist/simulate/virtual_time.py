@@ -2,30 +2,30 @@
 
 A rank does as the plain driver does (`order.in_order`): one thing after the other, while messages are on their way. A
 message begins when both ends have started it, and those from one rank to another keep their order. What is on its way
-at the same time shares the network.
+at the same time shares the network: fairly, or as `packets` do if the topology has a window.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import product
 from typing import NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
 
 from hpcdist.errors import ScheduleError
 from hpcdist.graph.lower import GraphProgram
 from hpcdist.schedule.order import Act, in_order
 from hpcdist.schedule.program import Kind, Operation, Program
+from hpcdist.simulate import packets
 from hpcdist.simulate.cost import DEFAULT, Model
 from hpcdist.simulate.flows import Played
 from hpcdist.simulate.network import Network
 from hpcdist.simulate.timeline import Event, event_of
 from hpcdist.simulate.topology import priced
-from hpcdist.simulate.workload import Workload
+from hpcdist.simulate.workload import NONE, Ints, Workload
 
 Number = tuple[int, int]  # (rank, operation)
 
@@ -64,7 +64,11 @@ class _Offer(NamedTuple):
 
 
 class _Scripts:
-    """The tasks of programs. A message is two, for the latency of one can pass while another one's bytes are sent."""
+    """The tasks of programs.
+
+    A message is two in a row, for the latency of one can pass while another one's bytes are sent. With a window these
+    only mark when its packets begin and when they have come, and a third when its sender can go on.
+    """
 
     def __init__(
         self,
@@ -112,7 +116,7 @@ class _Scripts:
             return op.task.seconds
         topology = self.network.topology
         if (op.kind, act) in ((Kind.SEND, Act.START), (Kind.RECV, Act.WAIT)):
-            return (topology.overhead + topology.copying * self._nbytes(program, op)) / 2
+            return topology.at_each_end(self._nbytes(program, op))
         return topology.reducing * self._nbytes(program, op) * (op.kind is Kind.REDUCE)
 
     def _nbytes(self, program: Program | GraphProgram, op: Operation) -> int:
@@ -129,8 +133,31 @@ class _Scripts:
             begun = self._add(_Task(src, ends, 0.0, dst, late=True), [*one.after, *awaited])
             before = [self._add(_Task(src, ends, one.nbytes, dst), [begun, *before])]
             self.messages |= dict.fromkeys(ends, before[0])
+            if self.network.topology.window:
+                self.messages[one.this] = self._add(_Task(src, (one.this,)), [])
         for alone in (*sends[len(receives) :], *receives[len(sends) :]):
             self.messages[alone.this] = self._add(_Task(alone.this[0], (alone.this,)), [len(self.tasks)])
+
+    def _workload(self) -> tuple[Workload, Ints, Ints]:
+        """(workload, the number in it of each of these tasks, which of these tasks each of its own belongs to)."""
+        work = Workload(self.network)
+        ranks, amounts, peers, late = (np.array([task[column] for task in self.tasks]) for column in (0, 2, 3, 4))
+        computes, sends = np.flatnonzero(peers < 0), np.flatnonzero(peers >= 0)
+        numbers, task_of = np.empty(len(ranks), np.int64), [computes, sends]
+        numbers[computes] = work.compute("programs", ranks[computes], amounts[computes])
+        if self.network.topology.window and len(sends):
+            numbers[sends] = work.add("programs", ranks[sends], 0.0, np.full((len(sends), 1), NONE))
+            begun, arrived, buffered = (np.flatnonzero(late) + each for each in range(3))
+            sent = packets.send(work, ranks[begun], peers[begun], amounts[arrived], numbers[begun])
+            work.order(sent.arrived, numbers[arrived])
+            work.order(sent.buffered, numbers[buffered])
+            task_of.append(arrived[sent.message])
+        else:
+            ways, latency = self.network.way(ranks[sends], peers[sends])
+            numbers[sends] = work.add("programs", ranks[sends], amounts[sends], ways, latency * late[sends])
+        before = [one if isinstance(one, int) else self.messages[one] for one, _ in self.edges]
+        work.order(numbers[before], numbers[[after for _, after in self.edges]])
+        return work, numbers, np.concatenate(task_of)
 
     def play(self) -> Timeline:
         """Play them.
@@ -140,43 +167,37 @@ class _Scripts:
         """
         from hpcdist.simulate.flow_loops import play as play_flows  # which imports a compiler
 
-        work = Workload(self.network)
-        ranks, amounts, peers, late = (np.array([task[column] for task in self.tasks]) for column in (0, 2, 3, 4))
-        computes = np.flatnonzero(peers < 0)
-        sends = np.flatnonzero(peers >= 0)
-        ways, latency = self.network.way(ranks[sends], peers[sends])
-        numbers = np.empty(len(ranks), np.int64)
-        numbers[computes] = work.compute("programs", ranks[computes], amounts[computes])
-        numbers[sends] = work.add("programs", ranks[sends], amounts[sends], ways, np.where(late[sends], latency, 0.0))
-        before = [one if isinstance(one, int) else self.messages[one] for one, _ in self.edges]
-        work.order(numbers[before], numbers[[after for _, after in self.edges]])
-        found = play_flows(work.tasks(), self.network.resources)
-        played = Played(found.start[numbers], found.end[numbers], found.cause[numbers], found.limit[numbers])
-        if np.isnan(played.end).any():
-            rank, index = min(self.tasks[task].ends[0] for task in np.flatnonzero(np.isnan(played.end)))
+        work, numbers, task_of = self._workload()
+        played = play_flows(work.tasks(), self.network.resources)
+        ends = played.end[numbers]
+        if np.isnan(ends).any():
+            rank, index = min(self.tasks[task].ends[0] for task in np.flatnonzero(np.isnan(ends)))
             program = self.programs[rank]
             op = program.operations[index % len(program.operations)]
             raise ScheduleError(
                 f"{program.name}: nobody can go on; rank {rank} waits to {op.kind.value}, peer {op.peer}."
             )
-        return self._timeline(played, np.argsort(numbers))
+        path = self._critical_path(played, numbers[ends.argmax()] if len(ends) else NONE, task_of)
+        return Timeline(tuple(self._events(played, numbers)), path, float(ends.max(initial=0.0)))
 
-    def _timeline(self, played: Played, task_of: NDArray) -> Timeline:
-        events = []
-        for task, (start, end) in enumerate(zip(played.start.tolist(), played.end.tolist(), strict=True)):
-            late = self.tasks[task].late
-            if late:  # told with the message's bytes, which are next
-                begun = start
-            elif end > start or self.tasks[task].peer >= 0:
-                begins = begun if self.tasks[task].peer >= 0 and task_of[played.cause[task]] == task - 1 else start
-                events += [self._event(number, begins, end) for number in self.tasks[task].ends]
-        path, task = [], int(played.end.argmax()) if len(played.end) else -1
-        seconds = float(played.end[task]) if task >= 0 else 0.0
-        while task >= 0:
-            if played.end[task] > played.start[task]:
-                path.append(self._event(self.tasks[task].ends[0], played.start[task], played.end[task]))
-            task = int(task_of[played.cause[task]]) if played.cause[task] >= 0 else -1
-        return Timeline(tuple(events), tuple(path[::-1]), seconds)
+    def _events(self, played: Played, numbers: Ints) -> Iterator[Event]:
+        """A message lasts from when it began, or from when the one before it had come if it had to wait for that."""
+        starts, ends, causes = (each[numbers].tolist() for each in (played.start, played.end, played.cause))
+        for at, task in enumerate(self.tasks):
+            start, is_message = starts[at], task.peer >= 0
+            if task.late or not (is_message or ends[at] > start):
+                continue
+            if is_message and (self.network.topology.window or causes[at] == numbers[at - 1]):
+                start = starts[at - 1]
+            yield from (self._event(number, start, ends[at]) for number in task.ends)
+
+    def _critical_path(self, played: Played, last: int, task_of: Ints) -> tuple[Event, ...]:
+        path = []
+        while last != NONE:
+            if played.end[last] > played.start[last]:
+                path.append(self._event(self.tasks[task_of[last]].ends[0], played.start[last], played.end[last]))
+            last = played.cause[last]
+        return tuple(path[::-1])
 
     def _event(self, number: Number, start: float, end: float) -> Event:
         program = self.programs[number[0]]

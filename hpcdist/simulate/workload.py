@@ -25,11 +25,12 @@ LATENCY = "latency"  # in place of a resource
 
 
 class Row(NamedTuple):
-    """Tasks that were added together: what they are, from which number on, and the rank of each."""
+    """Tasks that were added together: what they are, from which number on, the rank of each, and their sort."""
 
     what: str
     first: int
     ranks: Ints
+    queued: bool
 
 
 class Workload:
@@ -51,6 +52,7 @@ class Workload:
         latency: ArrayLike = 0.0,
         weights: ArrayLike = 1.0,
         after: Sequence[ArrayLike] = (),
+        queued: bool = False,
     ) -> Ints:
         """Add a row of tasks.
 
@@ -62,13 +64,14 @@ class Workload:
             latency: Before they begin [s].
             weights: How much of each resource a unit of the amount takes up, [tasks, some] or alike for all.
             after: Tasks that each waits for, several rows of them; `NONE` for none.
+            queued: Whether each waits for its turn at its one resource, instead of sharing it.
 
         Returns:
             Their numbers.
         """
         count = len(uses)
         numbers = np.arange(self.count, self.count + count)
-        self.rows.append(Row(what, self.count, np.broadcast_to(np.asarray(ranks, np.int64), count)))
+        self.rows.append(Row(what, self.count, np.broadcast_to(np.asarray(ranks, np.int64), count), queued))
         late, work = (np.broadcast_to(np.asarray(each, np.float64), count) for each in (latency, amount))
         self._columns.append((late, work, uses, np.broadcast_to(np.asarray(weights, np.float64), uses.shape)))
         self.count += count
@@ -86,8 +89,6 @@ class Workload:
         ranks = np.atleast_1d(np.asarray(ranks, np.int64))
         processors = self.network.processors
         uses = np.where(ranks < processors.count, processors.first + ranks, NONE)[:, np.newaxis]  # a switch has none
-        if self.network.cores:
-            uses = np.concatenate([uses, np.full_like(uses, self.network.cores.first)], axis=1)
         return self.add(what, ranks, np.asarray(seconds) * NANOSECONDS, uses, after=after)
 
     def send(
@@ -125,9 +126,9 @@ class Workload:
         after = after[np.argsort(before, kind="stable")]
         behind = np.bincount(before, minlength=self.count)
         first, first_after = (np.concatenate([[0], np.cumsum(each)]) for each in (counts, behind))
-        return Tasks(
-            latency, amount, first, uses, weights, first_after, after, np.bincount(after, minlength=self.count)
-        )
+        missing = np.bincount(after, minlength=self.count)
+        queued = np.repeat([row.queued for row in self.rows], [len(row.ranks) for row in self.rows]) & (counts > 0)
+        return Tasks(latency, amount, first, uses, weights, first_after, after, missing, queued.astype(np.int64))
 
     def play(self) -> Outcome:
         """Play them.

@@ -24,13 +24,13 @@ STEPS = 8  # of small messages, one after the other, so that the start of a plan
 BATCHES = 9
 SECONDS = 0.02  # how long a batch shall run
 WARM_UP = 1.0  # seconds
-AFTER_LULL = tuple(LARGE >> shift for shift in (4, 3, 2, 1, 0))  # bytes of messages after a lull
+AFTER_LULL = 16, 8, 4, 2, 1  # messages after a lull are so many times smaller than large ones
 LONGEST_LULL = 0.2  # seconds in which a link may become ready for a burst
 
 Steps = Sequence[Sequence[Ints]]  # to whom each rank sends, for each message of each step
 
 
-def fit(comm: MPI.Intracomm, topology: Sequence[int]) -> Model:
+def fit(comm: MPI.Intracomm, topology: Sequence[int], large: int = LARGE) -> Model:
     """Fit the price model by exchanges and a local sum, in a few seconds; collective.
 
     All ranks of a node exchange at the same time, as they do in a step of an all-reduce, so that shared
@@ -42,12 +42,13 @@ def fit(comm: MPI.Intracomm, topology: Sequence[int]) -> Model:
     Args:
         comm: the communicator.
         topology: node number of each rank.
+        large: bytes of a large message between nodes.
     """
     nodes = len(set(topology))
     node = MPI.Intracomm(comm.Split(topology[comm.rank], comm.rank))
     heads = MPI.Intracomm(comm.Split(min(node.rank, 1), comm.rank))
     node_alpha, node_beta = _exchange(node, _neighbours(node.size))
-    found = _between(heads) if node.rank == 0 and nodes > 1 else Model(0.0, 0.0, 0.0, burst=math.inf)
+    found = _between(heads, large) if node.rank == 0 and nodes > 1 else Model(0.0, 0.0, 0.0, burst=math.inf)
     ours, theirs = (np.zeros(LARGE // 4, np.float32) for _ in range(2))
     gamma = _seconds(comm, [lambda: np.add(ours, theirs, out=ours)])[0] / LARGE
     node.Free()
@@ -59,27 +60,26 @@ def fit(comm: MPI.Intracomm, topology: Sequence[int]) -> Model:
     return between if nodes == comm.size else replace(between, node_alpha=node_alpha, node_beta=node_beta)
 
 
-def _between(heads: MPI.Intracomm) -> Model:
+def _between(heads: MPI.Intracomm, large: int) -> Model:
     """The prices between nodes, of which one rank each calls this; those of a pair are None if there is but one."""
-    size = heads.size
-    around, several = _neighbours(size), min(SEVERAL, size - 1)
+    size, around = heads.size, _neighbours(heads.size)
+    _warm_up(heads, STEPS * [[around]])
+    small = fit_latencies(heads)
+    seconds = _seconds_of(heads, [[[around]], [[_partners(size)]]], large)
+    beta, pair_beta = (max(0.0, each - small.alpha) / (large - SMALL) for each in seconds)
+    burst, burst_beta = _burst(heads, small.alpha, beta, large) if beta else (0.0, 0.0)
+    in_pairs = max(beta, pair_beta) if size > 2 else None
+    return replace(small, beta=beta, pair_beta=in_pairs, burst=burst, burst_beta=burst_beta)
+
+
+def fit_latencies(heads: MPI.Intracomm) -> Model:
+    """Only the prices of small messages, `alpha`, `lone_alpha` and `gap`; collective over one rank of each node."""
+    size, several = heads.size, min(SEVERAL, heads.size - 1)
     together = [_neighbours(size, distance) for distance in range(1, several + 1)]
-    steps = [STEPS * [[around]], [[to] for to in STEPS // 2 * _to_and_fro(size)], STEPS * [together]]
-    _warm_up(heads, steps[0])
+    steps = [STEPS * [[_neighbours(size)]], [[to] for to in STEPS // 2 * _to_and_fro(size)], STEPS * [together]]
     alpha, lone_alpha, of_several = (each / STEPS for each in _seconds_of(heads, steps, SMALL))
-    large = _seconds_of(heads, [[[around]], [[_partners(size)]]], LARGE)
-    beta, pair_beta = (max(0.0, each - alpha) / (LARGE - SMALL) for each in large)
-    burst, burst_beta = _burst(heads, alpha, beta) if beta else (0.0, 0.0)
-    return Model(
-        alpha,
-        beta,
-        0.0,
-        pair_beta=max(beta, pair_beta) if size > 2 else None,
-        lone_alpha=min(alpha, lone_alpha),
-        burst=burst,
-        burst_beta=burst_beta,
-        gap=min(alpha, max(0.0, of_several - alpha) / (several - 1)) if several > 1 else None,
-    )
+    gap = min(alpha, max(0.0, of_several - alpha) / (several - 1)) if several > 1 else None
+    return Model(alpha, 0.0, 0.0, lone_alpha=min(alpha, lone_alpha), gap=gap)
 
 
 def _warm_up(comm: MPI.Intracomm, steps: Steps) -> None:
@@ -89,14 +89,14 @@ def _warm_up(comm: MPI.Intracomm, steps: Steps) -> None:
     program.free()
 
 
-def _burst(heads: MPI.Intracomm, alpha: float, beta: float) -> tuple[float, float]:
+def _burst(heads: MPI.Intracomm, alpha: float, beta: float, large: int) -> tuple[float, float]:
     """(burst, burst_beta): bytes that links have saved up after a while of small messages, and the price of one then.
 
     Both are 0 if no size takes less than half as long as in a row.
     """
     around = [[_neighbours(heads.size)]]
     small, seconds = _passing_on(heads, around, SMALL), {}
-    for nbytes in AFTER_LULL:
+    for nbytes in (large // times for times in AFTER_LULL):
         program, batches = _passing_on(heads, around, nbytes), []
         for _ in range(BATCHES):
             sample(heads, small, math.ceil(min(LONGEST_LULL, 2 * nbytes * beta) / alpha))
@@ -104,10 +104,10 @@ def _burst(heads: MPI.Intracomm, alpha: float, beta: float) -> tuple[float, floa
         program.free()
         seconds[nbytes] = max(0.0, heads.allreduce(float(np.median(batches)), MPI.MAX) - alpha)
     small.free()
-    burst_beta = min(seconds[nbytes] / nbytes for nbytes in AFTER_LULL)
+    burst_beta = min(seconds[nbytes] / nbytes for nbytes in seconds)
     if burst_beta > beta / 2:
         return 0.0, 0.0
-    return max(nbytes - seconds[nbytes] / beta for nbytes in AFTER_LULL), burst_beta
+    return max(nbytes - seconds[nbytes] / beta for nbytes in seconds), burst_beta
 
 
 def _neighbours(size: int, distance: int = 1) -> Ints:

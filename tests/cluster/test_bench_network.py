@@ -13,6 +13,7 @@ from hpcdist.bench.mesh import report as mesh
 from hpcdist.bench.peers import OPEN_MPI
 from hpcdist.bench.record import Part
 from hpcdist.bench.saved import read
+from hpcdist.bench.simulator import report as simulator
 from hpcdist.bench.task import AUTO, LIBRARY, RAW
 from hpcdist.cluster import state
 from hpcdist.mpi.launcher import maker
@@ -71,3 +72,11 @@ def test_a_mesh_learns_the_same_wherever_its_ranks_are_placed(tmp_path):
     options = "--hosts 4 --sharers 1 --racks 2 --rack-rate 100mbit --micro-batches 2 --milliseconds 1 --steps 2"
     rows = rows_of(mesh.KIND, tmp_path, options)
     assert [(row.placement, row.different < 1e-5) for row in rows] == [(mesh.BLOCKS, True), (mesh.PLACED, True)]
+
+
+def test_programs_are_measured_on_lossless_racks_and_played_both_ways(tmp_path):
+    options = "--only hosts --hosts 3 --racks 2 --rack-rate 200mbit --sizes 1MiB --algorithms ring,tree --rounds 3"
+    rows = rows_of(simulator.KIND, tmp_path, options)
+    assert [row.case for row in rows] == ["ring, 1 MiB", "tree, 1 MiB"]
+    assert all(min(row.simulated, row.flows, row.beside.low) > 0.8 * (8 << 20) / 200e6 for row in rows)
+    assert "lossless" in (tmp_path / "simulator.md").read_text()

@@ -368,3 +368,14 @@ def test_a_second_network_and_a_folder_over_both(own, tmp_path):
     hpcdist("kill", "n2", name=own)
     hpcdist("heal", "n2", name=own)
     assert hpcdist("exec", "--host", "n2", "--", "cat", f"{front}/eth1", name=own).stdout == "y"
+
+
+def test_lossless_hosts_have_small_windows_and_long_queues_also_when_they_are_healed(own):
+    hpcdist("up", "--hosts", "2", "--rate", "200mbit", "--lossless", name=own)
+    hpcdist("kill", "n2", name=own)
+    hpcdist("heal", "n2", name=own)
+    for host in ("n1", "n2"):
+        asked = "cat /proc/sys/net/ipv4/tcp_wmem; tc -raw qdisc show dev eth0"
+        said = hpcdist("exec", "--host", host, "--", "sh", "-c", asked, name=own).stdout
+        assert said.split()[2] == str(256 << 10)
+        assert "limit 1Gb" in said or "limit 1024Mb" in said

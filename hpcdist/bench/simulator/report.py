@@ -32,9 +32,9 @@ EXPLANATION = """\
 Each table has what the simulator says, and beside it what was measured, what a formula or another simulator says, or
 what others have published. An error is the difference over that.
 
-On hosts, the programs of all ranks are played, with prices that were fitted on the same hosts to messages of 8 B and
-1 MiB. Calls follow each other without a pause, on hosts and in virtual time; the first of a row do not
-count. Medians over rounds.
+On hosts, the programs of all ranks are played as packets, and once more as flows that share links fairly. Prices were
+fitted on the same hosts: to messages of 48 to 768 KiB before, and of 8 B in each round. A sample is 2 to 20 calls in a
+row, from a barrier on idle links until the last rank is done, on hosts and in virtual time. Medians over rounds.
 """
 
 
@@ -47,6 +47,7 @@ class Found(saved.Row):
         beside: Seconds that it takes otherwise; none if there is nothing to compare with.
         took: Seconds that it took to simulate; 0 if nobody looked.
         note: Where the other figure comes from, or why it differs.
+        flows: Seconds that it takes as flows, where `simulated` is of packets; else 0.
     """
 
     case: str
@@ -54,41 +55,46 @@ class Found(saved.Row):
     beside: Spread | None = None
     took: float = 0.0
     note: str = ""
+    flows: float = 0.0
 
-    @property
-    def error(self) -> float:
-        """Of the simulator."""
-        return abs(self.simulated / self.beside.median - 1) if self.beside else 0.0
+    def error(self, seconds: float) -> float:
+        """Of a simulated time; positive if it is too long."""
+        return seconds / self.beside.median - 1 if self.beside else 0.0
 
 
 Part = saved.Part[Found]
-
-
-def _section(name: str, part: Part) -> Iterator[str]:
-    errors = sorted(row.error for row in part.rows if row.beside)
-    yield from [f"## {name}", ""]
-    if errors:
-        yield from [f"Error: median {np.median(errors):.1%}, largest {errors[-1]:.1%}, of {len(errors)}.", ""]
-    shown = part.rows if len(part.rows) <= MOST_ROWS else sorted(part.rows, key=lambda row: -row.error)[:WORST]
-    if shown is not part.rows:
-        yield from [f"The {WORST} with the largest errors:", ""]
-    yield from page.rows(("case", "simulated", "beside it", "error", "took", ""), map(_line, shown))
-
-
 MOST_ROWS, WORST = 60, 10
 
 
-def _line(row: Found) -> list[str]:
-    beside = f"{digits(1e3 * row.beside.median)} ms" if row.beside else ""
-    took = f"{digits(row.took)} s" if row.took else ""
-    return [
-        row.case,
-        f"{digits(1e3 * row.simulated)} ms",
-        beside,
-        f"{row.error:.1%}" if row.beside else "",
-        took,
-        row.note,
-    ]
+def _section(name: str, part: Part) -> Iterator[str]:
+    yield from [f"## {name}", ""]
+    yield from _errors("Error", [row.error(row.simulated) for row in part.rows if row.beside])
+    yield from _errors("As flows", [row.error(row.flows) for row in part.rows if row.flows])
+    shown = part.rows
+    if len(shown) > MOST_ROWS:
+        shown = sorted(shown, key=lambda row: -abs(row.error(row.simulated)))[:WORST]
+        yield from [f"The {WORST} with the largest errors:", ""]
+    lines = [_line(row) for row in shown]
+    filled = [column for column in (lines[0] if lines else ()) if any(line[column] for line in lines)]
+    yield from page.rows(filled, ([line[column] for column in filled] for line in lines))
+
+
+def _errors(title: str, errors: list[float]) -> Iterator[str]:
+    if errors:
+        sizes = np.abs(errors)
+        yield from [f"{title}: median {np.median(sizes):.1%}, largest {sizes.max():.1%}, of {len(sizes)}.", ""]
+
+
+def _line(row: Found) -> dict[str, str]:
+    return {
+        "case": row.case,
+        "simulated": f"{digits(1e3 * row.simulated)} ms",
+        "beside it": f"{digits(1e3 * row.beside.median)} ms" if row.beside else "",
+        "error": f"{row.error(row.simulated):+.1%}" if row.beside else "",
+        "as flows": f"{row.error(row.flows):+.1%}" if row.flows else "",
+        "took": f"{digits(row.took)} s" if row.took else "",
+        "note": row.note,
+    }
 
 
 text = page.by_part("The simulator beside the world", EXPLANATION, _section)
@@ -226,6 +232,7 @@ def _measure(
     rate: int,
     racks: int,
     rack_rate: int | None,
+    lossless: bool,
     name: str,
     **asked: Any,
 ) -> None:
@@ -239,9 +246,9 @@ def _measure(
             part.seconds = perf_counter() - began
             draft.write()
     if ON_HOSTS in only:
-        asked |= {"rate": rate, "racks": racks, "rack_rate": rack_rate}
+        network: dict[str, Any] = {"racks": racks, "rack_rate": rack_rate, "lossless": lossless}
         module = "hpcdist.bench.simulator.ranks"
-        jobs.everywhere(draft, module, asked, (), hosts, rate, name, racks=racks, rack_rate=rack_rate)
+        jobs.everywhere(draft, module, {**asked, **network, "rate": rate}, (), hosts, rate, name, **network)
 
 
 command = options.verb(
@@ -276,7 +283,13 @@ command = options.verb(
     options.rate("200mbit"),
     options.RACKS,
     click.option(
-        "--rounds", "most", type=click.IntRange(3), default=9, show_default=True, help="At most, of each size."
+        "--lossless/--lossy",
+        default=True,
+        show_default=True,
+        help="Hosts as `hpcdist cluster up --lossless` makes them, or with TCP's own buffers and losses.",
+    ),
+    click.option(
+        "--rounds", "most", type=click.IntRange(3), default=25, show_default=True, help="At most, of each size."
     ),
     options.seconds(120, "About so long for each number of hosts."),
     options.NAME,

@@ -1,0 +1,110 @@
+"""Messages as packets: queues, token buckets and windows against times worked out by hand, and programs on them."""
+
+from dataclasses import replace
+from itertools import pairwise
+
+import numpy as np
+import pytest
+
+from hpcdist import algorithms
+from hpcdist.errors import ScheduleError
+from hpcdist.schedule.chunk_map import ChunkMap
+from hpcdist.schedule.lower import lower
+from hpcdist.simulate import packets
+from hpcdist.simulate.network import Network
+from hpcdist.simulate.packets import ACKNOWLEDGEMENT, PACKET
+from hpcdist.simulate.topology import Switches, made
+from hpcdist.simulate.virtual_time import play
+from hpcdist.simulate.workload import Workload
+
+ACK = ACKNOWLEDGEMENT / PACKET  # seconds on a link
+
+
+def hosts(count, switches=(), window=1000, latency=0.0, **others):
+    """Whose links pass a packet in a second; the window is in packets."""
+    return Network(made(count, switches, nic=float(PACKET), latency=latency, window=window * PACKET, **others))
+
+
+def times(network, *messages):
+    """(when senders can go on, when messages have come), of (source, destination, packets, when it is sent)."""
+    src, dst, count, when = map(np.array, zip(*messages, strict=True))
+    work = Workload(network)
+    clock = work.add("pause", src, 0.0, np.full((len(src), 1), -1), when)
+    sent = packets.send(work, src, dst, count * PACKET, clock)
+    ends = work.play().played.end
+    return pytest.approx(ends[sent.buffered].tolist()), pytest.approx(ends[sent.arrived].tolist())
+
+
+def test_each_further_link_adds_the_time_of_one_packet():
+    assert times(hosts(2, latency=0.5), (0, 1, 10, 0)) == ([0], [11.5])
+    assert times(hosts(2, [Switches(1)]), (0, 1, 10, 0)) == ([0], [13])
+
+
+def test_a_packet_goes_out_and_up_then_down_and_in():
+    network = hosts(8, [Switches(2), Switches(4)], inside=1e9)
+    (links,), _ = network.hops(np.array([0]), np.array([7]))
+    assert [network.name_of(link) for link in links if link >= 0] == [
+        "NIC out of n0",
+        "link up of leaf switch 0",
+        "link up of tier 2 switch 0",
+        "link down of tier 2 switch 1",
+        "link down of leaf switch 3",
+        "NIC in of n7",
+    ]
+
+
+def test_what_came_first_leaves_first():
+    assert times(hosts(3), (0, 1, 10, 0.5), (0, 2, 10, 0))[1] == [21, 11]
+
+
+def test_a_bucket_is_full_at_first_and_fills_again_but_not_beyond_its_size():
+    messages = (0, 1, 10, 0), (0, 1, 10, 8), (0, 1, 10, 100)
+    assert times(hosts(2, burst=4.0 * PACKET), *messages)[1] == [6, 16, 106]
+
+
+def test_a_window_goes_round_once_in_a_round_trip():
+    trip = 2 * 50 + 2 + 2 * ACK
+    assert times(hosts(2, window=2, latency=50.0), (0, 1, 7, 0)) == ([3 * trip], [3 * trip + 52])
+
+
+def test_each_connection_has_a_window_of_its_own():
+    assert times(hosts(3, window=2), (0, 1, 2, 0), (0, 2, 2, 0), (1, 2, 2, 0))[0] == [0, 0, 0]
+
+
+def test_an_acknowledgement_waits_behind_the_data_of_others():
+    assert times(hosts(3, window=5), (0, 1, 6, 0), (1, 2, 5, 0))[0] == [5 + 2 * ACK, 0]
+
+
+def test_a_message_does_not_overtake_even_if_it_is_empty():
+    assert times(hosts(2), (0, 1, 3, 5), (0, 1, 0, 0))[1] == [9, 9]
+
+
+def test_nothing_passes_a_link_that_has_failed():
+    network = hosts(2)
+    network.slow(network.nics, 1, 0.0)
+    with pytest.raises(ScheduleError):
+        times(network, (0, 1, 1, 0))
+
+
+def programs_of(name, size, count):
+    schedule = algorithms.allreduce(name, size)
+    return [lower(schedule, rank, ChunkMap.near_equal(schedule, count), 15360) for rank in range(size)]
+
+
+@pytest.mark.parametrize("eager", [0, 61440])
+@pytest.mark.parametrize("name", algorithms.ALLREDUCE[:-1])
+def test_programs_have_the_events_of_flows_and_a_critical_path_without_gaps(name, eager):
+    programs, network = programs_of(name, 5, 100_001), hosts(5, window=1, latency=0.1, overhead=0.05, eager=eager)
+    timeline = play(programs, network, runs=2)
+    assert len(timeline.events) == len(play(programs, Network(replace(network.topology, window=0)), runs=2).events)
+    path = timeline.critical_path
+    assert (path[0].start, path[-1].end) == (0, timeline.seconds)
+    assert all(one.end == other.start for one, other in pairwise(path))
+    assert timeline.seconds > 2 * (2 * 4 / 5) * 400_004 / PACKET  # what any all-reduce must send
+
+
+def test_a_tree_takes_what_was_measured_on_virtual_hosts():
+    """8 hosts at 200 Mbit/s, 256 KiB, calls in a row: 34.0 ms each. Fair shares say 41."""
+    network = Network(made(8, nic=24.8e6, latency=1e-4, eager=61440, burst=256 << 10, window=4 << 20))
+    first, last = (play(programs_of("tree", 8, 65536), network, runs=runs).seconds for runs in (3, 13))
+    assert (last - first) / 10 == pytest.approx(34.0e-3, rel=0.03)
