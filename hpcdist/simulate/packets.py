@@ -9,6 +9,7 @@ D. Bertsekas, R. Gallager, "Data Networks", 1992, section 6.2.1: end-to-end wind
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import NamedTuple
 
 import numpy as np
@@ -17,6 +18,7 @@ from numpy.typing import ArrayLike, NDArray
 from hpcdist.simulate.workload import NONE, Ints, Workload
 
 PACKET = 64 << 10  # bytes, at most: what Linux hands to an interface in one piece
+SMALL_QUEUE = 2 * PACKET  # bytes of a connection in its own host's queue, by Linux's TCP Small Queues
 ACKNOWLEDGEMENT = 66  # bytes: the headers of Ethernet, IP and TCP
 
 
@@ -42,24 +44,26 @@ def send(work: Workload, src: Ints, dst: Ints, nbytes: NDArray, after: Ints) -> 
     message = np.repeat(np.arange(len(counts)), counts)
     src, dst, sizes, tasks_before = src[message], dst[message], (nbytes / counts)[message], work.count
     buffered = work.add("packets", src, 0.0, np.full((len(message), 1), NONE), after=[after[message]])
-    arrived = _travel(work, "packets", src, dst, sizes, buffered)
-    acknowledged = _travel(work, "acknowledgements", dst, src, ACKNOWLEDGEMENT, arrived)
-
-    def wait(tasks: Ints, earlier: Ints) -> None:
-        """Let each packet wait for a task of an earlier one, if that is of its connection."""
-        same = (earlier >= 0) & (src[earlier] == src) & (dst[earlier] == dst)
-        work.order(tasks[earlier[same]], buffered[same])
-
+    left, *_, arrived = _travel(work, "packets", src, dst, sizes, buffered)
+    *_, acknowledged = _travel(work, "acknowledgements", dst, src, ACKNOWLEDGEMENT, arrived)
     offsets = np.cumsum(sizes) - sizes
-    wait(buffered, np.arange(len(message)) - 1)
-    wait(acknowledged, np.searchsorted(offsets, offsets - work.network.topology.window, "right") - 1)
+
+    def wait(tasks: Ints, awaited: Ints, ahead: float) -> None:
+        """Let each packet wait for the last one of its connection that began at least so many bytes before it."""
+        earlier = np.minimum(np.searchsorted(offsets, offsets - ahead, "right"), np.arange(len(offsets))) - 1
+        same = (earlier >= 0) & (src[earlier] == src) & (dst[earlier] == dst)
+        work.order(awaited[earlier[same]], tasks[same])
+
+    wait(buffered, buffered, 0)
+    wait(buffered, acknowledged, work.network.topology.window)
+    wait(left, left, SMALL_QUEUE)
     last = np.cumsum(counts) - 1
     return Sent(buffered[last], arrived[last], np.resize(message, work.count - tasks_before))
 
 
-def _travel(work: Workload, what: str, src: Ints, dst: Ints, nbytes: ArrayLike, after: Ints) -> Ints:
-    """Add a task for each packet at each link of its way; returns those at the last link."""
+def _travel(work: Workload, what: str, src: Ints, dst: Ints, nbytes: ArrayLike, after: Ints) -> Iterator[Ints]:
+    """Add a task for each packet at each link of its way, link by link; the latency lies behind the first."""
     links, latency = work.network.hops(src, dst)
     for number, link in enumerate(links.T):
-        after = work.add(what, src, nbytes, link[:, np.newaxis], latency * (number == 0), after=[after], queued=True)
-    return after
+        after = work.add(what, src, nbytes, link[:, np.newaxis], latency * (number == 1), after=[after], queued=True)
+        yield after

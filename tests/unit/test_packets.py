@@ -54,7 +54,11 @@ def test_a_packet_goes_out_and_up_then_down_and_in():
 
 
 def test_what_came_first_leaves_first():
-    assert times(hosts(3), (0, 1, 10, 0.5), (0, 2, 10, 0))[1] == [21, 11]
+    assert times(hosts(3), (0, 1, 2, 0.5), (0, 2, 2, 0))[1] == [5, 3]
+
+
+def test_a_connection_has_two_packets_in_the_queue_of_its_host():
+    assert times(hosts(3), (0, 1, 1, 0.5), (0, 2, 10, 0))[1] == [4, 12]
 
 
 def test_a_bucket_is_full_at_first_and_fills_again_but_not_beyond_its_size():
@@ -72,7 +76,7 @@ def test_each_connection_has_a_window_of_its_own():
 
 
 def test_an_acknowledgement_waits_behind_the_data_of_others():
-    assert times(hosts(3, window=5), (0, 1, 6, 0), (1, 2, 5, 0))[0] == [5 + 2 * ACK, 0]
+    assert times(hosts(3, window=5), (0, 1, 6, 0), (1, 2, 2, 1.5))[0] == [3.5 + 2 * ACK, 1.5]
 
 
 def test_a_message_does_not_overtake_even_if_it_is_empty():
