@@ -46,7 +46,7 @@ CHOOSING = frozenset((AUTO, CALL, REGISTERED, *KINDS, *ADDRESSED))  # cases in w
 
 @dataclass(frozen=True)
 class Link:
-    """The rate [bit/s] of the hosts' links, and how deep their token buckets are [bytes]: as `plan.SHAPE` says."""
+    """The rate [bit/s] of the hosts' links, and how deep their token buckets are [bytes]: as `plan.shape` says."""
 
     rate: int
     bucket: int = 256 * 1024

@@ -107,8 +107,8 @@ def test_a_link_carries_2_p_minus_1_over_p_of_the_buffer():
 
 
 def test_the_buckets_are_as_deep_as_tc_is_told():
-    burst = plan.SHAPE[plan.SHAPE.index("burst") + 1]
-    assert burst == f"{Link(10**9).bucket // 1024}kb"
+    command = plan.shape("eth0", 10**9)
+    assert int(command[command.index("burst") + 1]) == Link(10**9).bucket
 
 
 def test_the_best_library_is_chosen_by_all_rounds_together():
