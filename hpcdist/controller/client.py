@@ -234,11 +234,12 @@ class Client:
         with dispatcher.lock:
             if not self._has_to_move(array):  # any more
                 return
-            sources = self._sources(array)
-            there = members.carry(array.held, sources, self._wanted_at(array))
+            here, sources = array.held, self._sources(array)
+            there = members.carry(here, sources, self._wanted_at(array))
         if members.has_come(there, sources):
             with dispatcher.lock:
-                there, array.held = array.held, there
+                if array.held is here and there.ranks == self._wanted_at(array):  # neither has moved meanwhile
+                    there, array.held = here, there
         dispatcher.orders.unneeded.append(there)
 
     def _wanted_at(self, array: ShardedArray) -> list[int]:
@@ -262,19 +263,18 @@ class Client:
         return whole
 
     def _gathered(self, array: ShardedArray) -> NDArray | None:
-        """The whole array; None if a host was lost before its piece came."""
-        run, dispatcher, mail = array.held.run, self.dispatcher, self.dispatcher.links.mail
-        dispatcher.wait(lambda: run.placed)
-        if run.gone:
-            raise run.gone.error()
-        with dispatcher.lock:
-            lost, pieces = len(dispatcher.members.lost), self._fetch(array)
+        """The whole array; None if a host was lost or let go before its piece came."""
+        dispatcher, members, mail = self.dispatcher, self.dispatcher.members, self.dispatcher.links.mail
+        with dispatcher.when(lambda: array.held.run.placed):
+            if array.held.run.gone:
+                raise array.held.run.gone.error()
+            lost, pieces, asked = len(members.lost), self._fetch(array), {*self._sources(array)}
 
         def have_come() -> bool:
             mail.look()
             return all(map(mail.has, pieces))
 
-        dispatcher.wait(lambda: have_come() or len(dispatcher.members.lost) > lost)
+        dispatcher.wait(lambda: have_come() or len(members.lost) > lost or not asked <= members.hosts)
         if not all(map(mail.has, pieces)):
             return None
         whole = np.empty(array.shape, array.dtype)

@@ -119,14 +119,10 @@ class Dispatcher:
         """
         ledger = self.ledger
         assert ledger
-        while True:
-            with self.lock:
-                if not (lack := ledger.lack(wanted)):
-                    yield [*map(ledger.reserve, wanted)]
-                    return
-                if not self.open:
-                    raise MemoryError(f"{what} needs {lack}: let go of arrays, close clients, or take more devices.")
-            self.wait(lambda: not (ledger.lack(wanted) and self.open))
+        with self.when(lambda: not (self.open and ledger.lack(wanted))):
+            if lack := ledger.lack(wanted):
+                raise MemoryError(f"{what} needs {lack}: let go of arrays, close clients, or take more devices.")
+            yield [*map(ledger.reserve, wanted)]
 
     def submit(self, account: Account, program: Registered, arguments: Sequence[Kept], call: Sequence[Line]) -> Run:
         """Start a program as soon as its turn comes."""
@@ -184,6 +180,16 @@ class Dispatcher:
         finally:
             self._waiters.pop()
 
+    @contextmanager
+    def when(self, test: Callable[[], object]) -> Iterator[None]:
+        """Hold the lock once something is so. After `wait` alone, another thread may have changed that already."""
+        while True:
+            with self.lock:
+                if test():
+                    yield
+                    return
+            self.wait(test)
+
     def close(self, programs: Container[Program], arrays: Iterable[Kept]) -> None:
         """Let hosts forget programs and arrays, once the runs are over that may use them."""
         with self.lock:
@@ -226,8 +232,8 @@ class Dispatcher:
             hosts = {*self.members.hosts}
             for rank in hosts:
                 self.links.send(rank, Kind.CALLS)
-        self.wait(lambda: self._calls.keys() >= hosts & self.members.hosts)
-        calls = [(rank, *call) for rank, found in self._calls.items() for call in found]
+        with self.when(lambda: self._calls.keys() >= hosts & self.members.hosts):
+            calls = [(rank, *call) for rank, found in self._calls.items() for call in found]
         first = min((began for *_, began, _ in calls), default=0.0)
         return [
             Event(rank, name, COMPUTES, Key(0, run, node, 0, 0, 0, rank), began - first, ended - first)

@@ -6,6 +6,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
+from itertools import count
 
 import numpy as np
 import pytest
@@ -19,6 +20,7 @@ from hpcdist.executor import lifecycle
 from hpcdist.util.patience import wait_until
 
 DOOMED = set()  # threads that die with the next function that they call
+GATE = threading.Semaphore(0)
 
 
 class Killed(BaseException):
@@ -58,6 +60,27 @@ def thread(x):
     return np.full(1, threading.get_ident())
 
 
+@controller.sharded(like=np.int64)
+def die_at_the_gate(x):
+    GATE.acquire()
+    raise Killed
+
+
+class Preempted:
+    """A lock before which something else happens, as if another thread had got it first."""
+
+    def __init__(self, lock, meanwhile):
+        self.lock, self.meanwhile = lock, meanwhile
+
+    def __enter__(self):
+        if not self.lock._is_owned():
+            self.meanwhile()
+        self.lock.acquire()
+
+    def __exit__(self, *exception):
+        self.lock.release()
+
+
 class Islands:
     """Of one host each."""
 
@@ -72,8 +95,9 @@ class Islands:
         try:
             start.attach(self.file, comm)
         except Killed:
-            DOOMED.discard(threading.get_ident())
             lifecycle._IN_FLIGHT.clear()  # as the end of a process does, or the watchdog would wait for it
+        finally:
+            DOOMED.discard(threading.get_ident())  # which the next thread may get
 
     def run(self, program, count=2, **how):
         """Let a client begin with so many; returns what it does."""
@@ -216,6 +240,42 @@ def test_what_only_a_dead_island_had_fails_with_the_reason_and_others_go_on(isla
     assert islands.run(main) == [0, 2, 4, 6]
 
 
+@pytest.mark.limit(30)
+@pytest.mark.parametrize("moment", range(4))
+def test_an_array_fails_whenever_its_loss_is_noticed_while_it_is_fetched(islands, moment):
+    def main(client):
+        one, other, dispatcher, moments = client.allocate(1, 0), client.allocate(1, 1), client.dispatcher, count()
+        x = client.program(lambda x: double.on(one)(die_at_the_gate.on(other)(x)))(client.scatter([1], other))
+
+        def meanwhile():
+            if next(moments) == moment:
+                GATE.release()
+                dispatcher.wait(lambda: dispatcher.members.lost)
+
+        dispatcher.lock = Preempted(dispatcher.lock, meanwhile)
+        with pytest.raises(HostError, match="could not begin again"):
+            x.get()
+
+    islands.run(main)
+
+
+def test_an_array_is_kept_when_its_new_island_is_let_go_just_as_it_arrives(islands):
+    def main(client):
+        x, members = client.scatter([7], client.allocate(1, 0)), client.dispatcher.members
+
+        def has_come(*array):
+            del members.has_come
+            found = members.has_come(*array)
+            client.drain(1)
+            return found
+
+        members.has_come = has_come
+        client.drain(0)
+        return x.get().tolist()
+
+    assert islands.run(main, 3) == [7]
+
+
 def test_without_room_for_them_slices_wait_for_the_next_island(islands):
     def main(client):
         devices = client.allocate(1)
@@ -272,6 +332,9 @@ def test_whatever_comes_and_goes_results_are_right_or_lost(islands, seed):
         return losses
 
     def main(client):
+        if seed % 2:
+            naps = partial(random.Random(seed).choice, [0.01] + 9 * [0])
+            client.dispatcher.lock = Preempted(client.dispatcher.lock, lambda: time.sleep(naps()))
         with ThreadPoolExecutor(2) as pool:
             found = [pool.submit(work, client.another(), luck.random()) for _ in range(2)]
             for _ in range(6):
