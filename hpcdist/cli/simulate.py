@@ -17,19 +17,20 @@ from rich.table import Column, Table
 from hpcdist import algorithms
 from hpcdist.algorithms.in_network import in_network, pieces_of
 from hpcdist.cli.schedules import model_in
+from hpcdist.cluster import plan, state
+from hpcdist.cluster.topology import slow_links, topology_of
 from hpcdist.errors import ScheduleError
 from hpcdist.parallel.language_model import MODELS
 from hpcdist.parallel.language_model import model as model_of
 from hpcdist.parallel.pipeline.schedules import NAMES
 from hpcdist.parallel.training_step import Split, TrainingStep
-from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.ir import Ints, Schedule
-from hpcdist.schedule.lower import lower
 from hpcdist.simulate import chakra, collective
 from hpcdist.simulate.cost import DEFAULT, Model
 from hpcdist.simulate.network import ROUTING, SPREAD, Network
 from hpcdist.simulate.timeline import write_chrome_trace
-from hpcdist.simulate.topology import PRESETS, Topology, named, priced, read
+from hpcdist.simulate.topology import PRESETS, Topology, fitted, named, priced, read
+from hpcdist.simulate.virtual_time import play_plan, programs_of
 from hpcdist.simulate.workload import Outcome
 from hpcdist.util import atomic_files
 from hpcdist.util.parameters import Parsed, options, reported
@@ -45,6 +46,8 @@ COLLECTIVES = {
 IN_NETWORK = in_network.__name__  # which no MPI runs
 FALLBACK = "halving_doubling"  # of groups that no switches are left for
 LAYERED = "hierarchical"  # where hosts have several ranks
+VIRTUAL, VIRTUAL_RATE = "virtual", 200 * 10**6  # lossless hosts of `hpcdist cluster up`, with so many bit/s
+TOPOLOGIES = ", ".join([*PRESETS, VIRTUAL])
 PARTS = 6  # of the time, that are told
 FILE = click.Path(dir_okay=False, path_type=Path)
 FOLDER = click.Path(file_okay=False, path_type=Path)
@@ -70,6 +73,7 @@ _what = options(
     ),
     click.option("-n", "--ranks", type=click.IntRange(2, 1 << 20), help="How many take part."),
     click.option("--nbytes", type=BYTES, default="64MiB", show_default=True, help="Of the buffer."),
+    click.option("--calls", type=click.IntRange(1), default=1, help="In a row, as packets; the time is their mean."),
     click.option(
         "--groups",
         type=click.IntRange(1),
@@ -102,7 +106,8 @@ _files = options(
     click.option("--chakra", "traces", type=FOLDER, help="Folder for the execution trace of each rank, for ASTRA-sim."),
 )
 _where = options(
-    click.option("--topology", help=f"{', '.join(PRESETS)}, or a file; see `hpcdist place`.  [default: by prices]"),
+    click.option("--topology", help=f"{TOPOLOGIES}, or a file; see `hpcdist place`.  [default: by prices]"),
+    click.option("--cluster", help="A virtual cluster that is up, instead of a topology."),
     click.option(
         "--sweep", type=click.Path(exists=True, path_type=Path), help="JSON of a sweep, for its fitted prices."
     ),
@@ -130,6 +135,7 @@ class _Place:
     """Where it shall run, and what is wrong there."""
 
     topology: str | None
+    cluster: str | None
     sweep: Path | None
     alpha: float | None
     beta: float | None
@@ -144,16 +150,28 @@ class _Place:
     def of(self, size: int) -> Topology:
         """The topology, with a place for each rank."""
         prices = {name: getattr(self, name) for name in ("alpha", "beta", "gamma") if getattr(self, name) is not None}
+        model = Model.from_dict((model_in(self.sweep)[0] if self.sweep else DEFAULT).as_dict() | prices)
+        if hosts := self._virtual(size):
+            return fitted(topology_of(hosts), model).of(size)
         if self.topology is None:
-            fitted = model_in(self.sweep)[0] if self.sweep else DEFAULT
-            return priced(Model.from_dict({**fitted.as_dict(), **prices}), size)
+            return priced(model, size)
         if prices or self.sweep:
-            raise ValueError("prices are those of a network without a --topology")
+            raise ValueError("prices are those of virtual hosts, or of a network without a --topology")
         if self.topology in PRESETS:
             return named(self.topology, size)
         if not Path(self.topology).is_file():
-            raise ValueError(f"there is no topology {self.topology}; choose from {', '.join(PRESETS)}, or name a file")
+            raise ValueError(f"there is no topology {self.topology}; choose from {TOPOLOGIES}, or name a file")
         return read(Path(self.topology).read_text()).of(size)
+
+    def _virtual(self, size: int) -> plan.Network | None:
+        """The virtual hosts that were asked for, if any."""
+        if not self.cluster and self.topology != VIRTUAL:
+            return None
+        if self.cluster and self.topology:
+            raise ValueError("give either --topology or --cluster")
+        if self.beta is not None:
+            raise ValueError("virtual hosts have the rates of their links, and no --beta")
+        return state.load(self.cluster).network if self.cluster else plan.network(size, VIRTUAL_RATE, lossless=True)
 
     def network(self, topology: Topology) -> Network:
         """Of that, with its faults."""
@@ -165,7 +183,8 @@ class _Place:
                 )
         for rank, share in self.stragglers:
             network.slow([network.processors], rank, share)
-        for rank, share in self.slow:
+        own = slow_links(state.load(self.cluster).network) if self.cluster else []
+        for rank, share in (*self.slow, *(link for link in own if link[0] < topology.size)):
             network.slow(network.nics, int(network.nic_of(rank)), share)
         network.share_links(self.background)
         return network
@@ -195,12 +214,13 @@ class _Result(NamedTuple):
 @_what
 @_where
 @_files
-@reported(ScheduleError, OSError, ModuleNotFoundError)
+@reported(state.StateError, ScheduleError, OSError, ModuleNotFoundError)
 def simulate(
     kind: str | None,
     names: tuple[str, ...],
     ranks: int | None,
     nbytes: int,
+    calls: int,
     groups: int,
     trees: int,
     model: str | None,
@@ -212,7 +232,8 @@ def simulate(
     """Play a collective, or a training step, on a cluster that need not be there.
 
     What is played is what runs: the schedules of `hpcdist show` and `hpcdist pipeline show`. Messages that are on their
-    way at the same time share links fairly. It says how long it takes, and what takes the time.
+    way at the same time share links fairly; those of virtual hosts wait in queues, as packets. It says how long it
+    takes, and what takes the time.
 
         hpcdist simulate --collective allreduce -n 1024 --topology h100
 
@@ -230,7 +251,9 @@ def simulate(
     else:
         topology = place.of(ranks)
         wanted = names or [name for name in COLLECTIVES[str(kind)][1] if name != LAYERED or topology.ranks > 1]
-        found = [_collective(str(kind), name, ranks, nbytes, groups, trees, place, topology) for name in wanted]
+        asked = _Collective(str(kind), ranks, nbytes, calls, groups, trees)
+        play = asked.as_packets if topology.window else asked.as_flows
+        found = [play(name, place.network(topology)) for name in wanted]
     if len(found) > 1 and (timeline or traces):
         raise ValueError("a --timeline, or --chakra, is of one --algorithm")
     figures = [each.figures() for each in sorted(found, key=lambda each: each.seconds)]
@@ -253,20 +276,39 @@ def _schedule(kind: str, name: str, members: Ints, topology: Topology) -> Schedu
     return COLLECTIVES[kind][0](name, len(members), *([hosts] if kind == "allreduce" else []))
 
 
-def _collective(
-    kind: str, name: str, ranks: int, nbytes: int, groups: int, trees: int, place: _Place, topology: Topology
-) -> _Result:
-    """One algorithm, by each of several groups at the same time."""
-    network, parts = place.network(topology), []
-    for group in range(groups):
-        members = np.arange(group, ranks, groups)
-        if name != IN_NETWORK or group >= trees:
-            parts.append((_schedule(kind, FALLBACK if name == IN_NETWORK else name, members, topology), members))
-            continue
-        schedule = in_network(len(members), network.leaves[members].tolist(), pieces_of(nbytes))
-        parts.append((schedule, np.concatenate([members, network.switches_of(members)])))
-    made = collective.together(parts, nbytes, network)
-    return _Result(name, made.seconds, made.outcome, {"ranks": ranks, "nbytes": nbytes})
+class _Collective(NamedTuple):
+    """What the options say of it."""
+
+    kind: str
+    ranks: int
+    nbytes: int
+    calls: int
+    groups: int
+    trees: int
+
+    def as_flows(self, name: str, network: Network) -> _Result:
+        """The steps of an algorithm, by each of several groups at the same time."""
+        if self.calls > 1:
+            raise ValueError("--calls are played as packets: on virtual hosts, or on a topology with a window")
+        parts = []
+        for group in range(self.groups):
+            members = np.arange(group, self.ranks, self.groups)
+            if name == IN_NETWORK and group < self.trees:
+                schedule = in_network(len(members), network.leaves[members].tolist(), pieces_of(self.nbytes))
+                parts.append((schedule, np.concatenate([members, network.switches_of(members)])))
+            else:
+                by_ranks = FALLBACK if name == IN_NETWORK else name
+                parts.append((_schedule(self.kind, by_ranks, members, network.topology), members))
+        made = collective.together(parts, self.nbytes, network)
+        return _Result(name, made.seconds, made.outcome, {"ranks": self.ranks, "nbytes": self.nbytes})
+
+    def as_packets(self, name: str, network: Network) -> _Result:
+        """The programs of an algorithm."""
+        if self.groups > 1 or name == IN_NETWORK:
+            raise ValueError(f"--groups and {IN_NETWORK} are played as flows: on a topology without a window")
+        schedule = _schedule(self.kind, name, np.arange(self.ranks), network.topology)
+        outcome = play_plan(schedule, self.nbytes, network, self.calls)
+        return _Result(name, outcome.seconds / self.calls, outcome, {"ranks": self.ranks, "nbytes": self.nbytes})
 
 
 def _step(
@@ -301,9 +343,8 @@ def _write_chakra(
     if not kind or not ranks or names == (IN_NETWORK,):
         raise ValueError("--chakra writes the programs of a collective that ranks run")
     topology = place.of(ranks)
-    schedule, count = _schedule(kind, names[0], np.arange(ranks), topology), max(1, nbytes // 4)
-    chunk_map = ChunkMap.near_equal(schedule, count, count if schedule.input_chunks else 0)
-    chakra.write((lower(schedule, rank, chunk_map, count) for rank in range(ranks)), folder, reducing=topology.reducing)
+    schedule = _schedule(kind, names[0], np.arange(ranks), topology)
+    chakra.write(programs_of(schedule, nbytes, nbytes), folder, reducing=topology.reducing)
 
 
 def _tell(said: str, found: Sequence[dict[str, Any]]) -> None:

@@ -12,6 +12,7 @@ from hpcdist.device import paths
 from hpcdist.device.paths import AUTO, AWARE, HOST, PEER, STAGED
 from hpcdist.errors import ArgumentError
 from hpcdist.executor.intranode.bounce_layout import SMALL
+from hpcdist.schedule.lower import SEGMENT, segment_between_hosts
 from hpcdist.transport.shared_memory import NOBODY
 from hpcdist.tuning.auto import resolve
 from hpcdist.tuning.table import Choice, Selection
@@ -21,10 +22,7 @@ from hpcdist.util.sizes import format_bytes
 # Staged data crosses three links one after the other, which overlap by segments only, and the first and the last
 # segment are alone on theirs: so they are small, though large enough that a copy takes much longer than to submit it.
 # Direct data crosses one link, the fastest there is, and each segment costs two messages of MPI beside it.
-SEGMENTS = {HOST: 1 << 22, STAGED: 1 << 20, AWARE: 1 << 22, PEER: 1 << 24}
-# Bytes of the largest buffer in pieces that are sent at once: each is copied twice more, for which Open MPI keeps
-# memory, and where cores are slower than links (two cores, 10 Gbit/s) larger buffers take up to 1.5 times as long so.
-LARGEST_AT_ONCE = 1 << 24
+SEGMENTS = {HOST: SEGMENT, STAGED: 1 << 20, AWARE: 1 << 22, PEER: 1 << 24}
 LARGEST_MESSAGE = 1 << 30  # bytes; MPI counts of many libraries end at 2**31 - 1
 LEAST_WITHOUT_FLAGS = 1 << 13  # bytes; less is better sent, unless waiting is compiled
 
@@ -165,6 +163,4 @@ def _segments(facts: Facts, path: str, asked: int | None) -> tuple[int, int]:
     if asked is not None:
         between = min(asked or LARGEST_MESSAGE, LARGEST_MESSAGE)
         return between, between if len(set(facts.hosts)) == 1 else max(between, default)
-    if path == HOST and facts.sent_at_once and facts.nbytes <= LARGEST_AT_ONCE:
-        return min(default, facts.sent_at_once), default
-    return default, default
+    return segment_between_hosts(facts.nbytes, facts.sent_at_once) if path == HOST else default, default

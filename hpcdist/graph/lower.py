@@ -15,12 +15,11 @@ from hpcdist.graph.graph import Buffer, Compute, Graph, Move, Node
 from hpcdist.graph.memory import ALWAYS, MemoryPlan, Need, Slot
 from hpcdist.graph.transition import Transition, transition
 from hpcdist.schedule.layout import Layout
-from hpcdist.schedule.lower import Hazards
+from hpcdist.schedule.lower import SEGMENT, Hazards
 from hpcdist.schedule.lower import lower as lower_schedule
 from hpcdist.schedule.program import HERE, Argument, Counter, Kind, Operation, Place, Task
 from hpcdist.util.sizes import format_bytes
 
-SEGMENT = 4 << 20  # bytes of a piece of a message
 WHOLE, INBOX = ">whole", ">inbox"  # behind a node's name: memory for the whole array, and for what is to be added
 
 

@@ -27,6 +27,10 @@ from hpcdist.schedule.program import HERE, Kind, Operation, Place, Program
 from hpcdist.schedule.reach import NEVER, Reach
 
 NOBODY_REACHED = Reach()
+SEGMENT = 4 << 20  # bytes of a piece of a message in host memory, unless there is a reason for less
+# Bytes of the largest buffer in pieces that are sent at once: each is copied twice more, for which Open MPI keeps
+# memory, and where cores are slower than links (two cores, 10 Gbit/s) larger buffers take up to 1.5 times as long so.
+LARGEST_AT_ONCE = 1 << 24
 
 T = TypeVar("T")
 
@@ -387,6 +391,11 @@ def _places(wanted: dict[T, int], boxes: Iterator[int]) -> dict[T, int]:
     for key, count in wanted.items():
         places[key], free = free, free + count
     return places
+
+
+def segment_between_hosts(nbytes: int, eager: int | None) -> int:
+    """Bytes of a segment of a buffer of `nbytes` in host memory, where messages up to `eager` are sent at once."""
+    return min(SEGMENT, eager) if eager and nbytes <= LARGEST_AT_ONCE else SEGMENT
 
 
 def lower(

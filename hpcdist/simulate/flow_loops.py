@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.kernels.machine_code import folder_of
-from hpcdist.simulate.flows import Played, Resources, Tasks
+from hpcdist.simulate.flows import QUEUES, YIELDS, Played, Resources, Tasks
 
 
 def _plain(function: Callable) -> Any:
@@ -28,7 +28,7 @@ def _compiled(function: Callable) -> Any:
     import numba
 
     config: Any = numba.config  # whose names come from the environment
-    compile_it = partial(numba.njit, f"void({', '.join(8 * ['float64[::1]'] + 8 * ['int64[::1]'])})", nogil=True)
+    compile_it = partial(numba.njit, f"void({', '.join(8 * ['float64[::1]'] + 9 * ['int64[::1]'])})", nogil=True)
     before = config.CACHE_DIR
     try:
         config.CACHE_DIR = str(folder_of("simulate.flow_loops"))  # Numba's own place would not see changes of `flows`
@@ -46,7 +46,7 @@ if find_spec("numba"):
 
     compiled = _compiled
 
-WAITS, STARTS, WORKS, QUEUES, DONE = range(5)
+WAITS, STARTS, WORKS, QUEUED, DONE = range(5)
 SAME = 1e-12  # relative difference of moments, or of rates, that are one
 LEAST = 0.02  # of what can be saved up: less does not begin a burst, or there would be no end of short ones
 
@@ -73,6 +73,9 @@ class _Now(NamedTuple):
     before: NDArray[np.int64]  # of a use, [uses]: the one before it of the same resource
     behind: NDArray[np.int64]
     owner: NDArray[np.int64]  # its task
+    holder: NDArray[np.int64]  # of a lock, [locks] as the next; -1 if it is free
+    latest: NDArray[np.int64]  # the last task that has asked for it
+    successor: NDArray[np.int64]  # of a task, [tasks]: the next one that has asked for its lock
 
 
 @inner
@@ -202,8 +205,38 @@ def _queue(task: int, time: float, tasks: Tasks, resources: Resources, now: _Now
     rate = resources.rate[resource]
     spare = min(resources.saved[resource], now.spare[resource] + rate * (time - now.dated[resource]))
     now.spare[resource], now.dated[resource] = spare - tasks.amount[task], time
-    now.state[task], played.limit[task] = QUEUES, resource
+    now.state[task], played.limit[task] = QUEUED, resource
     return time + max(0.0, -now.spare[resource]) / rate if rate > 0 else np.inf
+
+
+@inner
+def _yield(task: int, time: float, agenda: list, tasks: Tasks, resources: Resources, now: _Now, played: Played) -> None:
+    """A task ends if its resource is idle, or looks again just after the work there, so that further work is first."""
+    resource = played.limit[task] = tasks.uses[tasks.first[task]]
+    if now.head[resource] < 0:
+        _end(task, time, agenda, tasks, now, played)
+    elif resources.rate[resource] > 0:
+        other = now.owner[now.head[resource]]
+        left = max(0.0, now.left[other] - now.speed[other] * (time - now.since[other]))
+        heapq.heappush(agenda, ((time + left / resources.rate[resource]) * (1 + 4 * SAME), task))
+
+
+@inner
+def _lock(task: int, time: float, agenda: list, tasks: Tasks, now: _Now, played: Played) -> None:
+    """A task takes a lock, or waits for it; or gives it back, to the next one that waits."""
+    lock = abs(tasks.lock[task])
+    if tasks.lock[task] < 0:
+        _end(task, time, agenda, tasks, now, played)
+        holder = now.holder[lock] = now.successor[now.holder[lock]]
+        if holder >= 0:
+            played.start[holder], played.cause[holder] = time, task
+            _end(holder, time, agenda, tasks, now, played)
+    elif now.holder[lock] < 0:
+        now.holder[lock] = now.latest[lock] = task
+        _end(task, time, agenda, tasks, now, played)
+    else:
+        now.successor[now.latest[lock]] = task
+        now.latest[lock] = task
 
 
 @inner
@@ -214,7 +247,7 @@ def _look(task: int, when: float, time: float, agenda: list, tasks: Tasks, now: 
         now.state[task], now.since[task] = WORKS, time
         _join(task, tasks, now)
         return True
-    if now.state[task] == STARTS or now.state[task] == QUEUES:
+    if now.state[task] == STARTS or now.state[task] == QUEUED:
         _end(task, time, agenda, tasks, now, played)
         return False
     if now.state[task] == DONE or when != now.looked[task]:
@@ -259,7 +292,11 @@ def _run(tasks: Tasks, resources: Resources, now: _Now, played: Played) -> None:
             when, task = heapq.heappop(agenda)
             if task < 0:
                 changed.append(~task)
-            elif tasks.queued[task] and now.state[task] == STARTS:
+            elif tasks.lock[task]:
+                _lock(task, time, agenda, tasks, now, played)
+            elif tasks.sort[task] == YIELDS:
+                _yield(task, time, agenda, tasks, resources, now, played)
+            elif tasks.sort[task] == QUEUES and now.state[task] == STARTS:
                 passed = _queue(task, time, tasks, resources, now, played)
                 if passed < np.inf:
                     heapq.heappush(agenda, (passed, task))
@@ -295,15 +332,17 @@ def _play(
     first_after: NDArray,
     after: NDArray,
     missing: NDArray,
-    queued: NDArray,
+    sort: NDArray,
+    lock: NDArray,
     cause: NDArray,
     limit: NDArray,
 ) -> None:
     """Fill `start`, `end`, `cause` and `limit`; `missing` is used up. See `Tasks`, `Resources` and `Played`."""
-    tasks = Tasks(latency, amount, first, uses, weights, first_after, after, missing, queued)
+    tasks = Tasks(latency, amount, first, uses, weights, first_after, after, missing, sort, lock)
     count, shared, owner = len(latency), len(rate), np.empty(len(uses), np.int64)
     for task in range(count):
         owner[first[task] : first[task + 1]] = task
+    locks = lock.max() + 1 if count else 0
     now = _Now(
         np.full(count, WAITS),
         amount.copy(),
@@ -324,6 +363,9 @@ def _play(
         np.full(len(uses), -1),
         np.full(len(uses), -1),
         owner,
+        np.full(locks, -1),
+        np.full(locks, -1),
+        np.full(count, -1),
     )
     _run(tasks, Resources(rate, burst, saved), now, Played(start, end, cause, limit))
 
@@ -333,6 +375,6 @@ def play(tasks: Tasks, resources: Resources) -> Played:
     count = len(tasks.latency)
     played = Played(np.full(count, np.nan), np.full(count, np.nan), np.full(count, -1), np.full(count, -1))
     floats = tasks.latency, tasks.amount, tasks.weights, *resources, played.start, played.end
-    order = tasks.first, tasks.uses, tasks.first_after, tasks.after, tasks.missing.copy(), tasks.queued
+    order = tasks.first, tasks.uses, tasks.first_after, tasks.after, tasks.missing.copy(), tasks.sort, tasks.lock
     _play(*floats, *order, played.cause, played.limit)
     return played

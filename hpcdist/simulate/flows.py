@@ -2,8 +2,11 @@
 
 A task begins when those before it have ended, waits for its latency, and then works off its amount: bytes of a message,
 or nanoseconds of a processor. Resources are shared fairly (max-min): the rates of all tasks rise alike until a
-resource is full, which settles those that use it; the others rise on. A task that is `queued` uses one
-resource, and has it to itself when its turn has come. The tasks of a resource are all of one sort.
+resource is full, which settles those that use it; the others rise on.
+
+Some tasks have one resource, which they do not share. One that `QUEUES` has it to itself when its turn has come, and so
+must all others there. One that `YIELDS` has no work, and ends as soon as nobody else has any there. A task that takes a
+`lock` ends when it has it, first come, first served; another one gives it back.
 
 D. Bertsekas, R. Gallager, "Data Networks", 1992, section 6.5.2: max-min flow control by progressive filling.
 """
@@ -14,6 +17,8 @@ from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
+
+SHARES, QUEUES, YIELDS = range(3)
 
 
 class Tasks(NamedTuple):
@@ -27,7 +32,8 @@ class Tasks(NamedTuple):
     first_after: NDArray[np.int64]  # [tasks + 1]
     after: NDArray[np.int64]  # tasks that wait for it
     missing: NDArray[np.int64]  # how many tasks it waits for
-    queued: NDArray[np.int64]  # 1 or 0
+    sort: NDArray[np.int64]  # SHARES, QUEUES or YIELDS
+    lock: NDArray[np.int64]  # the number of the one that it takes, from 1; negative if it gives that back; or 0
 
 
 class Resources(NamedTuple):

@@ -12,7 +12,7 @@ import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from math import inf
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 import numpy as np
@@ -62,7 +62,7 @@ class Topology:
         copying: Of a byte of a message, what the processors of both ends are busy for, half of it each [s].
         burst: What a link has saved up after a lull and passes at once, as a token bucket does [bytes].
         window: What a connection may have under way [bytes], if the messages of programs are to be played as
-            `packets`; with 0 they share links fairly, as those of schedules and training steps always do.
+            `packets`; with 0 they share links fairly, as those of training steps always do.
     """
 
     hosts: tuple[str, ...]
@@ -128,6 +128,9 @@ class Switches(msgspec.Struct, forbid_unknown_fields=True):
     links: int = 1
 
 
+Bytes = Annotated[int, msgspec.Meta(ge=0)]
+
+
 class _File(msgspec.Struct, forbid_unknown_fields=True):
     """A topology as TOML has it: see `Topology`. Either `hosts` says how many, or `racks` which."""
 
@@ -147,6 +150,10 @@ class _File(msgspec.Struct, forbid_unknown_fields=True):
     inside_latency: float = 0.0
     reducing: float = 0.0
     flops: float = 0.0
+    eager: Bytes = 0
+    copying: float = 0.0
+    burst: Bytes = 0
+    window: Bytes = 0
 
 
 def read(text: str) -> Topology:
@@ -200,26 +207,17 @@ def made(hosts: int, switches: Sequence[Switches] = (), **others: Any) -> Topolo
 
 def priced(model: Model, size: int) -> Topology:
     """So many hosts with one rank each, and a network of these prices."""
-    hosts, overhead = tuple(f"n{number}" for number in range(size)), model.alpha if model.gap is None else model.gap
-    nic = 1 / max(model.beta, 1e-30)
-    return Topology(hosts, nic=nic, latency=model.alpha, overhead=min(overhead, model.alpha), reducing=model.gamma)
+    return fitted(made(size, nic=1 / max(model.beta, 1e-30)), replace(model, burst_beta=0.0))  # which is within beta
 
 
 def fitted(topology: Topology, model: Model) -> Topology:
-    """The same hosts, with prices that were measured while all of them sent at once.
+    """The same links, between hosts whose prices were measured while all of them sent at once.
 
     These hold for hosts that share cores, too, whether others have work or not: a rank that waits polls, and so keeps
     its share of the cores.
     """
-    return replace(
-        topology,
-        nic=topology.nic if topology.tiers else 1 / max(model.beta, 1e-30),  # what was measured may be a rack's link
-        latency=model.alpha,
-        overhead=model.gap or 0.0,
-        copying=model.burst_beta,
-        reducing=model.gamma,
-        burst=topology.burst or model.burst,
-    )
+    overhead = model.alpha if model.gap is None else min(model.gap, model.alpha)
+    return replace(topology, latency=model.alpha, overhead=overhead, copying=model.burst_beta, reducing=model.gamma)
 
 
 def _slurm(text: str) -> list[list[str]]:

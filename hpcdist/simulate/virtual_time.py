@@ -7,16 +7,21 @@ at the same time shares the network: fairly, or as `packets` do if the topology 
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import product
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from hpcdist.errors import ScheduleError
 from hpcdist.graph.lower import GraphProgram
+from hpcdist.schedule.chunk_map import ChunkMap
+from hpcdist.schedule.ir import Schedule
+from hpcdist.schedule.lower import lower, segment_between_hosts
 from hpcdist.schedule.order import Act, in_order
 from hpcdist.schedule.program import Kind, Operation, Program
 from hpcdist.simulate import packets
@@ -25,9 +30,13 @@ from hpcdist.simulate.flows import Played
 from hpcdist.simulate.network import Network
 from hpcdist.simulate.timeline import Event, event_of
 from hpcdist.simulate.topology import priced
-from hpcdist.simulate.workload import NONE, Ints, Workload
+from hpcdist.simulate.workload import NONE, Ints, Outcome, Workload
 
 Number = tuple[int, int]  # (rank, operation)
+MOST_PACKETS = 5 * 10**5
+# Ranks of a plan begin one after the other, within this part of the time that its buffer takes on a link. In perfect
+# lockstep all requests of rendezvous would cross, as real ones hardly do, and nobody would have to take turns.
+SKEW = 0.02
 
 
 @dataclass(frozen=True)
@@ -55,6 +64,15 @@ class _Task(NamedTuple):
     late: bool = False
 
 
+class _Columns(NamedTuple):
+    """The same of all tasks."""
+
+    rank: Ints
+    amount: NDArray
+    peer: Ints
+    late: NDArray
+
+
 class _Offer(NamedTuple):
     """An end of a message that has been started, after tasks and messages."""
 
@@ -66,9 +84,10 @@ class _Offer(NamedTuple):
 class _Scripts:
     """The tasks of programs.
 
-    A message is two in a row, for the latency of one can pass while another one's bytes are sent. With a window these
-    only mark when its packets begin and when they have come, and a third when its sender can go on.
+    A message is two in a row, for the latency of one can pass while another one's bytes are sent.
     """
+
+    copied = math.inf  # bytes of a message that its ends copy before it leaves and after it has come, at most
 
     def __init__(
         self,
@@ -79,7 +98,7 @@ class _Scripts:
         runs: int,
     ) -> None:
         self.programs, self.network, self.itemsize, self.roles = programs, network, itemsize, roles
-        self.tasks: list[_Task] = []
+        self.tasks = [_Task(rank, ()) for rank in range(len(programs))]  # with which they begin
         self.edges: list[tuple[int | Number, int]] = []
         self.messages: dict[Number, int] = {}
         self.offers: dict[tuple[int, int], tuple[list[_Offer], list[_Offer]]] = defaultdict(lambda: ([], []))
@@ -95,7 +114,7 @@ class _Scripts:
 
     def _read(self, rank: int, program: Program | GraphProgram, script: list[tuple[Act, int]], runs: int) -> None:
         """Go through what a rank does; `done` is what must have ended before it goes on."""
-        done: list[int | Number] = []
+        done: list[int | Number] = [rank]
         for run, (act, index) in product(range(runs), script):
             op, this = program.operations[index], (rank, index + run * len(program.operations))
             if op.kind is Kind.BARRIER:
@@ -116,7 +135,7 @@ class _Scripts:
             return op.task.seconds
         topology = self.network.topology
         if (op.kind, act) in ((Kind.SEND, Act.START), (Kind.RECV, Act.WAIT)):
-            return topology.at_each_end(self._nbytes(program, op))
+            return topology.at_each_end(min(self._nbytes(program, op), self.copied))
         return topology.reducing * self._nbytes(program, op) * (op.kind is Kind.REDUCE)
 
     def _nbytes(self, program: Program | GraphProgram, op: Operation) -> int:
@@ -125,39 +144,39 @@ class _Scripts:
 
     def _match(self, pair: tuple[int, int], sends: list[_Offer], receives: list[_Offer]) -> None:
         """Messages from one rank to another meet in the order in which both ends start them."""
-        src, dst = pair
         before: list[int] = []
         for one, other in zip(sends, receives, strict=False):
-            ends = one.this, other.this
-            awaited = other.after if one.nbytes > self.network.topology.eager else []
-            begun = self._add(_Task(src, ends, 0.0, dst, late=True), [*one.after, *awaited])
-            before = [self._add(_Task(src, ends, one.nbytes, dst), [begun, *before])]
-            self.messages |= dict.fromkeys(ends, before[0])
-            if self.network.topology.window:
-                self.messages[one.this] = self._add(_Task(src, (one.this,)), [])
+            before = [self._message(pair, one, other, before)]
         for alone in (*sends[len(receives) :], *receives[len(sends) :]):
             self.messages[alone.this] = self._add(_Task(alone.this[0], (alone.this,)), [len(self.tasks)])
 
-    def _workload(self) -> tuple[Workload, Ints, Ints]:
+    def _message(self, pair: tuple[int, int], send: _Offer, receive: _Offer, before: list[int]) -> int:
+        """Add the tasks of a message; returns the one with which it has come."""
+        (src, dst), ends = pair, (send.this, receive.this)
+        awaited = receive.after if send.nbytes > self.network.topology.eager else []
+        begun = self._add(_Task(src, ends, 0.0, dst, late=True), [*send.after, *awaited])
+        arrived = self._add(_Task(src, ends, send.nbytes, dst), [begun, *before])
+        self.messages |= dict.fromkeys(ends, arrived)
+        return arrived
+
+    def workload(self) -> tuple[Workload, Ints, Ints]:
         """(workload, the number in it of each of these tasks, which of these tasks each of its own belongs to)."""
         work = Workload(self.network)
-        ranks, amounts, peers, late = (np.array([task[column] for task in self.tasks]) for column in (0, 2, 3, 4))
-        computes, sends = np.flatnonzero(peers < 0), np.flatnonzero(peers >= 0)
-        numbers, task_of = np.empty(len(ranks), np.int64), [computes, sends]
-        numbers[computes] = work.compute("programs", ranks[computes], amounts[computes])
-        if self.network.topology.window and len(sends):
-            numbers[sends] = work.add("programs", ranks[sends], 0.0, np.full((len(sends), 1), NONE))
-            begun, arrived, buffered = (np.flatnonzero(late) + each for each in range(3))
-            sent = packets.send(work, ranks[begun], peers[begun], amounts[arrived], numbers[begun])
-            work.order(sent.arrived, numbers[arrived])
-            work.order(sent.buffered, numbers[buffered])
-            task_of.append(arrived[sent.message])
-        else:
-            ways, latency = self.network.way(ranks[sends], peers[sends])
-            numbers[sends] = work.add("programs", ranks[sends], amounts[sends], ways, latency * late[sends])
+        columns = _Columns(*(np.array([getattr(task, name) for task in self.tasks]) for name in _Columns._fields))
+        computes, sends = np.flatnonzero(columns.peer < 0), np.flatnonzero(columns.peer >= 0)
+        numbers = np.empty(len(self.tasks), np.int64)
+        numbers[computes] = work.compute("programs", columns.rank[computes], columns.amount[computes])
+        of_sends = self._send(work, columns, sends, numbers) if len(sends) else sends
         before = [one if isinstance(one, int) else self.messages[one] for one, _ in self.edges]
         work.order(numbers[before], numbers[[after for _, after in self.edges]])
-        return work, numbers, np.concatenate(task_of)
+        return work, numbers, np.concatenate([computes, of_sends])
+
+    def _send(self, work: Workload, columns: _Columns, sends: Ints, numbers: Ints) -> Ints:
+        """Add the tasks of messages to a workload, and fill in their numbers; returns whose each new task is."""
+        ranks, amounts, peers, late = (each[sends] for each in columns)
+        ways, latency = self.network.way(ranks, peers)
+        numbers[sends] = work.add("programs", ranks, amounts, ways, latency * late)
+        return sends
 
     def play(self) -> Timeline:
         """Play them.
@@ -167,7 +186,7 @@ class _Scripts:
         """
         from hpcdist.simulate.flow_loops import play as play_flows  # which imports a compiler
 
-        work, numbers, task_of = self._workload()
+        work, numbers, task_of = self.workload()
         played = play_flows(work.tasks(), self.network.resources)
         ends = played.end[numbers]
         if np.isnan(ends).any():
@@ -205,6 +224,37 @@ class _Scripts:
         return event_of(program, program.operations[index], float(start), float(end), run=run + 1)
 
 
+class _PacketScripts(_Scripts):
+    """The same where tasks of messages only mark moments, between which `packets` travel."""
+
+    copied = packets.PACKET  # the others while it is on its way
+
+    def __init__(self, *given: Any) -> None:
+        self.moments: list[tuple[int, int, int, int]] = []  # of each message: started, expected, buffered, arrived
+        super().__init__(*given)
+
+    def _message(self, pair: tuple[int, int], send: _Offer, receive: _Offer, before: list[int]) -> int:
+        (src, dst), ends = pair, (send.this, receive.this)
+        started = self._add(_Task(src, ends, 0.0, dst, late=True), send.after)
+        arrived = self.messages[receive.this] = self._add(_Task(src, ends, send.nbytes, dst), before)
+        buffered = self.messages[send.this] = self._add(_Task(src, (send.this,)), [])
+        self.moments.append((started, self._add(_Task(dst, (receive.this,)), receive.after), buffered, arrived))
+        return arrived
+
+    def _send(self, work: Workload, columns: _Columns, sends: Ints, numbers: Ints) -> Ints:
+        numbers[sends] = work.mark("programs", columns.rank[sends])
+        started, expected, buffered, arrived = np.transpose(self.moments)
+        src, nbytes, dst, _ = (each[arrived] for each in columns)
+        sent = packets.send(work, src, dst, nbytes, numbers[started], numbers[expected])
+        work.order(sent.buffered, numbers[buffered])
+        work.order(sent.arrived, numbers[arrived])
+        return np.concatenate([sends, arrived[sent.message]])
+
+
+def _scripts_for(network: Network) -> type[_Scripts]:
+    return _PacketScripts if network.topology.window else _Scripts
+
+
 def play(
     programs: Sequence[Program | GraphProgram],
     where: Model | Network = DEFAULT,
@@ -227,4 +277,33 @@ def play(
     """
     if isinstance(where, Model):  # whose processors are not busy with messages, unless it says so
         where = Network(priced(replace(where, gap=where.gap or 0.0), len(programs)))
-    return _Scripts(programs, where, itemsize, range(len(programs)) if roles is None else roles, runs).play()
+    return _scripts_for(where)(programs, where, itemsize, range(len(programs)) if roles is None else roles, runs).play()
+
+
+def programs_of(schedule: Schedule, nbytes: int, segment_nbytes: int) -> Iterator[Program]:
+    """What each rank runs for a buffer of float32."""
+    count = max(1, nbytes // 4)
+    chunk_map = ChunkMap.near_equal(schedule, count, count if schedule.input_chunks else 0)
+    return (lower(schedule, rank, chunk_map, max(1, segment_nbytes // 4)) for rank in range(schedule.size))
+
+
+def play_plan(schedule: Schedule, nbytes: int, network: Network, calls: int = 1) -> Outcome:
+    """Play so many calls in a row of what `hpcdist.plan` makes of a schedule, for `nbytes` of host memory.
+
+    Raises:
+        ValueError: there are too many packets.
+        ScheduleError: a link lets nothing through.
+    """
+    segment = segment_between_hosts(nbytes, network.topology.eager)
+    per_chunk = nbytes / schedule.chunks / min(segment, packets.PACKET)
+    count = calls * sum(np.ceil(step.rows().count * per_chunk).sum() for step in schedule.steps)
+    if count > MOST_PACKETS:
+        raise ValueError(
+            f"{schedule.name} on {schedule.size} ranks has {count:.1e} packets, and {MOST_PACKETS:.0e} can be played: "
+            "take fewer ranks, bytes or calls, or a topology without a window"
+        )
+    programs = [*programs_of(schedule, nbytes, segment)]
+    work, numbers, _ = _scripts_for(network)(programs, network, 4, range(schedule.size), calls).workload()
+    ranks, late = np.arange(schedule.size), np.linspace(0, SKEW * nbytes / network.topology.nic, schedule.size)
+    work.order(work.add("start", ranks, 0.0, np.full((len(ranks), 1), NONE), late), numbers[ranks])
+    return work.play()

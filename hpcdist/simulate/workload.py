@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from hpcdist.errors import ScheduleError
-from hpcdist.simulate.flows import Played, Tasks
+from hpcdist.simulate.flows import SHARES, Played, Tasks
 from hpcdist.simulate.network import NANOSECONDS, Exchange, Network
 from hpcdist.simulate.timeline import COMPUTES, SENDS, Event
 from hpcdist.transport.keyed import Key
@@ -30,7 +30,7 @@ class Row(NamedTuple):
     what: str
     first: int
     ranks: Ints
-    queued: bool
+    sort: int
 
 
 class Workload:
@@ -42,6 +42,7 @@ class Workload:
         self.rows: list[Row] = []
         self._columns: list[tuple[NDArray, NDArray, NDArray, NDArray]] = []  # latency, amount, uses, weights
         self._edges = [(np.zeros(0, np.int64), np.zeros(0, np.int64))]  # (tasks, those that wait for them)
+        self._locks: list[tuple[Ints, ArrayLike]] = []  # (tasks, their `Tasks.lock`)
 
     def add(
         self,
@@ -52,7 +53,7 @@ class Workload:
         latency: ArrayLike = 0.0,
         weights: ArrayLike = 1.0,
         after: Sequence[ArrayLike] = (),
-        queued: bool = False,
+        sort: int = SHARES,
     ) -> Ints:
         """Add a row of tasks.
 
@@ -64,14 +65,14 @@ class Workload:
             latency: Before they begin [s].
             weights: How much of each resource a unit of the amount takes up, [tasks, some] or alike for all.
             after: Tasks that each waits for, several rows of them; `NONE` for none.
-            queued: Whether each waits for its turn at its one resource, instead of sharing it.
+            sort: See `flows`.
 
         Returns:
             Their numbers.
         """
         count = len(uses)
         numbers = np.arange(self.count, self.count + count)
-        self.rows.append(Row(what, self.count, np.broadcast_to(np.asarray(ranks, np.int64), count), queued))
+        self.rows.append(Row(what, self.count, np.broadcast_to(np.asarray(ranks, np.int64), count), sort))
         late, work = (np.broadcast_to(np.asarray(each, np.float64), count) for each in (latency, amount))
         self._columns.append((late, work, uses, np.broadcast_to(np.asarray(weights, np.float64), uses.shape)))
         self.count += count
@@ -83,6 +84,12 @@ class Workload:
         """Let tasks wait for others, one by one."""
         one, other = np.broadcast_arrays(np.atleast_1d(np.asarray(before, np.int64)), np.asarray(after, np.int64))
         self._edges.append((one, other))
+
+    def mark(self, what: str, ranks: Ints, after: Sequence[ArrayLike] = (), lock: ArrayLike = 0) -> Ints:
+        """Add tasks without work: moments for others to wait for, at which a `Tasks.lock` may change hands."""
+        numbers = self.add(what, ranks, 0.0, np.full((len(ranks), 1), NONE), after=after)
+        self._locks.append((numbers, lock))
+        return numbers
 
     def compute(self, what: str, ranks: ArrayLike, seconds: ArrayLike, after: Sequence[ArrayLike] = ()) -> Ints:
         """Let processors of ranks work for so long, if each has nothing else to do."""
@@ -127,8 +134,11 @@ class Workload:
         behind = np.bincount(before, minlength=self.count)
         first, first_after = (np.concatenate([[0], np.cumsum(each)]) for each in (counts, behind))
         missing = np.bincount(after, minlength=self.count)
-        queued = np.repeat([row.queued for row in self.rows], [len(row.ranks) for row in self.rows]) & (counts > 0)
-        return Tasks(latency, amount, first, uses, weights, first_after, after, missing, queued.astype(np.int64))
+        sort = np.repeat([row.sort for row in self.rows], [len(row.ranks) for row in self.rows]) * (counts > 0)
+        lock = np.zeros(self.count, np.int64)
+        for numbers, locks in self._locks:
+            lock[numbers] = locks
+        return Tasks(latency, amount, first, uses, weights, first_after, after, missing, sort, lock)
 
     def play(self) -> Outcome:
         """Play them.
@@ -144,7 +154,7 @@ class Workload:
         outcome = Outcome(self, tasks, play_flows(tasks, self.network.resources))
         stuck = np.flatnonzero(np.isnan(outcome.played.end))
         if len(stuck):
-            began = stuck[~np.isnan(outcome.played.start[stuck])]
+            began = stuck[~np.isnan(outcome.played.start[stuck]) & (tasks.lock[stuck] == 0)]
             task = int(began[0] if len(began) else stuck[0])
             limit = outcome.played.limit[task]
             why = f"{self.network.name_of(limit)} lets nothing through" if limit >= 0 else "it waits for itself"
@@ -229,5 +239,5 @@ class Outcome:
         owner = np.repeat(np.arange(len(self.tasks.amount)), np.diff(self.tasks.first))
         network = self.workload.network
         used = np.bincount(self.tasks.uses, self.tasks.weights * self.tasks.amount[owner], len(network.rates))
-        shares = used / np.maximum(network.rates, 1e-300) / (self.seconds or 1.0)
+        shares = used / np.maximum(network.rates * self.seconds + network.saved, 1e-300)
         return {kind.name: float(shares[kind.first : kind.first + kind.count].max()) for kind in network.kinds}

@@ -19,7 +19,9 @@ from hpcdist.transport.mpi import transport_of
 from hpcdist.util.sampling import order
 
 SMALL, LARGE = 8, 1 << 20  # bytes: the first is all latency, the second nearly all bandwidth
-SEVERAL = 8  # messages of a rank in one step, at most
+# Messages of a rank in one step, at most, and to how many peers. Algorithms send several on one connection, too, which
+# costs less: 180 us each instead of 295, on 16 virtual hosts.
+SEVERAL, PEERS = 8, 6
 STEPS = 8  # of small messages, one after the other, so that the start of a plan weighs little
 BATCHES = 9
 SECONDS = 0.02  # how long a batch shall run
@@ -42,15 +44,15 @@ def fit(comm: MPI.Intracomm, topology: Sequence[int], large: int = LARGE) -> Mod
     Args:
         comm: the communicator.
         topology: node number of each rank.
-        large: bytes of a large message between nodes.
+        large: bytes of a large message between nodes, and of the sum.
     """
     nodes = len(set(topology))
     node = MPI.Intracomm(comm.Split(topology[comm.rank], comm.rank))
     heads = MPI.Intracomm(comm.Split(min(node.rank, 1), comm.rank))
     node_alpha, node_beta = _exchange(node, _neighbours(node.size))
     found = _between(heads, large) if node.rank == 0 and nodes > 1 else Model(0.0, 0.0, 0.0, burst=math.inf)
-    ours, theirs = (np.zeros(LARGE // 4, np.float32) for _ in range(2))
-    gamma = _seconds(comm, [lambda: np.add(ours, theirs, out=ours)])[0] / LARGE
+    ours, theirs = (np.zeros(large // 4, np.float32) for _ in range(2))
+    gamma = _seconds(comm, [lambda: np.add(ours, theirs, out=ours)])[0] / large
     node.Free()
     heads.Free()
     between = replace(comm.bcast(found), gamma=gamma)  # the heads agree, and rank 0 is one of them
@@ -67,7 +69,7 @@ def _between(heads: MPI.Intracomm, large: int) -> Model:
     small = fit_latencies(heads)
     seconds = _seconds_of(heads, [[[around]], [[_partners(size)]]], large)
     beta, pair_beta = (max(0.0, each - small.alpha) / (large - SMALL) for each in seconds)
-    burst, burst_beta = _burst(heads, small.alpha, beta, large) if beta else (0.0, 0.0)
+    burst, burst_beta = fit_burst(heads, small.alpha, beta, large) if beta else (0.0, 0.0)
     in_pairs = max(beta, pair_beta) if size > 2 else None
     return replace(small, beta=beta, pair_beta=in_pairs, burst=burst, burst_beta=burst_beta)
 
@@ -75,7 +77,7 @@ def _between(heads: MPI.Intracomm, large: int) -> Model:
 def fit_latencies(heads: MPI.Intracomm) -> Model:
     """Only the prices of small messages, `alpha`, `lone_alpha` and `gap`; collective over one rank of each node."""
     size, several = heads.size, min(SEVERAL, heads.size - 1)
-    together = [_neighbours(size, distance) for distance in range(1, several + 1)]
+    together = [_neighbours(size, 1 + number % PEERS) for number in range(several)]
     steps = [STEPS * [[_neighbours(size)]], [[to] for to in STEPS // 2 * _to_and_fro(size)], STEPS * [together]]
     alpha, lone_alpha, of_several = (each / STEPS for each in _seconds_of(heads, steps, SMALL))
     gap = min(alpha, max(0.0, of_several - alpha) / (several - 1)) if several > 1 else None
@@ -89,10 +91,10 @@ def _warm_up(comm: MPI.Intracomm, steps: Steps) -> None:
     program.free()
 
 
-def _burst(heads: MPI.Intracomm, alpha: float, beta: float, large: int) -> tuple[float, float]:
+def fit_burst(heads: MPI.Intracomm, alpha: float, beta: float, large: int) -> tuple[float, float]:
     """(burst, burst_beta): bytes that links have saved up after a while of small messages, and the price of one then.
 
-    Both are 0 if no size takes less than half as long as in a row.
+    Both are 0 if no size up to `large` takes less than half as long as in a row. Collective over one rank of each node.
     """
     around = [[_neighbours(heads.size)]]
     small, seconds = _passing_on(heads, around, SMALL), {}

@@ -7,32 +7,39 @@ import numpy as np
 import pytest
 
 from hpcdist import algorithms
+from hpcdist.cluster import plan
+from hpcdist.cluster.topology import topology_of
 from hpcdist.errors import ScheduleError
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.lower import lower
 from hpcdist.simulate import packets
+from hpcdist.simulate.cost import Model
 from hpcdist.simulate.network import Network
-from hpcdist.simulate.packets import ACKNOWLEDGEMENT, PACKET
-from hpcdist.simulate.topology import Switches, made
-from hpcdist.simulate.virtual_time import play
+from hpcdist.simulate.packets import HEADERS, PACKET
+from hpcdist.simulate.topology import Switches, fitted, made
+from hpcdist.simulate.virtual_time import play, play_plan
 from hpcdist.simulate.workload import Workload
 
-ACK = ACKNOWLEDGEMENT / PACKET  # seconds on a link
+ACK = HEADERS / PACKET  # seconds on a link
 
 
-def hosts(count, switches=(), window=1000, latency=0.0, **others):
+def hosts(count, switches=(), window=1000, latency=0.0, eager=1000 * PACKET, **others):
     """Whose links pass a packet in a second; the window is in packets."""
-    return Network(made(count, switches, nic=float(PACKET), latency=latency, window=window * PACKET, **others))
+    others |= {"latency": latency, "eager": eager, "window": window * PACKET}
+    return Network(made(count, switches, nic=float(PACKET), **others))
 
 
-def times(network, *messages):
+def times(network, *messages, expected=0.0, busy=(), within=1e-6):
     """(when senders can go on, when messages have come), of (source, destination, packets, when it is sent)."""
     src, dst, count, when = map(np.array, zip(*messages, strict=True))
     work = Workload(network)
     clock = work.add("pause", src, 0.0, np.full((len(src), 1), -1), when)
-    sent = packets.send(work, src, dst, count * PACKET, clock)
+    received, done = work.add("pause", dst, 0.0, np.full((len(src), 1), -1), expected), -1
+    for seconds in busy:
+        done = work.compute("work", dst[0], seconds, [done])
+    sent = packets.send(work, src, dst, count * PACKET, clock, received)
     ends = work.play().played.end
-    return pytest.approx(ends[sent.buffered].tolist()), pytest.approx(ends[sent.arrived].tolist())
+    return pytest.approx(ends[sent.buffered].tolist(), within), pytest.approx(ends[sent.arrived].tolist(), within)
 
 
 def test_each_further_link_adds_the_time_of_one_packet():
@@ -90,12 +97,45 @@ def test_nothing_passes_a_link_that_has_failed():
         times(network, (0, 1, 1, 0))
 
 
+def arrivals(*messages, latency=0.0, **how):
+    """By rendezvous, but for the time of headers."""
+    return times(hosts(2, window=8, eager=0, latency=latency), *messages, within=0.01, **how)[1]
+
+
+def test_a_rendezvous_takes_a_round_trip_more_and_waits_for_its_receiver():
+    assert arrivals((0, 1, 1, 0), latency=10) == [32]
+    assert arrivals((0, 1, 1, 0), latency=10, expected=50) == [72]
+
+
+def test_a_request_is_noticed_only_when_its_receiver_has_done_all_its_work():
+    assert arrivals((0, 1, 1, 0), busy=[10, 20, 5]) == [37]
+
+
+def test_two_that_send_to_each_other_take_turns_unless_their_requests_cross():
+    assert arrivals((0, 1, 100, 0), (1, 0, 100, 0)) == [101, 101]
+    assert arrivals((0, 1, 100, 0), (1, 0, 100, 1)) == [101, 202]
+
+
+def test_large_messages_that_were_sent_together_are_complete_together():
+    assert arrivals(*3 * [(0, 1, 100, 0)]) == [301, 301, 301]
+
+
+@pytest.mark.parametrize(
+    ("name", "seconds"), [("tree", 7.53), ("halving_doubling", 2.60), ("recursive_doubling", 5.25)]
+)
+def test_rendezvous_take_what_was_measured_on_virtual_hosts(name, seconds):
+    """8 hosts at 200 Mbit/s, 20 MiB, two calls in a row. Fair shares say 4.7, 1.9 and 2.5 s."""
+    links = topology_of(plan.network(8, 200 * 10**6, lossless=True))
+    network = Network(fitted(links, Model(1.1e-4, gamma=1e-10, gap=6e-5, burst_beta=4e-9)))
+    assert play_plan(algorithms.allreduce(name, 8), 20 << 20, network, 2).seconds / 2 == pytest.approx(seconds, 0.15)
+
+
 def programs_of(name, size, count):
     schedule = algorithms.allreduce(name, size)
     return [lower(schedule, rank, ChunkMap.near_equal(schedule, count), 15360) for rank in range(size)]
 
 
-@pytest.mark.parametrize("eager", [0, 61440])
+@pytest.mark.parametrize("eager", [0, 30000, 61440])
 @pytest.mark.parametrize("name", algorithms.ALLREDUCE[:-1])
 def test_programs_have_the_events_of_flows_and_a_critical_path_without_gaps(name, eager):
     programs, network = programs_of(name, 5, 100_001), hosts(5, window=1, latency=0.1, overhead=0.05, eager=eager)

@@ -3,10 +3,11 @@
 import pytest
 from mpi4py import MPI
 
-from hpcdist.collectives.decide import LARGEST_AT_ONCE, LARGEST_MESSAGE, SEGMENTS, _segments
+from hpcdist.collectives.decide import LARGEST_MESSAGE, SEGMENTS, _segments
 from hpcdist.collectives.facts import Facts
 from hpcdist.collectives.signature import Signature
 from hpcdist.device.paths import AWARE, HOST, PEER, STAGED
+from hpcdist.schedule.lower import LARGEST_AT_ONCE
 from hpcdist.transport.mpi import transport_of
 
 KIB, MIB = 1 << 10, 1 << 20

@@ -3,6 +3,7 @@
 import json
 from dataclasses import replace
 from itertools import pairwise
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -11,6 +12,7 @@ from click.testing import CliRunner
 from hpcdist import algorithms
 from hpcdist.algorithms.in_network import in_network
 from hpcdist.cli.main import main
+from hpcdist.cluster import plan
 from hpcdist.errors import ScheduleError
 from hpcdist.parallel.language_model import MODELS, LanguageModel
 from hpcdist.parallel.training_step import Split, TrainingStep
@@ -253,6 +255,11 @@ def test_json_and_words():
         ("--collective allreduce -n 4 --topology h100 --alpha 1", "without a --topology"),
         ("--collective allreduce -n 4 --straggler 7=0.5", "there is no rank 7"),
         ("--collective allreduce -n 4 --straggler 7:1", "no rank with a share"),
+        ("--collective allreduce -n 4 --topology virtual --beta 1", "no --beta"),
+        ("--collective allreduce -n 4 --topology virtual --cluster c", "either --topology or --cluster"),
+        ("--collective allreduce -n 4 --topology virtual --groups 2", "played as flows"),
+        ("--collective allreduce -n 4 --topology virtual --nbytes 64GiB", "take fewer ranks, bytes or calls"),
+        ("--collective allreduce -n 4 --calls 2", "played as packets"),
         ("--model gpt-9 --topology h100", "no model gpt-9; choose from deepseek-v3"),
         ("--model llama-70b", "needs a --topology"),
         ("--model llama-70b --topology h100 --schedule 9f9b", "no pipeline schedule '9f9b'"),
@@ -264,6 +271,18 @@ def test_what_cannot_be_is_said(arguments, why):
     result = said(arguments)
     assert result.exit_code == 2
     assert why in " ".join(result.output.split())
+
+
+@pytest.mark.parametrize(("kind", "phases"), [("allreduce", 2), ("reduce_scatter", 1), ("allgather", 1)])
+def test_a_ring_of_virtual_hosts_has_the_pace_of_the_slowest_link(monkeypatch, kind, phases):
+    cluster = SimpleNamespace(network=plan.network(6, 10**9, slow={"n3": 10**8, "n6": 10**6}, lossless=True))
+    monkeypatch.setattr("hpcdist.cluster.state.load", {"mine": cluster}.get)
+    for where, rate in (("--topology virtual", 25e6), ("--cluster mine", 12.5e6)):
+        asked = f"--collective {kind} --algorithm ring -n 5 --nbytes 5MiB --calls 8 {where} --json -"
+        found = json.loads(said(asked).output)
+        assert found["time_s"] == pytest.approx(phases * (4 << 20) / rate, rel=0.02)
+        assert 0.98 < found["busiest"]["NIC out"] <= 1
+    assert found["parts"][0]["most"].endswith("of n3")
 
 
 def test_files_that_others_read(tmp_path):
@@ -311,5 +330,5 @@ def test_a_burst_ends_however_late_it_comes(lull):
 
 def test_hosts_that_share_cores_take_as_long_as_was_measured_on_them():
     model = Model(alpha=4e-4, beta=1e-15, gamma=0.0, gap=2e-4, burst_beta=8e-9)
-    found = collective.simulate(algorithms.allreduce("ring", 16), 16 * 4096, Network(fitted(made(16), model)))
+    found = collective.simulate(algorithms.allreduce("ring", 16), 16 * 4096, Network(fitted(made(16, nic=1e15), model)))
     assert found.seconds == pytest.approx(30 * (model.alpha + 4096 * model.burst_beta), rel=1e-3)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+from collections import defaultdict
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
 from time import sleep
@@ -20,13 +22,12 @@ from hpcdist.cluster import plan
 from hpcdist.cluster.topology import topology_of
 from hpcdist.collectives.plan import Plan
 from hpcdist.mpi.world import sleeping_barrier
-from hpcdist.schedule.chunk_map import ChunkMap
-from hpcdist.schedule.lower import lower
+from hpcdist.simulate.cost import Model
 from hpcdist.simulate.network import Network
-from hpcdist.simulate.topology import Topology
-from hpcdist.simulate.virtual_time import play
+from hpcdist.simulate.topology import Topology, fitted
+from hpcdist.simulate.virtual_time import play_plan
 from hpcdist.sweep.measure import collector_paused, sample
-from hpcdist.sweep.model import fit, fit_latencies
+from hpcdist.sweep.model import fit, fit_burst, fit_latencies
 from hpcdist.transport.mpi import transport_of
 from hpcdist.util.sampling import Spread
 from hpcdist.util.sizes import format_bytes
@@ -34,8 +35,9 @@ from hpcdist.util.sizes import format_bytes
 CALLS = 0.25  # seconds of calls in a row, about, ...
 FEWEST, MOST = 2, 20  # ... and so many at least and at most
 LEAST = 3  # rounds
-FITTED = 768 << 10  # bytes of the largest message that prices are fitted to: no power of two, as those tested are
-LATENCIES = "latencies"  # a case of each round, for the speed of shared cores drifts within seconds
+PRECISE = 0.01  # a case gets a round for each such part of its median by which its samples differ
+FITTED = 192 << 10  # bytes of the largest message that prices are fitted to: no power of two, as those tested are
+PRICES = "prices"  # a case of each round, for the speed of shared cores drifts within seconds
 
 
 def work(
@@ -51,28 +53,52 @@ def work(
 ) -> None:
     """All algorithms at all sizes, by prices that were fitted to messages of other sizes."""
     comm, network = found.comm, plan.network(found.comm.size, rate, racks, rack_rate, lossless=lossless)
-    prices, eager = fit(comm, found.topology, FITTED), transport_of(comm).sent_at_once or 0
-    lull = 8 * plan.BUCKET / min(rate, rack_rate or rate)
+    links = replace(topology_of(network), eager=transport_of(comm).sent_at_once or 0)
+    gamma = fit(comm, found.topology, FITTED).gamma
+    beta = 8 / min(rate, rack_rate or rate)
+    lull = beta * plan.BUCKET
 
     def measure(nbytes: int, _: int) -> list[Found]:
         array = np.zeros(nbytes // 4, np.float32)
         plans = {name: hpcdist.plan(comm, array, algorithm=name) for name in names}
         calls = max(FEWEST, min(MOST, math.ceil(CALLS * rate / (16 * nbytes))))  # each sends about twice its bytes
-        cases: dict[str, Any] = {name: partial(_measured, comm, each, calls, lull) for name, each in plans.items()}
-        cases[LATENCIES] = partial(fit_latencies, comm)
-        samples = rounds(cases, until(comm, LEAST, most, seconds / len(sizes)))
-        alpha, gap = np.median([(each.alpha, each.gap or 0.0) for each in samples[LATENCIES]], axis=0).tolist()
-        topology = replace(topology_of(network, replace(prices, alpha=alpha, gap=gap)), eager=eager)
-        rows = []
+        cases = {name: partial(_measured, comm, each, calls, lull) for name, each in plans.items()}
+        samples = _sampled(cases, partial(_prices, comm, beta), until(comm, LEAST, most, seconds))
+        alpha, gap, copying = np.median(samples[PRICES], axis=0).tolist()
+        topology = fitted(links, Model(alpha, gamma=gamma, gap=gap, burst_beta=copying))
+        rows: list[Found] = []
+        prices = f"alpha {1e6 * alpha:.0f} us, gap {1e6 * gap:.0f} us, copying {1e9 * copying:.2f} ns/B"
         for name in names if comm.rank == 0 else ():
             as_packets, as_flows = _simulated(plans[name], nbytes, topology, calls)
-            rows.append(Found(f"{name}, {format_bytes(nbytes)}", as_packets, Spread.of(samples[name]), flows=as_flows))
+            case, measured = f"{name}, {format_bytes(nbytes)}", Spread.of(samples[name])
+            rows.append(Found(case, as_packets, measured, note="" if rows else prices, flows=as_flows))
         sleeping_barrier(comm)
         for each in plans.values():
             each.close()
         return rows
 
     found.sizes(sizes, measure)
+
+
+def _sampled(cases: dict[str, Any], prices: Callable[[], object], numbers: Iterable[int]) -> dict[str, list]:
+    """Samples of cases and of `PRICES`, in rounds. Time goes to those that vary: cores do, and links hardly."""
+    samples: dict[str, list] = defaultdict(list)
+    for number in numbers:
+        for name, one in rounds({**cases, PRICES: prices}, [number]).items():
+            samples[name] += one
+        if not (cases := {name: case for name, case in cases.items() if not _is_precise(samples[name])}):
+            break
+    return samples
+
+
+def _is_precise(seconds: list[float]) -> bool:
+    return len(seconds) >= LEAST and bool(np.ptp(seconds) < PRECISE * len(seconds) * np.median(seconds))
+
+
+def _prices(comm: MPI.Intracomm, beta: float) -> tuple[float, float, float]:
+    """(alpha, gap, burst_beta) at this moment, as a sweep fits them. Collective."""
+    small = fit_latencies(comm)
+    return small.alpha, small.gap or 0.0, fit_burst(comm, small.alpha, beta, FITTED)[1]
 
 
 def _measured(comm: MPI.Intracomm, called: Plan, calls: int, lull: float) -> float:
@@ -83,12 +109,9 @@ def _measured(comm: MPI.Intracomm, called: Plan, calls: int, lull: float) -> flo
 
 def _simulated(called: Plan, nbytes: int, topology: Topology, calls: int) -> list[float]:
     """The same in virtual time, with the programs of all ranks: as packets, and as flows."""
-    schedule, segment = called.schedule, called.segment_nbytes // 4
-    chunk_map = ChunkMap.near_equal(schedule, nbytes // 4)
-    programs = [lower(schedule, rank, chunk_map, segment) for rank in range(schedule.size)]
     networks = Network(topology), Network(replace(topology, window=0))
     with collector_paused():
-        return [play(programs, network, runs=calls).seconds / calls for network in networks]
+        return [play_plan(called.schedule, nbytes, network, calls).seconds / calls for network in networks]
 
 
 if __name__ == "__main__":

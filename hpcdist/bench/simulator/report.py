@@ -32,9 +32,10 @@ EXPLANATION = """\
 Each table has what the simulator says, and beside it what was measured, what a formula or another simulator says, or
 what others have published. An error is the difference over that.
 
-On hosts, the programs of all ranks are played as packets, and once more as flows that share links fairly. Prices were
-fitted on the same hosts: to messages of 48 to 768 KiB before, and of 8 B in each round. A sample is 2 to 20 calls in a
-row, from a barrier on idle links until the last rank is done, on hosts and in virtual time. Medians over rounds.
+On hosts, the programs of all ranks are played as packets, as `hpcdist simulate --cluster` does, and once more as flows
+that share links fairly. Links have their nominal rates, less headers. What hosts take is fitted in each round, to
+messages of 8 B and of 12 to 192 KiB. A sample is 2 to 20 calls in a row, from a barrier on idle links until the last
+rank is done, on hosts and in virtual time. Medians over rounds.
 """
 
 
@@ -270,12 +271,12 @@ command = options.verb(
         show_default=True,
         help="A Python that has SimGrid.",
     ),
-    options.sizes("64KiB,256KiB,1MiB,4MiB,16MiB"),
+    options.sizes("64KiB,256KiB,1MiB,4MiB,16MiB,24MiB"),
     click.option(
         "--algorithms",
         "names",
         type=Listed("names", algorithms.check),
-        default=",".join(algorithms.ALLREDUCE[:-1]),
+        default=",".join(algorithms.ALLREDUCE),
         show_default=True,
         help="On hosts.",
     ),
@@ -289,8 +290,8 @@ command = options.verb(
         help="Hosts as `hpcdist cluster up --lossless` makes them, or with TCP's own buffers and losses.",
     ),
     click.option(
-        "--rounds", "most", type=click.IntRange(3), default=25, show_default=True, help="At most, of each size."
+        "--rounds", "most", type=click.IntRange(3), default=200, show_default=True, help="At most, of each size."
     ),
-    options.seconds(120, "About so long for each number of hosts."),
+    options.seconds(120, "For each size on each number of hosts, at most; but 3 rounds always."),
     options.NAME,
 )
