@@ -26,6 +26,13 @@ WINDOW, LOSSLESS_WINDOW = 4 << 20, 256 << 10
 # took up to 1.4 times as long. Reno fills the link at once; cubic may not be chosen in a namespace.
 CONGESTION_CONTROL = "reno"
 
+LOSSLESS_TCP = {
+    "wmem": f"4096 {LOSSLESS_WINDOW} {LOSSLESS_WINDOW}",
+    "rmem": f"4096 {WINDOW} {WINDOW}",  # one that has still to grow shuts the window
+    "early_retrans": "0",  # tail loss probes take packets for lost that only wait in a queue, hundreds in a call
+    "slow_start_after_idle": "0",
+}
+
 Command = tuple[str, ...]
 
 _RATE = re.compile(r"(\d+(?:\.\d+)?)\s*([kmg]?)bit", re.IGNORECASE)
@@ -259,9 +266,8 @@ def host_commands(plan: Network, host: Host) -> list[Command]:
             ("ip", "link", "set", device, "up"),
         )
     ]
-    control = f"echo {CONGESTION_CONTROL} > /proc/sys/net/ipv4/tcp_congestion_control"
-    if plan.lossless:
-        control += f" && echo 4096 {plan.window} {plan.window} > /proc/sys/net/ipv4/tcp_wmem"
+    settings = {"congestion_control": CONGESTION_CONTROL} | (LOSSLESS_TCP if plan.lossless else {})
+    control = " && ".join(f"echo {value} > /proc/sys/net/ipv4/tcp_{name}" for name, value in settings.items())
     return [("ip", "link", "set", "lo", "up"), *links, ("sh", "-c", control)]
 
 

@@ -7,7 +7,6 @@ at the same time shares the network: fairly, or as `packets` do if the topology 
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -87,8 +86,6 @@ class _Scripts:
     A message is two in a row, for the latency of one can pass while another one's bytes are sent.
     """
 
-    copied = math.inf  # bytes of a message that its ends copy before it leaves and after it has come, at most
-
     def __init__(
         self,
         programs: Sequence[Program | GraphProgram],
@@ -135,8 +132,12 @@ class _Scripts:
             return op.task.seconds
         topology = self.network.topology
         if (op.kind, act) in ((Kind.SEND, Act.START), (Kind.RECV, Act.WAIT)):
-            return topology.at_each_end(min(self._nbytes(program, op), self.copied))
+            return topology.at_each_end(self._copied(self._nbytes(program, op)))
         return topology.reducing * self._nbytes(program, op) * (op.kind is Kind.REDUCE)
+
+    def _copied(self, nbytes: int) -> int:
+        """Bytes of a message that its ends copy before it leaves and after it has come."""
+        return nbytes
 
     def _nbytes(self, program: Program | GraphProgram, op: Operation) -> int:
         itemsize = program.slot_at(op.start).dtype.itemsize if isinstance(program, GraphProgram) else self.itemsize
@@ -227,11 +228,12 @@ class _Scripts:
 class _PacketScripts(_Scripts):
     """The same where tasks of messages only mark moments, between which `packets` travel."""
 
-    copied = packets.PACKET  # the others while it is on its way
-
     def __init__(self, *given: Any) -> None:
         self.moments: list[tuple[int, int, int, int]] = []  # of each message: started, expected, buffered, arrived
         super().__init__(*given)
+
+    def _copied(self, nbytes: int) -> int:
+        return nbytes if nbytes <= self.network.topology.eager else 0  # else they do while it is on its way
 
     def _message(self, pair: tuple[int, int], send: _Offer, receive: _Offer, before: list[int]) -> int:
         (src, dst), ends = pair, (send.this, receive.this)

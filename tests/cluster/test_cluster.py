@@ -375,7 +375,7 @@ def test_lossless_hosts_have_small_windows_and_long_queues_also_when_they_are_he
     hpcdist("kill", "n2", name=own)
     hpcdist("heal", "n2", name=own)
     for host in ("n1", "n2"):
-        asked = "cat /proc/sys/net/ipv4/tcp_wmem; tc -raw qdisc show dev eth0"
+        asked = "cd /proc/sys/net/ipv4; cat tcp_wmem tcp_early_retrans; tc -raw qdisc show dev eth0"
         said = hpcdist("exec", "--host", host, "--", "sh", "-c", asked, name=own).stdout
-        assert said.split()[2] == str(256 << 10)
+        assert said.split()[2:4] == [str(256 << 10), "0"]
         assert "limit 1Gb" in said or "limit 1024Mb" in said

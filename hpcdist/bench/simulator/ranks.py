@@ -34,8 +34,8 @@ from hpcdist.util.sizes import format_bytes
 
 CALLS = 0.25  # seconds of calls in a row, about, ...
 FEWEST, MOST = 2, 20  # ... and so many at least and at most
-LEAST = 3  # rounds
-PRECISE = 0.01  # a case gets a round for each such part of its median by which its samples differ
+LEAST, SOME = 3, 12  # rounds: always, and of short cases, of which three may agree by chance
+PRECISE = 0.025  # relative standard error of a median, at which a case needs no more rounds
 FITTED = 192 << 10  # bytes of the largest message that prices are fitted to: no power of two, as those tested are
 PRICES = "prices"  # a case of each round, for the speed of shared cores drifts within seconds
 
@@ -92,7 +92,9 @@ def _sampled(cases: dict[str, Any], prices: Callable[[], object], numbers: Itera
 
 
 def _is_precise(seconds: list[float]) -> bool:
-    return len(seconds) >= LEAST and bool(np.ptp(seconds) < PRECISE * len(seconds) * np.median(seconds))
+    low, median, high = np.percentile(seconds, [10, 50, 90]).tolist()
+    error = (high - low) / 2 / math.sqrt(len(seconds))  # if they were normal; outliers do not count
+    return len(seconds) >= (SOME if median < CALLS else LEAST) and error < PRECISE * median
 
 
 def _prices(comm: MPI.Intracomm, beta: float) -> tuple[float, float, float]:
