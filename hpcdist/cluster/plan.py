@@ -28,7 +28,7 @@ CONGESTION_CONTROL = "reno"
 
 LOSSLESS_TCP = {
     "wmem": f"4096 {LOSSLESS_WINDOW} {LOSSLESS_WINDOW}",
-    "rmem": f"4096 {WINDOW} {WINDOW}",  # one that has still to grow shuts the window
+    "rmem": f"4096 {WINDOW} {WINDOW}",  # while a small receive buffer is still growing, the window closes
     "early_retrans": "0",  # tail loss probes take packets for lost that only wait in a queue, hundreds in a call
     "slow_start_after_idle": "0",
 }

@@ -6,8 +6,8 @@ No packet is lost.
 
 A message above the eager limit goes by rendezvous, as Open MPI's does over TCP: a request, the receiver's answer, the
 data, and a note that they are complete. A connection takes one message after the other, so each of these waits behind
-the whole messages that were handed to it before: two ranks that send to each other often take turns. MPI has
-no progress thread, so a rank notices them only while it waits.
+the whole messages that were handed to it before: two ranks that send to each other often take turns. Without a progress
+thread, a rank notices a request or an answer only while it waits.
 
 D. Bertsekas, R. Gallager, "Data Networks", 1992, chapter 6: window flow control.
 """
