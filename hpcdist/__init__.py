@@ -12,6 +12,11 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
+from hpcdist.compat import importer as _importer
+
+# Before all other imports: the hook adds the old names to a module while it is loaded.
+_importer.install()
+
 from hpcdist import algorithms
 from hpcdist._version import __version__
 from hpcdist.algorithms import register

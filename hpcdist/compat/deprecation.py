@@ -1,0 +1,59 @@
+"""Deprecation warnings, and aliases for renamed class members."""
+
+from __future__ import annotations
+
+import os
+import sys
+import warnings
+from typing import Any
+
+_FOLDER = os.path.dirname(__file__)
+
+
+class HpcdistDeprecationWarning(DeprecationWarning):
+    """A name, flag or value from an earlier release was used. The command line shows these warnings by default."""
+
+
+def warn_deprecated(old: str, new: str, *, callers: int = 0) -> None:
+    """Warn that `old` is deprecated and that `new` replaces it.
+
+    The warning points at the first frame outside this package, because Python shows a `DeprecationWarning` only if it
+    points at the user's script.
+
+    Args:
+        old: The deprecated name, as the user wrote it.
+        new: The replacement.
+        callers: Number of further frames to skip, 1 when the calling function is itself the deprecated alias.
+    """
+    level, frame = 1, sys._getframe()
+    while frame.f_back and (frame.f_code.co_filename.startswith(_FOLDER) or _is_import_frame(frame.f_code.co_filename)):
+        level += not _is_import_frame(frame.f_code.co_filename)  # `warnings` skips the import system by itself
+        frame = frame.f_back
+    warnings.warn(f"{old} is deprecated; use {new}", HpcdistDeprecationWarning, stacklevel=level + callers)
+
+
+def _is_import_frame(filename: str) -> bool:
+    return "importlib" in filename and "_bootstrap" in filename
+
+
+class Renamed:
+    """Class attribute that forwards the old name of a method or attribute to its new name.
+
+    Example:
+        class Client:
+            def new_client(self): ...
+
+            another = Renamed("new_client")
+    """
+
+    def __init__(self, new: str) -> None:
+        self._new = new
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._names = f"{owner.__name__}.{name}", f"{owner.__name__}.{self._new}"
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        if instance is None:  # no warning, so that `inspect` and `help` can list the class
+            return getattr(owner, self._new, self)
+        warn_deprecated(*self._names)
+        return getattr(instance, self._new)
