@@ -42,7 +42,7 @@ if TYPE_CHECKING:
         release,
     )
     from hpcdist.collectives.graphs import GraphPlan, plan_graph, reshard
-    from hpcdist.faults.replicated import Replicated
+    from hpcdist.faults.replication.replicated import Replicated
     from hpcdist.faults.resilient import Resilient
 
 _NEED_MPI = {
@@ -57,7 +57,7 @@ _NEED_MPI = {
     "reduce": "collectives.calls",
     "reduce_scatter": "collectives.calls",
     "release": "collectives.calls",
-    "Replicated": "faults.replicated",
+    "Replicated": "faults.replication.replicated",
     "Resilient": "faults.resilient",
     "GraphPlan": "collectives.graphs",
     "plan_graph": "collectives.graphs",

@@ -11,15 +11,15 @@ from functools import partial
 
 import numpy as np
 
-from hpcdist.asynchrony.crew import Crew
 from hpcdist.asynchrony.decisions import Judge
+from hpcdist.asynchrony.fragment import Learnt
 from hpcdist.asynchrony.log import Record, Replay
 from hpcdist.asynchrony.messages import Line, Snapshot
-from hpcdist.asynchrony.part import Learnt
 from hpcdist.asynchrony.presets import GRADIENTS, rules_of
 from hpcdist.asynchrony.server import Server
 from hpcdist.asynchrony.shard import PARAMETERS, Shard
 from hpcdist.asynchrony.worker import Worker
+from hpcdist.asynchrony.worker_pool import Crew
 from hpcdist.data.sampler import part
 from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.layers import layers_of

@@ -13,7 +13,7 @@ FUNCTIONS = {
     "executor.table_loops": ("advance",),
     "kernels.half_loops": ("float16", "bfloat16"),
     "kernels.level_loops": ("pack", "unpack", "largest", "to_levels", "from_levels", "to_signs", "from_signs"),
-    "kernels.room_loops": ("enter", "leave"),
+    "kernels.widen_loops": ("enter", "leave"),
     "kernels.row_loops": ("spread", "float32", "float64"),
     "kernels.copy_loops": ("copy", "stream"),
     "transport.barrier_loops": ("begin", "is_over"),

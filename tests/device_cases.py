@@ -14,7 +14,7 @@ from matrix import WHOLE
 import hpcdist
 from hpcdist import algorithms
 from hpcdist.collectives.decide import SEGMENTS
-from hpcdist.device import awareness, paths
+from hpcdist.device import cuda_aware, paths
 from hpcdist.device.paths import AUTO, AWARE, PEER, STAGED
 from hpcdist.errors import AgreedError
 from hpcdist.kernels.reduce import DTYPES, OPS
@@ -34,7 +34,7 @@ def auto(monkeypatch, memory):
 @pytest.fixture
 def unknown(monkeypatch, tmp_path):
     """Nothing is known of MPI."""
-    monkeypatch.delenv(awareness.ENVIRONMENT)
+    monkeypatch.delenv(cuda_aware.ENVIRONMENT)
     monkeypatch.setenv("XDG_CACHE_HOME", COMM.bcast(str(tmp_path)))
 
 
@@ -131,9 +131,9 @@ def test_aware_is_refused_where_it_is_not_known_that_mpi_takes_device_memory(com
     assert_same_error(lambda: hpcdist.plan(comm, buffer, path=AWARE), "it is not known that", "hpcdist doctor")
     monkeypatch.setenv(paths.ENVIRONMENT, AWARE)
     assert_same_error(lambda: hpcdist.allreduce(comm, buffer), "it is not known that", "hpcdist doctor")
-    monkeypatch.setenv(awareness.ENVIRONMENT, "0")
+    monkeypatch.setenv(cuda_aware.ENVIRONMENT, "0")
     assert_same_error(lambda: hpcdist.plan(comm, buffer, path=AWARE), "HPCDIST_CUDA_AWARE=0")
-    monkeypatch.setenv(awareness.ENVIRONMENT, "yes")
+    monkeypatch.setenv(cuda_aware.ENVIRONMENT, "yes")
     assert_same_error(lambda: hpcdist.plan(comm, buffer), "HPCDIST_CUDA_AWARE must be 0 or 1, not 'yes'")
 
 
@@ -143,7 +143,7 @@ def test_a_verdict_of_the_doctor_is_believed(comm, memory, unknown):
         pytest.skip("this MPI cannot be handed device memory")
     COMM.Barrier()
     if RANK == 0:
-        awareness.remember(next(iter(libraries()), ""), os.environ, True)
+        cuda_aware.remember(next(iter(libraries()), ""), os.environ, True)
     COMM.Barrier()
     plan = reduced(comm, memory, memory.zeros(1000, "int64"), path=AWARE)
     assert plan.path == AWARE

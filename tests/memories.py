@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from hpcdist.device import awareness, paths
+from hpcdist.device import cuda_aware, paths
 
 
 class HostMemory:
@@ -49,5 +49,5 @@ class DeviceMemory(HostMemory):
 def on_path(accelerator, path, pooled, monkeypatch):
     """Memory of a device, by one path for all calls of a test."""
     monkeypatch.setenv(paths.ENVIRONMENT, path)
-    monkeypatch.setenv(awareness.ENVIRONMENT, str(int(path == paths.AWARE)))
+    monkeypatch.setenv(cuda_aware.ENVIRONMENT, str(int(path == paths.AWARE)))
     return DeviceMemory(accelerator, path, pooled)

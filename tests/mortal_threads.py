@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from hpcdist import algorithms
 from hpcdist.executor.bind import BoundProgram
-from hpcdist.faults.outlive import Group
+from hpcdist.faults.retry import Group
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.lower import lower
 from hpcdist.transport.threads import ThreadTransport, ThreadWorld

@@ -8,8 +8,8 @@ from collections import defaultdict, deque
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
-from hpcdist.faults.replica import Replica
-from hpcdist.faults.replicated_program import ReplicatedProgram
+from hpcdist.faults.replication.program import ReplicatedProgram
+from hpcdist.faults.replication.replica import Replica
 from hpcdist.transport.threads import ThreadMessengers
 
 PATIENCE = 200_000  # turns

@@ -22,8 +22,8 @@ from pathlib import Path
 import psutil
 
 from hpcdist.asynchrony.presets import PRESETS
-from hpcdist.faults.command import launched
-from hpcdist.faults.strike import ranks_of
+from hpcdist.faults.injection.command import launched
+from hpcdist.faults.injection.injector import ranks_of
 
 TRAIN = [sys.executable, "-m", "hpcdist", "train"]
 LIMIT = 240  # seconds in which all must have ended

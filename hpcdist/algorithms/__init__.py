@@ -12,11 +12,11 @@ from dataclasses import replace
 
 from hpcdist.algorithms import binary_blocks as _binary_blocks
 from hpcdist.algorithms import circulant as _circulant
+from hpcdist.algorithms import custom as _own
 from hpcdist.algorithms import direct as _direct
 from hpcdist.algorithms import double_binary_trees as _double_binary_trees
 from hpcdist.algorithms import halving_doubling as _halving_doubling
 from hpcdist.algorithms import hierarchical as _hierarchical
-from hpcdist.algorithms import own as _own
 from hpcdist.algorithms import pairwise as _pairwise
 from hpcdist.algorithms import recursive_doubling as _recursive_doubling
 from hpcdist.algorithms import ring as _ring

@@ -6,9 +6,9 @@ import time
 
 import numpy as np
 
-from hpcdist.asynchrony.part import Learnt
+from hpcdist.asynchrony.fragment import Learnt
 from hpcdist.asynchrony.samples import Samples
-from hpcdist.data.ahead import AtHand
+from hpcdist.data.prefetch import AtHand
 from hpcdist.models.model import Model
 from hpcdist.optim.optimizer import Optimizer
 from hpcdist.optim.policy import Policy

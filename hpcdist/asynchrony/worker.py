@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
+from hpcdist.asynchrony.fragment import Learnt, Part
 from hpcdist.asynchrony.log import Record
 from hpcdist.asynchrony.messages import Answer, Complete, Took, Update
-from hpcdist.asynchrony.part import Learnt, Part
 from hpcdist.asynchrony.presets import GRADIENTS, Rules
 from hpcdist.asynchrony.server import Send
 from hpcdist.asynchrony.wire import Floats, Wire

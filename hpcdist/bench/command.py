@@ -4,15 +4,21 @@ from __future__ import annotations
 
 import click
 
-from hpcdist.util.verbs import Verbs
+from hpcdist.util.lazy_group import Verbs
 
 VERBS = {
-    "node": ("hpcdist.bench.node:command", "All-reduces on ranks of this machine, beside MPI libraries and Gloo."),
-    "network": ("hpcdist.bench.network:command", "The same on virtual hosts: shares of their links' rate."),
-    "algorithms": ("hpcdist.bench.algorithms:command", "Each algorithm beside the library's own, here or on hosts."),
-    "halves": ("hpcdist.bench.halves:command", "Half types beside float32."),
-    "addresses": ("hpcdist.bench.addresses:command", "Buffers at each address within a page."),
-    "commits": ("hpcdist.bench.commits:command", "Two commits of this package in turn."),
+    "node": (
+        "hpcdist.bench.allreduce.node:command",
+        "All-reduces on ranks of this machine, beside MPI libraries and Gloo.",
+    ),
+    "network": ("hpcdist.bench.allreduce.network:command", "The same on virtual hosts: shares of their links' rate."),
+    "algorithms": (
+        "hpcdist.bench.allreduce.algorithms:command",
+        "Each algorithm beside the library's own, here or on hosts.",
+    ),
+    "halves": ("hpcdist.bench.allreduce.half_precision:command", "Half types beside float32."),
+    "addresses": ("hpcdist.bench.allreduce.addresses:command", "Buffers at each address within a page."),
+    "commits": ("hpcdist.bench.allreduce.commits:command", "Two commits of this package in turn."),
     "overlap": (
         "hpcdist.bench.overlap.report:command",
         "How much of an all-reduce is hidden behind its caller's work.",
@@ -47,8 +53,8 @@ VERBS = {
     "replicas": ("hpcdist.bench.replicas.report:command", "Sums that outlive ranks, beside those that do not."),
     "controller": ("hpcdist.bench.controller.report:command", "One client that commands hosts, beside others."),
     "overhead": ("hpcdist.bench.overhead.report:command", "What checkpoints cost a training run."),
-    "all": ("hpcdist.bench.every:all_", "Those beside libraries, but for commits, with their defaults."),
-    "table": ("hpcdist.bench.every:table", "Write texts and figures anew from the numbers that there are."),
+    "all": ("hpcdist.bench.all_reports:all_", "Those beside libraries, but for commits, with their defaults."),
+    "table": ("hpcdist.bench.all_reports:table", "Write texts and figures anew from the numbers that there are."),
 }
 
 

@@ -15,8 +15,8 @@ from typing import Any
 import click
 import numpy as np
 
-from hpcdist.bench import options, page, saved
-from hpcdist.bench.draft import Draft, Kind
+from hpcdist.bench.harness import options, page, saved
+from hpcdist.bench.harness.draft import Draft, Kind
 from hpcdist.kernels.average import average
 from hpcdist.kernels.bucket import Bucket
 from hpcdist.kernels.combine import combine

@@ -32,7 +32,7 @@ from hpcdist.checkpoint import hdf5, layout, part
 from hpcdist.checkpoint.hdf5 import ALIGNMENT, Layout
 from hpcdist.checkpoint.layout import row_nbytes, rows_of, shapes_of
 from hpcdist.checkpoint.part import Part
-from hpcdist.checkpoint.shares import Share, shares
+from hpcdist.checkpoint.partition import Share, shares
 from hpcdist.errors import AgreedError
 from hpcdist.mpi.collective_errors import on_all, on_root
 from hpcdist.mpi.library import libraries

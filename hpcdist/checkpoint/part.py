@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 
 from hpcdist.checkpoint import hdf5, layout
 from hpcdist.checkpoint.hdf5 import Block
+from hpcdist.checkpoint.incremental import Heads, Kept, Pieces, Previous, head, keep_unchanged, maybe_unchanged
 from hpcdist.checkpoint.layout import (
     STATE,
     Entry,
@@ -30,8 +31,7 @@ from hpcdist.checkpoint.layout import (
     rows_of,
     shard_name,
 )
-from hpcdist.checkpoint.shares import Share
-from hpcdist.checkpoint.unchanged import Heads, Kept, Pieces, Previous, head, keep_unchanged, maybe_unchanged
+from hpcdist.checkpoint.partition import Share
 from hpcdist.util.atomic_files import opened
 
 READ_BACK = 4 << 20  # bytes read back by one call

@@ -21,10 +21,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.checkpoint.fence import Fence, FencedOut
+from hpcdist.checkpoint.incremental import Previous
 from hpcdist.checkpoint.layout import STATE, Shapes
 from hpcdist.checkpoint.part import Part, assemble, write_index, write_part
-from hpcdist.checkpoint.shares import Share, Writer
-from hpcdist.checkpoint.unchanged import Previous
+from hpcdist.checkpoint.partition import Share, Writer
 from hpcdist.checkpoint.writer import commit, prune
 from hpcdist.util import typed_json
 from hpcdist.util.atomic_files import write_text

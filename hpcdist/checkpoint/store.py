@@ -19,12 +19,12 @@ from numpy.typing import NDArray
 from hpcdist.checkpoint.collective import shares_of, unavailable, write_collective
 from hpcdist.checkpoint.fence import Fence
 from hpcdist.checkpoint.host import Snapshot, in_host
+from hpcdist.checkpoint.incremental import Previous
 from hpcdist.checkpoint.layout import COMPRESSIONS, LAYOUTS, STATE, Shapes, shapes_of
+from hpcdist.checkpoint.partition import PER_NODE, Writer, own_rows, spread, writers_of
 from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, check, look, newest
 from hpcdist.checkpoint.restoring import restore
 from hpcdist.checkpoint.saving import Order, Saving, conclude
-from hpcdist.checkpoint.shares import PER_NODE, Writer, own_rows, spread, writers_of
-from hpcdist.checkpoint.unchanged import Previous
 from hpcdist.checkpoint.writer import begin, claim, set_aside
 from hpcdist.device import accelerator_of
 from hpcdist.errors import AgreedError

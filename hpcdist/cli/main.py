@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from hpcdist._version import __version__
-from hpcdist.util.verbs import Verbs
+from hpcdist.util.lazy_group import Verbs
 
 # verb -> (where its click command lives, one line for the overview, which must not cost an import of MPI)
 VERBS = {
@@ -39,7 +39,10 @@ VERBS = {
         "Let one program command many islands, which are jobs that come and go.",
     ),
     "bench": ("hpcdist.bench.command:bench", "Measure what hpcdist does beside what others do, as reports of ratios."),
-    "faults": ("hpcdist.faults.command:faults", "Kill ranks of an all-reduce, and see what becomes of the others."),
+    "faults": (
+        "hpcdist.faults.injection.command:faults",
+        "Kill ranks of an all-reduce, and see what becomes of the others.",
+    ),
     "doctor": ("hpcdist.doctor.command:doctor", "Look at a job's set-up and say what is wrong with it."),
     "cluster": ("hpcdist.cluster.command:cluster", "Virtual hosts on this machine, behind links of a chosen rate."),
 }

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from hpcdist import algorithms
 from hpcdist.collectives.signature import Signature, compare
-from hpcdist.device import Accelerator, accelerator_of, awareness, paths
+from hpcdist.device import Accelerator, accelerator_of, cuda_aware, paths
 from hpcdist.device.paths import AUTO, PEER
 from hpcdist.errors import ArgumentError
 from hpcdist.executor.intranode.in_place import agree_on_compiled, compiled_here
@@ -78,7 +78,7 @@ class _Told:
     places: Places | None = None
     no_memory: str | None = None
     unshareable: str | None = None
-    aware: awareness.Awareness | None = None
+    aware: cuda_aware.Awareness | None = None
     table: Selection | None = None
     no_table: str | None = None
     dropped: frozenset[int] = frozenset()
@@ -210,11 +210,11 @@ def _not_bounced(transport: MpiTransport, answers: Sequence[_Told], topology: Se
 # --- device memory ---
 
 
-def _awareness(transport: MpiTransport) -> awareness.Awareness | None:
+def _awareness(transport: MpiTransport) -> cuda_aware.Awareness | None:
     """What is known on this node; its first rank looks, since it may have to read a file. Raises: ValueError."""
     if transport.node.rank:
         return None
-    return awareness.known(next(iter(libraries()), ""), os.environ)
+    return cuda_aware.known(next(iter(libraries()), ""), os.environ)
 
 
 def _of_device(
@@ -225,7 +225,7 @@ def _of_device(
     unshareable, unopened = who_says([each.unshareable for each in answers]) or None, None
     if nodes == 1 and not unshareable and answers[0].signature.path in (AUTO, PEER):
         unopened = _try_to_open(transport, device, [buffer] if out is None else [out, buffer])
-    aware = awareness.least(each.aware for each in answers if each.aware)
+    aware = cuda_aware.least(each.aware for each in answers if each.aware)
     return paths.Facts(nodes, unshareable, unopened, aware.aware, aware.source)
 
 

@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from hpcdist.controller.collectives import allreduce
 from hpcdist.controller.pipelines import Pipeline, Stage
-from hpcdist.controller.sums import allreduce
 from hpcdist.controller.trace import sharded
 from hpcdist.util.lazy import lazy
 

@@ -12,7 +12,7 @@ import click
 
 from hpcdist.controller.attach import ATTACHED, DRAIN, OPENED, STATUS, reach
 from hpcdist.errors import LaunchError
-from hpcdist.util.verbs import CONTEXT
+from hpcdist.util.lazy_group import CONTEXT
 
 FILE = click.option(
     "--file",

@@ -19,16 +19,16 @@ from numpy.typing import NDArray
 from hpcdist.controller.members import Members
 from hpcdist.controller.memory import Bytes, Ledger, Reservation
 from hpcdist.controller.messages import BITS, MOST, PASSED, SLOT, Kind, Links, words
-from hpcdist.controller.orders import Orders
 from hpcdist.controller.runs import Failure, Held, Kept, Line, Registered, Run
 from hpcdist.controller.scheduler import Account
+from hpcdist.controller.slot_queue import Orders
 from hpcdist.controller.trace import Program
 from hpcdist.errors import ArgumentError
 from hpcdist.graph.graph import Compute
 from hpcdist.simulate.timeline import COMPUTES, Event
 from hpcdist.transport.keyed import Key
 from hpcdist.util import watchdog
-from hpcdist.util.patience import Patience
+from hpcdist.util.backoff import Patience
 
 UNHEARD = 16  # programs that are started before the controller looks for messages
 LOOK = 5e-4  # seconds between two looks at messages, at most, ...

@@ -14,10 +14,10 @@ from typing import Any
 
 from mpi4py import MPI
 
+from hpcdist.controller.host_program import Part, Run, Shard, Turn
 from hpcdist.controller.messages import BITS, CONTROLLER, FETCHED, HEAD, PASSED, SLOT, Kind, Links, numbers
-from hpcdist.controller.part import Part, Run, Shard, Turn
 from hpcdist.mpi.failures import is_failure
-from hpcdist.util.patience import Patience
+from hpcdist.util.backoff import Patience
 from hpcdist.util.watchdog import WATCHDOG
 
 QUIET = 5e-4  # seconds for which a host goes on with what it has, without a word and without looking for messages

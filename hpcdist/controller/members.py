@@ -13,9 +13,9 @@ from typing import Any, Protocol
 from weakref import ref
 
 from hpcdist.controller.messages import SLOT, Kind, Links
-from hpcdist.controller.orders import Orders
 from hpcdist.controller.resources import Resources
 from hpcdist.controller.runs import NO_NODE, Failure, Held, Kept, Registered, Run
+from hpcdist.controller.slot_queue import Orders
 from hpcdist.errors import ArgumentError, HostError
 from hpcdist.util.listener import Contact
 

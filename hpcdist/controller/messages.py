@@ -18,7 +18,7 @@ from hpcdist.transport.keyed import KeyedTransport
 from hpcdist.transport.mailbox import Mailbox, packed
 from hpcdist.transport.mpi import transport_of
 from hpcdist.transport.tcp import JointTransport, TcpTransport
-from hpcdist.util.patience import wait_until
+from hpcdist.util.backoff import wait_until
 
 BITS = 12  # of an array's place among the results of its run, and of how many a word stands for
 MOST = (1 << BITS) - 1

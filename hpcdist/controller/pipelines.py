@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from hpcdist.controller.collectives import add, allreduce
 from hpcdist.controller.resources import Slice
-from hpcdist.controller.sums import add, allreduce
 from hpcdist.controller.trace import Sharded, leaves
 from hpcdist.errors import ArgumentError
 from hpcdist.parallel.pipeline import schedules
 from hpcdist.parallel.pipeline.order import BACKWARD, FORWARD, INPUT, WEIGHT, Order
-from hpcdist.parallel.pipeline.play import play
+from hpcdist.parallel.pipeline.simulation import play
 
 
 class Stage(NamedTuple):

@@ -16,15 +16,15 @@ from typing import TypeVar
 
 from mpi4py import MPI
 
+from hpcdist.controller.admin_server import Desk
 from hpcdist.controller.attach import ATTACHED, JOIN, LEAVE, OPENED, Address, announced, reach
 from hpcdist.controller.client import Client
-from hpcdist.controller.desk import Desk
 from hpcdist.controller.dispatch import Dispatcher
 from hpcdist.controller.host import Host
 from hpcdist.controller.messages import CONTROLLER, Kind, Links
-from hpcdist.controller.orders import Orders
 from hpcdist.controller.resources import Resources
 from hpcdist.controller.scheduler import GangScheduler
+from hpcdist.controller.slot_queue import Orders
 from hpcdist.errors import ArgumentError, LaunchError
 from hpcdist.mpi.collective_errors import agree_on
 from hpcdist.mpi.world import world

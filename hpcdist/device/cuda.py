@@ -15,7 +15,7 @@ from numpy.typing import DTypeLike, NDArray
 
 from hpcdist.device import driver as cuda_driver
 from hpcdist.device.accelerator import DeviceArray, Share
-from hpcdist.device.opened import Foreign, Mapping, Opened, token
+from hpcdist.device.ipc_handles import Foreign, Mapping, Opened, token
 from hpcdist.kernels.average import average, join, split
 from hpcdist.kernels.combine import combine_at
 from hpcdist.kernels.device import CUDA, Device, cupy_with_gpu, element

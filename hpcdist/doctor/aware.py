@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 from mpi4py import MPI
 
-from hpcdist.device import awareness, driver
+from hpcdist.device import cuda_aware, driver
 from hpcdist.doctor.finding import FAIL, OK, SKIP, WARN, Finding
 from hpcdist.doctor.job import Job
 from hpcdist.mpi.library import libraries, query
@@ -51,13 +51,13 @@ def try_it() -> Verdict | None:
     if importlib.util.find_spec("cupy") is None:
         return None
     path = next(iter(libraries()), "")
-    known = awareness.verdict(path, os.environ)
+    known = cuda_aware.verdict(path, os.environ)
     if known is not None:
         return Verdict(known, "cached")
     verdict = run(DEVICE)
     if verdict.aware is not None:
         with suppress(OSError):  # then the next run probes again
-            awareness.remember(path, os.environ, verdict.aware)
+            cuda_aware.remember(path, os.environ, verdict.aware)
     return verdict
 
 

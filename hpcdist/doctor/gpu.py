@@ -7,7 +7,7 @@ import os
 import re
 from collections.abc import Mapping, Sequence
 
-from hpcdist.device import awareness, driver, paths
+from hpcdist.device import cuda_aware, driver, paths
 from hpcdist.device.driver import Devices
 from hpcdist.doctor import aware
 from hpcdist.doctor.finding import FAIL, OK, SKIP, WARN, Finding, listing, plural
@@ -136,9 +136,9 @@ def facts_of(job: Job, allocator: Finding, peers: Finding) -> paths.Facts:
     library = next(iter(libraries()), "")
     known = job.ask(
         "read what is known of MPI and device memory",
-        lambda: awareness.known(library, os.environ) if job.is_head else None,
+        lambda: cuda_aware.known(library, os.environ) if job.is_head else None,
     )
-    here = awareness.least(filter(None, known))
+    here = cuda_aware.least(filter(None, known))
     unshareable, unopened = (
         None if finding.level == OK else f"{finding.name}: {finding.found}" for finding in (allocator, peers)
     )

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from hpcdist.doctor.finding import FAIL, OK, SKIP, WARN, Finding, listing, plural
 from hpcdist.doctor.job import Job
-from hpcdist.mpi import leftovers
+from hpcdist.mpi import shm_cleanup
 from hpcdist.util.cgroups import available_memory
 from hpcdist.util.sizes import format_bytes
 
@@ -48,7 +48,7 @@ def look() -> Room:
     devices = tuple(sorted(os.listdir(INFINIBAND))) if INFINIBAND.is_dir() else ()
     soft, _ = resource.getrlimit(resource.RLIMIT_MEMLOCK)
     lockable = None if soft == resource.RLIM_INFINITY else soft
-    return Room(shm, available_memory(), devices, lockable, leftovers.killed())
+    return Room(shm, available_memory(), devices, lockable, shm_cleanup.killed())
 
 
 def judge_memory(hosts: Mapping[str, Room]) -> Finding:

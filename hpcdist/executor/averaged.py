@@ -52,7 +52,7 @@ def _nothing() -> None:
 
 def _way(room: NDArray, buffer: NDArray, out: NDArray, size: int) -> Way:
     """By compiled loops if there are any, and the arrays are for them."""
-    enter, leave = (compiled_function("kernels.room_loops", name) for name in ("enter", "leave"))
+    enter, leave = (compiled_function("kernels.widen_loops", name) for name in ("enter", "leave"))
     if not (enter and leave and buffer.flags.aligned and out.flags.aligned):
         return _way_in_numpy(room, buffer, out, size)
     kind, at, count = ROOMY.index(buffer.dtype.name), address_of(room), buffer.size

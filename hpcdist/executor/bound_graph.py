@@ -22,7 +22,7 @@ from hpcdist.schedule.program import Kind, Memory, Operation
 from hpcdist.simulate.timeline import Event, event_of
 from hpcdist.transport import Request
 from hpcdist.transport.keyed import CountedRequest, Key, KeyedReceive, KeyedTransport
-from hpcdist.util.patience import wait_until
+from hpcdist.util.backoff import wait_until
 
 
 class BoundGraph(Bound):

@@ -13,10 +13,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from hpcdist.faults.keeper import Alive, Dead, Hopeless, Keeper
 from hpcdist.faults.quorum import Quorum, Rules
+from hpcdist.faults.quorum_server import Alive, Dead, Hopeless, Keeper
 from hpcdist.faults.raft.messages import Message
-from hpcdist.mpi import stand_in
+from hpcdist.mpi import supervisor
 from hpcdist.util.interfaces import addresses
 
 Address = tuple[str, int]
@@ -131,9 +131,9 @@ class Membership:
 
     def _leave_will(self) -> None:
         """If this rank is killed, its stand-in tells the keepers."""
-        if stand_in.has_stand_in():
+        if supervisor.has_stand_in():
             addresses = [address for keeper in self._keepers for address in self._addresses[keeper]]
-            stand_in.leave(self._packed(Dead(self.rank)), addresses)
+            supervisor.leave(self._packed(Dead(self.rank)), addresses)
 
     def _say_alive(self) -> None:
         for keeper in self._keepers:

@@ -25,8 +25,8 @@ from hpcdist.collectives.plan import Collective, Plan
 from hpcdist.collectives.signature import problem_of, signature_of
 from hpcdist.errors import ArgumentError
 from hpcdist.faults.membership import join
-from hpcdist.faults.outlive import Group
 from hpcdist.faults.quorum import Quorum, Rules
+from hpcdist.faults.retry import Group
 from hpcdist.mpi.collective_errors import on_root
 from hpcdist.mpi.failures import survives
 from hpcdist.mpi.world import numbered
@@ -34,7 +34,7 @@ from hpcdist.transport import Request
 from hpcdist.transport.mpi import MpiTransport, transport_of
 from hpcdist.tuning.auto import loaded
 from hpcdist.util import watchdog
-from hpcdist.util.patience import wait_until
+from hpcdist.util.backoff import wait_until
 
 RULES = Rules(join=float("inf"), closed=True)
 BOUND = 4096  # plans that are bound between two losses, at most

@@ -16,10 +16,10 @@ from numpy.typing import NDArray
 
 from hpcdist.collectives import calls
 from hpcdist.errors import ArgumentError
-from hpcdist.faults.outlive import Group
 from hpcdist.faults.quorum_group import QuorumGroup
+from hpcdist.faults.retry import Group
 from hpcdist.mpi.failures import has_lost, is_failure, revoke, survives
-from hpcdist.mpi.stand_in import has_stand_in
+from hpcdist.mpi.supervisor import has_stand_in
 
 
 class Resilient(Group):

@@ -11,7 +11,7 @@ from itertools import accumulate, pairwise
 import numpy as np
 
 from hpcdist.collectives.plan import Plan
-from hpcdist.gradients.sums import Floats, Sum, Task
+from hpcdist.gradients.bucket_reducers import Floats, Sum, Task
 
 
 class LowRank(Sum):

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from hpcdist.codecs import CODECS, codec_of
 
 if TYPE_CHECKING:
-    from hpcdist.gradients.sums import Sum, Task
+    from hpcdist.gradients.bucket_reducers import Sum, Task
 
 DEEP, MAJORITY, LOW_RANK = "dgc", "signsgd", "powersgd"
 METHODS = (*(name for name in CODECS if name != "votes"), DEEP, MAJORITY, LOW_RANK)
@@ -62,21 +62,24 @@ def method_of(name: str, warmup: int = 0, clip: float = 0.0) -> Callable[[Task],
             more of the numbers.
         clip: Largest norm of the gradient, for `dgc`, which sees to it; 0 for any.
     """
-    from hpcdist.gradients import low_rank, sums  # MPI starts with them, and settings are checked without
+    from hpcdist.gradients import (
+        bucket_reducers,  # MPI starts with them, and settings are checked without
+        low_rank,
+    )
 
     family, _, given = name.partition(":")
     if not name:
-        return sums.whole
+        return bucket_reducers.whole
     if family == DEEP:
-        return partial(sums.DeepCompression, part=float(given or PART), warmup=warmup, clip=clip)
+        return partial(bucket_reducers.DeepCompression, part=float(given or PART), warmup=warmup, clip=clip)
 
     def late(task: Task) -> Sum:
         if family == MAJORITY:
-            made: Sum = sums.Majority(task)
+            made: Sum = bucket_reducers.Majority(task)
         elif family == LOW_RANK:
             made = low_rank.LowRank(task, int(given or RANK))
         else:
-            made = sums.Coded(task, name)
+            made = bucket_reducers.Coded(task, name)
         made.plain = 2 * warmup
         return made
 

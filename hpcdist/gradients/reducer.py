@@ -23,11 +23,11 @@ from numpy.typing import NDArray
 from hpcdist.collectives import calls
 from hpcdist.collectives.plan import Plan
 from hpcdist.executor.progress_thread import AUTO, Helped
+from hpcdist.gradients.bucket_reducers import Sum, Task, whole
 from hpcdist.gradients.buckets import Bucket
-from hpcdist.gradients.sums import Sum, Task, whole
 from hpcdist.optim.layers import Layer
 from hpcdist.util import watchdog
-from hpcdist.util.patience import wait_until
+from hpcdist.util.backoff import wait_until
 
 Watch = Callable[[Plan, bool], object]  # called with a plan, and whether it ends
 FAILED = 0.05  # seconds after which a caller sees that the progress thread has ended a run with an error

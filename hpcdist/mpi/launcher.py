@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 import click
 
-from hpcdist.mpi import leftovers, stand_in
+from hpcdist.mpi import shm_cleanup, supervisor
 from hpcdist.util.display import TERMINAL
 
 # What a launcher sets for the ranks it starts. SLURM_PROCID is not among them: a batch script has it, too.
@@ -111,7 +111,7 @@ def launch(
         options = [*SURVIVE, *options]
     elif survive:
         options = ["-disable-auto-cleanup", *options]
-        command = [sys.executable, stand_in.__file__, *command]
+        command = [sys.executable, supervisor.__file__, *command]
     return [launcher.path, *options, "-n", str(ranks), *command], variables
 
 
@@ -150,10 +150,10 @@ OPTIONS: dict[str, Callable[[bool, bool], tuple[list[str], dict[str, str]]]] = {
 @cache
 def own_memory(launcher: Launcher) -> dict[str, str]:
     """Variables that keep the shared memory of this process's jobs apart from all others': see `leftovers`."""
-    if launcher.maker != "Open MPI" or not leftovers.SHM.is_dir():
+    if launcher.maker != "Open MPI" or not shm_cleanup.SHM.is_dir():
         return {}
-    leftovers.remove()
-    folder = str(leftovers.own_folder())
+    shm_cleanup.remove()
+    folder = str(shm_cleanup.own_folder())
     return {f"OMPI_MCA_{part}_backing_directory": folder for part in ("btl_sm", "osc_sm")}
 
 

@@ -17,7 +17,7 @@ from mpi4py import MPI
 
 from hpcdist._version import __version__
 from hpcdist.device import Accelerator
-from hpcdist.device.awareness import driver_version
+from hpcdist.device.cuda_aware import driver_version
 from hpcdist.device.kinds import Device
 from hpcdist.errors import AgreedError
 from hpcdist.mpi.collective_errors import on_all

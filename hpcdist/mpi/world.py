@@ -19,7 +19,7 @@ from hpcdist.errors import AgreedError, LaunchError
 from hpcdist.mpi.collective_errors import agree_on
 from hpcdist.mpi.failures import follow, survives
 from hpcdist.mpi.launcher import started
-from hpcdist.mpi.stand_in import has_stand_in
+from hpcdist.mpi.supervisor import has_stand_in
 
 ALLOW = "HPCDIST_ALLOW_SINGLETON"
 PAUSE = 0.001  # seconds between two looks whether others have come

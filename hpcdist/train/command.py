@@ -55,8 +55,9 @@ def _train(
     file: Path | None, explain: bool, dry_run: bool, stop: StopRequest, flags: dict[str, Any], comm: MPI.Intracomm
 ) -> Ending:
     from hpcdist.mpi.collective_errors import agree_on, on_root
-    from hpcdist.train import asynchronous, loop  # here, as they start MPI, which --help must not need
-    from hpcdist.train.beginning import preset_of
+    from hpcdist.train import loop
+    from hpcdist.train.asynchronous import driver  # here, as they start MPI, which --help must not need
+    from hpcdist.train.asynchronous.startup import preset_of
     from hpcdist.train.dry_run import rehearse
     from hpcdist.train.setup import settings_of_all
 
@@ -72,12 +73,12 @@ def _train(
     preset = on_root(comm, lambda: preset_of(settings))
     if dry_run:
         if preset:
-            asynchronous.rehearse(comm, settings, Console())
+            driver.rehearse(comm, settings, Console())
         else:
             rehearse(comm, settings, dict.fromkeys(in_file, str(file)) | dict.fromkeys(given, "given"), Console())
         return 0, "nothing was started"
     outcome = (
-        asynchronous.train(comm, settings, Console(), stop)
+        driver.train(comm, settings, Console(), stop)
         if preset
         else loop.train(comm, settings, Console(), explain, stop)
     )

@@ -15,11 +15,11 @@ from hpcdist.checkpoint.writer import claim
 from hpcdist.mpi.collective_errors import on_all, on_root
 from hpcdist.train.config import places_of
 from hpcdist.train.log import Row
+from hpcdist.train.recovery import Memory, outlive
 from hpcdist.train.results import Results
 from hpcdist.train.saver import Saver
 from hpcdist.train.setup import Run, open_results, rehearse, started
 from hpcdist.train.signals import StopRequest
-from hpcdist.train.survivors import Memory, outlive
 from hpcdist.util import interfaces
 
 FAR = 10  # times the loss of guessing, above which a run that is complete is told that it has learnt nothing

@@ -11,7 +11,7 @@ from hpcdist.checkpoint import Checkpoint, DamagedCheckpoint, Fence, committed, 
 from hpcdist.checkpoint.partner import Recovery
 from hpcdist.checkpoint.writer import set_aside
 from hpcdist.train.config import AUTO, Config, flag, places_of
-from hpcdist.train.survivors import Living
+from hpcdist.train.recovery import Living
 from hpcdist.train.trainer import Execution, Trainer
 
 Saved = Checkpoint | Recovery | Living  # a state on the file system, in the memory of the nodes, or of a rank

@@ -32,15 +32,15 @@ from hpcdist.parallel.pipeline.order import Order
 from hpcdist.parallel.pipeline.schedules import make
 from hpcdist.train import resume
 from hpcdist.train.config import AUTO, BACKGROUND, Config, flag
-from hpcdist.train.doubts import doubts, jump
-from hpcdist.train.examine import examine
+from hpcdist.train.config_warnings import doubts, jump
 from hpcdist.train.log import LAST, Row
 from hpcdist.train.mesh_trainer import MeshTrainer
 from hpcdist.train.models import model_for
+from hpcdist.train.recovery import Living, Memory, newest
 from hpcdist.train.results import Results
-from hpcdist.train.survivors import Living, Memory, newest
 from hpcdist.train.threads import share
 from hpcdist.train.trainer import Trainer
+from hpcdist.train.validate_data import examine
 from hpcdist.util import interfaces
 
 MADE = {"digits": digits, "teacher": teacher, "text": text}  # data sets by name

@@ -22,13 +22,13 @@ from numpy.typing import DTypeLike
 from hpcdist.collectives import calls
 from hpcdist.collectives.decide import is_shared
 from hpcdist.collectives.graphs import reshard
-from hpcdist.data.ahead import Ahead
 from hpcdist.data.dataset import Dataset
+from hpcdist.data.prefetch import Ahead
 from hpcdist.data.sampler import Sampler, part
 from hpcdist.device.host import CPU, Host
 from hpcdist.device.kinds import Device
 from hpcdist.errors import AgreedError, ArgumentError
-from hpcdist.gradients import kept
+from hpcdist.gradients import codec_state
 from hpcdist.gradients.buckets import buckets_of
 from hpcdist.gradients.methods import method_of, share_of
 from hpcdist.gradients.reducer import Reducer
@@ -44,9 +44,9 @@ from hpcdist.optim.sgd import LARS, Momentum
 from hpcdist.schedule.layout import Layout, Piece
 from hpcdist.simulate.timeline import COMPUTES, WAITS
 from hpcdist.train.config import Config
+from hpcdist.train.grad_buffers import room_for
 from hpcdist.train.log import Row
 from hpcdist.train.profile import FORWARD, Profile
-from hpcdist.train.room import room_for
 from hpcdist.train.stragglers import Waits
 from hpcdist.transport.mpi import transport_of
 
@@ -473,7 +473,9 @@ class Trainer:
                 found |= {f"{name}/{layer}": part for layer, part in views(values, self.model.shapes).items()}
             else:
                 found[name] = values
-        return found | {f"{CODEC}{name}": values for name, values in kept.gather(self.reducer, self.done).items()}
+        return found | {
+            f"{CODEC}{name}": values for name, values in codec_state.gather(self.reducer, self.done).items()
+        }
 
     def _whole_parameters(self) -> np.ndarray:
         """Those of all layers. Collective."""
@@ -516,7 +518,7 @@ class Trainer:
             for name, values in self.optimizer.kept.items():
                 values[...] = self._mine(arrays, f"optimizer/{name}")
         found = {name.removeprefix(CODEC): values for name, values in arrays.items() if name.startswith(CODEC)}
-        kept.go_on(self.reducer, self.done, found)
+        codec_state.go_on(self.reducer, self.done, found)
 
     def _mine(self, arrays: Mapping[str, np.ndarray], name: str) -> np.ndarray:
         """This rank's part of what a checkpoint has of all layers."""

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from hpcdist.transport import Request, Transport
 from hpcdist.util import watchdog
-from hpcdist.util.patience import wait_until
+from hpcdist.util.backoff import wait_until
 
 
 @contextmanager

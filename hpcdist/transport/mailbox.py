@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from hpcdist.kernels.reduce import DTYPES
 from hpcdist.mpi.failures import has_ended, is_failure, unless_lost
-from hpcdist.util.patience import wait_until
+from hpcdist.util.backoff import wait_until
 
 HEAD = 16  # int64 before the elements: the number, place of the dtype, how many axes, their lengths
 _TYPES = [*DTYPES.values(), *map(np.dtype, "?bBhHILFD")]

@@ -19,8 +19,8 @@ from numpy.typing import NDArray
 
 from hpcdist.transport import TransferError
 from hpcdist.transport.frames import CONTENT, MESSAGE, WANTED, Peer
+from hpcdist.util.backoff import wait_until
 from hpcdist.util.listener import Contact, Listener, Question, connect, write
-from hpcdist.util.patience import wait_until
 
 ALIVE = {"TCP_KEEPIDLE": 5, "TCP_KEEPINTVL": 2, "TCP_KEEPCNT": 3}  # a silent host is asked after 5 s, and lost after 11
 

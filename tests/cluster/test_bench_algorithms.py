@@ -10,10 +10,10 @@ import pytest
 from mpi4py import MPI
 from virtual_hosts import eventually, missing
 
-from hpcdist.bench.peers import OPEN_MPI
-from hpcdist.bench.record import Part
-from hpcdist.bench.saved import read
-from hpcdist.bench.task import AUTO, LIBRARY, RAW
+from hpcdist.bench.allreduce.record import Part
+from hpcdist.bench.allreduce.task import AUTO, LIBRARY, RAW
+from hpcdist.bench.harness.peers import OPEN_MPI
+from hpcdist.bench.harness.saved import read
 from hpcdist.cluster import state
 from hpcdist.mpi.launcher import maker
 
@@ -125,7 +125,7 @@ def _ranks(folder):
         return []
     running = [p.info["cmdline"] or [] for p in psutil.process_iter(["cmdline"])]
     ours = [words for words in running if words and words[0].startswith(str(folder))]  # others measure, too
-    return [words for words in ours if words[1:3] == ["-m", "hpcdist.bench.cases"]]
+    return [words for words in ours if words[1:3] == ["-m", "hpcdist.bench.allreduce.cases"]]
 
 
 @pytest.mark.parametrize(

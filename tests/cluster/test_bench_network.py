@@ -8,13 +8,13 @@ import pytest
 from mpi4py import MPI
 from virtual_hosts import missing
 
+from hpcdist.bench.allreduce.record import Part
+from hpcdist.bench.allreduce.task import AUTO, LIBRARY, RAW
 from hpcdist.bench.compression import report as compression
+from hpcdist.bench.harness.peers import OPEN_MPI
+from hpcdist.bench.harness.saved import read
 from hpcdist.bench.mesh import report as mesh
-from hpcdist.bench.peers import OPEN_MPI
-from hpcdist.bench.record import Part
-from hpcdist.bench.saved import read
 from hpcdist.bench.simulator import report as simulator
-from hpcdist.bench.task import AUTO, LIBRARY, RAW
 from hpcdist.cluster import state
 from hpcdist.mpi.launcher import maker
 

@@ -12,8 +12,8 @@ from click.testing import CliRunner
 from hpcdist.bench.crash.job import log
 from hpcdist.bench.faults.report import losses
 from hpcdist.cli.main import main
-from hpcdist.faults.command import play
-from hpcdist.faults.strike import ranks_of
+from hpcdist.faults.injection.command import play
+from hpcdist.faults.injection.injector import ranks_of
 from hpcdist.mpi.launcher import find
 
 pytestmark = pytest.mark.limit(300)

@@ -12,10 +12,10 @@ from mpi4py import MPI
 
 import hpcdist
 from hpcdist.algorithms import ALLREDUCE, SHARED
-from hpcdist.bench.findings import Findings
 from hpcdist.bench.gpu import bench as bench_module
 from hpcdist.bench.gpu.bench import ALL, ONE, DeviceBench, work
 from hpcdist.bench.gpu.report import LEAST, Limit, Part, Record
+from hpcdist.bench.harness.rank_results import Findings
 from hpcdist.device.paths import AUTO, AWARE, PEER, STAGED
 from hpcdist.errors import AgreedError
 from hpcdist.kernels.reduce import DTYPES, OPS

@@ -5,7 +5,7 @@ import pytest
 from guarded import SIMULATED
 from train_cases import *  # noqa: F403
 
-from hpcdist.device.awareness import ENVIRONMENT
+from hpcdist.device.cuda_aware import ENVIRONMENT
 from hpcdist.device.kinds import KINDS
 from hpcdist.device.paths import AWARE, PEER, STAGED
 

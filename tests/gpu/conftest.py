@@ -6,7 +6,7 @@ import pytest
 from memories import on_path
 from ranks import comm, pytest_collection_finish, pytest_configure, pytest_runtest_makereport
 
-from hpcdist.device import awareness, paths
+from hpcdist.device import cuda_aware, paths
 from hpcdist.device.kinds import by_name
 from hpcdist.mpi.library import libraries
 
@@ -25,7 +25,7 @@ def gpu():
 @pytest.fixture(params=[paths.STAGED, paths.AWARE, paths.PEER])
 def memory(request, gpu, monkeypatch):
     """Where the shared cases have their buffers, and how these travel."""
-    known = awareness.known(next(iter(libraries()), ""), os.environ)
+    known = cuda_aware.known(next(iter(libraries()), ""), os.environ)
     if request.param == paths.AWARE and not known.aware:
         pytest.skip(f"it is not known that this MPI takes device memory: {known.source}")
     return on_path(gpu, request.param, from_stream_ordered_pool, monkeypatch)

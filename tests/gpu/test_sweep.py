@@ -5,9 +5,9 @@ import pytest
 from mpi4py import MPI
 
 from hpcdist.algorithms import ALLREDUCE, SHARED
-from hpcdist.bench.findings import Findings
 from hpcdist.bench.gpu.bench import work
 from hpcdist.bench.gpu.report import LEAST, Part, Record
+from hpcdist.bench.harness.rank_results import Findings
 from hpcdist.device.paths import ASKABLE, AUTO, PEER
 from hpcdist.kernels.reduce import DTYPES, OPS
 from hpcdist.sweep import measure, paths

@@ -12,12 +12,12 @@ import pytest
 from mpi4py import MPI
 
 import hpcdist
-from hpcdist.bench.node import OURS
-from hpcdist.bench.peers import FOLDERS, NEW, OLD
-from hpcdist.bench.record import Part
-from hpcdist.bench.saved import read
-from hpcdist.bench.start import CLI
-from hpcdist.bench.task import ADDRESSED, AUTO, CALL, COPY, KINDS, LIBRARY, NAMES, REGISTERED, Task
+from hpcdist.bench.allreduce.node import OURS
+from hpcdist.bench.allreduce.record import Part
+from hpcdist.bench.allreduce.task import ADDRESSED, AUTO, CALL, COPY, KINDS, LIBRARY, NAMES, REGISTERED, Task
+from hpcdist.bench.harness.launch import CLI
+from hpcdist.bench.harness.peers import FOLDERS, NEW, OLD
+from hpcdist.bench.harness.saved import read
 from hpcdist.mpi.launcher import maker
 
 pytestmark = pytest.mark.long
@@ -77,7 +77,7 @@ def test_prices_are_fitted_and_racks_taken_for_nodes(tmp_path):
     out, racks = tmp_path / "found.json", (1, 1, 2)
     cases = (LIBRARY, "ring", "hierarchical", AUTO)
     Task((8, 1 << 16), cases, str(out), 0.0, 1, 1, 1, 0, 0, priced=True, racks=racks).write(tmp_path / "task.json")
-    ranks = [sys.executable, "-m", "hpcdist.bench.cases", str(tmp_path / "task.json")]
+    ranks = [sys.executable, "-m", "hpcdist.bench.allreduce.cases", str(tmp_path / "task.json")]
     done = subprocess.run(
         [sys.executable, *CLI, "run", "-n", "3", "--", *ranks], capture_output=True, text=True, check=False
     )
@@ -110,7 +110,7 @@ def test_two_commits_are_measured_and_right(tmp_path, monkeypatch):
 def test_a_size_without_room_leaves_the_others(tmp_path):
     task = Task((8, 1 << 40, 64), (REGISTERED, LIBRARY), str(tmp_path / "found.json"), 0.0, 1, 1, 1, 0, 0)
     task.write(tmp_path / "task.json")
-    ranks = [sys.executable, "-m", "hpcdist.bench.cases", str(tmp_path / "task.json")]
+    ranks = [sys.executable, "-m", "hpcdist.bench.allreduce.cases", str(tmp_path / "task.json")]
     start = [sys.executable, *CLI, "run", "-n", "2", "--", *ranks]
     done = subprocess.run(start, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

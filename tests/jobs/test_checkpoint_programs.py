@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from hpcdist.bench.checkpoints.report import BACKGROUND, PLAIN, RAW, SHARDS, SINGLE, Load, Part, Save
+from hpcdist.bench.harness.saved import read
 from hpcdist.bench.overhead.report import KINDS
 from hpcdist.bench.overhead.report import Part as Costs
-from hpcdist.bench.saved import read
 
 pytestmark = pytest.mark.long
 

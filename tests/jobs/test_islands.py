@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from hpcdist.bench.controller import tables
-from hpcdist.bench.saved import read
+from hpcdist.bench.harness.saved import read
 
 PROGRAM = """
 import sys, time

@@ -8,8 +8,8 @@ import pytest
 from hpcdist.bench.experts import report as experts
 from hpcdist.bench.experts.workloads import WORKLOADS
 from hpcdist.bench.gradients import report as gradients
+from hpcdist.bench.harness.saved import read
 from hpcdist.bench.pipelines import report as pipelines
-from hpcdist.bench.saved import read
 from hpcdist.bench.training import report as training
 
 pytestmark = pytest.mark.long

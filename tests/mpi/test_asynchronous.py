@@ -17,7 +17,7 @@ from training import draw_nothing
 from hpcdist.asynchrony.presets import PRESETS
 from hpcdist.checkpoint import committed
 from hpcdist.errors import AgreedError
-from hpcdist.train import asynchronous
+from hpcdist.train.asynchronous import driver
 from hpcdist.train.loop import Outcome
 
 pytestmark = [
@@ -35,7 +35,7 @@ def _no_figure(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def train(out: Path, **settings: Any) -> Outcome:
-    return asynchronous.train(COMM, {"out": str(out), **settings})
+    return driver.train(COMM, {"out": str(out), **settings})
 
 
 def digest(out: Path) -> str:
@@ -65,14 +65,14 @@ def test_digits_are_learnt_and_the_run_is_repeated(shared: Path, preset: str) ->
     assert outcome.test_accuracy is not None
     # Where workers never wait it depends on time: 30 runs on 3 ranks had 93.6 to 97.5 %.
     assert outcome.test_accuracy > (0.9 if preset == "decoupled-diloco" else 0.94)
-    again = asynchronous.train(COMM, {"out": str(shared / "again"), "replay": str(shared / "run/decisions.jsonl")})
+    again = driver.train(COMM, {"out": str(shared / "again"), "replay": str(shared / "run/decisions.jsonl")})
     assert digest(shared / "again") == digest(shared / "run")
     assert again == outcome
 
 
 def test_a_run_that_was_stopped_goes_on_and_is_repeated_as_a_whole(shared: Path) -> None:
     settings: dict[str, Any] = {"preset": "server", "epochs": 3, "out": str(shared / "run")}
-    stopped = asynchronous.train(COMM, settings, stop=Soon(500 if COMM.rank == COMM.size - 1 else 1 << 60))  # type: ignore[arg-type]
+    stopped = driver.train(COMM, settings, stop=Soon(500 if COMM.rank == COMM.size - 1 else 1 << 60))  # type: ignore[arg-type]
     assert not stopped.completed
     assert 0 < stopped.steps < 134
     assert len(committed(shared / "run/checkpoints")) == 1
@@ -112,6 +112,6 @@ def test_what_is_wrong_is_said_on_all_ranks(shared: Path) -> None:
 
 def test_the_first_server_says_who_waits_for_whom_and_whose_death_ends_the_run(shared: Path) -> None:
     text = io.StringIO()
-    asynchronous.train(COMM, {"preset": "ssp", "epochs": 1, "out": str(shared)}, Console(file=text))
+    driver.train(COMM, {"preset": "ssp", "epochs": 1, "out": str(shared)}, Console(file=text))
     assert ("ssp: quorum=0, " in text.getvalue()) == (COMM.rank == 0)
     assert ("rank 0 serves the parameters, without which no other goes on" in text.getvalue()) == (COMM.rank == 0)

@@ -16,7 +16,7 @@ from hpcdist.controller.messages import Kind, Links
 from hpcdist.controller.scheduler import POLICIES
 from hpcdist.controller.start import attach
 from hpcdist.errors import ArgumentError, HostError
-from hpcdist.util.patience import wait_until
+from hpcdist.util.backoff import wait_until
 
 pytestmark = [pytest.mark.mpi]
 

@@ -8,7 +8,7 @@ from mpi4py import MPI
 
 from hpcdist.transport.mailbox import Mailbox, packed
 from hpcdist.transport.messenger import MpiMessenger, pack
-from hpcdist.util.patience import wait_until
+from hpcdist.util.backoff import wait_until
 
 pytestmark = pytest.mark.mpi
 

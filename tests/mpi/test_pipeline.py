@@ -13,7 +13,7 @@ from hpcdist.parallel.pipeline.run import Pipeline
 from hpcdist.parallel.pipeline.schedules import NAMES, make
 from hpcdist.parallel.pipeline.stage import Layers, stages_of
 from hpcdist.transport.mailbox import Mailbox
-from hpcdist.util.patience import wait_until
+from hpcdist.util.backoff import wait_until
 
 pytestmark = pytest.mark.mpi
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from hpcdist.gradients import kept
+from hpcdist.gradients import codec_state
 from hpcdist.gradients.buckets import buckets_of
 from hpcdist.gradients.methods import METHODS, method_of
 from hpcdist.gradients.reducer import Reducer
@@ -147,11 +147,11 @@ def test_what_is_kept_goes_on_and_can_be_forgotten(comm, codec):
     reducer.remember()
     for step in range(3):
         add(reducer, step, 0.5)
-    state = {name: values.copy() for name, values in kept.gather(reducer, 3).items()}
+    state = {name: values.copy() for name, values in codec_state.gather(reducer, 3).items()}
     for each in other.sums:
         each.prepare(3, 0.5)
-    kept.go_on(other, 3, state)
-    after = {name: values.copy() for name, values in kept.gather(other, 3).items()}
+    codec_state.go_on(other, 3, state)
+    after = {name: values.copy() for name, values in codec_state.gather(other, 3).items()}
     assert {name: values.tobytes() for name, values in after.items()} == {
         name: values.tobytes() for name, values in state.items()
     }

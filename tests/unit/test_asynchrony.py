@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 from asynchronous_job import SIZE, Bowl, job
 
+from hpcdist.asynchrony.fragment import Learnt
 from hpcdist.asynchrony.log import Record
 from hpcdist.asynchrony.messages import Answer
-from hpcdist.asynchrony.part import Learnt
 from hpcdist.asynchrony.presets import PRESETS, rules_of
 from hpcdist.asynchrony.worker import Worker
 

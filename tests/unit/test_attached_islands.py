@@ -17,7 +17,7 @@ from hpcdist.controller import start
 from hpcdist.controller.attach import DRAIN, reach
 from hpcdist.errors import ArgumentError
 from hpcdist.executor import lifecycle
-from hpcdist.util.patience import wait_until
+from hpcdist.util.backoff import wait_until
 
 DOOMED = set()  # threads that die with the next function that they call
 GATE = threading.Semaphore(0)

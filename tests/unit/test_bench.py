@@ -12,34 +12,33 @@ from click.testing import CliRunner
 from mpi4py import MPI
 from sweep_records import record as swept
 
-from hpcdist.bench import (
+from hpcdist.bench import all_reports
+from hpcdist.bench.allreduce import (
     addresses,
     algorithms,
     cases,
     commits,
-    every,
     figure,
-    halves,
+    half_precision,
     network,
     node,
-    peers,
-    processes,
-    start,
     table,
     tuning,
 )
-from hpcdist.bench.alone import harness
-from hpcdist.bench.beside import KIND
-from hpcdist.bench.cases import Size
-from hpcdist.bench.compare import groups, slower
-from hpcdist.bench.draft import Draft
-from hpcdist.bench.peers import GLOO, INTEL, MPICH, MPIS, NAMES, NEW, OLD, OPEN_MPI, Peer
-from hpcdist.bench.ratios import Side, best, link_bytes, name_of, paired, ratio, share
-from hpcdist.bench.record import AGAIN, HERE, WRONG, Judgement, Part, Report, Row, part_of
-from hpcdist.bench.rounds import Asked, Rounds, case_seconds
-from hpcdist.bench.saved import read
-from hpcdist.bench.task import ADDRESSED, AUTO, COPY, KINDS, LIBRARY, RAW, REGISTERED, Link, Task, addressed
-from hpcdist.bench.task import NAMES as ALGORITHMS
+from hpcdist.bench.allreduce.cases import Size
+from hpcdist.bench.allreduce.compare import groups, slower
+from hpcdist.bench.allreduce.peer_report import KIND
+from hpcdist.bench.allreduce.ratios import Side, best, link_bytes, name_of, paired, ratio, share
+from hpcdist.bench.allreduce.record import AGAIN, WRONG, Judgement, Part, Report, Row, part_of
+from hpcdist.bench.allreduce.rounds import Asked, Rounds, case_seconds
+from hpcdist.bench.allreduce.task import ADDRESSED, AUTO, COPY, KINDS, LIBRARY, RAW, REGISTERED, Link, Task, addressed
+from hpcdist.bench.allreduce.task import NAMES as ALGORITHMS
+from hpcdist.bench.harness import launch, peers, processes
+from hpcdist.bench.harness.draft import Draft
+from hpcdist.bench.harness.launch import HERE
+from hpcdist.bench.harness.peers import GLOO, INTEL, MPICH, MPIS, NAMES, NEW, OLD, OPEN_MPI, Peer
+from hpcdist.bench.harness.saved import read
+from hpcdist.bench.standalone import harness
 from hpcdist.cli.main import main
 from hpcdist.cluster import plan
 from hpcdist.tuning.table import Bracket, Rule, Selection
@@ -409,7 +408,7 @@ def test_all_take_turns_in_the_same_order():
 
 
 def test_hydra_enters_hosts_by_an_agent_and_gloo_enters_each_host():
-    hosts = start.Hosts("name", plan.network(3, 10**9), "1gbit", Path("/agent"))
+    hosts = launch.Hosts("name", plan.network(3, 10**9), "1gbit", Path("/agent"))
     (process,) = hosts.ranks(Peer(MPICH, Path("/m/bin/python"), ""), 2, ["-m", "program"])
     words = " ".join(process.argv)
     assert "exec --name name -- /m/bin/mpiexec.hydra -launcher ssh -launcher-exec /agent -hosts n1,n2 -ppn 1" in words
@@ -449,7 +448,9 @@ def test_small_numbers_bear_as_many_sums_as_they_say_and_are_never_zero(dtype, s
     largest, least = (float(pick(np.abs(numbers.small.astype(float)))) for pick in (np.max, np.min))
     assert least >= float(2.0 ** (1 - cases.LARGEST[dtype]))  # no subnormal number
     assert largest * float(size) ** numbers.calls <= 2.0 ** cases.LARGEST[dtype]
-    assert numbers.calls >= halves.SAMPLES.iterations if dtype == "float16" and size == 2 else numbers.calls >= 6
+    assert (
+        numbers.calls >= half_precision.SAMPLES.iterations if dtype == "float16" and size == 2 else numbers.calls >= 6
+    )
 
 
 @pytest.mark.parametrize("count", [1, harness.TILE - 1, harness.TILE, 3 * harness.TILE + 5])
@@ -487,7 +488,7 @@ def report(parts=("node", "algorithms", "halves", "network")):
                 us = {LIBRARY: 4.0 * nbytes, AUTO: 2.0 * nbytes, RAW: 1.0 * nbytes}
                 rows.append(row(peer, nbytes, number, "network", CLUSTER, 5, us=us, cores={RAW: 0.5}, tuned=True))
             for peer in MPIS:
-                pairs = {name_of(*pair): 1.5 for pair in halves.PAIRS}
+                pairs = {name_of(*pair): 1.5 for pair in half_precision.PAIRS}
                 rows.append(row(peer, nbytes, number, "halves", us=dict.fromkeys(KINDS, 1.0), ratios=pairs))
                 pairs = {name_of(name, LIBRARY): 2.5 for name in ALGORITHMS}
                 rows.append(row(peer, nbytes, number, "algorithms", ratios=pairs))
@@ -749,7 +750,7 @@ def test_what_cannot_be_measured_is_refused(tmp_path, words, said):
 
 def test_all_shares_its_seconds_out(tmp_path, monkeypatch):
     given = {}
-    for part in (node, algorithms, halves, addresses, network):
+    for part in (node, algorithms, half_precision, addresses, network):
         monkeypatch.setattr(
             part, "measure", lambda draft, beside, part_name=part.PART, **asked: given.update({part_name: asked})
         )
@@ -768,5 +769,5 @@ def test_a_commit_that_git_does_not_have_is_refused(tmp_path):
 
 
 def test_each_kind_of_report_can_be_written_anew():
-    folders = {path.parent.name for path in Path(every.__file__).parent.glob("*/report.py")}
-    assert folders <= {kind.name for kind in every.KINDS}
+    folders = {path.parent.name for path in Path(all_reports.__file__).parent.glob("*/report.py")}
+    assert folders <= {kind.name for kind in all_reports.KINDS}

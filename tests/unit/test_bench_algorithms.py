@@ -5,12 +5,12 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner
 
-from hpcdist.bench import algorithms, by_algorithm, figure, table
-from hpcdist.bench.compare import groups
-from hpcdist.bench.peers import OPEN_MPI
-from hpcdist.bench.record import ALGORITHMS, Part, Report, Row, part_of
-from hpcdist.bench.start import place_of
-from hpcdist.bench.task import AUTO, LIBRARY, RAW
+from hpcdist.bench.allreduce import algorithms, by_algorithm, figure, table
+from hpcdist.bench.allreduce.compare import groups
+from hpcdist.bench.allreduce.record import ALGORITHMS, Part, Report, Row, part_of
+from hpcdist.bench.allreduce.task import AUTO, LIBRARY, RAW
+from hpcdist.bench.harness.launch import place_of
+from hpcdist.bench.harness.peers import OPEN_MPI
 from hpcdist.cli.main import main
 from hpcdist.cluster import plan
 

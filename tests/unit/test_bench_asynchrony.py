@@ -8,7 +8,7 @@ from hpcdist.asynchrony.decisions import Decision
 from hpcdist.asynchrony.log import behind
 from hpcdist.bench.asynchrony.report import ALONE, KILLED, KIND, SLOW, Part, Row
 from hpcdist.bench.asynchrony.runs import Trial
-from hpcdist.bench.saved import Report, read
+from hpcdist.bench.harness.saved import Report, read
 
 
 def row(way="synchronous", case=ALONE, curve=((10.0, 0.5), (20.0, 0.9)), **more):

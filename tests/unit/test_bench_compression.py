@@ -5,7 +5,7 @@ import math
 import pytest
 
 from hpcdist.bench.compression.report import DENSE, Found, Part, text
-from hpcdist.bench.saved import Report
+from hpcdist.bench.harness.saved import Report
 from hpcdist.gradients.break_even import Cost
 from hpcdist.util.sampling import Spread
 

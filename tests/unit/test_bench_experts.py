@@ -6,7 +6,7 @@ import pytest
 from hpcdist.bench.experts import report
 from hpcdist.bench.experts.report import ANEW, MESSAGES, OURS, PLAIN, REPAIRED, STALE, Found, Part, Placed
 from hpcdist.bench.experts.workloads import BALANCED, BURST, HOT, HOT_RANK, IDLE, RAGGED, ROTATING, WORKLOADS, chosen
-from hpcdist.bench.saved import Report
+from hpcdist.bench.harness.saved import Report
 from hpcdist.util.sampling import Spread
 
 

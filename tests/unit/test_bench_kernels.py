@@ -4,7 +4,7 @@ import pytest
 from click.testing import CliRunner
 
 from hpcdist.bench import kernels
-from hpcdist.bench.saved import Report
+from hpcdist.bench.harness.saved import Report
 
 SUM = next(case for case in kernels.CASES if case.name == "sum of 2, float32")
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from hpcdist.bench.saved import Report
+from hpcdist.bench.harness.saved import Report
 from hpcdist.bench.training import report
 from hpcdist.bench.training.report import PLAIN, Trained
 

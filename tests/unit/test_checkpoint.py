@@ -25,19 +25,19 @@ from hpcdist.checkpoint import (
     committed,
     fence,
     hdf5,
+    incremental,
     layout,
     look,
     newest,
     part,
     read,
     reader,
-    unchanged,
     writer,
 )
+from hpcdist.checkpoint.incremental import Previous, head
 from hpcdist.checkpoint.layout import MANIFEST, STATE, directory_name, shapes_of, shard_name
+from hpcdist.checkpoint.partition import own_rows, writers_of
 from hpcdist.checkpoint.saving import Order, Saving
-from hpcdist.checkpoint.shares import own_rows, writers_of
-from hpcdist.checkpoint.unchanged import Previous, head
 from hpcdist.checkpoint.writer import claim
 
 KILLED = 9
@@ -659,7 +659,7 @@ def test_unchanged_pieces_are_links_and_all_comes_back(
     tmp_path: Path, head: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(layout, "PIECE", 200)
-    monkeypatch.setattr(unchanged, "HEAD", head)
+    monkeypatch.setattr(incremental, "HEAD", head)
     states = [frozen_but(step) for step in range(1, 6)]
     paths = chain(tmp_path, states)
     for path, state in zip(paths, states, strict=True):

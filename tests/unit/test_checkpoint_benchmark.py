@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 from mpi4py import MPI
 
-from hpcdist.bench import saved
 from hpcdist.bench.checkpoints import files, state
 from hpcdist.bench.checkpoints.ranks import Saves
 from hpcdist.bench.checkpoints.report import (
@@ -25,10 +24,11 @@ from hpcdist.bench.checkpoints.report import (
 )
 from hpcdist.bench.checkpoints.state import State
 from hpcdist.bench.checkpoints.ways import ways
+from hpcdist.bench.harness import saved
 from hpcdist.bench.overhead import ranks as overhead
 from hpcdist.bench.overhead import report as costs
+from hpcdist.checkpoint.incremental import HEAD
 from hpcdist.checkpoint.store import Store
-from hpcdist.checkpoint.unchanged import HEAD
 from hpcdist.models.mlp import MLP
 from hpcdist.util.charts import save as save_figure
 from hpcdist.util.sampling import Spread

@@ -26,8 +26,8 @@ from hpcdist.checkpoint import layout
 from hpcdist.checkpoint.fence import LOCK, OWNER, Fence
 from hpcdist.checkpoint.layout import MANIFEST, STATE, Manifest, digest, directory_name, shapes_of, shard_name
 from hpcdist.checkpoint.part import assemble, write_index, write_part
+from hpcdist.checkpoint.partition import own_rows, shares
 from hpcdist.checkpoint.reader import Checkpoint, committed, look, read, read_manifest
-from hpcdist.checkpoint.shares import own_rows, shares
 from hpcdist.checkpoint.tool import command
 from hpcdist.checkpoint.tool import convert as conversion
 from hpcdist.checkpoint.tool import export as exporting

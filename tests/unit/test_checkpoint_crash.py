@@ -14,7 +14,7 @@ from hpcdist.bench.crash import job
 from hpcdist.bench.crash.chain import DRAFT, Choice, examine
 from hpcdist.bench.crash.job import Reference, resumed_from
 from hpcdist.bench.crash.record import COMMIT, IDLE, PARTS, PRUNE, Part, Trial, leftovers, stage, text
-from hpcdist.bench.saved import Report, read
+from hpcdist.bench.harness.saved import Report, read
 from hpcdist.checkpoint import Store
 from hpcdist.checkpoint.layout import digest
 

@@ -9,7 +9,7 @@ import h5py
 import numpy as np
 import pytest
 
-from hpcdist.data import ahead, dataset, digits, teacher
+from hpcdist.data import dataset, digits, prefetch, teacher
 from hpcdist.data.dataset import DataError, Dataset, write
 from hpcdist.data.sampler import Sampler, part
 
@@ -264,12 +264,12 @@ def test_a_packed_set_that_does_not_fit_is_read_in_blocks(tmp_path: Path, monkey
 
 
 def test_samples_that_were_announced_are_those_that_are_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ahead, "SMALL", 0)
+    monkeypatch.setattr(prefetch, "SMALL", 0)
     x, y = np.arange(800, dtype=np.float32).reshape(100, 8), np.arange(100) % 3
     with h5py.File(tmp_path / "set.h5", "w") as file:
         dataset.write(file, train=(x, y), test=(x, y), classes=3)
     with Dataset(tmp_path / "set.h5") as data:
-        reader = ahead.Ahead(data)
+        reader = prefetch.Ahead(data)
         assert reader.listens
         for announced, wanted in (([3, 1], [3, 1]), ([5, 6], [7]), ([8], [8]), ([], [])):
             reader.announce(np.array(announced, np.int64))

@@ -18,7 +18,7 @@ from kernel_twins import KERNELS
 
 from hpcdist.device import Share, accelerator_of, problem_with
 from hpcdist.device.cuda import CudaAccelerator
-from hpcdist.device.opened import Foreign, Opened, token
+from hpcdist.device.ipc_handles import Foreign, Opened, token
 from hpcdist.kernels import combine
 from hpcdist.kernels.reduce import DTYPES, OPS, average
 
@@ -362,7 +362,7 @@ def test_a_name_survives_the_journey():
 def test_processes_have_tokens_of_their_own_even_after_a_fork():
     program = """
 import os
-from hpcdist.device.opened import token
+from hpcdist.device.ipc_handles import token
 print(token(os.getpid()).hex(), flush=True)
 if os.fork() == 0: print(token(os.getpid()).hex())
 else: os.wait(); print(token(os.getpid()).hex())

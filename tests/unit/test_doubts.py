@@ -5,7 +5,7 @@ from dataclasses import asdict, replace
 import pytest
 
 from hpcdist.train.config import Config
-from hpcdist.train.doubts import doubts, jump
+from hpcdist.train.config_warnings import doubts, jump
 
 USUAL = Config(warmup=4, batch=32)
 

@@ -66,6 +66,6 @@ def test_a_room_without_a_layer_is_found(house):
 def test_only_front_doors_import_by_name():
     """What is imported by a name in a text is not seen by the linter."""
     files = (path for path in (ROOT / "hpcdist").rglob("*.py") if "import_module(" in path.read_text())
-    doors = {"__init__.py", "util/verbs.py", "util/lazy.py"}
+    doors = {"__init__.py", "compat/importer.py", "util/lazy_group.py", "util/lazy.py"}
     torch = {"checkpoint/tool/export.py"}
     assert {path.relative_to(ROOT / "hpcdist").as_posix() for path in files} == doors | torch

@@ -9,7 +9,7 @@ from pathlib import Path
 from hpcdist.doctor import memory
 from hpcdist.doctor.finding import OK, WARN
 from hpcdist.doctor.memory import SOME, Room
-from hpcdist.mpi import leftovers
+from hpcdist.mpi import shm_cleanup
 
 USER = os.geteuid()
 KILLED, ALONE = f"sm_segment.node7.example.{USER}.6a660001.2", f"sm_segment.vm.{USER}.a1200000.0"
@@ -29,9 +29,9 @@ def test_what_nobody_has_mapped_goes_and_all_else_stays(tmp_path):
     used = segment(tmp_path, f"sm_segment.vm.{USER}.00020001.0")
     other = segment(tmp_path, "mpich_shm_5cab0204_0")
     with open(used, "r+b") as file, mmap.mmap(file.fileno(), 0):
-        assert set(leftovers.find(tmp_path)) == {dead, alone}
-        assert leftovers.killed(tmp_path) == 1
-        assert leftovers.remove(tmp_path) == 2
+        assert set(shm_cleanup.find(tmp_path)) == {dead, alone}
+        assert shm_cleanup.killed(tmp_path) == 1
+        assert shm_cleanup.remove(tmp_path) == 2
     assert set(tmp_path.iterdir()) == {young, foreign, used, other}
 
 
@@ -39,7 +39,7 @@ def test_a_job_s_folder_stays_until_its_launcher_has_ended(tmp_path):
     program = f"""
 import os
 from pathlib import Path
-from hpcdist.mpi.leftovers import own_folder
+from hpcdist.mpi.shm_cleanup import own_folder
 print(own_folder(Path({str(tmp_path)!r})), flush=True)
 os.execvp("sh", ["sh", "-c", "echo started; read line"])
 """
@@ -49,15 +49,15 @@ os.execvp("sh", ["sh", "-c", "echo started; read line"])
         assert job.stdout.readline() == "started\n"
         segment(folder, KILLED)
         os.utime(folder, (0, 0))
-        leftovers.remove(tmp_path)
+        shm_cleanup.remove(tmp_path)
         assert list(folder.iterdir())
         job.communicate("go on\n")
-    leftovers.remove(tmp_path)
+    shm_cleanup.remove(tmp_path)
     assert not folder.exists()
 
 
 def test_where_there_is_no_shared_memory_nothing_is_found(tmp_path):
-    assert leftovers.find(tmp_path / "shm") == []
+    assert shm_cleanup.find(tmp_path / "shm") == []
 
 
 def test_the_doctor_says_so_of_many():

@@ -9,7 +9,7 @@ from matrix import WHOLE
 from mortal_threads import run
 
 from hpcdist import algorithms
-from hpcdist.faults.outlive import ResilientPlan
+from hpcdist.faults.retry import ResilientPlan
 
 NAMES = [name for name in algorithms.ALLREDUCE if name != "hierarchical"]
 COUNT = 23

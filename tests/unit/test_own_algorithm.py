@@ -7,7 +7,7 @@ from click.testing import CliRunner
 
 import hpcdist
 from hpcdist import algorithms
-from hpcdist.algorithms import own
+from hpcdist.algorithms import custom
 from hpcdist.cli.main import main
 from hpcdist.errors import ScheduleError
 from hpcdist.schedule.verify import verify
@@ -18,8 +18,8 @@ STAR, STARS, FORGETFUL = (f"{FILE}:{name}" for name in ("star", "stars", "forget
 
 @pytest.fixture(autouse=True)
 def nothing_registered(monkeypatch):
-    monkeypatch.setattr(own, "_registered", {})
-    monkeypatch.setattr(own, "_kept", {})
+    monkeypatch.setattr(custom, "_registered", {})
+    monkeypatch.setattr(custom, "_kept", {})
 
 
 @pytest.fixture
@@ -115,7 +115,7 @@ def test_a_file_that_was_changed_is_read_anew(written):
     written(ring.replace("ring", "tree"))
     Path(name.rpartition(":")[0]).touch()
     assert algorithms.settled(name, 4, None) != before
-    own._kept.clear()
+    custom._kept.clear()
     with pytest.raises(ValueError, match="is not the algorithm that was meant"):
         algorithms.allreduce(before, 4)
 
@@ -128,7 +128,7 @@ def test_ranks_agree_on_a_name_with_the_digest_of_all_transfers():
     assert mine != algorithms.settled(algorithms.tree(4), 4, None).replace("tree", "ring")
     assert algorithms.allreduce(mine, 4) is not None
     stars = algorithms.settled(STARS, 4, None)
-    own._kept.clear()  # as in another process, which goes on with a checkpoint
+    custom._kept.clear()  # as in another process, which goes on with a checkpoint
     assert algorithms.allreduce(stars, 4).size == 4
 
 

@@ -5,8 +5,8 @@ import os
 
 import pytest
 
-from hpcdist.device import awareness, paths
-from hpcdist.device.awareness import UNKNOWN, Awareness
+from hpcdist.device import cuda_aware, paths
+from hpcdist.device.cuda_aware import UNKNOWN, Awareness
 from hpcdist.device.paths import AUTO, AWARE, PEER, STAGED, Facts, decide
 from hpcdist.doctor import aware, gpu
 from hpcdist.doctor.aware import Verdict
@@ -24,7 +24,7 @@ def facts(nodes=1, unshareable=None, unopened=None, aware=None, source=ASK_THE_D
 
 @pytest.fixture(autouse=True)
 def nothing_asked(monkeypatch):
-    for name in (paths.ENVIRONMENT, awareness.ENVIRONMENT):
+    for name in (paths.ENVIRONMENT, cuda_aware.ENVIRONMENT):
         monkeypatch.delenv(name, raising=False)
 
 
@@ -150,25 +150,27 @@ def library(tmp_path, monkeypatch):
 
 
 def test_without_a_verdict_nothing_is_known(library):
-    assert awareness.known(*library) == UNKNOWN == Awareness(None, ASK_THE_DOCTOR)
+    assert cuda_aware.known(*library) == UNKNOWN == Awareness(None, ASK_THE_DOCTOR)
 
 
 @pytest.mark.parametrize("found", [True, False])
 def test_a_verdict_is_known_from_then_on(library, found):
-    awareness.remember(*library, found)
-    known = awareness.known(*library)
+    cuda_aware.remember(*library, found)
+    known = cuda_aware.known(*library)
     assert (known.aware, known.source) == (found, "as a probe in a process of its own has found")
 
 
 def test_the_environment_counts_more_than_a_verdict(library):
     path, environment = library
-    awareness.remember(path, environment, False)
-    assert awareness.known(path, {**environment, "HPCDIST_CUDA_AWARE": "1"}) == Awareness(True, "HPCDIST_CUDA_AWARE=1")
-    awareness.remember(path, environment, True)
-    assert awareness.known(path, {**environment, "HPCDIST_CUDA_AWARE": "0"}) == Awareness(False, "HPCDIST_CUDA_AWARE=0")
-    assert awareness.known(path, {**environment, "HPCDIST_CUDA_AWARE": ""}).aware is True
+    cuda_aware.remember(path, environment, False)
+    assert cuda_aware.known(path, {**environment, "HPCDIST_CUDA_AWARE": "1"}) == Awareness(True, "HPCDIST_CUDA_AWARE=1")
+    cuda_aware.remember(path, environment, True)
+    assert cuda_aware.known(path, {**environment, "HPCDIST_CUDA_AWARE": "0"}) == Awareness(
+        False, "HPCDIST_CUDA_AWARE=0"
+    )
+    assert cuda_aware.known(path, {**environment, "HPCDIST_CUDA_AWARE": ""}).aware is True
     with pytest.raises(ValueError, match="HPCDIST_CUDA_AWARE must be 0 or 1, not 'yes'"):
-        awareness.known(path, {**environment, "HPCDIST_CUDA_AWARE": "yes"})
+        cuda_aware.known(path, {**environment, "HPCDIST_CUDA_AWARE": "yes"})
 
 
 @pytest.mark.parametrize(
@@ -176,54 +178,54 @@ def test_the_environment_counts_more_than_a_verdict(library):
 )
 def test_a_verdict_does_not_hold_for_other_settings_of_the_library(library, setting):
     path, environment = library
-    awareness.remember(path, environment, True)
-    assert awareness.known(path, {**environment, **setting}) == UNKNOWN
-    awareness.remember(path, {**environment, **setting}, False)
-    assert awareness.known(path, environment).aware is True
-    assert awareness.known(path, {**environment, **setting}).aware is False
+    cuda_aware.remember(path, environment, True)
+    assert cuda_aware.known(path, {**environment, **setting}) == UNKNOWN
+    cuda_aware.remember(path, {**environment, **setting}, False)
+    assert cuda_aware.known(path, environment).aware is True
+    assert cuda_aware.known(path, {**environment, **setting}).aware is False
 
 
 def test_a_verdict_does_not_hold_for_another_build_or_driver(library, monkeypatch, tmp_path):
     path, environment = library
-    awareness.remember(path, environment, True)
+    cuda_aware.remember(path, environment, True)
     os.utime(path, ns=(1, 1))
-    assert awareness.known(path, environment) == UNKNOWN
-    awareness.remember(path, environment, True)
+    assert cuda_aware.known(path, environment) == UNKNOWN
+    cuda_aware.remember(path, environment, True)
     (tmp_path / "version").write_text("NVRM version: 999\n")
-    monkeypatch.setattr(awareness, "VERSION", tmp_path / "version")
-    assert awareness.driver_version() == "NVRM version: 999"
-    assert awareness.known(path, environment) == UNKNOWN
+    monkeypatch.setattr(cuda_aware, "VERSION", tmp_path / "version")
+    assert cuda_aware.driver_version() == "NVRM version: 999"
+    assert cuda_aware.known(path, environment) == UNKNOWN
 
 
 def test_what_has_nothing_to_do_with_it_changes_no_verdict(library):
     path, environment = library
-    awareness.remember(path, environment, True)
+    cuda_aware.remember(path, environment, True)
     rank = {"OMPI_COMM_WORLD_RANK": "3", "SLURM_PROCID": "3", "PMIX_RANK": "3", "OMP_NUM_THREADS": "4"}
-    assert awareness.known(path, {**environment, **rank}).aware is True
+    assert cuda_aware.known(path, {**environment, **rank}).aware is True
 
 
 @pytest.mark.parametrize("text", ["{", "[1, 2]", "{}", '"yes"'])
 def test_a_broken_cache_is_an_empty_one(library, text):
-    file = awareness.cache_file(library[1])
+    file = cuda_aware.cache_file(library[1])
     file.parent.mkdir(parents=True)
     file.write_text(text)
-    assert awareness.known(*library) == UNKNOWN
-    awareness.remember(*library, True)
-    assert awareness.known(*library).aware is True
+    assert cuda_aware.known(*library) == UNKNOWN
+    cuda_aware.remember(*library, True)
+    assert cuda_aware.known(*library).aware is True
 
 
 def test_a_verdict_that_is_neither_true_nor_false_is_none(library):
-    file = awareness.cache_file(library[1])
+    file = cuda_aware.cache_file(library[1])
     file.parent.mkdir(parents=True)
-    file.write_text(json.dumps({awareness.key(*library): "yes"}))
-    assert awareness.known(*library) == UNKNOWN
+    file.write_text(json.dumps({cuda_aware.key(*library): "yes"}))
+    assert cuda_aware.known(*library) == UNKNOWN
 
 
 def test_one_node_that_does_not_know_is_enough_not_to_risk_it():
     yes, no = Awareness(True, "yes"), Awareness(False, "no")
-    assert awareness.least([yes, yes]) == yes
-    assert awareness.least([yes, UNKNOWN]) == UNKNOWN
-    assert awareness.least([yes, no, UNKNOWN]) == no
+    assert cuda_aware.least([yes, yes]) == yes
+    assert cuda_aware.least([yes, UNKNOWN]) == UNKNOWN
+    assert cuda_aware.least([yes, no, UNKNOWN]) == no
 
 
 # --- the doctor ---
@@ -239,7 +241,7 @@ def test_the_doctor_tries_once_and_plans_read_what_it_found(monkeypatch, tmp_pat
     assert aware.try_it() == Verdict(found, "tried")
     assert aware.try_it() == Verdict(found, "tried" if found is None else "cached")
     assert tries == [aware.DEVICE] * (2 if found is None else 1)
-    assert awareness.known(__file__, os.environ).aware is found
+    assert cuda_aware.known(__file__, os.environ).aware is found
 
 
 @pytest.mark.parametrize(

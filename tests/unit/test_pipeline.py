@@ -10,8 +10,8 @@ from hpcdist.models import MLP
 from hpcdist.models.model import cross_entropy, views
 from hpcdist.parallel.pipeline.command import pipeline
 from hpcdist.parallel.pipeline.order import BACKWARD, FORWARD, Action, Order, checked, read
-from hpcdist.parallel.pipeline.play import Costs, most_kept, play
 from hpcdist.parallel.pipeline.schedules import NAMES, make
+from hpcdist.parallel.pipeline.simulation import Costs, most_kept, play
 from hpcdist.parallel.pipeline.stage import Layers
 
 ZBV = """\

@@ -7,8 +7,8 @@ from itertools import count, pairwise
 
 import pytest
 
-from hpcdist.faults.keeper import Alive, Hopeless, Keeper
 from hpcdist.faults.quorum import Quorum, Rules, decide
+from hpcdist.faults.quorum_server import Alive, Hopeless, Keeper
 
 RULES = Rules(least=2, heartbeat=1.0, healthy=5.0, join=60.0)
 KEEPERS = (0, 1, 2)

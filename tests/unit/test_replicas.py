@@ -10,9 +10,9 @@ from replica_trials import contributions, draw, on_threads, plain
 
 from hpcdist import algorithms
 from hpcdist.errors import AgreedError, ArgumentError
-from hpcdist.faults.replicated import Replicated, spread
-from hpcdist.faults.replicated_program import ReplicatedProgram
-from hpcdist.faults.traffic import traffic
+from hpcdist.faults.replication.program import ReplicatedProgram
+from hpcdist.faults.replication.replicated import Replicated, spread
+from hpcdist.faults.replication.traffic import traffic
 from hpcdist.simulate.cost import count as counted
 from hpcdist.transport.messenger import pack, unpack
 

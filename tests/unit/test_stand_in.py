@@ -10,19 +10,19 @@ import time
 import psutil
 import pytest
 
-from hpcdist.mpi import stand_in
+from hpcdist.mpi import supervisor
 
 LEAVE = """
 import socket, sys, time
-from hpcdist.mpi import stand_in
-stand_in.leave(b"the last word", [("127.0.0.1", int(sys.argv[1]))])
+from hpcdist.mpi import supervisor
+supervisor.leave(b"the last word", [("127.0.0.1", int(sys.argv[1]))])
 print("left", flush=True)
 time.sleep(600)
 """
 
 
 def started(*command):
-    command = [sys.executable, stand_in.__file__, *command]
+    command = [sys.executable, supervisor.__file__, *command]
     return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=os.environ)
 
 
@@ -58,7 +58,7 @@ def test_with_it_its_child_dies(heir):
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 3), (signal.SIGUSR2, 4), (None, 5)])
 def test_signals_and_exit_codes_are_passed_on(number, code):
     program = "trap 'exit 3' TERM; trap 'exit 4' USR2; trap 'exit 9' USR1; echo ready; read line; exit 5"
-    command = [sys.executable, stand_in.__file__, "sh", "-c", program]
+    command = [sys.executable, supervisor.__file__, "sh", "-c", program]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as job:
         assert job.stdout.readline() == "ready\n"
         job.send_signal(signal.SIGUSR1)  # by which MPICH says that another rank has died

@@ -12,13 +12,13 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
-from hpcdist.bench.draft import Draft
 from hpcdist.bench.gpu import services
 from hpcdist.bench.gpu.report import KIND, Limit, Part, Record
 from hpcdist.bench.gpu.report import text as with_figures
 from hpcdist.bench.gpu.services import DAEMON, VARIABLE, mps_state
-from hpcdist.bench.jobs import everywhere
-from hpcdist.bench.saved import Report, read
+from hpcdist.bench.harness.draft import Draft
+from hpcdist.bench.harness.jobs import everywhere
+from hpcdist.bench.harness.saved import Report, read
 from hpcdist.cli.main import main
 from hpcdist.util.sampling import Spread
 

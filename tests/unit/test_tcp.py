@@ -13,8 +13,8 @@ from hpcdist.errors import LaunchError
 from hpcdist.transport import TransferError
 from hpcdist.transport.keyed import KeyedReceive
 from hpcdist.transport.tcp import TcpTransport
+from hpcdist.util.backoff import wait_until
 from hpcdist.util.listener import LENGTH, NONCE, Listener, ask, prove, write
-from hpcdist.util.patience import wait_until
 
 SECRET = b"known to both"
 KEY = np.arange(7)

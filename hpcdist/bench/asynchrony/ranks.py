@@ -10,10 +10,10 @@ from pathlib import Path
 from mpi4py import MPI
 
 from hpcdist.asynchrony.local_steps import Delays
-from hpcdist.bench.timed import Device
+from hpcdist.bench.harness.timed_kernels import Device
 from hpcdist.errors import AgreedError
 from hpcdist.mpi.world import world
-from hpcdist.train import asynchronous
+from hpcdist.train.asynchronous import driver
 
 
 class Timed(Delays):
@@ -41,7 +41,7 @@ def main(task: Path) -> None:
     asked, comm = json.loads(task.read_text()), world()
     each = asked["step_s"] * asked["slow"].get(str(comm.rank), 1.0)
     try:
-        asynchronous.train(comm, asked["settings"], delays=Timed(each, asked["late_s"]))
+        driver.train(comm, asked["settings"], delays=Timed(each, asked["late_s"]))
     except AgreedError as error:
         print(error, file=sys.stderr)
         sys.exit(1)

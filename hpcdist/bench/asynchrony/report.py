@@ -13,9 +13,9 @@ import click
 import numpy as np
 
 from hpcdist.asynchrony.presets import PRESETS
-from hpcdist.bench import options, page, saved
-from hpcdist.bench.draft import Draft, Kind
-from hpcdist.bench.start import Hosts, place_of
+from hpcdist.bench.harness import options, page, saved
+from hpcdist.bench.harness.draft import Draft, Kind
+from hpcdist.bench.harness.launch import Hosts, place_of
 from hpcdist.cluster import plan
 from hpcdist.data.teacher import TRAIN
 from hpcdist.util.parameters import Chosen

@@ -18,9 +18,9 @@ from typing import Any, TypeVar
 import psutil
 
 from hpcdist.asynchrony.log import behind, read
-from hpcdist.bench.start import CLI, Hosts
-from hpcdist.faults.strike import ranks_of
-from hpcdist.train.keeper import DECISIONS
+from hpcdist.bench.harness.launch import CLI, Hosts
+from hpcdist.faults.injection.injector import ranks_of
+from hpcdist.train.asynchronous.recorder import DECISIONS
 from hpcdist.train.log import read as read_rows
 from hpcdist.train.results import LOG, SUMMARY
 

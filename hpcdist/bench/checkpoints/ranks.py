@@ -15,13 +15,13 @@ from time import monotonic
 import numpy as np
 from mpi4py import MPI
 
-from hpcdist.bench import findings
 from hpcdist.bench.checkpoints import files
 from hpcdist.bench.checkpoints.report import LEAST, RAW, SHARDS, TORCH, UNIT, Load, Part, Save
 from hpcdist.bench.checkpoints.state import COPIES, RESTORED, State, lacking, too_large
 from hpcdist.bench.checkpoints.ways import Times, Torch, Way, ways, writers
-from hpcdist.bench.findings import Findings
-from hpcdist.bench.sampling import rounds, slowest, until
+from hpcdist.bench.harness import rank_results
+from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.sampling import rounds, slowest, until
 from hpcdist.checkpoint.fence import LOCK, OWNER
 from hpcdist.checkpoint.reader import committed, look
 from hpcdist.checkpoint.restoring import restore
@@ -270,4 +270,4 @@ class Size:
 
 
 if __name__ == "__main__":
-    findings.main(work, Part)
+    rank_results.main(work, Part)

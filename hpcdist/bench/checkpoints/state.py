@@ -17,7 +17,7 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist.bench.checkpoints.report import ARRAYS, BACKGROUND, TORCH_ASYNC, UNIT
-from hpcdist.checkpoint.unchanged import HEAD
+from hpcdist.checkpoint.incremental import HEAD
 from hpcdist.util.cgroups import available_memory
 from hpcdist.util.sizes import format_bytes
 

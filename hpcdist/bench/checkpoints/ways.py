@@ -25,8 +25,8 @@ from mpi4py import MPI
 from hpcdist.bench.checkpoints import files
 from hpcdist.bench.checkpoints.report import BACKGROUND, COLLECTIVE, PLAIN, RAW, SHARDS, SINGLE, TORCH, TORCH_ASYNC
 from hpcdist.bench.checkpoints.state import State
-from hpcdist.bench.start import free_port
-from hpcdist.checkpoint.shares import PER_NODE, spread, writers_of
+from hpcdist.bench.harness.launch import free_port
+from hpcdist.checkpoint.partition import PER_NODE, spread, writers_of
 from hpcdist.checkpoint.store import Store
 from hpcdist.mpi.collective_errors import on_all
 from hpcdist.mpi.launcher import RANK_VARIABLES

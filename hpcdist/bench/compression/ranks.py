@@ -11,9 +11,9 @@ import psutil
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.bench import findings, sampling
 from hpcdist.bench.compression.report import DENSE, FAST, KERNELS, Found, Part
-from hpcdist.bench.findings import Findings
+from hpcdist.bench.harness import rank_results, sampling
+from hpcdist.bench.harness.rank_results import Findings
 from hpcdist.cluster import plan
 from hpcdist.gradients.methods import METHODS
 from hpcdist.gradients.trial import Trial, cores_of
@@ -77,4 +77,4 @@ def work(found: Findings[Part], nbytes: int, rates: Sequence[int], rounds: int, 
 
 
 if __name__ == "__main__":
-    findings.main(work, Part)
+    rank_results.main(work, Part)

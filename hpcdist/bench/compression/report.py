@@ -10,8 +10,8 @@ from typing import Any
 
 import click
 
-from hpcdist.bench import jobs, options, page, saved
-from hpcdist.bench.draft import Draft, Kind
+from hpcdist.bench.harness import jobs, options, page, saved
+from hpcdist.bench.harness.draft import Draft, Kind
 from hpcdist.cluster.plan import format_rate
 from hpcdist.gradients.break_even import Cost
 from hpcdist.mpi.launcher import started

@@ -5,8 +5,8 @@ from __future__ import annotations
 from numpy.typing import NDArray
 
 from hpcdist import controller
-from hpcdist.bench.alone import clients
-from hpcdist.bench.timed import Device
+from hpcdist.bench.harness.timed_kernels import Device
+from hpcdist.bench.standalone import clients
 
 DEVICE = Device()
 

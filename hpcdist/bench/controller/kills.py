@@ -26,10 +26,10 @@ from mpi4py import MPI
 from hpcdist import controller
 from hpcdist.bench.controller.functions import add, add_all
 from hpcdist.bench.controller.tables import CHANGES, Found, Part
-from hpcdist.bench.sampling import timed
+from hpcdist.bench.harness.sampling import timed
 from hpcdist.controller.client import Client
 from hpcdist.controller.start import attach
-from hpcdist.faults.command import launched
+from hpcdist.faults.injection.command import launched
 from hpcdist.util.sampling import Spread
 
 HOSTS, SOON = 2, 0.05  # of an island; seconds within which it is killed

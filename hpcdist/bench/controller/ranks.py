@@ -15,15 +15,15 @@ from mpi4py.futures import MPICommExecutor
 from numpy.typing import NDArray
 
 from hpcdist import controller
-from hpcdist.bench import findings
-from hpcdist.bench.alone import clients
-from hpcdist.bench.alone.clients import LONG
 from hpcdist.bench.controller import tables
 from hpcdist.bench.controller.functions import DEVICE, add, add_all, sleep
 from hpcdist.bench.controller.tables import Found, Part
-from hpcdist.bench.findings import Findings
-from hpcdist.bench.sampling import rounds as in_rounds
-from hpcdist.bench.sampling import timed
+from hpcdist.bench.harness import rank_results
+from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.sampling import rounds as in_rounds
+from hpcdist.bench.harness.sampling import timed
+from hpcdist.bench.standalone import clients
+from hpcdist.bench.standalone.clients import LONG
 from hpcdist.controller.client import Client
 from hpcdist.mpi.world import sleeping_barrier
 from hpcdist.util.sampling import Spread
@@ -278,4 +278,4 @@ def work(found: Findings[Part], seconds: float, rounds: int) -> None:
 
 
 if __name__ == "__main__":
-    findings.main(work, Part)
+    rank_results.main(work, Part)

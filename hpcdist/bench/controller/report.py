@@ -10,10 +10,10 @@ from pathlib import Path
 
 import click
 
-from hpcdist.bench import jobs, options
 from hpcdist.bench.controller.tables import CALLS, CHAIN, FUSED, RATES, Found, Part, text
-from hpcdist.bench.draft import Draft, Kind
-from hpcdist.bench.processes import last_words
+from hpcdist.bench.harness import jobs, options
+from hpcdist.bench.harness.draft import Draft, Kind
+from hpcdist.bench.harness.processes import last_words
 from hpcdist.util.parameters import Chosen
 from hpcdist.util.sampling import Spread
 
@@ -65,7 +65,7 @@ def _peers(draft: Draft[Part], environments: Path, *asked: float) -> None:
 
 
 def _by(peer: str, python: Path, *asked: float) -> Iterator[Found]:
-    program = Path(__file__).parents[1] / "alone" / "clients.py"
+    program = Path(__file__).parents[1] / "standalone" / "clients.py"
     with tempfile.TemporaryDirectory(prefix="hpcdist-bench-") as folder:
         command = [*map(str, (python.absolute(), program, peer.lower(), *asked))]
         done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=600, check=True)

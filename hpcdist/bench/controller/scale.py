@@ -11,16 +11,16 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist import algorithms
-from hpcdist.bench.alone.clients import LONG
 from hpcdist.bench.controller.functions import add_all
 from hpcdist.bench.controller.tables import SCALE, Found
-from hpcdist.bench.sampling import timed
+from hpcdist.bench.harness.sampling import timed
+from hpcdist.bench.standalone.clients import LONG
 from hpcdist.controller.client import Client
 from hpcdist.controller.dispatch import Dispatcher
 from hpcdist.controller.messages import HEAD, PASSED, Kind, Links
-from hpcdist.controller.orders import Orders
 from hpcdist.controller.resources import Resources
 from hpcdist.controller.scheduler import GangScheduler
+from hpcdist.controller.slot_queue import Orders
 from hpcdist.controller.start import AHEAD
 from hpcdist.simulate import collective
 from hpcdist.simulate.network import Network

@@ -11,15 +11,15 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist import controller
-from hpcdist.bench import findings
 from hpcdist.bench.controller.functions import DEVICE, add_all, sleep
 from hpcdist.bench.controller.tables import ISLANDS, PIPELINES, Found, Part
-from hpcdist.bench.findings import Findings
-from hpcdist.bench.sampling import timed
+from hpcdist.bench.harness import rank_results
+from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.sampling import timed
 from hpcdist.controller.client import Client
 from hpcdist.controller.trace import leaves
 from hpcdist.parallel.pipeline import schedules
-from hpcdist.parallel.pipeline.play import play
+from hpcdist.parallel.pipeline.simulation import play
 from hpcdist.util.sampling import Spread
 
 LONGER = 6  # times a sample, for which each host computes in a step of a pipeline
@@ -108,4 +108,4 @@ def work(found: Findings[Part], what: str, seconds: float, rounds: int) -> None:
 
 
 if __name__ == "__main__":
-    findings.main(work, Part)
+    rank_results.main(work, Part)

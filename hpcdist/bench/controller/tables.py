@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from hpcdist.bench import page, saved
+from hpcdist.bench.harness import page, saved
 from hpcdist.util.sampling import Spread, digits
 
 OURS, FUTURES, RANKS = "hpcdist.controller", "mpi4py.futures", "no client: each rank by itself"

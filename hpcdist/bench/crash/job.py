@@ -21,7 +21,7 @@ import psutil
 
 from hpcdist.checkpoint.layout import digest
 from hpcdist.checkpoint.reader import Checkpoint, committed, look, read
-from hpcdist.faults.strike import ranks_of
+from hpcdist.faults.injection.injector import ranks_of
 from hpcdist.gradients.methods import METHODS
 from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.policy import POLICIES

@@ -10,8 +10,8 @@ from pathlib import Path
 import numpy as np
 from msgspec import field
 
-from hpcdist.bench import page, saved
 from hpcdist.bench.crash.job import LAUNCHER, VICTIMS
+from hpcdist.bench.harness import page, saved
 from hpcdist.checkpoint.layout import MANIFEST, STATE
 
 IDLE = "nothing being written"

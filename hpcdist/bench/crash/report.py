@@ -7,12 +7,12 @@ from pathlib import Path
 
 import click
 
-from hpcdist.bench import options
 from hpcdist.bench.crash import job
 from hpcdist.bench.crash.chain import run
 from hpcdist.bench.crash.job import EVERY, Job, JobError
 from hpcdist.bench.crash.record import Part, text
-from hpcdist.bench.draft import Draft, Kind
+from hpcdist.bench.harness import options
+from hpcdist.bench.harness.draft import Draft, Kind
 
 KIND = Kind("crash", "checkpoints", Part, text)
 

@@ -14,10 +14,10 @@ from mpi4py import MPI
 from torch import nn
 
 from hpcdist.adapters.torch import Distributed
-from hpcdist.bench import findings
 from hpcdist.bench.ddp.report import ALONE, DDP, OURS, Found, Part
-from hpcdist.bench.findings import Findings
-from hpcdist.bench.sampling import rounds, together, until
+from hpcdist.bench.harness import rank_results
+from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.sampling import rounds, together, until
 from hpcdist.train.threads import share
 from hpcdist.util.sampling import Spread
 
@@ -122,4 +122,4 @@ def work(found: Findings[Part], rounds: int, seconds: float) -> None:
 
 
 if __name__ == "__main__":
-    findings.main(work, Part)
+    rank_results.main(work, Part)

@@ -14,15 +14,15 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.bench import findings
 from hpcdist.bench.experts.placements import placements
 from hpcdist.bench.experts.report import GLOO, GLOO_PIECES, MESSAGES, OURS, PIECES, PLAIN, PRIVATE, Found, Part
 from hpcdist.bench.experts.workloads import WORKLOADS, chosen, owners
-from hpcdist.bench.findings import Findings
-from hpcdist.bench.sampling import rounds, together, until
+from hpcdist.bench.harness import rank_results
+from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.sampling import rounds, together, until
 from hpcdist.kernels.rows import Sums, sum_rows
 from hpcdist.parallel.experts import Dispatcher
-from hpcdist.parallel.experts.room import Rows
+from hpcdist.parallel.experts.workspace import Rows
 from hpcdist.util.sampling import Spread
 
 LEAST = 3  # rounds
@@ -212,4 +212,4 @@ def work(found: Findings[Part], tokens: int, width: int, experts: int, top_k: in
 
 
 if __name__ == "__main__":
-    findings.main(work, Part)
+    rank_results.main(work, Part)

@@ -9,11 +9,11 @@ from typing import Any
 import click
 from msgspec import field
 
-from hpcdist.bench import options, page, saved
-from hpcdist.bench.draft import Draft, Kind
-from hpcdist.bench.jobs import OURS as HERE
-from hpcdist.bench.jobs import everywhere
-from hpcdist.bench.peers import GLOO, Missing, peer_of
+from hpcdist.bench.harness import options, page, saved
+from hpcdist.bench.harness.draft import Draft, Kind
+from hpcdist.bench.harness.jobs import OURS as HERE
+from hpcdist.bench.harness.jobs import everywhere
+from hpcdist.bench.harness.peers import GLOO, Missing, peer_of
 from hpcdist.util.sampling import Spread
 
 # Ways to experts and back

@@ -12,10 +12,10 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 import hpcdist
-from hpcdist.bench import findings
 from hpcdist.bench.faults.report import EVEN, RING, SEEN, SHADOW, SLOW, SPARING, WITH, WITHOUT, Found, Part
-from hpcdist.bench.findings import Findings
-from hpcdist.bench.sampling import rounds, together
+from hpcdist.bench.harness import rank_results
+from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.sampling import rounds, together
 from hpcdist.executor.bind import BoundProgram
 from hpcdist.executor.python import PythonRunner
 
@@ -93,4 +93,4 @@ def work(found: Findings[Part], what: str, nbytes: int, sums: int, turns: int) -
 
 
 if __name__ == "__main__":
-    findings.main(work, Part)
+    rank_results.main(work, Part)

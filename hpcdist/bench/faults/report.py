@@ -11,13 +11,13 @@ from typing import Any
 import click
 
 from hpcdist import algorithms
-from hpcdist.bench import jobs, options, page, saved
-from hpcdist.bench.draft import Draft, Kind
 from hpcdist.bench.faults import training
-from hpcdist.bench.start import Hosts
+from hpcdist.bench.harness import jobs, options, page, saved
+from hpcdist.bench.harness.draft import Draft, Kind
+from hpcdist.bench.harness.launch import Hosts
 from hpcdist.cluster import plan
-from hpcdist.faults.command import play
-from hpcdist.faults.strike import KILL
+from hpcdist.faults.injection.command import play
+from hpcdist.faults.injection.injector import KILL
 from hpcdist.util.sampling import Spread, digits
 from hpcdist.util.sizes import BYTES
 
@@ -63,7 +63,7 @@ Part = saved.Part[Found]
 
 
 def losses(seed: int, ranks: int = RANKS) -> tuple[list[dict[str, Any]], list[int]]:
-    """Sums that lose one or two ranks each until two are left, for `faults.command.play`; and who is left."""
+    """Sums that lose one or two ranks each until two are left, for `faults.injection.command.play`; and who is left."""
     draw = random.Random(seed)
     left, calls = [*range(ranks)], []
     while len(left) > 2:

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import click
 
-from hpcdist.bench.start import CLI, Hosts
+from hpcdist.bench.harness.launch import CLI, Hosts
 from hpcdist.cluster import hosts
-from hpcdist.faults.strike import ranks_of
+from hpcdist.faults.injection.injector import ranks_of
 
 NOBODY, RANK, HOST = "nobody", "a rank, and the others go on", "a host, and the job is started again"
 TRAIN = (

@@ -19,10 +19,10 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.bench.findings import Findings
 from hpcdist.bench.gpu import services
 from hpcdist.bench.gpu.report import LARGE, LEAST, ROW, TURN, Limit, Part, Record
 from hpcdist.bench.gpu.services import NAME, Nccl
+from hpcdist.bench.harness.rank_results import Findings
 from hpcdist.device import Accelerator
 from hpcdist.device.paths import STAGED
 from hpcdist.mpi.collective_errors import agree, on_all

@@ -9,10 +9,10 @@ from hpcdist.sweep.command import device_or_why
 def main() -> None:
     """As `findings.main`."""
     accelerator, no_device = device_or_why("cuda")  # chosen before MPI starts
-    from hpcdist.bench import findings
     from hpcdist.bench.gpu.bench import work
+    from hpcdist.bench.harness import rank_results
 
-    findings.main(work, Part, accelerator, no_device)
+    rank_results.main(work, Part, accelerator, no_device)
 
 
 if __name__ == "__main__":

@@ -8,9 +8,9 @@ from typing import Any
 import click
 
 from hpcdist.algorithms import ALLREDUCE, SHARED, check
-from hpcdist.bench import options, page, saved
-from hpcdist.bench.draft import Draft, Kind
-from hpcdist.bench.jobs import everywhere
+from hpcdist.bench.harness import options, page, saved
+from hpcdist.bench.harness.draft import Draft, Kind
+from hpcdist.bench.harness.jobs import everywhere
 from hpcdist.device.paths import ASKABLE, AUTO, AWARE, PEER, STAGED
 from hpcdist.kernels.device import cupy_with_gpu
 from hpcdist.sweep.record import LIBRARY, of_library

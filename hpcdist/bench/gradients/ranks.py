@@ -10,12 +10,12 @@ import numpy as np
 from mpi4py import MPI
 from threadpoolctl import threadpool_limits
 
-from hpcdist.bench import findings
-from hpcdist.bench.findings import Findings
 from hpcdist.bench.gradients.report import APART, BACKWARD, BUCKETS, COMPUTES, SLEEPS, SPLIT, Found, Part, least
+from hpcdist.bench.harness import rank_results
+from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.sampling import rounds, together
+from hpcdist.bench.harness.timed_kernels import Device
 from hpcdist.bench.overlap.ranks import Work
-from hpcdist.bench.sampling import rounds, together
-from hpcdist.bench.timed import Device
 from hpcdist.gradients.buckets import buckets_of
 from hpcdist.gradients.reducer import Reducer
 from hpcdist.optim.layers import layers_of
@@ -137,4 +137,4 @@ def work(found: Findings[Part], nbytes: int, bucket_bytes: int, rounds: int, sec
 
 
 if __name__ == "__main__":
-    findings.main(work, Part)
+    rank_results.main(work, Part)

@@ -6,8 +6,8 @@ from collections.abc import Iterator, Sequence
 
 import click
 
-from hpcdist.bench import jobs, options, page, saved
-from hpcdist.bench.draft import Kind
+from hpcdist.bench.harness import jobs, options, page, saved
+from hpcdist.bench.harness.draft import Kind
 from hpcdist.util.sampling import Spread
 from hpcdist.util.sizes import BYTES, format_bytes
 

@@ -12,18 +12,18 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 
-from hpcdist.bench import findings
-from hpcdist.bench.findings import Findings
+from hpcdist.bench.harness import rank_results
+from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.sampling import together
+from hpcdist.bench.harness.timed_kernels import Device
 from hpcdist.bench.mesh.report import BLOCKS, PLACED, Found, Part
-from hpcdist.bench.sampling import together
-from hpcdist.bench.timed import Device
 from hpcdist.cluster import plan
 from hpcdist.cluster.topology import topology_of
 from hpcdist.data.dataset import Dataset
 from hpcdist.mpi.world import sleeping_barrier
 from hpcdist.parallel.mesh import Mesh
 from hpcdist.parallel.pipeline.order import Cell, text_of
-from hpcdist.parallel.pipeline.play import Costs, play
+from hpcdist.parallel.pipeline.simulation import Costs, play
 from hpcdist.parallel.pipeline.stage import Stage
 from hpcdist.parallel.traffic import traffic
 from hpcdist.simulate.placement import place
@@ -152,4 +152,4 @@ def _different(config: Config, data: Dataset, losses: list[float]) -> float:
 
 
 if __name__ == "__main__":
-    findings.main(work, Part)
+    rank_results.main(work, Part)

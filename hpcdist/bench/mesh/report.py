@@ -8,12 +8,12 @@ from typing import Any
 
 import click
 
-from hpcdist.bench import jobs, options, page, saved
-from hpcdist.bench.draft import Draft, Kind
+from hpcdist.bench.harness import jobs, options, page, saved
+from hpcdist.bench.harness.draft import Draft, Kind
 from hpcdist.parallel.mesh import Mesh
 from hpcdist.parallel.pipeline.order import Action, Cell, Order, cells_of
-from hpcdist.parallel.pipeline.play import Costs, Played, Span, play
 from hpcdist.parallel.pipeline.schedules import make
+from hpcdist.parallel.pipeline.simulation import Costs, Played, Span, play
 from hpcdist.util.sampling import Spread
 
 BLOCKS, PLACED = "in blocks", "by hpcdist place"  # how ranks lie on hosts
@@ -105,7 +105,7 @@ def _slug(name: str) -> str:
 
 def draw(folder: Path, report: saved.Report[Part]) -> list[Path]:
     """A step of each kind as it was, and as it was foreseen."""
-    from hpcdist.parallel.pipeline.picture import draw as picture
+    from hpcdist.parallel.pipeline.plot import draw as picture
 
     files = []
     for name, part in report.parts.items():

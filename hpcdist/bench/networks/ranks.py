@@ -12,12 +12,12 @@ import h5py
 import numpy as np
 
 import hpcdist
-from hpcdist.bench import findings
-from hpcdist.bench.findings import Findings
+from hpcdist.bench.harness import rank_results
+from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.sampling import slowest
 from hpcdist.bench.networks.report import ALONE, APART, KINDS, TOGETHER, Found, Part
-from hpcdist.bench.sampling import slowest
 from hpcdist.checkpoint import Store
-from hpcdist.data import ahead
+from hpcdist.data import prefetch
 from hpcdist.data.dataset import Dataset
 from hpcdist.mpi.collective_errors import on_root
 from hpcdist.util import interfaces
@@ -33,7 +33,7 @@ RATE = 640 << 10  # bytes that the writer of checkpoints may write in a second, 
 class _Way:
     """By which a kind has its data, its log and its checkpoints; none of them if the data is None."""
 
-    data: ahead.Ahead | None = None
+    data: prefetch.Ahead | None = None
     log: TextIO | None = None
     store: Store | None = None
 
@@ -45,13 +45,13 @@ def work(found: Findings[Part], nbytes: int, batch_bytes: int, steps: int, back:
     on_root(comm, lambda: _write_data(Path(back) / "set.h5", each * steps * comm.size))
     gradients = np.zeros(nbytes // 4, np.float32)
     plan = hpcdist.plan(comm, gradients, algorithm="ring")
-    ahead.SMALL = 0  # also what fits into memory is read in a thread
+    prefetch.SMALL = 0  # also what fits into memory is read in a thread
 
     def way(over: str, rate: int = 0) -> _Way:
         """Data and log over one network, checkpoints over that of the ranks."""
         log = (Path(over) / "log").open("w") if comm.rank == 0 else None
         store = Store(comm, Path(back) / f"checkpoints-{rate}", rate=rate)
-        return _Way(ahead.Ahead(Dataset(Path(over) / "set.h5")), log, store)
+        return _Way(prefetch.Ahead(Dataset(Path(over) / "set.h5")), log, store)
 
     ways = {ALONE: _Way(), APART: way(front, RATE), TOGETHER: way(back)}
     times: dict[str, list[float]] = defaultdict(list)
@@ -111,4 +111,4 @@ def _per_step(traffic: list[dict[str, dict[str, int]]], way: str, steps: int) ->
 
 
 if __name__ == "__main__":
-    findings.main(work, Part)
+    rank_results.main(work, Part)

@@ -18,10 +18,10 @@ import numpy as np
 from mpi4py import MPI
 from threadpoolctl import threadpool_limits
 
-from hpcdist.bench import findings
-from hpcdist.bench.findings import Findings
+from hpcdist.bench.harness import rank_results
+from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.sampling import slowest
 from hpcdist.bench.overhead.report import BACKGROUND, KINDS, SINGLE, Part, Period
-from hpcdist.bench.sampling import slowest
 from hpcdist.checkpoint import Store
 from hpcdist.data import dataset
 from hpcdist.models.mlp import MLP
@@ -127,4 +127,4 @@ def _write_noise(path: Path) -> None:
 
 
 if __name__ == "__main__":
-    findings.main(work, Part)
+    rank_results.main(work, Part)

@@ -18,10 +18,10 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 
-from hpcdist.bench import findings
-from hpcdist.bench.findings import Findings
+from hpcdist.bench.harness import rank_results
+from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.sampling import rounds, timed, together
 from hpcdist.bench.overlap.report import LIBRARY, OURS, WORK, Found, Part
-from hpcdist.bench.sampling import rounds, timed, together
 from hpcdist.collectives import calls
 from hpcdist.collectives.plan import Plan
 from hpcdist.executor.progress_thread import CALLS, THREAD
@@ -155,4 +155,4 @@ def work(
 
 
 if __name__ == "__main__":
-    findings.main(work, Part)
+    rank_results.main(work, Part)

@@ -10,16 +10,16 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.bench import findings
-from hpcdist.bench.findings import Findings
+from hpcdist.bench.harness import rank_results
+from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.sampling import rounds as in_rounds
+from hpcdist.bench.harness.sampling import together
+from hpcdist.bench.harness.timed_kernels import Device
 from hpcdist.bench.pipelines.report import Found, Part
-from hpcdist.bench.sampling import rounds as in_rounds
-from hpcdist.bench.sampling import together
-from hpcdist.bench.timed import Device
 from hpcdist.parallel.pipeline.order import Order
-from hpcdist.parallel.pipeline.play import Costs, play
 from hpcdist.parallel.pipeline.run import Pipeline
 from hpcdist.parallel.pipeline.schedules import NAMES, make
+from hpcdist.parallel.pipeline.simulation import Costs, play
 from hpcdist.util.sampling import Spread
 
 LAYERS = 4  # of a stage, each of which computes and then waits for tokens
@@ -106,4 +106,4 @@ def measure(
 
 
 if __name__ == "__main__":
-    findings.main(work, Part)
+    rank_results.main(work, Part)

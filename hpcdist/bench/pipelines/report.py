@@ -8,9 +8,9 @@ from typing import Any
 import click
 from msgspec import field
 
-from hpcdist.bench import options, page, saved
-from hpcdist.bench.draft import Draft, Kind
-from hpcdist.bench.jobs import everywhere
+from hpcdist.bench.harness import options, page, saved
+from hpcdist.bench.harness.draft import Draft, Kind
+from hpcdist.bench.harness.jobs import everywhere
 from hpcdist.util.sampling import Spread
 from hpcdist.util.sizes import BYTES
 

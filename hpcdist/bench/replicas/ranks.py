@@ -9,11 +9,11 @@ import numpy as np
 from mpi4py import MPI
 
 import hpcdist
-from hpcdist.bench import findings
-from hpcdist.bench.findings import Findings
+from hpcdist.bench.harness import rank_results
+from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.sampling import rounds, slowest, until
 from hpcdist.bench.replicas.report import CHECKSUMS, DATA, PLAIN, WAYS, Found, Part
-from hpcdist.bench.sampling import rounds, slowest, until
-from hpcdist.faults.traffic import traffic
+from hpcdist.faults.replication.traffic import traffic
 from hpcdist.simulate.cost import Model, count, predict
 from hpcdist.sweep.measure import sample
 from hpcdist.sweep.model import fit
@@ -62,4 +62,4 @@ def _seconds(comm: MPI.Intracomm, called: Callable[[], object]) -> float:
 
 
 if __name__ == "__main__":
-    findings.main(work, Part)
+    rank_results.main(work, Part)

@@ -8,8 +8,8 @@ from typing import Any
 
 import click
 
-from hpcdist.bench import jobs, options, page, saved
-from hpcdist.bench.draft import Draft, Kind
+from hpcdist.bench.harness import jobs, options, page, saved
+from hpcdist.bench.harness.draft import Draft, Kind
 from hpcdist.util.sampling import Spread, digits
 from hpcdist.util.sizes import format_bytes
 

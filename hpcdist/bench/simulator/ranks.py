@@ -14,9 +14,9 @@ import numpy as np
 from mpi4py import MPI
 
 import hpcdist
-from hpcdist.bench import findings
-from hpcdist.bench.findings import Findings
-from hpcdist.bench.sampling import rounds, slowest, until
+from hpcdist.bench.harness import rank_results
+from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.sampling import rounds, slowest, until
 from hpcdist.bench.simulator.report import Found, Part
 from hpcdist.cluster import plan
 from hpcdist.cluster.topology import topology_of
@@ -117,4 +117,4 @@ def _simulated(called: Plan, nbytes: int, topology: Topology, calls: int) -> lis
 
 
 if __name__ == "__main__":
-    findings.main(work, Part)
+    rank_results.main(work, Part)

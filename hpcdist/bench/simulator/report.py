@@ -15,8 +15,8 @@ import numpy as np
 
 from hpcdist import algorithms
 from hpcdist.algorithms.in_network import in_network, pieces_of
-from hpcdist.bench import jobs, options, page, saved
-from hpcdist.bench.draft import Draft, Kind
+from hpcdist.bench.harness import jobs, options, page, saved
+from hpcdist.bench.harness.draft import Draft, Kind
 from hpcdist.parallel.language_model import MODELS, LanguageModel
 from hpcdist.parallel.training_step import Split, TrainingStep
 from hpcdist.simulate import collective

@@ -8,8 +8,8 @@ from typing import Any
 from mpi4py import MPI
 from threadpoolctl import threadpool_limits
 
-from hpcdist.bench import findings
-from hpcdist.bench.findings import Findings
+from hpcdist.bench.harness import rank_results
+from hpcdist.bench.harness.rank_results import Findings
 from hpcdist.bench.training.report import BATCH, BESIDE, CASES, PLAIN, Part, Trained
 from hpcdist.data.dataset import Dataset
 from hpcdist.errors import AgreedError
@@ -54,4 +54,4 @@ def train(comm: MPI.Intracomm, config: Config, data: Dataset, case: str) -> Trai
 
 
 if __name__ == "__main__":
-    findings.main(work, Part)
+    rank_results.main(work, Part)

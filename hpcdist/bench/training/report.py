@@ -11,8 +11,8 @@ from typing import Any
 import click
 import numpy as np
 
-from hpcdist.bench import jobs, options, page, saved
-from hpcdist.bench.draft import Kind
+from hpcdist.bench.harness import jobs, options, page, saved
+from hpcdist.bench.harness.draft import Kind
 from hpcdist.gradients.methods import METHODS
 from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.policy import POLICIES

@@ -14,8 +14,8 @@ from hpcdist.checkpoint import layout
 from hpcdist.checkpoint.host import in_host, raw
 from hpcdist.checkpoint.layout import Manifest, Piece, Shapes, digest, piece_nbytes, row_nbytes, rows_of
 from hpcdist.checkpoint.part import Part
+from hpcdist.checkpoint.partition import Share
 from hpcdist.checkpoint.reader import DamagedCheckpoint
-from hpcdist.checkpoint.shares import Share
 from hpcdist.util.atomic_files import opened
 
 Bytes = NDArray[np.uint8]

@@ -17,12 +17,12 @@ from numpy.typing import NDArray
 
 from hpcdist.checkpoint.layout import Manifest, Shapes, shapes_of
 from hpcdist.checkpoint.part import Part, assemble
+from hpcdist.checkpoint.partition import Share, shares
 from hpcdist.checkpoint.partner import recovery as recovering
 from hpcdist.checkpoint.partner.contents import Bytes, describe, fill, nbytes_of, share_name
 from hpcdist.checkpoint.partner.memory import COPY, KEY, SHARED_MEMORY, TOKEN, NodeMemory, generation, reserve
 from hpcdist.checkpoint.partner.placement import Place, exchange
 from hpcdist.checkpoint.partner.recovery import Recovery, Search
-from hpcdist.checkpoint.shares import Share, shares
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.mpi.collective_errors import agree, agree_on, on_all, raise_together
 from hpcdist.transport.mpi import MpiTransport

@@ -9,8 +9,8 @@ from pathlib import Path
 from hpcdist.checkpoint.fence import Fence
 from hpcdist.checkpoint.layout import STATE, Kind, Manifest, Shapes, directory_name, shard_name
 from hpcdist.checkpoint.part import Part, assemble, write_index, write_part
+from hpcdist.checkpoint.partition import LEAST, PER_NODE, Share, shares
 from hpcdist.checkpoint.reader import Checkpoint, Contents
-from hpcdist.checkpoint.shares import LEAST, PER_NODE, Share, shares
 from hpcdist.checkpoint.tool.owner import refuse_if_owned
 from hpcdist.checkpoint.tool.progress import Advance
 from hpcdist.checkpoint.tool.rows import read_rows, state_nbytes

@@ -26,11 +26,11 @@ from hpcdist.kernels.reduce import DTYPES
 from hpcdist.kernels.rows import Sums, spread_rows, sum_rows
 from hpcdist.mpi.collective_errors import agree_on, raise_together, who_says
 from hpcdist.parallel.experts.plan import Choices, Copies, NodePlan, choices_of, present
-from hpcdist.parallel.experts.room import Room, Rows
+from hpcdist.parallel.experts.workspace import Room, Rows
 from hpcdist.transport.exchange import exchange_sparsely, exchanging
 from hpcdist.transport.mpi import transport_of
 from hpcdist.util import watchdog
-from hpcdist.util.patience import wait_until
+from hpcdist.util.backoff import wait_until
 
 Array = Any  # of NumPy or CuPy
 

@@ -12,11 +12,11 @@ from rich.table import Table
 
 from hpcdist.errors import ScheduleError
 from hpcdist.parallel.pipeline.order import Cell, Order, read, text_of
-from hpcdist.parallel.pipeline.play import Costs, play
 from hpcdist.parallel.pipeline.schedules import NAMES, make
+from hpcdist.parallel.pipeline.simulation import Costs, play
+from hpcdist.util.lazy_group import CONTEXT
 from hpcdist.util.parameters import options
 from hpcdist.util.sampling import digits
-from hpcdist.util.verbs import CONTEXT
 
 _stages = click.option("--stages", type=click.IntRange(1, 1024), default=4, show_default=True, help="Ranks in a row.")
 _micro_batches = click.option(
@@ -65,7 +65,7 @@ def show(schedule: str, stages: int, micro_batches: int, form: str, out: Path | 
         path = Path(schedule)
         order = read(path.read_text(), path.stem) if path.suffix == ".csv" else make(schedule, stages, micro_batches)
         if form == "picture":
-            from hpcdist.parallel.pipeline.picture import draw
+            from hpcdist.parallel.pipeline.plot import draw
 
             out = out or Path("pipeline.png")
             draw(order, play(order, Costs(**costs)), out)

@@ -17,11 +17,11 @@ from hpcdist.executor.progress_thread import let_messages_travel
 from hpcdist.mpi.collective_errors import agree_on, on_all
 from hpcdist.mpi.world import abort_on_error
 from hpcdist.parallel.pipeline.order import BACKWARD, FORWARD, INPUT, WEIGHT, Action, Cell, Order, row_of, text_of
-from hpcdist.parallel.pipeline.play import Agenda, play
+from hpcdist.parallel.pipeline.simulation import Agenda, play
 from hpcdist.parallel.pipeline.stage import Stage
 from hpcdist.transport.mailbox import Mailbox
 from hpcdist.util import watchdog
-from hpcdist.util.patience import wait_until
+from hpcdist.util.backoff import wait_until
 
 Feed = Callable[[int], NDArray]  # from the number of a micro-batch to its samples
 Loss = Callable[[int, NDArray], tuple[float, NDArray]]  # from that and the last output to the loss and its gradient

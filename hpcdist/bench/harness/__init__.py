@@ -1,0 +1,1 @@
+"""Shared benchmark infrastructure: launching jobs, sampling, and saving and rendering reports."""

@@ -1,0 +1,1 @@
+"""Replicated all-reduce: groups of replicas tolerate rank failures without a retry."""

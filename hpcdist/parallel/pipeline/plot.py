@@ -1,0 +1,54 @@
+"""A pipeline schedule as a picture: a line for each rank, a box for each pass, with the number of its micro-batch."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from matplotlib.backends.backend_agg import FigureCanvasAgg
+from matplotlib.figure import Figure
+from matplotlib.patches import Patch, Rectangle
+
+from hpcdist.parallel.pipeline.order import BACKWARD, FORWARD, INPUT, WEIGHT, WORDS, Order
+from hpcdist.parallel.pipeline.simulation import Played
+from hpcdist.util import atomic_files
+
+COLOURS = {  # of the first stage of a rank, and of its others
+    FORWARD: ("#3b6fb6", "#86aede"),
+    BACKWARD: ("#c8553d", "#eba08f"),
+    INPUT: ("#d98c1f", "#f3c27c"),
+    WEIGHT: ("#3f8f5b", "#93cfa8"),
+}
+
+
+def draw(order: Order, played: Played, path: Path, unit: str = "") -> None:
+    """Draw it to `path` (.png, .svg or .pdf); two passes at the same time are boxes of half the height."""
+    ranks = len(order.rows)
+    inches = min(16, 5 + 0.16 * max(map(len, order.rows)))  # by boxes, as time may have any unit
+    figure = Figure(figsize=(inches, 0.5 * ranks + 1.2), layout="constrained")
+    FigureCanvasAgg(figure)
+    axes = figure.add_subplot()
+    first = {
+        rank: min(each.stage for span in played.spans if span.rank == rank for each in span.cell)
+        for rank in range(ranks)
+    }
+    kinds = {}
+    for rank, cell, start, end in played.spans:
+        height = 0.86 / len(cell)
+        for place, (stage, kind, number) in enumerate(cell):
+            colour = COLOURS[kind][stage != first[rank]]
+            kinds[kind] = COLOURS[kind][0]
+            corner = start, rank - 0.43 + place * height
+            axes.add_patch(Rectangle(corner, end - start, height, facecolor=colour, edgecolor="white", linewidth=0.6))
+            if end - start > played.seconds / 150:
+                middle = (start + end) / 2, corner[1] + height / 2
+                axes.text(*middle, str(number), ha="center", va="center", fontsize=7, color="white")
+    axes.set(xlim=(0, played.seconds), ylim=(ranks - 0.5, -0.5), xlabel=f"time{unit and f' ({unit})'}", ylabel="rank")
+    axes.set_yticks(range(ranks), [str(rank) for rank in range(ranks)])
+    axes.set_title(
+        f"{order.name}, {order.micro_batches} micro-batches: {played.bubble:.1%} of the time waits", fontsize=10
+    )
+    axes.spines[["top", "right"]].set_visible(False)
+    handles = [Patch(facecolor=kinds[kind], label=WORDS[kind]) for kind in WORDS if kind in kinds]
+    figure.legend(handles=handles, loc="outside lower center", ncols=len(handles), fontsize="small", frameon=False)
+    with atomic_files.replacing(path) as draft:
+        figure.savefig(draft, dpi=150)
