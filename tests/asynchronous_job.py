@@ -11,7 +11,7 @@ from functools import partial
 
 import numpy as np
 
-from hpcdist.asynchrony.decisions import Judge
+from hpcdist.asynchrony.decisions import MergePolicy
 from hpcdist.asynchrony.fragment import Learnt
 from hpcdist.asynchrony.log import Record, Replay
 from hpcdist.asynchrony.messages import Line, Snapshot
@@ -19,7 +19,7 @@ from hpcdist.asynchrony.presets import GRADIENTS, rules_of
 from hpcdist.asynchrony.server import Server
 from hpcdist.asynchrony.shard import PARAMETERS, Shard
 from hpcdist.asynchrony.worker import Worker
-from hpcdist.asynchrony.worker_pool import Crew
+from hpcdist.asynchrony.worker_pool import WorkerPool
 from hpcdist.data.sampler import part
 from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.layers import layers_of
@@ -46,7 +46,7 @@ class Bowl:
 
 @dataclass
 class Kept:
-    """See `server.Keeper`."""
+    """See `server.Recorder`."""
 
     count: int
     lines: list = field(default_factory=list)
@@ -198,7 +198,7 @@ def job(preset, changes="", *, workers=3, servers=1, spares=0, samples=600, seed
             more = {} if rules.sends == GRADIENTS else {"momentum": rules.momentum}
             ranges = [(ends.start, ends.stop)]
             stepping = choice.make(Bowl().parameters, layers_of({"w": (SIZE,)}), ranges=ranges, **more)
-            judge = Replay(record.decisions.get(number, [])) if record else Judge(rules, [*range(workers)], 0.0)
+            judge = Replay(record.decisions.get(number, [])) if record else MergePolicy(rules, [*range(workers)], 0.0)
             shards.append((Shard(number, ends, stepping, codec), judge))
         send, rate = network.sender(rank), 0.02 if rules.sends == GRADIENTS else rules.rate
         keeper, spared = (Far(send), []) if rank else (kept, others[workers:])
@@ -212,5 +212,5 @@ def job(preset, changes="", *, workers=3, servers=1, spares=0, samples=600, seed
 
         send = network.sender(rank)
         make = partial(worker_of, rules, owners, send, codec, record)
-        roles[rank] = Crew(make, numbers, [server for _, server in owners], send, bool(log))
+        roles[rank] = WorkerPool(make, numbers, [server for _, server in owners], send, bool(log))
     return network.begin(roles), kept

@@ -241,7 +241,7 @@ class Clone:
         git(self.root, "fetch", "--quiet", "origin", "HEAD")
         git(self.root, "reset", "--quiet", "--hard", "FETCH_HEAD")  # also of a mutant that was interrupted
         self.make("--jobs=2", "compiled-code", "parallel-hdf5")
-        self.new_tests = git(self.root, "diff", "--name-only", "--diff-filter=d", "cloned", "tests/*/test_*").split()
+        self.new_tests = git(self.root, "diff", "--name-only", "--diff-filter=d", "cloned", "tests/**/test_*").split()
 
     def make(self, *arguments: str, **variables: str) -> tuple[int, str]:
         """(exit code, output) of make; 124 if it took too long."""

@@ -19,7 +19,7 @@ from rich.console import Console
 from train_folders import *  # noqa: F403
 from training import SHORT, close, die_after, train
 
-from hpcdist.checkpoint import Store, committed, look, read
+from hpcdist.checkpoint import Store, committed, inspect, read
 from hpcdist.checkpoint.partner import PartnerCopies
 from hpcdist.data import text
 from hpcdist.data.dataset import write
@@ -81,7 +81,7 @@ def test_resuming_on_the_device_goes_on_bit_for_bit(shared: Path, kind: str) -> 
     whole = train(shared / "whole", device=kind, **BRIEF)
     for checkpoint in committed(shared / "whole" / "checkpoints"):
         again = train(shared / checkpoint.name, device=kind, epochs=1, resume=str(checkpoint))
-        assert again == whole[look(checkpoint).step :]
+        assert again == whole[inspect(checkpoint).step :]
 
 
 @pytest.mark.parametrize("to_device", [False, True], ids=["to the processor", "to the device"])
@@ -108,7 +108,7 @@ def test_how_checkpoints_are_written_changes_no_bit(shared: Path, kind: str, how
     train(shared / "there", device=kind, checkpoint_writers=COMM.size, **BRIEF, **how)
     train(shared / "other", device=kind, **BRIEF)
     COMM.Barrier()
-    state, other = (read(look(shared / run / "checkpoints" / "step-00000010")) for run in ("there", "other"))
+    state, other = (read(inspect(shared / run / "checkpoints" / "step-00000010")) for run in ("there", "other"))
     assert {name: array.tobytes() for name, array in state.items()} == {
         name: array.tobytes() for name, array in other.items()
     }

@@ -1,6 +1,6 @@
 """Who is there, who is awaited, and so what is merged and answered next: for each part of the parameters.
 
-`Judge` goes by the rules, and `log.Replay` by what was decided in another run.
+`MergePolicy` goes by the rules, and `log.Replay` by what was decided in another run.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Deciding(Protocol):
         """What to do now, if anything, with a part of this version."""
 
 
-class Judge:
+class MergePolicy:
     """Decides by the rules.
 
     Args:

@@ -20,7 +20,7 @@ class Learnt(NamedTuple):
     correct: float = 0.0
 
 
-class Part:
+class Fragment:
     """One part.
 
     Args:

@@ -8,7 +8,7 @@ import numpy as np
 
 from hpcdist.asynchrony.fragment import Learnt
 from hpcdist.asynchrony.samples import Samples
-from hpcdist.data.prefetch import AtHand
+from hpcdist.data.prefetch import SampleCache
 from hpcdist.models.model import Model
 from hpcdist.optim.optimizer import Optimizer
 from hpcdist.optim.policy import Policy
@@ -39,7 +39,7 @@ class LocalSteps:
     def __init__(
         self,
         model: Model,
-        data: AtHand,
+        data: SampleCache,
         samples: Samples,
         optimizer: Optimizer,
         policy: Policy,

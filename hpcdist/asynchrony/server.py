@@ -19,7 +19,7 @@ Send = Callable[[int, Any], None]
 Pace = Callable[[int], tuple[float, float | None]]  # samples merged -> learning rate, momentum
 
 
-class Keeper(Protocol):
+class Recorder(Protocol):
     """What the first server does for all: it keeps the log, and the state of all parts at times."""
 
     @property
@@ -42,7 +42,7 @@ class Server:
         others: All ranks that are no servers.
         spares: Those of them that wait to take the places of lost workers; only the first server calls them.
         send: Sends a message to a rank.
-        keeper: See `Keeper`.
+        keeper: See `Recorder`.
         pace: How fast to learn, after so many samples.
         marks: Numbers of merged samples at which a part is handed to the keeper, ascending; the last is the end.
 
@@ -57,7 +57,7 @@ class Server:
         others: Iterable[int],
         spares: Iterable[int],
         send: Send,
-        keeper: Keeper,
+        keeper: Recorder,
         pace: Pace,
         marks: Sequence[int],
     ) -> None:

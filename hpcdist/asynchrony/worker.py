@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
-from hpcdist.asynchrony.fragment import Learnt, Part
+from hpcdist.asynchrony.fragment import Fragment, Learnt
 from hpcdist.asynchrony.log import Record
 from hpcdist.asynchrony.messages import Answer, Complete, Took, Update
 from hpcdist.asynchrony.presets import GRADIENTS, Rules
@@ -73,7 +73,7 @@ class Worker:
         self.newcomer = False
         own, gradient = learner.parameters, learner.gradient
         self._parts = [
-            Part(part, server, own[ends], gradient[ends], Wire(codec, ends.stop - ends.start, number, part))
+            Fragment(part, server, own[ends], gradient[ends], Wire(codec, ends.stop - ends.start, number, part))
             for part, (ends, server) in enumerate(parts)
         ]
         self._took: dict[int, list[Took]] = {server: [] for _, server in parts}  # that each has not been told of
@@ -109,7 +109,7 @@ class Worker:
                 self._send(each.server, each.update(self.number, self.step, self.rules, took))
         return True
 
-    def _due(self) -> list[Part] | None:
+    def _due(self) -> list[Fragment] | None:
         """The parts to take up before the next step; None if it must wait for one."""
         if self._record:  # as it was in that run
             wanted = [self._parts[part] for part in self._record.versions[self.number].get(self.step, {})]
@@ -124,21 +124,21 @@ class Worker:
                 return None
         return due
 
-    def _owes_others(self, part: Part) -> bool:
+    def _owes_others(self, part: Fragment) -> bool:
         """Whether it must send the other fragments before it may wait for the answer to this one.
 
         A newcomer begins with the first fragment while the others may be at any, where they wait for it.
         """
         return self.newcomer and self.rules.fragments > 1 and self.step + 1 < part.at + self.rules.steps
 
-    def _take_up(self, part: Part) -> None:
+    def _take_up(self, part: Fragment) -> None:
         answer = part.take_up(self.step, self.rules)
         # Its own count takes all others to be as fast: beside slow or dead ones the learning rate would fall too soon.
         self._seen = answer.seen + (self.step - part.at) * self._batch
         for told in self._took.values():
             told.append((self.step, part.number, answer.version))
 
-    def _sends(self, part: Part) -> bool:
+    def _sends(self, part: Fragment) -> bool:
         """Whether an update of a part is due after this step; fragments take turns.
 
         Workers that never wait count from the last merge, which keeps them in phase. By their own counts they drift,

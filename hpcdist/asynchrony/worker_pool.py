@@ -10,7 +10,7 @@ from hpcdist.asynchrony.server import Send, without
 from hpcdist.asynchrony.worker import Worker
 
 
-class Crew:
+class WorkerPool:
     """The workers of a rank.
 
     Args:

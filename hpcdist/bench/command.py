@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import click
 
-from hpcdist.util.lazy_group import Verbs
+from hpcdist.util.lazy_group import LazyGroup
 
-VERBS = {
+SUBCOMMANDS = {
     "node": (
         "hpcdist.bench.allreduce.node:command",
         "All-reduces on ranks of this machine, beside MPI libraries and Gloo.",
@@ -58,7 +58,7 @@ VERBS = {
 }
 
 
-@click.group(cls=Verbs, verbs=VERBS)
+@click.group(cls=LazyGroup, verbs=SUBCOMMANDS)
 def bench() -> None:
     """Measure what hpcdist does beside what others do, as reports that are kept whatever comes.
 

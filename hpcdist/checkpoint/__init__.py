@@ -20,7 +20,7 @@ from hpcdist.util.lazy import lazy
 
 if TYPE_CHECKING:
     from hpcdist.checkpoint.fence import Fence, FencedOut
-    from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, committed, look, newest, read
+    from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, committed, inspect, newest, read
     from hpcdist.checkpoint.restoring import restore
     from hpcdist.checkpoint.store import Store, Timing
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 __getattr__ = lazy(
     __name__,
     fence=("Fence", "FencedOut"),
-    reader=("Checkpoint", "DamagedCheckpoint", "committed", "look", "newest", "read"),
+    reader=("Checkpoint", "DamagedCheckpoint", "committed", "inspect", "newest", "read"),
     restoring=("restore",),
     store=("Store", "Timing"),
 )
@@ -41,7 +41,7 @@ __all__ = [
     "Store",
     "Timing",
     "committed",
-    "look",
+    "inspect",
     "newest",
     "read",
     "restore",

@@ -57,7 +57,7 @@ def newest(directory: Path) -> tuple[Checkpoint | None, list[DamagedCheckpoint]]
     damaged: list[DamagedCheckpoint] = []
     for path in reversed(committed(directory)):
         try:
-            return look(path), damaged
+            return inspect(path), damaged
         except (DamagedCheckpoint, FileNotFoundError) as error:
             if not os.path.lexists(path):  # a run that is still going removed it, and so has newer ones
                 return newest(directory)
@@ -65,7 +65,7 @@ def newest(directory: Path) -> tuple[Checkpoint | None, list[DamagedCheckpoint]]
     return None, damaged
 
 
-def look(path: Path) -> Checkpoint:
+def inspect(path: Path) -> Checkpoint:
     """The checkpoint in the directory `path`: its manifest is read, and its files are seen to have their sizes.
 
     Raises:

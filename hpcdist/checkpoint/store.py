@@ -22,7 +22,7 @@ from hpcdist.checkpoint.host import Snapshot, in_host
 from hpcdist.checkpoint.incremental import Previous
 from hpcdist.checkpoint.layout import COMPRESSIONS, LAYOUTS, STATE, Shapes, shapes_of
 from hpcdist.checkpoint.partition import PER_NODE, Writer, own_rows, spread, writers_of
-from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, check, look, newest
+from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, check, inspect, newest
 from hpcdist.checkpoint.restoring import restore
 from hpcdist.checkpoint.saving import Order, Saving, conclude
 from hpcdist.checkpoint.writer import begin, claim, set_aside
@@ -133,7 +133,7 @@ class Store:
 
         def confirm() -> None:
             try:
-                check(look(damaged.path))
+                check(inspect(damaged.path))
             except DamagedCheckpoint:
                 set_aside(self.fence, damaged.path)
             else:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import click
 
 from hpcdist._version import __version__
-from hpcdist.util.lazy_group import Verbs
+from hpcdist.util.lazy_group import LazyGroup
 
 # verb -> (where its click command lives, one line for the overview, which must not cost an import of MPI)
-VERBS = {
+SUBCOMMANDS = {
     "show": ("hpcdist.cli.schedules:show", "Print an algorithm's steps and draw them."),
     "verify": ("hpcdist.cli.schedules:verify_", "Prove algorithms right for given numbers of ranks."),
     "predict": (
@@ -48,7 +48,7 @@ VERBS = {
 }
 
 
-@click.group(cls=Verbs, verbs=VERBS)
+@click.group(cls=LazyGroup, verbs=SUBCOMMANDS)
 @click.version_option(__version__, prog_name="hpcdist")
 def main() -> None:
     """All-reduce algorithms for MPI clusters: verify, predict, measure and tune them, and train with them."""

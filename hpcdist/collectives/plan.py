@@ -15,6 +15,7 @@ from hpcdist.codecs import codec_of
 from hpcdist.collectives.decide import Decision
 from hpcdist.collectives.facts import is_shared, places_of
 from hpcdist.collectives.signature import Signature, schedule_of
+from hpcdist.compat.deprecation import Renamed
 from hpcdist.device import Accelerator, accelerator_of
 from hpcdist.device.accelerator import idle
 from hpcdist.device.buffers import address_of
@@ -27,7 +28,7 @@ from hpcdist.executor.intranode.bounce_buffers import BouncedProgram
 from hpcdist.executor.intranode.gpu_peer_memory import PeerMemoryProgram
 from hpcdist.executor.intranode.in_place import peers_in_place
 from hpcdist.executor.lifecycle import Bound
-from hpcdist.executor.progress_thread import AUTO, Helped
+from hpcdist.executor.progress_thread import AUTO, BackgroundRun
 from hpcdist.kernels.reduce import DTYPES
 from hpcdist.mpi.collective_errors import raise_together
 from hpcdist.schedule.chunk_map import ChunkMap
@@ -83,7 +84,7 @@ class Plan:
         if isinstance(self.bound, BouncedProgram) and self.bound.compares:
             self.checked = self.bound.checked
         self.executor = self.bound.executor
-        self._helped = Helped(self.bound, self.topology, self.accelerator)
+        self._helped = BackgroundRun(self.bound, self.topology, self.accelerator)
         tag = None if collective.number else collective.tag  # which one-line calls of a kind have together
         self._dropping = weakref.finalize(self.bound, drop, collective.transport, tag, self.bound.requests)
         self._dropping.atexit = False
@@ -112,13 +113,17 @@ class Plan:
         return self._helped.test()
 
     @property
-    def left(self) -> bool:
+    def in_background(self) -> bool:
         """Whether a thread goes on with the run."""
-        return self._helped.left
+        return self._helped.in_background
 
-    def take_back(self) -> None:
+    left = Renamed("in_background")
+
+    def detach_progress(self) -> None:
         """Leave the run to no thread any more, for who has nothing to do but to call `test` of several plans."""
-        self._helped.take_back()
+        self._helped.detach_progress()
+
+    take_back = Renamed("detach_progress")
 
     def wait(self) -> None:
         """Block until the run that was begun is complete."""

@@ -11,7 +11,7 @@ from hpcdist.errors import ArgumentError
 from hpcdist.util.listener import Question
 
 
-class Desk:
+class AdminServer:
     """Of a dispatcher. It is asked in threads, while the client goes on."""
 
     def __init__(self, dispatcher: Dispatcher) -> None:

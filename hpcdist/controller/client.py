@@ -12,6 +12,7 @@ from weakref import ref
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from hpcdist.compat.deprecation import Renamed
 from hpcdist.controller.dispatch import Dispatcher
 from hpcdist.controller.memory import Footprint, Reservation, bytes_of
 from hpcdist.controller.messages import BITS, FETCHED, MOST, Kind
@@ -113,9 +114,11 @@ class Client:
         self._slices: list[Slice] = []
         self._closed = False
 
-    def another(self, weight: float = 1.0) -> Client:
+    def new_client(self, weight: float = 1.0) -> Client:
         """A client with a share of its own, for another thread; at the end of a `with` block it is closed."""
         return Client(self.dispatcher, weight)
+
+    another = Renamed("new_client")
 
     def close(self) -> None:
         """Give back its arrays, programs and devices, whoever still refers to them; blocks for runs under way."""

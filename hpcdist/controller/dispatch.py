@@ -21,14 +21,14 @@ from hpcdist.controller.memory import Bytes, Ledger, Reservation
 from hpcdist.controller.messages import BITS, MOST, PASSED, SLOT, Kind, Links, words
 from hpcdist.controller.runs import Failure, Held, Kept, Line, Registered, Run
 from hpcdist.controller.scheduler import Account
-from hpcdist.controller.slot_queue import Orders
+from hpcdist.controller.slot_queue import SlotQueue
 from hpcdist.controller.trace import Program
 from hpcdist.errors import ArgumentError
 from hpcdist.graph.graph import Compute
 from hpcdist.simulate.timeline import COMPUTES, Event
 from hpcdist.transport.keyed import Key
 from hpcdist.util import watchdog
-from hpcdist.util.backoff import Patience
+from hpcdist.util.backoff import Backoff
 
 UNHEARD = 16  # programs that are started before the controller looks for messages
 LOOK = 5e-4  # seconds between two looks at messages, at most, ...
@@ -48,7 +48,7 @@ class Dispatcher:
         open: Runs that are not settled, by number, in order.
     """
 
-    def __init__(self, links: Links, orders: Orders, memory: int | None = None) -> None:
+    def __init__(self, links: Links, orders: SlotQueue, memory: int | None = None) -> None:
         self.links, self.orders, self.resources = links, orders, orders.resources
         self.lock = RLock()
         self.causes: list[Failure] = []
@@ -160,7 +160,7 @@ class Dispatcher:
 
     def wait(self, test: Callable[[], object]) -> None:
         """Block until something is so, while others go on."""
-        patience = Patience(longest=LOOK)
+        patience = Backoff(longest=LOOK)
         self._waiters.append(None)
         try:
             with watchdog.waiting(self.orders.describe):

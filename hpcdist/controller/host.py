@@ -14,10 +14,10 @@ from typing import Any
 
 from mpi4py import MPI
 
-from hpcdist.controller.host_program import Part, Run, Shard, Turn
+from hpcdist.controller.host_program import HostProgram, Run, Shard, Turn
 from hpcdist.controller.messages import BITS, CONTROLLER, FETCHED, HEAD, PASSED, SLOT, Kind, Links, numbers
 from hpcdist.mpi.failures import is_failure
-from hpcdist.util.backoff import Patience
+from hpcdist.util.backoff import Backoff
 from hpcdist.util.watchdog import WATCHDOG
 
 QUIET = 5e-4  # seconds for which a host goes on with what it has, without a word and without looking for messages
@@ -31,8 +31,8 @@ class Host:
         self.links = links
         self.shards: dict[int, Shard] = {}
         self.order: deque[Turn] = deque()
-        self._parts: dict[int, Part] = {}  # by program
-        self._busy: dict[Part, None] = {}  # those that have runs, in the order in which they got them
+        self._parts: dict[int, HostProgram] = {}  # by program
+        self._busy: dict[HostProgram, None] = {}  # those that have runs, in the order in which they got them
         self._expected: dict[int, Shard] = {}
         self._carried: set[int] = set()  # of these, the ones that another host sends
         self._wanted: list[tuple[Shard, int, int]] = []  # with what number, and by whom
@@ -54,7 +54,7 @@ class Host:
 
     def serve(self) -> None:
         """Do what the controller says until it says that this is the end, and nothing is under way any more."""
-        patience, looked, backlog = Patience(longest=QUIET), 0.0, 0
+        patience, looked, backlog = Backoff(longest=QUIET), 0.0, 0
         while self._busy or self._wanted or not self._over:
             if moved := self._go_on():
                 patience.renew()
@@ -118,7 +118,7 @@ class Host:
         number, program, placement, contacts = pickle.loads(content)
         if self.links.others:
             self.links.others.meet(contacts)
-        self._parts[number] = Part(number, program, placement, self.links.transport, self.order, self._tell)
+        self._parts[number] = HostProgram(number, program, placement, self.links.transport, self.order, self._tell)
 
     def _tell(self, kind: Kind, content: Any) -> None:
         self.links.send(CONTROLLER, kind, pickle.dumps(content))

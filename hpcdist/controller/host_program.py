@@ -48,12 +48,12 @@ class Run(NamedTuple):
 class Turn(NamedTuple):
     """A part may call functions until it has called so many in all. They follow a slot of the island."""
 
-    part: Part
+    part: HostProgram
     until: int
     slot: int
 
 
-class Part:
+class HostProgram:
     """One host's part.
 
     Args:

@@ -15,7 +15,7 @@ from weakref import ref
 from hpcdist.controller.messages import SLOT, Kind, Links
 from hpcdist.controller.resources import Resources
 from hpcdist.controller.runs import NO_NODE, Failure, Held, Kept, Registered, Run
-from hpcdist.controller.slot_queue import Orders
+from hpcdist.controller.slot_queue import SlotQueue
 from hpcdist.errors import ArgumentError, HostError
 from hpcdist.util.listener import Contact
 
@@ -24,7 +24,7 @@ class Runs(Protocol):
     """What is asked of the dispatcher, which says what these are."""
 
     links: Links
-    orders: Orders
+    orders: SlotQueue
     resources: Resources
     lock: Any  # held by who uses the rest
     programs: list[Registered]

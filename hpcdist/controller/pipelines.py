@@ -15,7 +15,7 @@ from hpcdist.controller.trace import Sharded, leaves
 from hpcdist.errors import ArgumentError
 from hpcdist.parallel.pipeline import schedules
 from hpcdist.parallel.pipeline.order import BACKWARD, FORWARD, INPUT, WEIGHT, Order
-from hpcdist.parallel.pipeline.simulation import play
+from hpcdist.parallel.pipeline.simulation import simulate
 
 
 class Stage(NamedTuple):
@@ -63,7 +63,7 @@ class Pipeline:
         depth, losses = order.depth, [None] * len(inputs)
         x = {(0, batch): each for batch, each in enumerate(inputs)}  # this and the next two by stage and micro-batch
         kept, dy, sums = dict[tuple[int, int], Any](), dict[tuple[int, int], Any](), dict[int, Any]()
-        for copy, kind, batch in (action for span in play(order).spans for action in span.cell):
+        for copy, kind, batch in (action for span in simulate(order).spans for action in span.cell):
             at, devices = copy % depth, self._slices[order.rank_of[copy]]
             forward, by_input, by_weights = (function.on(devices) for function in self._stages[at])
             if kind == FORWARD:

@@ -18,7 +18,7 @@ LONGEST = 64  # bytes of a message, unless a run has arguments from many others
 SHORTEST = 2**-13  # seconds that a function counts for shares, at least; sums of it are exact, so that ties stay ties
 
 
-class Orders:
+class SlotQueue:
     """Of all islands.
 
     Args:

@@ -16,7 +16,7 @@ from typing import TypeVar
 
 from mpi4py import MPI
 
-from hpcdist.controller.admin_server import Desk
+from hpcdist.controller.admin_server import AdminServer
 from hpcdist.controller.attach import ATTACHED, JOIN, LEAVE, OPENED, Address, announced, reach
 from hpcdist.controller.client import Client
 from hpcdist.controller.dispatch import Dispatcher
@@ -24,7 +24,7 @@ from hpcdist.controller.host import Host
 from hpcdist.controller.messages import CONTROLLER, Kind, Links
 from hpcdist.controller.resources import Resources
 from hpcdist.controller.scheduler import GangScheduler
-from hpcdist.controller.slot_queue import Orders
+from hpcdist.controller.slot_queue import SlotQueue
 from hpcdist.errors import ArgumentError, LaunchError
 from hpcdist.mpi.collective_errors import agree_on
 from hpcdist.mpi.world import world
@@ -95,7 +95,7 @@ def run(
     cuts = near_equal(comm.size - 1, islands) if comm.size > 1 else []
     resources = Resources([range(1 + start, 1 + stop) for start, stop in pairwise(cuts)])
     ahead = ahead or (AHEAD if policy == "fifo" else SHORTLY_AHEAD)
-    dispatcher = Dispatcher(links, Orders(links, resources, scheduler, ahead), memory)
+    dispatcher = Dispatcher(links, SlotQueue(links, resources, scheduler, ahead), memory)
     dispatcher.members.contacts = contacts
     return _serve(program, dispatcher, _found_by_others(file, dispatcher, secret, islands) if file else nullcontext())
 
@@ -123,7 +123,7 @@ def _found_by_others(file: Path, dispatcher: Dispatcher, secret: bytes, islands:
     """Let jobs attach themselves as long as the block runs, which begins when there are so many islands."""
     others, there = dispatcher.links.others, dispatcher.resources.list_islands
     assert others
-    others.answer = Desk(dispatcher).answer
+    others.answer = AdminServer(dispatcher).answer
     with announced(file, others.contact, secret):
         if len(there()) < islands:
             print(f"hpcdist: waits for {islands} islands: hpcdist controller attach --file {file}", file=sys.stderr)

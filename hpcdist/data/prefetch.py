@@ -11,7 +11,7 @@ from hpcdist.data.dataset import Dataset, Samples
 SMALL = 64 << 20  # bytes of a training set that the system keeps in memory, from which reading takes no time
 
 
-class Ahead:
+class Prefetcher:
     """Reads samples of the training set, in a thread of its own where that is worth it.
 
     Attributes:
@@ -44,7 +44,7 @@ class Ahead:
             self._thread.shutdown(cancel_futures=True)
 
 
-class AtHand:
+class SampleCache:
     """Samples of the training set, in any order; a small one is kept in memory, where they are read ten times as fast.
 
     Args:

@@ -23,7 +23,7 @@ AUTO, CALLS, THREAD = "auto", "calls", "thread"  # who goes on with a run: its c
 INTERVAL = 1e-4  # seconds in which the thread lets others have its core
 
 
-class Left:
+class PendingRun:
     """A run that is left to the thread.
 
     Attributes:
@@ -55,7 +55,7 @@ class ProgressThread:
 
     def __init__(self) -> None:
         self._change = threading.Condition()
-        self._runs: list[Left] = []
+        self._runs: list[PendingRun] = []
         self._thread: threading.Thread | None = None
         self._ended = False
 
@@ -70,7 +70,7 @@ class ProgressThread:
             self._thread = thread
             atexit.register(self._end, os.getpid())  # before MPI is finalized, which no thread may call then
 
-    def take(self, run: Left) -> None:
+    def take(self, run: PendingRun) -> None:
         """Look at a run until it is over."""
         with self._change:
             self._runs.append(run)
@@ -83,7 +83,7 @@ class ProgressThread:
             del runs, run  # nothing is kept while the thread sleeps
             time.sleep(INTERVAL)
 
-    def _next(self) -> list[Left]:
+    def _next(self) -> list[PendingRun]:
         """The runs that are not over, as soon as there are any; none at the end."""
         with self._change:
             self._runs = [run for run in self._runs if not run.over]
@@ -115,7 +115,7 @@ def let_messages_travel(when: Callable[[], bool] = lambda: True) -> Iterator[Non
         return False
 
     PROGRESS.begin()
-    left = Left(look)
+    left = PendingRun(look)
     PROGRESS.take(left)
     try:
         yield
@@ -159,7 +159,7 @@ class Program(Protocol):
         """Block until the run that was begun is complete."""
 
 
-class Helped:
+class BackgroundRun:
     """A program whose runs may be left to the thread once they are begun.
 
     Only one of caller and thread looks at a run at a time, and the thread never does once the caller has seen its end.
@@ -174,7 +174,7 @@ class Helped:
             accelerator: the device of its buffers; None for host memory.
         """
         self._program, self._topology, self._accelerator = program, topology, accelerator
-        self._left: Left | None = None  # the run in hand, if the caller has not taken it back
+        self._left: PendingRun | None = None  # the run in hand, if the caller has not taken it back
 
     def start(self, progress: str) -> None:
         """Begin a run, and leave it to the thread if `progress` says so; see `chosen`."""
@@ -186,7 +186,7 @@ class Helped:
                 self._left = None if self._left.over else self._left
         self._program.start()
         if who == THREAD and self._program.running:
-            self._left = Left(self._look)
+            self._left = PendingRun(self._look)
             PROGRESS.take(self._left)
 
     def _look(self) -> bool:
@@ -208,11 +208,11 @@ class Helped:
         return left.over
 
     @property
-    def left(self) -> bool:
+    def in_background(self) -> bool:
         """Whether the thread goes on with the run."""
         return self._left is not None and not self._left.over
 
-    def take_back(self) -> None:
+    def detach_progress(self) -> None:
         """Leave the run to the thread no more: from now on it goes on when the caller looks at it."""
         left, self._left = self._left, None
         if left:
@@ -222,10 +222,10 @@ class Helped:
 
     def wait(self) -> None:
         """Block until the run that was begun is complete."""
-        self.take_back()
+        self.detach_progress()
         self._program.wait()
 
-    def _raise(self, left: Left) -> None:
+    def _raise(self, left: PendingRun) -> None:
         """Tell the caller, once, what went wrong in the thread."""
         error, left.error = left.error, None
         if error:

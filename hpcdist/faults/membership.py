@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Any
 
 from hpcdist.faults.quorum import Quorum, Rules
-from hpcdist.faults.quorum_server import Alive, Dead, Hopeless, Keeper
+from hpcdist.faults.quorum_server import AbortRound, Dead, Heartbeat, QuorumServer
 from hpcdist.faults.raft.messages import Message
 from hpcdist.mpi import supervisor
 from hpcdist.util.interfaces import addresses
@@ -55,7 +55,7 @@ class Membership:
         self._addresses: dict[int, Sequence[Address]] = {**keepers}
         self._order, self._many = tuple(keepers), many
         self._keepers = self._first(self._order)
-        self._keeper = Keeper(rank, self._keepers, rules, expected) if rank in self._keepers else None
+        self._keeper = QuorumServer(rank, self._keepers, rules, expected) if rank in self._keepers else None
         self._changes: dict[int, Quorum] = {}  # by their numbers, those from which on others have kept it
         self._since = 0  # the number of the last of these
         self._last, self._asks, self._agrees, self._hopeless = Quorum(), False, True, -1
@@ -103,15 +103,15 @@ class Membership:
                     self._last, self._asks = message, False
                     self._replace_keepers(now)
                     self._changed.notify_all()
-                elif isinstance(message, Hopeless):
+                elif isinstance(message, AbortRound):
                     self._hopeless = message.after
                 if now >= due:
                     due = now + self.rules.heartbeat
                     self._say_alive()
-            if isinstance(message, Alive) and message.after is not None and message.after + 1 in self._changes:
+            if isinstance(message, Heartbeat) and message.after is not None and message.after + 1 in self._changes:
                 self._send(message.rank, self._changes[message.after + 1])
             elif self._keeper:
-                for rank, each in self._keeper.hear(now, None if isinstance(message, Quorum | Hopeless) else message):
+                for rank, each in self._keeper.hear(now, None if isinstance(message, Quorum | AbortRound) else message):
                     self._send(rank, each)
 
     def _first(self, ranks: Sequence[int]) -> tuple[int, ...]:
@@ -126,18 +126,18 @@ class Membership:
         self._keepers = self._first([rank for rank in self._order if rank in self._last.ranks])
         self._keeper = None
         if self.rank in self._keepers:
-            self._keeper = Keeper(self.rank, self._keepers, self.rules, self._last.ranks, now, self._last)
+            self._keeper = QuorumServer(self.rank, self._keepers, self.rules, self._last.ranks, now, self._last)
         self._leave_will()
 
     def _leave_will(self) -> None:
         """If this rank is killed, its stand-in tells the keepers."""
-        if supervisor.has_stand_in():
+        if supervisor.is_supervised():
             addresses = [address for keeper in self._keepers for address in self._addresses[keeper]]
             supervisor.leave(self._packed(Dead(self.rank)), addresses)
 
     def _say_alive(self) -> None:
         for keeper in self._keepers:
-            self._send(keeper, Alive(self.rank, self._last.number if self._asks else None, self._agrees))
+            self._send(keeper, Heartbeat(self.rank, self._last.number if self._asks else None, self._agrees))
 
     def _received(self) -> Any:
         """A message, if one comes soon; notes where its sender is."""

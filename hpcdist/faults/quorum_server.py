@@ -18,7 +18,7 @@ MOST = 100  # entries of a log before it is compacted
 BATCH = 8  # entries in a message, so that it fits into a datagram also if each names thousands of ranks
 
 
-class Alive(NamedTuple):
+class Heartbeat(NamedTuple):
     """A rank is alive.
 
     Attributes:
@@ -38,7 +38,7 @@ class Dead(NamedTuple):
     rank: int
 
 
-class Hopeless(NamedTuple):
+class AbortRound(NamedTuple):
     """Nobody need wait for what ranks have done together since a quorum: one is silent, or all is not well with it.
 
     Attributes:
@@ -48,7 +48,7 @@ class Hopeless(NamedTuple):
     after: int
 
 
-class Keeper:
+class QuorumServer:
     """One of the keepers; it knows no network and no clock.
 
     Args:
@@ -83,7 +83,7 @@ class Keeper:
         self._warned = -1.0  # when ranks were last told that there is no hope
         self._applied = 0
 
-    def hear(self, now: float, message: Message | Alive | Dead | None = None) -> list[tuple[int, Any]]:
+    def hear(self, now: float, message: Message | Heartbeat | Dead | None = None) -> list[tuple[int, Any]]:
         """Notice what time it is, and take a message if there is one.
 
         Args:
@@ -122,7 +122,7 @@ class Keeper:
         if not (silent or self._against) or 0 <= self._warned > now - self.rules.heartbeat:
             return []
         self._warned = now
-        return [(rank, Hopeless(self.last.number)) for rank in self.last.ranks]
+        return [(rank, AbortRound(self.last.number)) for rank in self.last.ranks]
 
     def _answer(self, rank: int, after: int, now: float) -> list[tuple[int, Any]]:
         """Tell a rank that has missed the last quorum, if it is in it, or out for good; else it wants the next."""

@@ -19,7 +19,7 @@ from hpcdist.errors import ArgumentError
 from hpcdist.faults.quorum_group import QuorumGroup
 from hpcdist.faults.retry import Group
 from hpcdist.mpi.failures import has_lost, is_failure, revoke, survives
-from hpcdist.mpi.supervisor import has_stand_in
+from hpcdist.mpi.supervisor import is_supervised
 
 
 class Resilient(Group):
@@ -41,7 +41,7 @@ class Resilient(Group):
         """What this MPI allows."""
         if survives():
             return super().__new__(cls)
-        if not has_stand_in():
+        if not is_supervised():
             raise ArgumentError(
                 "this MPI ends a job that loses a rank; start it with: hpcdist run --survive, or mpirun --with-ft ulfm"
             )

@@ -14,6 +14,8 @@ from typing import Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from hpcdist.compat.deprecation import Renamed
+
 
 class Sum(Protocol):
     """An all-reduce that is bound to its buffer."""
@@ -66,7 +68,7 @@ class Group(ABC):
     def bind(self, buffer: NDArray, op: str, algorithm: str) -> Sum:
         """An all-reduce in place, among those that are left."""
 
-    def outlive(self, attempt: Callable[[], object], again: Callable[[], object] = lambda: None) -> None:
+    def run_with_retry(self, attempt: Callable[[], object], again: Callable[[], object] = lambda: None) -> None:
         """Do something together, and again with those that are left until nobody was lost meanwhile.
 
         Args:
@@ -80,6 +82,8 @@ class Group(ABC):
             again()
         if heard:
             self.recovery_s = time.perf_counter() - heard
+
+    outlive = Renamed("run_with_retry")
 
     def _ends(self, attempt: Callable[[], object]) -> bool:
         """Whether an attempt came to its end here."""
@@ -109,7 +113,7 @@ class ResilientPlan:
     def __call__(self) -> None:
         """Run, again if ranks were lost, and block until all that are left have the result."""
         np.copyto(self._input, self._buffer)
-        self._group.outlive(self._run, lambda: np.copyto(self._buffer, self._input))
+        self._group.run_with_retry(self._run, lambda: np.copyto(self._buffer, self._input))
 
     def _run(self) -> None:
         if self._ranks is not self._group.ranks:  # others, or the same after a failure

@@ -117,15 +117,15 @@ class Sum:
         return self._current is None
 
     @property
-    def left(self) -> bool:
+    def in_background(self) -> bool:
         """Whether a thread goes on with it."""
-        return bool(self._current and self._current.left)
+        return bool(self._current and self._current.in_background)
 
-    def take_back(self) -> None:
+    def detach_progress(self) -> None:
         """Leave it to no thread any more."""
         self._progress = CALLS
         if self._current:
-            self._current.take_back()
+            self._current.detach_progress()
 
     def describe(self) -> str:
         """For whom it waits."""

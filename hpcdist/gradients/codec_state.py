@@ -28,11 +28,11 @@ def gather(reducer: Reducer, step: int) -> dict[str, Floats]:
     for values in found.values():
         calls.allreduce(reducer.comm, values)
     found |= {name: values for each in reducer.sums for name, values in each.alike.items()}
-    go_on(reducer, step, found)
+    restore(reducer, step, found)
     return found
 
 
-def go_on(reducer: Reducer, step: int, found: Mapping[str, Floats]) -> None:
+def restore(reducer: Reducer, step: int, found: Mapping[str, Floats]) -> None:
     """Go on from what `gather` has found after so many steps."""
     mine = np.zeros(len(reducer.gradient), bool)
     mine[part(len(mine), reducer.comm.rank, reducer.comm.size)] = True

@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 
 from hpcdist.collectives import calls
 from hpcdist.collectives.plan import Plan
-from hpcdist.executor.progress_thread import AUTO, Helped
+from hpcdist.executor.progress_thread import AUTO, BackgroundRun
 from hpcdist.gradients.bucket_reducers import Sum, Task, whole
 from hpcdist.gradients.buckets import Bucket
 from hpcdist.optim.layers import Layer
@@ -78,7 +78,7 @@ class Reducer:
         self._watch = watch or _unwatched
         self._gathers = _InTurn(gathers[::-1], self._watch)
         first = self.sums[0].plan
-        self._sharing = Helped(self._gathers, first.topology, first.accelerator)
+        self._sharing = BackgroundRun(self._gathers, first.topology, first.accelerator)
         self._of = {layer.name: number for number, bucket in enumerate(buckets) for layer in bucket.layers}
         self._missing: list[dict[str, Layer]] = []
         self._started = 0
@@ -114,7 +114,7 @@ class Reducer:
 
     def _start(self) -> None:
         """Let buckets go on that no thread looks at, and start those that are full, in their order."""
-        self._go_on([each for each in self._travelling if not each.left])
+        self._go_on([each for each in self._travelling if not each.in_background])
         while self._started < len(self.sums) and not self._missing[self._started]:
             following = self.sums[self._started]
             self._watch(following.plan, False)
@@ -134,7 +134,7 @@ class Reducer:
         self._start()
         self.settle()  # of layers that this rank did not need, and another may wait for
         for each in self._travelling:
-            each.take_back()  # two that look at it would keep the cores from ranks that still compute
+            each.detach_progress()  # two that look at it would keep the cores from ranks that still compute
         with watchdog.waiting(lambda: _awaited(self._travelling)):
             wait_until(lambda: self._go_on(self._travelling))
         self._expect()
@@ -161,7 +161,7 @@ class Reducer:
         if gathers.running:
             with watchdog.waiting(gathers.describe):
                 with gathers.advanced:  # asleep while the thread looks: two that look would take twice the cores' time
-                    while gathers.complete < place and sharing.left:
+                    while gathers.complete < place and sharing.in_background:
                         gathers.advanced.wait(FAILED)
                 wait_until(lambda: gathers.complete >= place or sharing.test())
 

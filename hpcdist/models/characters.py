@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 
-from hpcdist.models.layers import Embedding, Linear, Rectifier, Shape
+from hpcdist.models.layers import Embedding, Linear, ReLU, Shape
 from hpcdist.models.model import Model
 
 
@@ -18,6 +18,6 @@ class Characters(Model):
         super().__init__(
             Embedding("embedding", classes, features),
             Linear("weight1", "bias1", math.prod(sample_shape) * features, hidden),
-            Rectifier(),
+            ReLU(),
             Linear("weight2", "bias2", hidden, classes),
         )

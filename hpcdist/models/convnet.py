@@ -9,7 +9,7 @@ from __future__ import annotations
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 
-from hpcdist.models.layers import Arrays, Kept, Layer, Linear, Owed, Rectifier, Said, Shape, product, total
+from hpcdist.models.layers import Arrays, Kept, Layer, Linear, Owed, ReLU, Said, Shape, product, total
 from hpcdist.models.model import Model
 
 
@@ -96,9 +96,9 @@ class ConvNet(Model):
         (height, width), (first, second) = sample_shape, features
         super().__init__(
             Convolution("kernel1", "bias1", 1, first),
-            Rectifier(),
+            ReLU(),
             Convolution("kernel2", "bias2", first, second),
-            Rectifier(),
+            ReLU(),
             Pool(),
             Linear("weight", "bias", height // 2 * (width // 2) * second, classes),
         )

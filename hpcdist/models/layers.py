@@ -146,7 +146,7 @@ class Linear(Layer):
         ready(self.weight)
 
 
-class Rectifier(Layer):
+class ReLU(Layer):
     """y = max(x, 0)."""
 
     def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, Kept]:

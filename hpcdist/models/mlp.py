@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from hpcdist.models.layers import Linear, Rectifier, Shape
+from hpcdist.models.layers import Linear, ReLU, Shape
 from hpcdist.models.model import Model
 
 
@@ -21,6 +21,6 @@ class MLP(Model):
     def __init__(self, sample_shape: Shape, classes: int, hidden: int = 128) -> None:
         super().__init__(
             Linear("weight1", "bias1", math.prod(sample_shape), hidden),
-            Rectifier(),
+            ReLU(),
             Linear("weight2", "bias2", hidden, classes),
         )

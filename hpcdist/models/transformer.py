@@ -17,7 +17,7 @@ from hpcdist.models.layers import (
     Layer,
     Linear,
     Owed,
-    Rectifier,
+    ReLU,
     Residual,
     Said,
     Shape,
@@ -208,6 +208,6 @@ class Transformer(Model):
         """What a block does with each token by itself."""
         return [
             Linear(f"{name}.weight1", f"{name}.bias1", width, 4 * width),
-            Rectifier(),
+            ReLU(),
             Linear(f"{name}.weight2", f"{name}.bias2", 4 * width, width),
         ]

@@ -24,7 +24,7 @@ PR_SET_PDEATHSIG = 1  # of Linux
 PASSED_ON = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR2)
 
 
-def has_stand_in() -> bool:
+def is_supervised() -> bool:
     """Whether this process has one."""
     return VARIABLE in os.environ
 

@@ -19,7 +19,7 @@ from hpcdist.errors import AgreedError, LaunchError
 from hpcdist.mpi.collective_errors import agree_on
 from hpcdist.mpi.failures import follow, survives
 from hpcdist.mpi.launcher import started
-from hpcdist.mpi.supervisor import has_stand_in
+from hpcdist.mpi.supervisor import is_supervised
 
 ALLOW = "HPCDIST_ALLOW_SINGLETON"
 PAUSE = 0.001  # seconds between two looks whether others have come
@@ -32,7 +32,7 @@ def world() -> MPI.Intracomm:
         for one that has died.
     """
     check_launcher(MPI.COMM_WORLD.size, dict(os.environ))
-    if has_stand_in() and not survives():
+    if is_supervised() and not survives():
         raise LaunchError(
             "commands go on without ranks that die by ULFM, which Open MPI 5 has. Leave out --survive: the job then "
             "ends with the first of them, and a run can be resumed."

@@ -60,7 +60,7 @@ THRIFT = 3  # of the noise scale, the batch is one part in so many: a step then 
 LIGHTEST = 0.85, 0.95  # momentum of one-cycle at the highest rate, and at the lowest
 
 
-class Pace(NamedTuple):
+class StepParams(NamedTuple):
     """What a step goes by; the momentum is the optimizer's own if it is None."""
 
     rate: float
@@ -89,7 +89,7 @@ class Policy:
     warmup: int = 0
     most: int = 1 << 62
 
-    def at(self, step: int, seen: int, noise: float = math.nan) -> Pace:
+    def at(self, step: int, seen: int, noise: float = math.nan) -> StepParams:
         """The pace of the next step.
 
         Args:
@@ -98,16 +98,16 @@ class Policy:
             noise: The gradient noise scale in samples, if it is known; see `hpcdist.optim.noise`.
         """
         if step < self.warmup:
-            return self._momentum(0.0, Pace(self.rate * (step + 1) / self.warmup, self.batch, None))
+            return self._momentum(0.0, StepParams(self.rate * (step + 1) / self.warmup, self.batch, None))
         warm = self.warmup * self.batch
         progress = min(1.0, max(0, seen - warm) / max(1, self.samples - warm))
         if self.name in GROWTHS:
             return self._grown(GROWTHS[self.name](progress))
         if self.name == MEASURED:
             return self._as_noisy(noise)
-        return self._momentum(progress, Pace(self.rate * DECAYS[self.name](progress), self.batch, None))
+        return self._momentum(progress, StepParams(self.rate * DECAYS[self.name](progress), self.batch, None))
 
-    def _grown(self, factor: float) -> Pace:
+    def _grown(self, factor: float) -> StepParams:
         """More samples instead of a lower rate, as far as they are allowed.
 
         grow-batch: S. Smith et al., "Don't Decay the Learning Rate, Increase the Batch Size", ICLR 2018. seesaw: where
@@ -118,20 +118,20 @@ class Policy:
             doublings = int(math.log2(max(1.0, growth)))
             full = 1 / max(factor, 1e-9) >= 2 ** (doublings + 1)  # the batch grows no more, and the rate falls on
             left = factor * 2**doublings if full else 1.0
-            return Pace(self.rate * left * 2 ** (-doublings / 2), self.batch << doublings, None)
+            return StepParams(self.rate * left * 2 ** (-doublings / 2), self.batch << doublings, None)
         growth = max(1, min(round(1 / max(factor, 1e-9)), self.most // self.batch))
-        return Pace(self.rate * factor * growth, self.batch * growth, None)
+        return StepParams(self.rate * factor * growth, self.batch * growth, None)
 
-    def _as_noisy(self, noise: float) -> Pace:
+    def _as_noisy(self, noise: float) -> StepParams:
         """A part of the samples by which noise would go, in powers of 2; above the most, the rate falls instead.
 
         At the noise scale itself a step is worth half of its samples; at a part of 1 / n, n / (n + 1) of them.
         """
         growth = min(max(1.0, noise / (THRIFT * self.batch)), LOUDEST) if noise == noise else 1.0
         doublings = int(math.log2(min(growth, self.most / self.batch)))
-        return Pace(self.rate * min(1.0, (2 << doublings) / growth), self.batch << doublings, None)
+        return StepParams(self.rate * min(1.0, (2 << doublings) / growth), self.batch << doublings, None)
 
-    def _momentum(self, progress: float, pace: Pace) -> Pace:
+    def _momentum(self, progress: float, pace: StepParams) -> StepParams:
         """The momentum of one-cycle goes down where the rate goes up."""
         if self.name != "one-cycle":
             return pace

@@ -257,7 +257,7 @@ def _scripts_for(network: Network) -> type[_Scripts]:
     return _PacketScripts if network.topology.window else _Scripts
 
 
-def play(
+def simulate(
     programs: Sequence[Program | GraphProgram],
     where: Model | Network = DEFAULT,
     itemsize: int = 4,

@@ -58,7 +58,7 @@ def _train(
     from hpcdist.train import loop
     from hpcdist.train.asynchronous import driver  # here, as they start MPI, which --help must not need
     from hpcdist.train.asynchronous.startup import preset_of
-    from hpcdist.train.dry_run import rehearse
+    from hpcdist.train.dry_run import report_dry_run
     from hpcdist.train.setup import settings_of_all
 
     raw = on_root(comm, lambda: file.read_bytes() if file else b"")
@@ -73,9 +73,9 @@ def _train(
     preset = on_root(comm, lambda: preset_of(settings))
     if dry_run:
         if preset:
-            driver.rehearse(comm, settings, Console())
+            driver.report_dry_run(comm, settings, Console())
         else:
-            rehearse(comm, settings, dict.fromkeys(in_file, str(file)) | dict.fromkeys(given, "given"), Console())
+            report_dry_run(comm, settings, dict.fromkeys(in_file, str(file)) | dict.fromkeys(given, "given"), Console())
         return 0, "nothing was started"
     outcome = (
         driver.train(comm, settings, Console(), stop)

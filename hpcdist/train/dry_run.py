@@ -13,7 +13,7 @@ from hpcdist.train.config import Config
 from hpcdist.train.trainer import Trainer
 
 
-def rehearse(comm: MPI.Intracomm, settings: dict[str, Any], given: Mapping[str, str], console: Console) -> None:
+def report_dry_run(comm: MPI.Intracomm, settings: dict[str, Any], given: Mapping[str, str], console: Console) -> None:
     """Prepare all, print it on rank 0, and throw it away. Collective.
 
     Args:
@@ -32,7 +32,7 @@ def rehearse(comm: MPI.Intracomm, settings: dict[str, Any], given: Mapping[str, 
         for line in (*_found(trainer), *_settings(start, given)):
             console.print(line, highlight=False, soft_wrap=True, markup=False)
 
-    setup.rehearse(comm, settings, show)
+    setup.preflight(comm, settings, show)
 
 
 def _found(trainer: Trainer) -> Iterator[str]:

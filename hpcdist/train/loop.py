@@ -15,10 +15,10 @@ from hpcdist.checkpoint.writer import claim
 from hpcdist.mpi.collective_errors import on_all, on_root
 from hpcdist.train.config import places_of
 from hpcdist.train.log import Row
-from hpcdist.train.recovery import Memory, outlive
+from hpcdist.train.recovery import Memory, train_with_recovery
 from hpcdist.train.results import Results
 from hpcdist.train.saver import Saver
-from hpcdist.train.setup import Run, open_results, rehearse, started
+from hpcdist.train.setup import Run, open_results, preflight, started
 from hpcdist.train.signals import StopRequest
 from hpcdist.util import interfaces
 
@@ -60,14 +60,14 @@ def train(
         shown = console if console and team.rank == 0 else Console(quiet=True)
         return _train(team, settings, shown, explain, stop, memory)
 
-    return outlive(comm, places_of(settings).spares, attempt)
+    return train_with_recovery(comm, places_of(settings).spares, attempt)
 
 
 def _train(
     comm: MPI.Intracomm, settings: dict[str, Any], console: Console, explain: bool, stop: StopRequest, memory: Memory
 ) -> Outcome:
     """Train, from the beginning, a checkpoint, or what ranks remember after others were lost. Collective."""
-    examined = None if memory.lost else rehearse(comm, settings)
+    examined = None if memory.lost else preflight(comm, settings)
     fence = on_root(comm, lambda: claim(places_of(settings).checkpoints))
     with started(comm, settings, fence, console, explain, examined, memory) as run:
         results = on_all(comm, lambda: open_results(run, console))
@@ -139,7 +139,9 @@ def steps(run: Run, results: Results | None, stop: StopRequest) -> Outcome:
         )
     payload = sum(each.payload for each in trainer.reducer.sums)
     numbers = {**asdict(outcome), "payload_bytes": payload, "network": interfaces.since(before)}
-    on_all(trainer.comm, lambda: results.finish(numbers, trainer.facts(), trainer.sampler.count) if results else None)
+    on_all(
+        trainer.comm, lambda: results.finish(numbers, trainer.metadata(), trainer.sampler.count) if results else None
+    )
     if run.copies:  # not sooner, as they may be all there is
         run.copies.forget()
     return outcome

@@ -201,9 +201,9 @@ class MeshTrainer(Trainer):
         brought = [piece for (comm, _), piece in zip(self._buckets, pieces, strict=True) if comm.rank == 0]
         return super()._gathered(np.concatenate([kept[:0], *brought]))
 
-    def go_on(self, step: int, facts: Mapping[str, Any], arrays: Mapping[str, np.ndarray]) -> None:
+    def load_state_dict(self, step: int, facts: Mapping[str, Any], arrays: Mapping[str, np.ndarray]) -> None:
         """See `Trainer`."""
-        super().go_on(step, facts, arrays)
+        super().load_state_dict(step, facts, arrays)
         at, mine = 0, self._mine(arrays, "parameters")
         for start, stop in self.reducer.owned(self.comm.rank):
             self.parameters[start:stop] = mine[at : at + stop - start]

@@ -76,7 +76,7 @@ class Living:
         """Fill the arrays of all ranks with the holder's. Collective."""
         if comm.rank == self.holder:
             assert memory.trainer
-            own = memory.trainer.arrays()
+            own = memory.trainer.state_dict()
             for name, values in arrays.items():
                 values[...] = own[name]
         for values in arrays.values():
@@ -94,11 +94,11 @@ def newest(comm: MPI.Intracomm, memory: Memory) -> Living | None:
     living = None
     if trainer and comm.rank == holder:
         config = replace(trainer.config, resume=AUTO)
-        living = Living(holder, memory.rank, trainer.done, trainer.facts(), config, trainer.last)
+        living = Living(holder, memory.rank, trainer.done, trainer.metadata(), config, trainer.last)
     return comm.bcast(living, holder)
 
 
-def outlive(comm: MPI.Intracomm, spares: int, train: Callable[[MPI.Intracomm, Memory], T]) -> T:
+def train_with_recovery(comm: MPI.Intracomm, spares: int, train: Callable[[MPI.Intracomm, Memory], T]) -> T:
     """Train together until that is done, whoever is lost meanwhile. Collective.
 
     Args:
@@ -135,7 +135,7 @@ def outlive(comm: MPI.Intracomm, spares: int, train: Callable[[MPI.Intracomm, Me
                 found.append(error)
         sleeping_barrier(world.comm)
 
-    world.outlive(attempt)
+    world.run_with_retry(attempt)
     (result,) = world.comm.bcast(found)
     if isinstance(result, AgreedError):
         raise result

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from hpcdist.algorithms import SHADOWED
-from hpcdist.checkpoint import Checkpoint, DamagedCheckpoint, Fence, committed, look, newest
+from hpcdist.checkpoint import Checkpoint, DamagedCheckpoint, Fence, committed, inspect, newest
 from hpcdist.checkpoint.partner import Recovery
 from hpcdist.checkpoint.writer import set_aside
 from hpcdist.train.config import AUTO, Config, flag, places_of
@@ -60,10 +60,10 @@ def begin(settings: dict[str, Any], fence: Fence | None = None) -> Start:
             set_aside(fence, error.path)
     notes = [f"{error}; set aside" for error in damaged]
     refuse_to_forget(config, checkpoint, damaged)
-    return go_on(settings, checkpoint, notes) if checkpoint else Start(Config(**settings), None, notes)
+    return continue_from(settings, checkpoint, notes) if checkpoint else Start(Config(**settings), None, notes)
 
 
-def go_on(settings: dict[str, Any], checkpoint: Saved, notes: list[str]) -> Start:
+def continue_from(settings: dict[str, Any], checkpoint: Saved, notes: list[str]) -> Start:
     """Start from a checkpoint, with its settings where others are not given.
 
     Raises:
@@ -111,7 +111,7 @@ def look_asked(path: Path) -> Checkpoint:
             f"--resume {path} is a directory of checkpoints: give one of them, such as {below[-1]}, or "
             f"--resume auto with --checkpoint-dir {path}"
         )
-    return look(path)
+    return inspect(path)
 
 
 def refuse_to_mix(config: Config, asked: Checkpoint | None) -> None:
@@ -186,7 +186,7 @@ def check(trainer: Trainer, checkpoint: Checkpoint | Recovery) -> None:
             f"{checkpoint.path} was trained on other data: {facts['data']['path']} had the digest "
             f"{facts['data']['digest']}, {trainer.data.path} has {trainer.data.digest}"
         )
-    shapes = {name: (values.shape, values.dtype.str) for name, values in trainer.arrays().items()}
+    shapes = {name: (values.shape, values.dtype.str) for name, values in trainer.state_dict().items()}
     stored = {name: (entry.shape, entry.dtype) for name, entry in checkpoint.manifest.arrays.items()}
     if shapes != stored:
         before, now = stored_settings(checkpoint), trainer.config.lasting()

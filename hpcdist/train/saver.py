@@ -68,7 +68,7 @@ class Saver:
         self._prepare()
         trainer = self._trainer
         began = time.perf_counter()
-        self._store.save(trainer.done, trainer.arrays(), trainer.facts())
+        self._store.save(trainer.done, trainer.state_dict(), trainer.metadata())
         self._measure(began)
 
     def _save_by_shadow(self) -> None:
@@ -78,8 +78,8 @@ class Saver:
         if self._writes and trainer.last and not self._trouble:
             try:
                 trainer.check_parameters()
-                facts = {**trainer.facts(), LAST: asdict(trainer.last)}
-                self._store.save(trainer.done, trainer.arrays(), facts)
+                facts = {**trainer.metadata(), LAST: asdict(trainer.last)}
+                self._store.save(trainer.done, trainer.state_dict(), facts)
             except AgreedError as error:
                 self._trouble = error
 
@@ -113,7 +113,7 @@ class Saver:
             self._prepare()
             self._copied = trainer.done
             try:
-                self._copies.save(trainer.done, trainer.arrays(), trainer.facts())
+                self._copies.save(trainer.done, trainer.state_dict(), trainer.metadata())
             except ArgumentError:
                 raise
             except AgreedError as error:

@@ -164,7 +164,7 @@ def newest_start(
     if on_root(comm, lambda: given_up(fence, found.manifest.token, found.step)):
         start.notes.append(f"partner copies of step {found.step}: a later start went another way; not taken")
         return start
-    return on_root(comm, lambda: resume.go_on(settings, found, start.notes))
+    return on_root(comm, lambda: resume.continue_from(settings, found, start.notes))
 
 
 def restore(run: Run, start: resume.Start, memory: Memory) -> str | None:
@@ -172,10 +172,10 @@ def restore(run: Run, start: resume.Start, memory: Memory) -> str | None:
     if isinstance(start.checkpoint, Recovery):
         return restore_from_copies(run, start.checkpoint)
     if start.checkpoint:
-        arrays = run.trainer.arrays()
+        arrays = run.trainer.state_dict()
         if isinstance(start.checkpoint, Living):
             start.checkpoint.give(run.trainer.comm, memory, arrays)
-            run.trainer.go_on(start.checkpoint.step, start.checkpoint.facts, arrays)
+            run.trainer.load_state_dict(start.checkpoint.step, start.checkpoint.facts, arrays)
             return None
         try:
             run.store.restore(start.checkpoint, arrays)
@@ -184,21 +184,21 @@ def restore(run: Run, start: resume.Start, memory: Memory) -> str | None:
             agree(run.trainer.comm, start.config.resume == AUTO, str(error))
             run.store.put_aside(error)
             return f"{error}; set aside"
-        run.trainer.go_on(start.checkpoint.step, start.checkpoint.facts, arrays)
+        run.trainer.load_state_dict(start.checkpoint.step, start.checkpoint.facts, arrays)
     return None
 
 
 def restore_from_copies(run: Run, recovery: Recovery) -> str | None:
     """The same, from the memory of the nodes."""
     assert run.copies
-    arrays = run.trainer.arrays()
+    arrays = run.trainer.state_dict()
     try:
         run.copies.restore(recovery, arrays)
     except ArgumentError:
         raise
     except AgreedError as error:
         return f"partner copies: {error}"
-    run.trainer.go_on(recovery.step, recovery.facts, arrays)
+    run.trainer.load_state_dict(recovery.step, recovery.facts, arrays)
     return None
 
 
@@ -207,7 +207,7 @@ def copy_again(run: Run, start: resume.Start) -> list[str]:
     if not (run.copies and isinstance(start.checkpoint, Recovery)):
         return []
     try:
-        run.copies.save(run.trainer.done, run.trainer.arrays(), run.trainer.facts())
+        run.copies.save(run.trainer.done, run.trainer.state_dict(), run.trainer.metadata())
     except AgreedError as error:  # it is no reason to give the state up
         return [f"partner copies: {error}"]
     return []
@@ -260,7 +260,7 @@ def order_of(config: Config) -> Order:
     return order
 
 
-def rehearse(
+def preflight(
     comm: MPI.Intracomm, settings: dict[str, Any], show: Callable[[Trainer, resume.Start], object] | None = None
 ) -> Dataset:
     """Prepare as for a start, and change nothing: a mistyped start must not end a run that is going well. Collective.

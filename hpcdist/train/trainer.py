@@ -22,8 +22,9 @@ from numpy.typing import DTypeLike
 from hpcdist.collectives import calls
 from hpcdist.collectives.decide import is_shared
 from hpcdist.collectives.graphs import reshard
+from hpcdist.compat.deprecation import Renamed
 from hpcdist.data.dataset import Dataset
-from hpcdist.data.prefetch import Ahead
+from hpcdist.data.prefetch import Prefetcher
 from hpcdist.data.sampler import Sampler, part
 from hpcdist.device.host import CPU, Host
 from hpcdist.device.kinds import Device
@@ -38,7 +39,7 @@ from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.layers import layers_of
 from hpcdist.optim.noise import NoiseScale
 from hpcdist.optim.optimizer import clip, norm_of
-from hpcdist.optim.policy import GROWTHS, MEASURED, Pace
+from hpcdist.optim.policy import GROWTHS, MEASURED, StepParams
 from hpcdist.optim.precision import TYPES, LossScale
 from hpcdist.optim.sgd import LARS, Momentum
 from hpcdist.schedule.layout import Layout, Piece
@@ -106,7 +107,7 @@ class Trainer:
         self.device = device = device or Host()
         self.place = self._place()
         self.sampler = Sampler(data.sizes["train"], config.seed, data.block, data.window)
-        self.ahead = Ahead(data)
+        self.ahead = Prefetcher(data)
         self.policy = config.policy_for(data.sizes["train"])
         self.parameters = device.put(self.model.initialize(config.seed, model.elsewhere))
         self.done = self.seen = 0
@@ -252,7 +253,7 @@ class Trainer:
 
     # --- a step ---
 
-    def _pace(self, done: int, seen: int) -> Pace:
+    def _pace(self, done: int, seen: int) -> StepParams:
         """Of the step after so many, as far as it is known now."""
         return self.policy.at(done, seen, self.noise.samples if self.noise else math.nan)
 
@@ -453,7 +454,7 @@ class Trainer:
 
     # --- its state ---
 
-    def arrays(self) -> dict[str, np.ndarray]:
+    def state_dict(self) -> dict[str, np.ndarray]:
         """The arrays that a checkpoint holds, the same on all ranks: each layer by its name. Collective.
 
         They are where they are, but for what a rank keeps of its own part only: of that they are copies.
@@ -477,6 +478,8 @@ class Trainer:
             f"{CODEC}{name}": values for name, values in codec_state.gather(self.reducer, self.done).items()
         }
 
+    arrays = Renamed("state_dict")
+
     def _whole_parameters(self) -> np.ndarray:
         """Those of all layers. Collective."""
         return self.parameters
@@ -492,7 +495,7 @@ class Trainer:
         pieces = tuple(Piece(rank, *ends) for rank in ranks for ends in self.reducer.owned(rank))
         return Layout(self.model.size, pieces)
 
-    def facts(self) -> dict[str, Any]:
+    def metadata(self) -> dict[str, Any]:
         """The rest that a checkpoint holds."""
         epoch, place = self.sampler.position(self.seen)
         return {
@@ -503,12 +506,14 @@ class Trainer:
             "execution": asdict(self.execution),
         }
 
+    facts = Renamed("metadata")
+
     def seen_at(self, facts: Mapping[str, Any]) -> int:
         """Samples seen before a checkpoint with these facts."""
         position = facts["position"]
         return int(position["epoch"] * self.sampler.count + position["samples_in_epoch"])
 
-    def go_on(self, step: int, facts: Mapping[str, Any], arrays: Mapping[str, np.ndarray]) -> None:
+    def load_state_dict(self, step: int, facts: Mapping[str, Any], arrays: Mapping[str, np.ndarray]) -> None:
         """Go on after so many steps, with arrays that were made by `arrays` and filled from a checkpoint."""
         self.done, self.seen = step, self.seen_at(facts)
         self.__dict__.pop("total", None)
@@ -518,7 +523,9 @@ class Trainer:
             for name, values in self.optimizer.kept.items():
                 values[...] = self._mine(arrays, f"optimizer/{name}")
         found = {name.removeprefix(CODEC): values for name, values in arrays.items() if name.startswith(CODEC)}
-        codec_state.go_on(self.reducer, self.done, found)
+        codec_state.restore(self.reducer, self.done, found)
+
+    go_on = Renamed("load_state_dict")
 
     def _mine(self, arrays: Mapping[str, np.ndarray], name: str) -> np.ndarray:
         """This rank's part of what a checkpoint has of all layers."""

@@ -46,7 +46,7 @@ class Place(NamedTuple):
 class Window:
     """One collective allocation: a part of the same size for each rank of the node."""
 
-    def __init__(self, home: Home, nbytes: int) -> None:
+    def __init__(self, home: SharedMemoryPool, nbytes: int) -> None:
         self.home, self.nbytes, self.token = home, nbytes, -1
         with without_ucx_complaint():
             self.window = MPI.Win.Allocate_shared(nbytes, 1, comm=home.node)
@@ -83,7 +83,7 @@ class Memory:
         return {"data": (self.address, False), "shape": (self.window.nbytes,), "typestr": "|u1", "version": 3}
 
 
-class Home:
+class SharedMemoryPool:
     """The shared memory of a communicator."""
 
     def __init__(self, transport: MpiTransport) -> None:
@@ -203,10 +203,10 @@ class Home:
         return [(nodes[rank], nodes[:rank].count(nodes[rank])) for rank in ranks]
 
 
-def home_of(transport: MpiTransport) -> Home:
+def home_of(transport: MpiTransport) -> SharedMemoryPool:
     """Collective the first time: the shared memory of a communicator."""
     if transport.home is None:
-        transport.home = Home(transport)
+        transport.home = SharedMemoryPool(transport)
     return transport.home
 
 

@@ -12,7 +12,7 @@ NAP = 5e-5  # seconds
 GROWTH = 1 / 8  # of the time waited so far that a nap lasts, where naps may grow
 
 
-class Patience:
+class Backoff:
     """What to do between two looks: nothing at first, then to let others have the core, then to sleep a little.
 
     Args:
@@ -41,6 +41,6 @@ def wait_until(test: Callable[[], object]) -> None:
     """Look until something is there; soon asleep in between, so that ranks which compute have the cores."""
     if test():
         return
-    patience = Patience()
+    patience = Backoff()
     while not test():
         patience.rest()

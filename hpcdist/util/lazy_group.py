@@ -12,7 +12,7 @@ import click
 CONTEXT = {"help_option_names": ["-h", "--help"], "max_content_width": 110}
 
 
-class Verbs(click.Group):
+class LazyGroup(click.Group):
     """A group that imports a command's module only to run it or to print its own help.
 
     Args:

@@ -253,7 +253,7 @@ world, rank = hpcdist.Resilient(MPI.COMM_WORLD), MPI.COMM_WORLD.rank
 MPI.COMM_WORLD.Barrier()
 if rank == 5:
     os.kill(os.getpid(), signal.SIGKILL)
-world.outlive(lambda: world.comm.Barrier())
+world.run_with_retry(lambda: world.comm.Barrier())
 print(rank, world.ranks)
 """
 

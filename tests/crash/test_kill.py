@@ -19,7 +19,7 @@ from matrix import WHOLE
 from hpcdist.bench.crash import chain, job
 from hpcdist.bench.crash.job import log
 from hpcdist.bench.crash.record import Part
-from hpcdist.checkpoint import committed, look
+from hpcdist.checkpoint import committed, inspect
 from hpcdist.kernels.jit import SWITCH
 
 pytestmark = [pytest.mark.long, pytest.mark.digits]
@@ -83,7 +83,7 @@ def test_a_rank_told_to_stop_makes_all_save_and_exit_with_85(
     ranks[-1].send_signal(signal.SIGUSR1)
     assert process.wait(PATIENCE) == 85
     assert not (tmp_path / "summary.json").exists()
-    assert look(committed(tmp_path / "checkpoints")[-1]).step == len(log(tmp_path)) < STEPS
+    assert inspect(committed(tmp_path / "checkpoints")[-1]).step == len(log(tmp_path)) < STEPS
 
     finish(tmp_path, environment, "auto")
     assert log(tmp_path) == uninterrupted
@@ -97,7 +97,7 @@ def test_ctrl_c_saves_and_the_run_goes_on_later(
     os.killpg(process.pid, signal.SIGINT)  # as a terminal does: to the launcher and its ranks
     assert process.wait(PATIENCE) != 0
     # Open MPI's launcher kills ranks a second or two later, in which a busy machine may not have saved the last step
-    steps, newest = len(log(tmp_path)), look(committed(tmp_path / "checkpoints")[-1]).step
+    steps, newest = len(log(tmp_path)), inspect(committed(tmp_path / "checkpoints")[-1]).step
     assert steps < STEPS
     assert newest in (steps, (steps - 1) // EVERY * EVERY)
 
@@ -117,7 +117,7 @@ def test_a_signal_at_any_time_since_the_start_is_heard_and_breaks_nothing(
         process.send_signal(signal.SIGUSR1)
         time.sleep(0.01)
     assert process.wait(1) == 85
-    assert [look(path).step for path in committed(tmp_path / "checkpoints")] == [1]
+    assert [inspect(path).step for path in committed(tmp_path / "checkpoints")] == [1]
 
 
 @pytest.mark.limit(0)  # each wait has a limit of its own

@@ -43,7 +43,7 @@ def main(client):
     victim, when = draw.choice(sorted(processes)), draw.randrange(STEPS)
     wanted = np.arange(5.0)
     x, scattered = client.replicate(wanted, one), client.scatter(np.arange(4.0), one)
-    second = client.another()
+    second = client.new_client()
     y = second.replicate(np.ones(1), other)
     for number in range(STEPS):
         if number == when:

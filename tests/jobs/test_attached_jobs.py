@@ -34,7 +34,7 @@ def main(client):
     print("ready", flush=True)
     sys.stdin.readline()
     both = client.program(lambda x: step.on(one)(step.on(other)(x, x), x))
-    mine = client.another()
+    mine = client.new_client()
     y = mine.scatter(np.ones(2), one)
     began = time.perf_counter()
     for process in {*processes[1].ravel()}:

@@ -29,7 +29,7 @@ def go(x):
     return x + 1
 
 def main(client):
-    urgent = client.another(weight=2)
+    urgent = client.new_client(weight=2)
     one, other = (client.allocate(1, island) for island in (0, 1))
 
     def there(x):

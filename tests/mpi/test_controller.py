@@ -158,7 +158,7 @@ def test_many_clients_over_islands_never_hang(comm, seeds):
 
         def program(client, rng=rng, islands=islands):
             clients = [
-                (client.another(rng.randint(1, 4)), random.Random(rng.random())) for _ in range(rng.randint(2, 4))
+                (client.new_client(rng.randint(1, 4)), random.Random(rng.random())) for _ in range(rng.randint(2, 4))
             ]
             with ThreadPoolExecutor(len(clients)) as pool:
                 return all(pool.map(lambda each: work(*each, (comm.size - 1) // islands), clients))
@@ -264,7 +264,7 @@ def test_clients_in_threads_share_the_hosts(comm):
         mesh = client.allocate(comm.size - 1)
 
         def work(number):
-            mine = client.another(weight=number + 1)
+            mine = client.new_client(weight=number + 1)
             x = mine.scatter(np.full(5, float(number)), mesh)
             for _ in range(40):
                 x = mix.on(mesh)(x, x, 0.0)["sum"]

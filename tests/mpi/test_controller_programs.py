@@ -140,7 +140,7 @@ def test_a_client_may_use_what_another_has_not_made_yet(comm):
     """Though its own programs come first."""
 
     def program(client):
-        devices, urgent = client.allocate(1), client.another(weight=9)
+        devices, urgent = client.allocate(1), client.new_client(weight=9)
         x = client.scatter([0.0], devices)
         for _ in range(5):
             x = slow.on(devices)(x)
@@ -168,7 +168,7 @@ def test_examples_of_several_clients_go_through_a_shared_model_in_one_run(comm):
         model = controller.Batched(client, embed.on(devices), client.replicate(weights, devices), most=4, window=60)
 
         def work(number):
-            with client.another() as own:
+            with client.new_client() as own:
                 mine = own.allocate(1)
                 with pytest.raises(HostError, match="no examples"):
                     model(fail.on(mine)(own.scatter(np.ones((1, 2)), mine)))
@@ -212,7 +212,7 @@ def test_what_a_client_had_is_collected_when_it_dies(comm):
         before = inventory.on(devices)(x).get().tolist(), client.islands()
 
         def doomed():
-            with client.another() as own:
+            with client.new_client() as own:
                 left.append(own.scatter(np.zeros(MIB // 8), own.allocate(1)))
                 left.append(slow.on(devices)(left[0]))
                 raise KeyError

@@ -14,7 +14,7 @@ from rich.console import Console
 from train_folders import *  # noqa: F403
 from training import alone, close, train
 
-from hpcdist.checkpoint import look, read
+from hpcdist.checkpoint import inspect, read
 from hpcdist.data import text
 from hpcdist.errors import AgreedError
 from hpcdist.parallel.mesh import Mesh
@@ -88,7 +88,7 @@ def test_a_run_goes_on_with_the_model_shared_out_in_another_way(shared: Path) ->
 def test_a_checkpoint_holds_all_layers_by_name(shared: Path) -> None:
     train(shared, ep=SIZE, checkpoint_every=15, **MOE)
     if COMM.rank == 0:
-        state = read(look(shared / "checkpoints" / "step-00000015"))
+        state = read(inspect(shared / "checkpoints" / "step-00000015"))
         experts = [name for name in state if name.startswith("parameters/block2.expert")]
         assert len(experts) == 10
         assert all(np.isfinite(state[name]).all() and state[name].any() for name in experts)

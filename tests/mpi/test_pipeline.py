@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from hpcdist.errors import AgreedError
-from hpcdist.models.layers import Linear, Rectifier
+from hpcdist.models.layers import Linear, ReLU
 from hpcdist.models.model import Model, cross_entropy, views
 from hpcdist.parallel.pipeline.run import Pipeline
 from hpcdist.parallel.pipeline.schedules import NAMES, make
@@ -24,7 +24,7 @@ def model():
     """Deep enough for two stages on each of eight ranks."""
     layers = []
     for number, (inputs, outputs) in enumerate(pairwise(WIDTHS)):
-        layers += [Linear(f"weight{number}", f"bias{number}", inputs, outputs), Rectifier()]
+        layers += [Linear(f"weight{number}", f"bias{number}", inputs, outputs), ReLU()]
     return Model(*layers[:-1])
 
 

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 from mpi4py import MPI
 
-from hpcdist.checkpoint import DamagedCheckpoint, Store, committed, look, newest, part, read, saving
+from hpcdist.checkpoint import DamagedCheckpoint, Store, committed, inspect, newest, part, read, saving
 from hpcdist.checkpoint.writer import claim
 from hpcdist.errors import AgreedError
 
@@ -41,7 +41,7 @@ def equal(a: dict[str, np.ndarray], b: dict[str, np.ndarray]) -> bool:
 
 def restored(store: Store, path: Path) -> dict[str, np.ndarray]:
     into = {name: np.full_like(values, 1) for name, values in arrays(1).items()}
-    store.restore(look(path), into)
+    store.restore(inspect(path), into)
     return into
 
 
@@ -58,10 +58,10 @@ def test_what_is_saved_comes_back(shared: Path, options: dict[str, Any], backgro
         store.wait()
         assert [path.name for path in committed(shared)] == ["step-00000002", "step-00000003"]
         for path in committed(shared):
-            step = look(path).step
-            assert look(path).facts == {"step": step}
+            step = inspect(path).step
+            assert inspect(path).facts == {"step": step}
             assert equal(restored(store, path), arrays(step))
-            assert equal(read(look(path)), arrays(step))
+            assert equal(read(inspect(path)), arrays(step))
         checkpoint, damaged = store.newest()
         assert checkpoint
         assert (checkpoint.step, damaged) == (3, [])
@@ -72,7 +72,7 @@ def test_in_the_foreground_nothing_is_copied_and_arrays_may_have_any_order(share
     with Store(COMM, shared, writers=COMM.size, background=False) as store:
         store.save(1, state, {})
         assert store._snapshot.memory == {}
-        assert equal(read(look(committed(shared)[0])), state)
+        assert equal(read(inspect(committed(shared)[0])), state)
 
 
 @pytest.mark.parametrize("step", [1, 2])
@@ -118,7 +118,7 @@ def test_every_writer_has_a_file(shared: Path) -> None:
         store.save(1, arrays(1), {})
         path = store.wait()
     assert path
-    pieces = [piece for entry in look(path).manifest.arrays.values() for piece in entry.pieces]
+    pieces = [piece for entry in inspect(path).manifest.arrays.values() for piece in entry.pieces]
     assert len({piece.file for piece in pieces}) == COMM.size
     assert len(list(path.glob("*.json"))) == 1  # announcements are gone
 
@@ -163,7 +163,7 @@ def test_the_arrays_may_be_changed_at_once(shared: Path, monkeypatch: pytest.Mon
             values.fill(99)
         changed.set()
         store.wait()
-        assert equal(read(look(committed(shared)[0])), arrays(1))
+        assert equal(read(inspect(committed(shared)[0])), arrays(1))
 
 
 def test_a_save_waits_for_the_one_before(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -181,7 +181,7 @@ def test_a_save_waits_for_the_one_before(shared: Path, monkeypatch: pytest.Monke
     with Store(COMM, shared, keep=9, writers=COMM.size) as store:
         for step in range(1, 6):
             store.save(step, arrays(step), {})
-    assert [look(path).step for path in committed(shared)] == [1, 2, 3, 4, 5]
+    assert [inspect(path).step for path in committed(shared)] == [1, 2, 3, 4, 5]
     assert most == [1]
 
 
@@ -262,8 +262,8 @@ def test_damage_on_one_rank_is_everybodys(shared: Path) -> None:
         store.save(1, arrays(1), {})
         path = store.wait()
         assert path
-        lost = look(path).manifest.arrays["parameters"].pieces[-1].file
-        checkpoint = look(path)
+        lost = inspect(path).manifest.arrays["parameters"].pieces[-1].file
+        checkpoint = inspect(path)
         COMM.Barrier()
         if COMM.rank == 0:
             (path / lost).write_bytes(b"damaged")
@@ -295,7 +295,7 @@ def test_facts_are_those_of_the_moment(shared: Path) -> None:
         facts["list"].append(2)
         path = store.wait()
         assert path
-        assert look(path).facts == {"9": "nine", "10": "ten", "list": [1]}
+        assert inspect(path).facts == {"9": "nine", "10": "ten", "list": [1]}
         with pytest.raises(AgreedError, match="not JSON serializable"):
             store.save(2, arrays(2), {"set": {1}})
 
@@ -307,7 +307,7 @@ def test_arrays_of_other_shapes_are_saved_anew(shared: Path) -> None:
         path = store.wait()
         assert path
         into = {"x": np.ones(1000, np.int32)}
-        store.restore(look(path), into)
+        store.restore(inspect(path), into)
         assert not into["x"].any()
 
 
@@ -333,13 +333,13 @@ def test_ranks_must_restore_the_same(shared: Path) -> None:
         backwards = dict(reversed(into.items())) if COMM.rank % 2 else into
         if COMM.size > 1:
             with pytest.raises(AgreedError, match="the names of the arrays to read must be the same on all ranks"):
-                store.restore(look(path), backwards)
+                store.restore(inspect(path), backwards)
         full = arrays(2)
-        store.restore(look(path), dict(reversed(full.items())) if COMM.rank % 2 else full)
+        store.restore(inspect(path), dict(reversed(full.items())) if COMM.rank % 2 else full)
         assert equal(full, arrays(1))
         full["few"].flags.writeable = False
         with pytest.raises(AgreedError, match="few cannot be read into"):
-            store.restore(look(path), full)
+            store.restore(inspect(path), full)
 
 
 def test_ranks_must_make_the_same_store(shared: Path) -> None:
@@ -367,9 +367,9 @@ def test_what_does_not_fit_is_said(shared: Path) -> None:
         path = store.wait()
         assert path
         with pytest.raises(AgreedError, match="parameters is <f4"):
-            store.restore(look(path), {"parameters": np.zeros(3)})
+            store.restore(inspect(path), {"parameters": np.zeros(3)})
         with pytest.raises(AgreedError, match=r"there is no array other in .*; there are parameters,"):
-            store.restore(look(path), {"other": np.zeros(3)})
+            store.restore(inspect(path), {"other": np.zeros(3)})
         with pytest.raises(AgreedError, match="bfloat16, which HDF5 does not know"):
             store.save(2, {"half": np.zeros(3, ml_dtypes.bfloat16)}, {})
 

@@ -150,7 +150,7 @@ def test_what_is_kept_goes_on_and_can_be_forgotten(comm, codec):
     state = {name: values.copy() for name, values in codec_state.gather(reducer, 3).items()}
     for each in other.sums:
         each.prepare(3, 0.5)
-    codec_state.go_on(other, 3, state)
+    codec_state.restore(other, 3, state)
     after = {name: values.copy() for name, values in codec_state.gather(other, 3).items()}
     assert {name: values.tobytes() for name, values in after.items()} == {
         name: values.tobytes() for name, values in state.items()

@@ -25,7 +25,7 @@ from training import SHORT, alone, close, die_after, rows, train
 
 import hpcdist
 from hpcdist.algorithms import ALLREDUCE, SHARED
-from hpcdist.checkpoint import Fence, committed, look, read
+from hpcdist.checkpoint import Fence, committed, inspect, read
 from hpcdist.checkpoint.fence import OWNER
 from hpcdist.checkpoint.partner import PartnerCopies
 from hpcdist.checkpoint.writer import claim
@@ -142,7 +142,7 @@ def test_all_ranks_hold_the_same_bits(data: Dataset) -> None:
 @pytest.mark.every_size
 def test_checkpoints_hold_each_layer_by_its_name(shared: Path) -> None:
     train(shared, checkpoint_every=30)
-    arrays = look(committed(shared / "checkpoints")[-1]).manifest.arrays
+    arrays = inspect(committed(shared / "checkpoints")[-1]).manifest.arrays
     layers = {"weight1": (64, 128), "bias1": (128,), "weight2": (128, 10), "bias2": (10,)}
     wanted = {f"{of}/{name}": shape for of in ("parameters", "optimizer/velocity") for name, shape in layers.items()}
     assert {name: entry.shape for name, entry in arrays.items()} == {**wanted, "optimizer/steps": (1,)}
@@ -205,11 +205,11 @@ def test_settings_are_checked_with_those_of_the_checkpoint(shared: Path) -> None
     die_after(4, shared, checkpoint_every=4, **half)
     console = Console(file=io.StringIO(), width=500)
     settings = {"out": str(shared), "resume": "auto", "loss_scale": 128.0, "largest_batch": 30}
-    dry_run.rehearse(COMM, settings, {}, console)
+    dry_run.dry_run(COMM, settings, {}, console)
     with pytest.raises(AgreedError, match="was trained with --optimizer momentum, and not adam: give that again"):
-        dry_run.rehearse(COMM, {**settings, "optimizer": "adam"}, {}, console)
+        dry_run.dry_run(COMM, {**settings, "optimizer": "adam"}, {}, console)
     with pytest.raises(AgreedError, match="was trained with --policy cosine, and not noise-scale: give that again"):
-        dry_run.rehearse(COMM, {**settings, "policy": "noise-scale"}, {}, console)
+        dry_run.dry_run(COMM, {**settings, "policy": "noise-scale"}, {}, console)
 
 
 def test_a_run_in_which_no_step_counted_fails(shared: Path) -> None:
@@ -234,7 +234,7 @@ def test_a_dry_run_says_what_it_would_be_and_starts_nothing(shared: Path) -> Non
     before = sorted(path.name for path in shared.rglob("*"))
     settings = {"out": str(shared), "resume": "auto", "epochs": 3}
     console = Console(file=io.StringIO(), width=200)
-    dry_run.rehearse(COMM, settings, {**dict.fromkeys(settings, "given"), "epochs": "my.toml"}, console)
+    dry_run.dry_run(COMM, settings, {**dict.fromkeys(settings, "given"), "epochs": "my.toml"}, console)
     lines = console.file.getvalue().splitlines()  # type: ignore[attr-defined]
     assert sorted(path.name for path in shared.rglob("*")) == before
     if COMM.rank:
@@ -263,7 +263,7 @@ def test_resuming_goes_on_bit_for_bit(shared: Path) -> None:
     whole = train(shared / "whole", checkpoint_every=13, keep=99)
     for path in committed(shared / "whole" / "checkpoints"):
         out = shared / path.name
-        assert train(out, resume=str(path)) == whole[look(path).step :]
+        assert train(out, resume=str(path)) == whole[inspect(path).step :]
 
 
 @pytest.mark.every_size
@@ -281,7 +281,7 @@ def test_resuming_uses_the_stored_algorithm_instead_of_choosing_again(shared: Pa
     train(shared, checkpoint_every=10)
     chosen = json.loads((shared / "summary.json").read_text())["execution"]
     path = committed(shared / "checkpoints")[0]
-    stored = look(path).facts["execution"]
+    stored = inspect(path).facts["execution"]
     assert {**stored, "threads": 0} == {**chosen, "threads": 0}
     assert stored["algorithm"] in (*ALLREDUCE, SHARED)
     assert len(stored["topology"]) == COMM.size
@@ -333,16 +333,16 @@ def test_a_table_that_comes_or_goes_changes_nothing_of_a_run_that_goes_on(
 def test_what_was_shared_before_the_room_ended_is_given_back(
     data: Dataset, monkeypatch: pytest.MonkeyPatch, last: int
 ) -> None:
-    allocate, ended = shared_memory.Home.allocate, []
+    allocate, ended = shared_memory.SharedMemoryPool.allocate, []
 
-    def until(home: shared_memory.Home, nbytes: int, what: str, **how: Any) -> Any:
+    def until(home: shared_memory.SharedMemoryPool, nbytes: int, what: str, **how: Any) -> Any:
         if nbytes == last or ended:
             ended.append(what)
             raise AgreedError("no room")
         return allocate(home, nbytes, what, **how)
 
-    monkeypatch.setattr(shared_memory.Home, "allocate", until)
-    monkeypatch.setattr(shared_memory.Home, "_shortage", lambda *_: "no room" if ended else None)
+    monkeypatch.setattr(shared_memory.SharedMemoryPool, "allocate", until)
+    monkeypatch.setattr(shared_memory.SharedMemoryPool, "_shortage", lambda *_: "no room" if ended else None)
     comm = COMM.Dup()
     trainer = make_trainer(data, comm)
     assert trainer.plan.algorithm in ALLREDUCE
@@ -414,7 +414,7 @@ def test_a_signal_is_a_request_to_stop(shared: Path, number: signal.Signals, mon
     assert not outcome.completed
     assert outcome.steps in (12, 13)  # the rank may have looked just before
     assert json.loads((shared / "stopped.json").read_text())["steps"] == outcome.steps  # which job scripts look for
-    assert [look(path).step for path in committed(shared / "checkpoints")] == [outcome.steps]
+    assert [inspect(path).step for path in committed(shared / "checkpoints")] == [outcome.steps]
 
 
 def test_a_checkpoint_that_cannot_be_written_is_everybodys_error(shared: Path) -> None:
@@ -499,15 +499,15 @@ def test_a_wrong_start_changes_nothing(shared: Path, wrong: dict[str, Any]) -> N
 
 def test_what_another_run_wrote_before_it_was_replaced_is_used(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     whole = train(shared / "whole", checkpoint_every=10)
-    rehearse = setup.rehearse
+    preflight = setup.preflight
 
-    def rehearse_and_wait(*arguments: Any) -> None:
-        rehearse(*arguments)
+    def preflight_and_wait(*arguments: Any) -> None:
+        preflight(*arguments)
         if COMM.rank == 0:
             shutil.copytree(shared / "whole" / "checkpoints", shared / "late" / "checkpoints")
         COMM.Barrier()
 
-    monkeypatch.setattr(loop, "rehearse", rehearse_and_wait)
+    monkeypatch.setattr(loop, "preflight", preflight_and_wait)
     assert train(shared / "late", resume="auto") == []
     assert json.loads((shared / "late" / "summary.json").read_text())["resumed_from"] == len(whole)
 
@@ -543,7 +543,7 @@ def test_a_damaged_checkpoint_that_was_asked_for_is_an_error(shared: Path) -> No
 
 
 def flip_a_parameter(path: Path) -> None:
-    piece = look(path).manifest.arrays["parameters/weight1"].pieces[-1]
+    piece = inspect(path).manifest.arrays["parameters/weight1"].pieces[-1]
     with h5py.File(path / piece.file, locking=False) as file:
         offset = file["parameters/weight1"].id.get_offset()
     with open(path / piece.file, "r+b") as raw:
@@ -556,7 +556,7 @@ def flip_a_parameter(path: Path) -> None:
 @pytest.mark.long
 def test_checkpoints_as_often_as_the_budget_allows(shared: Path) -> None:
     train(shared, epochs=12, checkpoint_budget=1e-9, keep=99)
-    steps = [look(path).step for path in committed(shared / "checkpoints")]
+    steps = [inspect(path).step for path in committed(shared / "checkpoints")]
     assert steps == [10, 180]  # one to measure, no other within such a budget but the last
 
 
@@ -574,7 +574,7 @@ def test_a_newer_state_in_the_memory_of_the_nodes_is_taken(whole: list[Row], sha
     out = shared / "out"
     settings = {"checkpoint_every": 10, "partner_every": 3, "partner_dir": str(memory), "checkpoint_mode": "wait"}
     die_after(17, out, **settings)
-    assert [look(path).step for path in committed(out / "checkpoints")] == [10]
+    assert [inspect(path).step for path in committed(out / "checkpoints")] == [10]
     COMM.Barrier()
 
     assert train(out, resume="auto", **settings) == whole
@@ -642,8 +642,8 @@ def test_how_checkpoints_are_written_changes_no_bit(shared: Path, layout: str, m
     settings = {"checkpoint_layout": layout, "checkpoint_mode": mode, "checkpoint_writers": COMM.size}
     whole = train(shared, checkpoint_every=10, **settings)
     train(shared / "other", checkpoint_every=10)
-    state = read(look(shared / "checkpoints" / "step-00000020"))
-    other = read(look(shared / "other" / "checkpoints" / "step-00000020"))
+    state = read(inspect(shared / "checkpoints" / "step-00000020"))
+    other = read(inspect(shared / "other" / "checkpoints" / "step-00000020"))
     assert {name: values.tobytes() for name, values in state.items()} == {
         name: values.tobytes() for name, values in other.items()
     }
@@ -720,7 +720,7 @@ def test_every_way_to_train_goes_on_bit_for_bit(shared: Path, way: dict[str, Any
 def test_what_messages_lost_is_made_up_for_by_another_number_of_ranks(shared: Path) -> None:
     train(shared / "whole", codec="topk:0.05", checkpoint_every=10, keep=9, warmup=2)
     checkpoint = shared / "whole" / "checkpoints" / "step-00000010"
-    state = read(look(checkpoint))
+    state = read(inspect(checkpoint))
     assert COMM.size == 1 or any(values.any() for name, values in state.items() if name == "codec/lost")
     test_loss = alone(shared, resume=str(checkpoint))[-1].test_loss
     assert test_loss is not None
@@ -787,7 +787,7 @@ def test_any_file_with_the_four_arrays_trains_and_its_digest_is_kept(shared: Pat
     train(shared / "run", data=path, epochs=1, checkpoint_every=2)
     with Dataset(Path(path)) as alone:
         alone.look_at_all()
-        kept = look(committed(shared / "run" / "checkpoints")[-1]).facts["data"]
+        kept = inspect(committed(shared / "run" / "checkpoints")[-1]).facts["data"]
     assert kept == {"path": path, "digest": alone.digest}
 
 

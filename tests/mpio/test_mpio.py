@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 from state import state
 
-from hpcdist.checkpoint import collective, committed, look, newest, read
+from hpcdist.checkpoint import collective, committed, inspect, newest, read
 from hpcdist.checkpoint.layout import STATE
 
 HERE = Path(__file__).parent
@@ -80,10 +80,10 @@ def in_file(path):
 def test_every_layout_holds_the_same_state(saved, ranks):
     together = saved(ranks, "collective")
     assert set(os.listdir(together)) == {STATE, "manifest.json"}
-    assert_same(read(look(together)))
+    assert_same(read(inspect(together)))
     assert_same(in_file(together))
     for other in (saved(ranks, "shards"), saved(1, "single")):
-        assert_same(read(look(other)))
+        assert_same(read(inspect(other)))
         assert_same(in_file(other))
         code, output = run(*HPCDIST, "checkpoint", "compare", str(together), str(other))
         assert code == 0, output
@@ -101,10 +101,10 @@ import sys
 from pathlib import Path
 import numpy as np
 from state import state
-from hpcdist.checkpoint import look, restore
+from hpcdist.checkpoint import inspect, restore
 from hpcdist.mpi.world import world
 into = {name: np.full(values.shape, 7, values.dtype) for name, values in state().items()}
-restore(world(), look(Path(sys.argv[1])), into)
+restore(world(), inspect(Path(sys.argv[1])), into)
 for name, values in state().items():
     assert into[name].tobytes() == values.tobytes(), name
 """
@@ -152,10 +152,10 @@ READ = """
 import sys
 from pathlib import Path
 sys.path.insert(0, ".")
-from test_mpio import assert_same, h5py, in_file, look, read
+from test_mpio import assert_same, h5py, in_file, inspect, read
 assert not h5py.get_config().mpi
 path = Path(sys.argv[1])
-assert_same(read(look(path)))
+assert_same(read(inspect(path)))
 assert_same(in_file(path))
 """
 

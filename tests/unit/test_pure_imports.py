@@ -162,12 +162,12 @@ for verb in (["show", "ring", "-n", "4"], ["predict", "-n", "4"], ["verify", "-n
 def test_the_help_of_what_measures_needs_no_mpi():
     program = """
 from click.testing import CliRunner
-from hpcdist.bench.command import VERBS
+from hpcdist.bench.command import SUBCOMMANDS
 from hpcdist.cli.main import main
-for verb in VERBS:
+for verb in SUBCOMMANDS:
     done = CliRunner().invoke(main, ["bench", verb, "--help"])
     assert done.exit_code == 0 and "--out" in done.output, (verb, done.output, done.exception)
-print(len(VERBS))
+print(len(SUBCOMMANDS))
 """
     assert int(run(WITHOUT_MPI + program)) > 15
 

@@ -23,7 +23,7 @@ from hpcdist.bench.harness import rank_results
 from hpcdist.bench.harness.rank_results import Findings
 from hpcdist.bench.harness.sampling import rounds, slowest, until
 from hpcdist.checkpoint.fence import LOCK, OWNER
-from hpcdist.checkpoint.reader import committed, look
+from hpcdist.checkpoint.reader import committed, inspect
 from hpcdist.checkpoint.restoring import restore
 from hpcdist.doctor.mounts import mount_of
 from hpcdist.mpi.collective_errors import on_root
@@ -146,7 +146,7 @@ class Loads:
     def _ours(self, folder: Path) -> float:
         if self.comm.rank >= self.count:
             return 0.0
-        checkpoint = look(committed(folder)[-1])
+        checkpoint = inspect(committed(folder)[-1])
         into = {name: np.ones_like(values, subok=False) for name, values in self.state.arrays.items()}
         self._readers.Barrier()
         began = time.perf_counter()

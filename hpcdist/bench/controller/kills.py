@@ -52,7 +52,7 @@ class Trials:
     def run(self, kills: int, client: Client) -> None:
         """So many kills, and a tenth as many islands that are let go."""
         for seed in range(kills + -(-kills // 10)):
-            with client.another() as own, client.another() as other:
+            with client.new_client() as own, client.new_client() as other:
                 self._try(own, other, seed, dies=seed < kills)
         for what, seconds in self._seconds.items():
             line, times = f"{what}, {len(seconds)} times", 1e3 * np.array(seconds)

@@ -185,7 +185,7 @@ def shares(comm: MPI.Intracomm, weights: tuple[int, ...]) -> float | None:
     def program(client: Client) -> float:
         devices = client.allocate(comm.size - 1)
         x = client.replicate(np.zeros(1), devices)
-        arrays = [client.another(weight).replicate(np.zeros(1), devices) for weight in weights]
+        arrays = [client.new_client(weight).replicate(np.zeros(1), devices) for weight in weights]
         busy = sleep.on(devices)(x, ASKING)
         for _ in range(SLOTS // 2 + 50):
             last = [note.on(devices)(array, number) for number, array in enumerate(arrays)]
@@ -215,7 +215,7 @@ def crowd(comm: MPI.Intracomm, count: int, seconds: float, rounds: int) -> list[
                 x = sleep.on(devices)(x, SMALL)
             x.wait()
 
-        arrays = [client.another().replicate(np.zeros(1), devices) for _ in range(count)]
+        arrays = [client.new_client().replicate(np.zeros(1), devices) for _ in range(count)]
         for each in arrays:
             work(each, 1)  # which sends programs to hosts
         with ThreadPoolExecutor(count) as pool:

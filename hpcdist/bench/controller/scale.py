@@ -20,7 +20,7 @@ from hpcdist.controller.dispatch import Dispatcher
 from hpcdist.controller.messages import HEAD, PASSED, Kind, Links
 from hpcdist.controller.resources import Resources
 from hpcdist.controller.scheduler import GangScheduler
-from hpcdist.controller.slot_queue import Orders
+from hpcdist.controller.slot_queue import SlotQueue
 from hpcdist.controller.start import AHEAD
 from hpcdist.simulate import collective
 from hpcdist.simulate.network import Network
@@ -70,7 +70,7 @@ def many_hosts(rounds: int) -> Iterator[Found]:
 
 def _figures(hosts: int, rounds: int) -> dict[str, float]:
     links = Echo()
-    client = Client(Dispatcher(links, Orders(links, Resources([range(1, hosts + 1)]), GangScheduler(), AHEAD)))
+    client = Client(Dispatcher(links, SlotQueue(links, Resources([range(1, hosts + 1)]), GangScheduler(), AHEAD)))
     devices = client.allocate(hosts)
     first = client.replicate(np.zeros(1), devices)
 

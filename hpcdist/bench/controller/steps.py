@@ -19,7 +19,7 @@ from hpcdist.bench.harness.sampling import timed
 from hpcdist.controller.client import Client
 from hpcdist.controller.trace import leaves
 from hpcdist.parallel.pipeline import schedules
-from hpcdist.parallel.pipeline.simulation import play
+from hpcdist.parallel.pipeline.simulation import simulate
 from hpcdist.util.sampling import Spread
 
 LONGER = 6  # times a sample, for which each host computes in a step of a pipeline
@@ -68,7 +68,11 @@ def _pipeline(schedule: str, depth: int, busy: float, rounds: int, client: Clien
     _seconds(partial(step, idle, *data), 1)  # which sends the program to hosts
     found = Spread.of(100 * busy / _seconds(partial(step, weights, *data), rounds))
     return Found(
-        PIPELINES, f"S = {depth}", schedule, found, 100 * (1 - play(schedules.make(schedule, depth, batches)).bubble)
+        PIPELINES,
+        f"S = {depth}",
+        schedule,
+        found,
+        100 * (1 - simulate(schedules.make(schedule, depth, batches)).bubble),
     )
 
 

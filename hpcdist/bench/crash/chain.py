@@ -17,7 +17,7 @@ import psutil
 from hpcdist.bench.crash import job
 from hpcdist.bench.crash.job import EVERY, KEEP, PATIENCE, Job, JobError, Reference, digests, log, resumed_from, said
 from hpcdist.bench.crash.record import DRAFTS, Part, Trial, leftovers, stage
-from hpcdist.checkpoint.reader import DamagedCheckpoint, committed, look
+from hpcdist.checkpoint.reader import DamagedCheckpoint, committed, inspect
 
 T = TypeVar("T")
 
@@ -151,7 +151,7 @@ def examine(number: int, choice: Choice, attempt: Attempt, reference: Reference)
 def _compare(path: Path, reference: Reference, trial: Trial) -> None:
     """Read a committed checkpoint and note what is wrong with it."""
     try:
-        checkpoint = look(path)
+        checkpoint = inspect(path)
         if digests(checkpoint) != reference.digests.get(checkpoint.step):
             trial.different.append(path.name)
     except (DamagedCheckpoint, FileNotFoundError) as error:
@@ -230,7 +230,7 @@ class Chain:
         wrong = [f"{path.name} was found damaged" for path in directory.glob("*.damaged-*")]
         for path in found:
             try:
-                same = digests(look(path)) == self.reference.digests.get(look(path).step)
+                same = digests(inspect(path)) == self.reference.digests.get(inspect(path).step)
                 wrong += [] if same else [f"{path.name} is not that of the uninterrupted run"]
             except DamagedCheckpoint as error:
                 wrong.append(str(error))

@@ -20,7 +20,7 @@ from pathlib import Path
 import psutil
 
 from hpcdist.checkpoint.layout import digest
-from hpcdist.checkpoint.reader import Checkpoint, committed, look, read
+from hpcdist.checkpoint.reader import Checkpoint, committed, inspect, read
 from hpcdist.faults.injection.injector import ranks_of
 from hpcdist.gradients.methods import METHODS
 from hpcdist.optim.choice import OPTIMIZERS
@@ -156,7 +156,7 @@ class Reference:
     def of(cls, job: Job, out: Path) -> Reference:
         """Make the run."""
         job.finish(out, keep=ALL)
-        found = [look(path) for path in committed(out / "checkpoints")]
+        found = [inspect(path) for path in committed(out / "checkpoints")]
         return cls(log(out), {checkpoint.step: digests(checkpoint) for checkpoint in found})
 
 

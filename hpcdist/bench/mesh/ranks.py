@@ -23,7 +23,7 @@ from hpcdist.data.dataset import Dataset
 from hpcdist.mpi.world import sleeping_barrier
 from hpcdist.parallel.mesh import Mesh
 from hpcdist.parallel.pipeline.order import Cell, text_of
-from hpcdist.parallel.pipeline.simulation import Costs, play
+from hpcdist.parallel.pipeline.simulation import Costs, simulate
 from hpcdist.parallel.pipeline.stage import Stage
 from hpcdist.parallel.traffic import traffic
 from hpcdist.simulate.placement import place
@@ -130,7 +130,7 @@ def _measure(comm: MPI.Intracomm, config: Config, data: Dataset, seconds: float,
     different = _different(config, data, losses) if comm.rank == 0 else None
     sleeping_barrier(comm)
     everywhere = sorted(span for each in comm.allgather(spans) for span in each)
-    foreseen = play(order, Costs(seconds, seconds, seconds)).seconds
+    foreseen = simulate(order, Costs(seconds, seconds, seconds)).seconds
     shape = mesh.copies, config.pp, config.ep, config.schedule, config.parts
     return Found(*shape, seconds, foreseen, Spread.of(times[1:] or times), comm.bcast(different), everywhere, placement)
 

@@ -13,7 +13,7 @@ from hpcdist.bench.harness.draft import Draft, Kind
 from hpcdist.parallel.mesh import Mesh
 from hpcdist.parallel.pipeline.order import Action, Cell, Order, cells_of
 from hpcdist.parallel.pipeline.schedules import make
-from hpcdist.parallel.pipeline.simulation import Costs, Played, Span, play
+from hpcdist.parallel.pipeline.simulation import Costs, Played, Span, simulate
 from hpcdist.util.sampling import Spread
 
 BLOCKS, PLACED = "in blocks", "by hpcdist place"  # how ranks lie on hosts
@@ -117,7 +117,7 @@ def draw(folder: Path, report: saved.Report[Part]) -> list[Path]:
             busy = sum(span.end - span.start for span in measured) / len(everybody.rows)
             for kind, played in (
                 ("measured", Played(tuple(measured), end, 1 - busy / end, ())),
-                ("foreseen", play(everybody, Costs(*[row.passes] * 3))),
+                ("foreseen", simulate(everybody, Costs(*[row.passes] * 3))),
             ):
                 files.append(folder / f"{_slug(name)}-{number}-{kind}.png")
                 picture(everybody, played, files[-1], "s")

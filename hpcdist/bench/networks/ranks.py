@@ -33,7 +33,7 @@ RATE = 640 << 10  # bytes that the writer of checkpoints may write in a second, 
 class _Way:
     """By which a kind has its data, its log and its checkpoints; none of them if the data is None."""
 
-    data: prefetch.Ahead | None = None
+    data: prefetch.Prefetcher | None = None
     log: TextIO | None = None
     store: Store | None = None
 
@@ -51,7 +51,7 @@ def work(found: Findings[Part], nbytes: int, batch_bytes: int, steps: int, back:
         """Data and log over one network, checkpoints over that of the ranks."""
         log = (Path(over) / "log").open("w") if comm.rank == 0 else None
         store = Store(comm, Path(back) / f"checkpoints-{rate}", rate=rate)
-        return _Way(prefetch.Ahead(Dataset(Path(over) / "set.h5")), log, store)
+        return _Way(prefetch.Prefetcher(Dataset(Path(over) / "set.h5")), log, store)
 
     ways = {ALONE: _Way(), APART: way(front, RATE), TOGETHER: way(back)}
     times: dict[str, list[float]] = defaultdict(list)

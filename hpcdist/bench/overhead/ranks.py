@@ -93,7 +93,10 @@ def work(
     """All rounds."""
     with _bench(found.comm, state, batch, Path(found.comm.bcast(scratch))) as bench:
         part, per_step = found.part, bench.seconds_per_step()
-        part.seconds_per_step, part.state = per_step, sum(values.nbytes for values in bench.trainer.arrays().values())
+        part.seconds_per_step, part.state = (
+            per_step,
+            sum(values.nbytes for values in bench.trainer.state_dict().values()),
+        )
         part.steps, part.saves = max(1, math.ceil(seconds / per_step)), max(1, round(seconds / every))
         for number in range(rounds):
             part.rows += [bench.period(kind, part.steps, part.saves) for kind in order(KINDS, number)]

@@ -19,7 +19,7 @@ from hpcdist.bench.pipelines.report import Found, Part
 from hpcdist.parallel.pipeline.order import Order
 from hpcdist.parallel.pipeline.run import Pipeline
 from hpcdist.parallel.pipeline.schedules import NAMES, make
-from hpcdist.parallel.pipeline.simulation import Costs, play
+from hpcdist.parallel.pipeline.simulation import Costs, simulate
 from hpcdist.util.sampling import Spread
 
 LAYERS = 4  # of a stage, each of which computes and then waits for tokens
@@ -96,7 +96,7 @@ def measure(
     for case, run in runs.items():
         name, wait = waits[case]
         costs = Costs(seconds + wait, seconds + wait, seconds, both=max(3 * seconds, 2 * seconds + wait))
-        played = play(orders[name], costs)
+        played = simulate(orders[name], costs)
         busy = 3 * seconds * micro_batches
         took = Spread.of(times[case])
         waited = 2 * wait * micro_batches

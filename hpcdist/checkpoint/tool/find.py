@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from hpcdist.checkpoint.layout import COMMITTED, MANIFEST, rows
-from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, committed, look
+from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, committed, inspect
 
 
 def meant(path: Path) -> Path:
@@ -50,7 +50,7 @@ def whole(path: Path) -> Checkpoint:
     Raises:
         DamagedCheckpoint: saying what does not.
     """
-    checkpoint = look(path)
+    checkpoint = inspect(path)
     if problem := next(chain(misnamed(checkpoint), incomplete(checkpoint)), None):
         raise DamagedCheckpoint(path, problem)
     return checkpoint

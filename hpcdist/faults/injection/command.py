@@ -15,7 +15,7 @@ from typing import Any
 import click
 
 from hpcdist import algorithms
-from hpcdist.faults.injection.injector import KILL, STOP, Strike, strike
+from hpcdist.faults.injection.injector import KILL, STOP, Injector, strike
 from hpcdist.kernels.jit import SWITCH
 from hpcdist.mpi.launcher import environment, find, launch, own_memory
 from hpcdist.util import atomic_files
@@ -97,7 +97,9 @@ def run(
     if wrong := [when for _, _, when in events if when.endswith("s") != bool(command)]:
         raise ValueError(f"{wrong[0]}: give seconds, as 1.5s, for a COMMAND of yours, and steps for the sum")
     if command:
-        sys.exit(_around([Strike(rank, how, float(when[:-1])) for rank, how, when in events], ranks, command, timeout))
+        sys.exit(
+            _around([Injector(rank, how, float(when[:-1])) for rank, how, when in events], ranks, command, timeout)
+        )
     algorithms.check(algorithm)
     call = {"algorithm": algorithm, "events": {rank: (how, _step(when)) for rank, how, when in events}}
     result = {"ranks": ranks, "algorithm": algorithm, "nbytes": nbytes, **play(ranks, nbytes, [call], timeout, slow)}
@@ -128,7 +130,7 @@ def _tell(result: Mapping[str, Any], lost: bool, out: str | None) -> None:
         atomic_files.write_text(Path(out), json.dumps(result) + "\n")
 
 
-def _around(strikes: Sequence[Strike], ranks: int, command: Sequence[str], timeout: float) -> int:
+def _around(strikes: Sequence[Injector], ranks: int, command: Sequence[str], timeout: float) -> int:
     """Start a command on all ranks, and let things happen to them; its exit code."""
     argv, where = launched(ranks, command)
     with subprocess.Popen(argv, env=where) as job:

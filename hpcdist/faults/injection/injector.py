@@ -18,7 +18,7 @@ SIGNALS = {KILL: signal.SIGKILL, STOP: signal.SIGSTOP}
 LOOK = 0.01  # seconds
 
 
-class Strike(NamedTuple):
+class Injector(NamedTuple):
     """What happens to which rank, and how many seconds after all of them are there."""
 
     rank: int
@@ -40,7 +40,7 @@ def ranks_of(job: int) -> dict[int, psutil.Process]:
     return standing_in | found
 
 
-def strike(job: int, strikes: Iterable[Strike], ranks: int) -> None:
+def strike(job: int, strikes: Iterable[Injector], ranks: int) -> None:
     """Wait until a job has all its ranks, and let things happen to them, as long as they run."""
     with suppress(psutil.NoSuchProcess):
         while len(ranks_of(job)) < ranks:

@@ -26,7 +26,7 @@ from hpcdist.kernels.reduce import DTYPES
 from hpcdist.kernels.rows import Sums, spread_rows, sum_rows
 from hpcdist.mpi.collective_errors import agree_on, raise_together, who_says
 from hpcdist.parallel.experts.plan import Choices, Copies, NodePlan, choices_of, present
-from hpcdist.parallel.experts.workspace import Room, Rows
+from hpcdist.parallel.experts.workspace import Rows, Workspace
 from hpcdist.transport.exchange import exchange_sparsely, exchanging
 from hpcdist.transport.mpi import transport_of
 from hpcdist.util import watchdog
@@ -81,7 +81,7 @@ class Dispatcher:
         members = [np.flatnonzero(node == number) for number in range(len(numbers))]
         together: Any = self.transport.comm.Split(int(node[rank]), rank)
         self._comm: MPI.Intracomm = together
-        self.room, self.inputs = (Room(transport_of(self._comm)) for _ in range(2))
+        self.room, self.inputs = (Workspace(transport_of(self._comm)) for _ in range(2))
         self.copies, self.totals = (Rows(width, self.dtype) for _ in range(2))
         self.peers = [int(ranks[self.room.me % len(ranks)]) for ranks in members]
         self.node_of = node[owner]
@@ -336,7 +336,7 @@ class Batch:
                 wrong = f"out must be {dtype}{[most, width]} or have more rows, not {out.dtype}{list(out.shape)}"
         return rows, self._dispatcher.agree(wrong, shared=self._dispatcher.inputs.begins(of_experts))
 
-    def _memories(self, room: Room) -> list[NDArray]:
+    def _memories(self, room: Workspace) -> list[NDArray]:
         """What each rank of the node has of a room, as rows."""
         width, dtype = self._dispatcher.width, self._dispatcher.dtype
         return [np.ndarray((part.size // (width * dtype.itemsize), width), dtype, part) for part in room.parts]

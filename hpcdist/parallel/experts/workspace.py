@@ -26,7 +26,7 @@ class Rows:
         return self._rows[:count]
 
 
-class Room:
+class Workspace:
     """As much memory for each rank of a node, which grows with what is asked for.
 
     Attributes:

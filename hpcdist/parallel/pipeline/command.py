@@ -13,7 +13,7 @@ from rich.table import Table
 from hpcdist.errors import ScheduleError
 from hpcdist.parallel.pipeline.order import Cell, Order, read, text_of
 from hpcdist.parallel.pipeline.schedules import NAMES, make
-from hpcdist.parallel.pipeline.simulation import Costs, play
+from hpcdist.parallel.pipeline.simulation import Costs, simulate
 from hpcdist.util.lazy_group import CONTEXT
 from hpcdist.util.parameters import options
 from hpcdist.util.sampling import digits
@@ -68,7 +68,7 @@ def show(schedule: str, stages: int, micro_batches: int, form: str, out: Path | 
             from hpcdist.parallel.pipeline.plot import draw
 
             out = out or Path("pipeline.png")
-            draw(order, play(order, Costs(**costs)), out)
+            draw(order, simulate(order, Costs(**costs)), out)
             click.echo(f"drawn to {out}")
         elif out:
             out.write_text(_text(order, form))
@@ -99,7 +99,7 @@ class _Slots(Costs):
 def _in_slots(order: Order) -> list[list[str]]:
     """The cells of each rank at their places, if each took one; the last of a row is not empty."""
     rows: list[list[str]] = [[] for _ in order.rows]
-    for rank, cell, start, _ in play(order, _Slots(order.depth / len(order.rows))).spans:
+    for rank, cell, start, _ in simulate(order, _Slots(order.depth / len(order.rows))).spans:
         rows[rank] += [""] * (round(start) - len(rows[rank])) + [text_of(cell)]
     return rows
 
@@ -124,7 +124,7 @@ def predict(stages: int, micro_batches: int, **costs: Any) -> None:
         except ValueError as error:
             skipped.append(str(error))
             continue
-        played = play(order, Costs(**costs))
+        played = simulate(order, Costs(**costs))
         copies = len(order.rank_of) // order.depth
         rows.append((played.seconds, name, f"{played.bubble:.1%}", f"{max(played.peaks):g}", f"{copies}"))
     for seconds, name, *others in sorted(rows):

@@ -17,7 +17,7 @@ from hpcdist.executor.progress_thread import let_messages_travel
 from hpcdist.mpi.collective_errors import agree_on, on_all
 from hpcdist.mpi.world import abort_on_error
 from hpcdist.parallel.pipeline.order import BACKWARD, FORWARD, INPUT, WEIGHT, Action, Cell, Order, row_of, text_of
-from hpcdist.parallel.pipeline.simulation import Agenda, play
+from hpcdist.parallel.pipeline.simulation import Agenda, simulate
 from hpcdist.parallel.pipeline.stage import Stage
 from hpcdist.transport.mailbox import Mailbox
 from hpcdist.util import watchdog
@@ -202,4 +202,4 @@ def _see(comm: MPI.Intracomm, order: Order, stages: Mapping[int, Stage], room: i
         raise ValueError(f"rank {comm.rank} has stages {mine} in {order.name}, and was given {sorted(stages)}")
     if room is not None and room < 0:
         raise ValueError(f"room is memory for more micro-batches than {order.name} wants, 0 at least, not {room}")
-    play(order)
+    simulate(order)

@@ -144,7 +144,7 @@ class Agenda:
         return weights
 
 
-def play(
+def simulate(
     order: Order,
     costs: Costs = UNIT,
     *,

@@ -16,7 +16,7 @@ from hpcdist.asynchrony.local_steps import Delays
 from hpcdist.asynchrony.log import Record
 from hpcdist.asynchrony.messages import Line, Snapshot, Stop
 from hpcdist.asynchrony.server import Server
-from hpcdist.asynchrony.worker_pool import Crew
+from hpcdist.asynchrony.worker_pool import WorkerPool
 from hpcdist.checkpoint import Fence
 from hpcdist.checkpoint import read as read_checkpoint
 from hpcdist.checkpoint.writer import claim
@@ -25,8 +25,8 @@ from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.faults.resilient import Resilient
 from hpcdist.mpi.collective_errors import naming, on_all, on_root
 from hpcdist.mpi.failures import survives
-from hpcdist.train.asynchronous.recorder import LINES, MERGES, Keeper
-from hpcdist.train.asynchronous.roles import Cast, Making
+from hpcdist.train.asynchronous.recorder import LINES, MERGES, RunRecorder
+from hpcdist.train.asynchronous.roles import RoleAssignment, RoleFactory
 from hpcdist.train.asynchronous.startup import Start, begin
 from hpcdist.train.config import Config
 from hpcdist.train.config_warnings import doubts
@@ -44,7 +44,7 @@ from hpcdist.util import interfaces
 T = TypeVar("T")
 
 
-class Far:
+class RemoteRecorder:
     """What servers but the first have for a keeper: that of the first."""
 
     complete = True
@@ -53,14 +53,14 @@ class Far:
         self._send = send
 
     def take(self, message: Line | Snapshot) -> None:
-        """See `asynchrony.server.Keeper`."""
+        """See `asynchrony.server.RunRecorder`."""
         self._send(0, message)
 
     def learnt(self, part: int, updates: object) -> None:
-        """See `asynchrony.server.Keeper`; the first part, which stands for all, is the first server's."""
+        """See `asynchrony.server.RunRecorder`; the first part, which stands for all, is the first server's."""
 
 
-class Team:
+class RetryGroup:
     """All ranks, of which some may die where MPI lets the others go on."""
 
     def __init__(self, comm: MPI.Intracomm) -> None:
@@ -75,20 +75,20 @@ class Team:
         def attempt() -> None:
             found[:] = [work(world.comm)]
 
-        world.outlive(attempt)
+        world.run_with_retry(attempt)
         return found[0]
 
 
 @dataclass
-class Party:
+class RankContext:
     """What one rank has in a run."""
 
     config: Config
     data: Dataset
-    role: Server | Crew
+    role: Server | WorkerPool
     messenger: MpiMessenger
     threads: int
-    keeper: Keeper | None
+    keeper: RunRecorder | None
 
     def live(self, stop: StopRequest) -> None:
         """Do its part until the run is complete, or a rank was asked to stop."""
@@ -139,7 +139,7 @@ def train(
     Raises:
         AgreedError: on all ranks that are left, whatever went wrong on any.
     """
-    team, traffic = Team(comm), interfaces.traffic()
+    team, traffic = RetryGroup(comm), interfaces.traffic()
     party = team.together(lambda comm: prepare(comm, settings, console or Console(quiet=True), delays or Delays()))
     party.live(stop or StopRequest())
     own = party.role.trouble or (party.keeper.trouble if party.keeper else ""), party.messenger.nbytes
@@ -155,10 +155,10 @@ def train(
     return found
 
 
-def prepare(comm: MPI.Intracomm, settings: dict[str, Any], console: Console, delays: Delays) -> Party:
+def prepare(comm: MPI.Intracomm, settings: dict[str, Any], console: Console, delays: Delays) -> RankContext:
     """Make all that a rank needs. Collective."""
     begun = on_root(comm, lambda: begin(settings))
-    on_all(comm, lambda: Cast.of(begun.config, comm.size))  # before anything is changed on the disk
+    on_all(comm, lambda: RoleAssignment.of(begun.config, comm.size))  # before anything is changed on the disk
     if begun.config.spares and not survives():
         raise ArgumentError("spare ranks are of use only where a job outlives others: hpcdist run --survive")
     with open_data(comm, begun.config) as examined:
@@ -171,49 +171,52 @@ def prepare(comm: MPI.Intracomm, settings: dict[str, Any], console: Console, del
     data = open_data(comm, config, examined)
     threads = start.record.heads[0]["threads"] if start.record else config.threads or share(comm)
     first = max(Record(log.splitlines()).ranks, default=-1) + 1 if log else 0
-    cast = Cast.of(config, comm.size, comm.bcast(first))
+    cast = RoleAssignment.of(config, comm.size, comm.bcast(first))
     if start.record:  # whose workers share out the samples, on any number of ranks
         cast = replace(cast, workers=len(start.record.heads[0]["ranks"]))
     model = on_all(comm, lambda: model_for(config, data.sample_shape, data.classes))
     transport_of(comm)  # so that ranks can ask each other who keeps them waiting
     messenger = MpiMessenger(comm)
-    making = Making(cast, config, model, data, messenger.send, start.record, delays)
+    making = RoleFactory(cast, config, model, data, messenger.send, start.record, delays)
     if not serves:
         crew = on_all(comm, lambda: making.crew(comm.rank))
-        return Party(config, data, crew, messenger, threads, None)
+        return RankContext(config, data, crew, messenger, threads, None)
 
-    def serve() -> Party:
+    def serve() -> RankContext:
         merges = start.checkpoint.facts[MERGES] if start.checkpoint else []
         keeper = None if comm.rank else _keeper(making, start, fence, threads, console, merges, log)
-        server = making.server(comm.rank, keeper or Far(messenger.send), arrays, merges)
-        return Party(config, data, server, messenger, threads, keeper)
+        server = making.server(comm.rank, keeper or RemoteRecorder(messenger.send), arrays, merges)
+        return RankContext(config, data, server, messenger, threads, keeper)
 
     return on_all(comm, serve)
 
 
-def rehearse(comm: MPI.Intracomm, settings: dict[str, Any], console: Console) -> None:
+def report_dry_run(comm: MPI.Intracomm, settings: dict[str, Any], console: Console) -> None:
     """Say what a run would be, and start nothing. Collective."""
     start = on_root(comm, lambda: begin(settings))
     with open_data(comm, start.config) as data:
         threads = start.config.threads or share(comm)
 
         def describe() -> None:
-            cast, model = Cast.of(start.config, comm.size), model_for(start.config, data.sample_shape, data.classes)
-            _describe(Making(cast, start.config, model, data, lambda rank, message: None), start, console, threads)
+            cast, model = (
+                RoleAssignment.of(start.config, comm.size),
+                model_for(start.config, data.sample_shape, data.classes),
+            )
+            _describe(RoleFactory(cast, start.config, model, data, lambda rank, message: None), start, console, threads)
             console.print(start.config.to_toml(), highlight=False, soft_wrap=True, markup=False)
 
         on_root(comm, describe)
 
 
 def _keeper(
-    making: Making,
+    making: RoleFactory,
     start: Start,
     fence: Fence,
     threads: int,
     console: Console,
     merges: Sequence[Sequence[int]],
     log: str,
-) -> Keeper:
+) -> RunRecorder:
     """What the first server keeps, after it has said what is about to run."""
     config, cast, count = making.config, making.cast, making.data.sizes["train"]
     _describe(making, start, console, threads)
@@ -230,10 +233,10 @@ def _keeper(
     }
     execution = Execution(cast.size, config.preset, (), (), threads)
     log += json.dumps(head) + "\n"
-    return Keeper(config, making.model, making.data, execution, results, store, len(making.parts), seen, log)
+    return RunRecorder(config, making.model, making.data, execution, results, store, len(making.parts), seen, log)
 
 
-def _describe(making: Making, start: Start, console: Console, threads: int) -> None:
+def _describe(making: RoleFactory, start: Start, console: Console, threads: int) -> None:
     """Say what is about to run, who waits for whom, and whose death ends it."""
     config, cast, count = making.config, making.cast, making.data.sizes["train"]
     steps = -(-config.epochs * count // config.batch)

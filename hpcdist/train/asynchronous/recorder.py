@@ -32,8 +32,8 @@ DECISIONS = "decisions.jsonl"
 LINES, MERGES = "decisions", "merges"  # in checkpoints: the log; version and samples of each part
 
 
-class Keeper:
-    """See `asynchrony.server.Keeper`. It raises nothing: what goes wrong is its `trouble`.
+class RunRecorder:
+    """See `asynchrony.server.Recorder`. It raises nothing: what goes wrong is its `trouble`.
 
     Args:
         config: The settings.
@@ -79,7 +79,7 @@ class Keeper:
     # --- what servers say ---
 
     def take(self, message: Line | Snapshot) -> None:
-        """See `asynchrony.server.Keeper`."""
+        """See `asynchrony.server.Recorder`."""
         try:
             if isinstance(message, Line):
                 self._write(message.text)
@@ -95,7 +95,7 @@ class Keeper:
         self._file.write(text + "\n")
 
     def learnt(self, part: int, updates: Sequence[Update]) -> None:
-        """See `asynchrony.server.Keeper`: the first part stands for all."""
+        """See `asynchrony.server.Recorder`: the first part stands for all."""
         if part:
             return
         self._sums += np.sum([(update.samples, update.loss, update.correct) for update in updates], axis=0)
@@ -160,13 +160,13 @@ class Keeper:
         seen = min(part.seen for part in self.parts.values())
         self._saved = seen
         self._results.log.sync()
-        self._store.save(seen // self._config.batch, self.arrays(), self.facts())
+        self._store.save(seen // self._config.batch, self.state_dict(), self.metadata())
 
     def whole(self, name: str) -> NDArray[Any]:
         """An array of all parts."""
         return np.concatenate([self.parts[part].arrays[name] for part in range(self._count)])
 
-    def arrays(self) -> dict[str, NDArray[Any]]:
+    def state_dict(self) -> dict[str, NDArray[Any]]:
         """What a checkpoint holds: layers by name, and the log of decisions."""
         found: dict[str, NDArray[Any]] = {LINES: np.frombuffer("".join(self._lines).encode(), np.uint8)}
         for name in self.parts[0].arrays:
@@ -179,7 +179,7 @@ class Keeper:
             )
         return found
 
-    def facts(self) -> dict[str, Any]:
+    def metadata(self) -> dict[str, Any]:
         """The rest that a checkpoint holds."""
         parts = [self.parts[number] for number in range(self._count)]
         epoch, place = divmod(min(part.seen for part in parts), self._data.sizes["train"])
@@ -213,7 +213,7 @@ class Keeper:
         outcome = Outcome(finished, self.step, *(self.tested if finished else ()))
         if finished:
             numbers = {**asdict(outcome), **found, "digest": self.digest}
-            self._results.finish(numbers, self.facts(), whole)
+            self._results.finish(numbers, self.metadata(), whole)
         else:
             self._results.stop(asdict(outcome))
         return outcome

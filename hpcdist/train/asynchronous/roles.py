@@ -10,17 +10,17 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.asynchrony.decisions import Judge
+from hpcdist.asynchrony.decisions import MergePolicy
 from hpcdist.asynchrony.local_steps import Delays, LocalSteps
 from hpcdist.asynchrony.log import Record, Replay
 from hpcdist.asynchrony.presets import GRADIENTS
 from hpcdist.asynchrony.samples import Clients, Everything, Samples, deal
-from hpcdist.asynchrony.server import Keeper, Send, Server
+from hpcdist.asynchrony.server import Recorder, Send, Server
 from hpcdist.asynchrony.shard import KNOWN, PARAMETERS, Shard
 from hpcdist.asynchrony.worker import Worker
-from hpcdist.asynchrony.worker_pool import Crew
+from hpcdist.asynchrony.worker_pool import WorkerPool
 from hpcdist.data.dataset import Dataset
-from hpcdist.data.prefetch import AtHand
+from hpcdist.data.prefetch import SampleCache
 from hpcdist.data.sampler import Sampler, part
 from hpcdist.models import Model
 from hpcdist.optim.choice import OPTIMIZERS
@@ -30,7 +30,7 @@ from hpcdist.train.config import Config
 
 
 @dataclass(frozen=True)
-class Cast:
+class RoleAssignment:
     """Which rank is what: servers come first, then those that learn, then those that are spared.
 
     Attributes:
@@ -48,7 +48,7 @@ class Cast:
     first: int = 0
 
     @classmethod
-    def of(cls, config: Config, size: int, first: int = 0) -> Cast:
+    def of(cls, config: Config, size: int, first: int = 0) -> RoleAssignment:
         """Who is what on so many ranks.
 
         Raises:
@@ -84,7 +84,7 @@ class Cast:
 
 
 @dataclass(frozen=True)
-class Making:
+class RoleFactory:
     """What roles are made of.
 
     Attributes:
@@ -97,7 +97,7 @@ class Making:
         delays: What workers wait for besides.
     """
 
-    cast: Cast
+    cast: RoleAssignment
     config: Config
     model: Model
     data: Dataset
@@ -118,7 +118,9 @@ class Making:
         every = self.config.checkpoint_every * self.config.batch
         return sorted({*range(epoch, end + 1, epoch), *(range(every, end, every) if every else ())})
 
-    def server(self, rank: int, keeper: Keeper, arrays: Mapping[str, NDArray[Any]], merges: list[list[int]]) -> Server:
+    def server(
+        self, rank: int, keeper: Recorder, arrays: Mapping[str, NDArray[Any]], merges: list[list[int]]
+    ) -> Server:
         """A server.
 
         Args:
@@ -136,7 +138,10 @@ class Making:
             decided = self.record.decisions.get(number, []) if self.record else None
             workers = [*self.cast.ranks]
             shards.append(
-                (shard, Judge(self.config.waits, workers, time.monotonic()) if decided is None else Replay(decided))
+                (
+                    shard,
+                    MergePolicy(self.config.waits, workers, time.monotonic()) if decided is None else Replay(decided),
+                )
             )
         known = {} if self.record else self.cast.ranks
         spares = () if rank or self.record else self.cast.others[len(self.cast.busy) :]
@@ -175,10 +180,10 @@ class Making:
         )
         shard.go_on(version, seen)
 
-    def crew(self, rank: int) -> Crew:
+    def crew(self, rank: int) -> WorkerPool:
         """The workers of a rank."""
         owners = [(ends, number % self.cast.servers) for number, ends in enumerate(self.parts)]
-        samples, data, config = self._samples(), AtHand(self.data), self.config
+        samples, data, config = self._samples(), SampleCache(self.data), self.config
 
         def make(number: int) -> Worker:
             own = self.model.initialize(config.seed)
@@ -196,7 +201,7 @@ class Making:
 
         numbers = self.record.ranks if self.record else self.cast.ranks
         mine = [number for number, its in numbers.items() if self._here(its) == rank]
-        return Crew(join, mine, [server for _, server in owners], self.send, bool(self.record))
+        return WorkerPool(join, mine, [server for _, server in owners], self.send, bool(self.record))
 
     def _here(self, rank: int) -> int:
         """The rank that has the workers of a rank of the run that is repeated, on any number of ranks."""

@@ -8,7 +8,7 @@ import pytest
 from mpi4py import MPI
 
 from hpcdist.executor import progress_thread
-from hpcdist.executor.progress_thread import AUTO, CALLS, THREAD, Helped, ProgressThread, chosen
+from hpcdist.executor.progress_thread import AUTO, CALLS, THREAD, BackgroundRun, ProgressThread, chosen
 
 ONE_NODE, TWO_NODES = (0, 0), (0, 1)
 ENDLESS = 10**9
@@ -39,7 +39,7 @@ class Program:
             Program.test(self)
 
 
-class Plan(Helped):
+class Plan(BackgroundRun):
     """Of such a program, which it shows."""
 
     def __init__(self, *arguments, **options):

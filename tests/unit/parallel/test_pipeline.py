@@ -11,7 +11,7 @@ from hpcdist.models.model import cross_entropy, views
 from hpcdist.parallel.pipeline.command import pipeline
 from hpcdist.parallel.pipeline.order import BACKWARD, FORWARD, Action, Order, checked, read
 from hpcdist.parallel.pipeline.schedules import NAMES, make
-from hpcdist.parallel.pipeline.simulation import Costs, most_kept, play
+from hpcdist.parallel.pipeline.simulation import Costs, most_kept, simulate
 from hpcdist.parallel.pipeline.stage import Layers
 
 ZBV = """\
@@ -41,11 +41,11 @@ TIMES = {  # ranks, micro-batches -> of gpipe, 1f1b, interleaved by 2 and by 4, 
 @pytest.mark.parametrize("shape", TIMES)
 def test_times_where_all_passes_take_equally_long(shape):
     names = ("gpipe", "1f1b", "interleaved:2", "interleaved:4", "zb-h1", "zbv", "dualpipe", "dualpipev")
-    assert tuple(play(make(name, *shape)).seconds for name in names) == TIMES[shape]
+    assert tuple(simulate(make(name, *shape)).seconds for name in names) == TIMES[shape]
 
 
 def test_forward_and_backward_passes_that_overlap_save_what_they_share():
-    assert play(make("dualpipev", 4, 16), Costs(both=2.0)).seconds == 38
+    assert simulate(make("dualpipev", 4, 16), Costs(both=2.0)).seconds == 38
 
 
 @pytest.mark.sampled
@@ -61,7 +61,7 @@ def test_bubbles_are_those_of_the_formulas(ranks, costs):
     }
     for name, each in bubbles.items():
         for count in (2 * ranks, 3 * ranks, 4 * ranks):
-            played = play(make(name, ranks, count), costs)
+            played = simulate(make(name, ranks, count), costs)
             assert played.seconds - count * costs.whole == pytest.approx((ranks - 1) * each)
 
 
@@ -79,7 +79,7 @@ def test_ranks_keep_as_many_activations_as_is_published():
         "dualpipe": [5] * 4,
         "dualpipev": [4.5] * 4,
     }
-    assert {name: list(play(make(name, ranks, count)).peaks) for name in NAMES} == wanted
+    assert {name: list(simulate(make(name, ranks, count)).peaks) for name in NAMES} == wanted
 
 
 @pytest.mark.sampled
@@ -92,7 +92,7 @@ def test_few_micro_batches_go_through_or_are_refused_in_words(ranks):
                     make(name, ranks, count)
                 continue
             order = make(name, ranks, count)
-            assert play(order).seconds >= 3 * count
+            assert simulate(order).seconds >= 3 * count
             assert order.micro_batches == count
 
 
@@ -104,7 +104,7 @@ def test_no_order_taken_as_a_hint_leads_to_a_deadlock(seeds):
         name, ranks = NAMES[seed % len(NAMES)], int(generator.integers(1, 4)) * 2
         order = make(name, ranks, int(generator.integers(1, 3)) * 2 * ranks)
         costs, room = Costs(*generator.uniform(0.1, 2, 3), transfer=generator.uniform(0, 1)), int(generator.integers(3))
-        played = play(order, costs, room=room, jitter=lambda action, draw=generator: draw.lognormal(0, 0.5))
+        played = simulate(order, costs, room=room, jitter=lambda action, draw=generator: draw.lognormal(0, 0.5))
         share = ranks / order.depth
         for row, peak in zip(order.rows, played.peaks, strict=True):
             assert peak <= most_kept(row) * share + room
@@ -118,7 +118,7 @@ def test_a_hint_with_room_for_two_more_is_faster_where_times_vary(name):
     for seed in range(16):
         times = dict(zip(actions, np.random.default_rng(seed).lognormal(0, 0.3, len(actions)), strict=True))
         strict, hint = (
-            play(order, Costs(transfer=0.05), room=room, jitter=times.__getitem__).seconds for room in (None, 2)
+            simulate(order, Costs(transfer=0.05), room=room, jitter=times.__getitem__).seconds for room in (None, 2)
         )
         gains.append(strict / hint)
     assert np.percentile(gains, 1) > 0.99
@@ -138,7 +138,7 @@ def test_what_cannot_be_right_is_refused_with_the_action():
             checked(Order("mine", rows, 2))
     backwards = Order("mine", (good.rows[0][::-1], good.rows[1]), 2)
     with pytest.raises(ScheduleError, match=r"rank 0 with 0B1 for 0F1, 1B1.*; rank 1 with 1F0 for 0F0"):
-        play(checked(backwards))
+        simulate(checked(backwards))
     with pytest.raises(ScheduleError, match=r"mine, rank 1: cell 2 is '1X0'"):
         read("0F0,0B0\n1F0,1X0", "mine")
 
@@ -151,7 +151,7 @@ def test_files_with_messages_and_bubbles_are_read():
 def test_backward_passes_may_come_in_any_order_that_a_file_has():
     """As in ScheduleLoopedBFS of PyTorch, where the last micro-batch goes back first."""
     order = read("0F0,0F1,0F2,,,0B2,0B1,0B0\n,1F0,1F1,1F2,1B2,1B1,1B0", "breadth-first")
-    assert play(order).seconds == play(make("gpipe", 2, 3)).seconds
+    assert simulate(order).seconds == simulate(make("gpipe", 2, 3)).seconds
     assert [*map(str, order.needs(Action(0, BACKWARD, 1)))] == ["0F1", "1B1", "0B2"]
 
 
@@ -162,7 +162,7 @@ def test_a_rank_that_has_nothing_to_do_is_said(text, rank):
 
 
 def test_what_takes_no_time_has_no_bubble():
-    played = play(make("1f1b", 2, 2), Costs(0, 0, 0))
+    played = simulate(make("1f1b", 2, 2), Costs(0, 0, 0))
     assert (played.seconds, played.bubble) == (0, 0)
 
 

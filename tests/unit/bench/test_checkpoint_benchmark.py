@@ -211,9 +211,9 @@ def test_the_model_is_as_large_as_was_asked_for():
 def test_every_step_changes_nearly_all_of_the_state_as_what_has_not_changed_is_not_written(tmp_path):
     with overhead._bench(MPI.COMM_SELF, MIB, 64, tmp_path) as bench:
         bench.trainer.step()
-        before = {name: values.copy() for name, values in bench.trainer.arrays().items()}
+        before = {name: values.copy() for name, values in bench.trainer.state_dict().items()}
         bench.trainer.step()
-        changed = {name: np.mean(values != before[name]) for name, values in bench.trainer.arrays().items()}
+        changed = {name: np.mean(values != before[name]) for name, values in bench.trainer.state_dict().items()}
     assert min(changed.values()) > 0.99
 
 

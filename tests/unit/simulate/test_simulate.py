@@ -24,7 +24,7 @@ from hpcdist.simulate import chakra, collective
 from hpcdist.simulate.cost import Model, predict
 from hpcdist.simulate.network import ECMP, Network
 from hpcdist.simulate.topology import Switches, Topology, fitted, made, named, priced
-from hpcdist.simulate.virtual_time import play
+from hpcdist.simulate.virtual_time import simulate
 from hpcdist.simulate.workload import Workload
 
 PRICES = Model(alpha=1e-5, beta=1e-9, gamma=3e-10)
@@ -107,7 +107,7 @@ def test_programs_take_what_steps_take_where_messages_are_whole(size):
     schedule = algorithms.ring(size)
     network = Network(priced(PRICES, size))
     programs = [lower(schedule, rank, ChunkMap.near_equal(schedule, size * 1000), size * 1000) for rank in range(size)]
-    assert play(programs, network).seconds == pytest.approx(
+    assert simulate(programs, network).seconds == pytest.approx(
         collective.simulate(schedule, size * 4000, network).seconds, rel=1e-6
     )
 

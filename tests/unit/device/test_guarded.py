@@ -33,7 +33,7 @@ from hpcdist.models import MODELS
 from hpcdist.optim.layers import layers_of
 from hpcdist.optim.sgd import Momentum
 
-TESTS = Path(__file__).resolve().parents[1]
+TESTS = Path(__file__).resolve().parents[2]
 DEVICE = guarded.SIMULATED
 
 

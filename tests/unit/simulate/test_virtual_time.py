@@ -18,7 +18,7 @@ from hpcdist.schedule.program import Kind
 from hpcdist.simulate import timeline
 from hpcdist.simulate.cost import Model
 from hpcdist.simulate.draw_timeline import draw
-from hpcdist.simulate.virtual_time import play
+from hpcdist.simulate.virtual_time import simulate
 from hpcdist.transport.threads import ThreadWorld
 
 MODEL = Model(alpha=1e-5, beta=1e-9, gamma=3e-10)
@@ -46,16 +46,16 @@ def halving_doubling_seconds(size, nbytes):
 def test_closed_forms_and_one_rank_for_all(name, size):
     schedule = algorithms.allreduce(name, size)
     wanted = (ring_seconds if name == "ring" else halving_doubling_seconds)(size, 4 * 640 * size)
-    full = play(programs(schedule, 640 * size), MODEL)
+    full = simulate(programs(schedule, 640 * size), MODEL)
     assert full.seconds == pytest.approx(wanted, **EXACT)
-    one = play(programs(schedule, 640 * size, [0]), MODEL, roles=[0] * size)
+    one = simulate(programs(schedule, 640 * size, [0]), MODEL, roles=[0] * size)
     assert one.seconds == pytest.approx(full.seconds, **EXACT)
 
 
 @pytest.mark.long
 def test_a_ring_of_thousands():
     size = 4096
-    made = play(programs(algorithms.ring(size), 16 * size, [0]), MODEL, roles=[0] * size)
+    made = simulate(programs(algorithms.ring(size), 16 * size, [0]), MODEL, roles=[0] * size)
     assert made.seconds == pytest.approx(ring_seconds(size, 64 * size), **EXACT)
 
 
@@ -88,7 +88,7 @@ def pipeline(stages, micro_batches, rows=1000, forward=3e-3, backward=5e-3, widt
 @pytest.mark.parametrize(("stages", "micro_batches"), [(1, 1), (2, 4), (4, 4), (4, 8), (5, 3), (8, 16)])
 def test_one_forward_one_backward_has_the_bubble_of_the_books(stages, micro_batches):
     free = Model(alpha=0.0, beta=0.0, gamma=0.0)
-    made = play(programs_of(pipeline(stages, micro_batches)), free)
+    made = simulate(programs_of(pipeline(stages, micro_batches)), free)
     assert made.seconds == pytest.approx((stages - 1 + micro_batches) * 8e-3, **EXACT)
 
 
@@ -100,32 +100,32 @@ def test_a_chain_of_forward_passes_is_paced_by_its_slowest_part():
             x = graph.move(x, Layout.sharded(rows, [stage]))
             (x,) = graph.compute(f"F{stage}.{m}", mix, [x], x.form, seconds=1e-3)
     message = MODEL.alpha + MODEL.beta * 4 * rows
-    made = play(programs_of(graph), MODEL)
+    made = simulate(programs_of(graph), MODEL)
     assert made.seconds == pytest.approx(stages * 1e-3 + (stages - 1) * message + (micro_batches - 1) * 1e-3, **EXACT)
 
 
 def test_devices_of_a_stage_can_stand_for_each_other():
     graph = pipeline(2, 6, rows=1200, width=4)
     every = programs_of(graph)
-    full = play(every, MODEL)
+    full = simulate(every, MODEL)
     roles = [0] * 4 + [1] * 4
-    assert play([every[0], every[4]], MODEL, roles=roles).seconds == pytest.approx(full.seconds, **EXACT)
+    assert simulate([every[0], every[4]], MODEL, roles=roles).seconds == pytest.approx(full.seconds, **EXACT)
 
 
 @pytest.mark.parametrize("seed", range(10))
 def test_the_critical_path_is_what_takes_the_time(seed):
-    made = play(programs_of(random_graph(seed)), MODEL)
+    made = simulate(programs_of(random_graph(seed)), MODEL)
     path = made.critical_path
     assert sum(event.end - event.start for event in path) == pytest.approx(made.seconds, **EXACT)
     assert all(one.end == other.start for one, other in pairwise(path))
 
 
 def test_a_slower_function_is_on_the_critical_path():
-    made = play(programs_of(pipeline(3, 4)), MODEL)
+    made = simulate(programs_of(pipeline(3, 4)), MODEL)
     graph = pipeline(3, 4)
     slow = graph["F1.2"]
     graph.nodes[slow.number] = type(slow)(**{**vars(slow), "seconds": 0.1})
-    slower = play(programs_of(graph), MODEL)
+    slower = simulate(programs_of(graph), MODEL)
     assert slower.seconds > made.seconds + 0.05
     assert "F1.2" in [event.name for event in slower.critical_path]
 
@@ -133,12 +133,12 @@ def test_a_slower_function_is_on_the_critical_path():
 def test_ranks_that_wait_for_ever_are_found():
     schedule = algorithms.ring(3)
     with pytest.raises(ScheduleError, match="ring: nobody can go on; rank 0 waits to"):
-        play([*programs(schedule, 9, [0, 1]), lower(algorithms.tree(3), 2, ChunkMap(1, 9), 9)], MODEL)
+        simulate([*programs(schedule, 9, [0, 1]), lower(algorithms.tree(3), 2, ChunkMap(1, 9), 9)], MODEL)
 
 
 def test_a_run_and_its_prediction_make_one_kind_of_trace(tmp_path):
     graph = pipeline(2, 3)
-    predicted = play(programs_of(graph), MODEL)
+    predicted = simulate(programs_of(graph), MODEL)
     programs = programs_of(graph)
     everywhere = ThreadWorld(2).run(lambda transport: BoundGraph(programs[transport.rank], transport).record())
     happened = [event for events in everywhere for event in events]

@@ -12,7 +12,7 @@ from hpcdist.cli.main import main
 from hpcdist.errors import ScheduleError
 from hpcdist.schedule.verify import verify
 
-FILE = Path(__file__).parents[2] / "jobscripts" / "own_algorithm.py"
+FILE = Path(__file__).parents[3] / "jobscripts" / "own_algorithm.py"
 STAR, STARS, FORGETFUL = (f"{FILE}:{name}" for name in ("star", "stars", "forgetful"))
 
 

@@ -26,8 +26,8 @@ from hpcdist.checkpoint import (
     fence,
     hdf5,
     incremental,
+    inspect,
     layout,
-    look,
     newest,
     part,
     read,
@@ -75,7 +75,7 @@ def save(owner: Fence, step: int, *, keep: int = 3, writers: int = 1, state: Any
 
 def steps(directory: Path) -> list[int]:
     """Steps of all committed checkpoints, each of which is read and compared with what was saved."""
-    found = [look(path) for path in committed(directory)]
+    found = [inspect(path) for path in committed(directory)]
     for checkpoint in found:
         got, expected = read(checkpoint), arrays(checkpoint.step)
         assert checkpoint.path.name == directory_name(checkpoint.step)
@@ -135,11 +135,11 @@ def test_a_lost_shard_shows_as_nan_in_the_index_and_as_damage_to_a_reader(tmp_pa
     with h5py.File(path / STATE) as file:
         assert np.isnan(file["parameters"][()]).any()
     with pytest.raises(DamagedCheckpoint, match=r"shard-0001-of-0003.h5 is missing"):
-        look(path)
+        inspect(path)
 
 
 def test_rows_are_written_once_and_in_equal_parts(tmp_path: Path) -> None:
-    manifest = look(save(claim(tmp_path), 7, writers=3)).manifest
+    manifest = inspect(save(claim(tmp_path), 7, writers=3)).manifest
     nbytes = dict.fromkeys(manifest.files, 0)
     for name, entry in manifest.arrays.items():
         assert sum(piece.stop - piece.start for piece in entry.pieces) == layout.rows(entry)
@@ -414,7 +414,7 @@ def test_a_damaged_checkpoint_is_named_skipped_and_kept(tmp_path: Path, damage: 
     path = save(claim(tmp_path), 2)
     harm(path)
     with pytest.raises(DamagedCheckpoint, match=why) as damaged:
-        read(look(path))
+        read(inspect(path))
     assert damaged.value.path == path
 
     owner = claim(tmp_path)
@@ -440,7 +440,7 @@ def test_what_reached_the_file_changed_is_found_when_it_is_read(
     path = save(claim(tmp_path), 2, writers=writers)
     monkeypatch.undo()
     with pytest.raises(DamagedCheckpoint, match="does not fit its digest"):
-        read(look(path))
+        read(inspect(path))
 
 
 def test_nothing_old_is_removed_if_the_new_one_cannot_be_written(
@@ -497,9 +497,9 @@ def test_a_checkpoint_removed_while_we_look_is_not_damaged(tmp_path: Path, monke
     def go_on_meanwhile(path: Path) -> Any:
         if path.name == directory_name(1):
             save(owner, 2, keep=1)
-        return look(path)
+        return inspect(path)
 
-    monkeypatch.setattr(reader, "look", go_on_meanwhile)
+    monkeypatch.setattr(reader, "inspect", go_on_meanwhile)
     checkpoint, damaged = newest(tmp_path)
     assert checkpoint
     assert checkpoint.step == 2
@@ -663,7 +663,7 @@ def test_unchanged_pieces_are_links_and_all_comes_back(
     states = [frozen_but(step) for step in range(1, 6)]
     paths = chain(tmp_path, states)
     for path, state in zip(paths, states, strict=True):
-        assert same(read(look(path)), state)
+        assert same(read(inspect(path)), state)
         with h5py.File(path / STATE) as file:
             assert same({name: file[name][()] for name in state}, state)
     kept = paths[-1] / "step-00000001.state.h5"
@@ -677,7 +677,7 @@ def test_what_a_link_holds_outlives_the_checkpoint_it_was_written_for(
     monkeypatch.setattr(layout, "PIECE", 200)
     paths = chain(tmp_path, [frozen_but(step) for step in range(1, 6)], keep=1)
     assert committed(tmp_path) == paths[-1:]
-    assert same(read(look(paths[-1])), frozen_but(5))
+    assert same(read(inspect(paths[-1])), frozen_but(5))
 
 
 def test_what_begins_with_a_change_is_not_read_twice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -705,19 +705,19 @@ def test_without_hard_links_all_is_written(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setattr(os, "link", refuse)
     paths = chain(tmp_path, [frozen_but(1), frozen_but(1)])
     assert sorted(path.name for path in paths[-1].iterdir()) == [MANIFEST, STATE]
-    assert same(read(look(paths[-1])), frozen_but(1))
+    assert same(read(inspect(paths[-1])), frozen_but(1))
 
 
 def test_a_file_that_was_cut_short_is_not_kept(tmp_path: Path) -> None:
     owner = claim(tmp_path)
-    first = look(save(owner, 1)).manifest
+    first = inspect(save(owner, 1)).manifest
     path = tmp_path / directory_name(1)
     os.truncate(path / STATE, first.files[STATE] - 1)
     order = Order(owner, writer.begin(owner, 2), 2, FACTS, shapes_of(arrays(1)), writers_of(arrays(1), range(1), 1), 3)
     pieces = {name: entry.pieces for name, entry in first.arrays.items()}
     rank = Saving(order, 0, Previous(path, pieces, first.files, heads_of(arrays(1))))
     rank.start(arrays(1))
-    assert same(read(look(rank.outcome()[0])), arrays(1))
+    assert same(read(inspect(rank.outcome()[0])), arrays(1))
     assert sorted(file.name for file in order.draft.with_name(directory_name(2)).iterdir()) == [MANIFEST, STATE]
 
 
@@ -751,10 +751,10 @@ def test_a_run_whose_draft_is_taken_away_ends(tmp_path: Path) -> None:
 def test_a_checkpoint_that_is_gone_cannot_be_linked_to(tmp_path: Path) -> None:
     owner = claim(tmp_path)
     first = save(owner, 1)
-    pieces = {name: entry.pieces for name, entry in look(first).manifest.arrays.items()}
+    pieces = {name: entry.pieces for name, entry in inspect(first).manifest.arrays.items()}
     size = (first / STATE).stat().st_size
     shutil.rmtree(first)
     order = Order(owner, writer.begin(owner, 2), 2, FACTS, shapes_of(arrays(1)), writers_of(arrays(1), range(1), 1), 3)
     rank = Saving(order, 0, Previous(first, pieces, {STATE: size}, heads_of(arrays(1))))
     rank.start(arrays(1))
-    assert same(read(look(rank.outcome()[0])), arrays(1))
+    assert same(read(inspect(rank.outcome()[0])), arrays(1))

@@ -190,7 +190,7 @@ def test_an_island_is_let_go_and_nobody_notices(islands):
 def test_an_array_of_a_closed_client_does_not_follow_its_devices(islands):
     def main(client):
         devices = client.allocate(1, 0)
-        with client.another() as own:
+        with client.new_client() as own:
             gone = own.scatter(np.ones(1), devices)
         client.drain(0)
         with pytest.raises(ArgumentError, match="a client was closed"):
@@ -336,7 +336,7 @@ def test_whatever_comes_and_goes_results_are_right_or_lost(islands, seed):
             naps = partial(random.Random(seed).choice, [0.01] + 9 * [0])
             client.dispatcher.lock = Preempted(client.dispatcher.lock, lambda: time.sleep(naps()))
         with ThreadPoolExecutor(2) as pool:
-            found = [pool.submit(work, client.another(), luck.random()) for _ in range(2)]
+            found = [pool.submit(work, client.new_client(), luck.random()) for _ in range(2)]
             for _ in range(6):
                 time.sleep(0.02)
                 there, what = numbers(client), luck.choice("ald")

@@ -8,7 +8,7 @@ from itertools import count, pairwise
 import pytest
 
 from hpcdist.faults.quorum import Quorum, Rules, decide
-from hpcdist.faults.quorum_server import Alive, Hopeless, Keeper
+from hpcdist.faults.quorum_server import AbortRound, Heartbeat, QuorumServer
 
 RULES = Rules(least=2, heartbeat=1.0, healthy=5.0, join=60.0)
 KEEPERS = (0, 1, 2)
@@ -39,7 +39,7 @@ class World:
 
     def __init__(self, seed, ranks, loss=0.0):
         self.luck, self.loss, self.now, self.dead = random.Random(seed), loss, 0.0, set()
-        self.keepers = {rank: Keeper(rank, KEEPERS, RULES) for rank in KEEPERS}
+        self.keepers = {rank: QuorumServer(rank, KEEPERS, RULES) for rank in KEEPERS}
         self.known = dict.fromkeys(ranks, Quorum())
         self.asks = dict.fromkeys(ranks, True)
         self.told = {rank: [] for rank in ranks}  # (when, quorum)
@@ -73,13 +73,13 @@ class World:
         if what in ("beat", "ask") and rank in self.known:
             self.asks[rank] |= what == "ask" and rank not in self.busy
             after = self.known[rank].number if self.asks[rank] else None
-            self._send([(keeper, Alive(rank, after, rank not in self.against)) for keeper in KEEPERS])
+            self._send([(keeper, Heartbeat(rank, after, rank not in self.against)) for keeper in KEEPERS])
         elif isinstance(what, Quorum):
             if what.number > self.known[rank].number:
                 self.known[rank], self.asks[rank] = what, False
                 self.told[rank].append((self.now, what))
                 self._at(0.2, rank, "ask")
-        elif isinstance(what, Hopeless):
+        elif isinstance(what, AbortRound):
             self.hopeless[rank] = what.after
         elif what not in ("beat", "ask"):
             self._send(self.keepers[rank].hear(self.now, what))
@@ -132,9 +132,9 @@ def test_who_was_left_out_stays_out_if_the_rules_say_so():
     rules = replace(RULES, closed=True)
     heard, asked = dict.fromkeys(range(5), 100.0), dict.fromkeys(range(5), 90.0)
     assert decide(LAST, heard, asked, 100.0, rules).ranks == LAST.ranks
-    keeper = Keeper(0, (0,), rules)
+    keeper = QuorumServer(0, (0,), rules)
     keeper.last = LAST
-    assert keeper.hear(1.0, Alive(4, after=LAST.number - 1)) == [(4, LAST)]
+    assert keeper.hear(1.0, Heartbeat(4, after=LAST.number - 1)) == [(4, LAST)]
 
 
 def test_all_are_told_the_same_whatever_is_lost():

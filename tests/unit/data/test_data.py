@@ -269,7 +269,7 @@ def test_samples_that_were_announced_are_those_that_are_read(tmp_path: Path, mon
     with h5py.File(tmp_path / "set.h5", "w") as file:
         dataset.write(file, train=(x, y), test=(x, y), classes=3)
     with Dataset(tmp_path / "set.h5") as data:
-        reader = prefetch.Ahead(data)
+        reader = prefetch.Prefetcher(data)
         assert reader.listens
         for announced, wanted in (([3, 1], [3, 1]), ([5, 6], [7]), ([8], [8]), ([], [])):
             reader.announce(np.array(announced, np.int64))

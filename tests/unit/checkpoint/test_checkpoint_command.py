@@ -27,7 +27,7 @@ from hpcdist.checkpoint.fence import LOCK, OWNER, Fence
 from hpcdist.checkpoint.layout import MANIFEST, STATE, Manifest, digest, directory_name, shapes_of, shard_name
 from hpcdist.checkpoint.part import assemble, write_index, write_part
 from hpcdist.checkpoint.partition import own_rows, shares
-from hpcdist.checkpoint.reader import Checkpoint, committed, look, read, read_manifest
+from hpcdist.checkpoint.reader import Checkpoint, committed, inspect, read, read_manifest
 from hpcdist.checkpoint.tool import command
 from hpcdist.checkpoint.tool import convert as conversion
 from hpcdist.checkpoint.tool import export as exporting
@@ -119,7 +119,7 @@ def flip(file: Path, offset: int) -> None:
 
 def flip_row(path: Path, name: str, row: int) -> str:
     """Flip a bit in a row of an array; returns the file's name."""
-    entry = look(path).manifest.arrays[name]
+    entry = inspect(path).manifest.arrays[name]
     piece = next(piece for piece in entry.pieces if piece.start <= row < piece.stop)
     with h5py.File(path / piece.file, locking=False) as file:
         offset = file[name].id.get_offset() + (piece.at + row - piece.start) * file[name][:1].nbytes
@@ -502,13 +502,13 @@ def test_what_is_converted_has_the_same_content(tmp_path: Path, writers: int, op
     assert text.startswith(f"{path}: written")
     good("compare", "--facts", source, path)
     good("verify", path)
-    found = read(look(path))
+    found = read(inspect(path))
     assert {n: (v.shape, v.dtype, v.tobytes()) for n, v in found.items()} == {
         n: (v.shape, v.dtype, v.tobytes()) for n, v in arrays(12).items()
     }
     assert len(list(path.glob("shard-*"))) == (4 if "4" in options else 0)
     assert sorted(file.name for file in path.parent.iterdir()) == [LOCK, OWNER, "step-00000012"]
-    assert look(path).manifest.token == json.loads((path.parent / OWNER).read_text())["token"]
+    assert inspect(path).manifest.token == json.loads((path.parent / OWNER).read_text())["token"]
 
 
 def test_large_states_get_several_writers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -529,7 +529,7 @@ def test_nothing_is_converted_over_a_checkpoint(tmp_path: Path) -> None:
     token = (tmp_path / "b" / OWNER).read_text()
     assert "never written over" in failed("convert", source, tmp_path / "b")
     assert "never written over" in failed("convert", source, tmp_path / "a")
-    assert list(read(look(other))) == ["x"]
+    assert list(read(inspect(other))) == ["x"]
     assert (tmp_path / "b" / OWNER).read_text() == token  # nobody was fenced out for nothing
 
 
@@ -569,7 +569,7 @@ def test_the_directory_of_a_run_that_goes_on_is_not_converted_into(tmp_path: Pat
 
 
 def steps(directory: Path) -> list[int]:
-    return [look(path).step for path in committed(directory)]
+    return [inspect(path).step for path in committed(directory)]
 
 
 def test_prune_keeps_the_newest(tmp_path: Path) -> None:
@@ -802,7 +802,7 @@ main(["checkpoint", *sys.argv[1:]])
 """
     for arguments in (["list", path.parent], ["verify", path], ["convert", path, tmp_path / "b"]):
         subprocess.run([sys.executable, "-c", program, *arguments], check=True, capture_output=True)
-    assert read(look(tmp_path / "b" / path.name))
+    assert read(inspect(tmp_path / "b" / path.name))
 
 
 @pytest.mark.parametrize("verb", ["verify", pytest.param("compare", marks=pytest.mark.long)])

@@ -17,7 +17,7 @@ from hpcdist.simulate.cost import Model
 from hpcdist.simulate.network import Network
 from hpcdist.simulate.packets import HEADERS, PACKET
 from hpcdist.simulate.topology import Switches, fitted, made
-from hpcdist.simulate.virtual_time import play, play_plan
+from hpcdist.simulate.virtual_time import play_plan, simulate
 from hpcdist.simulate.workload import Workload
 
 ACK = HEADERS / PACKET  # seconds on a link
@@ -139,8 +139,8 @@ def programs_of(name, size, count):
 @pytest.mark.parametrize("name", algorithms.ALLREDUCE[:-1])
 def test_programs_have_the_events_of_flows_and_a_critical_path_without_gaps(name, eager):
     programs, network = programs_of(name, 5, 100_001), hosts(5, window=1, latency=0.1, overhead=0.05, eager=eager)
-    timeline = play(programs, network, runs=2)
-    assert len(timeline.events) == len(play(programs, Network(replace(network.topology, window=0)), runs=2).events)
+    timeline = simulate(programs, network, runs=2)
+    assert len(timeline.events) == len(simulate(programs, Network(replace(network.topology, window=0)), runs=2).events)
     path = timeline.critical_path
     assert (path[0].start, path[-1].end) == (0, timeline.seconds)
     assert all(one.end == other.start for one, other in pairwise(path))
@@ -150,5 +150,5 @@ def test_programs_have_the_events_of_flows_and_a_critical_path_without_gaps(name
 def test_a_tree_takes_what_was_measured_on_virtual_hosts():
     """8 hosts at 200 Mbit/s, 256 KiB, calls in a row: 34.0 ms each. Fair shares say 41."""
     network = Network(made(8, nic=24.8e6, latency=1e-4, eager=61440, burst=256 << 10, window=4 << 20))
-    first, last = (play(programs_of("tree", 8, 65536), network, runs=runs).seconds for runs in (3, 13))
+    first, last = (simulate(programs_of("tree", 8, 65536), network, runs=runs).seconds for runs in (3, 13))
     assert (last - first) / 10 == pytest.approx(34.0e-3, rel=0.03)

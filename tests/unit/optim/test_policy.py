@@ -4,12 +4,12 @@ import numpy as np
 import pytest
 
 from hpcdist.optim.noise import NoiseScale
-from hpcdist.optim.policy import GROWTHS, MEASURED, POLICIES, Pace, Policy
+from hpcdist.optim.policy import GROWTHS, MEASURED, POLICIES, Policy, StepParams
 
 BATCH, SAMPLES = 10, 2000
 
 
-def paces(name: str, warmup: int = 4, most: int = 160) -> list[Pace]:
+def paces(name: str, warmup: int = 4, most: int = 160) -> list[StepParams]:
     """Of a whole run."""
     policy, seen, found = Policy(name, 0.5, BATCH, SAMPLES, warmup, most), 0, []
     while seen < SAMPLES:

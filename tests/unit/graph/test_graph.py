@@ -22,7 +22,7 @@ from hpcdist.transport import TransferError
 from hpcdist.transport.keyed import Key, KeyedReceive
 from hpcdist.transport.threads import ThreadWorld
 
-STAGES = Path(__file__).parents[2] / "jobscripts" / "two_stages.py"
+STAGES = Path(__file__).parents[3] / "jobscripts" / "two_stages.py"
 
 
 def integers(layout, row=(2,)):

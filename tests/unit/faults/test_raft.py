@@ -10,8 +10,8 @@ from raft_transcript import play
 from hpcdist.faults.raft import core
 from hpcdist.faults.raft.log import Log
 
-CONVERSATIONS = sorted(Path(__file__).with_name("raft").glob("*.txt"))
-FIGURE_8 = Path(__file__).with_name("raft") / "figure_8.txt"
+CONVERSATIONS = sorted(Path(__file__).with_name("raft_transcripts").glob("*.txt"))
+FIGURE_8 = Path(__file__).with_name("raft_transcripts") / "figure_8.txt"
 
 
 @pytest.mark.parametrize("path", CONVERSATIONS, ids=lambda path: path.stem)

@@ -23,7 +23,7 @@ from hpcdist.cli.main import main
 from hpcdist.util.sampling import Spread
 
 MIB = 1 << 20
-TESTS = Path(__file__).parents[1]
+TESTS = Path(__file__).parents[2]
 ASKED = {
     "sizes": (4096, MIB),
     "algorithms": ("ring", "shared"),
