@@ -38,7 +38,7 @@ fi
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-${SLURM_CPUS_PER_TASK:-1}}
 export SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1} # srun does not take over --cpus-per-task by itself
 
-# --- device buffers: what this cluster's MPI needs to take them; see README.md ---
+# --- device buffers: what this cluster's MPI needs to take them; see docs/slurm.md ---
 # export MPICH_GPU_SUPPORT_ENABLED=1                    # Cray MPICH, if it was linked with its GTL library
 # export OMPI_MCA_pml=ucx                               # Open MPI on InfiniBand, with a UCX that knows CUDA
 # export NICS="mlx5_0:1 mlx5_1:1 mlx5_2:1 mlx5_3:1"     # UCX: the card next to GPU 0, 1, ..; `nvidia-smi topo -m` shows it

@@ -24,7 +24,7 @@ import pytest
 
 HPCDIST = str(Path(sys.executable).with_name("hpcdist"))
 ROOT = Path(__file__).parents[1]
-PAGES = [ROOT / "README.md", *sorted((ROOT / "hpcdist").glob("**/README.md")), *sorted(ROOT.glob("jobscripts/*.md"))]
+PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 BLOCK = re.compile(r"^```(\S+)(?: (\S+))?\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 NUMBER = re.compile(r"(?<![A-Za-z0-9_.])[-+]?\d+(\.\d+)?([eE][-+]?\d+)?")
 FILE = re.compile(r"# (\S+\.py)\n")

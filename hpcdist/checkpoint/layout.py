@@ -1,4 +1,4 @@
-"""Names and manifest of a checkpoint; readers and writers have no other agreement. In prose: FORMAT.md."""
+"""Names and manifest of a checkpoint; readers and writers have no other agreement. In prose: docs/checkpoint-format.md."""
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@
     hpcdist cluster run -n 8 -- hpcdist sweep --min-bytes 1MiB
     hpcdist cluster down
 
-README.md beside this file says what the virtual network models and what it does not.
+docs/virtual-hosts.md says what the virtual network models and what it does not.
 
 `plan` says what the network is to be, as commands; `namespaces` makes and ends namespaces; `state` is the file that
 remembers a cluster; `slurm` configures and starts a Slurm on it; `hosts` puts all of these together; `launch` starts

@@ -5,9 +5,12 @@ from pages import PAGES, ROOT, check, commands, prepare, programs, run
 
 pytestmark = [pytest.mark.long, pytest.mark.limit(600)]
 
+TESTED_ELSEWHERE = ("checkpoint-format.md",)  # its examples need a checkpoint: see test_checkpoint_command.py
+
 
 def _with(found):
-    return pytest.mark.parametrize("page", [page for page in PAGES if found(page)], ids=_name)
+    pages = [page for page in PAGES if page.name not in TESTED_ELSEWHERE and found(page)]
+    return pytest.mark.parametrize("page", pages, ids=_name)
 
 
 def _name(page):

@@ -20,8 +20,8 @@ import numpy as np
 import pytest
 from click.testing import CliRunner, Result
 from msgspec.structs import replace
+from pages import ROOT
 
-from hpcdist import checkpoint as package
 from hpcdist.checkpoint import layout
 from hpcdist.checkpoint.fence import LOCK, OWNER, Fence
 from hpcdist.checkpoint.layout import MANIFEST, STATE, Manifest, digest, directory_name, shapes_of, shard_name
@@ -37,7 +37,7 @@ from hpcdist.checkpoint.writer import begin, commit
 from hpcdist.cli.main import main
 
 FACTS = {"configuration": {"lr": 0.1, "model": "mlp"}, "list": [1, 2.5, "three"]}
-FORMAT = Path(package.__file__).parent / "FORMAT.md"
+FORMAT = ROOT / "docs" / "checkpoint-format.md"
 
 
 @pytest.fixture(autouse=True)
@@ -840,7 +840,7 @@ def on_terminal(arguments: Sequence[str | Path], **options: Any) -> tuple[str, s
     return piped, screen.decode()
 
 
-# --- FORMAT.md --------------------------------------------------------------------------------------------
+# --- docs/checkpoint-format.md --------------------------------------------------------------------------------------------
 
 
 def blocks(language: str) -> Sequence[str]:

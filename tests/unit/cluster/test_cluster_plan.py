@@ -1,9 +1,9 @@
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
+from pages import ROOT
 
 from hpcdist.cluster import launch, namespaces, plan, state
 from hpcdist.cluster.command import cluster as command
@@ -217,5 +217,5 @@ def test_the_command_line_refuses_what_cannot_be_before_it_does_anything(argumen
 
 
 def test_the_readme_names_every_command():
-    text = (Path(launch.__file__).parent / "README.md").read_text()
+    text = (ROOT / "docs" / "virtual-hosts.md").read_text()
     assert all(f"hpcdist cluster {name}" in text for name in command.commands)
