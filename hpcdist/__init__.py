@@ -1,10 +1,14 @@
-"""hpcdist proves, runs, prices and tunes all-reduce algorithms written as data, and trains with them on MPI clusters.
+"""All-reduce algorithms and data-parallel training for MPI clusters.
 
-`import hpcdist` does not start MPI; the first use of a call that needs it does.
+An algorithm is described as a schedule, which hpcdist can verify, execute, tune, and evaluate with a cost model.
+`import hpcdist` does not initialize MPI; the first use of a function that needs MPI does.
 
-Words: rank, size, peer, root; *step*: transfers that may run together; *chunk*: a near-equal part of the buffer, the
-unit of a schedule; *segment*: part of a message, for pipelining; count = elements, nbytes = bytes; alpha [s] per
-message, beta [s/byte], gamma [s/byte reduced].
+Terminology:
+    step: A set of transfers that may run concurrently.
+    chunk: One of the near-equal parts of a buffer, and the unit that a schedule moves.
+    segment: A part of a message, used for pipelining.
+    count, nbytes: A size in elements and in bytes, respectively.
+    alpha, beta, gamma: Cost model parameters, in seconds per message, per byte sent and per byte reduced.
 """
 
 from __future__ import annotations
@@ -14,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from hpcdist.compat import importer as _importer
 
-# Before all other imports: the hook adds the old names to a module while it is loaded.
+# Install the hook before any other import, because it adds deprecated aliases to each module as it loads.
 _importer.install()
 
 from hpcdist import algorithms

@@ -1,4 +1,4 @@
-"""`python -m hpcdist`."""
+"""Entry point for `python -m hpcdist`."""
 
 from hpcdist.cli.main import main
 

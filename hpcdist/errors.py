@@ -1,27 +1,27 @@
-"""The errors a caller may want to tell apart; every other bad argument is a ValueError or TypeError."""
+"""Exception types that callers may want to catch. Other invalid arguments raise `ValueError` or `TypeError`."""
 
 from __future__ import annotations
 
 
 class ScheduleError(ValueError):
-    """A schedule breaks its form or its contract; the text points at the guilty step."""
+    """A schedule is malformed or does not compute its collective. The message identifies the offending step."""
 
 
 class GraphError(ValueError):
-    """A graph cannot run as it is; the text names the nodes."""
+    """A graph is invalid and cannot run. The message names the nodes involved."""
 
 
 class AgreedError(RuntimeError):
-    """An error that every rank of a communicator raises alike, naming the ranks that met it."""
+    """An error raised identically on every rank of a communicator. The message names the ranks that failed."""
 
 
 class ArgumentError(AgreedError, ValueError):
-    """Some ranks passed an argument that cannot be used, or ranks passed arguments that do not fit together."""
+    """Some ranks passed an invalid argument, or the ranks' arguments do not match. Raised on every rank."""
 
 
 class LaunchError(RuntimeError):
-    """The processes were started by a launcher that does not belong to the MPI library in use."""
+    """The processes were started by a launcher that does not match the loaded MPI library."""
 
 
 class HostError(RuntimeError):
-    """A function failed on a host; says which call of the client's it was, and where it went wrong."""
+    """A function failed on a controller host. The message identifies the client call and where it failed."""

@@ -1,1 +1,1 @@
-"""What every other package may use, and what has no subject of its own."""
+"""General-purpose utilities that every other hpcdist package may import."""

@@ -1,4 +1,4 @@
-"""Files that are whole or absent after a crash: written aside, made durable, put in place by one rename."""
+"""Atomic, durable file writes: write a temporary file, fsync it, then rename it over the destination."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-DIGITS = 12  # that tell drafts of one file apart
+DIGITS = 12  # random hex digits in the name of a temporary file
 
 
 @contextmanager
 def opened(path: Path, flags: int = os.O_RDONLY, mode: int = 0o666) -> Iterator[int]:
-    """A file descriptor, which is closed when the block ends; arguments are those of os.open."""
+    """Open a file descriptor with `os.open` and close it when the block exits."""
     descriptor = os.open(path, flags, mode)
     try:
         yield descriptor
@@ -25,21 +25,21 @@ def opened(path: Path, flags: int = os.O_RDONLY, mode: int = 0o666) -> Iterator[
 
 
 def fsync(path: Path) -> None:
-    """Make what was written to the file or directory `path` survive a power cut."""
+    """Flush the file or directory `path` to stable storage, so that it survives a power failure."""
     with opened(path) as descriptor:
         os.fsync(descriptor)
 
 
 @contextmanager
 def replacing(path: Path, parents: bool = True) -> Iterator[Path]:
-    """Give a name to write to; when the block ends well, the file appears as `path`, durable and whole.
+    """Yield a temporary path to write to, and atomically rename it to `path` when the block succeeds.
 
-    If the block fails, `path` stays as it was and the unfinished file is removed. A process that still has
-    the old `path` open goes on with the old file and cannot touch the new one.
+    The new file is flushed to stable storage. If the block raises, `path` is unchanged and the temporary file is
+    removed. A process that still has the old file open keeps using the old file and cannot modify the new one.
 
     Args:
-        path: Where the file shall appear.
-        parents: Whether missing parent directories are made.
+        path: Destination file.
+        parents: Whether to create missing parent directories.
     """
     if parents:
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -55,18 +55,18 @@ def replacing(path: Path, parents: bool = True) -> Iterator[Path]:
 
 
 def drafts_of(path: Path) -> list[Path]:
-    """What processes that were killed while they replaced `path` have left."""
+    """Return the temporary files left behind by processes that were killed while replacing `path`."""
     return [*path.parent.glob(f".{path.stem}.{'[0-9a-f]' * DIGITS}{path.suffix}")]
 
 
 def write_text(path: Path, text: str, parents: bool = True) -> None:
-    """Put `text` in the file `path`, atomically and durably; see `replacing`."""
+    """Write `text` to `path` as UTF-8, atomically and durably; see `replacing`."""
     with replacing(path, parents) as draft:
         draft.write_text(text, encoding="utf-8")
 
 
 def write_csv(path: Path, names: Sequence[str], rows: Iterable[Mapping[str, Any]]) -> None:
-    """Put one line per row in the file `path`, below a line of names; see `write_text`."""
+    """Write `rows` to `path` as CSV with the header `names`, atomically and durably."""
     text = io.StringIO()
     writer = csv.DictWriter(text, names, lineterminator="\n")
     writer.writeheader()

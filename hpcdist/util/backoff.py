@@ -1,4 +1,4 @@
-"""Waiting for what others do, without keeping the cores from them."""
+"""Polling with backoff, so that a waiting process does not take CPU time from processes that compute."""
 
 from __future__ import annotations
 
@@ -6,18 +6,18 @@ import os
 from collections.abc import Callable
 from time import perf_counter, sleep
 
-SPIN = 2e-5  # seconds of looks one after the other, before others have the core in between
-AWAKE = 1e-4  # seconds of looks, before the first nap
-NAP = 5e-5  # seconds
-GROWTH = 1 / 8  # of the time waited so far that a nap lasts, where naps may grow
+SPIN = 2e-5  # seconds of busy polling before yielding the CPU between polls
+AWAKE = 1e-4  # seconds of polling before the first sleep
+NAP = 5e-5  # shortest sleep, in seconds
+GROWTH = 1 / 8  # a sleep lasts this fraction of the time waited so far, up to `longest`
 
 
 class Backoff:
-    """What to do between two looks: nothing at first, then to let others have the core, then to sleep a little.
+    """Backoff policy for a polling loop: spin at first, then yield the CPU, then sleep between polls.
 
     Args:
-        awake: Seconds before the first nap.
-        longest: Seconds to which naps grow, for who may wait long beside many others.
+        awake: Seconds without progress before the loop starts to sleep.
+        longest: Maximum duration of one sleep, in seconds. Raise it when many processes may wait for a long time.
     """
 
     def __init__(self, awake: float = AWAKE, longest: float = NAP) -> None:
@@ -25,11 +25,11 @@ class Backoff:
         self.renew()
 
     def renew(self) -> None:
-        """Something has happened: more is likely to come soon."""
+        """Reset the backoff after a successful poll, because more events are likely to follow soon."""
         self._since = perf_counter()
 
     def rest(self) -> None:
-        """Nothing has happened."""
+        """Spin, yield or sleep after an unsuccessful poll, depending on the time since the last `renew`."""
         waited = perf_counter() - self._since
         if waited > self._awake:
             sleep(max(NAP, min(self._longest, GROWTH * waited)))
@@ -38,9 +38,9 @@ class Backoff:
 
 
 def wait_until(test: Callable[[], object]) -> None:
-    """Look until something is there; soon asleep in between, so that ranks which compute have the cores."""
+    """Poll `test` until it returns a true value, backing off so that computing ranks keep their cores."""
     if test():
         return
-    patience = Backoff()
+    backoff = Backoff()
     while not test():
-        patience.rest()
+        backoff.rest()

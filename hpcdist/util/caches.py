@@ -1,4 +1,4 @@
-"""The folder of the user for what can be made again."""
+"""Location of the per-user cache directory."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from pathlib import Path
 
 
 def user_cache(environment: Mapping[str, str] = os.environ) -> Path:
-    """$XDG_CACHE_HOME/hpcdist, or ~/.cache/hpcdist; it need not be there yet.
+    """Return `$XDG_CACHE_HOME/hpcdist`, or `~/.cache/hpcdist` by default. The directory may not exist yet.
 
     Raises:
-        OSError: This user has no home, as in a container that knows no users; says what to do.
+        OSError: If the user has no home directory, for example in a container without a passwd entry.
     """
     chosen = environment.get("XDG_CACHE_HOME")
     try:
         return Path(chosen or Path.home() / ".cache") / "hpcdist"
     except RuntimeError:
-        advice = "this user has no home folder; set HOME, or XDG_CACHE_HOME, to a folder that can be written"
+        advice = "the current user has no home directory; set HOME or XDG_CACHE_HOME to a writable directory"
         raise OSError(errno.ENOENT, advice) from None

@@ -1,7 +1,7 @@
-"""What a process may have of its host: processor time and memory, by what is free and by the job's control groups.
+"""CPU and memory available to this process, taking Linux cgroup limits (v1 and v2) into account.
 
-A batch system limits a job through Linux's control groups. Most programs look at the host and see all of it: who takes
-more memory than the group may have is killed without a word.
+Batch systems limit a job through cgroups. Host-wide figures ignore these limits, and a process that exceeds the memory
+limit of its cgroup is killed without an error message.
 """
 
 from __future__ import annotations
@@ -12,30 +12,30 @@ from pathlib import Path
 import psutil
 
 CONTROL_GROUPS = Path("/sys/fs/cgroup")
-UNLIMITED = 1 << 62  # version 1 has a number near 2^63 for no limit [bytes]
+UNLIMITED = 1 << 62  # bytes; cgroup v1 reports "no limit" as a number near 2^63
 
 
 def quota(root: Path = CONTROL_GROUPS, groups: str | None = None) -> float | None:
-    """Processor time per second [s/s] that the control groups of this process allow, or None if they set no limit.
+    """Return the cgroup CPU quota of this process in CPU seconds per second, or None if there is no limit.
 
     Args:
-        root: where control groups are mounted.
-        groups: the text of /proc/self/cgroup, read if not given.
+        root: Mount point of the cgroup file system.
+        groups: Contents of /proc/self/cgroup. Read from that file if None.
     """
     return min((limit for folder in _folders("cpu", root, groups) for limit in _quota(folder)), default=None)
 
 
 def available_memory(root: Path = CONTROL_GROUPS, groups: str | None = None) -> int:
-    """Bytes of memory that this process can still take: of what its host has, no more than its control groups leave.
+    """Return the bytes this process can still allocate, within the host's free memory and its cgroup limits.
 
-    What files have in the page cache counts as free, since it makes way. Arguments are as in `quota`.
+    The page cache counts as free because the kernel can reclaim it. The arguments are the same as for `quota`.
     """
-    left = [room for folder in _folders("memory", root, groups) for room in _room(folder)]
+    left = [free for folder in _folders("memory", root, groups) for free in _free_memory(folder)]
     return max(0, min([psutil.virtual_memory().available, *left]))
 
 
 def _folders(controller: str, root: Path, groups: str | None) -> Iterator[Path]:
-    """The control groups of this process that have a controller, and those they are in."""
+    """Yield the directories of this process's cgroups for `controller`, and those of their ancestors."""
     text = Path("/proc/self/cgroup").read_text(encoding="utf-8") if groups is None else groups
     for line in text.splitlines():
         number, controllers, path = line.split(":", 2)
@@ -46,7 +46,7 @@ def _folders(controller: str, root: Path, groups: str | None) -> Iterator[Path]:
 
 
 def _quota(folder: Path) -> Iterator[float]:
-    """Of one control group: cpu.max of version 2, cpu.cfs_quota_us of version 1."""
+    """Yield the CPU quota of one cgroup, if it has one: `cpu.max` in v2, `cpu.cfs_quota_us` in v1."""
     if (folder / "cpu.max").exists():
         time, period = (folder / "cpu.max").read_text().split()
     elif (folder / "cpu.cfs_quota_us").exists():
@@ -57,8 +57,8 @@ def _quota(folder: Path) -> Iterator[float]:
         yield int(time) / int(period)
 
 
-def _room(folder: Path) -> Iterator[int]:
-    """Bytes that one control group leaves: memory.max of version 2, memory.limit_in_bytes of version 1."""
+def _free_memory(folder: Path) -> Iterator[int]:
+    """Yield the bytes left under one cgroup's limit, if any: `memory.max` in v2, `memory.limit_in_bytes` in v1."""
     for limit, used, prefix in (
         ("memory.max", "memory.current", ""),
         ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),

@@ -1,4 +1,4 @@
-"""Curves over sizes, in panels of one style, and figures as files."""
+"""Matplotlib helpers that plot measurements against buffer size in a common style and save the figures."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ from hpcdist.util import atomic_files
 from hpcdist.util.sampling import Spread
 from hpcdist.util.sizes import format_bytes
 
-# The colours of Okabe and Ito (2008), which people with any colour vision tell apart, and two more; black is kept for
-# what the others are compared with. Where there are no colours, markers and dashes tell lines apart.
+# The colour-blind-safe palette of Okabe and Ito (2008), plus two colours; black is reserved for the baseline.
+# Markers and dash patterns distinguish the lines in greyscale.
 COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#882255", "#999933")
 MARKERS = "osD^vP*X"
 DASHES = ("-", "-.", (0, (6, 1.5)))
 LIMIT: dict[str, Any] = {"color": "black", "linestyle": "--", "linewidth": 1.6}
-LABELS = 6  # sizes that there is room to name
+LABELS = 6  # maximum number of tick labels on the size axis
 
-Curve = Sequence[tuple[int, Spread | None]]  # by size in bytes
+Curve = Sequence[tuple[int, Spread | None]]  # (buffer size in bytes, measurement)
 
 
 def save(figure: Figure, files: list[Path], **options: Any) -> list[Path]:
-    """Write a figure into files, each whole or absent; `options` are those of matplotlib's savefig."""
+    """Write `figure` atomically to each of `files` and return `files`. `options` are passed to `savefig`."""
     for file in files:
-        # Text stays text in an SVG, and no date is in it, so that the same numbers make the same file.
+        # Keep SVG text as text and omit the date, so that the same data produces an identical file.
         with (
             mpl.rc_context({"svg.fonttype": "none", "svg.hashsalt": "hpcdist"}),
             atomic_files.replacing(file) as draft,
@@ -43,13 +43,15 @@ def save(figure: Figure, files: list[Path], **options: Any) -> list[Path]:
 
 
 def panels(count: int, panel: tuple[float, float], margin: tuple[float, float], **sharing: Any) -> NDArray:
-    """So many empty panels of a new figure, two beside each other, as a grid of axes, of which the last may be removed.
+    """Create a figure with `count` empty panels in up to two columns, and return its grid of axes.
+
+    If `count` does not fill the grid, the last axes object is removed from the figure.
 
     Args:
-        count: how many.
-        panel: width and height of one [inches].
-        margin: of the figure beyond its panels [inches].
-        sharing: options of matplotlib's subplots.
+        count: Number of panels.
+        panel: Width and height of one panel, in inches.
+        margin: Width and height that the figure adds around the panels, in inches.
+        sharing: Options for `Figure.subplots`, such as `sharex`.
     """
     columns = min(2, count)
     rows = -(-count // columns)
@@ -63,7 +65,7 @@ def panels(count: int, panel: tuple[float, float], margin: tuple[float, float], 
 
 
 def over_sizes(axes: Axes, sizes: Sequence[int]) -> None:
-    """A logarithmic scale for sizes, with as many powers of two named as fit, in binary units, on a light grid."""
+    """Set up a logarithmic x axis for buffer sizes, with a light grid and ticks at powers of two."""
     first, last = math.floor(math.log2(min(sizes))), math.ceil(math.log2(max(sizes)))
     ticks = [2**power for power in range(last, first - 1, -math.ceil((last - first + 1) / LABELS))][::-1]
     axes.set_xscale("log", base=2)
@@ -72,38 +74,41 @@ def over_sizes(axes: Axes, sizes: Sequence[int]) -> None:
     axes.grid(visible=True, color="0.9")
     axes.set_axisbelow(True)
     axes.spines[["top", "right"]].set_visible(False)
-    axes.set_xlabel("size of the buffer")
+    axes.set_xlabel("buffer size")
 
 
 def style(number: int) -> dict[str, Any]:
-    """How the curve of this number looks: no two of the first 24 alike, nor of the first 8 in grey."""
+    """Return the line style of curve `number`. The first 24 styles are distinct, and the first 8 in greyscale too."""
     colour, marker = COLOURS[number % len(COLOURS)], MARKERS[(number + number // len(COLOURS)) % len(MARKERS)]
     dashes = DASHES[number % len(DASHES)]
     return {"color": colour, "marker": marker, "markersize": 4.5, "linewidth": 1.3, "linestyle": dashes}
 
 
 def draw(axes: Axes, curves: Mapping[str, Curve], limit: str = "") -> None:
-    """Medians, and ranges as bands, with a gap where results were wrong; `limit` is the name of a dashed one."""
+    """Plot each curve's medians as a line and its spread as a band. The curve named `limit` is dashed and black.
+
+    Points without a spread (the run gave a wrong result) are skipped.
+    """
     for number, (label, points) in enumerate(curves.items()):
-        look = LIMIT if label == limit else style(number)
+        line_style = LIMIT if label == limit else style(number)
         found = [(nbytes, spread) for nbytes, spread in points if spread]
         if found:
             sizes = [nbytes for nbytes, _ in found]
-            axes.plot(sizes, [spread.median for _, spread in found], label=label, **look)
+            axes.plot(sizes, [spread.median for _, spread in found], label=label, **line_style)
             low, high = [spread.low for _, spread in found], [spread.high for _, spread in found]
-            axes.fill_between(sizes, low, high, color=look["color"], alpha=0.15, linewidth=0)
+            axes.fill_between(sizes, low, high, color=line_style["color"], alpha=0.15, linewidth=0)
     over_sizes(axes, sorted({nbytes for points in curves.values() for nbytes, _ in points}))
 
 
 def ratios(axes: Axes) -> None:
-    """A logarithmic scale for ratios, with a line where both sides are equal."""
+    """Set up a logarithmic y axis for ratios, with a reference line at 1."""
     axes.set_yscale("log", base=2)
     axes.yaxis.set_major_formatter(lambda value, _: f"{value:.3g}")
     axes.axhline(1, color="0.4", linewidth=0.8, zorder=1)
 
 
 def finish(figure: Figure, title: str, order: Callable[[Line2D], Any] | None = None) -> Figure:
-    """Name each curve once, as they were drawn or in another order, and the whole."""
+    """Add the title and a legend with one entry per curve, sorted by the key `order` or in drawing order."""
     lines: dict[str, Any] = {}
     for axes in figure.axes:
         for line, name in zip(*axes.get_legend_handles_labels(), strict=True):

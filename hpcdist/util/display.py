@@ -1,4 +1,4 @@
-"""How far the sweep is, and when it will end, said on rank 0's stderr: to a file now and then only."""
+"""Progress display for a sweep, with an estimate of the remaining time, written to rank 0's stderr."""
 
 from __future__ import annotations
 
@@ -7,17 +7,20 @@ import sys
 from collections.abc import Sequence
 from time import monotonic
 
-# Launchers put a pipe between a rank and the terminal; this variable tells a rank that there is one at its end.
+# Launchers put a pipe between a rank and the terminal; this variable is "1" if the pipe ends at a terminal.
 TERMINAL = "HPCDIST_TERMINAL"
-EVERY = 30.0  # seconds between two lines where nobody looks on
+EVERY = 30.0  # seconds between progress lines when stderr is not a terminal
 
 
 class Progress:
-    """A line that is written over; behind a launcher, which passes on whole lines only, a line per point.
+    """Progress line for a sequence of measurement points.
+
+    On a terminal the line is overwritten in place. Behind an MPI launcher, which forwards only whole lines, each point
+    gets its own line. If stderr is redirected to a file, a line is written at most every `EVERY` seconds.
 
     Args:
-        rank: of whom only 0 speaks.
-        weights: about how long each point takes, beside the others.
+        rank: Rank of this process. Only rank 0 prints.
+        weights: Estimated relative duration of each point.
     """
 
     def __init__(self, rank: int, weights: Sequence[float]):
@@ -35,14 +38,14 @@ class Progress:
             self._write("")
 
     def show(self, number: int, what: str) -> None:
-        """Say that point `number`, counted from 0, is being measured."""
+        """Report that point `number` (counted from 0), described by `what`, is being measured."""
         now = monotonic()
         if now - self.said >= self.every:
             self.said = now
             self._write(f"[{number + 1}/{len(self.weights)}] {what}, {self._times(number, now - self.start)}")
 
     def _times(self, number: int, seconds: float) -> str:
-        """How long it took so far, and will take at this pace."""
+        """Format the elapsed time and the estimated remaining time."""
         done, left = sum(self.weights[:number]), sum(self.weights[number:])
         return f"{seconds:.0f} s so far" + (f", about {seconds * left / done:.0f} s to go" if done else "")
 

@@ -1,4 +1,4 @@
-"""The machine's network interfaces: what went through each, and which one leads to a file server."""
+"""Network interfaces of this host: traffic counters, addresses, and the route to a file server."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from pathlib import Path
 
 import psutil
 
-WORDS = 4  # bytes, in which InfiniBand counts
+WORDS = 4  # InfiniBand data counters count 4-byte words
 PORTS = Path("/sys/class/infiniband")
 _LUSTRE = re.compile(r"([\w.-]+)@(?:tcp|o2ib|kfi|gni|ptlf)\d*[:,]")  # 10.1.0.4@o2ib:10.1.0.5@o2ib:/scratch
 _OTHERS = re.compile(r"(?:[\w.-]+@)?(?:\[(.+)\]|([\w.-]+)):/")  # nas:/home, me@[fe80::1]:/srv
 
 
 def traffic() -> dict[str, tuple[int, int]]:
-    """Interface -> bytes (sent, received) since the machine started, without what stayed on it."""
+    """Return the bytes (sent, received) since boot for each interface and InfiniBand port, except loopback."""
     found = {name: (each.bytes_sent, each.bytes_recv) for name, each in psutil.net_io_counters(pernic=True).items()}
     found.pop("lo", None)
-    for port in sorted(PORTS.glob("*/ports/*")):  # which the system does not count, as it does not see the messages
+    for port in sorted(PORTS.glob("*/ports/*")):  # RDMA bypasses the kernel's interface counters
         with suppress(OSError, ValueError):
             sent, received = (int((port / "counters" / f"port_{way}_data").read_text()) for way in ("xmit", "rcv"))
             found[f"{port.parents[1].name}/{port.name}"] = WORDS * sent, WORDS * received
@@ -27,7 +27,7 @@ def traffic() -> dict[str, tuple[int, int]]:
 
 
 def since(before: dict[str, tuple[int, int]]) -> dict[str, dict[str, int]]:
-    """The same since then, of those through which anything went."""
+    """Return the bytes sent and received since the `traffic` snapshot `before`, omitting idle interfaces."""
     found = {}
     for name, now in traffic().items():
         sent, received = (new - old for new, old in zip(now, before.get(name, (0, 0)), strict=True))
@@ -37,27 +37,27 @@ def since(before: dict[str, tuple[int, int]]) -> dict[str, dict[str, int]]:
 
 
 def names() -> list[str]:
-    """Of all interfaces."""
+    """Return the sorted names of all network interfaces."""
     return sorted(psutil.net_if_addrs())
 
 
 def addresses() -> tuple[str, ...]:
-    """The IPv4 addresses by which other hosts may reach this one."""
+    """Return this host's IPv4 addresses, except loopback addresses."""
     ends = (end.address for card in psutil.net_if_addrs().values() for end in card if end.family == socket.AF_INET)
     return tuple(each for each in ends if not each.startswith("127."))
 
 
 def server_of(source: str) -> str:
-    """The server that a file system is mounted from, "" for one of this machine.
+    """Return the file server named in a mount source such as "nas:/home", or "" for a local file system.
 
-    Of several that serve one file system it is the first.
+    If the source lists several servers, the first is returned.
     """
     found = _LUSTRE.match(source) or _OTHERS.match(source)
     return next(filter(None, found.groups()), "") if found else ""
 
 
 def leading_to(host: str) -> str:
-    """The interface by which messages go to a host, "" if that cannot be said. Nothing is sent."""
+    """Return the name of the interface that routes to `host`, or "" if it is unknown. Sends nothing to `host`."""
     try:
         family, kind, protocol, _, address = socket.getaddrinfo(host, 9, type=socket.SOCK_DGRAM)[0]
         with socket.socket(family, kind, protocol) as probe:

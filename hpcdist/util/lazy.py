@@ -1,4 +1,4 @@
-"""Names of a package that are imported when they are first asked for (PEP 562)."""
+"""Lazy package attributes, imported on first access (PEP 562)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 
 def lazy(package: str, **modules: Sequence[str]) -> Callable[[str], Any]:
-    """The `__getattr__` of a package whose modules have these names."""
+    """Return a module-level `__getattr__` for `package`. Each keyword maps a submodule to the names it provides."""
     home = {name: module for module, names in modules.items() for name in names}
 
     def get(name: str) -> Any:

@@ -1,6 +1,7 @@
-"""Connections between processes of one user that share a secret: each proves that it has it before it is listened to.
+"""Authenticated TCP connections between processes that share a secret.
 
-The secret itself is never sent, and what is sent is not encrypted: this is for the networks of a cluster.
+Both sides authenticate with an HMAC-SHA256 challenge-response before a request is read. The secret is never sent.
+Traffic is not encrypted, so use these connections only on a trusted cluster network.
 """
 
 from __future__ import annotations
@@ -18,21 +19,21 @@ from typing import Any, NamedTuple
 
 from hpcdist.util.interfaces import addresses
 
-LIMIT = 10.0  # seconds in which a peer has proved that it knows the secret, and has answered
-LONGEST = 1 << 20  # bytes of a question or an answer
-NONCE = 32  # bytes, as the proof has
+LIMIT = 10.0  # default timeout in seconds for authentication and for a reply
+LONGEST = 1 << 20  # maximum size of a request or reply, in bytes
+NONCE = 32  # size in bytes of a nonce, and of an HMAC-SHA256 digest
 LENGTH = Struct("<I")
 
-Question = dict[str, Any]  # in JSON, as all that is said before a connection is another's
+Question = dict[str, Any]  # a request; all messages are JSON until the connection is handed to its owner
 
 
 class Contact(NamedTuple):
-    """Where a process listens.
+    """Network address of a `Listener`.
 
     Attributes:
-        host: By name.
-        addresses: Of the host.
-        port: There.
+        host: Host name.
+        addresses: IPv4 addresses of the host.
+        port: TCP port.
     """
 
     host: str
@@ -41,58 +42,61 @@ class Contact(NamedTuple):
 
 
 class Silent(OSError):
-    """Somebody is there, and does not answer, or does not know the secret."""
+    """The peer accepted the TCP connection, but did not reply or failed authentication."""
 
 
 class Listener:
-    """Takes connections, in threads of its own.
+    """TCP server that accepts and authenticates connections in background threads.
+
+    It listens on an ephemeral port on all IPv4 interfaces; `contact` holds the address.
 
     Args:
-        secret: That peers must know.
-        greet: Gets the first question of each that does, and the connection, which is its own from then on.
+        secret: Shared secret that clients must know.
+        greet: Called with the first request and the socket of each authenticated client. It takes ownership of the
+            socket.
     """
 
     def __init__(self, secret: bytes, greet: Callable[[Question, socket.socket], object]) -> None:
         self._secret, self._greet, self._closed = secret, greet, False
         self._socket = socket.create_server(("", 0), backlog=1024)
         self.contact = Contact(socket.gethostname(), addresses(), self._socket.getsockname()[1])
-        threading.Thread(target=self._accept, name="hpcdist listens", daemon=True).start()
+        threading.Thread(target=self._accept, name="hpcdist listener", daemon=True).start()
 
     def _accept(self) -> None:
         while not self._closed:
             try:
                 connection, _ = self._socket.accept()
-            except OSError:  # it was closed, or there are too many open files
+            except OSError:  # the socket was closed, or there are too many open files
                 time.sleep(0.1)
             else:
-                threading.Thread(target=self._meet, args=(connection,), daemon=True).start()
+                threading.Thread(target=self._serve, args=(connection,), daemon=True).start()
 
-    def _meet(self, connection: socket.socket) -> None:
+    def _serve(self, connection: socket.socket) -> None:
         try:
             connection.settimeout(LIMIT)
             prove(connection, self._secret, listens=True)
             self._greet(read(connection), connection)
-        except (OSError, ValueError):  # a stranger, or one that has gone
+        except (OSError, ValueError):  # authentication failed, or the client disconnected
             connection.close()
 
     def close(self) -> None:
-        """Take no more."""
+        """Stop accepting connections."""
         self._closed = True
         with suppress(OSError):
-            self._socket.shutdown(socket.SHUT_RDWR)  # which wakes the thread
+            self._socket.shutdown(socket.SHUT_RDWR)  # wakes the thread that is blocked in accept()
         self._socket.close()
 
 
 def connect(contact: Contact, secret: bytes, question: Question, limit: float = LIMIT) -> socket.socket:
-    """A connection to a process that listens, which was asked something.
+    """Connect to a `Listener`, authenticate, send the request `question`, and return the open socket.
 
     Raises:
-        Silent: it does not answer within so many seconds.
-        ConnectionRefusedError: the host is there, and nobody listens.
-        OSError: the host cannot be reached.
+        Silent: If the listener does not reply within `limit` seconds or fails authentication.
+        ConnectionRefusedError: If the host is reachable but no process listens on the port.
+        OSError: If the host is unreachable.
     """
     here = ("127.0.0.1",) if contact.host == socket.gethostname() else ()
-    failures = [OSError(f"{contact.host} has no address.")]
+    failures = [OSError(f"host {contact.host} has no IPv4 address to connect to.")]
     for address in (*here, *contact.addresses):
         connection = None
         try:
@@ -110,16 +114,18 @@ def connect(contact: Contact, secret: bytes, question: Question, limit: float = 
 def ask(
     contact: Contact, secret: bytes, question: Question, limit: float = LIMIT, answers: float | None = LIMIT
 ) -> Any:
-    """What a process answers that listens.
+    """Send one request to a `Listener` and return its reply.
 
     Args:
-        contact: Where it does.
-        secret: That it knows.
-        question: For it.
-        limit: Seconds in which it has taken the question.
-        answers: And has answered; None for no limit.
+        contact: Address of the listener.
+        secret: Shared secret.
+        question: The request, which must be JSON-serializable.
+        limit: Timeout in seconds for connecting, authenticating and sending the request.
+        answers: Timeout in seconds for the reply, or None to wait indefinitely.
 
-    Raises: as `connect`; Silent also without an answer.
+    Raises:
+        Silent: If no reply arrives.
+        OSError: If the connection fails; see `connect`.
     """
     with connect(contact, secret, question, limit) as connection:
         connection.settimeout(answers)
@@ -130,49 +136,49 @@ def ask(
 
 
 def prove(connection: socket.socket, secret: bytes, listens: bool) -> None:
-    """Show the other side that we know a secret, and see that it does.
+    """Run the mutual challenge-response authentication on `connection`. `listens` is true on the server side.
 
     Raises:
-        OSError: it does not, or is gone.
+        OSError: If the peer does not know the secret or has disconnected.
     """
     mine = secrets.token_bytes(NONCE)
     connection.sendall(mine)
-    theirs = _exactly(connection, NONCE)
+    theirs = _receive_exactly(connection, NONCE)
     both = theirs + mine if listens else mine + theirs
     connection.sendall(_proof(secret, listens, both))
-    if not hmac.compare_digest(_exactly(connection, NONCE), _proof(secret, not listens, both)):
-        raise PermissionError("the other side of a connection does not know the secret of this run.")
+    if not hmac.compare_digest(_receive_exactly(connection, NONCE), _proof(secret, not listens, both)):
+        raise PermissionError("authentication failed: the peer does not know this run's shared secret.")
 
 
 def _proof(secret: bytes, listens: bool, nonces: bytes) -> bytes:
-    """Which nobody can give who does not know the secret, nor give back to whom he has it from."""
+    """Return the HMAC of the nonces and the sender's role. The role prevents a peer from reflecting a response."""
     return hmac.digest(secret, bytes([listens]) + nonces, "sha256")
 
 
 def write(connection: socket.socket, value: Any) -> None:
-    """Send something that JSON has."""
+    """Send `value` as a length-prefixed JSON message."""
     content = json.dumps(value).encode()
     connection.sendall(LENGTH.pack(len(content)) + content)
 
 
 def read(connection: socket.socket) -> Any:
-    """What `write` has sent.
+    """Receive and decode one message sent by `write`.
 
     Raises:
-        ValueError: something else.
+        ValueError: If the message is longer than `LONGEST` bytes or is not valid JSON.
     """
-    (length,) = LENGTH.unpack(_exactly(connection, LENGTH.size))
+    (length,) = LENGTH.unpack(_receive_exactly(connection, LENGTH.size))
     if length > LONGEST:
-        raise ValueError(f"{length} bytes are no question.")
-    return json.loads(_exactly(connection, length))
+        raise ValueError(f"a message may have at most {LONGEST} bytes, got {length}.")
+    return json.loads(_receive_exactly(connection, length))
 
 
-def _exactly(connection: socket.socket, count: int) -> bytes:
-    """The next bytes, and no more: what follows may be another's."""
+def _receive_exactly(connection: socket.socket, count: int) -> bytes:
+    """Receive exactly `count` bytes, without reading ahead: later bytes may belong to another protocol."""
     found = b""
     while len(found) < count:
         more = connection.recv(count - len(found))
         if not more:
-            raise ConnectionResetError("the other side of a connection has gone.")
+            raise ConnectionResetError("the peer closed the connection.")
         found += more
     return found

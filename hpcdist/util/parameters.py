@@ -1,4 +1,4 @@
-"""What commands have in common: values that a function reads from a text, several options at once, and errors."""
+"""Shared click helpers: parameter types, option groups and error reporting."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ import click
 
 
 class Parsed(click.ParamType):
-    """A value that `read` makes of its text; what is no text, such as a default, is a value already."""
+    """Click parameter type that parses a string with `read`. Other values, such as defaults, pass through."""
 
     def __init__(self, name: str, read: Callable[[str], Any]) -> None:
         self.name, self.read = name, read
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        """Read one value from the command line."""
+        """Parse one command-line value, and report a `ValueError` as a usage error."""
         if not isinstance(value, str):
             return value
         try:
@@ -26,14 +26,14 @@ class Parsed(click.ParamType):
 
 
 class Listed(Parsed):
-    """A tuple of values that are separated by commas, each once; `read` makes one of them."""
+    """Click parameter type for a comma-separated list: a tuple of items parsed by `read`, without duplicates."""
 
     def __init__(self, name: str, read: Callable[[str], Any]) -> None:
         super().__init__(name, lambda text: tuple(dict.fromkeys(read(each.strip()) for each in text.split(","))))
 
 
 class Chosen(Listed):
-    """Some of the names that there are, of things of one kind."""
+    """Click parameter type for a comma-separated subset of the names in `there`. Errors call an item a `kind`."""
 
     def __init__(self, name: str, kind: str, there: Collection[str]) -> None:
         def read(text: str) -> str:
@@ -45,12 +45,16 @@ class Chosen(Listed):
 
 
 def options(*each: Callable) -> Callable[[Callable], Callable]:
-    """A decorator that gives a command several options, in this order."""
+    """Combine several click option decorators into one, keeping their order."""
     return lambda command: reduce(lambda made, option: option(made), reversed(each), command)
 
 
 def reported(*kinds: type[Exception], words: Callable[[Any], str] = str) -> Callable[[Callable], Callable]:
-    """A decorator that turns errors of these kinds into one line and exit code 1; a bad value into exit code 2."""
+    """Return a decorator that reports a command's exceptions as one-line errors.
+
+    Exceptions of the types `kinds` are formatted by `words` and exit with status 1. Any other `ValueError` is a usage
+    error and exits with status 2.
+    """
 
     def decorated(function: Callable) -> Callable:
         @wraps(function)
@@ -58,7 +62,7 @@ def reported(*kinds: type[Exception], words: Callable[[Any], str] = str) -> Call
             try:
                 return function(*arguments, **given)
             except BrokenPipeError:
-                raise  # whoever read the output has seen enough; click ends quietly
+                raise  # the reader closed the pipe; click exits quietly
             except kinds as error:
                 raise click.ClickException(words(error)) from None
             except ValueError as error:

@@ -1,4 +1,4 @@
-"""What measurements have in common: in which order cases take turns, what their samples come to, and when it was."""
+"""Helpers for benchmarks: the order of cases in each round, summary statistics, and timestamps."""
 
 from __future__ import annotations
 
@@ -13,11 +13,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 T = TypeVar("T")
-STUDENT = {1: 6.314, 2: 2.920, 3: 2.353, 4: 2.132, 5: 2.015, 6: 1.943, 7: 1.895, 8: 1.860, 9: 1.833}  # 95 %, one side
+# One-sided 95% quantiles of Student's t distribution, by degrees of freedom.
+STUDENT = {1: 6.314, 2: 2.920, 3: 2.353, 4: 2.132, 5: 2.015, 6: 1.943, 7: 1.895, 8: 1.860, 9: 1.833}
 
 
 def order(items: Sequence[T], number: int) -> list[T]:
-    """Of a round: each comes first in its turn; odd rounds reverse the one before, or each had the same before it."""
+    """Return the order in which to measure `items` in round `number`.
+
+    The first item rotates every two rounds. Odd rounds reverse the preceding round, so that an item does not always
+    run after the same neighbour.
+    """
     first = number // 2 % len(items) if items else 0
     rotated = [*items[first:], *items[:first]]
     return rotated[::-1] if number % 2 else rotated
@@ -25,7 +30,7 @@ def order(items: Sequence[T], number: int) -> list[T]:
 
 @dataclass(frozen=True)
 class Spread:
-    """A median, the range around it, and of how many."""
+    """Summary of `count` samples: the median and an interval [`low`, `high`] around it."""
 
     median: float
     low: float
@@ -34,20 +39,20 @@ class Spread:
 
     @classmethod
     def of(cls, values: Sequence[float] | NDArray[np.float64]) -> Spread:
-        """Of samples, at least one: from the 10th to the 90th percentile."""
+        """Summarize one or more samples by their median and their 10th and 90th percentiles."""
         low, median, high = np.percentile(values, (10, 50, 90)).tolist()
         return cls(median, low, high, len(values))
 
     @classmethod
     def paired(cls, limit: Sequence[float], ours: Sequence[float]) -> Spread:
-        """Of the rounds' ratios limit / ours: 1 is as fast as the limit, 0.5 takes twice its time."""
+        """Summarize the per-round time ratios `limit / ours`: 1 matches the baseline, 0.5 is twice as slow."""
         return cls.of([a / b for a, b in zip(limit, ours, strict=True)])
 
     @classmethod
     def bounded(cls, values: Sequence[float]) -> Spread:
-        """Of ratios: between the 95 % confidence bounds of the median, each one-sided and an order statistic.
+        """Summarize ratios by their median and its one-sided 95% confidence bounds (order statistics).
 
-        Less than five have no bounds: then the range is from 0 to infinity.
+        With fewer than five values there are no such bounds, and the interval is 0 to infinity.
         """
         ordered, count = sorted(values), len(values)
         tails = accumulate(comb(count, below) / 2**count for below in range(count))
@@ -57,15 +62,15 @@ class Spread:
 
 
 def margin(values: NDArray[np.float64]) -> float:
-    """How far the true mean may lie below that of two or more values, with 95 % (Student's t)."""
+    """Return the one-sided 95% confidence margin (Student's t) of the mean of two or more values."""
     return STUDENT[min(len(values) - 1, max(STUDENT))] * float(values.std(ddof=1)) / sqrt(len(values))
 
 
 def digits(value: float) -> str:
-    """A number with as many digits as say something."""
+    """Format a number with three significant digits, or as an integer if it is at least 100."""
     return f"{value:.0f}" if value >= 100 else f"{value:.3g}"
 
 
 def now() -> str:
-    """The time of day, with its zone."""
+    """Return the current local time in ISO 8601 format, with the UTC offset."""
     return datetime.now().astimezone().isoformat(timespec="seconds")

@@ -1,4 +1,4 @@
-"""Signals for as long as a block runs: being told to end, to stop early, or to pass them on."""
+"""Context managers that install signal handlers for the duration of a block."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ ENDINGS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 @contextmanager
 def handled(numbers: Iterable[int], handler: Handler) -> Iterator[None]:
-    """While the block runs, these signals call `handler`."""
+    """Install `handler` for the signals `numbers`, and restore the previous handlers when the block exits."""
     before = {number: signal.signal(number, handler) for number in numbers}
     try:
         yield
@@ -24,7 +24,7 @@ def handled(numbers: Iterable[int], handler: Handler) -> Iterator[None]:
 
 @contextmanager
 def endings_as_exceptions() -> Iterator[None]:
-    """The first request to end raises KeyboardInterrupt; others are ignored, as we are then ending."""
+    """Raise `KeyboardInterrupt` on the first SIGINT, SIGTERM or SIGHUP, and ignore later ones during cleanup."""
 
     def end(number: int, frame: FrameType | None) -> None:
         for each in ENDINGS:

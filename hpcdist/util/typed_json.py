@@ -1,4 +1,4 @@
-"""JSON that every reader takes, and JSON read into types, by msgspec: what does not fit is an error that names it."""
+"""Write standards-compliant JSON, and decode JSON into typed objects with errors that name the invalid field."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ T = TypeVar("T")
 
 
 def text(document: Any, indent: int | None = 1) -> str:
-    """A document as JSON, with an end of line. JSON has no infinities and no NaN: numbers that are none are null."""
+    """Serialize `document` as JSON with a trailing newline. Infinities and NaN, which JSON lacks, become null."""
     try:
         return json.dumps(document, indent=indent, allow_nan=False) + "\n"
     except ValueError:
@@ -21,7 +21,7 @@ def text(document: Any, indent: int | None = 1) -> str:
 
 
 def lines(document: Any, depth: int) -> str:
-    """A document as `text` writes it, but what is below so many levels in one line."""
+    """Serialize `document` like `text`, but write each value nested `depth` levels deep on a single line."""
     return _lines(document, depth, "\n") + "\n"
 
 
@@ -36,15 +36,17 @@ def _lines(document: Any, depth: int, end: str) -> str:
 
 
 def exact(document: Any, what: str) -> Any:
-    """The document as it will be read back, for what must not change on its way.
+    """Return `document` after a JSON round trip, rejecting values that JSON cannot represent.
 
-    Raises: ValueError if JSON cannot hold it, as an infinity, a NaN or an array; says `what` it is.
+    Raises:
+        ValueError: If `document` contains an infinity, a NaN or an unsupported type such as an array. The message
+            calls the document `what`.
     """
     try:
         return json.loads(json.dumps(document, allow_nan=False))
     except (TypeError, ValueError) as error:
-        odd = "; write null or a text instead of infinities and NaN" if isinstance(error, ValueError) else ""
-        raise ValueError(f"{what} are not what JSON can hold: {error}{odd}") from None
+        odd = "; use null or a string instead of infinities and NaN" if isinstance(error, ValueError) else ""
+        raise ValueError(f"{what} cannot be stored as JSON: {error}{odd}") from None
 
 
 def _finite(document: Any) -> Any:
@@ -56,24 +58,26 @@ def _finite(document: Any) -> Any:
 
 
 def decode(content: str | bytes, kind: type[T], where: str) -> T:
-    """Read JSON into a type.
+    """Parse JSON and convert it to the type `kind`.
 
     Args:
-        content: the JSON.
-        kind: what it is to be; a msgspec.Struct, a dataclass, or what they are made of.
-        where: the file, for errors.
+        content: The JSON text.
+        kind: Target type: a `msgspec.Struct`, a dataclass, or any other type that msgspec supports.
+        where: File name to use in error messages.
 
-    Raises: ValueError if it is no JSON, or does not fit; the message is "file: place: what was expected; found value".
+    Raises:
+        ValueError: If `content` is not valid JSON or does not match `kind`. A mismatch is reported as
+            "file: field: expectation; found value".
     """
     try:
         document = msgspec.json.decode(content)
     except (msgspec.DecodeError, RecursionError) as error:
-        raise ValueError(f"{where}: no JSON that can be read ({error})") from None
+        raise ValueError(f"{where}: invalid JSON ({error})") from None
     return convert(document, kind, where)
 
 
 def convert(document: Any, kind: type[T], where: str) -> T:
-    """Make what JSON was read into a type; arguments and errors are those of `decode`."""
+    """Convert an already parsed JSON document to the type `kind`. See `decode` for arguments and errors."""
     try:
         return msgspec.convert(document, kind)
     except msgspec.ValidationError as error:
@@ -84,7 +88,7 @@ def convert(document: Any, kind: type[T], where: str) -> T:
 
 
 def _at(document: Any, place: str) -> Any:
-    """The value at a place such as `rules[0].size`, as far as it is told: a member of any name is [...]."""
+    """Return the value at a path such as `rules[0].size`. Stops at `[...]`, msgspec's placeholder for a dict key."""
     for name, index in re.findall(r"(\w+)|\[(\d+)\]", place.partition("[...]")[0]):
         document = document[int(index)] if index else document[name]
     return document

@@ -1,13 +1,19 @@
-"""The watchdog: says who waits for what when nothing has moved for a while, and ends the job if told to.
+"""Hang detection: a background thread that reports stalled operations and can abort the job.
 
-HPCDIST_TIMEOUT: seconds without progress before a warning (default 60; 0 or "off" switches the watchdog off).
-HPCDIST_TIMEOUT_ACTION: "warn" (default), "abort", or "evict": end ranks that are stopped, where others outlive them.
+Environment variables:
+    HPCDIST_TIMEOUT: Seconds without progress before a report (default 60). 0 or "off" disables the watchdog.
+    HPCDIST_TIMEOUT_ACTION: "warn" (default) only reports, "abort" also aborts the job, and "evict" kills stopped
+        ranks if the job tolerates rank failures.
+
+Reports go to the logger "hpcdist.util.watchdog" at level WARNING, and the notice before an abort at level ERROR.
+They appear on stderr unless the program configures logging.
 """
 
 from __future__ import annotations
 
 import contextlib
 import linecache
+import logging
 import os
 import sys
 import threading
@@ -17,23 +23,26 @@ from collections.abc import Callable, Hashable, Iterator
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
+logger = logging.getLogger(__name__)
+
 PACKAGE = str(Path(__file__).parents[1])
 
 
 class Watched(Protocol):
-    """Something that may wait."""
+    """An operation that the watchdog can monitor."""
 
     def progress(self) -> Hashable | None:
-        """A value that changes whenever something moves; None while idle."""
+        """Return a value that changes whenever the operation makes progress, or None while it is idle."""
 
     def describe(self) -> str:
-        """Who waits for what, in one line."""
+        """Return a one-line description of what the operation is waiting for."""
 
 
 def timeout() -> float:
-    """Seconds without progress before a warning; infinite if switched off.
+    """Return the watchdog timeout in seconds from HPCDIST_TIMEOUT, or infinity if the watchdog is disabled.
 
-    Raises: ValueError if HPCDIST_TIMEOUT is neither a number of seconds nor "off".
+    Raises:
+        ValueError: If HPCDIST_TIMEOUT is neither a non-negative number nor "off".
     """
     text = os.environ.get("HPCDIST_TIMEOUT", "60")
     if text.lower() == "off":
@@ -48,9 +57,10 @@ def timeout() -> float:
 
 
 def action() -> str:
-    """What follows a warning: "warn" for nothing, "abort" or "evict".
+    """Return the action to take on a timeout, from HPCDIST_TIMEOUT_ACTION: "warn", "abort" or "evict".
 
-    Raises: ValueError if HPCDIST_TIMEOUT_ACTION is none of these.
+    Raises:
+        ValueError: If HPCDIST_TIMEOUT_ACTION has any other value.
     """
     text = os.environ.get("HPCDIST_TIMEOUT_ACTION", "warn")
     if text not in ("warn", "abort", "evict"):
@@ -58,116 +68,132 @@ def action() -> str:
     return text
 
 
-class _Seen(NamedTuple):
-    """How far something was, since when [s], and when to warn [s]."""
+class _Observation(NamedTuple):
+    """The last progress value of an operation, when it first appeared, and when to warn (monotonic seconds)."""
 
     progress: Hashable | None
     since: float
     due: float
 
 
-def _asked(question: Callable[[], Hashable]) -> Hashable:
-    """The answer of something watched; or its error, as it goes on meanwhile and may forget what it tells of."""
+def _try_query(query: Callable[[], Hashable]) -> Hashable:
+    """Return the result of `query`, or the repr of its exception.
+
+    The watched operation runs concurrently and may free the state that the query reads.
+    """
     try:
-        return question()
+        return query()
     except Exception as error:
         return repr(error)
 
 
-def _say(text: str) -> None:
-    """Print on stderr; where the program has closed that, the watchdog goes on all the same, and ends the job."""
-    with contextlib.suppress(OSError, ValueError):
-        print(text, file=sys.stderr, flush=True)
+def _report(text: str, level: int = logging.WARNING) -> None:
+    """Log a report. A closed stderr or a failing handler must not stop the watchdog or prevent the abort."""
+    with contextlib.suppress(Exception):
+        logger.log(level, text)
 
 
 class _MainThread:
-    """The main thread, where it stands still in a call of our code that was not announced, such as one of MPI's."""
+    """Detects that the main thread is blocked in hpcdist code outside a registered wait, such as an MPI call."""
 
     def __init__(self) -> None:
         self._where = ""
 
     def progress(self) -> Hashable | None:
-        """Where it is; None in code of others, or in a nap: who polls looks up by himself."""
+        """Return the main thread's current instruction, or None if it is outside hpcdist or sleeping.
+
+        Polling loops, which sleep, handle their own timeouts.
+        """
         frame = sys._current_frames().get(threading.main_thread().ident or 0)
         if frame is None or not frame.f_code.co_filename.startswith(PACKAGE):
             return None
-        number = frame.f_lineno or 0  # None between two lines
+        number = frame.f_lineno or 0  # None for an instruction that has no source line
         line = linecache.getline(frame.f_code.co_filename, number).strip()
         self._where = f"{frame.f_code.co_filename[len(PACKAGE) :]}, line {number}: {line}"
         return None if "sleep(" in line else (id(frame), frame.f_lasti)
 
     def describe(self) -> str:
-        """In which line."""
+        """Return the process ID and the source line at which the main thread was last seen."""
         return f"process {os.getpid()} is in hpcdist{self._where}"
 
 
 class Watchdog:
-    """A thread that looks at everything watched, about four times within the timeout.
+    """Background thread that polls the watched operations for progress, about four times per timeout.
+
+    The polling interval is kept between 20 ms and 1 s.
 
     Attributes:
-        abort: Ends the job.
-        blame: Says in words which ranks keep the others waiting; told whether to end those that are stopped.
+        abort: Callback that aborts the job.
+        blame: Callback that describes which ranks are holding up the others. If its argument is true, it also
+            evicts stopped ranks.
     """
 
     def __init__(self) -> None:
         self.abort: Callable[[], None] = lambda: os._exit(70)
         self.blame: Callable[[bool], str] = lambda evict: ""
-        self._watched: weakref.WeakKeyDictionary[Watched, _Seen | None] = weakref.WeakKeyDictionary()
+        self._watched: weakref.WeakKeyDictionary[Watched, _Observation | None] = weakref.WeakKeyDictionary()
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
         self._limit = float("inf")
         self._action = "warn"
-        self._main, self._main_seen = _MainThread(), _Seen(None, 0.0, 0.0)
+        self._main, self._main_seen = _MainThread(), _Observation(None, 0.0, 0.0)
 
     def watch(self, thing: Watched) -> None:
-        """Look after `thing` for as long as it lives."""
+        """Monitor `thing` until it is garbage-collected, starting the watchdog thread if necessary."""
         if self._thread is None:
             self._limit, self._action = timeout(), action()
             if self._limit == float("inf"):
                 return
-            self._thread = threading.Thread(target=self._look, name="hpcdist watchdog", daemon=True)
+            self._thread = threading.Thread(target=self._poll, name="hpcdist watchdog", daemon=True)
             self._thread.start()
         with self._lock:
             self._watched[thing] = None
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         while True:
             time.sleep(min(1.0, max(0.02, self._limit / 4)))
-            self._look_once()
+            self._poll_once()
 
-    def _look_once(self) -> None:
-        """Warn of what stands still; a call of its own, so that nothing is kept alive while the thread sleeps."""
+    def _poll_once(self) -> None:
+        """Report stalled operations. A separate method, so that the sleeping thread holds no references."""
         warnings: list[str] = []
         with self._lock:
             for thing, seen in list(self._watched.items()):
-                self._watched[thing] = self._judge(thing, seen, time.monotonic(), warnings)
+                self._watched[thing] = self._check(thing, seen, time.monotonic(), warnings)
             announced = any(seen and seen.progress is not None for seen in self._watched.values())
             before = None if announced else self._main_seen
-            self._main_seen = self._judge(self._main, before, time.monotonic(), warnings)
+            self._main_seen = self._check(self._main, before, time.monotonic(), warnings)
         if not warnings:
             return
-        _say("\n".join(warnings))
+        _report("\n".join(warnings))
         if found := self.blame(self._action == "evict"):
-            _say(f"hpcdist: {found}")
+            _report(f"hpcdist: {found}")
         if self._action == "abort":
-            _say("hpcdist: HPCDIST_TIMEOUT_ACTION=abort ends the job.")
+            _report("hpcdist: HPCDIST_TIMEOUT_ACTION=abort ends the job.", logging.ERROR)
             self.abort()
 
-    def _judge(self, thing: Watched, seen: _Seen | None, now: float, warnings: list[str]) -> _Seen:
-        """Add a warning if `thing` is where it was, and is due; the next one comes after twice the time."""
-        progress = _asked(thing.progress)
+    def _check(self, thing: Watched, seen: _Observation | None, now: float, warnings: list[str]) -> _Observation:
+        """Append a warning if `thing` has stalled past its deadline, and return its updated state.
+
+        The next warning is due when the total waiting time has doubled.
+        """
+        progress = _try_query(thing.progress)
         if progress is None or seen is None or seen.progress != progress:
-            return _Seen(progress, now, now + self._limit)
+            return _Observation(progress, now, now + self._limit)
         if now < seen.due:
             return seen
         waited = now - seen.since
-        warnings.append(f"hpcdist: no progress for {waited:.0f} s: {_asked(thing.describe)}")
+        warnings.append(f"hpcdist: no progress for {waited:.0f} s: {_try_query(thing.describe)}")
         return seen._replace(due=now + waited)
 
     def waits(self) -> list[str]:
-        """For what this process waits."""
+        """Return a description of each operation that this process is currently waiting for."""
         with self._lock:
-            found = [str(_asked(thing.describe)) for thing in list(self._watched) if _asked(thing.progress) is not None]
+            found = [
+                str(_try_query(thing.describe))
+                for thing in list(self._watched)
+                if _try_query(thing.progress) is not None
+            ]
             stands = self._main_seen.progress is not None and self._main_seen.progress == self._main.progress()
             return found or [self._main.describe()] * stands
 
@@ -178,13 +204,13 @@ WATCHDOG = Watchdog()
 class _Wait:
     def __init__(self) -> None:
         self.what: str | Callable[[], str] | None = None
-        self.entered = 0  # tells two waits for the same thing apart
+        self.entered = 0  # distinguishes consecutive waits that have the same description
 
     def progress(self) -> Hashable | None:
         return self.what and (self.entered, self.describe())
 
     def describe(self) -> str:
-        what = self.what  # which may end at any time
+        what = self.what  # read once: the waiting thread may reset it at any time
         return what() if callable(what) else what or "nothing"
 
 
@@ -193,11 +219,11 @@ _waits = threading.local()
 
 @contextlib.contextmanager
 def waiting(what: str | Callable[[], str]) -> Iterator[None]:
-    """Let the watchdog know what this thread waits for while the block runs.
+    """Register a wait with the watchdog for the duration of the block.
 
     Args:
-        what: A text; or a function that the watchdog calls, from its own thread: as long as it says something new,
-            there is progress.
+        what: Description of the wait, or a function that returns one. The function is called from the watchdog
+            thread, and a change in its result counts as progress.
     """
     if not hasattr(_waits, "wait"):
         _waits.wait = _Wait()

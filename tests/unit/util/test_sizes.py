@@ -29,9 +29,9 @@ def test_sizes_are_read_in_powers_of_1024(text, nbytes):
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("", "no size"),
-        ("many", "no size"),
-        ("-8", "no size"),
+        ("", "not a valid size"),
+        ("many", "not a valid size"),
+        ("-8", "not a valid size"),
         ("4iB", "write 4 or 4B"),
         ("4MB", "write 4MiB"),
         ("1.3", "whole number"),

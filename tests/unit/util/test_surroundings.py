@@ -38,6 +38,6 @@ print(user_cache({"XDG_CACHE_HOME": "/scratch"}))
     done = subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     advice, folder = done.stdout.splitlines()
-    assert "set HOME, or XDG_CACHE_HOME" in advice
+    assert "set HOME or XDG_CACHE_HOME" in advice
     assert folder == "/scratch/hpcdist"
     assert list(tmp_path.iterdir()) == []

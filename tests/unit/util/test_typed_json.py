@@ -26,7 +26,7 @@ def test_numbers_that_are_none_are_null_wherever_they_stand():
 
 @pytest.mark.parametrize("value", [math.inf, math.nan, {1, 2}, object()])
 def test_what_must_not_change_is_refused(value):
-    with pytest.raises(ValueError, match=r"^the facts are not what JSON can hold: "):
+    with pytest.raises(ValueError, match=r"^the facts cannot be stored as JSON: "):
         typed_json.exact({"best": [value]}, "the facts")
 
 

@@ -1,9 +1,15 @@
 """The watchdog warns of what stands still, leaves alone what moves, and ends the job only if told to."""
 
+import logging
 import os
+import queue
+import re
+import subprocess
+import sys
 import threading
 import weakref
 from concurrent.futures import ThreadPoolExecutor
+from logging.handlers import QueueHandler
 
 import pytest
 
@@ -50,7 +56,7 @@ def soon(monkeypatch):
         watchdog._limit = float("inf")
 
 
-def test_what_stands_still_is_described(capfd):
+def test_what_stands_still_is_described(caplog):
     thing, second = Thing(), Thing()
     watchdog = Watchdog()
     watchdog.watch(thing)
@@ -58,7 +64,7 @@ def test_what_stands_still_is_described(capfd):
     watchdog.watch(second)
     assert second.described.wait(PATIENCE)
     assert second.looked_at_often.wait(PATIENCE)  # so that the line about the first is out
-    assert "hpcdist: no progress for 0 s: a thing that waits\n" in capfd.readouterr().err
+    assert "hpcdist: no progress for 0 s: a thing that waits\n" in caplog.text
 
 
 @pytest.mark.parametrize("state", ["moves", "idle"])
@@ -69,7 +75,7 @@ def test_what_moves_or_has_nothing_to_do_is_left_alone(state):
     assert not thing.described.is_set()
 
 
-def test_what_cannot_say_where_it_is_ends_no_watchdog(capfd):
+def test_what_cannot_say_where_it_is_ends_no_watchdog(caplog):
     class Forgetful(Thing):
         def progress(self):
             super().progress()
@@ -85,7 +91,7 @@ def test_what_cannot_say_where_it_is_ends_no_watchdog(capfd):
     watchdog.watch(second)
     assert second.described.wait(PATIENCE)
     assert second.looked_at_often.wait(PATIENCE)
-    assert "no progress for 0 s: IndexError('gone, too')\n" in capfd.readouterr().err
+    assert "no progress for 0 s: IndexError('gone, too')\n" in caplog.text
     assert "IndexError('gone, too')" in watchdog.waits()
 
 
@@ -103,11 +109,51 @@ def test_the_job_is_ended_though_stderr_is_closed(monkeypatch, tmp_path):
     closed = (tmp_path / "stderr").open("w")
     closed.close()
     monkeypatch.setattr("sys.stderr", closed)
+    monkeypatch.setattr(watch.logger, "propagate", False)  # bypass pytest's handlers, so that logging uses stderr
     ended = threading.Event()
     watchdog, thing = Watchdog(), Thing()
     watchdog.abort = ended.set
     watchdog.watch(thing)
     assert ended.wait(PATIENCE)
+
+
+def test_a_handler_on_the_hpcdist_logger_receives_the_report(monkeypatch):
+    records = queue.Queue()
+    monkeypatch.setattr(logging.getLogger("hpcdist"), "handlers", [QueueHandler(records)])
+    watchdog, thing = Watchdog(), Thing()
+    watchdog.watch(thing)
+    record = records.get(timeout=PATIENCE)
+    assert (record.name, record.levelno) == ("hpcdist.util.watchdog", logging.WARNING)
+    assert re.fullmatch(r"hpcdist: no progress for \d+ s: a thing that waits", record.getMessage())
+
+
+def test_a_failing_handler_does_not_prevent_the_abort(monkeypatch):
+    class Failing(logging.Handler):
+        def emit(self, record):
+            raise RuntimeError("cannot log")
+
+    monkeypatch.setenv("HPCDIST_TIMEOUT_ACTION", "abort")
+    monkeypatch.setattr(logging.getLogger("hpcdist"), "handlers", [Failing()])
+    ended = threading.Event()
+    watchdog, thing = Watchdog(), Thing()
+    watchdog.abort = ended.set
+    watchdog.watch(thing)
+    assert ended.wait(PATIENCE)
+
+
+def test_reports_reach_stderr_before_an_abort_if_logging_is_not_configured(monkeypatch):
+    monkeypatch.setenv("HPCDIST_TIMEOUT_ACTION", "abort")
+    program = f"""
+import time
+from hpcdist.util.watchdog import waiting
+with waiting("a peer"):
+    time.sleep({PATIENCE})
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert done.returncode == 70
+    assert re.fullmatch(
+        r"hpcdist: no progress for \d+ s: a peer\nhpcdist: HPCDIST_TIMEOUT_ACTION=abort ends the job\.\n", done.stderr
+    )
 
 
 def test_the_job_is_not_ended_otherwise():
@@ -143,14 +189,14 @@ def test_a_timeout_that_is_no_time_is_refused(monkeypatch, text):
         timeout()
 
 
-def test_a_call_that_nobody_has_announced_is_seen_to_stand_still(capfd):
+def test_a_call_that_nobody_has_announced_is_seen_to_stand_still(caplog):
     watchdog, lock = Watchdog(), threading.Lock()
     watchdog.blame = lambda evict: "" if not lock.locked() else lock.release() or "somebody"
     watchdog.watch(Thing(idle=True))
     lock.acquire()
     code = compile("assert lock.acquire(timeout=60)", f"{watch.PACKAGE}/made_up.py", "exec")
     exec(code, {"lock": lock})
-    assert "is in hpcdist/made_up.py, line 1" in capfd.readouterr().err
+    assert "is in hpcdist/made_up.py, line 1" in caplog.text
 
 
 def test_what_is_watched_is_not_kept_alive():
