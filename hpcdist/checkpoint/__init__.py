@@ -1,4 +1,4 @@
-"""Checkpoints in HDF5: a directory each, written aside, checked, and put in place by one rename. See docs/checkpoint-format.md.
+"""Checkpoints in HDF5: one directory each, committed by an atomic rename. See docs/checkpoint-format.md.
 
     checkpoints/
       OWNER                    the run that may commit here: its fencing token

@@ -1,4 +1,4 @@
-"""Names and manifest of a checkpoint; readers and writers have no other agreement. In prose: docs/checkpoint-format.md."""
+"""File names and the manifest of a checkpoint, as specified in docs/checkpoint-format.md."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ import numpy as np
 import xxhash
 from numpy.typing import NDArray
 
+from hpcdist.compat.formats import refuse_newer
 from hpcdist.util import typed_json
 
 FORMAT = 2
@@ -140,22 +141,37 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Text with its own digest, so that damage to the manifest shows as well."""
         body = msgspec.to_builtins(self)
         outer = {"format": FORMAT, "digest": digest(canonical(body)), "manifest": body}
-        return json.dumps(outer, indent=1, allow_nan=False) + "\n"
+        return json.dumps(outer, indent=1) + "\n"
 
     @classmethod
     def from_json(cls, text: str) -> Manifest:
         """Inverse of `to_json`.
 
         Raises:
-            ValueError: the text is damaged, or of another format.
+            NewerFormatError: A later release wrote the manifest.
+            ValueError: The text is damaged.
         """
         outer = json.loads(text)
+        if isinstance(outer, dict):
+            refuse_newer(outer.get("format"), FORMAT, "the checkpoint")
         if not isinstance(outer, dict) or outer.get("format") != FORMAT:
             raise ValueError(f"not a manifest of format {FORMAT}")
         body = outer["manifest"]
         if digest(canonical(body)) != outer["digest"]:
             raise ValueError("the manifest does not fit its digest")
         return typed_json.convert(body, cls, "manifest")
+
+
+def stored_facts(facts: Mapping[str, Any]) -> dict[str, Any]:
+    """Return `facts` as they will be read back from a manifest. Infinities and NaN are kept.
+
+    Raises:
+        ValueError: JSON cannot hold a value, such as an array or a set.
+    """
+    try:
+        return json.loads(json.dumps(facts))
+    except (TypeError, ValueError) as error:
+        raise ValueError(f"the facts must be JSON-serializable: {error}") from None
 
 
 def canonical(body: dict[str, Any]) -> bytes:

@@ -13,6 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.checkpoint.layout import COMMITTED, MANIFEST, Entry, Manifest, Piece, digest, rows_of
+from hpcdist.compat.formats import NewerFormatError
 
 
 class DamagedCheckpoint(RuntimeError):
@@ -88,6 +89,8 @@ def read_manifest(path: Path) -> Manifest:
         return Manifest.from_json((path / MANIFEST).read_text(encoding="utf-8"))
     except FileNotFoundError as error:
         raise DamagedCheckpoint(path, f"it has no {MANIFEST}") from error
+    except NewerFormatError as error:
+        raise NewerFormatError(f"{path}: {error}") from None
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise DamagedCheckpoint(path, f"{MANIFEST}: {error}") from error
 

@@ -20,7 +20,7 @@ from hpcdist.checkpoint.collective import shares_of, unavailable, write_collecti
 from hpcdist.checkpoint.fence import Fence
 from hpcdist.checkpoint.host import Snapshot, in_host
 from hpcdist.checkpoint.incremental import Previous
-from hpcdist.checkpoint.layout import COMPRESSIONS, LAYOUTS, STATE, Shapes, shapes_of
+from hpcdist.checkpoint.layout import COMPRESSIONS, LAYOUTS, STATE, Shapes, shapes_of, stored_facts
 from hpcdist.checkpoint.partition import PER_NODE, Writer, own_rows, spread, writers_of
 from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, check, inspect, newest
 from hpcdist.checkpoint.restoring import restore
@@ -31,7 +31,6 @@ from hpcdist.errors import AgreedError
 from hpcdist.mpi.collective_errors import on_all, on_root
 from hpcdist.mpi.failures import follow
 from hpcdist.mpi.world import sleeping_barrier, topology_of
-from hpcdist.util import typed_json
 
 STORABLE = "biufc"  # kinds of dtypes that every HDF5 library knows
 
@@ -163,7 +162,7 @@ class Store:
         on_all(self.comm, lambda: _check_dtypes(arrays))
         shapes = shapes_of(arrays)
         _agree_on(self.comm, "saves another step, or arrays of other names, shapes or dtypes,", (step, shapes))
-        facts, draft = on_root(self.comm, lambda: (typed_json.exact(facts, "the facts"), begin(self.fence, step)))
+        facts, draft = on_root(self.comm, lambda: (stored_facts(facts), begin(self.fence, step)))
         if together := self.layout == "collective":
             writers = [Writer(rank, STATE, share) for rank, share in enumerate(shares_of(arrays, self.comm.size))]
         else:

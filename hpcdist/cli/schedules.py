@@ -14,13 +14,16 @@ from rich.markup import escape
 from rich.table import Table
 
 from hpcdist import algorithms
+from hpcdist.compat.formats import NewerFormatError, refuse_newer
 from hpcdist.errors import ScheduleError
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.verify import verify
 from hpcdist.simulate import cost
 from hpcdist.simulate.interleavings import rehearse_ways
+from hpcdist.sweep.record import VERSION as SWEEP_FORMAT
 from hpcdist.sweep.record import bandwidths
 from hpcdist.tuning.auto import ENVIRONMENT, choose_by_price, resolve
+from hpcdist.tuning.table import FORMAT as TABLE_FORMAT
 from hpcdist.tuning.table import Selection
 from hpcdist.util.sampling import digits
 from hpcdist.util.sizes import BYTES, format_bytes
@@ -252,8 +255,12 @@ def model_in(path: Path) -> tuple[cost.Model, int]:
     """The fitted prices in the JSON of a sweep, or in a selection table, and of how many nodes; 0 if that is unsaid."""
     try:
         found = json.loads(path.read_text())
+        refuse_newer(found.get("version"), SWEEP_FORMAT, str(path))
+        refuse_newer(found.get("hpcdist_selection"), TABLE_FORMAT, str(path))
         return cost.Model.from_dict(found["model"]), len(found.get("machine", {}).get("ranks_per_node", ()))
-    except (KeyError, TypeError, ValueError) as error:
+    except NewerFormatError:
+        raise
+    except (AttributeError, KeyError, TypeError, ValueError) as error:
         raise ValueError(f"{path} holds no price model under 'model': {error}") from None
 
 

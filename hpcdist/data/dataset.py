@@ -17,9 +17,11 @@ import h5py
 import numpy as np
 import xxhash
 
+from hpcdist.compat.formats import refuse_newer
 from hpcdist.util.atomic_files import replacing
 
 Samples = tuple[np.ndarray, np.ndarray]
+FORMAT = 1  # files without the attribute hpcdist_format have this format
 SPLITS = ("train", "test")
 BLOCK = 16 << 20  # bytes of samples that are looked at together
 CACHE = 256 << 20  # bytes of unpacked chunks that a rank keeps, at most
@@ -114,6 +116,8 @@ class Dataset:
             raise
 
     def _open(self) -> None:
+        stated = self._file.attrs.get("hpcdist_format")
+        refuse_newer(int(stated) if isinstance(stated, np.integer) else None, FORMAT, str(self.path))
         self._arrays = {split: (self._array(split, "x"), self._array(split, "y")) for split in SPLITS}
         self.sizes = {split: self._check(split) for split in SPLITS}
         shapes = {split: x.shape[1:] for split, (x, _) in self._arrays.items()}
@@ -220,6 +224,20 @@ class Dataset:
             raise self._wrong("all labels are 0; there is nothing to learn from one class")
         text = "\n".join([self.form, *(each.digest for each in found)])
         self.digest = xxhash.xxh64_hexdigest(text.encode())
+
+    def has_legacy_digest(self, digest: str) -> bool:
+        """Return whether release ccea8a9 would have recorded `digest` for this data set.
+
+        That release took the file's attribute `digest`, which its writer computed over all four arrays in turn.
+        """
+        if str(self._file.attrs.get("digest")) == digest:
+            return True
+        computed = xxhash.xxh64()
+        for split, arrays in self._arrays.items():
+            for array in arrays:
+                for block in (part for name, part in self.blocks() if name == split):
+                    computed.update(np.ascontiguousarray(array[block]).data)
+        return computed.hexdigest() == digest
 
     def look_at_all(self) -> None:
         """Look at all of it alone.

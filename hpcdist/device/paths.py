@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass
 
+from hpcdist.compat.deprecation import warn_deprecated
 from hpcdist.errors import ArgumentError
 
 AUTO, HOST, STAGED, AWARE, PEER = "auto", "host", "staged", "aware", "peer"
@@ -40,7 +41,16 @@ class Facts:
 
 def asked_for(path: str) -> str:
     """The path that an argument stands for: with "auto", the one that HPCDIST_PATH names if it is set."""
-    return (os.environ.get(ENVIRONMENT) or AUTO) if path == AUTO else path
+    return current_name((os.environ.get(ENVIRONMENT) or AUTO) if path == AUTO else path)
+
+
+def current_name(path: str, *, warn: bool = True) -> str:
+    """Return today's name of a path; `peer` used to be called `direct`. Readers of stored files pass `warn=False`."""
+    if path != "direct":
+        return path
+    if warn:
+        warn_deprecated("the device path 'direct'", repr(PEER), callers=1)
+    return PEER
 
 
 def decide(asked: str, facts: Facts) -> tuple[str, str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
@@ -91,11 +92,27 @@ def _reports(path: Path) -> list[tuple[dict[str, Any], list[Record]]]:
     head, records = read_json(path)
     if "sweeps" not in head:
         return [({"file": str(path), **head}, records)]
-    owners = head["owners"]
+    owners = head["owners"] if "owners" in head else _guess_owners(head["sweeps"], records)
     return [
         (each, [record for record, owner in zip(records, owners, strict=True) if owner == number])
         for number, each in enumerate(head["sweeps"])
     ]
+
+
+def _guess_owners(heads: list[dict[str, Any]], records: list[Record]) -> list[int]:
+    """Return the index of each record's sweep, which merged files of release ccea8a9 do not store.
+
+    It is the latest sweep with the record's number of ranks, preferably one with the record's command.
+    """
+
+    def owner(record: Record) -> int:
+        fits = [
+            (head["machine"]["ranks"] == record.ranks, shlex.join(head["command"]) == record.command, number)
+            for number, head in enumerate(heads)
+        ]
+        return max(fits)[-1]
+
+    return [owner(record) for record in records]
 
 
 def _write_json(path: Path, heads: list[dict[str, Any]], records: list[Record], owners: list[int]) -> None:

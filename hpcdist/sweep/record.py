@@ -15,7 +15,8 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.device.paths import HOST
+from hpcdist.compat.formats import refuse_newer
+from hpcdist.device.paths import HOST, current_name
 from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES
 from hpcdist.util import atomic_files, typed_json
 from hpcdist.util.sizes import format_bytes
@@ -209,12 +210,14 @@ def read_json(path: Path) -> tuple[dict[str, Any], list[Record]]:
     """
     try:
         report = json.loads(path.read_text(encoding="utf-8"))
+        refuse_newer(report["version"], VERSION, str(path))
         if report["version"] != VERSION:
             raise ValueError(f"{path}: version {report['version']} of a sweep's report; this hpcdist reads {VERSION}")
         results = report.pop("results")
     except (json.JSONDecodeError, UnicodeDecodeError, KeyError, TypeError, AttributeError) as error:
         raise ValueError(f"{path}: {FOREIGN} ({type(error).__name__}: {error})") from None
-    return report, typed_json.convert(results, list[Record], f"{path}: {FOREIGN}")
+    records = typed_json.convert(results, list[Record], f"{path}: {FOREIGN}")
+    return report, [replace(record, path=current_name(record.path, warn=False)) for record in records]
 
 
 def write_csv(path: Path, records: Sequence[Record]) -> None:

@@ -20,7 +20,8 @@ if TYPE_CHECKING:
     from hpcdist.data.dataset import Dataset
     from hpcdist.models import Model
 
-LAYERS = "parameters/"  # what the names of its arrays begin with
+PARAMETERS = "parameters"  # the single array of a checkpoint with flat parameters
+LAYERS = f"{PARAMETERS}/"  # prefix of the per-layer arrays
 
 
 @click.command()
@@ -39,6 +40,7 @@ def _evaluate(path: Path, data: str | None, comm: MPI.Intracomm) -> Ending:
 
     from hpcdist.mpi.collective_errors import on_all, on_root
     from hpcdist.train.accuracy import judge
+    from hpcdist.train.migration import was_trained_on
     from hpcdist.train.setup import open_data
     from hpcdist.train.threads import share
 
@@ -47,7 +49,7 @@ def _evaluate(path: Path, data: str | None, comm: MPI.Intracomm) -> Ending:
     if data is None:
         on_root(comm, lambda: _see_there(config.data))
     with open_data(comm, config) as opened, threadpool_limits(share(comm), "blas"):
-        if data is None and opened.digest != found.facts["data"]["digest"]:
+        if data is None and not on_root(comm, lambda: was_trained_on(found, opened)):
             raise AgreedError(
                 f"{config.data} is not what it was when {found.path} was trained on it; to judge by what it is now, "
                 f"give --data {config.data}"
@@ -76,9 +78,10 @@ def _read(path: Path) -> tuple[Checkpoint, dict[str, np.ndarray]]:
     from hpcdist.checkpoint.reader import Contents
     from hpcdist.checkpoint.tool.export import Arrays
     from hpcdist.checkpoint.tool.find import meant, whole
+    from hpcdist.train.migration import is_flat
 
     found = whole(meant(path))
-    layers = [name for name in found.manifest.arrays if name.startswith(LAYERS)]
+    layers = [PARAMETERS] if is_flat(found) else [name for name in found.manifest.arrays if name.startswith(LAYERS)]
     if not layers or "configuration" not in found.facts:
         raise ValueError(f"{found.path} holds no model of hpcdist train")
     with Contents(found) as contents:
@@ -96,7 +99,7 @@ def _model(config: Config, data: Dataset, weights: dict[str, np.ndarray]) -> Mod
 
     model = model_for(config, data.sample_shape, data.classes)
     stored = {name: values.shape for name, values in weights.items()}
-    if stored != model.shapes:
+    if stored not in (model.shapes, {PARAMETERS: (model.size,)}):
         raise ValueError(
             f"the {config.model} of the checkpoint has layers {stored}; samples {list(data.sample_shape)} in "
             f"{data.classes} classes, as in {config.data}, need {model.shapes}"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import os
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict, dataclass, fields, replace
 from itertools import takewhile
@@ -67,8 +68,18 @@ def read(path: Path, last: int | None = None) -> list[Row]:
 
 
 def _row(cells: dict[str, str]) -> Row:
-    numbers = {name: (int if name in COUNTS else float)(cells[name]) if cells[name] else None for name in COLUMNS}
+    """Parse a row. Logs of release ccea8a9 lack some columns; their batch is read as 0."""
+    cells = {"batch": "0", **cells}
+    numbers = {name: (int if name in COUNTS else float)(cells[name]) if cells.get(name) else None for name in COLUMNS}
     return Row(**numbers)  # type: ignore[arg-type]
+
+
+def fixed_batch(batch: int, epoch_samples: int, step: int) -> int:
+    """Return the number of samples in `step` (from 1) at a fixed batch size; an epoch's last step may be short."""
+    if not epoch_samples:
+        return batch
+    steps_per_epoch = -(-epoch_samples // batch)
+    return min(batch, epoch_samples - (step - 1) % steps_per_epoch * batch)
 
 
 class Stopwatch:
@@ -101,12 +112,17 @@ class Log:
     The file is begun anew, with the earlier rows up to step `done`, rather than cut: a rank of a killed run
     that still has the old file open cannot write into ours.
 
+    Args:
+        path: The CSV file.
+        done: Number of steps whose rows are kept.
+        batch_of: Returns the batch size of a step, for rows of an old log that lack it.
+
     Attributes:
         elapsed: Seconds of the run in the earlier rows.
     """
 
-    def __init__(self, path: Path, done: int) -> None:
-        earlier = read(path, done)
+    def __init__(self, path: Path, done: int, batch_of: Callable[[int], int] = lambda step: 0) -> None:
+        earlier = [row if row.batch else replace(row, batch=batch_of(row.step)) for row in read(path, done)]
         self.elapsed = (earlier[-1].elapsed or 0.0) if earlier else 0.0
         with replacing(path) as draft, open(draft, "w", newline="", encoding="utf-8") as file:
             csv.writer(file).writerow(COLUMNS)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +19,7 @@ from rich.console import Console
 from hpcdist._version import __version__
 from hpcdist.checkpoint import Fence
 from hpcdist.train.config import Config
-from hpcdist.train.log import Log, Row, Stopwatch, read
+from hpcdist.train.log import Log, Row, Stopwatch, fixed_batch, read
 from hpcdist.train.progress import Display
 from hpcdist.util import typed_json
 from hpcdist.util.atomic_files import drafts_of, write_text
@@ -36,12 +37,22 @@ class Results:
         done: Steps done before this start.
         total: Steps of the whole run, at most.
         samples: To come.
+        epoch_samples: Size of the training set, from which the batch sizes that an old log lacks are computed.
 
     Attributes:
         log: A row for each step.
     """
 
-    def __init__(self, config: Config, fence: Fence, console: Console, done: int, total: int, samples: int) -> None:
+    def __init__(
+        self,
+        config: Config,
+        fence: Fence,
+        console: Console,
+        done: int,
+        total: int,
+        samples: int,
+        epoch_samples: int = 0,
+    ) -> None:
         self.directory = Path(config.out)
         self._fence = fence
         self._done = done
@@ -52,7 +63,7 @@ class Results:
                 for draft in drafts_of(self.directory / name):  # of starts that were killed
                     draft.unlink(missing_ok=True)
             write_text(self.directory / SETTINGS, config.to_toml())
-            self.log = Log(self.directory / LOG, done)
+            self.log = Log(self.directory / LOG, done, partial(fixed_batch, config.batch, epoch_samples))
         self._stopwatch = Stopwatch(samples, self.log.elapsed)
         self._display = Display(console, total, done)
         self._notes: deque[str] = deque(maxlen=100)
@@ -94,7 +105,9 @@ class Results:
             **outcome,
             "resumed_from": self._done,
             "train_seconds": sum(row.seconds for row in rows),
-            **{name: facts[name] for name in ("configuration", "execution", "data")},
+            "configuration": settings,
+            "execution": {**how, "segment_nbytes": how["plans"][0][1]} if how.get("plans") else how,
+            "data": facts["data"],
             "versions": versions(),
             "notes": list(self._notes),
             "epochs": [asdict(row) for row in rows if row.test_loss is not None],

@@ -10,6 +10,9 @@ from hpcdist.algorithms import SHADOWED
 from hpcdist.checkpoint import Checkpoint, DamagedCheckpoint, Fence, committed, inspect, newest
 from hpcdist.checkpoint.partner import Recovery
 from hpcdist.checkpoint.writer import set_aside
+from hpcdist.data.dataset import Dataset
+from hpcdist.data.sampler import Sampler
+from hpcdist.train import migration
 from hpcdist.train.config import AUTO, Config, flag, places_of
 from hpcdist.train.recovery import Living
 from hpcdist.train.trainer import Execution, Trainer
@@ -69,6 +72,8 @@ def continue_from(settings: dict[str, Any], checkpoint: Saved, notes: list[str])
     Raises:
         ResumeError: it is of another run, or was computed elsewhere and nobody says that this is meant.
     """
+    if migration.is_flat(checkpoint):
+        checkpoint, notes = migration.with_current_facts(checkpoint), [*notes, migration.NOTE]
     effective = Config.after(checkpoint.facts["configuration"], settings)
     refuse_to_move(settings, checkpoint, effective)
     return Start(effective, checkpoint, notes + changes(checkpoint, effective))
@@ -174,6 +179,17 @@ def stored_execution(checkpoint: Saved) -> Execution:
     return Execution(**{**stored, "topology": tuple(stored["topology"]), "plans": plans})
 
 
+def keep_sample_order(data: Dataset, checkpoint: Saved) -> None:
+    """Shuffle over the whole data set if the run did so before, even where the file is better read in blocks.
+
+    Release ccea8a9 never shuffled in blocks, and a run keeps its order however often it is resumed.
+    """
+    stored, count = checkpoint.facts["random"], data.sizes["train"]
+    if data.block > 1 and stored == Sampler(count, stored["seed"]).random_state(stored["epoch"] * count):
+        data.block = data.window = 1
+        data.notes[:] = [f"{data.path}: samples are shuffled over the whole file, as before the checkpoint"]
+
+
 def check(trainer: Trainer, checkpoint: Checkpoint | Recovery) -> None:
     """See that `checkpoint` fits the trainer's model, data and random numbers.
 
@@ -181,13 +197,13 @@ def check(trainer: Trainer, checkpoint: Checkpoint | Recovery) -> None:
         ResumeError: saying what does not.
     """
     facts = checkpoint.facts
-    if facts["data"]["digest"] != trainer.data.digest:
+    if not migration.was_trained_on(checkpoint, trainer.data):
         raise ResumeError(
             f"{checkpoint.path} was trained on other data: {facts['data']['path']} had the digest "
             f"{facts['data']['digest']}, {trainer.data.path} has {trainer.data.digest}"
         )
     shapes = {name: (values.shape, values.dtype.str) for name, values in trainer.state_dict().items()}
-    stored = {name: (entry.shape, entry.dtype) for name, entry in checkpoint.manifest.arrays.items()}
+    stored = {name: tuple(kind) for name, kind in migration.current_shapes(checkpoint, trainer.model.shapes).items()}
     if shapes != stored:
         before, now = stored_settings(checkpoint), trainer.config.lasting()
         for name in ("optimizer", "precision", "policy", "codec"):

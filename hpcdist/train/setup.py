@@ -30,7 +30,7 @@ from hpcdist.optim.policy import MEASURED
 from hpcdist.parallel.mesh import Mesh
 from hpcdist.parallel.pipeline.order import Order
 from hpcdist.parallel.pipeline.schedules import make
-from hpcdist.train import resume
+from hpcdist.train import migration, resume
 from hpcdist.train.config import AUTO, BACKGROUND, Config, flag
 from hpcdist.train.config_warnings import doubts, jump
 from hpcdist.train.log import LAST, Row
@@ -178,7 +178,7 @@ def restore(run: Run, start: resume.Start, memory: Memory) -> str | None:
             run.trainer.load_state_dict(start.checkpoint.step, start.checkpoint.facts, arrays)
             return None
         try:
-            run.store.restore(start.checkpoint, arrays)
+            migration.read_state(start.checkpoint, run.trainer, arrays, run.store.restore)
         except DamagedCheckpoint as error:
             # If it was asked for by its path, there is none before it.
             agree(run.trainer.comm, start.config.resume == AUTO, str(error))
@@ -193,7 +193,7 @@ def restore_from_copies(run: Run, recovery: Recovery) -> str | None:
     assert run.copies
     arrays = run.trainer.state_dict()
     try:
-        run.copies.restore(recovery, arrays)
+        migration.read_state(recovery, run.trainer, arrays, run.copies.restore)
     except ArgumentError:
         raise
     except AgreedError as error:
@@ -234,6 +234,8 @@ def prepare(comm: MPI.Intracomm, start: resume.Start, data: Dataset) -> Trainer:
     how = resume.execution(config, comm.size, share(comm), start.checkpoint)
     device = on_all(comm, lambda: by_name(config.device))
     notes = machine.sharing(comm, device)
+    if start.checkpoint:
+        resume.keep_sample_order(data, start.checkpoint)
     if config.meshed:
         mesh = on_all(comm, lambda: Mesh.of(comm.size, comm.rank, config.pp, config.ep, config.dp))
         trainer: Trainer = MeshTrainer(comm, config, data, how, mesh, on_all(comm, lambda: order_of(config)))
@@ -360,4 +362,4 @@ def open_results(run: Run, console: Console) -> Results | None:
     done, left = trainer.done, trainer.samples - trainer.seen
     if to_log:
         done, left = done - 1, left + to_log.batch
-    return Results(trainer.config, run.store.fence, console, done, trainer.total, left)
+    return Results(trainer.config, run.store.fence, console, done, trainer.total, left, trainer.sampler.count)

@@ -29,12 +29,14 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from hpcdist.algorithms import check
-from hpcdist.device.paths import AWARE, HOST, PEER, STAGED
+from hpcdist.compat.formats import NewerFormatError, refuse_newer
+from hpcdist.device.paths import AWARE, HOST, PEER, STAGED, current_name
 from hpcdist.kernels.reduce import DTYPES
 from hpcdist.simulate import cost
 from hpcdist.util import atomic_files, typed_json
 from hpcdist.util.sizes import format_bytes
 
+FORMAT = 1
 PATHS = (HOST, STAGED, AWARE, PEER)
 Natural = Annotated[int, msgspec.Meta(ge=0)]
 
@@ -105,6 +107,8 @@ class Selection:
         text = Path(path).read_bytes()
         try:
             return _parsed(text, str(path))
+        except NewerFormatError:
+            raise
         except ValueError as error:
             raise ValueError(f"{error}; hpcdist sweep --tune writes such tables") from None
 
@@ -156,6 +160,12 @@ def memory_in_words(memory: str, path: str) -> str:
 # --- reading ---
 
 
+class _Header(msgspec.Struct):
+    """The format number alone, which is read first because a newer table may have other fields."""
+
+    hpcdist_selection: Any = None
+
+
 class _Document(msgspec.Struct):
     """A table's JSON."""
 
@@ -166,12 +176,14 @@ class _Document(msgspec.Struct):
 
 
 def _parsed(text: str | bytes, path: str) -> Selection:
+    refuse_newer(typed_json.decode(text, _Header, path).hpcdist_selection, FORMAT, path)
     document = typed_json.decode(text, _Document, path)
-    for number, rule in enumerate(document.rules):
+    rules = tuple(msgspec.structs.replace(rule, path=current_name(rule.path, warn=False)) for rule in document.rules)
+    for number, rule in enumerate(rules):
         for place, problem in rule.problems():
             raise ValueError(f"{path}: rules[{number}].{place}: {problem}")
     try:
         model = None if document.model is None else cost.Model.from_dict(document.model)
     except ValueError as error:
         raise ValueError(f"{path}: model: {error}") from None
-    return Selection(document.rules, model, document.provenance or {}, path)
+    return Selection(rules, model, document.provenance or {}, path)

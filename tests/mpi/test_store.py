@@ -277,10 +277,19 @@ def test_damage_on_one_rank_is_everybodys(shared: Path) -> None:
         assert newest(shared) == (None, [])
 
 
-@pytest.mark.parametrize("best", [np.inf, np.nan, {1}], ids=str)
+def test_facts_keep_infinities_and_nan(shared: Path) -> None:
+    with Store(COMM, shared) as store:
+        store.save(1, arrays(1), {"best_loss": np.inf, "worst": [-np.inf, np.nan]})
+        store.wait()
+        found, damaged = store.newest()
+    assert not damaged
+    assert repr(found.facts) == "{'best_loss': inf, 'worst': [-inf, nan]}"
+
+
+@pytest.mark.parametrize("best", [np.ones(2), {1}], ids=str)
 def test_facts_that_json_cannot_hold_are_refused_by_all_before_anything_is_written(shared: Path, best: Any) -> None:
     with Store(COMM, shared) as store:
-        with pytest.raises(AgreedError, match="the facts are not what JSON can hold"):
+        with pytest.raises(AgreedError, match="the facts must be JSON-serializable"):
             store.save(1, arrays(1), {"best_loss": best})
         assert not [path for path in shared.iterdir() if "step" in path.name]
         store.save(2, arrays(2), {"best_loss": None})

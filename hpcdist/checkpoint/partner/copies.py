@@ -15,7 +15,7 @@ from typing import Any
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.checkpoint.layout import Manifest, Shapes, shapes_of
+from hpcdist.checkpoint.layout import Manifest, Shapes, shapes_of, stored_facts
 from hpcdist.checkpoint.part import Part, assemble
 from hpcdist.checkpoint.partition import Share, shares
 from hpcdist.checkpoint.partner import recovery as recovering
@@ -26,7 +26,6 @@ from hpcdist.checkpoint.partner.recovery import Recovery, Search
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.mpi.collective_errors import agree, agree_on, on_all, raise_together
 from hpcdist.transport.mpi import MpiTransport
-from hpcdist.util import typed_json
 
 ALONE = "there is one rank, so its memory is the only copy: a restarted job finds it, but not after the node was lost"
 ONE_NODE = (
@@ -155,7 +154,7 @@ class PartnerCopies:
             raise ArgumentError(
                 f"rank {other} keeps another step, or arrays of other names, shapes or dtypes, than rank 0"
             )
-        facts = self._transport.from_rank_0(typed_json.exact(facts, "the facts"), "hear what rank 0 keeps")
+        facts = self._transport.from_rank_0(stored_facts(facts), "hear what rank 0 keeps")
         return Order(generation(step, self.token), step, facts, shapes, shares(shapes, self._transport.size))
 
     def _problem_of(self, step: int, arrays: Mapping[str, NDArray], facts: dict[str, Any]) -> str | None:
@@ -167,7 +166,7 @@ class PartnerCopies:
         if wrong:
             return f"{', '.join(wrong)}: arrays of Python objects cannot be kept"
         try:
-            typed_json.exact(facts, "the facts")
+            stored_facts(facts)
         except ValueError as error:
             return str(error)
         return None

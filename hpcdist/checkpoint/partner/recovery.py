@@ -11,12 +11,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.checkpoint.host import Landing, raw
-from hpcdist.checkpoint.layout import Manifest, Piece, piece_nbytes, step_of
+from hpcdist.checkpoint.layout import Entry, Manifest, Piece, piece_nbytes, step_of
 from hpcdist.checkpoint.partner.contents import Bytes, read
 from hpcdist.checkpoint.partner.memory import COPY, NodeMemory
 from hpcdist.checkpoint.partner.placement import Place
 from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint
 from hpcdist.checkpoint.restoring import agree_on_arrays, give_to_all
+from hpcdist.compat.deprecation import warn_deprecated
 from hpcdist.mpi.collective_errors import on_all
 from hpcdist.transport.mpi import MpiTransport
 
@@ -46,6 +47,18 @@ class Recovery(Checkpoint):
     def facts(self) -> dict[str, Any]:
         """Whatever else the writer wanted back."""
         return self.manifest.facts["facts"]
+
+    @property
+    def token(self) -> str:
+        """Deprecated: use `manifest.token`."""
+        warn_deprecated("Recovery.token", "Recovery.manifest.token", callers=1)
+        return self.manifest.token
+
+    @property
+    def arrays(self) -> Mapping[str, Entry]:
+        """Deprecated: use `manifest.arrays`."""
+        warn_deprecated("Recovery.arrays", "Recovery.manifest.arrays", callers=1)
+        return self.manifest.arrays
 
 
 @dataclass(frozen=True)

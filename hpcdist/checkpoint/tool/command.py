@@ -20,6 +20,7 @@ from hpcdist.checkpoint.tool.owner import Owned
 from hpcdist.checkpoint.tool.progress import Bar
 from hpcdist.checkpoint.tool.rows import state_nbytes
 from hpcdist.checkpoint.tool.verify import damages, fact_differences, state_differences
+from hpcdist.compat.formats import NewerFormatError
 from hpcdist.util.parameters import reported
 from hpcdist.util.sizes import format_bytes
 
@@ -34,7 +35,9 @@ def _what_happened(error: Exception) -> str:
     return f"{error.path} was removed while it was read, as a run that goes on keeps only its newest; try again"
 
 
-_reported = reported(DamagedCheckpoint, FencedOut, Owned, pruning.NoneWhole, OSError, words=_what_happened)
+_reported = reported(
+    DamagedCheckpoint, NewerFormatError, FencedOut, Owned, pruning.NoneWhole, OSError, words=_what_happened
+)
 
 
 @click.group()

@@ -44,13 +44,16 @@ class Arrays(Mapping[str, NDArray]):
 
 
 def matching(checkpoint: Checkpoint, pattern: str) -> list[str]:
-    """Names of the arrays that fit a shell pattern, in which * stands for slashes, too.
+    """Return the names of the arrays that match a shell pattern, or else of those in the groups that match it.
+
+    `*` matches slashes too.
 
     Raises:
         ValueError: there is none.
     """
     names = list(checkpoint.manifest.arrays)
     found = [name for name in names if fnmatchcase(name, pattern)]
+    found = found or [name for name in names if fnmatchcase(name, f"{pattern}/*")]
     if not found:
         raise ValueError(f"no array of {checkpoint.path} fits --only {pattern!r}; there are {', '.join(names)}")
     return found

@@ -840,7 +840,7 @@ def on_terminal(arguments: Sequence[str | Path], **options: Any) -> tuple[str, s
     return piped, screen.decode()
 
 
-# --- docs/checkpoint-format.md --------------------------------------------------------------------------------------------
+# --- docs/checkpoint-format.md ---------------------------------------------------------------------------------------
 
 
 def blocks(language: str) -> Sequence[str]:

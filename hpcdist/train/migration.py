@@ -1,0 +1,95 @@
+"""Migration of training checkpoints with flat parameters, as release ccea8a9 wrote them.
+
+Both releases call their checkpoints format 2. The first stored `parameters` and `optimizer/velocity` as one flat array
+each; later ones store an array per layer. The migration happens in memory, and the checkpoint's files stay as they are.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import msgspec
+import numpy as np
+
+from hpcdist.checkpoint import Checkpoint
+from hpcdist.checkpoint.layout import Kind, Shapes
+from hpcdist.checkpoint.partner import Recovery
+from hpcdist.data.dataset import Dataset
+from hpcdist.models.layers import Shape
+from hpcdist.models.model import views
+
+if TYPE_CHECKING:
+    from hpcdist.train.trainer import Trainer
+
+T = TypeVar("T")
+
+PARAMETERS = "parameters"
+STEPS = "optimizer/steps"
+NOTE = (
+    "the checkpoint has flat parameters, from the first release; from here on biases are exempt from weight decay, and "
+    "the learning rate follows the samples seen instead of the steps"
+)
+
+
+def is_flat(checkpoint: object) -> bool:
+    """Return whether `checkpoint` is a training checkpoint with flat parameters."""
+    return (
+        isinstance(checkpoint, Checkpoint)
+        and PARAMETERS in checkpoint.manifest.arrays
+        and "configuration" in checkpoint.facts
+    )
+
+
+def with_current_facts(checkpoint: T) -> T:
+    """Return the checkpoint with its facts in today's form. Other than flat checkpoints are returned as they are."""
+    if not (isinstance(checkpoint, Checkpoint) and is_flat(checkpoint)):
+        return checkpoint
+    facts = dict(checkpoint.facts)
+    position, execution = facts["position"], dict(facts["execution"])
+    samples = position["step_in_epoch"] * facts["configuration"]["batch"]
+    facts["position"] = {"epoch": position["epoch"], "samples_in_epoch": samples}
+    execution["plans"] = [[execution["algorithm"], execution.pop("segment_nbytes")]]
+    facts["execution"] = execution
+    stored = {**checkpoint.manifest.facts, "facts": facts} if isinstance(checkpoint, Recovery) else facts
+    return replace(checkpoint, manifest=msgspec.structs.replace(checkpoint.manifest, facts=stored))
+
+
+def was_trained_on(checkpoint: Checkpoint, data: Dataset) -> bool:
+    """Return whether `data` has the digest that the checkpoint recorded, by the rule of the release that wrote it."""
+    digest = checkpoint.facts["data"]["digest"]
+    return data.has_legacy_digest(digest) if is_flat(checkpoint) else digest == data.digest
+
+
+def current_shapes(checkpoint: Checkpoint, layers: Mapping[str, Shape]) -> Shapes:
+    """Return the shapes and dtypes of the checkpoint's arrays, with flat arrays that fit `layers` split per layer."""
+    stored = {name: Kind(entry.shape, entry.dtype) for name, entry in checkpoint.manifest.arrays.items()}
+    size = sum(math.prod(shape) for shape in layers.values())
+    if not is_flat(checkpoint) or any(kind.shape != (size,) for kind in stored.values()):
+        return stored
+    split = {f"{name}/{layer}": Kind(layers[layer], kind.dtype) for name, kind in stored.items() for layer in layers}
+    return split | {STEPS: Kind((1,), np.dtype(np.int64).str)}
+
+
+def read_state(
+    checkpoint: Checkpoint, trainer: Trainer, state: Mapping[str, Any], read: Callable[[Any, Any], None]
+) -> None:
+    """Fill the trainer's per-layer `state` from a checkpoint of either layout. Collective.
+
+    Args:
+        checkpoint: The checkpoint, whose shapes have been checked.
+        trainer: Supplies the layers and the device.
+        state: The arrays of `trainer.state_dict()`.
+        read: Reads a checkpoint into arrays of the stored shapes, such as `Store.restore`.
+    """
+    if not is_flat(checkpoint):
+        read(checkpoint, state)
+        return
+    flat = {name: np.empty(entry.shape, entry.dtype) for name, entry in checkpoint.manifest.arrays.items()}
+    read(checkpoint, flat)
+    for name, values in flat.items():
+        for layer, part in views(values, trainer.model.shapes).items():
+            state[f"{name}/{layer}"][...] = trainer.device.put(part)
+    state[STEPS][...] = checkpoint.step
