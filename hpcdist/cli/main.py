@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from hpcdist._version import __version__
+from hpcdist.compat.deprecation import show_deprecations
 from hpcdist.util.lazy_group import LazyGroup
 
 # verb -> (where its click command lives, one line for the overview, which must not cost an import of MPI)
@@ -44,7 +45,7 @@ SUBCOMMANDS = {
         "Kill ranks of an all-reduce, and see what becomes of the others.",
     ),
     "doctor": ("hpcdist.doctor.command:doctor", "Look at a job's set-up and say what is wrong with it."),
-    "cluster": ("hpcdist.cluster.command:cluster", "Virtual hosts on this machine, behind links of a chosen rate."),
+    "cluster": ("hpcdist.cli.cluster:cluster", "Virtual hosts on this machine, behind links of a chosen rate."),
 }
 
 
@@ -52,3 +53,4 @@ SUBCOMMANDS = {
 @click.version_option(__version__, prog_name="hpcdist")
 def main() -> None:
     """All-reduce algorithms for MPI clusters: verify, predict, measure and tune them, and train with them."""
+    show_deprecations()

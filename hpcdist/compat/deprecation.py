@@ -1,11 +1,16 @@
-"""Deprecation warnings, and aliases for renamed class members."""
+"""Deprecation warnings, and aliases for renamed class members and arguments."""
 
 from __future__ import annotations
 
+import inspect
 import os
 import sys
 import warnings
-from typing import Any
+from collections.abc import Callable
+from functools import wraps
+from typing import Any, TypeVar, cast
+
+F = TypeVar("F", bound=Callable[..., Any])
 
 _FOLDER = os.path.dirname(__file__)
 
@@ -32,8 +37,37 @@ def warn_deprecated(old: str, new: str, *, callers: int = 0) -> None:
     warnings.warn(f"{old} is deprecated; use {new}", HpcdistDeprecationWarning, stacklevel=level + callers)
 
 
+def show_deprecations() -> None:
+    """Print hpcdist's deprecation warnings once, on rank 0 only, unless the user has set warning options.
+
+    Commands call this: their warnings point into the library, where Python would hide them.
+    """
+    first_rank = all(os.environ.get(name, "0") == "0" for name in ("PMIX_RANK", "PMI_RANK"))
+    if first_rank and not sys.warnoptions:
+        warnings.simplefilter("once", HpcdistDeprecationWarning)
+
+
 def _is_import_frame(filename: str) -> bool:
     return "importlib" in filename and "_bootstrap" in filename
+
+
+def renamed_arguments(**new_names: str) -> Callable[[F], F]:
+    """Return a decorator that lets a function accept old keywords, given as `old="new"`."""
+
+    def decorate(function: F) -> F:
+        @wraps(function)
+        def wrapper(*arguments: Any, **keywords: Any) -> Any:
+            for old in new_names.keys() & keywords.keys():
+                warn_deprecated(f"the argument {old} of {function.__qualname__}", new_names[old])
+                keywords[new_names[old]] = keywords.pop(old)
+            return function(*arguments, **keywords)
+
+        signature = inspect.signature(function)
+        old_keywords = inspect.Parameter("deprecated", inspect.Parameter.VAR_KEYWORD)
+        vars(wrapper)["__signature__"] = signature.replace(parameters=[*signature.parameters.values(), old_keywords])
+        return cast(F, wrapper)
+
+    return decorate
 
 
 class Renamed:

@@ -13,6 +13,8 @@ from typing import Any
 
 import numpy as np
 
+from hpcdist.compat.deprecation import renamed_arguments
+from hpcdist.models import legacy
 from hpcdist.models.layers import Arrays, Chain, Kept, Layer, Said, Shape
 
 Number = Any  # or, on a device, an array without axes that holds it: to look at it is to wait for the device
@@ -77,8 +79,14 @@ class Model(Chain):
     experts: Set[str] = frozenset()
     elsewhere: Set[str] = frozenset()
 
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        legacy.adapt(cls)
+
     def __init__(self, *layers: Layer) -> None:
         super().__init__(*layers)
+        if not layers and hasattr(type(self), "shapes"):  # a subclass without layers that declares them itself
+            del self.shapes
         users = Counter(name for layer in layers for name in layer.shapes)
         self.tied = frozenset(name for name, count in users.items() if count > 1)
 
@@ -118,7 +126,7 @@ class Model(Chain):
 
     def loss(self, parameters: np.ndarray, x: np.ndarray, y: np.ndarray) -> tuple[Number, Number]:
         """Sum of the losses of the samples `x` [n, ...], `y` [n], and how many are classified right."""
-        logits, _ = self.forward(views(parameters, self.shapes), self.accept(x, parameters.dtype))
+        logits, _ = self._logits(views(parameters, self.shapes), self.accept(x, parameters.dtype))
         total, correct, _ = cross_entropy(logits, y)
         return total, correct
 
@@ -145,13 +153,20 @@ class Model(Chain):
             scale: By which the gradient is multiplied from the start, so that small ones of half types are not lost.
         """
         weights = Awaited(views(parameters, self.shapes), need)
-        logits, kept = self.forward(weights, self.accept(x, parameters.dtype))
+        logits, kept = self._logits(weights, self.accept(x, parameters.dtype))
         total, correct, delta = cross_entropy(logits, y)
         delta = (delta * scale).astype(parameters.dtype, copy=False)
         self.backward(weights, kept, delta, views(gradient, self.shapes), ready)
         return total, correct
 
-    def backward(self, weights: Arrays, kept: Kept, delta: np.ndarray, gradients: Arrays, ready: Said) -> None:
+    def _logits(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, Kept]:
+        """Run `forward`; `legacy.adapt` replaces this method for subclasses whose `forward` returns a list."""
+        return self.forward(weights, x)
+
+    @renamed_arguments(activations="kept")
+    def backward(
+        self, weights: Arrays, kept: Kept, delta: np.ndarray, gradients: Arrays, ready: Said = unheard
+    ) -> None:
         """Write the gradients of all weights layer by layer, so that the last are there as soon as can be.
 
         Args:

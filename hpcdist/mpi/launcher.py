@@ -24,6 +24,7 @@ from typing import NamedTuple
 import click
 
 from hpcdist.mpi import shm_cleanup, supervisor
+from hpcdist.mpi.standard_input import take_if_meant_for_ranks
 from hpcdist.util.display import TERMINAL
 
 # What a launcher sets for the ranks it starts. SLURM_PROCID is not among them: a batch script has it, too.
@@ -223,9 +224,15 @@ def environment(base: Mapping[str, str], variables: Mapping[str, str], terminal:
 @click.option("--mpirun", metavar="PATH", help="The launcher to use instead of the one found.")
 @click.option("--dry-run", is_flag=True, help="Print the command line and start nothing.")
 @click.option("--survive", is_flag=True, help="Let the job outlive ranks that die; see hpcdist.Resilient.")
-@click.option("--stdin", is_flag=True, help="Let rank 0 read what comes in here; else it finds nothing.")
+@click.option(
+    "--stdin/--no-stdin",
+    default=None,
+    help="Pass the standard input to rank 0. By default, only a file or pipe redirected to this command is passed on.",
+)
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, required=True)
-def run(ranks: int, mpirun: str | None, dry_run: bool, survive: bool, stdin: bool, command: tuple[str, ...]) -> None:
+def run(
+    ranks: int, mpirun: str | None, dry_run: bool, survive: bool, stdin: bool | None, command: tuple[str, ...]
+) -> None:
     """Start ranks of COMMAND on this machine with whatever the MPI found needs.
 
     It runs as root, with more ranks than cores, and from a virtual environment that is not activated:
@@ -238,6 +245,8 @@ def run(ranks: int, mpirun: str | None, dry_run: bool, survive: bool, stdin: boo
     launcher = find(mpirun)
     cores = len(os.sched_getaffinity(0))
     root = os.geteuid() == 0
+    if stdin is None:
+        stdin = take_if_meant_for_ranks()
     argv, variables = launch(launcher, ranks, command, cores, root=root, stdin=stdin, survive=survive)
     if dry_run:
         click.echo(shlex.join([*(f"{key}={value}" for key, value in variables.items()), *argv]))

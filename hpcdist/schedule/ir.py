@@ -18,6 +18,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from hpcdist.compat.deprecation import Renamed
+
 Ints = NDArray[np.int64]
 
 
@@ -194,6 +196,8 @@ class Schedule:
     def all_chunks(self) -> int:
         """How many chunk numbers there are: those of the buffer, then those of the input."""
         return self.chunks + self.input_chunks
+
+    line = Renamed("all_chunks")
 
     def rows_of(self, rank: int) -> Iterator[tuple[int, Rows]]:
         """(step number, rows of `rank`) for each step in which `rank` has any."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -12,7 +12,7 @@ import click
 from hpcdist.algorithms import check
 from hpcdist.device import Accelerator, kinds
 from hpcdist.device.host import CPU, Host
-from hpcdist.device.paths import ASKABLE, AUTO
+from hpcdist.device.paths import ASKABLE, AUTO, current_name
 from hpcdist.kernels.reduce import DTYPES, OPS
 from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES
 from hpcdist.util.parameters import Listed, reported
@@ -24,10 +24,11 @@ if TYPE_CHECKING:
 FILE = click.Path(dir_okay=False, path_type=Path)
 
 
-def _one_of(what: str, names: Collection[str]) -> Listed:
-    """Names of which there are these."""
+def _one_of(what: str, names: Collection[str], renamed: Callable[[str], str] = str) -> Listed:
+    """Return a parameter type for a comma-separated subset of `names`; `renamed` maps deprecated names to them."""
 
-    def known(name: str) -> str:
+    def known(given: str) -> str:
+        name = renamed(given)
         if name not in names:
             raise ValueError(f"there is no {what} {name!r}; choose from {', '.join(names)}.")
         return name
@@ -65,7 +66,7 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
 )
 @click.option(
     "--path",
-    type=_one_of("path", ASKABLE),
+    type=_one_of("path", ASKABLE, current_name),
     default=AUTO,
     show_default=True,
     metavar="LIST",
@@ -84,6 +85,9 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
 )
 @click.option("--min-bytes", type=BYTES, default=8, show_default=True, help="Smallest size, as 8, 4K or 1MiB.")
 @click.option("--max-bytes", type=BYTES, default="4MiB", show_default=True, help="Largest size.")
+# These two serve the deprecated `python -m hpcdist.sweep.awkward`.
+@click.option("--sizes", type=Listed("sizes", parse_bytes), default=(), hidden=True)
+@click.option("--racks", type=click.IntRange(min=1), default=1, hidden=True)
 @click.option(
     "--step-factor",
     type=click.IntRange(min=2),
@@ -204,6 +208,8 @@ def sweep(**options: Any) -> None:
 @reported()
 def _fit(options: dict[str, Any]) -> None:
     """Refuse what only host memory, or only all-reduces, have; name all algorithms that there are if none is named."""
+    if options["sizes"]:
+        options["min_bytes"], options["max_bytes"] = min(options["sizes"]), max(options["sizes"])
     if options["min_bytes"] > options["max_bytes"] or options["min_bytes"] < 1:
         raise ValueError("--min-bytes must be at least 1 and at most --max-bytes")
     on_host, name = options["device"] == CPU, options["collective"]

@@ -159,6 +159,7 @@ class Bench:
         library: the MPI library's own algorithms.
         accelerator: the device in whose memory the buffers are to lie; None for host memory.
         paths: over which they travel; one case for each path that a plan really takes.
+        topology: The node of each rank, as told to the algorithms; None for the real one.
 
     Raises:
         AgreedError: on all ranks, if one has no room for its buffers.
@@ -175,13 +176,14 @@ class Bench:
         library: Library | None = None,
         accelerator: Accelerator | None = None,
         paths: Paths = ON_HOST,
+        topology: Sequence[int] | None = None,
     ):
         self.comm, self.point, self.contents = comm, point, Contents(point, comm.size, seed)
         self.accelerator, self.buffers = accelerator, OnDevice(accelerator) if accelerator else Buffers()
         self.source, self.target = on_all(
             comm, lambda: [self.buffers.empty(point.count, point.dtype) for _ in range(2)]
         )
-        self.library = library
+        self.library, self.topology = library, topology
         self.cases: list[Case] = []
         try:
             for name in algorithms:
@@ -231,6 +233,7 @@ class Bench:
             algorithm=algorithm,
             op=self.point.op if reduces else "sum",
             segment_nbytes=segment_nbytes,
+            topology=self.topology,
             path=path,
             collective=self.point.collective,
         )

@@ -53,6 +53,8 @@ class Options:
     collective: str = ALLREDUCE
     repeat: int = 1
     ratios: Path | None = None
+    sizes: tuple[int, ...] = ()  # in place of the range from min_bytes to max_bytes
+    racks: int = 1  # above 1, the algorithms treat this many blocks of consecutive ranks as nodes
     parts: int = 1  # of equal length in a buffer
 
     @property
@@ -114,11 +116,11 @@ class Options:
 
     def _counts(self, dtype: np.dtype) -> Iterable[int]:
         """Sizes in whole elements, one at the least in each part."""
-        nbytes, counts = self.min_bytes, []
-        while nbytes <= self.max_bytes:
-            counts.append(self.parts * max(1, nbytes // (self.parts * dtype.itemsize)))
+        nbytes, sizes = self.min_bytes, sorted(self.sizes)
+        while not self.sizes and nbytes <= self.max_bytes:
+            sizes.append(nbytes)
             nbytes *= self.step_factor
-        return dict.fromkeys(counts)
+        return dict.fromkeys(self.parts * max(1, size // (self.parts * dtype.itemsize)) for size in sizes)
 
     @property
     def nothing_to_measure(self) -> bool:

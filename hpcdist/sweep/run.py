@@ -50,7 +50,8 @@ class Sweep:
 
     def __init__(self, comm: MPI.Intracomm, options: Options, accelerator: Accelerator | None = None):
         self.comm, self.accelerator = comm, accelerator
-        self.topology = topology_of(comm)
+        racks = tuple(rank * min(options.racks, comm.size) // comm.size for rank in range(comm.size))
+        self.topology = racks if options.racks > 1 else topology_of(comm)
         slow = slow_ranks(comm, self.topology) if options.everything and options.collective == ALLREDUCE else []
         self.options = options = options.sensible(self.topology, slow)
         self.library = library.find(comm) if options.library_algorithms else None
@@ -127,6 +128,7 @@ class Sweep:
             library=self.library,
             accelerator=self.accelerator,
             paths=self.paths,
+            topology=self.topology if self.options.racks > 1 else None,
         ) as bench:
             bench.warm_up(self.options.effort.beyond_bursts(point.nbytes, self.model))
             if self.options.check:

@@ -15,7 +15,8 @@ from rich.console import Console
 from hpcdist.device.host import CPU
 from hpcdist.device.kinds import by_name
 from hpcdist.errors import AgreedError, LaunchError
-from hpcdist.train.config import FREQUENCIES, Config, ConfigError, load, options, places_of
+from hpcdist.train.config import FREQUENCIES, Config, ConfigError, load, places_of
+from hpcdist.train.options import GroupedCommand, options, without_old_flags
 from hpcdist.train.signals import STOPPED, StopRequest
 
 if TYPE_CHECKING:
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
 Ending = tuple[int, str]  # exit code and last words
 
 
-@click.command()
+@click.command(cls=GroupedCommand)
 @options
 @click.option(
     "--config",
@@ -46,6 +47,7 @@ def train(file: Path | None, explain: bool, dry_run: bool, **flags: Any) -> None
     second Ctrl-C ends it at once. A launcher may report another code: Open MPI's mpirun 1 if it got the SIGTERM
     itself, srun -K that of a rank that it ended because another was sooner.
     """
+    flags = without_old_flags(flags)
     with StopRequest() as stop:  # before all else: a signal may come while MPI starts
         choose_device(file, flags)
         together(partial(_train, file, explain, dry_run, stop, flags))

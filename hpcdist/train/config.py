@@ -12,8 +12,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import click
-
 from hpcdist.algorithms import ALLREDUCE, SCATTER_REDUCE, check
 from hpcdist.asynchrony.presets import GRADIENTS, PRESETS, Rules, rules_of
 from hpcdist.asynchrony.wire import makes_up
@@ -28,7 +26,7 @@ from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.policy import GROWTHS, MEASURED, POLICIES, Policy
 from hpcdist.optim.precision import TYPES
 from hpcdist.parallel.pipeline.schedules import NAMES as SCHEDULES
-from hpcdist.util.sizes import BYTES, parse_bytes
+from hpcdist.util.sizes import parse_bytes
 
 AUTO = "auto"
 MOE = "moe"  # the model whose ranks can share out experts
@@ -37,6 +35,8 @@ PHASED = ("ring", "direct", "halving_doubling")  # algorithms of which a rank ca
 SHARED_MEMORY = "/dev/shm"
 FREQUENCIES = ("checkpoint_every", "checkpoint_budget", "checkpoint_mtbf")
 SIZE = ("_bytes", "checkpoint_rate")  # ends of the names of settings that are written as 1MiB
+# Settings whose flag has another name than their key in config files and checkpoints. The old flags still work.
+RENAMED_FLAGS = {"split": "--shard-optimizer", "policy": "--lr-schedule"}
 BACKGROUND, WAIT = "background", "wait"
 PLACES = (
     "out",
@@ -134,6 +134,7 @@ class Config:
     resume: str = setting("never", "auto: from the newest good checkpoint if any; never; or a PATH of one.")
 
     def __post_init__(self) -> None:
+        object.__setattr__(self, "path", paths.current_name(self.path))
         # no TOML file can hold bytes that are no characters, as a path may have
         bytes_in = [name for name, value in asdict(self).items() if not _reads(str.encode, str(value))]
         no_text = [(name, "text in UTF-8") for name in bytes_in]
@@ -216,7 +217,7 @@ def _wrong(config: Config) -> list[tuple[str, str]]:
     if config.shadow and config.algorithm not in (AUTO, *SCATTER_REDUCE):
         unusable = f"--shadow wants one of {', '.join(SCATTER_REDUCE)}"
     checks: dict[str, tuple[Callable[[Any], bool], str]] = {
-        "model": (NAMES.__contains__, f"one of {', '.join(NAMES)}"),
+        "model": (lambda value: value in MODELS or value == MOE, f"one of {', '.join(NAMES)}"),
         "experts": _at_least(1),
         "top_k": (lambda value: 1 <= value <= config.experts, f"from 1 to {config.experts}, all experts"),
         "dp": _at_least(0),
@@ -391,7 +392,8 @@ def parse(text: str) -> dict[str, Any]:
     for name, inner in table.items():
         if isinstance(inner, dict):
             plain += [(name if key == "name" else key, value) for key, value in inner.items()]
-    given = {name.replace("-", "_"): value for name, value in plain}
+    keys = {option.removeprefix("--"): name for name, option in RENAMED_FLAGS.items()}
+    given = {keys.get(name.replace("_", "-"), name.replace("-", "_")): value for name, value in plain}
     if len(given) < len(plain):
         raise ConfigError("a setting is given twice")
     types = {item.name: type(item.default) for item in fields(Config)}
@@ -414,14 +416,4 @@ def _typed(name: str, value: Any, types: dict[str, type]) -> Any:
 
 def flag(name: str) -> str:
     """The flag of a setting."""
-    return f"--{name.replace('_', '-')}"
-
-
-def options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Give a click command a flag for every setting; a flag that is not used is None."""
-    for item in reversed(fields(Config)):
-        shown = f"{item.metadata['help']} [default: {item.default if item.default != '' else 'none'}]"
-        flags = flag(item.name) + (f"/--no-{item.name}" if isinstance(item.default, bool) else "")
-        kind = BYTES if item.name.endswith(SIZE) else type(item.default)
-        command = click.option(flags, item.name, type=kind, default=None, help=shown)(command)
-    return command
+    return RENAMED_FLAGS.get(name, f"--{name.replace('_', '-')}")

@@ -12,8 +12,9 @@ from click.testing import CliRunner
 from hpcdist.device.host import Host
 from hpcdist.device.kinds import KINDS, by_name
 from hpcdist.train.command import choose_device
-from hpcdist.train.config import Config, ConfigError, load, options, parse
+from hpcdist.train.config import Config, ConfigError, load, parse
 from hpcdist.train.log import Log, Row, read
+from hpcdist.train.options import options
 
 
 def test_the_effective_configuration_reads_back() -> None:

@@ -1,0 +1,72 @@
+"""The flags of `hpcdist train`: one for each field of `Config`, grouped by topic in the help."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import fields
+from typing import Any
+
+import click
+
+from hpcdist.compat.deprecation import warn_deprecated
+from hpcdist.train.config import RENAMED_FLAGS, SIZE, Config, flag
+from hpcdist.util.sizes import BYTES
+
+TOPICS = {
+    "Data and model": "data model experts top_k",
+    "Length of the run": "epochs batch seed",
+    "Optimizer and learning rate": (
+        "optimizer learning_rate policy warmup reference_batch largest_batch momentum weight_decay clip"
+    ),
+    "Precision and memory": "precision loss_scale accumulate split",
+    "Pipeline and expert parallelism": "dp pp ep schedule",
+    "Gradient all-reduce": "algorithm segment selection bucket_bytes codec",
+    "Asynchronous training": "preset rules servers replay",
+    "Hardware": "device path threads back_end",
+    "Output": "out profile",
+    "Checkpoints": (
+        "resume checkpoint_every checkpoint_budget checkpoint_mtbf checkpoint_dir keep checkpoint_layout "
+        "checkpoint_writers checkpoint_mode checkpoint_compression checkpoint_rate"
+    ),
+    "Fault tolerance": "spares shadow partner_every partner_dir",
+}
+OLD = "old_"  # prefix of the parameters that receive the deprecated flags
+
+
+class GroupedCommand(click.Command):
+    """A command whose help lists the options under the headings of `TOPICS`."""
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write one section per topic, after a section with the options that belong to none."""
+        rows = {each.name: row for each in self.get_params(ctx) if (row := each.get_help_record(ctx))}
+        sections = {topic: [rows.pop(name) for name in names.split()] for topic, names in TOPICS.items()}
+        for title, section in {"Options": list(rows.values()), **sections}.items():
+            with formatter.section(title):
+                formatter.write_dl(section)
+
+
+def options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add a flag for every setting to a click command. The value of a flag that is not given is None."""
+    for item in reversed(fields(Config)):
+        shown = f"{item.metadata['help']} [default: {item.default if item.default != '' else 'none'}]"
+        common: dict[str, Any] = {"type": BYTES if item.name.endswith(SIZE) else type(item.default), "default": None}
+        command = click.option(_spelling(flag(item.name), item.default), item.name, help=shown, **common)(command)
+        if item.name in RENAMED_FLAGS:
+            old = _spelling(f"--{item.name}", item.default)
+            command = click.option(old, OLD + item.name, hidden=True, **common)(command)
+    return command
+
+
+def without_old_flags(flags: dict[str, Any]) -> dict[str, Any]:
+    """Return the parsed flags with the value of each deprecated flag moved to its replacement, and warn about them."""
+    current = {name: value for name, value in flags.items() if not name.startswith(OLD)}
+    for name, new in RENAMED_FLAGS.items():
+        if (value := flags.get(OLD + name)) is not None:
+            warn_deprecated(f"--{name}", new)
+            if current[name] is None:
+                current[name] = value
+    return current
+
+
+def _spelling(option: str, default: object) -> str:
+    return f"{option}/--no-{option.removeprefix('--')}" if isinstance(default, bool) else option
