@@ -1,1 +1,1 @@
-"""The arithmetic on buffers: each kernel with its NumPy form."""
+"""Arithmetic on buffers: Numba-compiled CPU loops, CUDA kernels, and their NumPy reference implementations."""

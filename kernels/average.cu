@@ -1,8 +1,8 @@
-// The mean of a sum over `size` ranks, cast on the way out, so that the sum is read once and never written back; of
-// integers in two parts, which have room for the sum.
+// Kernels that turn a sum over `size` ranks into a mean. Floats are divided and cast in one pass, so the sum is read
+// once and never written back. Integers are split into upper and lower halves, so that their sum cannot overflow.
 #include "numbers.cuh"
 
-// In place where both types are the same, so nothing here is __restrict__.
+// May run in place when both types are the same, so no pointer is __restrict__.
 template <typename From, typename To> DEVICE void average(To* out, const From* total, double size, Index n) {
     constexpr int LANES = VECTOR / (sizeof(From) > sizeof(To) ? sizeof(From) : sizeof(To));
     Wide<From> divisor = static_cast<Wide<From>>(size);
@@ -16,7 +16,7 @@ template <typename From, typename To> DEVICE void average(To* out, const From* t
     });
 }
 
-// parts[2 i], parts[2 i + 1] = the upper half of the bits of x[i], with its sign, and the lower half.
+// parts[2 i] = the signed upper half of the bits of x[i]; parts[2 i + 1] = the lower half.
 template <typename T> DEVICE void split_integers(T* __restrict__ parts, const T* __restrict__ x, Index n) {
     constexpr int HALF = 4 * sizeof(T);
     spread<1>(whole_grid(), n, n, [=](auto, Index i) {
@@ -25,7 +25,7 @@ template <typename T> DEVICE void split_integers(T* __restrict__ parts, const T*
     });
 }
 
-// The sums of the parts of all ranks as their mean, rounded toward zero.
+// Computes the mean, rounded toward zero, from the upper and lower halves summed over all ranks.
 template <typename T> DEVICE void join_integers(T* __restrict__ out, const T* __restrict__ parts, Index size, Index n) {
     constexpr Index UNIT = Index{1} << 4 * sizeof(T);
     spread<1>(whole_grid(), n, n, [=](auto, Index i) {

@@ -1,8 +1,10 @@
-"""The mean of a sum over ranks, cast to another type on the way out.
+"""Kernels that turn a sum over ranks into a mean, with an optional cast to another dtype.
 
-Floats are divided in their own type, half types in float32, and the quotient is rounded once to the type wanted; from
-float64 to a half type it goes by way of float32. The sum of integers may need more bits than they have: the
-upper and lower halves of their bits are added apart, and joined to the mean, which is exact and rounded toward zero.
+Floats are divided in their own dtype (16-bit floats in float32) and the quotient is rounded once to the output dtype.
+A cast from float64 to a 16-bit float goes through float32.
+
+An integer sum can overflow, so the upper and lower halves of each integer's bits are summed separately (`split`) and
+then recombined (`join`). The resulting mean is exact and rounded toward zero.
 """
 
 from __future__ import annotations
@@ -18,17 +20,17 @@ from hpcdist.kernels.reduce import average as _average
 
 FLOATS = tuple(name for name, dtype in DTYPES.items() if dtype.kind != "i")
 INTEGERS = tuple(name for name in DTYPES if name not in FLOATS)
-ROOMY = ("float16", "bfloat16", "int32", "int64")  # types whose sums are made in an array with more room
+ROOMY = ("float16", "bfloat16", "int32", "int64")  # dtypes that are summed in a wider accumulator for an average
 PAIRS = tuple((of, to) for of in FLOATS for to in FLOATS)
 
 KERNELS = (
     *(f"average_{of}_{to}" for of, to in PAIRS),
-    *(f"{verb}_{name}" for name in INTEGERS for verb in ("split", "join")),
+    *(f"{operation}_{name}" for name in INTEGERS for operation in ("split", "join")),
 )
 
 
 def averaged(total: NDArray, size: int, dtype: np.dtype) -> NDArray:
-    """What `average` puts into its result, computed by NumPy."""
+    """Return `total / size` as `dtype`. This is the NumPy reference for the `average` kernel."""
     wide = total.astype(np.float32) if total.dtype.itemsize == 2 else total.copy()
     with np.errstate(all="ignore"):
         _average(wide, size)
@@ -36,19 +38,25 @@ def averaged(total: NDArray, size: int, dtype: np.dtype) -> NDArray:
 
 
 def average(out: Any, total: Any, size: float, *, on: Device = CUDA) -> None:
-    """Put `total` / `size` into `out`; both [n] in device memory, and the same array if their types are one.
+    """Launch a kernel that writes `total / size` into `out`, cast to the dtype of `out`.
 
-    Floor: the bytes of an element of `total` and of one of `out`, over the memory's bandwidth.
+    Memory traffic per element: the item size of `total` plus that of `out`.
+
+    Args:
+        out: Float device array [n]. May be `total` itself if the dtypes are equal.
+        total: Float device array [n] holding the sum over ranks.
+        size: Positive divisor, usually the number of ranks. Need not be an integer.
+        on: Device that runs the kernel.
 
     Raises:
-        TypeError: if an array is not in device memory, or there is no kernel between the two types.
-        ValueError: if `size`, which need not be whole, is not positive, or counts or memory do not fit.
+        TypeError: If an array is not in device memory or does not have a floating-point dtype.
+        ValueError: If `size` is not positive, the lengths differ, or the arrays partially overlap.
     """
     of, to = element(total), element(out)
     if (of, to) not in PAIRS:
-        raise TypeError(f"there is no average of {of} as {to}; floats go to floats")
+        raise TypeError(f"total and out must both have floating-point dtypes, got {of} and {to}")
     if size <= 0:
-        raise ValueError(f"a mean over {size} ranks is none")
+        raise ValueError(f"size (the divisor of the mean) must be positive, got {size}")
     at = addresses(
         on,
         {"out": out},
@@ -63,13 +71,13 @@ def average(out: Any, total: Any, size: float, *, on: Device = CUDA) -> None:
 
 
 def split_up(x: NDArray) -> NDArray:
-    """What `split` puts into its result, computed by NumPy."""
+    """Return the interleaved upper and lower bit halves of `x`. This is the NumPy reference for `split`."""
     half = 4 * x.itemsize
     return np.stack([x >> half, x & ((1 << half) - 1)], axis=1).reshape(-1)
 
 
 def joined(parts: NDArray, size: int) -> NDArray:
-    """What `join` puts into its result, computed by NumPy."""
+    """Return the integer mean over `size` ranks from summed bit halves. This is the NumPy reference for `join`."""
     half = 4 * parts.itemsize
     upper, lower = parts.reshape(-1, 2).T.astype(np.int64)
     above, over = np.divmod(upper, size)
@@ -79,36 +87,49 @@ def joined(parts: NDArray, size: int) -> NDArray:
 
 
 def split(parts: Any, x: Any, *, on: Device = CUDA) -> None:
-    """Put the upper and the lower half of the bits of each element of `x` [n] into `parts` [2n], side by side.
+    """Launch a kernel that splits each integer into the upper and lower halves of its bits.
 
-    Floor: three times the bytes of `x`, over the memory's bandwidth.
+    The halves can be summed over ranks without overflow. Memory traffic: three times the size of `x`.
+
+    Args:
+        parts: Device array [2n] that receives the interleaved upper and lower halves.
+        x: int32 or int64 device array [n], with the same dtype as `parts`.
+        on: Device that runs the kernel.
 
     Raises:
-        TypeError: if an array is not in device memory, or not of integers of one type.
-        ValueError: if counts or memory do not fit.
+        TypeError: If an array is not in device memory, or the arrays do not have the same integer dtype.
+        ValueError: If `parts` is not twice as long as `x`, or the arrays overlap.
     """
     _launch("split", {"parts": parts}, {"x": x}, x, (), on)
 
 
 def join(out: Any, parts: Any, size: int, *, on: Device = CUDA) -> None:
-    """Put the mean into `out` [n], of which `parts` [2n] has the sums of what `split` made on `size` ranks.
+    """Launch a kernel that computes the exact integer mean, rounded toward zero, from summed bit halves.
 
-    Floor: three times the bytes of `out`, over the memory's bandwidth.
+    Memory traffic: three times the size of `out`.
 
-    Raises: as `split`.
+    Args:
+        out: int32 or int64 device array [n] that receives the mean.
+        parts: Device array [2n] holding the output of `split`, summed over all ranks.
+        size: Number of ranks in the sum.
+        on: Device that runs the kernel.
+
+    Raises:
+        TypeError: If an array is not in device memory, or the arrays do not have the same integer dtype.
+        ValueError: If `parts` is not twice as long as `out`, or the arrays overlap.
     """
     _launch("join", {"out": out}, {"parts": parts}, out, (size,), on)
 
 
 def _launch(
-    verb: str, writes: dict[str, Any], reads: dict[str, Any], whole: Any, more: tuple[int, ...], on: Device
+    operation: str, writes: dict[str, Any], reads: dict[str, Any], whole: Any, more: tuple[int, ...], on: Device
 ) -> None:
-    """Launch a kernel between `whole` and its parts."""
+    """Validate the arrays and launch the `split` or `join` kernel. `whole` is the array of unsplit integers."""
     kind, both = element(whole), {**writes, **reads}
     if kind not in INTEGERS:
-        raise TypeError(f"only integers are split, not {kind}")
+        raise TypeError(f"{operation} needs int32 or int64 arrays, got {kind}")
     counts = {name: whole.size * (2 if name == "parts" else 1) for name in both}
     at = addresses(on, writes, reads, counts=counts, types=dict.fromkeys(both, kind))
     if whole.size:
         arguments = (*(at[name] for name in both), *more, whole.size)
-        on.launch("average", f"{verb}_{kind}", blocks_for(whole.size), arguments)
+        on.launch("average", f"{operation}_{kind}", blocks_for(whole.size), arguments)

@@ -1,8 +1,8 @@
-// What the threads of one block find out together, always in the same order: sums and running counts.
+// Block-wide sum and prefix sum. The order of additions is fixed, so results are deterministic.
 #pragma once
 #include "numbers.cuh"
 
-// The sum of one number per thread, by a tree of fixed shape. All THREADS threads call it and all get the sum.
+// Sums one value per thread with a fixed reduction tree. All THREADS threads must call it, and all receive the sum.
 DEVICE double block_sum(double mine) {
     __shared__ double part[THREADS];
     part[threadIdx.x] = mine;
@@ -12,12 +12,12 @@ DEVICE double block_sum(double mine) {
     }
     __syncthreads();
     const double sum = part[0];
-    __syncthreads();  // until all have read it, nobody may call again
+    __syncthreads();  // all threads must read the sum before the next call overwrites `part`
     return sum;
 }
 
-// The sum over the threads before this one (the exclusive scan of W. D. Hillis and G. L. Steele, CACM 1986), and in
-// `total` the sum over all. All THREADS threads call it.
+// Returns the exclusive prefix sum over the block's threads (W. D. Hillis and G. L. Steele, CACM 1986) and stores the
+// sum over all threads in `total`. All THREADS threads must call it.
 DEVICE Index block_scan(Index mine, Index& total) {
     __shared__ Index part[THREADS];
     part[threadIdx.x] = mine;

@@ -1,7 +1,7 @@
-// Many small tensors into one flat buffer, so that they travel as one message, and back.
+// Kernels that pack many small tensors into one flat buffer, to be sent as one message, and unpack them again.
 #include "numbers.cuh"
 
-// Each block takes tiles; a tile lies in one tensor. Only the size of an element matters, not its type.
+// Copies one tile, which never spans two tensors, with one thread block. Only the element size matters, not the type.
 template <typename T> DEVICE void copy(T* __restrict__ into, const T* __restrict__ from, Index n) {
     constexpr int LANES = VECTOR / sizeof(T);
     spread<LANES>(whole_block(), n, aligned_from<LANES>(n, into, from), [=](auto width, Index i) {
@@ -9,7 +9,7 @@ template <typename T> DEVICE void copy(T* __restrict__ into, const T* __restrict
     });
 }
 
-// Tensor s takes elements offsets[s] to offsets[s + 1] of the flat buffer.
+// Tensor s occupies elements offsets[s] to offsets[s + 1] of the flat buffer.
 template <typename T>
 DEVICE void pack(T* flat, const T* const* tensors, const Index* offsets, const Tile* tiles, Index count) {
     for (Index t = blockIdx.x; t < count; t += gridDim.x) {

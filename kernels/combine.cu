@@ -1,8 +1,8 @@
-// sum, prod, max, min of two sources, or of up to 64 in row order, into as many targets. The result may go over any
-// source, so nothing here is __restrict__: every thread reads all it needs of an element before it writes it.
+// Element-wise sum, prod, max and min of up to 64 sources, in source order, into up to 64 targets. A target may alias a
+// source, so no pointer is __restrict__: each thread reads an element from all sources before it writes the result.
 #include "numbers.cuh"
 
-// How an operation works on a pair, and the type in which it holds what it has so far.
+// Each operation defines its binary function (`of`) and its accumulator type (`Held`).
 template <typename T> struct Sum {
     using Held = Wide<T>;
     static DEVICE Held of(Held a, Held b) { return add(a, b); }
@@ -12,7 +12,7 @@ template <typename T> struct Prod {
     static DEVICE Held of(Held a, Held b) { return multiply(a, b); }
 };
 
-// Of +0 and -0 neither beats the other, except in float16, where each does: so does NumPy's maximum on x86.
+// Ties (+0 versus -0) go to the right operand, except in float16, where the left one wins. This matches NumPy on x86.
 template <typename T> DEVICE bool beats(T a, T b) { return exceeds(to<Wide<T>>(a), to<Wide<T>>(b)); }
 template <> DEVICE bool beats(Half a, Half b) {
     return exceeds(to<float>(a), to<float>(b)) || to<float>(a) == to<float>(b);
@@ -26,7 +26,7 @@ template <typename T> struct Min {
     static DEVICE T of(T a, T b) { return is_nan(to<Wide<T>>(a)) || beats(b, a) ? a : b; }
 };
 
-// out[i] = left[i] op right[i], a half type rounded once.
+// out[i] = left[i] op right[i]. 16-bit floats are computed in float32 and rounded once.
 template <typename T, typename Op> DEVICE void combine_two(T* out, const T* left, const T* right, Index n) {
     using Held = typename Op::Held;
     constexpr int LANES = VECTOR / sizeof(T);
@@ -41,23 +41,23 @@ template <typename T, typename Op> DEVICE void combine_two(T* out, const T* left
     });
 }
 
-// What arrays a launch names on one side: 512 of the 4096 bytes that arguments may have together.
+// Maximum number of sources, and of targets. Each table uses 512 of the 4096 bytes allowed for kernel arguments.
 constexpr int MOST = 64;
 template <typename T> struct Rows {
     T* row[MOST];
 };
 
-// The first element at which all of `count` rows are aligned, if that is `start`; else n.
+// Returns `start` if it is the first aligned element of all `count` rows, and n otherwise.
 template <int N, typename T> DEVICE Index all_aligned_from(Index start, Index n, const Rows<T>& rows, int count) {
     for (int i = 0; i < count; i++) start = aligned_from<N>(n, rows.row[i]) == start ? start : n;
     return start;
 }
 
-// A store that stays one: in a loop the compiler makes one for each element of an ordinary assignment.
+// Forces a single vector store. Inside a loop, the compiler splits a plain assignment into one store per element.
 template <typename T> DEVICE void put(T* into, const T& words) { *into = words; }
 template <> DEVICE void put(uint4* into, const uint4& words) { __stwb(into, words); }
 
-// into[i] = ((from[0][i] op from[1][i]) op from[2][i]) ..., a half type held in float32 and rounded at the end.
+// into[i] = ((from[0][i] op from[1][i]) op from[2][i]) ... 16-bit floats accumulate in float32 and are rounded once.
 template <typename T, typename Op>
 DEVICE void combine_rows(const Rows<T>& into, int targets, const Rows<const T>& from, int sources, Index n) {
     using Held = typename Op::Held;

@@ -1,10 +1,11 @@
-"""Sum, product, maximum or minimum of two arrays, or of up to 64 in the order of their rows, into one array or several.
+"""CUDA kernels for the element-wise sum, product, maximum or minimum of up to 64 arrays.
 
-Two sources: a half type is combined in float32 and rounded once, as `reduce.binary` does. More sources: ((row 0 op
-row 1) op row 2) ..., held in float32 for half types and rounded once, at the end, so that the result is not that of
-combining two by two; it never depends on which source was there first.
+Sources are reduced left to right, ((source 0 op source 1) op source 2) ..., so the result never depends on arrival
+order. 16-bit floats accumulate in float32 and are rounded once, at the end. With two sources this matches
+`reduce.binary`; with more it can differ from repeated pairwise reduction.
 
-Bits are those of NumPy on x86, but for one rule that NumPy keeps only most of the time: of two NaNs the left one stays.
+Results are bitwise identical to NumPy on x86, with one exception: if both operands are NaN, the kernels always keep
+the left one, while NumPy does so only in most cases.
 """
 
 from __future__ import annotations
@@ -20,13 +21,13 @@ from hpcdist.kernels.device import CUDA, Device, addresses, blocks_for, element
 from hpcdist.kernels.reduce import DTYPES, binary
 
 OPS = ("sum", "prod", "max", "min")
-MOST = 64  # sources, and targets, as in combine.cu
+MOST = 64  # maximum number of sources, and of targets, per launch; must match combine.cu
 
 KERNELS = tuple(f"{op}_{form}_{dtype}" for dtype in DTYPES for op in OPS for form in ("two", "rows"))
 
 
 def combined(op: str, sources: Sequence[NDArray]) -> NDArray:
-    """What `combine` puts into its result, and `combine_into_all` into each of its targets, computed by NumPy."""
+    """Return the element-wise reduction of `sources`. This is the NumPy reference for the `combine` kernels."""
     first = sources[0]
     wide = np.float32 if first.dtype.itemsize == 2 and op in ("sum", "prod") else first.dtype
     with np.errstate(all="ignore"):
@@ -42,23 +43,38 @@ def _pair(op: str, left: NDArray, right: NDArray) -> NDArray:
 
 
 def combine(op: str, out: Any, sources: Sequence[Any], *, on: Device = CUDA) -> None:
-    """Put `sources` combined into `out`, which may be one of them; arrays [n] of one type in device memory.
+    """Launch a kernel that reduces `sources` element-wise, in order, into `out`.
 
-    Floor: (k + 1) * itemsize bytes per element of k sources, over the memory's bandwidth.
+    Memory traffic: (k + 1) * itemsize bytes per element for k sources.
+
+    Args:
+        op: "sum", "prod", "max" or "min".
+        out: Device array [n] for the result. May be one of the sources.
+        sources: 1 to 64 device arrays [n] with the dtype of `out`.
+        on: Device that runs the kernel.
 
     Raises:
-        TypeError: if an array is not in device memory, or not of the type of the others.
-        ValueError: for an unknown operation or type, no source or more than 64, and counts or memory that do not fit.
+        TypeError: If an array is not in device memory, or the dtypes differ.
+        ValueError: If the operation, dtype or number of sources is unsupported, the lengths differ, or `out`
+            partially overlaps a source.
     """
     _combine(op, {"out": out}, sources, on)
 
 
 def combine_into_all(op: str, targets: Sequence[Any], sources: Sequence[Any], *, on: Device = CUDA) -> None:
-    """Put `sources` combined into all of `targets`, reading each source once; a target may be one of the sources.
+    """Launch a kernel that reduces `sources` element-wise and writes the result to every target.
 
-    Floor: (k + m) * itemsize bytes per element of k sources and m targets, over the memory's bandwidth.
+    Each source is read once. Memory traffic: (k + m) * itemsize bytes per element for k sources and m targets.
 
-    Raises: as `combine`, and ValueError for no target or more than 64.
+    Args:
+        op: "sum", "prod", "max" or "min".
+        targets: 1 to 64 non-overlapping device arrays [n]. A target may also be a source.
+        sources: 1 to 64 device arrays [n] with the dtype of the targets.
+        on: Device that runs the kernel.
+
+    Raises:
+        TypeError: If an array is not in device memory, or the dtypes differ.
+        ValueError: In the same cases as `combine`, or if the number of targets is not between 1 and 64.
     """
     _combine(op, {f"targets[{row}]": target for row, target in enumerate(targets)}, sources, on)
 
@@ -66,19 +82,22 @@ def combine_into_all(op: str, targets: Sequence[Any], sources: Sequence[Any], *,
 def combine_at(
     op: str, kind: str, targets: Sequence[int], sources: Sequence[int], count: int, *, on: Device = CUDA
 ) -> None:
-    """As `combine_into_all`, of arrays that are known to fit, by their addresses, wherever a kernel reaches them.
+    """Launch the reduction kernel on raw addresses, without the array checks of `combine_into_all`.
+
+    The addresses may point to any memory that the device can access. The caller must ensure that they are valid.
 
     Args:
-        op: What to do.
-        kind: The type of the elements.
-        targets: Where to write, each apart from the others.
-        sources: Where to read; each apart from the targets, or the very same as one of them.
-        count: Elements of each.
-        on: The device that does it.
+        op: "sum", "prod", "max" or "min".
+        kind: Name of the element dtype, such as "float32".
+        targets: Addresses of the output arrays, which must not overlap each other.
+        sources: Addresses of the input arrays. Each must be identical to a target or overlap no target.
+        count: Number of elements in each array.
+        on: Device that runs the kernel.
 
-    Raises: ValueError for an unknown operation or type, or none or more than 64 on either side.
+    Raises:
+        ValueError: If the operation or dtype is unsupported, or there are not 1 to 64 sources and 1 to 64 targets.
     """
-    _check_numbers(len(targets), len(sources))
+    _check_array_counts(len(targets), len(sources))
     _check_kernel(op, kind)
     if count == 0:
         return
@@ -92,7 +111,7 @@ def combine_at(
 
 
 def _combine(op: str, targets: Mapping[str, Any], sources: Sequence[Any], on: Device) -> None:
-    _check_numbers(len(targets), len(sources))
+    _check_array_counts(len(targets), len(sources))
     rows = {f"sources[{row}]": source for row, source in enumerate(sources)}
     names, first = [*targets, *rows], next(iter(targets.values()))
     kind = element(first)
@@ -108,7 +127,7 @@ def _combine(op: str, targets: Mapping[str, Any], sources: Sequence[Any], on: De
     combine_at(op, kind, [int(at[name]) for name in targets], [int(at[name]) for name in rows], first.size, on=on)
 
 
-def _check_numbers(targets: int, sources: int) -> None:
+def _check_array_counts(targets: int, sources: int) -> None:
     for number, what in ((targets, "targets"), (sources, "sources")):
         if not 1 <= number <= MOST:
             raise ValueError(f"there are {number} {what}; a kernel takes from 1 to {MOST}")
@@ -118,11 +137,11 @@ def _check_kernel(op: str, kind: str) -> None:
     if op not in OPS:
         raise ValueError(f"there is no kernel for {op!r}; choose from {', '.join(OPS)}")
     if kind not in DTYPES:
-        raise ValueError(f"arrays have {kind} elements; supported are {', '.join(DTYPES)}")
+        raise ValueError(f"the dtype of the arrays must be one of {', '.join(DTYPES)}, got {kind}")
 
 
 def _table(at: Sequence[int]) -> NDArray:
-    """Addresses as one argument that goes to the kernel by value, so that no launch waits for a copy of them."""
+    """Pack addresses into one by-value kernel argument, so that the launch needs no host-to-device copy."""
     table = np.zeros(MOST, np.uint64)
     table[: len(at)] = at
     return table.view(np.dtype((np.void, table.nbytes)))

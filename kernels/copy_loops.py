@@ -1,8 +1,8 @@
-"""Compiled by Numba: copies that take the same time wherever source and target begin.
+"""Numba-compiled memory copies whose speed does not depend on the alignment of source and target.
 
-On some processors (AMD's Zen 3, with the `rep movsb` of glibc's memcpy) a copy of 4 to 512 KiB takes ten times as long
-if its target lies 1 to 63 bytes further into its page than its source, as memory fresh from the allocator does beside
-memory that begins with a page. Loops over vectors do not mind.
+On some CPUs (AMD Zen 3, where glibc's memcpy uses `rep movsb`), a copy of 4 to 512 KiB is ten times slower if the
+target's page offset is 1 to 63 bytes greater than the source's. This is typical when copying from page-aligned memory
+to freshly allocated memory. Vectorized loops are not affected.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from numba import types
 
 from hpcdist.kernels.native import inner, intrinsic
 
-LINE = 64  # bytes of a pass of the loops: a cache line
-LARGE = 1 << 22  # bytes from which on memcpy is as good, and better where it goes past the caches
+LINE = 64  # bytes copied per loop iteration: one cache line
+LARGE = 1 << 22  # bytes; from this size memcpy is as fast, or faster if it uses non-temporal stores
 
 _memcpy: Any = types.ExternalFunction("memcpy", types.int64(types.int64, types.int64, types.int64))
 
 
-def _line(past_the_caches: bool, _context: Any, target: Any, source: Any) -> Any:
+def _line(nontemporal: bool, _context: Any, target: Any, source: Any) -> Any:
     def generate(context: Any, builder: Any, _signature: Any, values: Any) -> Any:
         vector = ir.VectorType(ir.IntType(64), 2)
         places = [[builder.add(at, at.type(offset)) for offset in range(0, LINE, 16)] for at in values]
@@ -28,7 +28,7 @@ def _line(past_the_caches: bool, _context: Any, target: Any, source: Any) -> Any
         loaded = [builder.load(at, align=1) for at in here]
         for value, at in zip(loaded, there, strict=True):
             store = builder.store(value, at, align=16)
-            if past_the_caches:
+            if nontemporal:
                 store.set_metadata("nontemporal", builder.module.add_metadata([ir.IntType(32)(1)]))
         return context.get_dummy_value()
 
@@ -37,19 +37,19 @@ def _line(past_the_caches: bool, _context: Any, target: Any, source: Any) -> Any
 
 @intrinsic
 def _copy_line(context: Any, target: Any, source: Any) -> Any:
-    """Copy a line to an address that is a multiple of 16."""
+    """Copy one cache line to a 16-byte-aligned address."""
     return _line(False, context, target, source)
 
 
 @intrinsic
 def _stream_line(context: Any, target: Any, source: Any) -> Any:
-    """The same, past the caches."""
+    """Copy one cache line to a 16-byte-aligned address with non-temporal stores."""
     return _line(True, context, target, source)
 
 
 @inner
 def copy(target: int, source: int, nbytes: int) -> None:
-    """Copy bytes between ranges that do not overlap."""
+    """Copy `nbytes` bytes between two non-overlapping address ranges."""
     if nbytes < 2 * LINE or nbytes >= LARGE:
         _memcpy(target, source, nbytes)
         return
@@ -63,7 +63,7 @@ def copy(target: int, source: int, nbytes: int) -> None:
 
 @inner
 def stream(target: int, source: int, nbytes: int) -> None:
-    """Copy bytes past the caches."""
+    """Copy `nbytes` bytes between two addresses with non-temporal stores, which bypass the CPU caches."""
     head = min(nbytes, -target % LINE)
     end = head + (nbytes - head) // LINE * LINE
     _memcpy(target, source, head)

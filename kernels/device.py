@@ -1,10 +1,11 @@
-"""Where the CUDA kernels of this folder run: modules compiled when first needed, checked arguments, launches.
+"""Lazy compilation, argument validation and launching of the CUDA kernels in this package.
 
-Every subject `x` has its kernels in `x.cu` and, in `x.py`, two functions for each: a verb that launches it on arrays in
-device memory, and a participle that computes the same bits with NumPy (`combine`, `combined`). Verbs run on CuPy's
-current device and stream and return before the work is done, as every launch does.
+Each source file `x.cu` has a module `x.py` with two functions per kernel: a launcher that takes device arrays, such as
+`combine`, and a bitwise-identical NumPy reference, such as `combined`. Launchers are asynchronous and use CuPy's
+current device and stream. The "memory traffic" in a launcher's docstring, divided by the memory bandwidth, is a lower
+bound on its run time.
 
-CuPy has no bfloat16; an array of uint16 holds the bits of one.
+CuPy has no bfloat16 dtype, so bfloat16 values are stored in uint16 arrays.
 """
 
 from __future__ import annotations
@@ -22,58 +23,66 @@ from numpy.typing import DTypeLike, NDArray
 FOLDER = Path(__file__).resolve().parent
 SOURCES = ("average", "bucket", "combine", "lars", "quantise", "sgd", "sparse", "unscale")
 
-THREADS = 256  # of a block, as in numbers.cuh
-MOST_BLOCKS = 16384  # of a grid: several times what any GPU runs at once; loops stride over the rest
+THREADS = 256  # threads per block; must match numbers.cuh
+MOST_BLOCKS = 16384  # grid size limit, several times what a GPU runs at once; grid-stride loops cover the rest
 
 
 class Device(Protocol):
-    """What a kernel needs of a device: memory, addresses and launches."""
+    """The interface that kernel launchers need from a device: allocation, array addresses and launches."""
 
     def put(self, array: NDArray) -> Any:
-        """A copy of a host array in device memory."""
+        """Return a copy of a host array in device memory."""
 
     def empty(self, count: int, dtype: DTypeLike) -> Any:
-        """Device memory for `count` elements, with anything in it."""
+        """Allocate an uninitialized device array of `count` elements."""
 
     def zeros(self, count: int, dtype: DTypeLike) -> Any:
-        """Device memory for `count` elements, all zero."""
+        """Allocate a zero-filled device array of `count` elements."""
 
     def address(self, name: str, array: Any) -> int:
-        """Where a contiguous array begins; TypeError or ValueError if it is no such array on this device."""
+        """Return the array's address. Raise TypeError or ValueError unless it is contiguous and on this device."""
 
     def launch(self, source: str, kernel: str, blocks: int, arguments: Sequence[Any]) -> None:
-        """Start a kernel of `source`; arguments are addresses, counts and NumPy scalars of the very types it takes."""
+        """Launch `kernel` from `<source>.cu` on a grid of `blocks` thread blocks.
+
+        `arguments` are addresses, counts and NumPy scalars whose types exactly match the kernel's parameters.
+        """
 
 
 class Cuda:
-    """The GPU that CuPy uses. CuPy is imported, and the sources are compiled, when they are first needed."""
+    """The `Device` implementation for CuPy's current GPU. Imports CuPy and compiles kernels on first use."""
 
     def put(self, array: NDArray) -> Any:
-        """A copy of a host array in device memory."""
+        """Return a copy of a host array in device memory."""
         return cupy_with_gpu().asarray(array)
 
     def empty(self, count: int, dtype: DTypeLike) -> Any:
-        """Device memory for `count` elements, with anything in it."""
+        """Allocate an uninitialized device array of `count` elements."""
         return cupy_with_gpu().empty(count, dtype)
 
     def zeros(self, count: int, dtype: DTypeLike) -> Any:
-        """Device memory for `count` elements, all zero."""
+        """Allocate a zero-filled device array of `count` elements."""
         return cupy_with_gpu().zeros(count, dtype)
 
     def address(self, name: str, array: Any) -> int:
-        """Where an array begins; TypeError if it is in host memory, ValueError if it has gaps or is on another GPU."""
+        """Return the device address of `array`. Error messages refer to the array as `name`.
+
+        Raises:
+            TypeError: If the array is not in device memory.
+            ValueError: If the array is not contiguous or is not on the current GPU.
+        """
         if not hasattr(array, "__cuda_array_interface__"):
             raise TypeError(f"{name} is a {type(array).__name__}, not in device memory; pass cupy.asarray({name})")
         interface = array.__cuda_array_interface__
         if not array.flags.c_contiguous:
-            raise ValueError(f"{name} of shape {array.shape} has gaps; pass cupy.ascontiguousarray({name})")
+            raise ValueError(f"{name} of shape {array.shape} is not contiguous; pass cupy.ascontiguousarray({name})")
         where, current = getattr(array, "device", None), cupy_with_gpu().cuda.Device()
         if where is not None and where != current:
-            raise ValueError(f"{name} is on GPU {where.id}, the current one is {current.id}; use cupy.cuda.Device")
+            raise ValueError(f"{name} is on GPU {where.id}, not the current GPU {current.id}; use cupy.cuda.Device")
         return int(interface["data"][0])
 
     def launch(self, source: str, kernel: str, blocks: int, arguments: Sequence[Any]) -> None:
-        """Start a kernel of `source` on CuPy's current stream."""
+        """Launch `kernel` from `<source>.cu` on CuPy's current stream."""
         _kernel(source, kernel)((blocks,), (THREADS,), tuple(_scalar(value) for value in arguments))
 
 
@@ -82,25 +91,25 @@ CUDA: Device = Cuda()
 
 @cache
 def cupy_with_gpu() -> Any:
-    """The module cupy; RuntimeError if it cannot be imported or finds no GPU."""
+    """Import and return `cupy`. Raise RuntimeError if the import fails or CuPy finds no GPU."""
     try:
         cupy: Any = importlib.import_module("cupy")
     except ImportError as error:
         raise RuntimeError(
-            f"kernels run with CuPy, which cannot be imported ({error}); pip install 'hpcdist[cuda]'"
+            f"CUDA kernels need CuPy, which cannot be imported ({error}); pip install 'hpcdist[cuda]'"
         ) from error
     try:
         count = cupy.cuda.runtime.getDeviceCount()
     except cupy.cuda.runtime.CUDARuntimeError as error:
-        raise RuntimeError(f"kernels need a GPU, and CuPy finds none: {error}; see hpcdist doctor") from error
+        raise RuntimeError(f"CUDA kernels need a GPU, but CuPy found none: {error}; run hpcdist doctor") from error
     if count == 0:
-        raise RuntimeError("kernels need a GPU, and CuPy finds none; see CUDA_VISIBLE_DEVICES and hpcdist doctor")
+        raise RuntimeError("CuPy found no GPU for the CUDA kernels; check CUDA_VISIBLE_DEVICES or run hpcdist doctor")
     return cupy
 
 
 @cache
 def _module(source: str) -> Any:
-    """The compiled kernels of a source; CuPy keeps them on disk, too."""
+    """Compile `<source>.cu` into a CuPy module. CuPy also caches the result on disk."""
     return cupy_with_gpu().RawModule(code=(FOLDER / f"{source}.cu").read_text(), options=compiler_options())
 
 
@@ -110,7 +119,7 @@ def _kernel(source: str, kernel: str) -> Any:
 
 
 def compiler_options() -> tuple[str, ...]:
-    """Options for NVRTC. The digest of the headers is there for CuPy's cache, which looks at the source alone."""
+    """Return the NVRTC options. They include a digest of the headers, because CuPy's cache ignores included files."""
     headers = b"".join(path.read_bytes() for path in sorted(FOLDER.glob("*.cuh")))
     digest = hashlib.sha256(headers).hexdigest()[:16]
     return (
@@ -124,26 +133,26 @@ def compiler_options() -> tuple[str, ...]:
 
 @cache
 def new_nan_sign() -> int:
-    """The sign bit of inf - inf on this host: 1 on x86, 0 on Arm. Kernels do alike."""
+    """Return the sign bit of inf - inf on this host (1 on x86, 0 on Arm), which the CUDA kernels reproduce."""
     with np.errstate(invalid="ignore"):
         infinity = np.full(1, np.inf)
         return int(np.signbit(infinity - infinity)[0])
 
 
 def _scalar(value: Any) -> Any:
-    """A Python number as the type that kernels take for one, since CuPy would guess."""
+    """Convert a Python int or float to int64 or float64, so that CuPy does not have to guess the C type."""
     if isinstance(value, int):
         return np.int64(value)
     return np.float64(value) if type(value) is float else value
 
 
 def blocks_for(work: int) -> int:
-    """Blocks that give each of `work` items a thread, up to what is useful."""
+    """Return the number of blocks needed for one thread per work item, between 1 and `MOST_BLOCKS`."""
     return max(1, min(-(-work // THREADS), MOST_BLOCKS))
 
 
 def element(array: Any) -> str:
-    """The element type of an array under hpcdist's name; uint16 stands for bfloat16."""
+    """Return the name of an array's dtype, treating uint16 as bfloat16."""
     return "bfloat16" if array.dtype == np.uint16 else array.dtype.name
 
 
@@ -156,48 +165,47 @@ def addresses(
     types: Mapping[str, str],
     in_place: bool = False,
 ) -> dict[str, np.uint64]:
-    """Check the arrays of a launch and say where they are.
+    """Validate the arrays of a kernel launch and return their device addresses by name.
 
     Args:
-        on: The device they must be on.
-        writes: Arrays that the kernel writes, by the name that an error shall give them.
-        reads: Arrays that it only reads.
-        counts: How many elements each must have.
-        types: Which element type each must have, as `element` names it.
-        in_place: Whether an array that is written may be the very same as one that is read.
+        on: Device that must hold the arrays.
+        writes: Arrays that the kernel writes, keyed by the name used in error messages.
+        reads: Arrays that the kernel only reads, keyed likewise.
+        counts: Required number of elements of each array.
+        types: Required dtype name of each array, as returned by `element`.
+        in_place: Whether an output array may be identical to an input array.
 
     Raises:
-        TypeError: if an array is not on the device or of another type than it must be.
-        ValueError: if an array has gaps, another count, an address that its type does not allow, or memory in common
-            with another that is written.
+        TypeError: If an array is not on the device or has the wrong dtype.
+        ValueError: If an array is not contiguous, has the wrong length, is misaligned, or overlaps an output array.
     """
     arrays = {**writes, **reads}
     spans = {name: _span(on, name, array, counts[name], types[name]) for name, array in arrays.items()}
     for written in writes:
         for other in arrays:
             if other != written:
-                _refuse_overlap(written, spans[written], other, spans[other], in_place and other in reads)
+                _check_no_overlap(written, spans[written], other, spans[other], in_place and other in reads)
     return {name: np.uint64(begin) for name, (begin, _) in spans.items()}
 
 
 def _span(on: Device, name: str, array: Any, count: int, kind: str) -> tuple[int, int]:
     begin = on.address(name, array)
     if element(array) != kind:
-        raise TypeError(f"{name} has {element(array)} elements; here they must be {kind}")
+        raise TypeError(f"{name} must have dtype {kind}, got {element(array)}")
     if array.size != count:
-        raise ValueError(f"{name} has {array.size} elements; here there must be {count}")
+        raise ValueError(f"{name} must have {count} elements, got {array.size}")
     if begin % array.itemsize:
-        raise ValueError(f"{name} begins at address {begin:#x}, no multiple of its elements' {array.itemsize} bytes")
+        raise ValueError(f"{name} must be aligned to its item size of {array.itemsize} bytes, got address {begin:#x}")
     return begin, begin + array.nbytes
 
 
-def _refuse_overlap(one: str, first: tuple[int, int], other: str, second: tuple[int, int], same: bool) -> None:
+def _check_no_overlap(one: str, first: tuple[int, int], other: str, second: tuple[int, int], same: bool) -> None:
     if same and first == second:
         return
     if first[0] < second[1] and second[0] < first[1]:
         raise ValueError(
-            f"{one} and {other} share memory, but are not the same" if same else _SHARED.format(one, other)
+            f"{one} and {other} must be identical or not overlap at all" if same else _SHARED.format(one, other)
         )
 
 
-_SHARED = "{} and {} share memory; this kernel needs them apart"
+_SHARED = "{} and {} share memory; this kernel needs non-overlapping arrays"

@@ -1,7 +1,7 @@
-"""The inner loops of reductions of float16 and bfloat16: each pair is combined in float32 and rounded once.
+"""Numba-compiled reduction loops for float16 and bfloat16. Each pair is reduced in float32 and rounded once.
 
-They have the form of NumPy's own (see `loops`) and give the same bits. Numbers are handled as their bits: uint16 stands
-for float16, int16 for bfloat16, for numba knows neither.
+The loops have the signature of NumPy's ufunc inner loops (see `loops`) and give bitwise-identical results. Numba
+supports neither dtype, so values are handled as raw bits: uint16 represents float16 and int16 represents bfloat16.
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ from numba import carray, types
 from hpcdist.kernels.loops import MAX, PROD, SUM
 from hpcdist.kernels.native import elements_at, inner, intrinsic, words_at
 
-TILE = 512  # elements, which are still in the first-level cache when they are read again
+TILE = 512  # elements per tile, few enough to stay in the L1 cache between two passes
 
 _I16, _I32, _HALF, _FLOAT = ir.IntType(16), ir.IntType(32), ir.HalfType(), ir.FloatType()
 
 
-def _converts() -> bool:
-    """Whether the processor converts float16; of x86 those before 2012 do not, nor do some virtual ones."""
+def _has_float16_instructions() -> bool:
+    """Return whether the CPU has float16 conversion instructions. Pre-2012 x86 and some virtual CPUs do not."""
     return platform.machine() != "x86_64" or llvm.get_host_cpu_features().get("f16c", False)
 
 
-def _widen_by_hand(builder: Any, bits: Any) -> Any:
-    """The bits of a float16 as float32: its exponent is put right by a product, which is exact."""
+def _widen_in_software(builder: Any, bits: Any) -> Any:
+    """Emit IR that converts float16 bits to float32 without F16C. An exact multiplication rebiases the exponent."""
     wide = builder.zext(bits, _I32)
     sign, rest = (builder.and_(wide, _I32(mask)) for mask in (0x8000, 0x7FFF))
     rest = builder.shl(rest, _I32(13))
@@ -39,13 +39,13 @@ def _widen_by_hand(builder: Any, bits: Any) -> Any:
     return builder.bitcast(builder.or_(number, builder.shl(sign, _I32(16))), _FLOAT)
 
 
-def _narrow_by_hand(builder: Any, number: Any) -> Any:
-    """The bits of the nearest float16, ties to even."""
+def _narrow_in_software(builder: Any, number: Any) -> Any:
+    """Emit IR that rounds a float32 to float16 bits without F16C (round to nearest, ties to even)."""
     bits = builder.bitcast(number, _I32)
     sign, rest = (builder.and_(bits, _I32(mask)) for mask in (0x80000000, 0x7FFFFFFF))
     odd = builder.and_(builder.lshr(rest, _I32(13)), _I32(1))
     found = builder.lshr(builder.add(builder.add(rest, odd), _I32(0xC8000FFF)), _I32(13))
-    small = builder.bitcast(builder.fadd(builder.bitcast(rest, _FLOAT), _FLOAT(0.5)), _I32)  # which rounds it
+    small = builder.bitcast(builder.fadd(builder.bitcast(rest, _FLOAT), _FLOAT(0.5)), _I32)  # adding 0.5 rounds
     is_small = builder.icmp_unsigned("<", rest, _I32(0x38800000))
     found = builder.select(is_small, builder.sub(small, _I32(0x3F000000)), found)
     found = builder.select(builder.icmp_unsigned(">=", rest, _I32(0x47800000)), _I32(0x7C00), found)
@@ -56,11 +56,11 @@ def _narrow_by_hand(builder: Any, number: Any) -> Any:
 
 @intrinsic
 def widen(_context: Any, bits: Any) -> Any:
-    """The number as float32."""
+    """Convert the bits of a float16 (uint16) or bfloat16 (int16) to float32."""
 
     def float16(_context: Any, builder: Any, _signature: Any, values: Any) -> Any:
-        if not _converts():
-            return _widen_by_hand(builder, values[0])
+        if not _has_float16_instructions():
+            return _widen_in_software(builder, values[0])
         return builder.fpext(builder.bitcast(values[0], _HALF), _FLOAT)
 
     def bfloat16(_context: Any, builder: Any, _signature: Any, values: Any) -> Any:
@@ -71,11 +71,14 @@ def widen(_context: Any, bits: Any) -> Any:
 
 @intrinsic
 def narrow(_context: Any, number: Any, like: Any) -> Any:
-    """The bits of a float32 rounded to nearest, ties to even; of a NaN, bfloat16 keeps the sign only."""
+    """Round a float32 to the bits of a float16 or bfloat16, as selected by the type of `like`.
+
+    Rounds to nearest, ties to even. For a NaN, bfloat16 keeps the sign and drops the payload.
+    """
 
     def float16(_context: Any, builder: Any, _signature: Any, values: Any) -> Any:
-        if not _converts():
-            return _narrow_by_hand(builder, values[0])
+        if not _has_float16_instructions():
+            return _narrow_in_software(builder, values[0])
         return builder.bitcast(builder.fptrunc(values[0], _HALF), _I16)
 
     def bfloat16(_context: Any, builder: Any, _signature: Any, values: Any) -> Any:
@@ -92,14 +95,14 @@ def narrow(_context: Any, number: Any, like: Any) -> Any:
 
 @intrinsic
 def _wins_ties(_context: Any, bits: Any) -> Any:
-    """Whether the left of two equal numbers is the maximum: +0 and -0 are told apart by that."""
+    """Return whether max and min pick the left of two equal operands, which matters for +0 versus -0."""
     left_wins = bits is types.uint16
     return types.boolean(bits), lambda _context, _builder, _signature, _values: ir.IntType(1)(left_wins)
 
 
 @intrinsic
 def _quiet(_context: Any, bits: Any) -> Any:
-    """The NaN that comes of a sum with this NaN: float16 keeps all but the signalling, bfloat16 the sign only."""
+    """Return the quiet NaN that arithmetic on this NaN yields. float16 keeps the payload, bfloat16 only the sign."""
 
     def float16(_context: Any, builder: Any, _signature: Any, values: Any) -> Any:
         return builder.or_(values[0], _I16(0x0200))
@@ -112,14 +115,14 @@ def _quiet(_context: Any, bits: Any) -> Any:
 
 @inner
 def _rounded(result: float, left: Any, right: Any) -> Any:
-    """The result's bits, unless an operand is a NaN: then that one, of two the right one."""
+    """Round `result` to 16 bits. If an operand is NaN, return that NaN quieted, preferring the right operand."""
     x, y = widen(left), widen(right)
     return _quiet(right) if y != y else _quiet(left) if x != x else narrow(result, left)
 
 
 @inner
-def _over(mine: Any, other: Any, operation: int, other_first: bool) -> None:
-    """Put the combination over `mine`: a loop that writes where it has read can be vectorised."""
+def _reduce_in_place(mine: Any, other: Any, operation: int, other_first: bool) -> None:
+    """Reduce `other` into `mine` in place, a form of loop that the compiler can vectorize."""
     if operation == SUM:
         for i in range(len(mine)):
             left, right = (other[i], mine[i]) if other_first else (mine[i], other[i])
@@ -142,21 +145,24 @@ def _over(mine: Any, other: Any, operation: int, other_first: bool) -> None:
 
 @inner
 def _combine(left: Any, right: Any, out: Any, operation: int, others: tuple[bool, bool]) -> None:
-    """Put the combination into `out`, over one of the two or elsewhere: then `left` is put there first, bit by bit."""
+    """Write `left` op `right` into `out`. `others` tells whether `out` aliases `left` and `right`, respectively.
+
+    If `out` aliases neither, `left` is copied into `out` tile by tile and reduced in place.
+    """
     over_left, over_right = others
     if over_left or over_right:
-        _over(out, right if over_left else left, operation, over_right)
+        _reduce_in_place(out, right if over_left else left, operation, over_right)
         return
     for begin in range(0, len(out), TILE):
         end = min(begin + TILE, len(out))
         for at in range(begin, end):
             out[at] = left[at]
-        _over(out[begin:end], right[begin:end], operation, False)
+        _reduce_in_place(out[begin:end], right[begin:end], operation, False)
 
 
 @inner
-def _all(arrays: int, count: int, operation: int, like: Any) -> None:
-    """Combine arrays of elements like this one, as a loop is told to."""
+def _run_loop(arrays: int, count: int, operation: int, like: Any) -> None:
+    """Unpack the arguments of a ufunc inner loop and reduce the arrays, whose element type is that of `like`."""
     left, right, out = carray(words_at(arrays), 3)
     n = carray(words_at(count), 1)[0]
     left_, right_ = carray(elements_at(left, like), n), carray(elements_at(right, like), n)
@@ -164,10 +170,10 @@ def _all(arrays: int, count: int, operation: int, like: Any) -> None:
 
 
 def float16(arrays: int, count: int, _steps: int, operation: int) -> None:
-    """The loop of float16."""
-    _all(arrays, count, operation, np.uint16(0))
+    """Reduce two float16 arrays element-wise, using the calling convention of a NumPy ufunc inner loop."""
+    _run_loop(arrays, count, operation, np.uint16(0))
 
 
 def bfloat16(arrays: int, count: int, _steps: int, operation: int) -> None:
-    """The loop of bfloat16."""
-    _all(arrays, count, operation, np.int16(0))
+    """Reduce two bfloat16 arrays element-wise, using the calling convention of a NumPy ufunc inner loop."""
+    _run_loop(arrays, count, operation, np.int16(0))

@@ -1,7 +1,7 @@
-"""What several arrays hold, combined in their order by compiled code, into one array or several.
+"""Compiled reduction of several host arrays, in a fixed order, into one or more destination arrays.
 
-All are given by their addresses, in a row of 64-bit integers: the fields below, then the sources, then the
-destinations. A sum of floats may have a divisor, see `reduce.combine_in_order`.
+A reduction is described by a descriptor row of 64-bit integers: the fields below, then the source addresses, then the
+destination addresses. A floating-point sum may have a divisor; see `reduce.combine_in_order`.
 """
 
 from __future__ import annotations
@@ -13,27 +13,27 @@ import numpy as np
 from hpcdist.kernels.machine_code import code_of
 from hpcdist.kernels.reduce import in_two
 
-# fields of a row
-ASIDE = 0  # the address of PIECE numbers
-SOURCES = 1  # how many
-DESTINATIONS = 2  # how many
-COUNT = 3  # elements of each
-OP = 4  # a place in OPS
-FACTOR = 5  # of each source, a float64; 1 leaves it
-REST = 6  # by which the result is divided, a float64; 1 leaves it
-ADDRESSES = 7  # they begin here
+# Field indices in a descriptor row
+ASIDE = 0  # address of a scratch buffer of PIECE elements
+SOURCES = 1  # number of sources
+DESTINATIONS = 2  # number of destinations
+COUNT = 3  # elements per array
+OP = 4  # index into OPS
+FACTOR = 5  # float64 by which each source is multiplied; 1 for no scaling
+REST = 6  # float64 by which the result is divided; 1 for no division
+ADDRESSES = 7  # index of the first source address
 
 OPS = ("sum", "max", "min", "prod")
 MAX, MIN, PROD = 1, 2, 3
-PIECE = 512  # elements combined at a time: k sources and the result stay in the nearest cache
+PIECE = 512  # elements reduced at a time, so that the sources and the result stay in the L1 cache
 
 
 class Reduction:
-    """A row, and what does it.
+    """A prepared reduction over fixed addresses: a descriptor row and the compiled function that executes it.
 
     Attributes:
-        row: where the row is.
-        code: where the function is that does rows of this type.
+        row: Address of the descriptor row.
+        code: Address of the compiled function for this dtype. It takes `row` as its only argument.
     """
 
     def __init__(
@@ -45,15 +45,18 @@ class Reduction:
         op: str,
         divisor: float = 1,
     ) -> None:
-        """Of `count` elements of `dtype` at each of these addresses; "avg" is a sum with a divisor, of floats."""
-        self._aside = np.empty(PIECE)
+        """Build the descriptor for arrays of `count` elements at the `sources` and `destinations` addresses.
+
+        The operation "avg" is a sum divided by `divisor`, and requires a floating-point dtype.
+        """
+        self._scratch = np.empty(PIECE)
         place = OPS.index("sum" if op in ("avg", "") else op)
         parts = np.array(in_two(divisor)).view(np.int64)
-        fields = [self._aside.ctypes.data, len(sources), len(destinations), count, place, *parts]
+        fields = [self._scratch.ctypes.data, len(sources), len(destinations), count, place, *parts]
         self._row = np.array([*fields, *sources, *destinations], np.int64)
         self.row = self._row.ctypes.data
         self.code, self._do = code_of("kernels.in_order_loops", dtype.name)
 
     def __call__(self) -> None:
-        """Do what the row says."""
+        """Run the reduction."""
         self._do(self.row)

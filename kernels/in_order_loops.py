@@ -1,7 +1,7 @@
-"""Compiled by Numba: what several arrays hold, combined in their order, as a row says; see `in_order`.
+"""Numba-compiled loops that execute the reduction descriptors defined in `in_order`.
 
-A piece is combined aside before it is written, so that a destination may be a source. 16-bit types are combined in
-float32 and rounded once, at the end.
+Each piece is reduced in a scratch buffer before it is written, so a destination may also be a source. 16-bit floats
+accumulate in float32 and are rounded once, at the end.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from hpcdist.kernels.native import elements_at, inner, words_at
 
 
 def _wide(element: Any) -> Any:
-    """An element as the number that is computed with."""
+    """Convert a stored element to its accumulator type (float32 for 16-bit floats)."""
 
 
 def _stored(number: Any, like: Any) -> Any:
-    """A number as it is stored in an array of elements like this one."""
+    """Convert an accumulator value to the storage type of `like`."""
 
 
 def _like(number: Any, factor: Any) -> Any:
-    """A factor or divisor in the type of the number; that of integers is 1."""
+    """Cast `factor` to the type of `number`. Integers are never scaled, so their factor is 1."""
 
 
 @overload(_wide)
@@ -70,9 +70,9 @@ def _as_the_number(number: Any, factor: Any) -> Callable:
 _HALVES = (types.uint16, types.int16)  # float16, bfloat16: see `half_loops`
 
 
-@inner(inline="always")  # so that the compiler sees where `total` is `left`
+@inner(inline="always")  # lets the compiler see when `total` aliases `left`
 def _combine(op: int, total: NDArray, left: NDArray, right: NDArray) -> None:
-    """Put `left` op `right` into `total`, element by element as NumPy does; of two NaNs the left one stays."""
+    """Write `left` op `right` into `total` element-wise, as NumPy does. If both are NaN, keep the left one."""
     if op == MAX:
         for i in range(len(total)):
             one, other = _wide(left[i]), _wide(right[i])
@@ -92,19 +92,19 @@ def _combine(op: int, total: NDArray, left: NDArray, right: NDArray) -> None:
 
 
 @inner
-def _add_parts(total: NDArray, left: NDArray, its: float, right: NDArray, factor: float) -> None:
-    """Put `its` times `left` plus `factor` times `right` into `total`; of two NaNs the left one stays."""
+def _add_scaled(total: NDArray, left: NDArray, left_factor: float, right: NDArray, factor: float) -> None:
+    """Write `left_factor * left + factor * right` into `total`. If both are NaN, keep the left one."""
     for i in range(len(total)):
         one, other = _wide(left[i]), _wide(right[i])
-        one, other = one * _like(one, its), other * _like(other, factor)
+        one, other = one * _like(one, left_factor), other * _like(other, factor)
         total[i] = one + other if one == one else one
 
 
 @inner
 def _in_order(address: int, like: Any, itemsize: int) -> None:
-    """Do what the row at an address says, of elements like this one.
+    """Execute the reduction descriptor at `address` on elements with the type of `like`.
 
-    The first two sources are read at once, and destinations written two at a time, for each pass costs.
+    To save passes over the data, the first two sources are read together and destinations are written in pairs.
     """
     fields = carray(words_at(address), ADDRESSES)
     op, sources, destinations, count = fields[OP], fields[SOURCES], fields[DESTINATIONS], fields[COUNT]
@@ -118,9 +118,9 @@ def _in_order(address: int, like: Any, itemsize: int) -> None:
             for i in range(length):
                 total[i] = _wide(one[i]) * _like(total[i], factor)
         elif factor != 1:
-            _add_parts(total, one, factor, carray(elements_at(places[1] + skip, like), length), factor)
+            _add_scaled(total, one, factor, carray(elements_at(places[1] + skip, like), length), factor)
             for source in range(2, sources):
-                _add_parts(total, total, 1.0, carray(elements_at(places[source] + skip, like), length), factor)
+                _add_scaled(total, total, 1.0, carray(elements_at(places[source] + skip, like), length), factor)
         else:
             _combine(op, total, one, carray(elements_at(places[1] + skip, like), length))
             for source in range(2, sources):
@@ -140,36 +140,36 @@ def _in_order(address: int, like: Any, itemsize: int) -> None:
 
 
 def float64(row: int) -> int:
-    """Do what the row at an address says, of float64; 0."""
+    """Execute the reduction descriptor at address `row` on float64 arrays and return 0."""
     _in_order(row, np.float64(0), 8)
     return 0
 
 
 def float32(row: int) -> int:
-    """The same of float32."""
+    """Execute the reduction descriptor at address `row` on float32 arrays and return 0."""
     _in_order(row, np.float32(0), 4)
     return 0
 
 
 def float16(row: int) -> int:
-    """The same of float16."""
+    """Execute the reduction descriptor at address `row` on float16 arrays and return 0."""
     _in_order(row, np.uint16(0), 2)
     return 0
 
 
 def bfloat16(row: int) -> int:
-    """The same of bfloat16."""
+    """Execute the reduction descriptor at address `row` on bfloat16 arrays and return 0."""
     _in_order(row, np.int16(0), 2)
     return 0
 
 
 def int64(row: int) -> int:
-    """The same of int64."""
+    """Execute the reduction descriptor at address `row` on int64 arrays and return 0."""
     _in_order(row, np.int64(0), 8)
     return 0
 
 
 def int32(row: int) -> int:
-    """The same of int32."""
+    """Execute the reduction descriptor at address `row` on int32 arrays and return 0."""
     _in_order(row, np.int32(0), 4)
     return 0

@@ -1,4 +1,7 @@
-"""HPCDIST_COMPILED: compiled code where it works if unset, none if 0, and no other if 1."""
+"""Selection between compiled code and the pure-Python fallback, controlled by HPCDIST_COMPILED.
+
+If the variable is unset, compiled code is used when it can be loaded. 0 disables compiled code and 1 requires it.
+"""
 
 from __future__ import annotations
 
@@ -15,19 +18,26 @@ T = TypeVar("T")
 
 
 def remedy(numba: bool) -> str:
-    """What to do where plans run in plain Python, given whether Numba is here."""
+    """Return advice for enabling compiled code, given whether Numba is installed."""
     return f"unset {SWITCH}" if numba else "pip install 'hpcdist[fast]'"
 
 
 def compiled_function(module: str, name: str) -> Callable[..., int] | None:
-    """A function of `machine_code` that is only faster than what there is without it; None to do without."""
+    """Return the compiled function `name` of `hpcdist.<module>`, or None if it is disabled or fails to load.
+
+    Use this for optional speed-ups that have a NumPy fallback. It does not raise, even with HPCDIST_COMPILED=1.
+    """
     return compiled_or_none(lambda: code_of(module, name).call)[0]
 
 
 def compiled_or_none(load: Callable[[], T]) -> tuple[T | None, str | None]:
-    """(what `load` gives, or None to do without; what is wrong, if that is an error).
+    """Call `load` to load compiled code, unless HPCDIST_COMPILED disables it.
 
-    Ranks that must do alike exchange the second before any raises it.
+    Errors are returned instead of raised, so that ranks can exchange them and all raise the same one.
+
+    Returns:
+        A pair (result, error). `result` is the return value of `load`, or None if loading is disabled or failed.
+        `error` is a message if HPCDIST_COMPILED is invalid, or is 1 and loading failed; otherwise it is None.
     """
     wanted = os.environ.get(SWITCH, "")
     if wanted not in ("", "0", "1"):
@@ -36,6 +46,6 @@ def compiled_or_none(load: Callable[[], T]) -> tuple[T | None, str | None]:
         return None, None
     try:
         return load(), None
-    except Exception as error:  # a broken installation raises all kinds: OSError, SystemError, AttributeError
-        said = f"{SWITCH}=1, but there is no compiled code: {type(error).__name__}: {error}; see hpcdist[fast]"
-        return None, said if wanted == "1" else None
+    except Exception as error:  # a broken installation can raise OSError, SystemError, AttributeError and more
+        message = f"{SWITCH}=1, but there is no compiled code: {type(error).__name__}: {error}; install hpcdist[fast]"
+        return None, message if wanted == "1" else None

@@ -1,8 +1,8 @@
 // LARS: momentum SGD whose learning rate is scaled, layer by layer, by the ratio of two norms.
 #include "block.cuh"
 
-// Thread j of a block sums elements j, j + THREADS, ...: an order that no alignment and no GPU changes. For that, loads
-// are of single elements; neighbours are read by neighbouring threads all the same.
+// Thread j of a block sums elements j, j + THREADS, ..., so the order is independent of alignment and GPU model. This
+// requires scalar loads, but they are still coalesced.
 DEVICE double sum_of_squares(const float* __restrict__ x, Index n) {
     double sum = 0;
     for (Index i = threadIdx.x; i < n; i += THREADS) {
@@ -18,7 +18,7 @@ DEVICE double strided_sum(const double* __restrict__ x, Index n) {
     return block_sum(sum);
 }
 
-// squares[0][t] and squares[1][t]: of the parameters and of the gradient in tile t.
+// Writes the sums of squares of tile t: squares[0][t] for the parameters and squares[1][t] for the gradient.
 extern "C" __global__ void lars_squares(double* __restrict__ squares, const float* __restrict__ parameters,
                                         const float* __restrict__ gradient, const Tile* __restrict__ tiles,
                                         Index count) {

@@ -1,14 +1,14 @@
-"""LARS: layer-wise adaptive rate scaling.
+"""CUDA kernels for the LARS optimizer (layer-wise adaptive rate scaling).
 
-Y. You, I. Gitman, B. Ginsburg, "Large Batch Training of Convolutional Networks", 2017, algorithm 1, for a layer w with
-gradient g:
+Implements algorithm 1 of Y. You, I. Gitman, B. Ginsburg, "Large Batch Training of Convolutional Networks", 2017. For a
+layer w with gradient g:
 
     local    = trust * |w| / (|g| + decay * |w|)
     velocity = momentum * velocity + rate * local * (g + decay * w)
     w        = w - velocity
 
-The paper leaves open what happens where a norm is zero; here `local` is 1 then. Norms are summed in float64 in an order
-that depends on the sizes alone, so that every rank, GPU and alignment comes to the same bits.
+The paper does not cover zero norms; here `local` is 1 if either norm is zero. Norms are summed in float64 in an order
+that depends only on the layer sizes, so results are bitwise identical for every rank, GPU and alignment.
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ KERNELS = ("lars_squares", "lars_rates", "lars_update")
 
 
 def ordered_sum(numbers: NDArray[np.float64]) -> np.float64:
-    """The sum of [n] as one block finds it: thread j adds numbers j, j + THREADS, ...; a tree adds the threads."""
+    """Sum a 1-D array in the same order as one CUDA thread block.
+
+    Thread j sums elements j, j + THREADS, ..., and a binary tree then reduces the per-thread sums.
+    """
     rows = np.zeros((-(-len(numbers) // THREADS), THREADS))
     rows.reshape(-1)[: len(numbers)] = numbers
     part = np.zeros(THREADS)
@@ -47,7 +50,7 @@ def local_rates(
     trust: float,
     decay: float,
 ) -> NDArray[np.float32]:
-    """Learning rate of each segment, computed by NumPy."""
+    """Return the LARS learning rate of each layer. This is the NumPy reference for the `lars_rates` kernel."""
     table, first, _ = tiles_of(sizes)
     squares = [
         np.array([ordered_sum(array[begin:end].astype(np.float64) ** 2) for begin, end, _ in table])
@@ -71,7 +74,7 @@ def updated(
     momentum: float,
     decay: float,
 ) -> tuple[NDArray[np.float32], NDArray[np.float32]]:
-    """Parameters and velocity after `update`, computed by NumPy; the arguments stay as they are."""
+    """Return new (parameters, velocity) arrays after one LARS step. This is the NumPy reference for `update`."""
     of_segment = local_rates(parameters, gradient, sizes, rate, trust, decay)
     rates = np.repeat(of_segment, sizes)
     slope = gradient + parameters * np.float32(decay)
@@ -91,14 +94,25 @@ def update(
     decay: float,
     on: Device = CUDA,
 ) -> None:
-    """Change `parameters` and `velocity` by one step along `gradient`: float32 [segments.count] in device memory.
+    """Launch the kernels for one LARS step, updating `parameters` and `velocity` in place.
 
-    Floor: 28 bytes per element (parameters and gradient twice, velocity once; two written), over the memory's
-    bandwidth. Biases and normalisation are best updated by `sgd`, which knows no trust ratio.
+    Biases and normalization parameters are better updated with `sgd.update`, which has no trust ratio. Memory traffic:
+    28 bytes per element (parameters and gradient are read twice, velocity once, and two arrays are written).
+
+    Args:
+        parameters: float32 device array [segments.count].
+        velocity: Momentum buffer, a float32 device array [segments.count].
+        gradient: float32 device array [segments.count].
+        segments: Layer boundaries within the flat arrays.
+        rate: Global learning rate.
+        trust: LARS trust coefficient.
+        momentum: Momentum factor.
+        decay: Weight decay.
+        on: Device that runs the kernels.
 
     Raises:
-        TypeError: if an array is not in device memory or not float32.
-        ValueError: if counts do not fit, or arrays share memory.
+        TypeError: If an array is not in device memory or is not float32.
+        ValueError: If an array has the wrong length, or the arrays overlap.
     """
     names = ("parameters", "velocity", "gradient")
     at = addresses(

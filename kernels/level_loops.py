@@ -1,7 +1,7 @@
-"""Compiled by Numba: the loops of `codecs.words`, `codecs.levels` and `codecs.signs`, with the bits of NumPy's there.
+"""Numba-compiled loops for the codecs in `codecs.words`, `codecs.levels` and `codecs.signs`.
 
-Each inner loop does the same to neighbouring numbers, without a branch, so that it becomes vector instructions. All
-arguments are addresses or counts; codes are small whole numbers, held as float32.
+Results are bitwise identical to the NumPy code in those modules. The inner loops are branch-free so that they
+vectorize. All arguments are addresses or counts. Codes are small integers stored as float32.
 """
 
 from __future__ import annotations
@@ -21,33 +21,36 @@ WORD = np.uint64(0)
 
 @intrinsic
 def _bits_of(_context: Any, number: Any) -> Any:
-    """The bits of a float32."""
+    """Reinterpret a float32 as uint32."""
     return types.uint32(types.float32), lambda _context, builder, _, values: builder.bitcast(values[0], ir.IntType(32))
 
 
 @intrinsic
 def _number_of(_context: Any, bits: Any) -> Any:
-    """The float32 with these bits."""
+    """Reinterpret a uint32 as float32."""
     return types.float32(types.uint32), lambda _context, builder, _, values: builder.bitcast(values[0], ir.FloatType())
 
 
 @inner
 def _floats(address: int, start: int, count: int) -> NDArray:
-    """`count` elements of the float32 array at an address, from element `start` on."""
+    """Return a view of `count` elements, starting at index `start`, of the float32 array at `address`."""
     return carray(elements_at(address + 4 * start, ZERO), count)
 
 
 @inner
 def _starts(count: int, length: int) -> range:
-    """Where pieces of a length begin; a step that might be 0 would need Python, to raise an error."""
+    """Return the start index of each piece of `length` elements.
+
+    The step is clamped to at least 1, because a possible zero step would need the Python runtime to raise an error.
+    """
     return range(0, count, max(1, length))
 
 
-# --- digits of words ---
+# --- Packing codes into 64-bit words ---
 
 
 def pack(codes: int, words: int, count: int, digits: int, base: int, tile: int) -> None:
-    """Make uint64 [count] of codes [digits, count], `tile` words at a time."""
+    """Pack `codes` [digits, count] as base-`base` digits into uint64 `words` [count], `tile` words at a time."""
     for start in _starts(count, tile):
         size = min(tile, count - start)
         packed = carray(elements_at(words + 8 * start, WORD), size)
@@ -61,15 +64,18 @@ def pack(codes: int, words: int, count: int, digits: int, base: int, tile: int) 
 
 @inner
 def _divmod(word: Any, by: Any, inverse: float) -> tuple[float, float]:
-    """(word // by, word % by), where `inverse` is 1 / by: floating point divides sooner than integers do."""
-    higher = np.int64(np.float64(word) * inverse)  # or one more, or one less
+    """Return (word // by, word % by), using `inverse` = 1 / by because integer division is slower."""
+    higher = np.int64(np.float64(word) * inverse)  # may be off by one; corrected below
     rest = np.int64(word - np.uint64(higher) * by)
     off = np.int64(rest >= np.int64(by)) - np.int64(rest < 0)
     return np.float64(higher + off), np.float64(rest - off * np.int64(by))
 
 
 def unpack(codes: int, words: int, count: int, digits: int, base: int, tile: int, scratch: int) -> None:
-    """Undo `pack`. Half of a word's digits are exact in a float64; `scratch` has room for [2, tile] of those."""
+    """Unpack uint64 `words` [count] into `codes` [digits, count]. This is the inverse of `pack`.
+
+    Each word is first split into two halves that float64 represents exactly. `scratch` must hold float64 [2, tile].
+    """
     power, inverse = np.uint64(1), 1 / base
     for _ in range(digits // 2):
         power *= np.uint64(base)
@@ -87,11 +93,11 @@ def unpack(codes: int, words: int, count: int, digits: int, base: int, tile: int
                 row[i], half[i] = half[i] - above * base, above
 
 
-# --- numbers in steps ---
+# --- Uniform quantization ---
 
 
 def largest(values: int, count: int, block: int, found: int) -> None:
-    """Write the number of the largest magnitude in each block; NaN is the largest, and -x comes before x."""
+    """Write the value with the largest magnitude in each block to `found`. NaN counts as largest; -x wins over x."""
     for start in _starts(count, block):
         given, most = _floats(values, start, min(block, count - start)), np.uint32(0)
         for i in range(len(given)):
@@ -101,9 +107,10 @@ def largest(values: int, count: int, block: int, found: int) -> None:
 
 
 def to_levels(values: int, count: int, block: int, steps: int, codes: int, base: int, drawn: int) -> None:
-    """Write each number's multiple of its block's step, plus base // 2.
+    """Quantize `values` into `codes`: divide each value by its block's step size, round, and add base // 2.
 
-    It is rounded to the nearest if `drawn` is 0, else up or down as the uint16 [count] there say.
+    If `drawn` is 0, values are rounded to nearest. Otherwise `drawn` is the address of `count` random uint16 values
+    that are used for stochastic rounding.
     """
     most, top = np.float32(base // 2), np.float32(base - 1)
     last = np.float32(2.0**-7 - 1) * most
@@ -119,12 +126,12 @@ def to_levels(values: int, count: int, block: int, steps: int, codes: int, base:
                 other = np.floor(exact + np.float32(chance[i]) * np.float32(2.0**-16))
                 code = code if (code == exact) | (exact < last) else other
             code += most
-            code = code if code > ZERO else ZERO  # also for NaN
+            code = code if code > ZERO else ZERO  # also maps NaN to 0
             found[i] = code if code < top else top
 
 
 def from_levels(values: int, count: int, block: int, steps: int, codes: int, base: int) -> None:
-    """Write the numbers that the codes of `to_levels` stand for."""
+    """Dequantize the `codes` produced by `to_levels` into `values`, using each block's step size."""
     most = np.float32(base // 2)
     for start in _starts(count, block):
         size, step = min(block, count - start), _floats(steps, start // block, 1)[0]
@@ -133,11 +140,14 @@ def from_levels(values: int, count: int, block: int, steps: int, codes: int, bas
             found[i] = (given[i] - most) * step + ZERO
 
 
-# --- signs ---
+# --- Sign quantization ---
 
 
 def to_signs(values: int, count: int, block: int, means: int, codes: int) -> None:
-    """Write 0, 1 or 2 for each zero, positive or negative number, and the means of both signs, [blocks, 2]."""
+    """Encode each value by its sign: 0 for zero, 1 for positive, 2 for negative.
+
+    Also writes the mean of each block's positive values and of its negative values to `means` [blocks, 2].
+    """
     for start in _starts(count, block):
         size, both = min(block, count - start), _floats(means, 2 * (start // block), 2)
         given, found = _floats(values, start, size), _floats(codes, start, size)
@@ -155,7 +165,7 @@ def to_signs(values: int, count: int, block: int, means: int, codes: int) -> Non
 
 
 def from_signs(values: int, count: int, block: int, means: int, codes: int) -> None:
-    """Write the numbers that the codes of `to_signs` stand for."""
+    """Decode the `codes` produced by `to_signs` into `values`, using each block's positive and negative mean."""
     for start in _starts(count, block):
         size, both = min(block, count - start), _floats(means, 2 * (start // block), 2)
         given, found = _floats(codes, start, size), _floats(values, start, size)

@@ -1,7 +1,8 @@
-"""The inner loops of reductions, by their addresses, for compiled code to call.
+"""Addresses of element-wise reduction loops, for calls from compiled code.
 
-All have the form of NumPy's: `loop(char *arrays[3], intp *count, intp steps[3], void *data)`. NumPy's own are taken
-where there is a fast one, so that the bits are the same by construction; half types have theirs in `half_loops`.
+All loops have the signature of a NumPy ufunc inner loop: `loop(char *arrays[3], intp *count, intp steps[3], void
+*data)`. NumPy's own loops are used where they are fast, which guarantees bitwise-identical results. The loops for
+float16 and bfloat16 are in `half_loops`.
 """
 
 from __future__ import annotations
@@ -14,11 +15,11 @@ import numpy as np
 from hpcdist.kernels.machine_code import code_of
 from hpcdist.kernels.reduce import binary
 
-SUM, PROD, MAX, MIN = range(4)  # what those of half types take as `data`
+SUM, PROD, MAX, MIN = range(4)  # operation codes, passed as `data` to the loops in `half_loops`
 
 
 class _Ufunc(ctypes.Structure):
-    """The beginning of `PyUFuncObject`, as numpy/ufuncobject.h has it."""
+    """The leading fields of `PyUFuncObject`, as declared in numpy/ufuncobject.h."""
 
     _fields_ = (
         ("object", ctypes.c_byte * object.__basicsize__),
@@ -36,20 +37,23 @@ class _Ufunc(ctypes.Structure):
 
 @cache
 def loop(op: str, dtype: np.dtype) -> tuple[int, int]:
-    """(address, data) of the loop that combines two arrays of `dtype` into a third, which may be one of the two.
+    """Return the function address and `data` argument of the loop that applies `op` to two arrays of `dtype`.
 
-    Raises: ImportError if this NumPy keeps its loops in another form.
+    The loop's output array may be one of its inputs.
+
+    Raises:
+        ImportError: If the installed NumPy has an unexpected ufunc memory layout.
     """
     if dtype.itemsize == 2:
         operation = {"sum": SUM, "avg": SUM, "prod": PROD, "max": MAX, "min": MIN}[op]
         return code_of("kernels.half_loops", dtype.name).address, operation
-    return _numpys(binary(op), dtype)
+    return _numpy_loop(binary(op), dtype)
 
 
-def _numpys(ufunc: np.ufunc, dtype: np.dtype) -> tuple[int, int]:
-    seen = _Ufunc.from_address(id(ufunc))
+def _numpy_loop(ufunc: np.ufunc, dtype: np.dtype) -> tuple[int, int]:
+    struct = _Ufunc.from_address(id(ufunc))
     known = (ufunc.nin, ufunc.nout, ufunc.nargs, ufunc.ntypes)
-    if (seen.nin, seen.nout, seen.nargs, seen.ntypes) != known or seen.name != ufunc.__name__.encode():
+    if (struct.nin, struct.nout, struct.nargs, struct.ntypes) != known or struct.name != ufunc.__name__.encode():
         raise ImportError(f"the ufuncs of NumPy {np.__version__} are not laid out as in numpy/ufuncobject.h of NumPy 2")
     index = ufunc.types.index(f"{dtype.char}{dtype.char}->{dtype.char}")
-    return seen.functions[index] or 0, seen.data[index] or 0
+    return struct.functions[index] or 0, struct.data[index] or 0

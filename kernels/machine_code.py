@@ -1,7 +1,7 @@
-"""Compiled code as a start finds it on disk: machine code, for which neither Numba nor its compiler is imported.
+"""On-disk cache of Numba-compiled machine code, which can be loaded without importing Numba.
 
-Functions that Numba compiles are in modules named `..._loops`, which import each other, and which nobody else imports.
-They take 64-bit integers, addresses among them. What is not on disk yet is compiled by the first process that needs it.
+Compiled functions live in modules named `*_loops`. These may import each other, but no other module imports them. The
+functions take only 64-bit integers, including addresses. The first process that needs an uncached function compiles it.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ from hpcdist.util.caches import user_cache
 
 PACKAGE = Path(__file__).parents[1]
 _IMPORT = re.compile(rf"^ *from ({PACKAGE.name}[\w.]*) import (\([^)]*\)|.*)", re.MULTILINE)
-C, PYTHON = "for_c", "for_python"  # what an object file exports
+C, PYTHON = "for_c", "for_python"  # symbols that each object file exports
 
 
 class Code(NamedTuple):
-    """A compiled function.
+    """A compiled function that is loaded into this process.
 
     Attributes:
-        address: Where it is, for other compiled code and C.
-        call: The same for Python: called with as many integers as it takes, it runs without the interpreter lock.
+        address: Function pointer, for calls from C or other compiled code.
+        call: Python wrapper that takes the function's integer arguments and releases the GIL during the call.
     """
 
     address: int
@@ -42,15 +42,16 @@ class Code(NamedTuple):
 
 @cache
 def code_of(module: str, name: str) -> Code:
-    """The function of this name in `hpcdist.<module>`.
+    """Load the compiled function `name` of `hpcdist.<module>`, compiling it first if it is not cached.
 
-    Raises: ImportError without the extra `fast`; what else a broken installation raises.
+    Raises:
+        ImportError: If the `fast` extra is not installed. A broken installation may raise other exceptions.
     """
     from llvmlite.binding import JITLibraryBuilder
 
     library = JITLibraryBuilder().add_object_img(_object_file(module, name)).add_current_process()
     linked = library.export_symbol(C).export_symbol(PYTHON).link(_linker(), f"{module}.{name} {len(_METHODS)}")
-    linked.detach()  # it stays until the process ends, as threads may run it to the last
+    linked.detach()  # never unload the code: threads may still be running it at process exit
     return Code(linked[C], _python_function(name, linked[PYTHON]))
 
 
@@ -64,7 +65,7 @@ def _linker() -> Any:
 
 
 class _Method(ctypes.Structure):
-    """`PyMethodDef`, as methodobject.h of Python has it."""
+    """The `PyMethodDef` struct, as declared in CPython's methodobject.h."""
 
     _fields_ = (
         ("name", ctypes.c_char_p),
@@ -75,77 +76,80 @@ class _Method(ctypes.Structure):
 
 
 _FASTCALL = 0x80  # METH_FASTCALL
-_METHODS: list[_Method] = []  # which their functions refer to
+_METHODS: list[_Method] = []  # keeps the structs alive, because the built-in functions point to them
 
 
 def _python_function(name: str, address: int) -> Callable[..., int]:
-    """A built-in function."""
+    """Wrap the METH_FASTCALL entry point at `address` as a Python built-in function."""
     _METHODS.append(_Method(name.encode(), address, _FASTCALL, None))
     new = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.POINTER(_Method), ctypes.c_void_p, ctypes.c_void_p)
     return new(("PyCFunction_NewEx", ctypes.pythonapi))(ctypes.byref(_METHODS[-1]), None, None)
 
 
 def _object_file(module: str, name: str) -> bytes:
-    """From disk; what is not there is compiled for this start and the next, or, without a disk, for each anew.
+    """Return a function's object code from the disk cache, compiling and caching it on a miss.
 
-    Of all processes of a host one compiles it, so that the others find it done.
+    A file lock ensures that only one process per host compiles. Without a writable cache, every process compiles.
     """
     try:
         file = folder_of(module) / f"{module}.{name}.o"
     except OSError:
         return _compile(module, name)
-    if kept := _kept(file):
-        return kept
+    if cached := _read_cached(file):
+        return cached
     with file.with_name("lock").open("w") as lock:
-        with suppress(OSError):  # a file system without locks
+        with suppress(OSError):  # the file system may not support locks
             fcntl.flock(lock, fcntl.LOCK_EX)
-        if kept := _kept(file):
-            return kept
+        if cached := _read_cached(file):
+            return cached
         made = _compile(module, name)
-        with suppress(OSError), replacing(file) as draft:  # if there is room, and quota
+        with suppress(OSError), replacing(file) as draft:  # a full disk or quota only prevents caching
             draft.write_bytes(xxh3_64_digest(made) + made)
         return made
 
 
-def _kept(file: Path) -> bytes:
-    """What a file holds behind its checksum; nothing if it is not there, or not whole."""
+def _read_cached(file: Path) -> bytes:
+    """Return the object code in a cache file, or empty bytes if the file is missing or its checksum is wrong."""
     with suppress(OSError):
-        kept = file.read_bytes()
-        if xxh3_64_digest(kept[8:]) == kept[:8]:
-            return kept[8:]
+        cached = file.read_bytes()
+        if xxh3_64_digest(cached[8:]) == cached[:8]:
+            return cached[8:]
     return b""
 
 
 def _compile(module: str, name: str) -> bytes:
-    from hpcdist.kernels import native  # which needs Numba
+    from hpcdist.kernels import native  # imported lazily because it imports Numba
 
     return native.object_file(getattr(import_module(f"{PACKAGE.name}.{module}"), name), C, PYTHON)
 
 
 @cache
 def folder_of(module: str) -> Path:
-    """For code that is made of `hpcdist.<module>`, of all that it imports, and for this processor.
+    """Create and return the cache directory for the compiled code of `hpcdist.<module>`.
 
-    In the folder that NUMBA_CACHE_DIR has chosen, or beside the package, or the user's: the first that can be written.
+    The directory name depends on the module's source, the package modules it imports, and the CPU. The directory is
+    under NUMBA_CACHE_DIR if that is set. Otherwise it is in the package's `__pycache__` or, if that is not writable,
+    in the user's cache directory.
 
-    Raises: OSError if none can.
+    Raises:
+        OSError: If no candidate directory is writable.
     """
     name = f"compiled-{_digest(PACKAGE.joinpath(*module.split('.')).with_suffix('.py'))}"
     chosen = os.environ.get("NUMBA_CACHE_DIR")
     folders = [Path(chosen) / f"hpcdist-{name}"] if chosen else [PACKAGE / "__pycache__" / name]
     if not chosen:
-        with suppress(OSError):  # of a user without a home
+        with suppress(OSError):  # the user may have no home directory
             folders.append(user_cache() / name)
     for folder in folders:
         with suppress(OSError):
             folder.mkdir(parents=True, exist_ok=True)
-            (folder / "lock").open("w").close()  # so that it can be written
+            (folder / "lock").open("w").close()  # checks that the directory is writable
             return folder
-    raise OSError(errno.EACCES, "none of the folders for compiled code can be written", str(folders[-1]))
+    raise OSError(errno.EACCES, "no writable cache directory for compiled code; set NUMBA_CACHE_DIR", str(folders[-1]))
 
 
 def _digest(source: Path) -> str:
-    """Of a file and of all files of this package that it imports, as any may be in its code; and of the processor."""
+    """Hash a source file, the hpcdist files it imports transitively, the llvmlite version and the CPU features."""
     import llvmlite
     from llvmlite.binding import get_host_cpu_features, get_host_cpu_name
 
@@ -164,12 +168,12 @@ def _digest(source: Path) -> str:
 
 class _Source(NamedTuple):
     text: bytes
-    imports: frozenset[Path]  # files of this package
+    imports: frozenset[Path]  # the hpcdist source files that this file imports
 
 
 @cache
 def _source(file: Path) -> _Source:
-    """A file, which many functions may have in common."""
+    """Read a source file and find its hpcdist imports. Cached because many functions share the same files."""
     text, found = file.read_bytes(), set()
     for module, names in _IMPORT.findall(text.decode()):
         place = PACKAGE.parent.joinpath(*module.split("."))

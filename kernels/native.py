@@ -1,4 +1,4 @@
-"""What compiles functions for `machine_code`, and what they need beside Numba: functions and memory by addresses."""
+"""Compilation of functions to object code for `machine_code`, and Numba intrinsics for working with raw addresses."""
 
 from __future__ import annotations
 
@@ -12,24 +12,25 @@ from llvmlite import ir
 from numba import cfunc, njit, types
 from numba.extending import intrinsic as _intrinsic
 
-intrinsic: Any = _intrinsic  # what it makes is called with one argument less than it is written with
+intrinsic: Any = _intrinsic  # typed as Any because callers omit an intrinsic's first (typing context) argument
 
-# For functions that compiled functions call: without a way in from Python and C, it takes half the time to compile.
-# Nothing raises an error, so that the object file of a function needs no Python to handle it: x / 0 is as in NumPy.
+# Decorator for functions that only compiled code calls. Omitting the Python and C wrappers halves the compile time.
+# With NumPy's error model, x / 0 does not raise, so the object code needs no Python exception handling.
 inner: Any = partial(njit, no_cpython_wrapper=True, no_cfunc_wrapper=True, error_model="numpy")
 
 _WORD, _INT, _POINTER = ir.IntType(64), ir.IntType(32), ir.IntType(8).as_pointer()
 
 
 def object_file(function: Callable, name: str, way_in: str) -> bytes:
-    """Compile a function of 64-bit integers, which returns one or None, with all that it calls.
-
-    What comes of it needs nothing but the C library and Python.
+    """Compile a function and everything it calls into an object file that depends only on libc and CPython.
 
     Args:
-        function: Compiled by `inner`, or not yet.
-        name: Of the function in the object file.
-        way_in: Name of the built-in function of Python that calls it.
+        function: Plain or `inner`-decorated function that takes 64-bit integers and returns one, or None.
+        name: Symbol name of the C entry point.
+        way_in: Symbol name of the wrapper that Python calls as a built-in function.
+
+    Returns:
+        The contents of the object file.
     """
     function = getattr(function, "py_func", function)
     count = len(signature(function).parameters)
@@ -37,10 +38,10 @@ def object_file(function: Callable, name: str, way_in: str) -> bytes:
     made = cfunc(f"{returns}({', '.join(['int64'] * count)})", error_model="numpy")(function)
     module = llvm.parse_assembly(made.inspect_llvm())
     module.get_function(made.native_name).name = name
-    module.link_in(_way_in(way_in, name, count, returns, module))
+    module.link_in(_python_wrapper(way_in, name, count, returns, module))
     for each in module.functions:
         if not each.is_declaration and each.name not in (name, way_in):
-            each.linkage = "internal"  # so that what nobody calls any more is left out
+            each.linkage = "internal"  # lets the optimizer remove unused functions
     target = llvm.Target.from_default_triple().create_target_machine(
         cpu=llvm.get_host_cpu_name(), features=llvm.get_host_cpu_features().flatten(), opt=3, reloc="pic"
     )
@@ -49,8 +50,8 @@ def object_file(function: Callable, name: str, way_in: str) -> bytes:
     return target.emit_object(module)
 
 
-def _way_in(name: str, function: str, count: int, returns: str, to: llvm.ModuleRef) -> llvm.ModuleRef:
-    """A built-in function of Python that calls the compiled one; see METH_FASTCALL in Python's C API."""
+def _python_wrapper(name: str, function: str, count: int, returns: str, to: llvm.ModuleRef) -> llvm.ModuleRef:
+    """Build an LLVM module with a CPython METH_FASTCALL wrapper that releases the GIL and calls `function`."""
     module = ir.Module()
     module.triple, module.data_layout = to.triple, to.data_layout
 
@@ -58,9 +59,9 @@ def _way_in(name: str, function: str, count: int, returns: str, to: llvm.ModuleR
         return ir.Function(module, ir.FunctionType(result, arguments), name)
 
     compiled = declared(function, ir.VoidType() if returns == "void" else _WORD, *[_WORD] * count)
-    way = declared(name, _POINTER, _POINTER, _POINTER.as_pointer(), _WORD)
-    _, given, found = way.args
-    builder = ir.IRBuilder(way.append_basic_block())
+    wrapper = declared(name, _POINTER, _POINTER, _POINTER.as_pointer(), _WORD)
+    _, given, found = wrapper.args
+    builder = ir.IRBuilder(wrapper.append_basic_block())
     with builder.if_then(builder.icmp_signed("!=", found, _WORD(count)), likely=False):
         builder.call(declared("PyErr_BadArgument", _INT), ())
         builder.ret(_POINTER(None))
@@ -76,7 +77,7 @@ def _way_in(name: str, function: str, count: int, returns: str, to: llvm.ModuleR
 
 @intrinsic
 def call(_context: Any, function: Any, arguments: Any) -> Any:
-    """Call the C function at an address with a tuple of 64-bit arguments; the int it returns."""
+    """Call the C function at address `function` with a tuple of 64-bit arguments and return its int result."""
 
     def generate(_context: Any, builder: Any, signature: Any, values: Any) -> Any:
         words = [builder.extract_value(values[1], i) for i in range(len(signature.args[1]))]
@@ -88,7 +89,7 @@ def call(_context: Any, function: Any, arguments: Any) -> Any:
 
 @intrinsic
 def fence(_context: Any) -> Any:
-    """Let all that was stored past the caches be seen before what is stored next."""
+    """Emit a memory fence, so that earlier non-temporal stores become visible before any later store."""
 
     def generate(context: Any, builder: Any, _signature: Any, _values: Any) -> Any:
         builder.fence("seq_cst")
@@ -99,13 +100,13 @@ def fence(_context: Any) -> Any:
 
 @intrinsic
 def words_at(_context: Any, address: Any) -> Any:
-    """The address as a pointer to 64-bit words."""
+    """Cast an integer address to an int64 pointer."""
     return types.CPointer(types.int64)(types.int64), _to_pointer
 
 
 @intrinsic
 def elements_at(_context: Any, address: Any, like: Any) -> Any:
-    """The address as a pointer to elements like this one."""
+    """Cast an integer address to a pointer to elements with the type of `like`."""
     return types.CPointer(like)(types.int64, like), _to_pointer
 
 

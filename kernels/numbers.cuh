@@ -1,19 +1,19 @@
-// What all kernels share: element types, arithmetic that gives NumPy's bits, and loops over buffers.
+// Shared by all kernels: element types, arithmetic that is bitwise identical to NumPy's, and loops over buffers.
 //
-// CuPy compiles every module with -ftz=true, which flushes subnormal float32 to zero, and compilers like to fuse a
-// multiplication with an addition. Both change bits, so arithmetic that must agree with the host is written in PTX,
-// whose instructions no option changes: add.rn.f32 rounds once, to nearest, and keeps subnormals.
+// CuPy compiles every module with -ftz=true, which flushes subnormal float32 to zero, and compilers may fuse a
+// multiplication with an addition. Both change results, so arithmetic that must match the host is written in PTX,
+// which compiler options do not affect: add.rn.f32 rounds once, to nearest, and keeps subnormals.
 #pragma once
 
 using Index = long long;
 
 #define DEVICE __device__ __forceinline__
 
-constexpr int THREADS = 256;  // of every block
+constexpr int THREADS = 256;  // threads per block
 constexpr int WARP = 32;
-constexpr int VECTOR = 16;  // bytes, the widest load there is
+constexpr int VECTOR = 16;  // bytes in the widest vector load
 
-// ---- element types: a half type is its 16 bits, and is computed with in float32
+// ---- Element types. 16-bit floats are stored as raw bits and computed in float32.
 
 struct Half {
     unsigned short bits;
@@ -33,7 +33,7 @@ template <typename T> using Wide = typename WideOf<T>::type;
 #define FOR_INTEGERS(X) X(int, int32) X(Index, int64)
 #define FOR_ALL(X) FOR_FLOATS(X) FOR_INTEGERS(X)
 
-// ---- bits
+// ---- Bit manipulation
 
 constexpr unsigned MAGNITUDE = 0x7fffffffu, INFINITE = 0x7f800000u, QUIET = 0x00400000u;
 constexpr unsigned long long INFINITE_64 = 0x7ff0000000000000ull, QUIET_64 = 0x0008000000000000ull;
@@ -52,7 +52,7 @@ DEVICE bool is_finite(float x) { return (bits_of(x) & MAGNITUDE) < INFINITE; }
 DEVICE float quiet(float x) { return float_of(bits_of(x) | QUIET); }
 DEVICE double quiet(double x) { return double_of(bits_of(x) | QUIET_64); }
 
-// The NaN of inf - inf has the sign that the host's processor gives it.
+// A newly generated NaN (as from inf - inf) gets the same sign as on the host CPU.
 #ifndef NEW_NAN_SIGN
 #define NEW_NAN_SIGN 1u
 #endif
@@ -62,7 +62,7 @@ template <> DEVICE double new_nan<double>() {
     return double_of(static_cast<unsigned long long>(NEW_NAN_SIGN) << 63 | INFINITE_64 | QUIET_64);
 }
 
-// ---- arithmetic as IEEE 754 has it
+// ---- IEEE 754 arithmetic
 
 #ifdef __CUDACC__
 #define ROUNDED(name, ptx, in_cpp)                                      \
@@ -91,7 +91,7 @@ CONVERTED(rounded_to_half, unsigned short, float, "cvt.rn.f16.f32", "h", "f")
 CONVERTED(widened_from_half, float, unsigned short, "cvt.f32.f16", "f", "h")
 CONVERTED(rounded_to_float, float, double, "cvt.rn.f32.f64", "f", "d")
 CONVERTED(widened_to_double, double, float, "cvt.f64.f32", "d", "f")
-#else  // a host compiler, told not to contract, with conversions of half types of its own
+#else  // host build: FMA contraction must be off, and the host provides the float16 conversions
 #define ROUNDED(name, ptx, in_cpp)                             \
     DEVICE float name(float a, float b) { return in_cpp; }     \
     DEVICE double name(double a, double b) { return in_cpp; }
@@ -111,7 +111,7 @@ DEVICE bool exceeds(double a, double b) { return a > b; }
 DEVICE bool exceeds(int a, int b) { return a > b; }
 DEVICE bool exceeds(Index a, Index b) { return a > b; }
 
-// Of two NaNs the left one stays; one that comes out of numbers is new.
+// Propagates a NaN operand, preferring the left one. A NaN generated from non-NaN operands becomes new_nan().
 template <typename F> DEVICE F with_nan(F a, F b, F result) {
     if (is_nan(a)) return quiet(a);
     if (is_nan(b)) return quiet(b);
@@ -123,7 +123,7 @@ template <typename F> DEVICE F subtract(F a, F b) { return with_nan(a, b, rounde
 template <typename F> DEVICE F multiply(F a, F b) { return with_nan(a, b, rounded_product(a, b)); }
 template <typename F> DEVICE F divide(F a, F b) { return with_nan(a, b, rounded_quotient(a, b)); }
 
-// Integers wrap, which C++ promises for unsigned ones only.
+// Integers must wrap on overflow, which C++ guarantees only for unsigned types.
 DEVICE int add(int a, int b) { return static_cast<int>(static_cast<unsigned>(a) + static_cast<unsigned>(b)); }
 DEVICE int multiply(int a, int b) { return static_cast<int>(static_cast<unsigned>(a) * static_cast<unsigned>(b)); }
 DEVICE Index add(Index a, Index b) {
@@ -133,7 +133,7 @@ DEVICE Index multiply(Index a, Index b) {
     return static_cast<Index>(static_cast<unsigned long long>(a) * static_cast<unsigned long long>(b));
 }
 
-// ---- conversions: NaNs keep sign and the payload there is room for, become quiet; bfloat16 keeps the sign alone
+// ---- Conversions. NaNs are quieted and keep their sign and the payload bits that fit; bfloat16 keeps only the sign.
 
 template <typename T> struct As {};
 
@@ -156,7 +156,7 @@ DEVICE Half convert(As<Half>, float x) {
 DEVICE Bfloat16 convert(As<Bfloat16>, float x) {
     unsigned bits = bits_of(x), odd = bits >> 16 & 1u;
     unsigned nan = (bits >> 16 & 0x8000u) | 0x7fc0u;
-    return {static_cast<unsigned short>(is_nan(x) ? nan : (bits + 0x7fffu + odd) >> 16)};  // half to even
+    return {static_cast<unsigned short>(is_nan(x) ? nan : (bits + 0x7fffu + odd) >> 16)};  // ties to even
 }
 DEVICE double convert(As<double>, float x) {
     if (!is_nan(x)) return widened_to_double(x);
@@ -164,20 +164,20 @@ DEVICE double convert(As<double>, float x) {
     return double_of(sign << 63 | INFINITE_64 | QUIET_64 | payload << 29);
 }
 template <typename T> DEVICE T convert(As<T>, T x) { return x; }
-// The others, between float64 and half types and from one half type to the other, go by way of float32.
+// All other conversions (float64 to or from 16-bit floats, and between the two 16-bit floats) go through float32.
 template <typename To, typename From> DEVICE To convert(As<To>, From x) {
     return convert(As<To>{}, convert(As<float>{}, x));
 }
 
 template <typename To, typename From> DEVICE To to(From x) { return convert(As<To>{}, x); }
 
-// ---- N elements that are loaded and stored at once
+// ---- Vectorized loads and stores of N elements
 
 template <typename T, int N> struct alignas(sizeof(T) * N) Pack {
     T lane[N];
 };
 
-// What memory is moved in: the compiler splits loads of other structures into their elements when it likes.
+// Built-in types used to move memory. The compiler may split loads of any other struct into scalar loads.
 template <int nbytes> struct WordsOf;
 template <> struct WordsOf<16> { using type = uint4; };
 template <> struct WordsOf<8> { using type = uint2; };
@@ -202,7 +202,7 @@ template <typename T, int N> DEVICE void store(T* into, const Pack<T, N>& pack) 
     *reinterpret_cast<Words<Pack<T, N>>*>(into) = words;
 }
 
-// ---- loops: a team of threads, all of a grid or all of a block, strides over [0, n)
+// ---- Strided loops over [0, n). A Team is all threads of the grid, or all threads of one block.
 
 struct Team {
     Index rank, size;
@@ -213,12 +213,12 @@ DEVICE Team whole_grid() {
 }
 DEVICE Team whole_block() { return {static_cast<Index>(threadIdx.x), static_cast<Index>(blockDim.x)}; }
 
-// Elements from a pointer to the first address that is a multiple of N elements.
+// Returns the number of elements from `pointer` to the next address that is aligned to N elements.
 template <int N, typename T> DEVICE Index lead(const T* pointer) {
     return static_cast<Index>(-(reinterpret_cast<unsigned long long>(pointer) / sizeof(T)) % N);
 }
 
-// The first element at which all pointers are aligned to N elements; n if there is none, so that nothing is vectorised.
+// Returns the first index at which all pointers are aligned to N elements, or n (no vectorization) if there is none.
 template <int N, typename First, typename... Rest>
 DEVICE Index aligned_from(Index n, const First* first, const Rest*... rest) {
     Index start = lead<N>(first);
@@ -230,14 +230,14 @@ template <int N> struct Width {
     static constexpr int lanes = N;
 };
 
-// Calls body(Width<N>, i) for packs of N from element `start` on, and body(Width<1>, i) for what is before and behind.
+// Calls body(Width<N>, i) for packs of N from index `start`, and body(Width<1>, i) for the unaligned head and tail.
 template <int N, typename Body> DEVICE void spread(Team team, Index n, Index start, Body body) {
     Index packs = (n - start) / N, others = n - packs * N;
     for (Index i = team.rank; i < packs; i += team.size) body(Width<N>{}, start + i * N);
     for (Index i = team.rank; i < others; i += team.size) body(Width<1>{}, i < start ? i : i + packs * N);
 }
 
-// ---- a flat buffer in tiles, none of which crosses from one segment (layer, tensor) into the next
+// ---- Tiles of a flat buffer. A tile never spans two segments (layers or tensors).
 
 struct Tile {
     Index begin, end, segment;

@@ -1,5 +1,5 @@
-// Eight-bit gradients with error feedback: a scale for every group of GROUP elements, the rounding error kept for the
-// next step.
+// 8-bit gradient quantization with error feedback. Each group of GROUP elements has one scale, and the quantization
+// error is carried into the next step.
 #include "numbers.cuh"
 
 constexpr int GROUP = 256;  // elements that share a scale, handled by one warp
@@ -20,8 +20,8 @@ DEVICE int code_of(float x, float scale) {
     return code > LARGEST_CODE ? LARGEST_CODE : code < -LARGEST_CODE ? -LARGEST_CODE : code;
 }
 
-// Magnitudes are compared as bits: they have the order of the numbers, with infinity and then NaN on top, and no option
-// flushes them.
+// Magnitudes are compared as integer bit patterns. These sort like the values, with infinity and then NaN at the top,
+// and are not affected by flush-to-zero.
 extern "C" __global__ void quantise(signed char* __restrict__ codes, float* __restrict__ scales,
                                     float* __restrict__ error, const float* __restrict__ x, Index n) {
     const Team lanes = whole_grid();

@@ -1,10 +1,10 @@
-"""Gradients in 8 bits: one scale for every 256 elements, and the rounding error carried into the next step.
+"""CUDA kernels for 8-bit gradient quantization with error feedback and one scale per 256 elements.
 
     value = x + error;  scale = max |value| / 127;  code = round(value / scale);  error = value - code * scale
 
-Error feedback is that of F. Seide et al., "1-bit stochastic gradient descent", Interspeech 2014. A group that holds an
-infinity or a NaN gets the scale NaN, so that whoever dequantises it sees the trouble, and its error is dropped, so that
-the trouble does not stay.
+Error feedback follows F. Seide et al., "1-bit stochastic gradient descent", Interspeech 2014. A group that contains an
+infinity or NaN gets a NaN scale, so the receiver can detect the overflow. Its error is reset to zero, so that later
+steps are not affected.
 """
 
 from __future__ import annotations
@@ -16,21 +16,21 @@ from numpy.typing import NDArray
 
 from hpcdist.kernels.device import CUDA, Device, addresses, blocks_for
 
-GROUP = 256  # elements that share a scale, as in quantise.cu
+GROUP = 256  # elements that share a scale; must match quantise.cu
 WARP = 32  # threads that handle a group
 
 KERNELS = ("quantise", "dequantise")
 
 
 def groups(count: int) -> int:
-    """Scales that `count` elements have."""
+    """Return the number of quantization groups, and thus of scales, for `count` elements."""
     return -(-count // GROUP)
 
 
 def quantised(
     x: NDArray[np.float32], error: NDArray[np.float32]
 ) -> tuple[NDArray[np.int8], NDArray[np.float32], NDArray[np.float32]]:
-    """Codes [n], scales [groups(n)] and the new error [n], computed by NumPy."""
+    """Return (codes [n], scales [groups(n)], new error [n]). This is the NumPy reference for `quantise`."""
     value = np.zeros((groups(len(x)), GROUP), np.float32)
     with np.errstate(all="ignore"):
         value.reshape(-1)[: len(x)] = x + error
@@ -44,25 +44,25 @@ def quantised(
 
 
 def dequantised(codes: NDArray[np.int8], scales: NDArray[np.float32]) -> NDArray[np.float32]:
-    """What codes [n] stand for, float32 [n], computed by NumPy."""
+    """Return the float32 values for `codes` and `scales`. This is the NumPy reference for `dequantise`."""
     return codes.astype(np.float32) * np.repeat(scales, GROUP)[: len(codes)]
 
 
 def quantise(codes: Any, scales: Any, error: Any, x: Any, *, on: Device = CUDA) -> None:
-    """Write the codes and scales of `x` + `error`, and what they miss into `error`.
+    """Launch a kernel that quantizes `x + error` to int8 and stores the new quantization error in `error`.
 
-    Floor: 13 bytes per element (8 read, 4 + 1 written) and 4 per group, over the memory's bandwidth.
+    Memory traffic: 13 bytes per element (8 read, 5 written) plus 4 bytes per group.
 
     Args:
-        codes: int8 [n].
-        scales: float32 [groups(n)].
-        error: float32 [n]; all zero before the first step.
-        x: float32 [n].
-        on: The device.
+        codes: Output codes, int8 [n].
+        scales: Output scales, float32 [groups(n)].
+        error: Error-feedback residual, float32 [n], updated in place. Must be zero before the first step.
+        x: Input values, float32 [n].
+        on: Device that holds the arrays and runs the kernel.
 
     Raises:
-        TypeError: if an array is not in device memory or of another type.
-        ValueError: if counts do not fit, or arrays share memory.
+        TypeError: If an array is not in device memory or has the wrong dtype.
+        ValueError: If an array has the wrong length, or the arrays overlap.
     """
     at = addresses(
         on,
@@ -76,13 +76,19 @@ def quantise(codes: Any, scales: Any, error: Any, x: Any, *, on: Device = CUDA) 
 
 
 def dequantise(out: Any, codes: Any, scales: Any, *, on: Device = CUDA) -> None:
-    """Write what `codes` [n] and `scales` [groups(n)] stand for into `out`, float32 [n].
+    """Launch a kernel that multiplies each int8 code by its group's scale and writes the result to `out`.
 
-    Floor: 5 bytes per element and 4 per group, over the memory's bandwidth.
+    Memory traffic: 5 bytes per element plus 4 bytes per group.
+
+    Args:
+        out: Output values, float32 [n].
+        codes: Codes from `quantise`, int8 [n].
+        scales: Scales from `quantise`, float32 [groups(n)].
+        on: Device that holds the arrays and runs the kernel.
 
     Raises:
-        TypeError: if an array is not in device memory or of another type.
-        ValueError: if counts do not fit, or arrays share memory.
+        TypeError: If an array is not in device memory or has the wrong dtype.
+        ValueError: If an array has the wrong length, or the arrays overlap.
     """
     at = addresses(
         on,

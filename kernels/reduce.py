@@ -1,7 +1,7 @@
-"""Reductions of buffers, element by element, and their division, from which averages are made.
+"""NumPy implementations of element-wise reductions, averaging and copies on host buffers.
 
-A half-precision sum is computed in float32 and rounded once per addition, which is what NumPy's and ml_dtypes'
-float16 and bfloat16 loops do. Compiled code has faster loops for them, with the same bits, in `half_loops`.
+A float16 or bfloat16 sum is computed in float32 and rounded once per addition, as in NumPy and ml_dtypes. `half_loops`
+has faster compiled loops with bitwise-identical results.
 """
 
 from __future__ import annotations
@@ -33,14 +33,15 @@ _UFUNCS: dict[str, np.ufunc] = {
 
 OPS = tuple(_UFUNCS)
 PAGE, LINE = 4096, 64  # bytes
-SLOW = range(1 << 11, 1 << 19)  # bytes of a copy whose time depends on where it begins and ends
-PIECE = 1 << 15  # bytes combined at a time, which stay in cache
+SLOW = range(1 << 11, 1 << 19)  # copy sizes in bytes at which memcpy's speed depends on the page offsets
+PIECE = 1 << 15  # bytes reduced at a time, few enough to stay in cache
 
 
 def binary(op: str) -> np.ufunc:
-    """The function of two operands behind an operation; "avg" sums, and `average` finishes it.
+    """Return the NumPy ufunc for a reduction operation. "avg" maps to addition; `average` does the division.
 
-    Raises: ValueError for an unknown operation.
+    Raises:
+        ValueError: If `op` is unknown.
     """
     if op not in _UFUNCS:
         raise ValueError(f"there is no operation {op!r}; choose from {', '.join(OPS)}.")
@@ -48,14 +49,14 @@ def binary(op: str) -> np.ufunc:
 
 
 def combination(op: str, left: NDArray, right: NDArray, out: NDArray) -> Callable[[], object]:
-    """A call without arguments that puts `left` op `right` into `out`, which may be one of the two.
+    """Return a zero-argument callable that writes `left` op `right` into `out`, which may be either operand.
 
-    It computes the same bits whichever that is. NumPy does not for a single element: with `out` on the left
-    it runs its loop for reductions over an axis, which keeps the other one of two NaNs.
+    The result is bitwise identical whichever operand `out` aliases. This needs a temporary for single-element arrays:
+    if `out` is the left operand, NumPy uses its axis-reduction loop, which picks the other operand when both are NaN.
     """
     combine = binary(op)
     if out.size != 1 and combine in (np.add, np.multiply):
-        return partial(combine, left, right, out)  # saves the 0.15 us that a name takes; the others ask for it
+        return partial(combine, left, right, out)  # positional `out` saves 0.15 us; max and min need the keyword
     if out.size != 1:
         return partial(combine, left, right, out=out)
     result = np.empty_like(out)
@@ -68,34 +69,37 @@ def combination(op: str, left: NDArray, right: NDArray, out: NDArray) -> Callabl
 
 
 def copy(target: NDArray, source: NDArray) -> None:
-    """Copy between arrays of one size and dtype that do not overlap, wherever they begin; see `copy_loops`."""
+    """Copy between non-overlapping arrays of equal size and dtype, avoiding slow memcpy cases (see `copy_loops`)."""
     further = (target.ctypes.data - source.ctypes.data) % PAGE
     if 0 < further < LINE and SLOW.start <= source.nbytes < SLOW.stop:
         number = f"u{source.itemsize}"
-        np.positive(source.view(number), out=target.view(number))  # a loop over vectors
+        np.positive(source.view(number), out=target.view(number))  # a vectorized loop instead of memcpy
     else:
         np.copyto(target, source)
 
 
 def in_two(divisor: float) -> tuple[float, float]:
-    """(factor, rest): to multiply by a power of two and divide by the rest, which is at most 1, is to divide."""
+    """Split a division into (factor, rest), such that x / divisor equals x * factor / rest.
+
+    `factor` is a power of two and `rest` is at most 1. Scaling each term by `factor` keeps a sum from overflowing.
+    """
     mantissa, exponent = math.frexp(divisor)
     factor = math.ldexp(1.0, -max(0, exponent - (mantissa == 0.5)))
     return factor, divisor * factor
 
 
 def average(total: NDArray, size: float) -> None:
-    """Divide a sum of floats in place; a half type in float32, and rounded once."""
+    """Divide a floating-point sum by `size` in place. 16-bit floats are divided in float32 and rounded once."""
     wide = np.float32 if total.dtype.itemsize == 2 else total.dtype
     np.divide(total, np.asarray(size, wide), out=total, casting="unsafe")
 
 
 def combine_in_order(op: str, sources: Sequence[NDArray], targets: Sequence[NDArray], divisor: float = 1) -> None:
-    """Combine sources of one dtype and size in their order, and put the result into all targets.
+    """Reduce `sources` element-wise from left to right and write the result to every target.
 
-    A 16-bit type is combined in float32 and rounded once. A target may be one of the sources. With a divisor the result
-    is the sum over it, of floats: each is multiplied by the factor of `in_two` before it is added, the sum divided by
-    the rest, so that the average of finite numbers is finite.
+    All arrays must have the same dtype and size, and a target may also be a source. 16-bit floats accumulate in float32
+    and are rounded once. A floating-point sum is divided by `divisor` in two stages (see `in_two`): each source is
+    scaled before it is added and the sum is divided by the rest, so the average of finite values is finite.
     """
     factor, rest = in_two(divisor)
     dtype, count = sources[0].dtype, sources[0].size
@@ -115,7 +119,7 @@ def combine_in_order(op: str, sources: Sequence[NDArray], targets: Sequence[NDAr
 
 
 def _combined(combine: np.ufunc, pieces: Sequence[NDArray]) -> NDArray:
-    """A new array: into an old one, NumPy would keep the other one of two NaNs of a single element."""
+    """Reduce `pieces` into a new array. Single elements are not reduced in place, where NumPy picks the other NaN."""
     if len(pieces) == 1:
         return pieces[0].copy()
     total = combine(pieces[0], pieces[1])

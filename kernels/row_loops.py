@@ -1,6 +1,7 @@
-"""Compiled by Numba: copies and sums of rows, see `rows`.
+"""Numba-compiled loops for the row scatter and weighted row sums in `rows`.
 
-Parts come as a table of addresses, int64 [parts, 4], whose WHERE and WEIGHT move on from row to row.
+The parts are passed as an int64 [parts, 4] table of addresses. The loops advance each part's WHERE and WEIGHT pointers
+in place as they move from one row to the next.
 """
 
 from __future__ import annotations
@@ -19,14 +20,14 @@ MATRIX, WHERE, TERMS, WEIGHT = range(4)
 
 @inner
 def _next(part: NDArray, row: int) -> NDArray:
-    """The rows of a part's matrix that belong to the next row."""
+    """Return the indices of the part's matrix rows that belong to `row`, and advance the part's WHERE pointer."""
     where = carray(words_at(part[WHERE]), words_at(part[TERMS])[row])
     part[WHERE] += 8 * len(where)
     return where
 
 
 def spread(source: int, count: int, nbytes: int, table: int, parts: int, past_the_caches: int) -> None:
-    """As `rows.spread_rows`, of `count` rows of `nbytes` bytes."""
+    """Copy each of `count` source rows of `nbytes` bytes to its destination rows; implements `rows.spread_rows`."""
     for row in range(count):
         for number in range(parts):
             part = carray(words_at(table + 32 * number), 4)
@@ -40,14 +41,14 @@ def spread(source: int, count: int, nbytes: int, table: int, parts: int, past_th
 
 @inner
 def _add(total: NDArray, part: NDArray, where: NDArray, fresh: bool, zero: Any) -> None:
-    """Add rows of a part to a sum, which counts as 0 if it is fresh."""
+    """Add the weighted matrix rows `where` of a part to `total`. If `fresh`, start from 0 instead of `total`."""
     for place in where:
         one = carray(elements_at(part[MATRIX] + place * total.nbytes, zero), len(total))
         weight = elements_at(part[WEIGHT], zero)[0]
         part[WEIGHT] += total.itemsize
         if fresh:
             for i in range(len(total)):
-                total[i] = zero + one[i] * weight  # makes 0 of -0, as a sum from 0 on does
+                total[i] = zero + one[i] * weight  # turns -0 into +0, like a sum that starts from 0
         else:
             for i in range(len(total)):
                 total[i] += one[i] * weight
@@ -62,7 +63,7 @@ def _sum_rows(out: int, count: int, width: int, table: int, parts: int, scratch:
         for number in range(parts):
             part = carray(words_at(table + 32 * number), 4)
             where = _next(part, row)
-            if fresh or len(where) < 2:  # the same bits without a sum of its own
+            if fresh or len(where) < 2:  # a separate partial sum would give the same bits
                 _add(total, part, where, fresh, zero)
             else:
                 _add(partial, part, where, True, zero)
@@ -74,10 +75,10 @@ def _sum_rows(out: int, count: int, width: int, table: int, parts: int, scratch:
 
 
 def float32(out: int, count: int, width: int, table: int, parts: int, scratch: int) -> None:
-    """As `rows.sum_rows`, of `count` rows; `scratch` has room for one."""
+    """Compute `rows.sum_rows` for `count` float32 rows of `width` elements. `scratch` must hold one row."""
     _sum_rows(out, count, width, table, parts, scratch, np.float32(0))
 
 
 def float64(out: int, count: int, width: int, table: int, parts: int, scratch: int) -> None:
-    """The same of float64."""
+    """Compute `rows.sum_rows` for `count` float64 rows of `width` elements. `scratch` must hold one row."""
     _sum_rows(out, count, width, table, parts, scratch, np.float64(0))

@@ -1,4 +1,4 @@
-"""Rows of a matrix that are copies, or weighted sums, of rows of others."""
+"""Row scatter and weighted row sums on host matrices, used for mixture-of-experts dispatch and combine."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from numpy.typing import NDArray
 
 from hpcdist.kernels.jit import compiled_function
 
-PIECE = 1 << 18  # bytes of rows that are summed at a time, which stay in cache
-LARGE = 1 << 22  # bytes of copies that a core's caches would not keep until they are read
-LONG = 1 << 10  # bytes of a row, most of which fills whole cache lines
+PIECE = 1 << 18  # bytes of rows summed at a time, few enough to stay in cache
+LARGE = 1 << 22  # minimum total bytes for non-temporal stores; this much would be evicted before it is read
+LONG = 1 << 10  # minimum bytes per row for non-temporal stores, so that most of a row fills whole cache lines
 
 
 class Sums(NamedTuple):
-    """Which rows are summed.
+    """A sparse description of weighted sums of matrix rows, with one sum per output row.
 
     Attributes:
-        where: The summands of the first sum, then those of the next, and so on.
-        terms: How many each sum has; there may be none.
-        weight: Of each summand.
+        where: Row indices of the terms of the first sum, followed by those of the second sum, and so on.
+        terms: Number of terms in each sum, which may be 0.
+        weight: Weight of each term, in the same order as `where`.
     """
 
     where: NDArray[np.int64]
@@ -30,13 +30,14 @@ class Sums(NamedTuple):
     weight: NDArray
 
 
-Part = tuple[NDArray, Sums]  # a matrix [any, width] without gaps, and sums of its rows
+Part = tuple[NDArray, Sums]  # a contiguous matrix [rows, width] and the sums to take over its rows
 
 
 def spread_rows(source: NDArray, *parts: Part) -> None:
-    """Copy each row of `source` to the rows that its sums name: the transpose of `sum_rows` without weights.
+    """Copy row i of `source` to every matrix row listed in sum i of each part.
 
-    Compiled code reads each row once, and writes many copies past the caches, so that their memory is not read first.
+    This is the unweighted transpose of `sum_rows`. The compiled loop reads each source row once and uses non-temporal
+    stores for large outputs, so the destination memory is not read first.
     """
     if loop := _loop("spread"):
         nbytes, table = source.shape[1] * source.itemsize, _table(parts)
@@ -48,10 +49,11 @@ def spread_rows(source: NDArray, *parts: Part) -> None:
 
 
 def sum_rows(out: NDArray, *parts: Part) -> None:
-    """Fill each row of `out` with the sum of the parts' sums, each of which is taken from 0 on, in its order.
+    """Fill row i of `out` with the total, over all parts, of each part's i-th weighted sum of rows.
 
-    Half types are summed in float32. The sums of all parts but the first are rounded as if they had been sent, so the
-    bits are the same whoever takes them. Compiled code has a faster loop, with the same bits.
+    Each part's sum starts from 0 and adds its terms in order. 16-bit floats accumulate in float32. The sums of all
+    parts but the first are rounded to the dtype of `out`, as if they had been sent, so the result does not depend on
+    which rank computes them. The compiled loop and the NumPy fallback give bitwise-identical results.
     """
     if loop := _loop(out.dtype.name):
         typed = [(matrix, sums._replace(weight=sums.weight.astype(out.dtype, copy=False))) for matrix, sums in parts]
@@ -62,7 +64,7 @@ def sum_rows(out: NDArray, *parts: Part) -> None:
 
 
 def summed(out: NDArray, first: Part, *others: Part) -> None:
-    """What `sum_rows` does, by NumPy."""
+    """Write the weighted row sums of all parts into `out`. This is the NumPy implementation of `sum_rows`."""
     wide = np.dtype(np.float32) if out.itemsize == 2 else out.dtype
     length = max(1, PIECE // (wide.itemsize * out.shape[1]))
     for start in range(0, len(out), length):
@@ -74,7 +76,7 @@ def summed(out: NDArray, first: Part, *others: Part) -> None:
 
 
 def _partial(part: Part, piece: slice, wide: np.dtype) -> NDArray:
-    """Some sums of one part."""
+    """Return one part's weighted sums for the output rows in `piece`, accumulated in dtype `wide`."""
     matrix, (where, terms, weight) = part
     first, its = (np.cumsum(terms) - terms)[piece], terms[piece]
     total = np.zeros((len(its), matrix.shape[1]), wide)
@@ -86,11 +88,11 @@ def _partial(part: Part, piece: slice, wide: np.dtype) -> NDArray:
 
 
 def _table(parts: Sequence[Part]) -> NDArray[np.int64]:
-    """The addresses of their arrays, [parts, 4]."""
+    """Return an int64 [parts, 4] table with the addresses of each part's matrix, `where`, `terms` and `weight`."""
     return np.array([[array.ctypes.data for array in (matrix, *sums)] for matrix, sums in parts], np.int64)
 
 
 @cache
 def _loop(name: str) -> Callable[..., int] | None:
-    """Compiled code for copies, or for sums of a dtype; None without."""
+    """Return the compiled loop for "spread" or for sums of the named dtype, or None if there is none."""
     return compiled_function("kernels.row_loops", name) if name in ("spread", "float32", "float64") else None

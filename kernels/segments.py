@@ -1,4 +1,4 @@
-"""A flat buffer of several segments (layers, tensors), cut into tiles that blocks of a GPU take in turn."""
+"""Partitioning of a flat buffer of segments (layers or tensors) into tiles for CUDA thread blocks."""
 
 from __future__ import annotations
 
@@ -9,14 +9,15 @@ from numpy.typing import NDArray
 
 from hpcdist.kernels.device import CUDA, MOST_BLOCKS, Device
 
-TILE = 4096  # elements at most: 16 KiB of float32, enough to hide what a block costs to start
+TILE = 4096  # maximum elements per tile: 16 KiB of float32, enough to amortize a block's start-up cost
 
 
 def tiles_of(sizes: Sequence[int]) -> tuple[NDArray[np.int64], NDArray[np.int64], NDArray[np.int64]]:
-    """Cut segments of these sizes into tiles; each tile lies in one segment, in order.
+    """Split consecutive segments of the given sizes into tiles, none of which spans two segments.
 
-    Returns: the table of tiles [tiles, 3] (begin, end, segment), the first tile of every segment [segments + 1], the
-        first element of every segment [segments + 1].
+    Returns:
+        The tile table [tiles, 3] with columns (begin, end, segment), the index of each segment's first tile
+        [segments + 1], and the offset of each segment's first element [segments + 1].
     """
     offsets = np.concatenate(([0], np.cumsum(np.asarray(sizes, np.int64)))).astype(np.int64)
     numbers = -(-np.diff(offsets) // TILE)
@@ -28,12 +29,12 @@ def tiles_of(sizes: Sequence[int]) -> tuple[NDArray[np.int64], NDArray[np.int64]
 
 
 class Segments:
-    """The tables of a flat buffer in device memory; made once, used by every step."""
+    """Device-resident tile tables for a flat buffer of layers or tensors. Built once and reused in every step."""
 
     def __init__(self, sizes: Sequence[int], *, on: Device = CUDA) -> None:
-        """Cut segments of `sizes` elements; ValueError for a negative size."""
+        """Build and upload the tables for segments of `sizes` elements. Raise ValueError if a size is negative."""
         if any(size < 0 for size in sizes):
-            raise ValueError(f"segments have sizes {list(sizes)}; none can be negative")
+            raise ValueError(f"segment sizes must not be negative, got {list(sizes)}")
         self.sizes, self.on = tuple(sizes), on
         table, first, offsets = tiles_of(sizes)
         self.count, self.tiles = int(offsets[-1]), len(table)
@@ -42,5 +43,5 @@ class Segments:
 
     @property
     def blocks(self) -> int:
-        """Blocks of a launch that takes the tiles."""
+        """The number of thread blocks to launch for a kernel that iterates over the tiles."""
         return max(1, min(self.tiles, MOST_BLOCKS))

@@ -1,7 +1,7 @@
 // Momentum SGD over a flat buffer of parameters whose layers have their own learning rate and weight decay.
 #include "numbers.cuh"
 
-// Each block takes tiles; a tile lies in one layer. The rounding is that of NumPy, one operation after the other.
+// Each block processes whole tiles, which never span two layers. Every operation is rounded separately, as in NumPy.
 extern "C" __global__ void sgd(float* __restrict__ parameters, float* __restrict__ velocity,
                                const float* __restrict__ gradient, const Tile* __restrict__ tiles, Index count,
                                const float* __restrict__ rates, const float* __restrict__ decays, float momentum) {

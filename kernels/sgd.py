@@ -1,6 +1,6 @@
-"""Momentum SGD over a flat float32 buffer, each segment (layer) with a learning rate and a weight decay of its own.
+"""CUDA kernel for momentum SGD on a flat float32 buffer, with a learning rate and weight decay per layer.
 
-The arithmetic is that of `hpcdist.optim.sgd`, one rounding after the other:
+The arithmetic matches `hpcdist.optim.sgd`, with every operation rounded separately:
 
     velocity   = momentum * velocity + gradient [+ decay * parameters, if decay is not 0]
     parameters = parameters - rate * velocity
@@ -30,7 +30,7 @@ def updated(
     decays: NDArray[np.float32],
     momentum: float,
 ) -> tuple[NDArray[np.float32], NDArray[np.float32]]:
-    """Parameters and velocity after `update`, computed by NumPy; the arguments stay as they are."""
+    """Return new (parameters, velocity) arrays after one SGD step. This is the NumPy reference for `update`."""
     _, _, offsets = tiles_of(sizes)
     parameters, velocity = parameters.copy(), velocity.copy()
     for (begin, end), rate, decay in zip(pairwise(offsets), rates, decays, strict=True):
@@ -54,23 +54,23 @@ def update(
     *,
     on: Device = CUDA,
 ) -> None:
-    """Change `parameters` and `velocity` by one step along `gradient`.
+    """Launch the kernel for one momentum SGD step, updating `parameters` and `velocity` in place.
 
-    Floor: 20 bytes per element (three arrays read, two written), over the memory's bandwidth.
+    Memory traffic: 20 bytes per element (three arrays read, two written).
 
     Args:
-        parameters: float32 [n], n = segments.count.
-        velocity: float32 [n].
+        parameters: float32 [n], where n is `segments.count`.
+        velocity: Momentum buffer, float32 [n].
         gradient: float32 [n].
-        segments: The layers, in the order of the buffer.
-        rates: float32 [segments], in device memory: the learning rate of each.
-        decays: float32 [segments], in device memory: the weight decay of each.
-        momentum: What stays of the velocity.
-        on: The device.
+        segments: Layer boundaries within the flat arrays.
+        rates: Learning rate of each layer, float32 [layers].
+        decays: Weight decay of each layer, float32 [layers].
+        momentum: Momentum factor.
+        on: Device that holds the arrays and runs the kernel.
 
     Raises:
-        TypeError: if an array is not in device memory or not float32.
-        ValueError: if counts do not fit, or arrays share memory.
+        TypeError: If an array is not in device memory or is not float32.
+        ValueError: If an array has the wrong length, or the arrays overlap.
     """
     whole, each = segments.count, len(segments.sizes)
     names = ("parameters", "velocity", "gradient", "rates", "decays")

@@ -1,20 +1,20 @@
-// Top-k compression: a threshold that about k magnitudes reach, the elements that do, in order, and their sum into a
-// dense buffer. Magnitudes are the bits of a float32 without its sign, which have the order of the numbers.
+// Top-k sparsification: find a threshold that about k magnitudes reach, compact those elements in index order, and
+// scatter-add them into a dense buffer. A magnitude is a float32's bits without the sign; these sort like the values.
 #include "block.cuh"
 
 constexpr int BINS = 2048;
-constexpr int RUN = 16;  // neighbouring elements that one thread looks through
-constexpr Index SPAN = THREADS * RUN;  // elements of a block
+constexpr int RUN = 16;  // consecutive elements scanned by one thread
+constexpr Index SPAN = THREADS * RUN;  // elements per block
 
 struct Search {
-    unsigned threshold;  // bits found so far, from the top
-    Index wanted;        // how many of those that share these bits are still to be taken
+    unsigned threshold;  // high-order bits of the threshold found so far
+    Index wanted;        // number of elements with this bit prefix that remain to be selected
 };
 
 DEVICE unsigned magnitude(float x) { return bits_of(x) & MAGNITUDE; }
 
-// One pass of a radix search: counts[d] += how many magnitudes have the digit d at `shift`, of those whose bits above
-// are the ones found. Digits have `width` bits. Integers may be added in any order: the sum is the same.
+// One pass of radix select: builds a histogram of the `width`-bit digit at `shift`, over the magnitudes that match the
+// prefix found so far. The atomics are deterministic because integer addition does not depend on order.
 extern "C" __global__ void count_digits(unsigned long long* __restrict__ counts, const float* __restrict__ x, Index n,
                                         const Search* __restrict__ search, int shift, int width) {
     __shared__ unsigned here[BINS];
@@ -32,8 +32,8 @@ extern "C" __global__ void count_digits(unsigned long long* __restrict__ counts,
     }
 }
 
-// The digit with which the search goes on: counted from the top, the one in which the last wanted magnitude lies.
-// One block; the counts are zero again afterwards.
+// Extends the threshold by the digit whose histogram bin contains the k-th largest magnitude, and clears the histogram.
+// Launch with one block.
 extern "C" __global__ void pick_digit(Search* __restrict__ search, unsigned long long* __restrict__ counts, int shift) {
     constexpr int EACH = BINS / THREADS;
     const Index wanted = search->wanted;
@@ -51,7 +51,7 @@ extern "C" __global__ void pick_digit(Search* __restrict__ search, unsigned long
     for (int bin = top; bin > top - EACH; bin--) counts[bin] = 0;
 }
 
-// Zeros are never selected: they carry nothing.
+// Zeros are never selected, because they add nothing to the sum.
 DEVICE bool selected(float x, unsigned threshold) { return magnitude(x) >= threshold && magnitude(x) != 0; }
 
 DEVICE Index selected_in_run(const float* __restrict__ x, Index begin, Index n, unsigned threshold) {
@@ -60,7 +60,7 @@ DEVICE Index selected_in_run(const float* __restrict__ x, Index begin, Index n, 
     return count;
 }
 
-// counts[b]: how many elements of span b are selected.
+// Writes the number of selected elements in span b to counts[b].
 extern "C" __global__ void count_selected(Index* __restrict__ counts, const float* __restrict__ x, Index n,
                                           const Search* __restrict__ search) {
     for (Index span = blockIdx.x; span * SPAN < n; span += gridDim.x) {
@@ -70,7 +70,7 @@ extern "C" __global__ void count_selected(Index* __restrict__ counts, const floa
     }
 }
 
-// counts[b] becomes the number selected before span b, counts[spans] the number of all. One block.
+// Replaces `counts` by its exclusive prefix sum and writes the total to counts[spans]. Launch with one block.
 extern "C" __global__ void scan_counts(Index* __restrict__ counts, Index spans) {
     const Index each = (spans + THREADS - 1) / THREADS, begin = threadIdx.x * each;
     const Index end = begin + each < spans ? begin + each : spans;
@@ -85,7 +85,8 @@ extern "C" __global__ void scan_counts(Index* __restrict__ counts, Index spans) 
     if (threadIdx.x == 0) counts[spans] = total;
 }
 
-// Indices rise, whatever order blocks run in. What is beyond `capacity` is not written; counts[spans] tells.
+// Writes the selected elements in ascending index order, regardless of block scheduling. Elements beyond `capacity` are
+// dropped, which the caller can detect from counts[spans].
 extern "C" __global__ void write_selected(int* __restrict__ indices, float* __restrict__ values, Index capacity,
                                           const float* __restrict__ x, Index n, const Search* __restrict__ search,
                                           const Index* __restrict__ counts) {
@@ -105,7 +106,7 @@ extern "C" __global__ void write_selected(int* __restrict__ indices, float* __re
     }
 }
 
-// out[indices[j]] += values[j]. Indices differ, so no two threads meet; one outside [0, n) is left out and flagged.
+// out[indices[j]] += values[j]. Indices must be distinct (no atomics). An index outside [0, n) is skipped and flagged.
 extern "C" __global__ void scatter_add(float* __restrict__ out, Index n, const int* __restrict__ indices,
                                        const float* __restrict__ values, Index count, int* __restrict__ outside) {
     const Team team = whole_grid();

@@ -1,9 +1,11 @@
-"""Top-k compression: the elements of largest magnitude, with their indices, and their sum into a dense buffer.
+"""CUDA kernels for top-k sparsification: selecting the largest-magnitude elements and scatter-adding them.
 
-The threshold is found by a radix search over the 31 bits of the magnitudes, which have the order of the numbers: each
-pass counts one digit and keeps the one in which the k-th largest lies. One pass is an estimate, at most 1/8 below the
-k-th largest magnitude; three passes give it exactly. A NaN counts as the largest, so that it travels and is seen; a
-zero is never selected. Everything stays on the device: no pass waits for the host.
+The threshold is found by radix select on the 31 magnitude bits, which sort like the values. Each pass builds a
+histogram of one digit and keeps the bin that contains the k-th largest magnitude. One pass gives an estimate at most
+1/8 below that magnitude, and three passes give it exactly.
+
+NaN counts as the largest value, so it is sent and the receiver can detect it. Zeros are never selected. No pass
+synchronizes with the host.
 """
 
 from __future__ import annotations
@@ -15,10 +17,10 @@ from numpy.typing import NDArray
 
 from hpcdist.kernels.device import CUDA, Device, addresses, blocks_for
 
-DIGITS = ((20, 11), (10, 10), (0, 10))  # (shift, width) in bits of each pass, from the top
-BINS = 2048  # of the widest digit, as in sparse.cu
-SPAN = 4096  # elements of a block in the selection, as in sparse.cu
-MOST_ELEMENTS = 2**31 - 1  # that indices of 4 bytes can tell apart
+DIGITS = ((20, 11), (10, 10), (0, 10))  # (shift, width) in bits of each pass, most significant digit first
+BINS = 2048  # histogram bins for the widest digit; must match sparse.cu
+SPAN = 4096  # elements per block in the selection kernels; must match sparse.cu
+MOST_ELEMENTS = 2**31 - 1  # limit imposed by int32 indices
 
 SEARCH = np.dtype([("threshold", np.uint32), ("wanted", np.int64)], align=True)
 
@@ -30,7 +32,7 @@ def _magnitudes(x: NDArray[np.float32]) -> NDArray[np.uint32]:
 
 
 def threshold_of(x: NDArray[np.float32], k: int, passes: int = 1) -> int:
-    """The magnitude, as bits, that at least `k` elements of `x` reach, computed by NumPy."""
+    """Return the float32 bits of the top-k magnitude threshold after `passes` radix passes (NumPy reference)."""
     shift, _ = DIGITS[passes - 1]
     kth = np.sort(_magnitudes(x))[len(x) - k]
     return int(kth) >> shift << shift
@@ -39,47 +41,52 @@ def threshold_of(x: NDArray[np.float32], k: int, passes: int = 1) -> int:
 def selected(
     x: NDArray[np.float32], k: int, capacity: int, passes: int = 1
 ) -> tuple[NDArray[np.int32], NDArray[np.float32], int]:
-    """Indices, which rise, and values of at most `capacity` elements, and how many there are, computed by NumPy."""
+    """Return the top-k (indices, values, count) of `x`. This is the NumPy reference for `select`.
+
+    Indices are ascending. Both arrays are truncated to `capacity`; `count` is the number selected before truncation.
+    """
     sizes = _magnitudes(x)
     indices = np.flatnonzero((sizes >= threshold_of(x, k, passes)) & (sizes > 0)).astype(np.int32)
     return indices[:capacity], x[indices[:capacity]], len(indices)
 
 
 def scattered(out: NDArray[np.float32], indices: NDArray[np.int32], values: NDArray[np.float32]) -> NDArray[np.float32]:
-    """`out` with `values` added at `indices`, which differ, computed by NumPy."""
+    """Return a copy of `out` with `values` added at distinct `indices`; the NumPy reference for `scatter_add`."""
     result = out.copy()
     result[indices] += values
     return result
 
 
 def select(indices: Any, values: Any, x: Any, k: int, *, passes: int = 1, on: Device = CUDA) -> Any:
-    """Write the indices and values of the about `k` elements of largest magnitude, in the order of their indices.
+    """Launch kernels that write the indices and values of about `k` largest-magnitude elements, in index order.
 
-    At least `k` are selected, fewer only if fewer are not zero; more if several share the threshold. Those beyond the
-    length of `indices` are not written, so give it room, and look at the count.
+    At least `k` elements are selected, unless fewer than `k` are nonzero. More are selected if more reach the
+    threshold. Elements beyond the length of `indices` are dropped, so allocate spare capacity and check the returned
+    count.
 
-    Floor: 4 * (passes + 2) bytes per element of `x`, and 8 per selected one, over the memory's bandwidth.
+    Memory traffic: 4 * (passes + 2) bytes per element of `x`, plus 8 bytes per selected element.
 
     Args:
-        indices: int32 [capacity].
-        values: float32 [capacity].
-        x: float32 [n].
-        k: How many elements are wanted, 1 .. n.
-        passes: 1 for an estimated threshold, 2 for one within 2**-13, 3 for the exact one.
-        on: The device.
+        indices: Output indices, int32 [capacity].
+        values: Output values, float32 [capacity].
+        x: Input, float32 [n].
+        k: Number of elements to select, from 1 to n.
+        passes: 1 for an estimated threshold, 2 for a relative error within 2**-13, 3 for the exact threshold.
+        on: Device that holds the arrays and runs the kernels.
 
-    Returns: int64 [1] in device memory: how many elements were selected, whether they had room or not.
+    Returns:
+        An int64 [1] device array with the number of selected elements, including any that were dropped.
 
     Raises:
-        TypeError: if an array is not in device memory or of another type.
-        ValueError: if `k`, `passes`, counts or memory do not fit.
+        TypeError: If an array is not in device memory or has the wrong dtype.
+        ValueError: If `k` or `passes` is out of range, an array has an invalid length, or the arrays overlap.
     """
     if not 1 <= k <= x.size:
-        raise ValueError(f"{k} of {x.size} elements cannot be selected; k must be from 1 to {x.size}")
+        raise ValueError(f"k must be between 1 and the length of x ({x.size}), got {k}")
     if not 1 <= passes <= len(DIGITS):
-        raise ValueError(f"there is no search of {passes} passes; choose from 1 to {len(DIGITS)}")
+        raise ValueError(f"passes must be between 1 and {len(DIGITS)}, got {passes}")
     if x.size > MOST_ELEMENTS:
-        raise ValueError(f"x has {x.size} elements; indices of 4 bytes reach {MOST_ELEMENTS}. Select from parts of it")
+        raise ValueError(f"x must have at most {MOST_ELEMENTS} elements for int32 indices, got {x.size}; split it up")
     at = addresses(
         on,
         {"indices": indices, "values": values},
@@ -100,7 +107,7 @@ def select(indices: Any, values: Any, x: Any, k: int, *, passes: int = 1, on: De
 
 
 def _search(x: np.uint64, count: int, k: int, passes: int, on: Device) -> Any:
-    """A `Search` of sparse.cu in device memory, whose threshold is found."""
+    """Launch the radix-select passes and return the device-side `Search` struct that receives the threshold."""
     search, counts = on.put(np.array([(0, k)], SEARCH).view(np.uint8)), on.zeros(BINS, np.uint64)
     found, bins = (np.uint64(on.address("workspace", array)) for array in (search, counts))
     for shift, width in DIGITS[:passes]:
@@ -111,23 +118,22 @@ def _search(x: np.uint64, count: int, k: int, passes: int, on: Device) -> Any:
 
 
 def scatter_add(out: Any, indices: Any, values: Any, outside: Any, *, on: Device = CUDA) -> None:
-    """Add `values` [m] to `out` [n] at `indices` [m], which must differ from each other.
+    """Launch a kernel that adds `values` to `out` at `indices`, which must be distinct.
 
-    Sources are added by one call each, in the order of their ranks, so that no sum depends on what was faster. An index
-    that is not in `out` is left out, and sets `outside[0]` to 1.
+    For a deterministic sum over ranks, call this once per source rank, in rank order.
 
-    Floor: 16 bytes per value, if indices are dense; up to 72, where each meets a sector of 32 bytes of its own.
+    Memory traffic: 16 bytes per value for dense indices, and up to 72 if each index hits its own 32-byte sector.
 
     Args:
-        out: float32 [n].
-        indices: int32 [m].
-        values: float32 [m].
-        outside: int32 [1].
-        on: The device.
+        out: Dense accumulator, float32 [n].
+        indices: Distinct indices into `out`, int32 [m]. Out-of-range indices are skipped.
+        values: Values to add, float32 [m].
+        outside: Flag, int32 [1], set to 1 if any index is out of range.
+        on: Device that holds the arrays and runs the kernel.
 
     Raises:
-        TypeError: if an array is not in device memory or of another type.
-        ValueError: if counts do not fit, or arrays share memory.
+        TypeError: If an array is not in device memory or has the wrong dtype.
+        ValueError: If an array has the wrong length, or the arrays overlap.
     """
     at = addresses(
         on,

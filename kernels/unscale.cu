@@ -1,7 +1,7 @@
-// Mixed precision: gradients times 1 / (loss scale), in float32, and a flag if any is then infinite or NaN.
+// Mixed-precision unscaling: multiplies gradients by 1 / (loss scale) in float32 and flags any infinite or NaN result.
 #include "numbers.cuh"
 
-// In place for float32, so `out` and `gradient` are not __restrict__.
+// May run in place for float32, so `out` and `gradient` are not __restrict__.
 template <typename T>
 DEVICE void unscale(float* out, const T* gradient, float inverse, int* __restrict__ overflow, Index n) {
     constexpr int LANES = VECTOR / sizeof(float);
@@ -17,7 +17,7 @@ DEVICE void unscale(float* out, const T* gradient, float inverse, int* __restric
         }
         store(out + i, right);
     });
-    if (!finite) *overflow = 1;  // whoever writes, writes the same
+    if (!finite) *overflow = 1;  // benign race: all threads write the same value
 }
 
 #define UNSCALE(T, type)                                                                    \

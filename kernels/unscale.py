@@ -1,4 +1,4 @@
-"""Mixed precision: gradients of a scaled loss, back at their true size in float32, and whether all are finite."""
+"""CUDA kernel for mixed-precision training that removes the loss scale from gradients and detects overflow."""
 
 from __future__ import annotations
 
@@ -15,33 +15,31 @@ KERNELS = tuple(f"unscale_{name}" for name in TYPES)
 
 
 def unscaled(gradient: NDArray, inverse: float) -> tuple[NDArray[np.float32], bool]:
-    """What `unscale` puts into its result, computed by NumPy, and whether anything in it is infinite or NaN."""
+    """Return `gradient * inverse` in float32 and whether any result is inf or NaN (NumPy reference for `unscale`)."""
     with np.errstate(all="ignore"):
         out = gradient.astype(np.float32) * np.float32(inverse)
     return out, not np.isfinite(out).all()
 
 
 def unscale(out: Any, gradient: Any, inverse: float, overflow: Any, *, on: Device = CUDA) -> None:
-    """Put `gradient` * `inverse` into `out`; set `overflow[0]` to 1 if anything is then infinite or NaN.
+    """Launch a kernel that writes `gradient * inverse` to `out` and flags infinite or NaN results.
 
-    The flag is never set to 0, so that one flag serves many calls; what is infinite is written, too.
-
-    Floor: itemsize of `gradient` + 4 bytes per element, over the memory's bandwidth.
+    Non-finite results are still written. Memory traffic per element: the item size of `gradient` plus 4 bytes.
 
     Args:
-        out: float32 [n]; for a float32 gradient it may be the same array.
-        gradient: float32, float16 or bfloat16 [n].
-        inverse: 1 / (loss scale).
-        overflow: int32 [1].
-        on: The device.
+        out: Output, float32 [n]. May be `gradient` itself if that is float32.
+        gradient: Scaled gradient, float32, float16 or bfloat16 [n].
+        inverse: Reciprocal of the loss scale.
+        overflow: Flag, int32 [1], set to 1 if any result is not finite. It is never cleared, so calls can share it.
+        on: Device that holds the arrays and runs the kernel.
 
     Raises:
-        TypeError: if an array is not in device memory or of another type.
-        ValueError: if counts or memory do not fit.
+        TypeError: If an array is not in device memory or has the wrong dtype.
+        ValueError: If an array has the wrong length, or the arrays overlap other than as allowed for `out`.
     """
     kind = element(gradient)
     if kind not in TYPES:
-        raise TypeError(f"gradient has {kind} elements; supported are {', '.join(TYPES)}")
+        raise TypeError(f"the dtype of gradient must be one of {', '.join(TYPES)}, got {kind}")
     at = addresses(
         on,
         {"out": out, "overflow": overflow},

@@ -1,4 +1,4 @@
-"""Compiled by Numba: into the array in which an average has room for its sum, and out of it, as `average` says."""
+"""Numba-compiled conversions to and from the wider accumulator in which an average is summed (see `average`)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 from hpcdist.kernels.half_loops import narrow, widen
 from hpcdist.kernels.native import elements_at, inner, words_at
 
-FLOAT16, BFLOAT16, INT32, _INT64 = range(4)  # places in `average.ROOMY`
+FLOAT16, BFLOAT16, INT32, _INT64 = range(4)  # indices into `average.ROOMY`
 
 
 @inner
@@ -33,14 +33,14 @@ def _split(parts: NDArray, integers: NDArray, half: int) -> None:
 
 @inner
 def _join_int32(integers: NDArray, parts: NDArray, size: float) -> None:
-    """All of a sum fits into a float64, and so does enough of the quotient to round it toward zero."""
+    """Compute int32 means in float64, which holds the sum exactly and the quotient precisely enough to truncate."""
     for i in range(len(integers)):
         integers[i] = np.int32((65536.0 * parts[2 * i] + parts[2 * i + 1]) / size)
 
 
 @inner
 def _join_int64(integers: NDArray, parts: NDArray, size: int) -> None:
-    """Divided in float64 half by half, which is exact on up to a million ranks, and faster than integers are."""
+    """Compute int64 means by dividing each half in float64: exact up to a million ranks, and faster than integers."""
     for i in range(len(integers)):
         above = np.int64(np.floor(parts[2 * i] / size))
         rest = ((parts[2 * i] - above * size) << 32) + parts[2 * i + 1]
@@ -50,7 +50,10 @@ def _join_int64(integers: NDArray, parts: NDArray, size: int) -> None:
 
 
 def enter(kind: int, room: int, array: int, count: int) -> None:
-    """Put the `count` elements at `array`, of a type in `average.ROOMY`, into the array at `room`."""
+    """Convert `count` elements at address `array` into the accumulator at address `room`.
+
+    `kind` is the dtype's index in `average.ROOMY`. 16-bit floats become float32; integers are split into two halves.
+    """
     if kind == FLOAT16:
         _widen(carray(elements_at(room, np.float32(0)), count), carray(elements_at(array, np.uint16(0)), count))
     elif kind == BFLOAT16:
@@ -63,7 +66,10 @@ def enter(kind: int, room: int, array: int, count: int) -> None:
 
 
 def leave(kind: int, room: int, array: int, count: int, size: int) -> None:
-    """Put the means that follow from what is at `room` into the elements at `array`."""
+    """Convert the reduced accumulator at address `room` back into `count` means at address `array`.
+
+    Floats are already averaged and are only rounded to 16 bits. Integer halves are joined and divided by `size`.
+    """
     if kind == FLOAT16:
         _narrow(carray(elements_at(array, np.uint16(0)), count), carray(elements_at(room, np.float32(0)), count))
     elif kind == BFLOAT16:

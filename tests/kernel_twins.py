@@ -1,7 +1,7 @@
-"""Every kernel beside its NumPy twin, over random shapes, alignments and types, on whatever device there is.
+"""Test cases that compare each CUDA kernel with its NumPy reference, over random shapes, alignments and dtypes.
 
-`CASES` are functions of (on, seed). A device `on` is a GPU in tests/gpu and g++'s code in tests/unit; results must have
-the twin's bits, and nothing around an array may change.
+Each entry of `CASES` is a function of (on, seed). The device `on` is a GPU in tests/gpu and a g++ host build in
+tests/unit. Results must be bitwise identical to the reference, and the memory around each array must not change.
 """
 
 import numpy as np
@@ -18,7 +18,7 @@ MOST_HALVES = 30_000  # different numbers near 1 that `distinct` finds in float1
 
 
 class Memory:
-    """Arrays on a device, each between two borders that nobody may write, at an alignment of its own."""
+    """An allocator for test arrays on a device, with random alignment and guard regions on both sides."""
 
     def __init__(self, on, rng):
         self.on, self.rng, self.placed = on, rng, []
@@ -50,7 +50,7 @@ def host(array):
 
 
 def same(got, wanted):
-    """That an array on a device has the bits of one here."""
+    """Assert that a device array is bitwise identical to a host array."""
     wanted = wanted.view(np.uint16) if wanted.dtype.name == "bfloat16" else wanted
     got = host(got)
     assert got.dtype == wanted.dtype
@@ -58,12 +58,12 @@ def same(got, wanted):
 
 
 def some_count(rng):
-    """Mostly small, and beyond what three blocks take at once."""
+    """Return a random element count: usually small, sometimes more than three blocks process at once."""
     return int(rng.choice([1, 2, rng.integers(3, 40), rng.integers(40, 3000), rng.integers(3000, 9000)]))
 
 
 def some_rows(rng, size, count, dtype, op="sum"):
-    """Numbers that differ, subnormals among them, or many zeros, infinities and NaNs."""
+    """Return random rows with either distinct (sometimes subnormal) values or many zeros, infinities and NaNs."""
     seed = int(rng.integers(2**31))
     if rng.random() < 0.5 and DTYPES[dtype].kind != "i":
         return special(size, count, dtype, seed)
@@ -75,7 +75,7 @@ def some_rows(rng, size, count, dtype, op="sum"):
 
 
 def floats(rng, count):
-    """float32 of all sizes and signs."""
+    """Return random float32 values of both signs at a random order of magnitude."""
     return (rng.standard_normal(count) * 10.0 ** rng.integers(-6, 4)).astype(np.float32)
 
 
@@ -177,12 +177,12 @@ def unscale_and_check(on, seed):
 
 
 def some_sizes(rng):
-    """Sizes of segments: some empty, some of several tiles."""
+    """Return random segment sizes, including empty segments and segments of several tiles."""
     return [int(rng.choice([0, 1, rng.integers(2, 300), rng.integers(TILE - 2, 3 * TILE)])) for _ in range(6)] + [5]
 
 
 def some_state(rng, sizes):
-    """Parameters, velocity and gradient; where the latter two are -0, a weight decay of 0 must not make them +0."""
+    """Return parameters, velocity and gradient, with -0 entries that a zero weight decay must not turn into +0."""
     parameters, velocity, gradient = (floats(rng, sum(sizes)) for _ in range(3))
     still = rng.random(sum(sizes)) < 0.2
     velocity[still] = gradient[still] = -0.0

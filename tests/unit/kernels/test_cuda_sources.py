@@ -259,32 +259,32 @@ def wrong_arguments(on):
         (lambda: combine.combine_into_all("sum", [x, y, x], [x], on=on), r"targets\[0\] and targets\[2\] share memory"),
         (
             lambda: combine.combine_into_all("sum", [y, h], [x], on=on),
-            r"targets\[1\] has bfloat16 elements; .* float32",
+            r"targets\[1\] must have dtype float32, got bfloat16",
         ),
         (
             lambda: combine.combine_into_all("sum", [y[:4]], [x[:4], y[2:6]], on=on),
-            "share memory, but are not the same",
+            "must be identical or not overlap at all",
         ),
-        (lambda: combine.combine("sum", x, [x, h], on=on), r"sources\[1\] has bfloat16 elements; .* must be float32"),
-        (lambda: combine.combine("sum", x, [x, y[:7]], on=on), r"sources\[1\] has 7 elements; here there must be 8"),
-        (lambda: combine.combine("sum", x[1:], [x[:-1], y[1:]], on=on), "share memory, but are not the same"),
+        (lambda: combine.combine("sum", x, [x, h], on=on), r"sources\[1\] must have dtype float32, got bfloat16"),
+        (lambda: combine.combine("sum", x, [x, y[:7]], on=on), r"sources\[1\] must have 8 elements, got 7"),
+        (lambda: combine.combine("sum", x[1:], [x[:-1], y[1:]], on=on), "must be identical or not overlap at all"),
         (lambda: combine.combine("sum", x, [x, list(y)], on=on), r"sources\[1\] is a list"),
-        (lambda: combine.combine("sum", shifted, [y, y], on=on), "out begins at address .*, no multiple of .* 4 bytes"),
-        (lambda: average.average(i, x, 2, on=on), "no average of float32 as int32"),
-        (lambda: average.average(x, x, 0, on=on), "a mean over 0 ranks"),
-        (lambda: average.split(x, y[:4], on=on), "only integers are split, not float32"),
-        (lambda: average.join(i[:2], i[2:4], 3, on=on), "parts has 2 elements; here there must be 4"),
+        (lambda: combine.combine("sum", shifted, [y, y], on=on), "out must be aligned to .* 4 bytes, got address 0x"),
+        (lambda: average.average(i, x, 2, on=on), "floating-point dtypes, got float32 and int32"),
+        (lambda: average.average(x, x, 0, on=on), "size .* must be positive, got 0"),
+        (lambda: average.split(x, y[:4], on=on), "split needs int32 or int64 arrays, got float32"),
+        (lambda: average.join(i[:2], i[2:4], 3, on=on), "parts must have 4 elements, got 2"),
         (lambda: average.average(h[:4], x[:4].view(np.uint16)[:4], 2, on=on), None),
-        (lambda: unscale.unscale(x, i, 0.5, flag, on=on), "gradient has int32 elements; supported are float32"),
-        (lambda: quantise.quantise(h.view(np.int8)[:8], x[:2], y, x, on=on), "scales has 2 elements; .* must be 1"),
-        (lambda: sparse.select(i, y, x, 9, on=on), "9 of 8 elements cannot be selected"),
-        (lambda: sparse.select(i, y, x, 3, passes=4, on=on), "no search of 4 passes; choose from 1 to 3"),
-        (lambda: bucket.Bucket([], on=on), "a bucket of no tensors"),
-        (lambda: bucket.Bucket([x, h], on=on), r"tensors\[1\] has bfloat16 elements, the first one float32"),
+        (lambda: unscale.unscale(x, i, 0.5, flag, on=on), "gradient must be one of float32, .* got int32"),
+        (lambda: quantise.quantise(h.view(np.int8)[:8], x[:2], y, x, on=on), "scales must have 1 elements, got 2"),
+        (lambda: sparse.select(i, y, x, 9, on=on), r"k must be between 1 and the length of x \(8\), got 9"),
+        (lambda: sparse.select(i, y, x, 3, passes=4, on=on), "passes must be between 1 and 3, got 4"),
+        (lambda: bucket.Bucket([], on=on), "a bucket needs at least one tensor"),
+        (lambda: bucket.Bucket([x, h], on=on), r"tensors\[1\] must have dtype float32 .*, got bfloat16"),
         (lambda: bucket.Bucket([x, x[3:4]], on=on), r"tensors\[0\] and tensors\[1\] share memory"),
         (lambda: bucket.Bucket([x[:4], y], on=on).pack(x[2:].repeat(2)), None),
         (lambda: bucket.Bucket([x[:4]], on=on).pack(x[2:6]), r"flat and tensors\[0\] share memory"),
-        (lambda: Segments([3, -1], on=on), "none can be negative"),
+        (lambda: Segments([3, -1], on=on), "must not be negative"),
         (lambda: sgd.update(x, x, y, Segments([8], on=on), y[:1], y[:1], 0.9, on=on), "parameters and velocity share"),
     ]
 
@@ -324,7 +324,7 @@ for call in (lambda: combine.combine("sum", x, [x, x]), lambda: segments.Segment
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=100, check=True)
     first, second = done.stdout.splitlines()
     assert first == "out is a ndarray, not in device memory; pass cupy.asarray(out)"
-    assert second.startswith("kernels run with CuPy, which cannot be imported")
+    assert second.startswith("CUDA kernels need CuPy, which cannot be imported")
     assert second.endswith("pip install 'hpcdist[cuda]'")
 
 

@@ -107,7 +107,7 @@ def test_a_ufunc_laid_out_in_another_way_is_refused(monkeypatch):
 
     monkeypatch.setattr(loops, "_Ufunc", Shifted)
     with pytest.raises(ImportError, match="not laid out"):
-        loops._numpys(np.add, np.dtype(np.float32))
+        loops._numpy_loop(np.add, np.dtype(np.float32))
 
 
 @pytest.fixture
