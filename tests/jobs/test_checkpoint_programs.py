@@ -1,4 +1,4 @@
-"""The programs that measure checkpoints, on real ranks; what they measure here says nothing."""
+"""Run the checkpoint benchmarks on real ranks. Their timings are not evaluated."""
 
 import os
 import signal
@@ -61,7 +61,7 @@ def test_a_report_that_is_told_to_end_keeps_what_it_has_and_removes_its_folder(t
     process.send_signal(signal.SIGTERM)
     assert process.wait(60) == 1
     report = read(tmp_path / "out" / "checkpoints.json", Part)
-    assert report.missing == ["1 rank: interrupted: what comes after was not measured"]
+    assert report.missing == ["1 rank: interrupted: the remaining measurements were skipped"]
     assert list((tmp_path / "scratch").iterdir()) == []
 
 

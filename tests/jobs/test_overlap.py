@@ -1,4 +1,4 @@
-"""The program that measures how much of an all-reduce is hidden, on real ranks; what it measures here says nothing."""
+"""Run the overlap benchmark on real ranks. Its timings are not evaluated."""
 
 import os
 import subprocess

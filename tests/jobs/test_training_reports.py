@@ -1,4 +1,4 @@
-"""The programs that measure training and experts, on real ranks; what they measure here says nothing."""
+"""Run the training, gradient, expert and pipeline benchmarks on real ranks. Their timings are not evaluated."""
 
 import subprocess
 import sys
@@ -53,7 +53,7 @@ def test_all_ways_to_train_are_measured(tmp_path):
     part, text = measure(tmp_path, "training", "--data", "digits", "--epochs", "1", "--seeds", "2")
     cases = {name for group in training.CASES.values() for name in group}
     assert {(row.case, row.seed) for row in part.rows} == {(case, seed) for case in cases for seed in (0, 1)}
-    assert all(f"| {case} |" in text for case in cases)
+    assert all(f"| {training.LABELS.get(case, case)} |" in text for case in cases)
 
 
 @pytest.mark.parametrize(

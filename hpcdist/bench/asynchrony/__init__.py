@@ -1,4 +1,5 @@
-"""Ways to train together on virtual hosts: undisturbed, with a slow host, and with hosts that die and come back.
+"""Benchmark of asynchronous training presets on virtual hosts: undisturbed, with a straggler, and with failures.
 
-`report` has the options and the table, `runs` starts and disturbs the jobs, and `ranks` is what their ranks run.
+`report` defines the command and the tables, `runs` launches the jobs and injects the faults, and `ranks` is the program
+that each rank runs.
 """

@@ -1,4 +1,4 @@
-"""What the ranks do: train with a preset, with steps that take as long as is said, so that no core sets the pace."""
+"""Rank program of `hpcdist bench asynchrony`: train with a fixed step time, so that CPU speed does not matter."""
 
 from __future__ import annotations
 
@@ -17,27 +17,27 @@ from hpcdist.train.asynchronous import driver
 
 
 class Timed(Delays):
-    """Steps of one length.
+    """Delays that pad every training step to a fixed duration.
 
     Args:
-        each: Seconds of a step.
-        late: Seconds until a rank takes the place of a lost one.
+        each: Duration of a step, in seconds.
+        late: Seconds that a spare rank waits before it replaces a failed worker.
     """
 
     def __init__(self, each: float, late: float) -> None:
         self._each, self._late, self._device = each, late, Device()
 
     def step(self, seconds: float) -> None:
-        """Sleep for the rest of it."""
+        """Sleep for the remainder of a step whose real computation took `seconds`."""
         self._device.compute(self._each - seconds)
 
     def join(self) -> None:
-        """Sleep."""
+        """Delay a spare rank before it joins the run."""
         time.sleep(self._late)
 
 
 def main(task: Path) -> None:
-    """One run, whose results are in its folder."""
+    """Run the training job described by the JSON file `task`. Results go to the run's output directory."""
     asked, comm = json.loads(task.read_text()), world()
     each = asked["step_s"] * asked["slow"].get(str(comm.rank), 1.0)
     try:

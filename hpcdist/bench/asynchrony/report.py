@@ -1,4 +1,4 @@
-"""`hpcdist bench asynchrony`: its options, its table, and how stale merged updates were."""
+"""Command, result rows, tables and staleness histograms of `hpcdist bench asynchrony`."""
 
 from __future__ import annotations
 
@@ -24,45 +24,56 @@ from hpcdist.util.sampling import digits, margin
 ALONE, SLOW, KILLED = "undisturbed", "one host at a quarter of the speed", "a host dies again and again"
 BOTH = "a slow host, and others that die again and again"
 CASES = {"alone": ALONE, "slow": SLOW, "killed": KILLED, "both": BOTH}
+# Display labels of the case names that are stored in the JSON report.
+LABELS = {
+    ALONE: "undisturbed",
+    SLOW: "one straggler at 1/4 speed",
+    KILLED: "repeated host failures",
+    BOTH: "straggler and repeated host failures",
+}
 PLAIN = "synchronous"
 WAYS: dict[str, dict[str, Any]] = {name: {"preset": name} for name in PRESETS}
-SELDOM = {"preset": "diloco", "rules": "steps=100,inner=0.12,rate=0.7,momentum=0.9"}  # the outer step of the paper
+SELDOM = {"preset": "diloco", "rules": "steps=100,inner=0.12,rate=0.7,momentum=0.9"}  # outer step as in the paper
 WAYS |= {"diloco-100": SELDOM, "diloco-100-2bit": {**SELDOM, "codec": "levels:4"}}
 
 EXPLANATION = f"""\
-The MLP learns the data set `teacher`. Each host has a worker, the first one the server, too. A step of a worker takes a
-set time, so that the cores of this machine do not set the pace. A host that dies is replaced after as long a time as
-lies between two deaths. Figures are means over seeds.
+An MLP is trained on the `teacher` data set. Each host runs one worker, and the first host also runs the parameter
+server. Worker steps are padded to a fixed duration, so that the CPU speed of the machine does not affect the results. A
+failed host is replaced after one failure period (`--period`). All figures are means over seeds.
 
-- Beside {PLAIN}: points of test accuracy above its undisturbed run of the same seed, batch and epochs, which does not
-  depend on the number of workers; in brackets a lower bound that holds with 95 % (Student's t).
-- Time: until the accuracy that stands above the table, one point below the least of its undisturbed runs.
-- Slowdown: that time over the preset's undisturbed time, times the share of all hosts' capacity that was left. At 1,
-  slow and dead hosts cost no more than the work that they did not do.
-- Goodput: merged samples, as a share of those that hosts could have computed while alive, each at its own speed.
-- Bytes: through the network interface of the server's host for each merged sample, over those of {PLAIN}.
+- **Accuracy vs. {PLAIN}**: test accuracy minus that of the undisturbed {PLAIN} run with the same seed, batch size and
+  epochs, in percentage points. That baseline does not depend on the number of workers. The 95 % lower confidence bound
+  (Student's t) is in parentheses.
+- **Merges**: the number of times that the server merged updates (the minimum over seeds).
+- **Mean staleness**: the number of model versions by which a merged update was out of date.
+- **Time to target**: time to reach the target accuracy given above the table, which is one percentage point below the
+  lowest final accuracy of the table's undisturbed runs.
+- **Slowdown**: time to target divided by the preset's undisturbed time, multiplied by the fraction of compute capacity
+  that remained. At 1, stragglers and failures cost only the work that those hosts did not do.
+- **Goodput**: merged samples as a fraction of the samples that the live hosts could have computed at their own speeds.
+- **Relative traffic**: bytes per merged sample through the server host's network interface, relative to {PLAIN}.
 """
 
 
 class Row(saved.Row):
-    """One run.
+    """Result of one asynchronous training run.
 
     Attributes:
-        place: What the runs of a table have in common, in words.
-        way: What was tried, one of `WAYS`.
-        case: What befell it.
-        seed: Of the run.
-        workers: How many.
-        batch: Samples of a step of all workers.
-        epochs: Of the run.
-        curve: Seconds and test accuracy, at each look.
-        samples: That were merged.
-        goodput: Their share of those that living hosts could have computed.
-        capacity: The share that those are of what undisturbed hosts could have.
-        nbytes: To and from the server's host; 0 without hosts.
-        merges: How many, of the first part.
-        behind: How many merged updates were 0, 1, 2, ... versions behind.
-        deaths: How many.
+        place: Description of the setup (hosts, epochs, batch size). Runs with the same setup share a table.
+        way: Name of the training configuration, a key of `WAYS`.
+        case: Fault scenario, a value of `CASES`.
+        seed: Random seed of the run.
+        workers: Number of workers.
+        batch: Global batch size, in samples.
+        epochs: Number of epochs.
+        curve: (elapsed seconds, test accuracy) at each evaluation.
+        samples: Number of samples whose updates were merged.
+        goodput: `samples` as a fraction of the samples that the live hosts could have computed.
+        capacity: Available compute capacity as a fraction of that of an undisturbed run.
+        nbytes: Bytes sent and received by the server's host; 0 without virtual hosts.
+        merges: Number of merges of the first model fragment.
+        behind: Staleness histogram: the number of merged updates that were 0, 1, 2, ... versions old.
+        deaths: Number of workers killed.
     """
 
     place: str
@@ -83,11 +94,11 @@ class Row(saved.Row):
 
     @property
     def accuracy(self) -> float:
-        """At the end."""
+        """Test accuracy at the end of the run."""
         return self.curve[-1][1]
 
     def reached(self, accuracy: float) -> float | None:
-        """Seconds until an accuracy, between two looks as if it had grown evenly."""
+        """Return the seconds until the run reached `accuracy`, interpolated linearly, or None if it never did."""
         before = (0.0, 0.0)
         for now in self.curve:
             if now[1] >= accuracy:
@@ -99,12 +110,12 @@ class Row(saved.Row):
 Part = saved.Part[Row]
 
 
-HEAD = ("preset", "case", "seeds", "accuracy", f"beside {PLAIN}", "merges", "versions behind")
-ON_HOSTS = ("time", "slowdown", "goodput", "bytes")
+HEAD = ("preset", "scenario", "seeds", "accuracy", f"accuracy vs. {PLAIN}", "merges", "mean staleness")
+ON_HOSTS = ("time to target", "slowdown", "goodput", "relative traffic")
 
 
-def _beside(runs: Sequence[Row], plain: Sequence[Row]) -> str:
-    """Points of accuracy above synchronous runs."""
+def _accuracy_gain(runs: Sequence[Row], plain: Sequence[Row]) -> str:
+    """Format the mean accuracy gain over matching synchronous runs, in percentage points, with its lower bound."""
     theirs = {(row.seed, row.batch, row.epochs): row.accuracy for row in plain}
     pairs = [(row.accuracy, theirs.get((row.seed, row.batch, row.epochs))) for row in runs]
     above = np.array([100 * (ours - other) for ours, other in pairs if other is not None])
@@ -114,7 +125,7 @@ def _beside(runs: Sequence[Row], plain: Sequence[Row]) -> str:
 
 
 def _bytes(runs: Sequence[Row], plain: Sequence[Row]) -> str:
-    """Bytes for each sample, over those of synchronous runs."""
+    """Format the network bytes per sample, relative to matching synchronous runs."""
     alike = [row for row in plain if row.nbytes and (row.workers, row.batch) == (runs[0].workers, runs[0].batch)]
     if not alike:
         return "-"
@@ -123,13 +134,13 @@ def _bytes(runs: Sequence[Row], plain: Sequence[Row]) -> str:
 
 
 def _time(runs: Sequence[Row], accuracy: float) -> float:
-    """Mean seconds until an accuracy; 0 unless all runs reach it."""
+    """Return the mean seconds to reach `accuracy`, or 0 if any run does not reach it."""
     times = [row.reached(accuracy) or 0.0 for row in runs]
     return mean(times) if times and all(times) else 0.0
 
 
 def _table(rows: Sequence[Row], plain: Sequence[Row]) -> Iterator[str]:
-    """A line for each way and case of a place. Times are told where there is a network."""
+    """Yield the table of one setup, with a row per preset and scenario. Only runs on virtual hosts show times."""
     groups: dict[tuple[str, str], list[Row]] = {}
     for row in rows:
         groups.setdefault((row.way, row.case), []).append(row)
@@ -137,8 +148,9 @@ def _table(rows: Sequence[Row], plain: Sequence[Row]) -> Iterator[str]:
     on_hosts, lines = bool(rows[0].nbytes), []
     for (way, case), runs in groups.items():
         stale = mean(np.average(range(len(row.behind)), weights=row.behind) for row in runs)
-        line = [way, case + (f", {runs[0].deaths} times" if runs[0].deaths else ""), str(len(runs))]
-        line += [f"{100 * mean(row.accuracy for row in runs):.2f} %", _beside(runs, plain)]
+        failures = f" ({runs[0].deaths} killed)" if runs[0].deaths else ""
+        line = [way, LABELS.get(case, case) + failures, str(len(runs))]
+        line += [f"{100 * mean(row.accuracy for row in runs):.2f} %", _accuracy_gain(runs, plain)]
         line += [str(min(row.merges for row in runs)), f"{stale:.2f}"]
         if on_hosts:
             time, usual = _time(runs, wanted), _time(groups.get((way, ALONE), []), wanted)
@@ -146,21 +158,21 @@ def _table(rows: Sequence[Row], plain: Sequence[Row]) -> Iterator[str]:
             line.append(f"{time / usual * mean(row.capacity for row in runs):.2f}" if time and usual else "-")
             line += [f"{100 * mean(row.goodput for row in runs):.0f} %", _bytes(runs, plain)]
         lines.append(line)
-    yield from [f"Times until {100 * wanted:.1f} %.", ""] if on_hosts else []
+    yield from [f"Target accuracy: {100 * wanted:.1f} %.", ""] if on_hosts else []
     yield from page.rows(HEAD + ON_HOSTS * on_hosts, lines)
 
 
 def text(report: saved.Report[Part], figures: Mapping[str, str]) -> str:
-    """The report as Markdown."""
+    """Render the report as Markdown."""
     body, plain = [EXPLANATION], [row for row in report.rows if (row.way, row.case) == (PLAIN, ALONE)]
     for place in dict.fromkeys(row.place for row in report.rows):
         body += [f"## {place}", "", *_table([row for row in report.rows if row.place == place], plain)]
-    body += page.picture("how many versions behind merged updates were", figures.get("staleness"))
-    return page.page("Who waits for whom", report, body, "")
+    body += page.picture("Staleness of merged updates", figures.get("staleness"))
+    return page.page("Asynchronous training with stragglers and host failures", report, body, "")
 
 
 def draw(folder: Path, report: saved.Report[Part]) -> list[Path]:
-    """Histograms of staleness, a panel for each way."""
+    """Draw staleness histograms, one panel per preset, and return the paths of the image files."""
     from hpcdist.util import charts
 
     rows = [row for row in report.rows if row.place == report.rows[-1].place and not row.seed]
@@ -174,13 +186,13 @@ def draw(folder: Path, report: saved.Report[Part]) -> list[Path]:
             place, count = cases.index(row.case), sum(row.behind)
             shares = [each / count for each in row.behind]
             at = [versions + 0.2 * (place - 1.5) for versions in range(len(shares))]
-            axes.bar(at, shares, 0.2, label=row.case, color=charts.COLOURS[place])
+            axes.bar(at, shares, 0.2, label=LABELS[row.case], color=charts.COLOURS[place])
         axes.set_title(way, fontsize="medium")
-        axes.set_xlabel("versions behind")
+        axes.set_xlabel("staleness [model versions]")
         axes.set_xlim(-0.6, max(3, *(len(row.behind) for row in rows)) - 0.4)
         axes.xaxis.get_major_locator().set_params(integer=True)
-        axes.set_ylabel("part of the updates")
-    figure = charts.finish(grid.flat[0].figure, "How stale merged updates were")
+        axes.set_ylabel("fraction of updates")
+    figure = charts.finish(grid.flat[0].figure, "Staleness of merged updates")
     return charts.save(figure, [folder / "staleness.png"])
 
 
@@ -201,23 +213,25 @@ def _measure(
     seeds: int,
     name: str,
 ) -> None:
-    from hpcdist.bench.asynchrony.runs import Trial, run  # which loads an MPI
+    from hpcdist.bench.asynchrony.runs import Trial, run  # imported late because it loads MPI
 
     if hosts < 3 and (cases != ("alone",) or not here):
-        raise click.BadParameter(f"{hosts} are too few: 3 at least, but for --here --cases alone", param_hint="--hosts")
+        raise click.BadParameter(
+            f"must be at least 3, got {hosts}; fewer hosts require --here --cases alone", param_hint="--hosts"
+        )
     network, step = None if here else plan.network(hosts, rate), seconds * batch / (epochs * TRAIN)
     where = f"{hosts} hosts, {place_of(network)}" if network else f"{hosts + 1} ranks of one machine"
     where += f", {epochs} epochs in batches of {batch}" + f", steps of {digits(1e3 * step)} ms" * (not here)
 
     def trials(part: Part, way: str, place: Hosts | None) -> None:
         for seed, case in product(range(seeds), cases):
-            click.echo(f"{way}, {CASES[case]}, seed {seed} ...", err=True)
+            click.echo(f"{way}, {LABELS[CASES[case]]}, seed {seed} ...", err=True)
             settings = {"data": "teacher", "batch": batch, "epochs": epochs, "seed": seed, **WAYS[way]}
             deaths = period if case in ("killed", "both") else 0.0
             trial = Trial(settings, hosts, step, case in ("slow", "both"), deaths, seconds)
             found = run(place, trial, partial(Row, where, way, CASES[case], seed, hosts, batch, epochs))
             if isinstance(found, str):
-                draft.miss(part, f"{way}, {CASES[case]}, seed {seed}: {found}")
+                draft.miss(part, f"{way}, {LABELS[CASES[case]]}, seed {seed}: {found}")
             else:
                 part.rows.append(found)
             draft.write()
@@ -233,29 +247,63 @@ def _measure(
 command = options.verb(
     KIND,
     KIND.name,
-    "Ways to train together, undisturbed, with a slow host, and with hosts that die and come back.",
+    "Compare asynchronous training presets: undisturbed, with a straggler, and with repeated host failures.",
     _measure,
     click.option(
-        "--ways", type=Chosen("names", "way", WAYS), default=",".join(PRESETS), show_default=True, help="What to try."
+        "--ways",
+        type=Chosen("names", "way", WAYS),
+        default=",".join(PRESETS),
+        show_default=True,
+        help="Comma-separated training presets to measure.",
     ),
     click.option(
         "--cases",
         type=Chosen("names", "case", CASES),
         default=",".join(CASES),
         show_default=True,
-        help="What befalls them.",
+        help="Scenarios: alone (no faults), slow (one straggler), killed (repeated host failures) or both.",
     ),
     click.option(
-        "--hosts", type=click.IntRange(1, plan.MOST_HOSTS), default=8, show_default=True, help="With a worker on each."
+        "--hosts",
+        type=click.IntRange(1, plan.MOST_HOSTS),
+        default=8,
+        show_default=True,
+        help="Number of hosts, each running one worker.",
     ),
-    click.option("--here", is_flag=True, help="Ranks of this machine instead of virtual hosts: for accuracy alone."),
+    click.option(
+        "--here",
+        is_flag=True,
+        help="Use ranks on this machine instead of virtual hosts. Only accuracy is reported, not time.",
+    ),
     options.rate("1gbit"),
     click.option(
-        "--seconds", type=click.FloatRange(5), default=60, show_default=True, help="Of a run that nothing disturbs."
+        "--seconds",
+        type=click.FloatRange(5),
+        default=60,
+        show_default=True,
+        help="Target duration of an undisturbed run, in seconds.",
     ),
-    click.option("--period", type=click.FloatRange(1), default=15, show_default=True, help="Seconds between deaths."),
-    click.option("--batch", type=click.IntRange(1), default=64, show_default=True, help="Of all workers together."),
-    click.option("--epochs", type=click.IntRange(1), default=6, show_default=True, help="Of each run."),
-    click.option("--seeds", type=click.IntRange(1), default=1, show_default=True, help="Runs of each."),
+    click.option(
+        "--period",
+        type=click.FloatRange(1),
+        default=15,
+        show_default=True,
+        help="Seconds between host failures, and until a failed host is replaced.",
+    ),
+    click.option(
+        "--batch",
+        type=click.IntRange(1),
+        default=64,
+        show_default=True,
+        help="Global batch size, summed over all workers.",
+    ),
+    click.option("--epochs", type=click.IntRange(1), default=6, show_default=True, help="Number of epochs per run."),
+    click.option(
+        "--seeds",
+        type=click.IntRange(1),
+        default=1,
+        show_default=True,
+        help="Number of runs, with different seeds, per preset and scenario.",
+    ),
     options.NAME,
 )

@@ -1,4 +1,4 @@
-"""Starts runs on virtual hosts, slows one down or kills one again and again, and reads what they have left."""
+"""Launch asynchronous training runs, inject a straggler or repeated worker failures, and read the results."""
 
 from __future__ import annotations
 
@@ -26,23 +26,23 @@ from hpcdist.train.results import LOG, SUMMARY
 
 Row = TypeVar("Row")
 
-SPARE = 1.3  # times the time that a run takes undisturbed, in which ranks may be killed
-SLOW = 4.0  # times as long as others the slow host takes for a step
+SPARE = 1.3  # provide spare ranks for this multiple of the undisturbed run time
+SLOW = 4.0  # slowdown factor of the straggler's steps
 
 
 @dataclass(frozen=True)
 class Trial:
-    """A run, and what befalls it.
+    """Settings of one training run and the faults to inject into it.
 
-    The first host has the server, too. Each spare rank is on the host whose rank it will take the place of.
+    The first host also runs the server. Each spare rank is placed on the host of the worker that it will replace.
 
     Attributes:
-        settings: Of the run.
-        hosts: How many; each has a worker.
-        step: Seconds of a step of a worker.
-        slow: Whether the last host is slow.
-        period: Seconds between deaths of hosts other than the first, and until each is back; 0 for none.
-        seconds: That the run would take undisturbed.
+        settings: Training settings.
+        hosts: Number of hosts, each running one worker.
+        step: Duration of a worker step, in seconds.
+        slow: Whether the last host is a straggler.
+        period: Seconds between host failures, and until a failed host is replaced; 0 disables failures.
+        seconds: Expected duration of the run without faults.
     """
 
     settings: Mapping[str, Any]
@@ -54,57 +54,61 @@ class Trial:
 
     @property
     def spares(self) -> int:
-        """Ranks that may be needed."""
+        """Number of spare ranks to start as replacements for killed workers."""
         return math.ceil(SPARE * self.seconds / self.period) if self.period else 0
 
     def victim(self, number: int) -> int:
-        """The host whose rank is the next to die; not the first one, nor the last, which may be slow."""
+        """Return the host hit by failure `number`; never the first (the server) or the last (the straggler)."""
         return 1 + number % (self.hosts - 2)
 
     @property
     def places(self) -> list[int]:
-        """The host of each rank."""
+        """Host index of each rank: the server, then the workers, then the spares."""
         return [0, *range(self.hosts), *map(self.victim, range(self.spares))]
 
     def working(self, host: int, deaths: int) -> int:
-        """The rank that works on a host after so many deaths."""
+        """Return the rank that is the worker on `host` after `deaths` failures."""
         return next(
             (1 + self.hosts + number for number in reversed(range(deaths)) if self.victim(number) == host), 1 + host
         )
 
     def capacity(self, seconds: float, deaths: list[float]) -> float:
-        """Steps that all hosts could have taken in a time, each at its speed while it was alive."""
+        """Return the number of steps that all hosts could have taken in `seconds`, given the failure times `deaths`."""
         away = sum(min(self.period, seconds - death) for death in deaths if death < seconds)
         return ((self.hosts - self.slow + self.slow / SLOW) * seconds - away) / self.step
 
 
 def run(place: Hosts | None, trial: Trial, row: Callable[..., Row]) -> Row | str:
-    """One trial, on hosts or else on this machine; the `row` of what came of it, or what went wrong."""
+    """Run one trial on virtual hosts, or on this machine if `place` is None.
+
+    Returns:
+        The result built by calling `row`, or an error message if the run failed.
+    """
     with tempfile.TemporaryDirectory(prefix="hpcdist-asynchrony-") as name:
         folder = Path(name)
         out, order, task = folder / "run", folder / "order", folder / "task.json"
         slow = {trial.hosts: SLOW} if trial.slow else {}
         settings = {**trial.settings, "out": str(out), "spares": trial.spares, "threads": 1}
         task.write_text(json.dumps({"settings": settings, "step_s": trial.step, "slow": slow, "late_s": trial.period}))
-        verb = ["run"]
+        subcommand = ["run"]
         if place:
             order.write_text("".join(f"{place.network.hosts[host].name}\n" for host in trial.places))
-            verb = ["cluster", "run", "--name", place.cluster, "--order", str(order)]
-        launch = [sys.executable, *CLI, *verb, "-n", str(len(trial.places)), "--survive", "--"]
+            subcommand = ["cluster", "run", "--name", place.cluster, "--order", str(order)]
+        launch = [sys.executable, *CLI, *subcommand, "-n", str(len(trial.places)), "--survive", "--"]
         program = [sys.executable, "-m", "hpcdist.bench.asynchrony.ranks", str(task)]
-        with (folder / "said").open("w") as said:
-            deaths = _play([*launch, *program], trial, out, said)
+        with (folder / "output").open("w") as output:
+            deaths = _run_with_kills([*launch, *program], trial, out, output)
         if not (out / SUMMARY).exists():
-            return (folder / "said").read_text().strip()[-500:] or "it left no summary"
+            return (folder / "output").read_text().strip()[-500:] or "the run wrote no summary"
         cards = json.loads((out / SUMMARY).read_text())["network"].values() if place else ()
         return _read(out, trial, deaths, partial(row, nbytes=sum(card["sent"] + card["received"] for card in cards)))
 
 
-def _play(command: list[str], trial: Trial, out: Path, said: Any) -> list[float]:
-    """Run a job to its end, and kill ranks meanwhile; when, in seconds since the first decision."""
+def _run_with_kills(command: list[str], trial: Trial, out: Path, output: Any) -> list[float]:
+    """Run the job while killing workers, and return the kill times in seconds since the server's first decision."""
     deaths: list[float] = []
-    with subprocess.Popen(command, stdout=said, stderr=said) as job, ExitStack() as ending:
-        ending.callback(job.terminate)  # if it takes too long, or we are interrupted
+    with subprocess.Popen(command, stdout=output, stderr=output) as job, ExitStack() as ending:
+        ending.callback(job.terminate)  # on timeout or interrupt
         began = None
         while job.poll() is None:
             time.sleep(0.05)
@@ -130,7 +134,7 @@ def _kill(job: int, rank: int) -> None:
 def _read(out: Path, trial: Trial, deaths: list[float], row: Callable[..., Row]) -> Row:
     rows, record = read_rows(out / LOG), read(out / DECISIONS)
     samples, seconds = sum(each.batch for each in rows), rows[-1].elapsed or 0.0
-    own = trial.settings["batch"] / trial.hosts  # samples of a worker's step
+    own = trial.settings["batch"] / trial.hosts  # samples per worker step
     curve = [(each.elapsed or 0.0, each.test_accuracy) for each in rows if each.test_accuracy is not None]
     merges = sum(bool(decision.merged) for decision in record.decisions[0])
     steps = trial.capacity(seconds, deaths)

@@ -1,8 +1,9 @@
-"""Saving and restoring a state beside the simple ways, torch's, and the limit of the file system, in one run.
+"""Benchmark of checkpoint save and restore, compared with h5py, torch.distributed.checkpoint and raw file I/O.
 
-All ways save the same random bytes into the same folder, round by round, in an order that is rotated, so that a drift
-of the machine meets them all.
+All methods save the same random bytes to the same directory. They run in rounds with a rotating order, so that drift in
+machine performance affects all methods equally.
 
-`report` is the command, its tables and its figure, `ranks` takes the samples in its jobs: `state` is what is saved,
-`ways` the ways to save it, `dcp` torch's, in a Python of its own, and `files` plain files and the page cache.
+`report` defines the command, tables and figure, and `ranks` takes the measurements. `state` creates the data to save,
+`ways` implements the save methods, `dcp` runs PyTorch's in a separate interpreter, and `files` has raw file I/O and
+page cache control.
 """

@@ -1,6 +1,7 @@
-"""torch.distributed.checkpoint, told what to do by lines of JSON, for a Python that has torch and not this package.
+"""Helper process that runs torch.distributed.checkpoint commands. It needs torch, but not hpcdist.
 
-The first line says who we are; then each line is a command, and is answered by a line.
+The protocol is one JSON object per line on stdin and stdout. The first line gives the rank, world size, rendezvous
+address and state directory. Each further line is a command and gets a one-line reply.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ State = dict[str, torch.Tensor]
 
 
 def mapped(folder: Path) -> State:
-    """The arrays that the others save, in the same memory."""
+    """Map the benchmark's state files as tensors that share memory with the MPI ranks."""
     files = sorted(folder.iterdir())
     return {
         path.name: torch.from_file(str(path), shared=True, size=path.stat().st_size // 8, dtype=torch.int64)
@@ -32,7 +33,7 @@ def mapped(folder: Path) -> State:
 
 
 def save(state: State, path: str) -> dict[str, float]:
-    """Save in the foreground."""
+    """Save `state` synchronously and return the blocking and total times in seconds."""
     dist.barrier()
     began = time.perf_counter()
     checkpoint.save(dict(state), storage_writer=checkpoint.FileSystemWriter(path))
@@ -41,7 +42,7 @@ def save(state: State, path: str) -> dict[str, float]:
 
 
 def save_in_background(state: State, path: str) -> dict[str, float]:
-    """Save in the background, and wait for it."""
+    """Save `state` with `async_save`, wait for completion, and return the blocking and total times in seconds."""
     dist.barrier()
     began = time.perf_counter()
     pending = checkpoint.async_save(dict(state), storage_writer=checkpoint.FileSystemWriter(path))
@@ -51,13 +52,13 @@ def save_in_background(state: State, path: str) -> dict[str, float]:
 
 
 def load(state: State, path: str, ranks: int) -> dict[str, Any]:
-    """Load on the first `ranks` processes; the others have nothing to do."""
+    """Load the checkpoint on the first `ranks` processes; return the time and whether the data equals `state`."""
     group = dist.new_group(list(range(ranks)))
     if dist.get_rank() >= ranks:
         return {"seconds": 0.0, "equal": True}
     into = {name: torch.zeros_like(values) for name, values in state.items()}
     for values in into.values():
-        values.fill_(1)  # so that the kernel finds the memory now
+        values.fill_(1)  # fault the pages in before timing
     dist.barrier(group)
     began = time.perf_counter()
     checkpoint.load(into, storage_reader=checkpoint.FileSystemReader(path), process_group=group)
@@ -73,7 +74,7 @@ COMMANDS: dict[str, Callable[..., dict[str, Any]]] = {
 
 
 def answer(state: State, line: str) -> dict[str, Any]:
-    """Do what a line asks for; errors are answers, too."""
+    """Execute the JSON command in `line` and return its reply. An exception becomes an `error` reply."""
     command = json.loads(line)
     try:
         return COMMANDS[command.pop("do")](state, **command)
@@ -82,9 +83,9 @@ def answer(state: State, line: str) -> dict[str, Any]:
 
 
 def main() -> None:
-    """Answer until there are no more lines."""
+    """Join the Gloo process group and serve commands until stdin is closed."""
     answers = os.fdopen(os.dup(1), "w", buffering=1)
-    os.dup2(2, 1)  # whatever libraries print is no answer
+    os.dup2(2, 1)  # keep library output out of the reply stream
     who = json.loads(sys.stdin.readline())
     torch.set_num_threads(1)
     dist.init_process_group(
@@ -96,7 +97,7 @@ def main() -> None:
     )
     state = mapped(Path(who["folder"]))
     for values in state.values():
-        values[:: mmap.PAGESIZE // 8].sum()  # or the first save would pay for finding the memory
+        values[:: mmap.PAGESIZE // 8].sum()  # fault the pages in, so that the first save does not pay for it
     print(json.dumps({"version": torch.__version__}), file=answers)
     for line in sys.stdin:
         print(json.dumps(answer(state, line)), file=answers)

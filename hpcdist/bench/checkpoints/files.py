@@ -1,8 +1,8 @@
-"""Plain files: written and read by calls of the operating system, the limit of all ways; and the page cache beneath.
+"""Raw file I/O, the baseline of the checkpoint benchmark, and control of the page cache.
 
-Files that were just written are in the cache, and reading them says nothing about the file system. Nor does writing say
-much where a virtual machine gives memory that is free for a second back to its host, as with "free page reporting": the
-pages for the cache then come from there, more slowly than the disk writes them.
+The page cache distorts both directions. Reading a file that was just written measures the cache, not the file system. A
+virtual machine with free page reporting returns idle memory to its host within a second, and getting those pages back
+for the cache is slower than writing to disk.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from numpy.typing import NDArray
 
 from hpcdist.util.atomic_files import opened
 
-BLOCK = 64 << 20  # bytes written or read by one call
+BLOCK = 64 << 20  # bytes per read or write system call
 
 
 def have_room(folder: Path, nbytes: int) -> None:
-    """See that the cache can take up so many bytes at once: fill it with a file of holes, and free it again.
+    """Pre-fault `nbytes` of page cache by reading a temporary sparse file in `folder` and then deleting it.
 
-    Memory of processes would not do: what they free is not what the kernel takes next for files.
+    Allocating process memory would not work: the kernel does not reuse those pages for the page cache first.
     """
     block = memoryview(bytearray(BLOCK))
     with tempfile.TemporaryFile(dir=folder, buffering=0) as file:
@@ -35,14 +35,14 @@ def have_room(folder: Path, nbytes: int) -> None:
 
 
 def drop(folder: Path) -> None:
-    """Ask the kernel to forget what it holds of the files below a folder; they must be durable. Needs no rights."""
+    """Evict the files under `folder` from the page cache. They must already be synced. Needs no privileges."""
     for path in _files(folder):
         with opened(path) as descriptor:
             os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 def cached(folder: Path) -> float:
-    """The part of the files below a folder, which must be ours, that is in the cache of this node."""
+    """Return the fraction of the files under `folder` that is in this node's page cache. The user must own them."""
     found = [_pages(path) for path in _files(folder)]
     return sum(there for there, _ in found) / max(1, sum(pages for _, pages in found))
 
@@ -52,15 +52,15 @@ def _files(folder: Path) -> list[Path]:
 
 
 def _pages(path: Path) -> tuple[int, int]:
-    """Pages of a file that are in the cache, and all of its pages."""
+    """Return (cached pages, total pages) of a file."""
     with open(path, "rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as mapped:
         there = np.zeros(-(-len(mapped) // mmap.PAGESIZE), np.uint8)
         begin = np.frombuffer(mapped, np.uint8)
         address = ctypes.c_void_p(begin.ctypes.data)
         failed = _mincore(address, ctypes.c_size_t(len(mapped)), ctypes.c_void_p(there.ctypes.data))
-        del begin  # or the file could not be unmapped
+        del begin  # the mapping cannot be closed while this view exists
     if failed:
-        raise OSError(ctypes.get_errno(), "the kernel does not say what it holds of this file", str(path))
+        raise OSError(ctypes.get_errno(), "mincore could not query the page cache for this file", str(path))
     return int((there & 1).sum()), len(there)
 
 
@@ -68,7 +68,7 @@ _mincore = ctypes.CDLL(None, use_errno=True).mincore
 
 
 def write(path: Path, arrays: Mapping[str, NDArray], part: int, parts: int) -> None:
-    """Write one of `parts` equal parts of the arrays into a new file, durably."""
+    """Write slice `part` of `parts` equal slices of every array to a new file, and fsync it."""
     with opened(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL) as descriptor:
         for values in arrays.values():
             left = np.array_split(values, parts)[part].view(np.uint8).data
@@ -78,7 +78,7 @@ def write(path: Path, arrays: Mapping[str, NDArray], part: int, parts: int) -> N
 
 
 def read(path: Path, buffer: memoryview) -> int:
-    """Read a file block by block into the same memory; returns its size."""
+    """Read a whole file block by block into the reused `buffer`, and return the number of bytes read."""
     done = 0
     with opened(path) as descriptor:
         while got := os.readv(descriptor, [buffer]):
@@ -87,6 +87,6 @@ def read(path: Path, buffer: memoryview) -> int:
 
 
 def size(folder: Path) -> tuple[int, int]:
-    """Number of files below a folder, and the bytes they take on the disk; holes take none."""
+    """Return the number of files under `folder` and their disk usage in bytes, excluding holes."""
     files = [512 * path.stat().st_blocks for path in folder.rglob("*") if path.is_file()]
     return len(files), sum(files)

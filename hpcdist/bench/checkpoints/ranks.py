@@ -1,4 +1,4 @@
-"""What the ranks do: each size is saved in all ways, then restored, round by round."""
+"""Rank program of `hpcdist bench checkpoints`: time every save and restore method at each state size."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ from hpcdist.doctor.mounts import mount_of
 from hpcdist.mpi.collective_errors import on_root
 from hpcdist.util.sampling import Spread
 
-KEPT = (SHARDS, TORCH, RAW)  # ways of which a save is kept, to be restored
+KEPT = (SHARDS, TORCH, RAW)  # methods whose last checkpoint is kept for the restore measurements
 
 
 class Saves:
-    """Samples of saving, in folders below `scratch`. All methods are collective."""
+    """Times the save methods, in directories under `scratch`. All methods are collective over `comm`."""
 
     def __init__(self, comm: MPI.Intracomm, state: State, ways: dict[str, Way], scratch: Path) -> None:
         self.comm, self.state, self.ways, self.scratch = comm, state, ways, scratch
@@ -41,7 +41,7 @@ class Saves:
         self.sizes: dict[str, tuple[int, int]] = {}
 
     def sample(self, most: int, seconds: float) -> None:
-        """Take the samples, after a save by each way that is not counted: a run's first save takes new memory."""
+        """Time up to `most` rounds in about `seconds`, after a warm-up round in which each method allocates memory."""
         calls = {name: partial(self._once, name) for name in self.ways}
         rounds(calls, [0])
         self.times = rounds(calls, until(self.comm, LEAST, most, seconds))
@@ -54,12 +54,12 @@ class Saves:
         times = self.ways[name](folder)
         times = Times(*slowest(self.comm, times.blocking, times.total))
         self.sizes[name] = on_root(self.comm, lambda: files.size(folder))
-        # At once, so that all find the same: memory and disk that were just freed are faster than new ones.
+        # Delete at once, so that all methods start alike: recently freed memory and disk blocks are faster to reuse.
         on_root(self.comm, lambda: _empty(folder))
         return times
 
     def keep(self) -> None:
-        """Save once more, for the restores."""
+        """Write one more checkpoint with each method in `KEPT`, for the restore measurements to read."""
         for name in self.ways:
             if name in KEPT:
                 self._prepare(name)
@@ -72,7 +72,7 @@ class Saves:
         return self.scratch / name.replace(" ", "-")
 
     def records(self) -> list[Save]:
-        """The results."""
+        """Return one result row per save method."""
         count = writers(self.comm, self.state)
         limit = [times.total for times in self.times[RAW]]
         return [
@@ -86,7 +86,7 @@ class Saves:
                 total=Spread.of([each.total for each in times]),
                 share=Spread.paired(limit, [each.total for each in times]),
                 writing=Spread.paired(limit, [each.total - each.blocking for each in times])
-                if _behind(times)
+                if _is_asynchronous(times)
                 else None,
                 files=self.sizes[name][0],
                 written=self.sizes[name][1],
@@ -95,13 +95,13 @@ class Saves:
         ]
 
 
-def _behind(times: list[Times]) -> bool:
-    """Whether a way writes while its caller goes on."""
+def _is_asynchronous(times: list[Times]) -> bool:
+    """Return whether the timings show that a method writes in the background."""
     return all(each.blocking < 0.9 * each.total for each in times)
 
 
 def _empty(folder: Path) -> None:
-    """Make the folder, or remove what was saved in it, with nothing left for the disk to do; a store keeps its own."""
+    """Create or empty `folder`, keeping a store's owner and lock files, and flush pending disk writes."""
     folder.mkdir(exist_ok=True)
     for path in folder.iterdir():
         if path.is_dir():
@@ -112,10 +112,12 @@ def _empty(folder: Path) -> None:
 
 
 class Loads:
-    """Samples of restoring what `Saves` has kept, on the first `count` ranks. All methods are collective on all ranks.
+    """Times restoring the checkpoints kept by `Saves` on the first `count` ranks.
+
+    All methods are collective over the whole of `comm`.
 
     Attributes:
-        wrong: Ways that brought back something else than was saved.
+        wrong: Methods whose restored data differed from the saved data.
     """
 
     def __init__(self, comm: MPI.Intracomm, count: int, state: State, torch: Torch | None, scratch: Path) -> None:
@@ -127,8 +129,8 @@ class Loads:
         self._readers = comm.Create_group(comm.group.Incl(together))
 
     def sample(self, most: int, seconds: float) -> None:
-        """Take the samples."""
-        ways: dict[str, Callable[[Path], float]] = {SHARDS: self._ours, RAW: self._raw}
+        """Time up to `most` rounds of all restore methods in about `seconds`."""
+        ways: dict[str, Callable[[Path], float]] = {SHARDS: self._hpcdist, RAW: self._raw}
         if self.torch:
             ways[TORCH] = self._torch
         calls = {name: partial(self._once, name, way) for name, way in ways.items()}
@@ -137,13 +139,13 @@ class Loads:
 
     def _once(self, name: str, way: Callable[[Path], float]) -> float:
         folder = self.scratch / name.replace(" ", "-")
-        files.drop(folder)  # on every node, and no harm if more than one rank does it
+        files.drop(folder)  # must happen on every node; repeating it on each rank is harmless
         self.comm.Barrier()
         self.cached[name] = max(self.cached[name], self.comm.allreduce(files.cached(folder), MPI.MAX))
         (seconds,) = slowest(self.comm, way(folder))
         return seconds
 
-    def _ours(self, folder: Path) -> float:
+    def _hpcdist(self, folder: Path) -> float:
         if self.comm.rank >= self.count:
             return 0.0
         checkpoint = inspect(committed(folder)[-1])
@@ -175,7 +177,7 @@ class Loads:
         return time.perf_counter() - began
 
     def records(self) -> list[Load]:
-        """The results."""
+        """Return one result row per restore method."""
         return [
             Load(
                 ranks=self.count,
@@ -197,13 +199,13 @@ class Loads:
 
 
 WARM_UP = 1 << 20  # bytes
-SAVING = 0.7  # of the time goes into saves, the rest into restores
+SAVING = 0.7  # fraction of the time budget for saves; the rest is for restores
 
 
 def work(
     found: Findings[Part], sizes: Sequence[int], rounds: int, seconds: float, scratch: str, torch: str | None
 ) -> None:
-    """All sizes, after one that is not counted."""
+    """Measure saves and restores at every size in `sizes`, after a small warm-up size. Collective."""
     comm = found.comm
     size = Size(found, rounds, Path(comm.bcast(scratch)), Path(torch) if torch else None)
     found.part.machine["file_system"] = mount_of(size.scratch).kind
@@ -214,13 +216,13 @@ def work(
 
 
 class Size:
-    """What is done at each size. Collective.
+    """Runs the save and restore measurements for one state size at a time. Collective.
 
     Args:
-        found: Where what is left out is noted.
-        rounds: At most.
-        scratch: Folder for files.
-        python: One that has torch, if there is any.
+        found: Results of this job; skipped measurements are recorded there.
+        rounds: Maximum number of rounds.
+        scratch: Directory for the checkpoint files.
+        python: Python interpreter with torch installed, or None to skip the PyTorch methods.
     """
 
     def __init__(self, found: Findings[Part], rounds: int, scratch: Path, python: Path | None) -> None:
@@ -228,7 +230,7 @@ class Size:
         self.rounds, self.scratch, self.python = rounds, scratch, python
 
     def measure(self, nbytes: int, seconds: float) -> Iterator[Save | Load]:
-        """Take samples for about so many seconds, or say why not."""
+        """Yield the results for a state of `nbytes`, measured for about `seconds`. Skip a size that does not fit."""
         if why := lacking(self.comm, nbytes, self.scratch):
             self.found.miss(nbytes, f"left out: {why}")
             return

@@ -1,4 +1,4 @@
-"""`hpcdist bench checkpoints`: its options, its rows, its tables, its figure."""
+"""Command, result rows, tables and figure of `hpcdist bench checkpoints`."""
 
 from __future__ import annotations
 
@@ -15,39 +15,39 @@ from hpcdist.util.sampling import Spread
 from hpcdist.util.sizes import format_bytes, parse_bytes
 
 SIZES = "1MiB,4MiB,16MiB,64MiB,256MiB,1GiB,4GiB"
-ARRAYS = 16  # of equal size, so that writers that do not cut arrays can share them out evenly
-UNIT = 8 * ARRAYS  # bytes: the state is a multiple of it
-LEAST = 3  # rounds, however long they take
+ARRAYS = 16  # equally sized, so that writers that do not split arrays can still balance them
+UNIT = 8 * ARRAYS  # the state size must be a multiple of this many bytes
+LEAST = 3  # minimum number of rounds, regardless of the time budget
 
 BACKGROUND, SHARDS, SINGLE, COLLECTIVE = "background", "shards", "single", "collective"
 PLAIN, TORCH, TORCH_ASYNC, RAW = "plain h5py", "torch", "torch async", "raw files"
 MEANING = {
-    BACKGROUND: "hpcdist, shards, in the background: `Store.save`, then `Store.wait`",
-    SHARDS: "hpcdist, shards, in the foreground",
-    SINGLE: "hpcdist, one writer, in the foreground",
-    COLLECTIVE: "hpcdist, one file by all ranks through parallel HDF5",
-    PLAIN: "rank 0 writes one file with h5py, then fsync; no digests, no commit",
-    TORCH: "torch.distributed.checkpoint.save, gloo, FileSystemWriter, which calls fsync",
-    TORCH_ASYNC: "torch.distributed.checkpoint.async_save, until its future is done",
-    RAW: "plain files of equal size, one by each writer, os.write and fsync at the same time",
+    BACKGROUND: "hpcdist, sharded, asynchronous: `Store.save`, then `Store.wait`",
+    SHARDS: "hpcdist, sharded, synchronous",
+    SINGLE: "hpcdist, single writer, synchronous",
+    COLLECTIVE: "hpcdist, all ranks write one file through parallel HDF5",
+    PLAIN: "rank 0 writes one file with h5py and calls fsync; no checksums, no commit",
+    TORCH: "torch.distributed.checkpoint.save over Gloo with FileSystemWriter, which calls fsync",
+    TORCH_ASYNC: "torch.distributed.checkpoint.async_save, timed until its future completes",
+    RAW: "baseline: each writer concurrently writes one equally sized file with os.write and fsync",
 }
 
 
 class Save(saved.Row, tag="save"):
-    """One way to save one size on one number of ranks.
+    """Timings of one save method at one state size and rank count.
 
     Attributes:
-        ranks: That took part.
-        nbytes: Of the state.
-        writers: Shards of ours, and raw files.
-        way: See MEANING.
-        rounds: Samples.
-        blocking: Seconds until the slowest rank could change its arrays.
-        total: Seconds until all was durable, and committed where there is a commit.
-        share: Total time of the raw files over this one's, paired by round.
-        writing: The same over the time of the writing alone, where the caller goes on meanwhile.
-        files: That one save left.
-        written: The bytes they take on the disk.
+        ranks: Number of ranks.
+        nbytes: State size in bytes.
+        writers: Number of hpcdist shards, which is also the number of raw files.
+        way: Save method, a key of `MEANING`.
+        rounds: Number of samples.
+        blocking: Seconds until the slowest rank could modify its arrays again.
+        total: Seconds until the checkpoint was durable and, if the method commits, committed.
+        share: Total time of the raw files divided by that of this method, paired by round.
+        writing: Like `share`, but for the background write only. None for synchronous methods.
+        files: Number of files per checkpoint.
+        written: Disk usage of those files in bytes.
     """
 
     ranks: int
@@ -64,23 +64,25 @@ class Save(saved.Row, tag="save"):
 
     @property
     def bandwidth(self) -> float:
-        """Bytes of the state per second of the median total time."""
+        """State size divided by the median total time, in bytes per second."""
         return self.nbytes / self.total.median
 
 
 class Load(saved.Row, tag="load"):
-    """One way to restore, into the memory of all ranks; raw files are read once, by all ranks together.
+    """Timings of one restore method.
+
+    Every rank restores the whole state. The raw-file baseline reads each file only once, split across the ranks.
 
     Attributes:
-        ranks: That restored.
-        savers: Ranks that had saved.
-        nbytes: Of the state.
-        way: As of the save.
-        rounds: Samples.
-        seconds: Of the slowest rank.
-        share: Seconds of the raw files over this one's, paired by round.
-        cached: Part of the files that was in the page cache at the beginning, the largest of all rounds.
-        wrong: Whether something else came back than was saved.
+        ranks: Number of ranks that restored.
+        savers: Number of ranks that saved.
+        nbytes: State size in bytes.
+        way: Method that wrote the checkpoint, a key of `MEANING`.
+        rounds: Number of samples.
+        seconds: Restore time on the slowest rank.
+        share: Time of the raw files divided by that of this method, paired by round.
+        cached: Fraction of the files that was in the page cache at the start; the maximum over rounds.
+        wrong: Whether the restored data differed from the saved data.
     """
 
     ranks: int
@@ -94,8 +96,8 @@ class Load(saved.Row, tag="load"):
     wrong: bool = False
 
     def problems(self) -> list[str]:
-        """Whether it was wrong."""
-        return [f"{format_bytes(self.nbytes)}: {self.way} restored something else"] if self.wrong else []
+        """Return an error message if the restored data was wrong."""
+        return [f"{format_bytes(self.nbytes)}: {self.way} restored incorrect data"] if self.wrong else []
 
 
 Part = saved.Part[Save | Load]
@@ -103,60 +105,65 @@ Report = saved.Report[Part]
 
 
 def present(saves: Iterable[Save]) -> list[str]:
-    """The ways that there are results of, in the order of MEANING."""
+    """Return the save methods that have results, in the order of `MEANING`."""
     found = {save.way for save in saves}
     return [way for way in MEANING if way in found]
 
 
 EXPLANATION = f"""\
-- All ways save the same arrays of random bits, from the same memory, into the same folder, in rounds whose order is
-  rotated; after each sample its files are removed, and before it the disks have been told to finish (`sync`). At least
-  {LEAST} rounds.
-- Blocking is the time until the slowest rank may change its arrays again; total is the time until all is durable and,
-  where there is one, committed. Bandwidth is the state's bytes over the median total time, in decimal MB/s.
-- Share is the total time of the raw files over that of the way, paired by round: its median, and in brackets the range
-  of the middle 80 % of the rounds. Above 100 % a way was faster than the raw files, which are as many as ours has
-  shards.
-- Ways that write while the caller goes on copy the state first. Their writing alone, from there to the commit, is set
-  against the raw files as well.
-- Before each sample as much of the page cache is filled and freed as the files will take: a virtual machine may give
-  memory that is free for a second back to its host, and to get it again takes longer than to write to the disk.
-- Ours makes digests and renames, and has the disk begin while it still writes. The others do not.
-- Before each restore the kernel is asked to drop the files from its page cache (posix_fadvise); `cached` says how much
-  of them was still there. A disk of a virtual machine may have a cache beneath that nobody here can drop.
-- Restores end with the whole state in the memory of each rank, checked after the time was taken; the raw files are read
-  once, by all ranks together, into nothing.
+This benchmark compares hpcdist's checkpoint methods with h5py, torch.distributed.checkpoint and raw file writes.
+
+- All methods save the same arrays of random bits from the same memory to the same directory, in at least {LEAST} rounds
+  with a rotating order. The disks are flushed (`sync`) before each sample, and its files are deleted afterwards.
+- **Blocking time** lasts until the slowest rank may modify its arrays again. **Total time** lasts until the checkpoint
+  is durable and, if the method commits, committed. **Bandwidth** is the state size divided by the median total time, in
+  decimal MB/s.
+- **Speed relative to raw files** is the total time of the raw files divided by that of the method, paired by round.
+  Above 100 %, the method was faster than the baseline, which writes as many files as hpcdist writes shards. Tables show
+  the median, with the 10th to 90th percentile in parentheses.
+- Asynchronous methods first copy the state. Their **background write**, from the end of that copy to the commit, is
+  also compared with the raw files.
+- Before each sample, enough page cache for the files is filled and freed. A virtual machine may return idle memory to
+  its host within a second, and getting it back takes longer than writing to disk.
+- Only hpcdist computes checksums, commits by renaming, and starts disk writeback while it is still writing.
+- Before each restore, the files are evicted from the page cache (`posix_fadvise`); **cached** is the fraction that
+  remained. A virtual disk may have a host-side cache that the benchmark cannot drop.
+- A restore loads the whole state into the memory of every rank, and the data is verified after timing. The raw-file
+  baseline reads each file once, split across the ranks, and discards the data.
 """
 
 
 def text(report: Report, figures: Mapping[str, str]) -> str:
-    """The report as Markdown."""
+    """Render the report as Markdown."""
     saves = [row for row in report.rows if isinstance(row, Save)]
     loads = [row for row in report.rows if isinstance(row, Load)]
-    body = [*page.picture("share of raw files over size", figures.get(KIND.name)), EXPLANATION]
-    body += page.rows(["way", "what it does"], [[f"`{name}`", MEANING[name]] for name in present(saves)])
+    body = [*page.picture("Save speed and blocking time by state size", figures.get(KIND.name)), EXPLANATION]
+    body += page.rows(["method", "description"], [[f"`{name}`", MEANING[name]] for name in present(saves)])
     for ranks in dict.fromkeys(save.ranks for save in saves):
         body += _saves([save for save in saves if save.ranks == ranks])
     body += _loads(loads) if loads else []
-    right = "Whatever was restored was what had been saved, bit for bit." if loads else ""
+    right = "All restored data matched the saved data bit for bit." if loads else ""
     return page.page("Saving and restoring checkpoints", report, body, right)
 
 
 FIGURES: Sequence[tuple[str, Callable[[Save], str]]] = (
-    ("Share of raw files", lambda save: page.percent(save.share)),
+    ("Speed relative to raw files", lambda save: page.percent(save.share)),
     (
-        "Share of raw files, of the writing alone",
+        "Background write speed relative to raw files",
         lambda save: page.percent(save.writing) if save.writing else "-",
     ),
-    ("Blocking [ms]", lambda save: page.milliseconds(save.blocking)),
-    ("Total [ms]", lambda save: page.milliseconds(save.total)),
+    ("Blocking time [ms]", lambda save: page.milliseconds(save.blocking)),
+    ("Total time [ms]", lambda save: page.milliseconds(save.total)),
     ("Bandwidth [MB/s]", lambda save: f"{save.bandwidth / 1e6:.0f}"),
-    ("Files: bytes / those of the state", lambda save: f"{save.files}: {save.written / save.nbytes:.2f}"),
+    (
+        "File count and disk usage relative to the state size",
+        lambda save: f"{save.files}: {save.written / save.nbytes:.2f}",
+    ),
 )
 
 
 def _saves(saves: Sequence[Save]) -> Iterator[str]:
-    """The tables of a number of ranks: a line for each size, a column for each way."""
+    """Yield the save tables for one rank count, with a row per size and a column per method."""
     ways = present(saves)
     sizes = list(dict.fromkeys(save.nbytes for save in saves))
     for title, cell in FIGURES:
@@ -173,7 +180,8 @@ def _size(nbytes: int, found: dict[str, Save], ways: Sequence[str], cell: Callab
 
 def _loads(loads: Sequence[Load]) -> Iterator[str]:
     yield from ["## Restoring", ""]
-    head = ["saved by", "restored on", "state", "way", "rounds", "time [ms]", "MB/s", "share of raw files", "cached"]
+    head = ["ranks saving", "ranks restoring", "state", "method", "rounds", "time [ms]", "MB/s"]
+    head += ["speed relative to raw files", "cached"]
     yield from page.rows(head, [_load(load) for load in loads])
 
 
@@ -192,7 +200,7 @@ def _load(load: Load) -> list[str]:
 
 
 def draw(folder: Path, report: Report) -> list[Path]:
-    """Share of the raw files, and blocking time, over size, for each number of ranks."""
+    """Plot relative save speed and blocking time against state size for each rank count; return the image paths."""
     from matplotlib.ticker import PercentFormatter
 
     from hpcdist.util import charts
@@ -212,10 +220,10 @@ def draw(folder: Path, report: Report) -> list[Path]:
             }
             charts.draw(axes, ways, RAW)
         share.set_title(f"{ranks} rank{'s' if ranks > 1 else ''}", fontsize="medium", loc="left")
-        share.set_ylabel("share of raw files")
+        share.set_ylabel("speed relative to raw files")
         share.yaxis.set_major_formatter(PercentFormatter(1, decimals=0))
         share.set_ylim(bottom=0)
-        blocking.set(ylabel="blocking [s]", yscale="log")
+        blocking.set(ylabel="blocking time [s]", yscale="log")
     return charts.save(charts.finish(grid[0, 0].figure, "Checkpoints"), [folder / f"{KIND.name}.png"])
 
 
@@ -223,7 +231,7 @@ KIND = Kind("checkpoints", "checkpoints", Part, text, draw)
 
 
 def measure(draft: Draft[Part], ranks: tuple[int, ...], scratch: Path, torch: Path | None, **asked: Any) -> None:
-    """A job for each number of ranks."""
+    """Run one benchmark job per rank count in `ranks`."""
     asked["torch"] = torch and torch.absolute()
     everywhere(draft, "hpcdist.bench.checkpoints.ranks", asked, ranks, scratch=scratch)
 
@@ -231,23 +239,25 @@ def measure(draft: Draft[Part], ranks: tuple[int, ...], scratch: Path, torch: Pa
 def _nbytes(text: str) -> int:
     nbytes = parse_bytes(text)
     if nbytes < UNIT or nbytes % UNIT:
-        raise ValueError(f"{text!r} is no multiple of {UNIT} bytes, of which the arrays are made")
+        raise ValueError(f"the state size must be a positive multiple of {UNIT} bytes, got {text!r}")
     return nbytes
 
 
 command = options.verb(
     KIND,
     "checkpoints",
-    "Saves and restores beside h5py, torch and plain files.",
+    "Compare checkpoint save and restore with h5py, torch.distributed.checkpoint and raw file I/O.",
     measure,
-    options.sizes(SIZES, _nbytes, "Of the state."),
-    options.numbers("--ranks", "1,2,4,8", "Numbers of ranks on this machine.", least=1),
+    options.sizes(SIZES, _nbytes, "Comma-separated sizes of the checkpointed state."),
+    options.numbers("--ranks", "1,2,4,8", "Comma-separated rank counts to run on this machine.", least=1),
     options.rounds(20, least=LEAST),
-    options.seconds(300, f"Seconds, about so many for a number of ranks; {LEAST} rounds of each size are always done."),
+    options.seconds(
+        300, f"Approximate time budget per rank count, in seconds. Each size runs at least {LEAST} rounds."
+    ),
     options.scratch(),
     click.option(
         "--torch",
         type=click.Path(dir_okay=False, exists=True, path_type=Path),
-        help="A Python that has torch; without it, torch is left out.",
+        help="Python interpreter with torch installed. If omitted, the PyTorch methods are skipped.",
     ),
 )

@@ -1,6 +1,6 @@
-"""The state that is saved: arrays of random bits, equal on all ranks, once in the memory of each node; and what fits.
+"""The state that the checkpoint benchmark saves, and checks that it fits in memory and on disk.
 
-What does not fit into the memory of each node, or on the disk, is left out, and said so.
+The state consists of arrays of random bits. It is identical on all ranks and stored once per node in shared memory.
 """
 
 from __future__ import annotations
@@ -21,18 +21,19 @@ from hpcdist.checkpoint.incremental import HEAD
 from hpcdist.util.cgroups import available_memory
 from hpcdist.util.sizes import format_bytes
 
-MEMORY = Path("/dev/shm")  # where files are memory
-PAGE = mmap.PAGESIZE // 8  # elements
+MEMORY = Path("/dev/shm")  # memory-backed file system
+PAGE = mmap.PAGESIZE // 8  # int64 elements per page
 
 
 class State:
-    """Arrays of int64, named 00 to 15, shared by the ranks of a node, and with other programs by `folder`. Collective.
+    """Random int64 arrays, named 00 to 15, in memory shared by the ranks of a node. Collective over `comm`.
 
-    Nothing compresses random bits, and integers that differ in any bit are unequal.
+    Other processes can map the arrays from the files in `folder`. Random bits cannot be compressed, and integers
+    (unlike floats) compare equal only if all their bits match.
 
     Args:
-        comm: The ranks.
-        nbytes: Size of all arrays together, a multiple of UNIT.
+        comm: Communicator of the benchmark ranks.
+        nbytes: Total size of the arrays in bytes, a multiple of `UNIT`.
     """
 
     def __init__(self, comm: MPI.Intracomm, nbytes: int) -> None:
@@ -43,10 +44,10 @@ class State:
             path.name: np.asarray(np.memmap(path, np.int64, "r+")) for path in sorted(self.folder.iterdir())
         }
         for values in self.arrays.values():
-            values[::PAGE].sum()  # or whoever comes first would pay for finding the memory
+            values[::PAGE].sum()  # fault the pages in, so that the first method does not pay for it
 
     def change(self) -> None:
-        """Change each array all over, as a step of training does, so that nothing is found unchanged. Collective."""
+        """Modify every block of every array, so that incremental checkpoints cannot skip any data. Collective."""
         self.on_each_node(self._change)
 
     def _change(self) -> None:
@@ -54,14 +55,14 @@ class State:
             values[:: HEAD // values.itemsize] += 1
 
     def on_each_node(self, do: Callable[[], object]) -> None:
-        """Let one rank of each node do something, while the others wait. Collective."""
+        """Call `do` on one rank per node while the other ranks wait. Collective."""
         self._node.Barrier()
         if self._node.rank == 0:
             do()
         self._node.Barrier()
 
     def forget_names(self) -> None:
-        """Remove the folder; the memory lasts as long as processes that have it. Collective."""
+        """Unlink the backing files. The memory stays valid in processes that have mapped it. Collective."""
         self._node.Barrier()
         if self._node.rank == 0:
             shutil.rmtree(self.folder, ignore_errors=True)
@@ -74,12 +75,12 @@ class State:
     ) -> None:
         shutil.rmtree(self.folder, ignore_errors=True)
         self.arrays = {}
-        if error is None:  # it is collective, and an exception may be this rank's alone
+        if error is None:  # Free is collective, and the exception may have occurred on this rank only
             self._node.Free()
 
 
 def _fill(nbytes: int) -> str:
-    """Write the arrays; returns their folder."""
+    """Create the state files in shared memory and return their directory."""
     folder = Path(tempfile.mkdtemp(prefix="hpcdist-state-", dir=MEMORY))
     generator = np.random.default_rng(0)
     for number in range(ARRAYS):
@@ -88,36 +89,39 @@ def _fill(nbytes: int) -> str:
     return str(folder)
 
 
-RESERVE = 1 << 30  # bytes of each kind for whatever else there is
-KEPT = 4  # states on the disk at a time: one being written, three to be restored
+RESERVE = 1 << 30  # bytes of memory and of disk space to leave free
+KEPT = 4  # states on disk at once: one being written and three kept for restores
 
-# States in the memory of a node beside the one that is saved: (always, for each rank). Ours stays for the next save.
+# Extra in-memory copies of the state: (per node, per rank). hpcdist keeps its copy for the next save.
 COPIES: Mapping[str, tuple[int, int]] = {BACKGROUND: (1, 0), TORCH_ASYNC: (1, 1)}
 CACHED = 1  # states in the page cache while one is written
-RESTORED = (1, 1)  # what ranks restore into, and what is on its way
+RESTORED = (1, 1)  # copies during a restore: the data in transit, and each rank's destination
 
 
 def lacking(comm: MPI.Intracomm, nbytes: int, scratch: Path) -> str:
-    """Why nothing of this size can be measured, the same on all ranks; empty if it can. Collective."""
+    """Return why a state of `nbytes` does not fit in memory or on disk, or "" if it fits. Collective over `comm`."""
     return next(filter(None, comm.allgather(_lacking(nbytes, scratch))), "")
 
 
 def _lacking(nbytes: int, scratch: Path) -> str:
-    rooms = {
+    space = {
         f"on {scratch}": (KEPT * nbytes, shutil.disk_usage(scratch).free),
         f"on {MEMORY}": (nbytes, shutil.disk_usage(MEMORY).free),
         "in memory": ((1 + CACHED) * nbytes, available_memory()),
     }
     wrong = [
         f"{format_bytes(need)} are needed {where} and {format_bytes(free)} are free"
-        for where, (need, free) in rooms.items()
+        for where, (need, free) in space.items()
         if need + RESERVE > free
     ]
     return "; ".join(wrong)
 
 
 def too_large(comm: MPI.Intracomm, nbytes: int, copies: tuple[int, int]) -> str:
-    """Why so many copies of a state cannot be held beside it, the same on all ranks; empty if they can. Collective."""
+    """Return why extra copies of the state do not fit in a node's memory, or "" if they fit. Collective over `comm`.
+
+    `copies` is (copies per node, copies per rank). All ranks get the same answer.
+    """
     node = comm.Split_type(MPI.COMM_TYPE_SHARED)
     need = (copies[0] + copies[1] * node.size) * nbytes
     node.Free()
@@ -125,4 +129,4 @@ def too_large(comm: MPI.Intracomm, nbytes: int, copies: tuple[int, int]) -> str:
     need = comm.allreduce(need, MPI.MAX)
     if need + RESERVE <= free:
         return ""
-    return f"takes {format_bytes(need)} of a node's memory beside the state, and {format_bytes(free)} are free"
+    return f"needs {format_bytes(need)} of extra memory per node, but only {format_bytes(free)} are free"

@@ -1,6 +1,6 @@
-"""The ways to save a state: ours, the simple one, torch's, and plain files as the limit of all.
+"""Save methods of the checkpoint benchmark: hpcdist, plain h5py, torch.distributed.checkpoint and raw files.
 
-Each rank has a process with torch, which works when it is told to and sleeps while others are measured.
+Each rank has a PyTorch helper process, which is idle while the other methods are measured.
 """
 
 from __future__ import annotations
@@ -34,19 +34,21 @@ from hpcdist.mpi.world import sleeping_barrier, topology_of
 from hpcdist.util.atomic_files import fsync
 
 PROGRAM = Path(__file__).with_name("dcp.py")
-LAST_WORDS = 2000  # characters of what a process said before it ended
+LAST_WORDS = 2000  # characters of a dead helper's output to include in the error
 
 
 class Torch:
-    """As many processes with torch as there are ranks, joined by gloo, on the same state. All methods are collective.
+    """One PyTorch helper process per rank, connected by Gloo and mapping the same state.
+
+    All methods are collective over `comm`.
 
     Args:
-        comm: The ranks.
-        python: A Python that has torch.
-        folder: Of the state; see `state.State`.
+        comm: Communicator of the benchmark ranks.
+        python: Python interpreter with torch installed.
+        folder: Directory of the state files; see `state.State`.
 
     Raises:
-        AgreedError: on all ranks, if a process of any cannot start.
+        AgreedError: On all ranks, if any helper fails to start.
     """
 
     def __init__(self, comm: MPI.Intracomm, python: Path, folder: Path) -> None:
@@ -58,14 +60,14 @@ class Torch:
         self.version = str(self.ask(who)["version"])
 
     def ask(self, command: dict[str, Any]) -> dict[str, Any]:
-        """Have all processes carry out a command; returns the answer of this rank's.
+        """Send `command` to the helper of every rank, and return the reply of this rank's helper.
 
         Raises:
-            AgreedError: on all ranks, if one failed.
+            AgreedError: On all ranks, if the command failed in any helper.
         """
         answer = self._ask(command)
-        sleeping_barrier(self.comm)  # those that are done leave the cores to the others
-        return on_all(self.comm, lambda: _good(answer))
+        sleeping_barrier(self.comm)  # ranks that finish early must not spin on the cores
+        return on_all(self.comm, lambda: _checked(answer))
 
     def _ask(self, command: dict[str, Any]) -> dict[str, Any]:
         assert self._process.stdin
@@ -75,12 +77,12 @@ class Torch:
             line = self._process.stdout.readline()
         except BrokenPipeError:
             line = ""
-        return json.loads(line) if line else {"error": self._last_words()}
+        return json.loads(line) if line else {"error": self._exit_message()}
 
-    def _last_words(self) -> str:
+    def _exit_message(self) -> str:
         code = self._process.wait()
         self._log.seek(0)
-        return f"its process ended with {code}: {self._log.read()[-LAST_WORDS:]}"
+        return f"the helper process exited with code {code}: {self._log.read()[-LAST_WORDS:]}"
 
     def __enter__(self) -> Torch:
         return self
@@ -90,18 +92,18 @@ class Torch:
     ) -> None:
         if error is not None:
             self._process.kill()
-        self._process.communicate()  # the end of its input ends it
+        self._process.communicate()  # closing stdin makes the helper exit
         self._log.close()
 
 
-def _good(answer: dict[str, Any]) -> dict[str, Any]:
+def _checked(answer: dict[str, Any]) -> dict[str, Any]:
     if "error" in answer:
         raise RuntimeError(f"torch: {answer['error']}")
     return answer
 
 
 def _start(python: Path, log: int) -> subprocess.Popen[str]:
-    # Torch is not to think that it was started by our launcher.
+    # Hide the launcher's rank variables, so that torch does not take the helper for an MPI rank.
     variables = {name: value for name, value in os.environ.items() if name not in RANK_VARIABLES}
     return subprocess.Popen(
         [str(python), "-W", "ignore", str(PROGRAM)],
@@ -116,23 +118,26 @@ def _start(python: Path, log: int) -> subprocess.Popen[str]:
 
 @dataclass(frozen=True)
 class Times:
-    """Seconds of a save on this rank: until it may change its arrays again, and until all is durable."""
+    """Seconds of one save on this rank: until the arrays may be modified (`blocking`) and until durable (`total`)."""
 
     blocking: float
     total: float
 
 
-Way = Callable[[Path], Times]  # saves into an empty folder; collective
+Way = Callable[[Path], Times]  # a collective function that saves the state into an empty directory
 
 
 def writers(comm: MPI.Intracomm, state: State) -> int:
-    """How many shards ours writes."""
+    """Return the number of shards that hpcdist writes for `state`."""
     return len(writers_of(state.arrays, spread(topology_of(comm), PER_NODE), 0))
 
 
 @contextmanager
 def ways(comm: MPI.Intracomm, state: State, torch: Torch | None) -> Iterator[dict[str, Way]]:
-    """All ways that can be had here, by name; ours save into one folder each, again and again. Collective."""
+    """Yield the available save methods by name. Collective over `comm`.
+
+    The hpcdist methods reuse one `Store` per directory; the stores are closed on exit.
+    """
     stores: dict[str, Store] = {}
     steps = count(1)
 
@@ -154,7 +159,7 @@ def ways(comm: MPI.Intracomm, state: State, torch: Torch | None) -> Iterator[dic
         found[TORCH_ASYNC] = lambda folder: Times(**torch.ask({"do": "save_in_background", "path": str(folder)}))
     found[RAW] = lambda folder: _raw(comm, state, folder)
     yield found
-    for store in stores.values():  # not after an error: closing is collective, and the error may be this rank's alone
+    for store in stores.values():  # skipped on error: close is collective, and only this rank may have failed
         store.close()
 
 
@@ -178,7 +183,7 @@ def _raw(comm: MPI.Intracomm, state: State, folder: Path) -> Times:
 
 
 def timed(comm: MPI.Intracomm, save: Callable[[], object], finish: Callable[[], object] = lambda: None) -> Times:
-    """Call both in turn, begun by all ranks together. Collective."""
+    """Time `save` (the blocking part) followed by `finish`, starting from a barrier. Collective over `comm`."""
     comm.Barrier()
     began = time.perf_counter()
     save()

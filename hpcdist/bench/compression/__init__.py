@@ -1,4 +1,4 @@
-"""Training steps on slow links with each codec: what they take, what they send, and what was foreseen.
+"""Benchmark of gradient compression on slow links: step time, bytes sent and predicted time for each codec.
 
-`report` has the options and the table; `ranks` is what the ranks run.
+`report` defines the command and the tables; `ranks` is the program that each rank runs.
 """

@@ -1,4 +1,4 @@
-"""What the ranks do: training steps without a model, with each codec in turn."""
+"""Rank program of `hpcdist bench compression`: time synthetic training steps with each codec."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from hpcdist.util.sampling import Spread
 
 
 def _wire(trial: Trial) -> int:
-    """Bytes that this host sends in a step, over the one interface that it sends most by. Collective."""
+    """Run one step and return the bytes that this host sent on its busiest interface. Collective."""
     before = _sent()
     trial.step()
     trial.comm.Barrier()
@@ -30,12 +30,12 @@ def _wire(trial: Trial) -> int:
 
 
 def _sent() -> dict[str, int]:
-    """Bytes that each interface has sent, but the one that leads back."""
+    """Return the cumulative bytes sent by each network interface except loopback."""
     return {name: found.bytes_sent for name, found in psutil.net_io_counters(pernic=True).items() if name != "lo"}
 
 
 def _at(comm: MPI.Intracomm, rate: int, steps: Mapping[str, Callable[[], float]]) -> dict[str, float]:
-    """Seconds of a step with each codec, while virtual hosts send `rate` bit/s; 0 leaves links alone. Collective."""
+    """Time one step per codec with links limited to `rate` bit/s (0 leaves them unchanged). Collective."""
     _limit(comm, rate)
     found = {codec: step() for codec, step in steps.items()}
     _limit(comm, rate and FAST)
@@ -48,13 +48,16 @@ def _limit(comm: MPI.Intracomm, rate: int) -> None:
 
 
 def work(found: Findings[Part], nbytes: int, rates: Sequence[int], rounds: int, seconds: float) -> None:
-    """All codecs at all rates in each round, as the speed of cores drifts by a fifth from minute to minute."""
+    """Measure every codec at every link rate. Collective.
+
+    Each round covers all combinations, because CPU speed can drift by 20 % from one minute to the next.
+    """
     comm, own = found.comm, cores_of(found.comm)
     trials = {codec: Trial(comm, "" if codec == DENSE else codec, nbytes) for codec in (DENSE, *METHODS)}
-    wires = {codec: _wire(trial) for codec, trial in trials.items()}  # the first step of each is slower, too
+    wires = {codec: _wire(trial) for codec, trial in trials.items()}  # doubles as the warm-up step
 
     def measure(computes: Mapping[int, float], seconds: float) -> dict[int, dict[str, NDArray]]:
-        """Rate -> codec -> seconds by round, of steps that compute for so long at each rate."""
+        """Return step times by rate, codec and round; `computes` maps each rate to the compute seconds per step."""
         cases = {
             str(rate): partial(_at, comm, rate, {codec: partial(trial.step, length) for codec, trial in trials.items()})
             for rate, length in computes.items()
@@ -65,11 +68,11 @@ def work(found: Findings[Part], nbytes: int, rates: Sequence[int], rounds: int, 
         }
 
     alone = measure(dict.fromkeys([*rates, 0], 0.0), 0.8 * seconds)
-    beside = measure({rate: KERNELS * np.median(each[DENSE]) for rate, each in alone.items()}, 0.2 * seconds)
+    with_compute = measure({rate: KERNELS * np.median(each[DENSE]) for rate, each in alone.items()}, 0.2 * seconds)
     for codec, trial in trials.items():
         sums = comm.allgather(trial.gradient.tobytes())
         sizes, wrong = (len(trial.reducer.buckets), trial.payload, wires[codec]), len(sums) - sums.count(sums[0])
-        for rate, steps in beside.items():
+        for rate, steps in with_compute.items():
             messages, step, faster = map(Spread.of, (alone[rate][codec], steps[codec], steps[DENSE] / steps[codec]))
             found.part.rows.append(Found(codec, rate, *sizes, messages, step, faster, wrong, own))
         trial.reducer.close()

@@ -1,4 +1,4 @@
-"""`hpcdist bench compression`: its options and its table."""
+"""Command, result rows and tables of `hpcdist bench compression`."""
 
 from __future__ import annotations
 
@@ -19,37 +19,43 @@ from hpcdist.util.sampling import Spread, digits
 from hpcdist.util.sizes import BYTES, format_bytes
 
 DENSE = "none"
-FAST = 40 * 10**9  # bit/s of virtual links that hold nothing up; hosts set the rate at which they send themselves
-KERNELS = 0.1  # time of a step's computation, over that of its messages as they are
+FAST = 40 * 10**9  # bit/s of an effectively unlimited virtual link; the hosts then throttle themselves
+KERNELS = 0.1  # compute time of a step, relative to its uncompressed communication time
 
 EXPLANATION = f"""\
-Gradients of float32 are added up by a ring, in buckets of 1 MiB of messages. Payload is what a rank's messages hold in
-a step, the wire what its interface sends, headers and acknowledgements included. All rates take turns in each round.
-"Foreseen" is what the model of `hpcdist compression` makes of the times without a limit, over what the messages took.
-A step computes for {KERNELS:g} of the time that plain messages take, asleep, as a GPU would leave the cores alone.
-Medians over rounds; for steps also the range of the middle 80 %.
+This benchmark all-reduces float32 gradients with each codec, using a ring and buckets of 1 MiB of message data. Every
+round covers all link rates. Figures are medians over rounds.
+
+- **Payload** is the message data that a rank sends per step. **On the wire** is the traffic of its network interface,
+  including headers and acknowledgements. The fraction of the uncompressed size is in parentheses.
+- **Communication time** is the time of a step without computation.
+- **Predicted / measured** compares that time with the cost model of `hpcdist compression`, which is calibrated on the
+  times without a rate limit.
+- **Step time** includes computation that lasts {KERNELS:g} times the uncompressed communication time. The computation
+  is a sleep, because a GPU would also leave the CPU cores free.
+- **Speedup** is the uncompressed step time divided by the codec's, with the 10th to 90th percentile in parentheses.
 """
 
 EVEN = """\
-A codec pays below the rate of links on which its messages take as long as plain ones; that rate lies between two that
-were measured, and is read off the line between them.
+The break-even rate is the link rate at which a codec's communication takes as long as uncompressed communication. The
+codec is faster on slower links. The measured value is interpolated between the two nearest measured rates.
 """
 
 
 class Found(saved.Row):
-    """Steps with a codec.
+    """Step timings of one codec at one link rate.
 
     Attributes:
-        codec: Its name; DENSE for none.
-        rate: Of links [bit/s]; 0 without a limit.
-        buckets: How many.
-        payload: Bytes of a rank's messages in a step.
-        wire: Bytes that its host sends in a step.
-        messages: Seconds of the messages alone, on the slowest rank.
-        step: Seconds of a step on the slowest rank.
-        faster: Time of a step without a codec over this, by round.
-        wrong: Ranks whose sums are not those of rank 0.
-        own: Cores for each rank, at most 1.
+        codec: Codec name, or `DENSE` for no compression.
+        rate: Link rate in bit/s; 0 means unlimited.
+        buckets: Number of gradient buckets.
+        payload: Message bytes that a rank sends per step.
+        wire: Bytes that the host's network interface sends per step.
+        messages: Seconds of communication alone, on the slowest rank.
+        step: Seconds per step including computation, on the slowest rank.
+        faster: Speedup over an uncompressed step, paired by round.
+        wrong: Number of ranks whose result differs from that of rank 0.
+        own: CPU cores per rank, capped at 1.
     """
 
     codec: str
@@ -64,14 +70,14 @@ class Found(saved.Row):
     own: float
 
     def problems(self) -> list[str]:
-        """Ranks that differ."""
-        return [f"{self.codec}: {self.wrong} ranks have other sums than rank 0"] if self.wrong else []
+        """Return an error message if the ranks disagreed on the result."""
+        return [f"{self.codec}: the results of {self.wrong} ranks differ from rank 0"] if self.wrong else []
 
 
 Part = saved.Part[Found]
 
-HEAD = ("codec", "payload", "wire", "messages alone", "foreseen", "a step", "plain step over it")
-EVEN_HEAD = ("codec", "pays below", "foreseen", "over it")
+HEAD = ("codec", "payload", "on the wire", "communication time", "predicted / measured", "step time", "speedup")
+EVEN_HEAD = ("codec", "measured break-even rate", "predicted break-even rate", "predicted / measured")
 
 
 def _section(name: str, part: Part) -> Iterator[str]:
@@ -80,13 +86,13 @@ def _section(name: str, part: Part) -> Iterator[str]:
     costs = {row.codec: Cost(row.payload, row.messages.median, row.buckets, row.own) for row in free}
     hosts = name.partition(",")[0]
     for rows in (*limited, free):
-        yield from [f"## {hosts}, {format_rate(rows[0].rate) if rows[0].rate else 'without a limit'}", ""]
+        yield from [f"## {hosts}, {format_rate(rows[0].rate) if rows[0].rate else 'no rate limit'}", ""]
         yield from page.rows(HEAD, _lines(rows, costs))
     if limited:
-        yield from [f"## {hosts}, links on which codecs pay", "", EVEN, *page.rows(EVEN_HEAD, _even(limited, costs))]
+        yield from [f"## {hosts}, break-even link rates", "", EVEN, *page.rows(EVEN_HEAD, _even(limited, costs))]
 
 
-text = page.by_part("Gradients in fewer bytes", EXPLANATION, _section, "All ranks had the same sums.")
+text = page.by_part("Gradient compression on slow links", EXPLANATION, _section, "All ranks had identical results.")
 
 
 def _lines(rows: Sequence[Found], costs: Mapping[str, Cost]) -> Iterator[list[str]]:
@@ -94,10 +100,10 @@ def _lines(rows: Sequence[Found], costs: Mapping[str, Cost]) -> Iterator[list[st
     for row in rows:
         pairs = (row.payload, plain.payload), (row.wire, plain.wire)
         sizes = (f"{format_bytes(each)} (1/{of / max(1, each):.3g})" for each, of in pairs)
-        foreseen = f"{costs[row.codec].took(row.rate) / row.messages.median:.2f}" if row.rate else ""
+        predicted = f"{costs[row.codec].took(row.rate) / row.messages.median:.2f}" if row.rate else ""
         faster = f"{row.faster.median:.2f} ({row.faster.low:.2f} to {row.faster.high:.2f})"
         messages, step = (f"{digits(1e3 * each.median)} ms" for each in (row.messages, row.step))
-        yield [row.codec, *sizes, messages, foreseen, step, faster]
+        yield [row.codec, *sizes, messages, predicted, step, faster]
 
 
 def _even(by_rate: Sequence[Sequence[Found]], costs: Mapping[str, Cost]) -> Iterator[list[str]]:
@@ -105,13 +111,13 @@ def _even(by_rate: Sequence[Sequence[Found]], costs: Mapping[str, Cost]) -> Iter
     times = [{row.codec: row.messages.median for row in rows} for rows in by_rate]
     for codec in [each for each in times[0] if each != DENSE]:
         gains = [math.log(each[DENSE] / each[codec]) for each in times]
-        foreseen = costs[codec].even(costs[DENSE])
+        predicted = costs[codec].even(costs[DENSE])
         pays, ratio = f"over {_rate(rates[-1])}" if gains[-1] > 0 else f"under {_rate(rates[0])}", ""
         for slow, fast in pairwise(zip(rates, gains, strict=True)):
             if slow[1] > 0 >= fast[1]:
                 rate = slow[0] * (fast[0] / slow[0]) ** (slow[1] / (slow[1] - fast[1]))
-                pays, ratio = _rate(rate), f"{foreseen / rate:.2f}"
-        yield [codec, pays, "any" if math.isinf(foreseen) else _rate(foreseen), ratio]
+                pays, ratio = _rate(rate), f"{predicted / rate:.2f}"
+        yield [codec, pays, "any" if math.isinf(predicted) else _rate(predicted), ratio]
 
 
 def _rate(bits: float) -> str:
@@ -122,19 +128,21 @@ KIND = Kind("compression", "compression", Part, text)
 
 
 def _measure(draft: Draft, hosts: tuple[int, ...], rates: tuple[int, ...], name: str, **asked: Any) -> None:
-    asked["rates"] = () if started(os.environ) else rates  # the links of real hosts are left as they are
+    asked["rates"] = () if started(os.environ) else rates  # never throttle the links of real hosts
     jobs.everywhere(draft, "hpcdist.bench.compression.ranks", asked, (), hosts, FAST, name)
 
 
 command = options.verb(
     KIND,
     KIND.name,
-    "Training steps on slow links with each codec, beside gradients as they are.",
+    "Compare training steps with each gradient codec against uncompressed steps on slow links.",
     _measure,
-    click.option("--nbytes", type=BYTES, default="8MiB", show_default=True, help="Of the gradient, in 8 matrices."),
-    options.numbers("--hosts", "8", "Numbers of virtual hosts, with a rank on each."),
+    click.option(
+        "--nbytes", type=BYTES, default="8MiB", show_default=True, help="Total gradient size, split into 8 matrices."
+    ),
+    options.numbers("--hosts", "8", "Comma-separated virtual host counts, with one rank per host."),
     options.rates("50mbit,200mbit,750mbit,1gbit,1500mbit"),
-    options.rounds(25, "At most, of each codec."),
-    options.seconds(240, "Seconds, about so many for each number of hosts."),
+    options.rounds(25, "Maximum number of rounds per codec."),
+    options.seconds(240, "Approximate time budget per host count, in seconds."),
     options.NAME,
 )

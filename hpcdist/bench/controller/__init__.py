@@ -1,5 +1,6 @@
-"""One client that commands hosts, beside others that do.
+"""Benchmark of the single-controller runtime, compared with mpi4py.futures, Ray, Dask and Monarch.
 
-`report` has the options and `tables` the text. `ranks` measures calls, stages and clients, `steps` pipelines and sums
-over islands, `kills` islands that come and die, and `scale` thousands of hosts. All of them call `functions`.
+`report` defines the command and `tables` renders the results. `ranks` measures dispatch rates and scheduling, `steps`
+pipelines and cross-island all-reduce, `kills` island failures, and `scale` thousands of simulated hosts. `functions`
+holds the sharded functions that they call.
 """

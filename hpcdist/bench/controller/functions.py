@@ -1,4 +1,4 @@
-"""What hosts are given to do: additions, and kernels of a given length."""
+"""Sharded functions that the controller benchmarks run on hosts: additions and fixed-duration kernels."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ DEVICE = Device()
 
 @controller.sharded
 def add(x: float, count: int = 1) -> float:
-    """So many more."""
+    """Increment `x` by one, `count` times."""
     return clients.add(x, count)
 
 
 @controller.sharded(summed=True)
 def add_all(x: NDArray, hosts: int) -> NDArray:
-    """One more, by a sum over all hosts."""
+    """Increment `x` by one through an all-reduce: each host contributes `(x + 1) / hosts`."""
     return (x + 1) / hosts
 
 
 @controller.sharded(like=lambda x, *_: x)
 def sleep(x: NDArray, seconds: float, *after: NDArray) -> NDArray:
-    """Be busy for so long, once some other arrays are there."""
+    """Simulate a kernel that takes `seconds` and return `x`. The arrays in `after` only add dependencies."""
     DEVICE.compute(seconds)
     return x

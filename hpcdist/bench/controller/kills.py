@@ -1,7 +1,8 @@
-"""Islands that are MPI jobs attach themselves, one after the other, and are killed whole at moments drawn by seed.
+"""Failover benchmark of the controller: islands (MPI jobs) attach one at a time and are killed at random moments.
 
-This process is the client. One island lasts; a program goes back and forth between that and the doomed one, and another
-client has its own on the first. Run as a module, this is an island.
+The calling process is the client, and one island stays up throughout. A program alternates between that island and the
+one to be killed, while a second client computes on the surviving island only. Running this module as a program starts
+an island.
 """
 
 from __future__ import annotations
@@ -32,17 +33,17 @@ from hpcdist.controller.start import attach
 from hpcdist.faults.injection.command import launched
 from hpcdist.util.sampling import Spread
 
-HOSTS, SOON = 2, 0.05  # of an island; seconds within which it is killed
+HOSTS, SOON = 2, 0.05  # hosts per island; maximum seconds until the kill
 ATTACH, LOWER = "start a job, until it is attached", "trace, lower and first run of a program"
 FAIL_OVER, DRAIN = "kill, until the program is lowered anew and has ended", "drain, until the next run has ended"
 
 
 class Trials:
-    """Of a client.
+    """Kill and drain trials, run by a controller client.
 
     Args:
-        part: To which they add what they find.
-        start: Starts an island.
+        part: Report section that receives the results.
+        start: Function that launches a new island and returns its launcher process.
     """
 
     def __init__(self, part: Part, start: Callable[[], subprocess.Popen]) -> None:
@@ -50,7 +51,7 @@ class Trials:
         self._seconds: dict[str, list[float]] = defaultdict(list)
 
     def run(self, kills: int, client: Client) -> None:
-        """So many kills, and a tenth as many islands that are let go."""
+        """Kill `kills` islands, drain a tenth as many, and record the median and maximum times."""
         for seed in range(kills + -(-kills // 10)):
             with client.new_client() as own, client.new_client() as other:
                 self._try(own, other, seed, dies=seed < kills)
@@ -60,17 +61,17 @@ class Trials:
             self._part.rows.append(Found(CHANGES, line, "longest", Spread.of([times.max()])))
 
     def _attached(self, client: Client) -> list[psutil.Process]:
-        """The processes of a new island."""
+        """Launch an island, wait until it has attached, and return its processes."""
         began, job = time.perf_counter(), self._start()
         while len(client.islands()) < 2:
             if job.poll() is not None:
-                raise ChildProcessError(f"an island has ended with {job.returncode} before it was attached")
+                raise ChildProcessError(f"an island exited with code {job.returncode} before it attached")
             time.sleep(0.005)
         self._seconds[ATTACH].append(time.perf_counter() - began)
         return psutil.Process(job.pid).children(recursive=True)
 
     def _try(self, client: Client, other: Client, seed: int, dies: bool) -> None:
-        draw, processes, struck = random.Random(seed), self._attached(client), list[float]()
+        draw, processes, failed_at = random.Random(seed), self._attached(client), list[float]()
         island = client.islands()[1].number
         lasting, doomed = client.allocate(HOSTS, 0), client.allocate(HOSTS, island)
         first = np.arange(draw.choice([3.0, 1e3, 1e5]))
@@ -80,25 +81,25 @@ class Trials:
         def step(x: Any) -> Any:
             return add_all.on(lasting)(add_all.on(doomed)(add.on(lasting)(x), HOSTS), HOSTS)
 
-        def strike() -> None:
-            struck.append(time.perf_counter())
+        def kill_island() -> None:
+            failed_at.append(time.perf_counter())
             _kill(processes)
 
         if dies:
-            Timer(draw.uniform(0, SOON), strike).start()
+            Timer(draw.uniform(0, SOON), kill_island).start()
         else:
             self._seconds[LOWER].append(timed(lambda: step(x).wait()))
-            struck.append(time.perf_counter())
+            failed_at.append(time.perf_counter())
             client.drain(island)
         while True:
             gone = len(client.islands()) < 2
             for _ in range(1 if gone else draw.randint(1, 8)):
                 x, y, steps = step(x), add.on(lasting)(y), steps + 1
             if not (np.array_equal(x, first + 3 * steps) and np.array_equal(y, first + steps)):
-                self._part.wrong.append(f"seed {seed}: results after {steps} steps")
+                self._part.wrong.append(f"seed {seed}: incorrect results after {steps} steps")
             if gone:
                 break
-        self._seconds[FAIL_OVER if dies else DRAIN].append(time.perf_counter() - struck[0])
+        self._seconds[FAIL_OVER if dies else DRAIN].append(time.perf_counter() - failed_at[0])
 
 
 def _kill(processes: list[psutil.Process]) -> None:
@@ -108,7 +109,7 @@ def _kill(processes: list[psutil.Process]) -> None:
 
 
 def kill_islands(part: Part, kills: int) -> None:
-    """Be the client of so many islands that die."""
+    """Run a controller in this process, kill `kills` islands one after another, and add the results to `part`."""
     with tempfile.TemporaryDirectory(prefix="hpcdist-bench-") as folder, ExitStack() as jobs:
         file = Path(folder) / "controller.json"
         argv, where = launched(HOSTS, [sys.executable, "-m", __name__, str(file)])

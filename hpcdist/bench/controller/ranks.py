@@ -1,4 +1,4 @@
-"""What the ranks do: be client and hosts, then do the same in other ways."""
+"""Rank program of `hpcdist bench controller`: measure dispatch rates and scheduling, and run the MPI baselines."""
 
 from __future__ import annotations
 
@@ -28,36 +28,39 @@ from hpcdist.controller.client import Client
 from hpcdist.mpi.world import sleeping_barrier
 from hpcdist.util.sampling import Spread
 
-PREPARE, COMPUTE = 0.04, 0.01  # seconds of a stage
+PREPARE, COMPUTE = 0.04, 0.01  # seconds per stage for preparation and for computation
 PARALLEL, SEQUENTIAL = "parallel dispatch", "sequential dispatch"
 WEIGHTS, SLOTS = ((1, 1, 1, 1), (1, 2, 4, 8)), 150
-ASKING = 1.0  # seconds for which hosts are busy until all clients have asked
-SMALL, CLIENTS = 0.0033, (1, 4, 8, 16)  # seconds of a function of many clients
-FUNCTIONS = (3e-4, 1e-3, 2e-3, 3e-3, 5e-3, 1e-2, 3e-2)  # seconds
-ENOUGH = 95  # %
+ASKING = 1.0  # seconds for which the hosts are kept busy while all clients queue their calls
+SMALL, CLIENTS = 0.0033, (1, 4, 8, 16)  # seconds per function in the multi-client test; client counts
+FUNCTIONS = (3e-4, 1e-3, 2e-3, 3e-3, 5e-3, 1e-2, 3e-2)  # function durations in seconds
+ENOUGH = 95  # percent of the SPMD throughput that counts as parity
 
 
 @controller.sharded(like=lambda x, _: x)
 def note(x: NDArray, number: int) -> NDArray:
-    """Keep in which order hosts were called."""
+    """Append the client `number` to this host's call log and return `x` unchanged."""
     NOTED.append(number)
     return x
 
 
 @controller.sharded
 def noted(x: NDArray) -> NDArray:
-    """That order."""
+    """Return the first `SLOTS` entries of this host's call log, padded with -1."""
     return np.array([*NOTED, *[-1] * SLOTS][:SLOTS])
 
 
 NOTED: list[int] = []
 
-# --- computations in a second ---
+# --- dispatch rates ---
 
 
 def rate(call: Callable[[int], object], computations: int, seconds: float) -> float:
-    """Computations in a second, of so many in a row as take about so long; `call` runs a number of times and waits."""
-    call(1)  # which sends programs to hosts
+    """Return the computations per second, measured over about `seconds`.
+
+    `call(n)` must run `n` calls and wait for them; each call performs `computations` computations.
+    """
+    call(1)  # warm-up: sends the programs to the hosts
     count, took = 1, 0.0
     while took < seconds / 2:
         began = time.perf_counter()
@@ -68,7 +71,7 @@ def rate(call: Callable[[int], object], computations: int, seconds: float) -> fl
 
 
 def ours(comm: MPI.Intracomm, seconds: float) -> dict[str, float] | None:
-    """By this package's controller."""
+    """Measure hpcdist.controller's computations per second for each call pattern. Returns None on host ranks."""
 
     def program(client: Client) -> dict[str, float]:
         hosts = comm.size - 1
@@ -102,7 +105,7 @@ def ours(comm: MPI.Intracomm, seconds: float) -> dict[str, float] | None:
 
 
 def futures(comm: MPI.Intracomm, seconds: float) -> dict[str, float] | None:
-    """By mpi4py's own client, which has to wait for each result."""
+    """Measure the computations per second of mpi4py.futures, whose client waits for every result. None on workers."""
     with MPICommExecutor(comm, root=0) as given:
         executor: Any = given
         if executor is None:
@@ -119,7 +122,7 @@ def futures(comm: MPI.Intracomm, seconds: float) -> dict[str, float] | None:
 
 
 def ranks_alone(comm: MPI.Intracomm, seconds: float, sleeps: float = 0.0) -> dict[str, float]:
-    """By ranks that each know what to do, without a client."""
+    """Measure the SPMD baseline: all-reduces per second without a controller, each after `sleeps` seconds of work."""
     hosts: Any = comm.Split(comm.rank == 0, comm.rank)
     count, x, total = 8, np.zeros(1), np.empty(1)
     found = 0.0
@@ -140,11 +143,11 @@ def ranks_alone(comm: MPI.Intracomm, seconds: float, sleeps: float = 0.0) -> dic
     return {tables.SUMS: found}
 
 
-# --- stages, shares, and many clients ---
+# --- dispatch modes, fair sharing and concurrent clients ---
 
 
 def stages(comm: MPI.Intracomm, rounds: int) -> dict[str, list[float]] | None:
-    """Seconds of runs through a stage on each host: prepared at once, and one after the other."""
+    """Time a chain of one stage per host with parallel and with sequential dispatch, in seconds per round."""
 
     def program(client: Client) -> dict[str, list[float]]:
         hosts = [client.allocate(1) for _ in range(comm.size - 1)]
@@ -173,14 +176,14 @@ def stages(comm: MPI.Intracomm, rounds: int) -> dict[str, list[float]] | None:
             SEQUENTIAL: partial(seconds, in_turn),
         }
         for way in ways.values():
-            way()  # which sends programs to hosts
+            way()  # warm-up: sends the programs to the hosts
         return in_rounds(ways, range(rounds))
 
     return controller.run(program, comm=comm)
 
 
 def shares(comm: MPI.Intracomm, weights: tuple[int, ...]) -> float | None:
-    """By how many slots clients of several weights are ever away from their shares, while all want more."""
+    """Return the largest deviation, in scheduler slots, of backlogged clients from their weighted fair shares."""
 
     def program(client: Client) -> float:
         devices = client.allocate(comm.size - 1)
@@ -204,7 +207,7 @@ def shares(comm: MPI.Intracomm, weights: tuple[int, ...]) -> float | None:
 
 
 def crowd(comm: MPI.Intracomm, count: int, seconds: float, rounds: int) -> list[float] | None:
-    """The share of the time [%] that hosts spend in small functions of so many clients, each in a thread."""
+    """Return the host utilization in percent, per round, when `count` client threads submit short functions."""
     calls = math.ceil(seconds / SMALL / count)
 
     def program(client: Client) -> list[float]:
@@ -217,7 +220,7 @@ def crowd(comm: MPI.Intracomm, count: int, seconds: float, rounds: int) -> list[
 
         arrays = [client.new_client().replicate(np.zeros(1), devices) for _ in range(count)]
         for each in arrays:
-            work(each, 1)  # which sends programs to hosts
+            work(each, 1)  # warm-up: sends the programs to the hosts
         with ThreadPoolExecutor(count) as pool:
             return [100 * count * calls * SMALL / timed(lambda: [*pool.map(work, arrays)]) for _ in range(rounds)]
 
@@ -225,7 +228,7 @@ def crowd(comm: MPI.Intracomm, count: int, seconds: float, rounds: int) -> list[
 
 
 def parity(comm: MPI.Intracomm, seconds: float) -> Iterator[Found]:
-    """Ever longer functions, each with a sum, until a client's hosts do about as much as ranks alone."""
+    """Yield the controller's throughput relative to SPMD for increasing function durations, until it reaches 95 %."""
 
     def program(length: float, client: Client) -> float:
         hosts = comm.size - 1
@@ -250,7 +253,7 @@ def parity(comm: MPI.Intracomm, seconds: float) -> Iterator[Found]:
 
 
 def work(found: Findings[Part], seconds: float, rounds: int) -> None:
-    """All of it."""
+    """Run the dispatch-rate, staging, fairness, utilization and SPMD-parity measurements. Collective."""
     comm, rows = found.comm, found.part.rows
     ways: dict[str, Callable[[], dict[str, float] | None]] = {
         tables.OURS: partial(ours, comm, seconds),

@@ -1,4 +1,4 @@
-"""`hpcdist bench controller`: its options, and which parts it has."""
+"""The `hpcdist bench controller` command, which selects and launches the controller benchmarks."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from hpcdist.util.sampling import Spread
 
 KIND = Kind("controller", "controller", Part, text)
 PARTS, PEERS = ("calls", "pipelines", "islands", "kills", "scale"), ("Ray", "Dask", "Monarch")
-FAST, SLOW = 10**9, 10**8  # bit/s of a host's link, and of that between islands
+FAST, SLOW = 10**9, 10**8  # bit/s of a host's link and of the link between islands
 
 
 def _measure(
@@ -41,24 +41,24 @@ def _measure(
     for racks, rate in ((1, None), (2, SLOW)) if "islands" in only else ():
         jobs.everywhere(draft, steps, {**asked, "what": "islands"}, (), [9], FAST, name, racks=racks, rack_rate=rate)
     if "kills" in only:
-        from hpcdist.bench.controller.kills import kill_islands  # which loads an MPI
+        from hpcdist.bench.controller.kills import kill_islands  # imported late because it loads MPI
 
         kill_islands(draft.start_here("islands that are killed"), kills)
     if "scale" in only:
-        from hpcdist.bench.controller.scale import many_hosts  # likewise
+        from hpcdist.bench.controller.scale import many_hosts  # imported late because it loads MPI
 
         draft.start_here("many hosts").rows += many_hosts(rounds)
 
 
 def _peers(draft: Draft[Part], environments: Path, *asked: float) -> None:
-    """Add what others do to the part at hand, each in an environment of its own."""
+    """Run the Ray, Dask and Monarch baselines, each in its own virtual environment, and add their results."""
     part = draft.part
     assert part is not None
     for peer in PEERS:
         try:
             part.rows += _by(peer, environments / peer.lower() / "bin" / "python", *asked)
         except FileNotFoundError:
-            part.miss(f"{peer} is not in {environments}; make bench-controller installs it")
+            part.miss(f"{peer} is not installed in {environments}; run `make bench-controller` to install it")
         except subprocess.SubprocessError as error:
             draft.miss(part, f"{peer}: {last_words(str(getattr(error, 'stderr', '') or error))}")
         draft.write()
@@ -76,21 +76,36 @@ def _by(peer: str, python: Path, *asked: float) -> Iterator[Found]:
 command = options.verb(
     KIND,
     KIND.name,
-    "One client that commands hosts: calls beside others, pipelines, islands that are far apart or die, many hosts.",
+    "Measure the single-controller runtime: dispatch rates, pipelines, slow or failing islands, and scaling.",
     _measure,
     click.option(
-        "--only", type=Chosen("parts", "part", PARTS), default=",".join(PARTS), show_default=True, help="Which parts."
+        "--only",
+        type=Chosen("parts", "part", PARTS),
+        default=",".join(PARTS),
+        show_default=True,
+        help="Comma-separated benchmarks to run.",
     ),
-    options.numbers("--hosts", "2,4,8", "For calls; each on a rank, beside the client's.", least=1),
+    options.numbers(
+        "--hosts",
+        "2,4,8",
+        "Comma-separated host counts for the calls benchmark. Each host and the client use one rank.",
+        least=1,
+    ),
     click.option(
         "--environments",
         type=click.Path(file_okay=False, path_type=Path),
         default=".venv-bench",
         show_default=True,
-        help="Folder with the environments ray, dask and monarch.",
+        help="Directory that contains the virtual environments ray, dask and monarch.",
     ),
-    options.seconds(1.0, "Of each sample, about; a step of a pipeline takes six times as long."),
-    options.rounds(5, "In which all take turns."),
-    click.option("--kills", type=click.IntRange(1), default=100, show_default=True, help="Islands that are killed."),
+    options.seconds(1.0, "Approximate duration of a sample, in seconds. A pipeline step takes six times as long."),
+    options.rounds(5, "Number of rounds; each round takes one sample of every case."),
+    click.option(
+        "--kills",
+        type=click.IntRange(1),
+        default=100,
+        show_default=True,
+        help="Number of islands to kill in the kills benchmark.",
+    ),
     options.NAME,
 )

@@ -1,4 +1,4 @@
-"""Thousands of hosts: what a real client spends on a run, and what the run takes on a simulated network."""
+"""Controller scaling to thousands of hosts: real client dispatch time combined with a simulated network."""
 
 from __future__ import annotations
 
@@ -31,38 +31,40 @@ HOSTS, GPUS, RUNS = (2, 8, 64, 512, 2048), 8, 32
 
 
 class Echo(Links):
-    """Hosts that are done as soon as they are told. Messages go to this process itself, so that MPI has its work.
+    """Fake host links that report every run as finished immediately.
+
+    Run messages are still sent through MPI, to this process, so that the cost of sending is included.
 
     Attributes:
-        longest: Bytes of the longest message for a run.
+        longest: Size of the largest run message, in bytes.
     """
 
     longest = 0
 
     def __init__(self) -> None:
         super().__init__(MPI.COMM_SELF)
-        self._told: deque[int] = deque()
+        self._pending: deque[int] = deque()
 
     def send(self, rank: int, kind: int, content: bytes = b"") -> None:
-        """See `Links`."""
+        """Send a run message to this process and queue the reply of `rank`. Other messages are dropped."""
         if kind == Kind.RUN:
             self.longest = max(self.longest, len(content))
-            self._told.append(rank)
+            self._pending.append(rank)
             super().send(0, kind, content)
 
     def post(self, array: NDArray, rank: int, number: int) -> None:
-        """See `Links`; nobody needs it."""
+        """Discard `array`, since the fake hosts need no data."""
 
     def receive(self) -> tuple[int, int, bytes] | None:
-        """See `Links`."""
+        """Return a completion message for the oldest pending run, or None if no run message has arrived."""
         if not (found := super().receive()):
             return None
         slot = HEAD.unpack_from(found[2])[-1]
-        return self._told.popleft(), Kind.DONE, PASSED.pack(slot, slot)
+        return self._pending.popleft(), Kind.DONE, PASSED.pack(slot, slot)
 
 
 def many_hosts(rounds: int) -> Iterator[Found]:
-    """Figures for each number of them."""
+    """Yield the dispatch cost and predicted throughput for each host count in `HOSTS`."""
     for hosts in HOSTS:
         for what, value in _figures(hosts, rounds).items():
             yield Found(SCALE, what, f"{hosts} hosts", Spread.of([value]))
@@ -79,7 +81,7 @@ def _figures(hosts: int, rounds: int) -> dict[str, float]:
             x = add_all.on(devices)(x, hosts)
         x.wait()
 
-    runs()  # which traces the program
+    runs()  # warm-up: traces the program
     dispatch = Spread.of([timed(runs) / RUNS for _ in range(rounds)]).median
     one_of_each = algorithms.allreduce("recursive_doubling", hosts), GPUS * np.arange(hosts)
     summing = collective.together([one_of_each], 8, Network(named("h100", GPUS * hosts))).seconds

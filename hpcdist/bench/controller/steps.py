@@ -1,4 +1,4 @@
-"""What the ranks do: training steps with timed kernels, in pipelines and over islands."""
+"""Rank program of `hpcdist bench controller` for pipelined and cross-island steps with fixed-duration kernels."""
 
 from __future__ import annotations
 
@@ -22,39 +22,39 @@ from hpcdist.parallel.pipeline import schedules
 from hpcdist.parallel.pipeline.simulation import simulate
 from hpcdist.util.sampling import Spread
 
-LONGER = 6  # times a sample, for which each host computes in a step of a pipeline
-STEP, ELEMENTS = 0.5, 1 << 18  # seconds and gradients of a step over islands
+LONGER = 6  # compute time per host in a pipeline step, as a multiple of --seconds
+STEP, ELEMENTS = 0.5, 1 << 18  # compute seconds and gradient elements of a cross-island step
 
 
 @controller.sharded
 def forward(seconds: NDArray, x: NDArray) -> tuple[NDArray, NDArray]:
-    """A pass of a stage, whose one weight says how long that takes."""
+    """Simulate a stage's forward pass. The stage's only weight, `seconds`, holds the duration."""
     DEVICE.compute(float(seconds[0]))
     return x, x
 
 
 @controller.sharded
 def backward(seconds: NDArray, kept: NDArray, dy: NDArray) -> NDArray:
-    """Either half of its backward pass."""
+    """Simulate half of a backward pass: either the input gradient or the weight gradient."""
     DEVICE.compute(float(seconds[0]))
     return dy
 
 
 @controller.sharded
 def both(seconds: NDArray, kept: NDArray, dy: NDArray) -> NDArray:
-    """Both halves, so that the first stage has as much work as the others."""
+    """Simulate both halves of a backward pass, so that the first stage has as much work as the others."""
     DEVICE.compute(2 * float(seconds[0]))
     return dy
 
 
 @controller.sharded
 def loss(y: NDArray, target: NDArray) -> tuple[NDArray, NDArray]:
-    """Which takes no time."""
+    """Return a dummy loss and its gradient, with no simulated compute time."""
     return y, y - target
 
 
 def _seconds(call: Callable[[], Any], rounds: int) -> NDArray:
-    """Of runs of a program, each until all is over."""
+    """Return the seconds of each of `rounds` calls, including the wait for the result."""
     return np.array([timed(lambda: next(leaves(call())).wait()) for _ in range(rounds)])
 
 
@@ -65,7 +65,7 @@ def _pipeline(schedule: str, depth: int, busy: float, rounds: int, client: Clien
     step = client.program(controller.Pipeline(stages, loss, slices, schedule))
     data = [[client.scatter(np.ones((width, 16)), slices[end])] * batches for end in (0, -1)]
     idle, weights = ([client.replicate([seconds], each) for each in slices] for seconds in (0.0, busy / batches / 3))
-    _seconds(partial(step, idle, *data), 1)  # which sends the program to hosts
+    _seconds(partial(step, idle, *data), 1)  # warm-up: sends the program to the hosts
     found = Spread.of(100 * busy / _seconds(partial(step, weights, *data), rounds))
     return Found(
         PIPELINES,
@@ -77,7 +77,7 @@ def _pipeline(schedule: str, depth: int, busy: float, rounds: int, client: Clien
 
 
 def pipelines(comm: MPI.Intracomm, seconds: float, rounds: int) -> Iterator[Found | None]:
-    """The same work on the same hosts, in more and more stages."""
+    """Yield the host utilization of the same workload for each pipeline schedule and depth. None on host ranks."""
     for schedule, depths in (("1f1b", (1, 4, 8, 16)), ("zb-h1", (4, 8, 16))):
         for depth in depths:
             yield controller.run(
@@ -99,13 +99,13 @@ def _summed(rounds: int, client: Client) -> Found:
 
 
 def islands(comm: MPI.Intracomm, seconds: float, rounds: int) -> Iterator[Found | None]:
-    """Data-parallel steps on hosts that are taken for one island, and for two."""
+    """Yield the data-parallel step time with the hosts grouped into one island and into two. None on host ranks."""
     for count in (1, 2):
         yield controller.run(partial(_summed, rounds), count, comm=comm)
 
 
 def work(found: Findings[Part], what: str, seconds: float, rounds: int) -> None:
-    """One of the two."""
+    """Run the benchmark named by `what`, "pipelines" or "islands". Collective."""
     for row in {"pipelines": pipelines, "islands": islands}[what](found.comm, seconds, rounds):
         found.part.rows += [row] if row else []
         found.write()

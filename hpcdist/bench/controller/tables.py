@@ -1,4 +1,4 @@
-"""The figures of `hpcdist bench controller`, and the tables that they stand in."""
+"""Result rows and Markdown tables of `hpcdist bench controller`."""
 
 from __future__ import annotations
 
@@ -16,34 +16,73 @@ SHARES, PARITY = "slots away from the shares, at most in 150", "% of the rate of
 PIPELINES, ISLANDS = "% of the time in which hosts compute", "ms of a step with a sum of 1 MiB"
 CHANGES, SCALE = "ms for islands that come and go", "in virtual time"
 
-EXPLANATION = """\
-A client on a rank of its own commands hosts, each on one, on few cores. Functions of a given length sleep, as a GPU
-leaves the cores alone. Figures are medians; in brackets stands what a formula or virtual time says.
+# Display labels of the table, row and column names that are stored in the JSON report.
+LABELS = {
+    RANKS: "SPMD, no controller",
+    CALLS: "one call per computation (OpByOp)",
+    CHAIN: "128 computations per call (Chained)",
+    FUSED: "128 computations in one function (Fused)",
+    SUMS: "with all-reduce, one call per computation",
+    SUM_CHAIN: "with all-reduce, 128 computations per call",
+    RATES: "throughput [computations/s]",
+    STAGES: "time through S stages [ms]",
+    BUSY: "host utilization with 3.3 ms functions [%]",
+    SHARES: "largest deviation from fair share in 150 slots [slots]",
+    PARITY: "throughput relative to SPMD, by function duration [%]",
+    PIPELINES: "host utilization in a pipeline [%]",
+    ISLANDS: "step time with a 1 MiB all-reduce [ms]",
+    CHANGES: "island attach, drain and failover time [ms]",
+    SCALE: "simulated scaling",
+    "by weights": "by client weights",
+    "by clients": "by number of clients",
+    "a call for each function and sum": "one call per function and all-reduce",
+    "one slice, a ring": "one slice, ring all-reduce",
+    "two slices, in two levels": "two slices, hierarchical all-reduce",
+    "longest": "maximum",
+    "start a job, until it is attached": "from job launch to attachment",
+    "trace, lower and first run of a program": "tracing, lowering and first run of a program",
+    "kill, until the program is lowered anew and has ended": "from kill to completion of the recompiled program",
+    "drain, until the next run has ended": "from drain to completion of the next run",
+    "nodes of an addition with a sum": "graph nodes for an addition with all-reduce",
+    "bytes of a run to each host, at most": "largest run message per host [bytes]",
+    "ms of the client for a run": "client dispatch time per run [ms]",
+    "ms of the sum": "all-reduce time [ms]",
+    "computations in a second, a call for each": "computations/s, one call per computation",
+    "computations in a second, 128 in a call": "computations/s, 128 per call",
+    "ms of the shortest function at 95 % of the rate without a client": "shortest function at 95 % of SPMD speed [ms]",
+}
 
-- A computation adds one to a number that each host has, and takes the result of the one before. The client of
-  mpi4py.futures has to wait for each result. Those of Ray, Dask and Monarch call actors that keep the number, and wait
-  after 16 or 128 calls; each runs by itself, after our job.
-- Stages lie on a host each. A stage takes 40 ms to prepare, and then 10 ms for what the stage before has made. With
-  parallel dispatch all prepare at once; with sequential dispatch a stage is called when the one before is prepared.
-- Pipelines have the same work on the same 16 hosts in 4 islands: S stages of 16 / S hosts, and 4 S micro-batches. With
-  one stage they are data parallel (SPMD). Arrays are small, so that figures show the bubble and the cost of dispatch.
-  1F1B beats its formula, since a gradient leaves a stage before that by its weights is computed.
-- A step with a sum computes for 500 ms on 8 virtual hosts; with two racks each is an island.
-- Islands that come and go are MPI jobs of 2 hosts, killed whole at random moments. Times count from the signal.
-- In virtual time a real client dispatches to hosts that are not there, and sums take what they would on H100 hosts.
-  What hosts spend on dispatch themselves is left out.
+EXPLANATION = """\
+One client rank dispatches work to hosts, each of which is one MPI rank; all ranks share a few CPU cores. Fixed-duration
+functions sleep, because a GPU kernel would also leave the cores free. Figures are medians. Values in parentheses are
+predictions from a formula or from the pipeline simulator.
+
+- **Throughput**: a computation increments a number on every host and depends on the previous result. The mpi4py.futures
+  client must wait for each result. The Ray, Dask and Monarch clients call actors that hold the number, and wait after
+  every 16 or 128 calls. Each of those three runs separately, after the MPI job.
+- **Stages**: each stage runs on its own host. It needs 40 ms of preparation and then 10 ms to process the previous
+  stage's output. With parallel dispatch, all stages prepare concurrently. With sequential dispatch, a stage is called
+  only when the previous one is prepared.
+- **Pipelines**: the same work runs on 16 hosts in 4 islands, as S stages of 16 / S hosts with 4 S micro-batches. S = 1
+  is plain data parallelism (SPMD). The arrays are small, so the figures show the pipeline bubble and the dispatch
+  overhead. 1F1B beats its prediction because a stage sends the input gradient before it computes the weight gradient.
+- **Step time**: 8 virtual hosts compute for 500 ms and then all-reduce. With two racks, each rack is an island.
+- **Failover**: an island is an MPI job of 2 hosts, all of whose processes are killed at a random moment. Times are
+  measured from the signal.
+- **Simulated scaling**: a real client dispatches to fake hosts, and all-reduce times are simulated for H100 hosts.
+  Host-side dispatch overhead is not included.
 """
 
 
 class Found(saved.Row):
-    """A figure.
+    """One cell of a table in the controller report.
 
     Attributes:
-        table: What it is, with its unit.
-        what: Its line.
-        who: Its column.
-        value: As measured.
-        wanted: What a formula says; 0 if there is none.
+        table: Name of the measured quantity, including its unit.
+        what: Row name.
+        who: Column name.
+        value: Measured value.
+        wanted: Predicted value, or 0 if there is no prediction.
     """
 
     table: str
@@ -59,14 +98,19 @@ class Found(saved.Row):
 Part = saved.Part[Found]
 
 
+def label(name: str) -> str:
+    """Return the display label of a stored table, row or column name, keeping a suffix such as ", 10 times"."""
+    stem, comma, count = name.rpartition(", ") if name.endswith(" times") else (name, "", "")
+    return LABELS.get(stem, stem) + comma + count
+
+
 def _section(name: str, part: Part) -> Iterator[str]:
     yield from [f"## {name}", ""]
     for table in dict.fromkeys(row.table for row in part.rows):
         found = {(row.what, row.who): str(row) for row in part.rows if row.table == table}
         lines, columns = (dict.fromkeys(each) for each in zip(*found, strict=True))
-        yield from page.rows(
-            (table, *columns), ([what, *(found.get((what, who), "") for who in columns)] for what in lines)
-        )
+        cells = ([label(what), *(found.get((what, who), "") for who in columns)] for what in lines)
+        yield from page.rows([label(each) for each in (table, *columns)], cells)
 
 
-text = page.by_part("One client, many hosts", EXPLANATION, _section, "All results were right.")
+text = page.by_part("Single-controller runtime", EXPLANATION, _section, "All results were correct.")

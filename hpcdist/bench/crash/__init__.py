@@ -1,8 +1,8 @@
-"""kill -9 at random moments of a training run, again and again, and a look at what is left each time.
+"""Crash test of checkpointing: SIGKILL a training run at random moments and verify its checkpoints.
 
-Trials are chained: a run is killed, resumed, killed again, until it is complete; then another begins. After every kill
-all committed checkpoints are read and compared, bit for bit, with those of a run that nobody killed.
+A run is killed and resumed repeatedly until it completes, and then a new run starts. After every kill, all committed
+checkpoints are read and compared bit for bit with those of an uninterrupted reference run.
 
-`job` is the training run, and finds and kills its ranks; `chain` brings a run to its end through trials; `record` says
-what a kill interrupted, holds results and tells them; `report` is the command.
+`job` starts the training run and kills its processes, `chain` drives one run through its trials, `record` classifies
+and reports the results, and `report` defines the command.
 """

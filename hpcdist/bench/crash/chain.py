@@ -1,4 +1,4 @@
-"""A run that is killed and resumed until it is complete. A trial: wait for a moment, kill, look at what is there."""
+"""Kill and resume a training run until it completes. Each trial waits for a trigger, kills, and checks the files."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ from hpcdist.checkpoint.reader import DamagedCheckpoint, committed, inspect
 
 T = TypeVar("T")
 
-START, STEP, DRAFT, COMMIT = "starting", "a step", "a draft", "a commit"  # what is waited for
+START, STEP, DRAFT, COMMIT = "starting", "a step", "a draft", "a commit"  # events that trigger a kill
 WEIGHTS = {START: 1, STEP: 3, DRAFT: 5, COMMIT: 2}
-STARTING = 2.0  # seconds from the start, at most
-SAVING = 0.04  # seconds from the appearance of a draft, at most
-REMOVING = 0.002  # seconds from a commit, at most
-FARTHEST = 5 * EVERY  # steps between two kills, at most
-SOON = 20.0  # seconds in which ranks without a launcher must have ended
-GLANCE = 0.0005  # seconds between two looks
+STARTING = 2.0  # maximum seconds from the job's start to the kill
+SAVING = 0.04  # maximum seconds from the appearance of an uncommitted checkpoint to the kill
+REMOVING = 0.002  # maximum seconds from a commit to the kill
+FARTHEST = 5 * EVERY  # maximum number of steps between two kills
+SOON = 20.0  # seconds within which ranks must exit after losing their launcher
+GLANCE = 0.0005  # polling interval in seconds
 
 
 @dataclass(frozen=True)
 class Choice:
-    """What the numbers of a trial have chosen."""
+    """Parameters of one trial: the process to kill, the trigger event, and the steps and seconds to wait."""
 
     victim: str
     trigger: str
@@ -42,7 +42,7 @@ class Choice:
 
     @classmethod
     def of(cls, number: int, chance: random.Random) -> Choice:
-        """Victims come in turn, moments at random."""
+        """Choose the parameters of trial `number`: the victim round-robin, and the timing at random from `chance`."""
         victim = job.VICTIMS[number % len(job.VICTIMS)]
         trigger = DRAFT if victim == job.WRITER else chance.choices(list(WEIGHTS), list(WEIGHTS.values()))[0]
         most = {START: STARTING, STEP: 0.01, DRAFT: SAVING, COMMIT: REMOVING}[trigger]
@@ -50,11 +50,11 @@ class Choice:
 
 
 class Missed(Exception):
-    """The run was complete before it could be killed."""
+    """The run completed before it could be killed."""
 
 
 class Attempt:
-    """A run that has been started to be killed."""
+    """One launch of the training job, which a trial will kill."""
 
     def __init__(self, process: subprocess.Popen[bytes], out: Path, done: int, steps: int) -> None:
         self.process, self.out, self.done, self.steps = process, out, done, steps
@@ -62,14 +62,14 @@ class Attempt:
         self.members: list[psutil.Process] = []
 
     def kill(self, choice: Choice, chance: random.Random) -> None:
-        """Wait for the moment that was chosen, kill, and wait for the launcher's end.
+        """Wait for the chosen moment, kill the victim, and wait for the launcher to exit.
 
         Raises:
-            Missed: it came too late.
-            JobError: the run failed before.
+            Missed: The run completed before the kill.
+            JobError: The run failed before the kill.
         """
         self._reach(choice)
-        # now, as what comes next must be followed by the kill at once
+        # Find the ranks first, because the kill must follow the trigger immediately.
         self.members = self._until(lambda: job.ranks(self.launcher))
         writer = self._moment(choice)
         job.kill(choice.victim, self.launcher, self.members, writer, chance)
@@ -78,7 +78,7 @@ class Attempt:
             raise Missed
 
     def _reach(self, choice: Choice) -> None:
-        """Wait for the time, or the step, that was chosen."""
+        """Wait for the chosen start-up delay or training step."""
         if choice.trigger == START:
             time.sleep(choice.delay)
         else:
@@ -86,7 +86,7 @@ class Attempt:
             self._until(lambda: _rows(self.out) >= goal)
 
     def _moment(self, choice: Choice) -> psutil.Process | None:
-        """Wait for what the kill is to follow; returns the writer if that is to be killed."""
+        """Wait for the trigger event. Return the writing process if it is the victim, otherwise None."""
         directory = self.out / "checkpoints"
         if choice.victim == job.WRITER:
             return self._until(lambda: job.writing(self.members, directory))
@@ -99,10 +99,10 @@ class Attempt:
             time.sleep(choice.delay)
         return None
 
-    def _until(self, look: Callable[[], T]) -> T:
-        """Look until something is there, and return it."""
+    def _until(self, poll: Callable[[], T]) -> T:
+        """Call `poll` until it returns a true value, and return that value."""
         deadline = time.monotonic() + PATIENCE
-        while not (found := look()):
+        while not (found := poll()):
             if self.process.poll() == 0:
                 raise Missed
             if self.process.returncode is not None or time.monotonic() > deadline:
@@ -111,17 +111,17 @@ class Attempt:
         return found
 
     def stop(self) -> None:
-        """Kill what is left of the job if its launcher lives: it failed to go on, or we are to end ourselves."""
+        """Kill the job if its launcher is still running, which happens after a hang or an interrupt."""
         if self.process.poll() is None:
             job.kill(job.JOB, self.launcher, job.ranks(self.launcher), None, random.Random())
             self.process.wait(PATIENCE)
 
     def ended(self) -> bool:
-        """Whether all ranks are gone."""
+        """Return whether all ranks have exited."""
         return not any(map(psutil.Process.is_running, self.members))
 
     def wait_for_end(self) -> list[psutil.Process]:
-        """Wait until all ranks are gone; returns those that have to be killed."""
+        """Wait for the ranks to exit. Kill and return any that are still running after `SOON` seconds."""
         _, alive = psutil.wait_procs(self.members, timeout=SOON)
         for process in alive:
             process.kill()
@@ -129,13 +129,13 @@ class Attempt:
 
 
 def _rows(out: Path) -> int:
-    """Steps in the log, cheaply."""
+    """Count the steps in the training log without parsing it."""
     path = out / "log.csv"
     return max(0, path.read_bytes().count(b"\n") - 1) if path.exists() else 0
 
 
 def examine(number: int, choice: Choice, attempt: Attempt, reference: Reference) -> Trial:
-    """Look at what a kill has left."""
+    """Compare the log and the checkpoints of a killed run with the reference run, and return the trial's result."""
     directory = attempt.out / "checkpoints"
     orphans = not attempt.ended()
     rows, drafts, paths = log(attempt.out), leftovers(directory), committed(directory)
@@ -149,28 +149,31 @@ def examine(number: int, choice: Choice, attempt: Attempt, reference: Reference)
 
 
 def _compare(path: Path, reference: Reference, trial: Trial) -> None:
-    """Read a committed checkpoint and note what is wrong with it."""
+    """Read a committed checkpoint, and record in `trial` if it is unreadable or differs from the reference."""
     try:
         checkpoint = inspect(path)
         if digests(checkpoint) != reference.digests.get(checkpoint.step):
             trial.different.append(path.name)
     except (DamagedCheckpoint, FileNotFoundError) as error:
-        if path.exists() or not trial.orphans:  # an orphan may have removed an old one meanwhile
+        if path.exists() or not trial.orphans:  # an orphaned rank may have just pruned an old checkpoint
             trial.unreadable.append(str(error))
 
 
 class Chain:
-    """A run in the directory `out`; its trials are added to the part."""
+    """One training run in the directory `out`, killed and resumed repeatedly. Results are appended to `part`."""
 
     def __init__(self, job: Job, reference: Reference, out: Path, part: Part) -> None:
         self.job, self.reference, self.out, self.part = job, reference, out, part
         self._orphans: list[Attempt] = []
 
     def run(self, numbers: range, seed: int) -> int:
-        """Trials of these numbers until the run is nearly complete, or they are done; returns how many.
+        """Run the trials in `numbers` until the training run is nearly complete, then finish and verify that run.
+
+        Returns:
+            The number of trials performed.
 
         Raises:
-            JobError: a run failed that nobody had killed.
+            JobError: The training job failed without being killed.
         """
         done = 0
         while done < len(numbers) and len(log(self.out)) < self.reference.steps - FARTHEST:
@@ -198,27 +201,27 @@ class Chain:
         self.part.rows.append(examine(number, choice, attempt, self.reference))
 
     def _end(self, attempt: Attempt, choice: Choice) -> None:
-        """Wait for the ranks to end; those without a launcher may still be at work when the next start comes."""
+        """Wait for the ranks to exit, unless the launcher was killed: orphans may overlap with the next launch."""
         attempt.stop()
         if choice.victim == job.LAUNCHER:
             self._orphans.append(attempt)
         elif attempt.wait_for_end():
-            self.part.wrong.append(f"ranks were still there long after their job: {choice.victim} was killed")
+            self.part.wrong.append(f"ranks kept running long after {choice.victim} was killed")
 
     def _note_resumed(self, words: str, started: bool) -> None:
-        """Note for the trial before where this start went on, if it came so far that it said so."""
+        """Record in the previous trial the step that this launch resumed from, if its output `words` shows it."""
         before: Trial | None = self.part.rows[-1] if self.part.rows else None
         if before and before.resumed is None:
             step = resumed_from(words)
             before.resumed = 0 if step is None and started else step
 
     def _check_end(self) -> None:
-        """See that the end is as if nothing had happened."""
+        """Verify that the completed run has the reference run's log and checkpoints, then delete its directory."""
         wrong = []
         for attempt in self._orphans:
-            wrong += ["ranks outlived their launcher"] if attempt.wait_for_end() else []
+            wrong += ["ranks kept running after their launcher was killed"] if attempt.wait_for_end() else []
         if log(self.out) != self.reference.log:
-            wrong.append("the log of a complete run is not that of the uninterrupted one")
+            wrong.append("the log of a completed run differs from the reference run")
         wrong += self._wrong_checkpoints()
         self.part.wrong += wrong
         self.part.complete += not wrong
@@ -231,25 +234,25 @@ class Chain:
         for path in found:
             try:
                 same = digests(inspect(path)) == self.reference.digests.get(inspect(path).step)
-                wrong += [] if same else [f"{path.name} is not that of the uninterrupted run"]
+                wrong += [] if same else [f"{path.name} differs from the reference run"]
             except DamagedCheckpoint as error:
                 wrong.append(str(error))
         last = sorted(self.reference.digests)[-KEEP:]
         if [int(path.name.removeprefix("step-")) for path in found] != last:
-            wrong.append(f"checkpoints {[path.name for path in found]} of a complete run are not {last}")
+            wrong.append(f"a completed run has checkpoints {[path.name for path in found]}, expected steps {last}")
         return wrong
 
 
 def run(part: Part, job: Job, written: Callable[[], None] = lambda: None) -> None:
-    """Carry out the trials that the config of a part asks for.
+    """Run the number of kill trials given by `part.config`.
 
     Args:
-        part: Where they are added.
-        job: What to kill.
-        written: Called after each run that was brought to its end.
+        part: Report section that receives the results.
+        job: Training job to kill.
+        written: Called after each completed training run.
 
     Raises:
-        JobError: a run failed that nobody had killed.
+        JobError: The training job failed without being killed.
     """
     began = monotonic()
     trials, number = part.config["trials"], 0

@@ -1,6 +1,7 @@
-"""The run that is killed: a small model, a checkpoint every few steps, in shards by several writers.
+"""The training job of the crash test, and functions that find and kill its processes.
 
-And who is killed: one rank, the rank that is writing a checkpoint, the whole job, or the launcher alone.
+The job trains a small model and writes a sharded checkpoint every few steps. A trial kills one random rank, the rank
+that is writing a checkpoint, the whole job, or only the launcher.
 """
 
 from __future__ import annotations
@@ -32,15 +33,16 @@ HPCDIST = (sys.executable, "-m", "hpcdist")
 TRAIN = ("train", "--epochs", "40", "--batch", "128", "--seed", "5", "--model", "mlp")
 EVERY = 8  # steps between checkpoints
 KEEP, ALL = 3, 10_000
-PATIENCE = 600.0  # seconds, for a machine that is busy with other things
+PATIENCE = 600.0  # timeout in seconds, generous enough for a loaded machine
 
 _RESUMED = re.compile(r"resumed from .* after (\d+) of \d+ steps")
 
 
 def each_setting() -> Iterator[tuple[str, ...]]:
-    """Flags that together show each optimizer, policy, precision and codec, with and without what may go with them.
+    """Yield sets of `hpcdist train` flags that cover every optimizer, learning-rate policy, precision and codec.
 
-    Last the shadow, which writes checkpoints by itself.
+    The sets also vary optimizer sharding and gradient accumulation. The last set enables the shadow rank, which writes
+    the checkpoints itself.
     """
     for number in range(max(map(len, (OPTIMIZERS, POLICIES, TYPES)))):
         optimizer, policy, precision = ([*names][number % len(names)] for names in (OPTIMIZERS, POLICIES, TYPES))
@@ -54,18 +56,18 @@ def each_setting() -> Iterator[tuple[str, ...]]:
 
 
 class JobError(RuntimeError):
-    """A run failed that nobody had killed."""
+    """The training job failed or hung without being killed."""
 
 
 @dataclass(frozen=True)
 class Job:
-    """How training runs are started.
+    """Launch settings of the training job.
 
     Args:
-        ranks: How many.
-        writers: How many of them write a shard each.
-        folder: For caches and what launchers leave behind.
-        settings: Flags of `hpcdist train` beside the usual ones.
+        ranks: Number of ranks.
+        writers: Number of ranks that write a checkpoint shard.
+        folder: Directory for caches and the launcher's temporary files.
+        settings: Additional flags for `hpcdist train`.
     """
 
     ranks: int
@@ -74,14 +76,14 @@ class Job:
     settings: tuple[str, ...] = ()
 
     def start(self, out: Path, keep: int = KEEP) -> subprocess.Popen[bytes]:
-        """Start, or resume, a run in the directory `out`; what it says is appended to output.txt there."""
+        """Start or resume a run in the directory `out`, appending its output to `out/output.txt`."""
         options = ["--checkpoint-every", str(EVERY), "--checkpoint-writers", str(self.writers), "--keep", str(keep)]
         train = [*HPCDIST, *TRAIN, *self.settings, *options, "--out", str(out), "--resume", "auto"]
         own = {
             "XDG_CACHE_HOME": str(self.folder),
             "TMPDIR": str(self.folder),
             "OMP_NUM_THREADS": "1",
-            "PYTHONUNBUFFERED": "1",  # what a start has said must be there when it is killed
+            "PYTHONUNBUFFERED": "1",  # output must reach the file before the job is killed
         }
         out.mkdir(exist_ok=True)
         with open(out / "output.txt", "ab") as output:
@@ -95,36 +97,36 @@ class Job:
             )
 
     def finish(self, out: Path, keep: int = KEEP) -> None:
-        """Start, or resume, a run, and wait until it is complete.
+        """Start or resume a run in the directory `out`, and wait for it to complete.
 
         Raises:
-            JobError: it failed, or did not end.
+            JobError: The run failed or timed out.
         """
         process = self.start(out, keep)
         try:
             code = process.wait(PATIENCE)
         except subprocess.TimeoutExpired:
-            raise JobError(f"a run has not ended after {PATIENCE:g} s:\n{said(out)}") from None
+            raise JobError(f"the training run timed out after {PATIENCE:g} s:\n{said(out)}") from None
         finally:
-            process.terminate()  # it ends its ranks; if it has ended, nothing happens
+            process.terminate()  # the launcher stops its ranks; a no-op if it has already exited
         if code or not (out / "summary.json").exists():
-            raise JobError(f"a run ended with {code}:\n{said(out)}")
+            raise JobError(f"the training run did not complete; exit code {code}:\n{said(out)}")
 
 
 def said(out: Path) -> str:
-    """What all starts of a run have said."""
+    """Return the combined output of all launches of the run in `out`."""
     path = out / "output.txt"
     return path.read_text(errors="replace") if path.exists() else ""
 
 
 def resumed_from(text: str) -> int | None:
-    """The step from which a start that said `text` went on, None if it did not say."""
+    """Return the step that a launch resumed from, parsed from its output `text`, or None if none is mentioned."""
     found = _RESUMED.findall(text)
     return int(found[-1]) if found else None
 
 
 def log(out: Path) -> list[dict[str, str]]:
-    """Whole rows of the log, without the columns that differ from run to run."""
+    """Return the complete rows of the training log in `out`, without the timing columns."""
     path = out / "log.csv"
     text = path.read_text() if path.exists() else ""
     rows = list(csv.DictReader(text[: text.rfind("\n") + 1].splitlines()))
@@ -132,29 +134,29 @@ def log(out: Path) -> list[dict[str, str]]:
 
 
 def digests(checkpoint: Checkpoint) -> dict[str, str]:
-    """Digest of each array of a checkpoint, which is read and checked.
+    """Read and verify a checkpoint, and return the digest of each array.
 
     Raises:
-        DamagedCheckpoint: it is not whole.
+        DamagedCheckpoint: The checkpoint is incomplete or corrupt.
     """
     return {name: digest(values) for name, values in read(checkpoint).items()}
 
 
 @dataclass(frozen=True)
 class Reference:
-    """What a run that nobody killed leaves: its log, and the digests of each of its checkpoints by step."""
+    """The log and the checkpoint digests (by step) of an uninterrupted run."""
 
     log: list[dict[str, str]]
     digests: dict[int, dict[str, str]]
 
     @property
     def steps(self) -> int:
-        """Of the whole run."""
+        """Total number of steps in the run."""
         return len(self.log)
 
     @classmethod
     def of(cls, job: Job, out: Path) -> Reference:
-        """Make the run."""
+        """Run `job` to completion in `out`, and collect its log and checkpoint digests."""
         job.finish(out, keep=ALL)
         found = [inspect(path) for path in committed(out / "checkpoints")]
         return cls(log(out), {checkpoint.step: digests(checkpoint) for checkpoint in found})
@@ -165,12 +167,12 @@ VICTIMS = (RANK, WRITER, JOB, LAUNCHER)
 
 
 def ranks(launcher: psutil.Process) -> list[psutil.Process]:
-    """The ranks among what a launcher has started."""
+    """Return the MPI rank processes started by `launcher`."""
     return [*ranks_of(launcher.pid).values()]
 
 
 def writing(processes: list[psutil.Process], directory: Path) -> psutil.Process | None:
-    """The first process that has a file of a draft in a checkpoint directory open, if any has."""
+    """Return the first process that has a file of an uncommitted checkpoint in `directory` open, or None."""
     within = re.compile(re.escape(str(directory.resolve())) + r"/step-\d+\.tmp-[^/]*/.+")
     return next((process for process in processes if _has_open(process.pid, within)), None)
 
@@ -178,7 +180,7 @@ def writing(processes: list[psutil.Process], directory: Path) -> psutil.Process 
 def _has_open(process: int, within: re.Pattern[str]) -> bool:
     try:
         files = os.listdir(f"/proc/{process}/fd")
-    except OSError:  # it has ended
+    except OSError:  # the process has exited
         return False
     return any(within.fullmatch(_target(f"/proc/{process}/fd/{file}")) for file in files)
 
@@ -186,7 +188,7 @@ def _has_open(process: int, within: re.Pattern[str]) -> bool:
 def _target(path: str) -> str:
     try:
         return os.readlink(path)
-    except OSError:  # it has been closed meanwhile
+    except OSError:  # the descriptor has been closed
         return ""
 
 
@@ -197,14 +199,14 @@ def kill(
     writer: psutil.Process | None,
     chance: random.Random,
 ) -> None:
-    """Send SIGKILL.
+    """Send SIGKILL to the processes selected by `victim`.
 
     Args:
-        victim: One of VICTIMS.
-        launcher: Of the job.
-        members: Its ranks.
-        writer: The one that is writing, for WRITER.
-        chance: Chooses one of several.
+        victim: One of `VICTIMS`.
+        launcher: Launcher process of the job.
+        members: Rank processes of the job.
+        writer: Process that is writing a checkpoint; used if `victim` is `WRITER`.
+        chance: Random generator that picks the rank if `victim` is `RANK`.
     """
     targets = {
         RANK: lambda: [chance.choice(members)],
@@ -213,5 +215,5 @@ def kill(
         LAUNCHER: lambda: [launcher],
     }
     for target in targets[victim]():
-        with suppress(psutil.NoSuchProcess):  # died of the one before
+        with suppress(psutil.NoSuchProcess):  # it may have exited after the previous kill
             target.send_signal(signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""Results of trials: what was killed, what that interrupted, what was found; and the report as Markdown."""
+"""Results of crash trials: which checkpoint stage each kill interrupted, what was found, and the Markdown report."""
 
 from __future__ import annotations
 
@@ -19,23 +19,25 @@ PARTS = "parts being written"
 COMMIT = "between parts and commit"
 PRUNE = "an old one being removed"
 STAGES = (IDLE, PARTS, COMMIT, PRUNE)
+# Display labels of the stage names that are stored in the JSON report.
+LABELS = {IDLE: "while idle", PARTS: "while writing shards", COMMIT: "before commit", PRUNE: "while pruning"}
 
-DRAFTS = "step-*.tmp-*"  # names of directories that are being written, or removed
+DRAFTS = "step-*.tmp-*"  # checkpoint directories that are being written or deleted
 _DRAFT = re.compile(r"step-(\d{8,})\.tmp-.*")
 _SHARD = re.compile(r"shard-\d+-of-(\d+)\.h5")
 
 
 def leftovers(directory: Path) -> dict[str, frozenset[str]]:
-    """Names of the drafts in a checkpoint directory, and of the files in each."""
+    """Map each temporary checkpoint directory in `directory` to the names of its files."""
     return {path.name: frozenset(file.name for file in path.glob("*")) for path in directory.glob(DRAFTS)}
 
 
 def stage(drafts: Mapping[str, Collection[str]], newest: int) -> str:
-    """What was under way.
+    """Return the checkpoint stage that a kill interrupted, one of `STAGES`.
 
     Args:
-        drafts: As of `leftovers`.
-        newest: Step of the newest committed checkpoint, 0 if there is none.
+        drafts: Temporary checkpoint directories, as returned by `leftovers`.
+        newest: Step of the newest committed checkpoint, or 0 if there is none.
     """
     steps = {int(match[1]): files for name, files in drafts.items() if (match := _DRAFT.fullmatch(name))}
     if not steps:
@@ -46,26 +48,27 @@ def stage(drafts: Mapping[str, Collection[str]], newest: int) -> str:
 
 
 def _has_all_parts(files: Collection[str]) -> bool:
-    """The index is written when all shards are; the manifest, which is written aside first, when all files are."""
+    """Return whether all shards were written, as shown by the index file or a (possibly temporary) manifest."""
     manifest = any(MANIFEST.partition(".")[0] in name for name in files)
     return manifest or (STATE in files and any(map(_SHARD.fullmatch, files)))
 
 
 class Trial(saved.Row):
-    """One kill.
+    """Result of one kill.
 
     Attributes:
-        number: Of the trial; with the seed of all it chooses victim and moment.
-        victim: One of VICTIMS.
-        trigger: What was waited for before the kill.
-        stage: What it interrupted; one of STAGES.
-        logged: Steps in the log.
+        number: Trial number. Together with the seed, it determines the victim and the timing.
+        victim: Process that was killed, one of `VICTIMS`.
+        trigger: Event that the kill waited for.
+        stage: Checkpoint stage that the kill interrupted, one of `STAGES`.
+        logged: Number of steps in the training log.
         committed: Steps of the committed checkpoints.
-        resumed: Step from which the next start went on, 0 for the beginning; None if that was killed before it said so.
-        unreadable: Committed checkpoints that could not be read, or did not fit their digests.
-        different: Committed checkpoints that are not those of the uninterrupted run, bit for bit.
-        log_differs: Whether a row of the log is not that of the uninterrupted run.
-        orphans: Whether ranks were still running when all this was looked at.
+        resumed: Step that the next launch resumed from (0 for a fresh start), or None if that launch was killed before
+            reporting it.
+        unreadable: Errors of committed checkpoints that could not be read or failed their checksums.
+        different: Committed checkpoints that are not bit-identical to those of the reference run.
+        log_differs: Whether any log row differs from the reference run.
+        orphans: Whether ranks were still running while the files were checked.
     """
 
     number: int
@@ -87,64 +90,76 @@ class Trial(saved.Row):
 
     @property
     def lost(self) -> int | None:
-        """Steps that had to be taken again."""
+        """Number of steps that had to be repeated, or None if the resume step is unknown."""
         return None if self.resumed is None else max(0, self.logged - self.resumed)
 
     def problems(self) -> list[str]:
-        """What must not be."""
+        """Return a message for each failed check of this trial."""
         found = [f"unreadable: {what}" for what in self.unreadable]
-        found += [f"not that of the uninterrupted run: {what}" for what in self.different]
-        found += ["the log is not that of the uninterrupted run"] if self.log_differs else []
-        # An orphan may have committed another one in between.
+        found += [f"differs from the reference run: {what}" for what in self.different]
+        found += ["the log differs from the reference run"] if self.log_differs else []
+        # Orphaned ranks may have committed a newer checkpoint in the meantime.
         wrong = self.resumed is not None and (
             self.resumed < self.newest if self.orphans else self.resumed != self.newest
         )
-        found += [f"resumed from {self.resumed}, the newest was {self.newest}"] if wrong else []
+        found += [f"resumed from step {self.resumed}, but the newest was step {self.newest}"] if wrong else []
         return [f"trial {self.number}, {self.victim}: {what}" for what in found]
 
 
 class Part(saved.Part):
-    """All trials.
+    """Results of all crash trials with one set of training flags.
 
     Attributes:
-        rows: The trials.
-        complete: Runs that were brought to their end, with the log and the checkpoints of the uninterrupted run.
+        rows: One result per trial.
+        complete: Number of runs that completed with the same log and checkpoints as the reference run.
     """
 
     rows: list[Trial] = field(default_factory=list)
     complete: int = 0
 
 
-HEAD = ("killed", "trials", *STAGES, "unreadable", "resumed from the newest", "other bits", "steps lost, median (most)")
+HEAD = (
+    "process killed",
+    "trials",
+    *(LABELS[each] for each in STAGES),
+    "unreadable checkpoints",
+    "resumed from newest",
+    "mismatches",
+    "steps lost: median (max)",
+)
+EXPLANATION = """\
+A training run is killed with SIGKILL at a random moment, resumed, and killed again until it completes. After each kill,
+all committed checkpoints are read and compared with those of an uninterrupted reference run.
+
+The four columns after **trials** count the kills by the checkpoint stage that they interrupted. **Resumed from newest**
+counts only launches that reported their resume step before the next kill. **Mismatches** are checkpoints or logs that
+differ from the reference run.
+"""
 
 
 def text(report: saved.Report[Part], figures: Mapping[str, str]) -> str:
-    """The report as Markdown."""
-    body: list[str] = []
+    """Render the report as Markdown."""
+    body = [EXPLANATION]
     for name, part in report.parts.items():
         body += [f"## {name}", "", *_lines(part)] if len(report.parts) > 1 else _lines(part)
-    return page.page("Killed at random, and resumed", report, body, "Nothing went wrong.")
+    return page.page("Checkpoint crash test: random kills and resumes", report, body, "All checks passed.")
 
 
 def _lines(part: Part) -> Iterator[str]:
     config, trials = part.config, part.rows
     yield (
-        f"{config['ranks']} ranks train with a checkpoint every {config['every']} steps, which {config['writers']} of "
-        "them write in the background. They are killed with SIGKILL, resumed, and killed again. After each kill all "
-        "committed checkpoints are read and compared with those of a run that nobody killed."
+        f"{config['ranks']} ranks train with a checkpoint every {config['every']} steps, written in the background by "
+        f"{config['writers']} of them."
     )
     yield ""
     yield from page.rows(
         HEAD, [_row(name, [t for t in trials if name in (t.victim, "all")]) for name in (*VICTIMS, "all")]
     )
-    yield (
-        f"{part.complete} runs were complete in the end, with the log of the uninterrupted run in every row and its "
-        "checkpoints in every bit."
-    )
+    yield f"Runs that completed with the same log and bit-identical checkpoints as the reference run: {part.complete}."
     if len(trials) < config["trials"]:
-        yield f"It ended after {len(trials)} of {config['trials']} trials."
+        yield f"The test stopped after {len(trials)} of {config['trials']} trials."
     orphans = sum(trial.orphans for trial in trials if trial.victim == LAUNCHER)
-    yield f"In {orphans} trials the ranks of a killed launcher were still at work when the next start took over."
+    yield f"Trials in which the ranks of a killed launcher were still running at the next launch: {orphans}."
     yield ""
 
 

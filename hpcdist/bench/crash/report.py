@@ -1,4 +1,4 @@
-"""`hpcdist bench crash`: a few hundred trials, and a report of them."""
+"""The `hpcdist bench crash` command, which runs the kill trials and writes their report."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def measure(
     writers: int,
     scratch: Path | None,
 ) -> None:
-    """All trials; those of a run are kept when it is complete."""
+    """Run the kill trials for each selected set of training flags, saving the report after each completed run."""
     draft.config["every"] = EVERY
     wanted = [((), trials), *((settings, each_setting) for settings in job.each_setting() if each_setting)]
     named = {" ".join(settings) or "crash": (settings, number) for settings, number in wanted}
@@ -42,7 +42,7 @@ def measure(
             draft.write()
 
         try:
-            # Ranks that have just been killed may still add to the folder when it is removed.
+            # Ranks that are still exiting may create files while the directory is being removed.
             with tempfile.TemporaryDirectory(prefix="hpcdist-", dir=scratch, ignore_cleanup_errors=True) as folder:
                 run(part, Job(ranks, writers, Path(folder), settings), written)
         except JobError as error:
@@ -52,23 +52,47 @@ def measure(
 command = options.verb(
     KIND,
     "crash",
-    "Kill training runs at random moments, resume them, and see that nothing is lost.",
+    "Kill training runs at random moments, resume them, and verify their checkpoints and logs.",
     measure,
-    click.option("--trials", type=click.IntRange(min=1), default=300, show_default=True, help="How many kills."),
+    click.option(
+        "--trials",
+        type=click.IntRange(min=1),
+        default=300,
+        show_default=True,
+        help="Number of kills with the default training settings.",
+    ),
     click.option(
         "--each-setting",
         type=click.IntRange(min=0),
         default=0,
         show_default=True,
-        help="Then, so many kills of runs with each optimizer, policy, precision and codec.",
+        help="Number of additional kills for each optimizer, learning-rate policy, precision and codec.",
     ),
-    click.option("--only", default="", help="Runs whose flags have this text, such as codec.  [default: all]"),
-    click.option("--seed", type=int, default=0, show_default=True, help="Chooses victims and moments."),
-    click.option("--ranks", type=click.IntRange(min=1), default=4, show_default=True, help="Of the run."),
-    click.option("--writers", type=click.IntRange(min=1), default=4, show_default=True, help="Of its checkpoints."),
+    click.option(
+        "--only",
+        default="",
+        help="Run only the settings whose training flags contain this text, e.g. codec.  [default: all]",
+    ),
+    click.option(
+        "--seed",
+        type=int,
+        default=0,
+        show_default=True,
+        help="Random seed that selects the ranks to kill and the timing.",
+    ),
+    click.option(
+        "--ranks", type=click.IntRange(min=1), default=4, show_default=True, help="Number of ranks of the training run."
+    ),
+    click.option(
+        "--writers",
+        type=click.IntRange(min=1),
+        default=4,
+        show_default=True,
+        help="Number of ranks that write checkpoint shards.",
+    ),
     click.option(
         "--scratch",
         type=click.Path(file_okay=False, exists=True, path_type=Path),
-        help="Where the runs have their folders, which are removed; by default where temporary files belong.",
+        help="Directory for the runs' temporary files.  [default: the system's temporary directory]",
     ),
 )

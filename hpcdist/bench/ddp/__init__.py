@@ -1,4 +1,4 @@
-"""PyTorch models by our adapter beside the same by torch's DistributedDataParallel over Gloo.
+"""Benchmark of hpcdist's PyTorch adapter against DistributedDataParallel over Gloo.
 
-`report` has the options and the table; `ranks` is what the ranks run, in a Python that has torch.
+`report` defines the command and the table. `ranks` is the program that each rank runs; it requires torch.
 """

@@ -1,4 +1,4 @@
-"""What the ranks do: steps of PyTorch models in both ways in turn."""
+"""Rank program of `hpcdist bench ddp`: time PyTorch training steps with hpcdist and with DDP."""
 
 from __future__ import annotations
 
@@ -21,26 +21,26 @@ from hpcdist.bench.harness.sampling import rounds, together, until
 from hpcdist.train.threads import share
 from hpcdist.util.sampling import Spread
 
-SAMPLES, CLASSES = 32, 10  # of each rank's part of a batch
-ALIKE = 5  # steps whose losses are compared
-LEAST = 3  # rounds
+SAMPLES, CLASSES = 32, 10  # batch size per rank; number of classes
+ALIKE = 5  # number of initial steps whose losses are compared
+LEAST = 3  # minimum number of rounds
 PATIENCE = timedelta(minutes=10)
 
 
 def wide() -> nn.Sequential:
-    """A few large layers: 16 MiB."""
+    """Build an MLP with a few large layers (16 MiB of parameters)."""
     hidden = [each for _ in range(4) for each in (nn.Linear(1024, 1024), nn.ReLU())]
     return nn.Sequential(nn.Flatten(), nn.Linear(256, 1024), *hidden, nn.Linear(1024, CLASSES))
 
 
 def deep() -> nn.Sequential:
-    """Many small layers: 4 MiB in 130 parameters."""
+    """Build an MLP with many small layers (4 MiB in about 130 parameter tensors)."""
     hidden = [each for _ in range(64) for each in (nn.Linear(128, 128), nn.Tanh())]
     return nn.Sequential(nn.Flatten(), nn.Linear(256, 128), *hidden, nn.Linear(128, CLASSES))
 
 
 def convolutions() -> nn.Sequential:
-    """Much to compute for each byte: 1.5 MiB."""
+    """Build a small convolutional network with a high compute-to-communication ratio (1.5 MiB of parameters)."""
     widths = (1, 32, 64, 128, 256)
     blocks = [
         each
@@ -58,7 +58,7 @@ MODELS: dict[str, Callable[[], nn.Sequential]] = {
 
 
 class Way:
-    """A model of its own, and a way to train it on all ranks. Collective."""
+    """A model and optimizer that synchronize gradients with hpcdist, with DDP or not at all. Collective."""
 
     def __init__(self, comm: MPI.Intracomm, name: str, make: Callable[[], nn.Sequential]) -> None:
         torch.manual_seed(0)
@@ -70,7 +70,7 @@ class Way:
             self.model = nn.parallel.DistributedDataParallel(self.model, gradient_as_bucket_view=True)
 
     def step(self) -> float:
-        """One step, as people write it; returns the loss."""
+        """Run one standard PyTorch training step on random data and return the loss."""
         x = torch.randn(SAMPLES, 1, 16, 16, generator=self.generator)
         self.optimizer.zero_grad()
         loss = nn.functional.cross_entropy(self.model(x), x[:, 0, 0, :CLASSES].argmax(dim=1))
@@ -79,13 +79,13 @@ class Way:
         return loss.item()
 
     def close(self) -> None:
-        """Collective."""
+        """Close the hpcdist adapter, if there is one. Collective."""
         if self.distributed:
             self.distributed.close()
 
 
 def measure(comm: MPI.Intracomm, name: str, most: int, seconds: float) -> Found:
-    """Steps of one model in all ways. Collective."""
+    """Time training steps of the model `name` with each synchronization method. Collective over `comm`."""
     ways = {way: Way(comm, way, MODELS[name]) for way in (ALONE, DDP, OURS)}
     losses = {way: [trained.step() for _ in range(ALIKE)] for way, trained in ways.items()}
     apart = max(abs(ours - theirs) / theirs for ours, theirs in zip(losses[OURS], losses[DDP], strict=True))
@@ -93,7 +93,7 @@ def measure(comm: MPI.Intracomm, name: str, most: int, seconds: float) -> Found:
     steps = max(2, round(seconds / most / len(ways) / once))
 
     def sample(trained: Way) -> float:
-        trained.step()  # among its own kind
+        trained.step()  # untimed warm-up after switching methods
         return together(comm, lambda: [trained.step() for _ in range(steps)]) / steps
 
     times = rounds({way: partial(sample, trained) for way, trained in ways.items()}, until(comm, LEAST, most, seconds))
@@ -109,7 +109,7 @@ def measure(comm: MPI.Intracomm, name: str, most: int, seconds: float) -> Found:
 
 
 def work(found: Findings[Part], rounds: int, seconds: float) -> None:
-    """All models."""
+    """Set up the Gloo process group and measure every model in `MODELS`. Collective."""
     comm = found.comm
     torch.set_num_threads(share(comm))
     with tempfile.TemporaryDirectory(prefix="hpcdist-bench-") as folder:

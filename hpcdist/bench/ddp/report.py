@@ -1,4 +1,4 @@
-"""`hpcdist bench ddp`: its options and its table."""
+"""Command, result rows and table of `hpcdist bench ddp`."""
 
 from __future__ import annotations
 
@@ -16,25 +16,28 @@ from hpcdist.bench.harness.peers import GLOO, Missing, peer_of
 from hpcdist.util.sampling import Spread
 from hpcdist.util.sizes import format_bytes
 
-OURS, DDP, ALONE = "hpcdist", "DistributedDataParallel", "no messages"  # ways to take a step
-ROUNDING = 1e-3  # how far losses may be apart, relative to them, after so many steps: sums are taken in another order
+OURS, DDP, ALONE = "hpcdist", "DistributedDataParallel", "no messages"  # gradient synchronization methods
+ROUNDING = 1e-3  # relative tolerance of the losses; the two methods reduce in different orders
 
 EXPLANATION = """\
-Each process trains the same model in both ways in turn, on samples of its own; a step ends when the optimizer has
-stepped on the slowest rank. DistributedDataParallel runs over Gloo, with gradients that are views of its buckets.
-"No messages" is the same step of each rank by itself. Medians over rounds, and the range of the middle 80 %.
+Each rank trains the same model on its own samples, alternating between hpcdist's PyTorch adapter and
+DistributedDataParallel (DDP). DDP uses Gloo with `gradient_as_bucket_view=True`. **No communication** is the same step
+without gradient synchronization.
+
+Times are per step, until the optimizer has finished on the slowest rank. Figures are medians over rounds, with the 10th
+to 90th percentile in parentheses.
 """
 
 
 class Found(saved.Row):
-    """Steps of one model.
+    """Step timings of one model.
 
     Attributes:
-        model: Its name.
-        nbytes: Of its gradients.
-        seconds: Way -> of a step on the slowest rank.
-        ratio: Ours over DistributedDataParallel's, by round.
-        apart: The most by which losses of the two ways differed in the first steps, relative to them.
+        model: Model name.
+        nbytes: Gradient size in bytes.
+        seconds: Step time on the slowest rank, by synchronization method.
+        ratio: hpcdist's step time divided by DDP's, paired by round.
+        apart: Largest relative difference between the losses of hpcdist and DDP in the first steps.
     """
 
     model: str
@@ -44,25 +47,25 @@ class Found(saved.Row):
     apart: float
 
     def problems(self) -> list[str]:
-        """Losses that are not the same."""
-        return [f"{self.model}: losses differ by {self.apart:.2g} of them"] if not self.apart < ROUNDING else []
+        """Return an error message if the losses of hpcdist and DDP differ by more than rounding error."""
+        return [f"{self.model}: relative loss difference is {self.apart:.2g}"] if not self.apart < ROUNDING else []
 
 
 class Part(saved.Part):
-    """A number of ranks, or of hosts."""
+    """Results for one rank count or host count."""
 
     rows: list[Found] = field(default_factory=list)
 
 
 def text(report: saved.Report[Part], figures: Mapping[str, str]) -> str:
-    """The report as Markdown."""
+    """Render the report as Markdown."""
     body = [EXPLANATION]
     for name, part in report.parts.items():
         body += [f"## {name}", "", *page.rows(HEAD, _lines(part.rows))]
-    return page.page("PyTorch models, beside DistributedDataParallel", report, body, "All losses were the same.")
+    return page.page("PyTorch adapter vs. DistributedDataParallel", report, body, "All losses matched up to rounding.")
 
 
-HEAD = ("model", "gradients", ALONE, DDP, OURS, "our time over theirs")
+HEAD = ("model", "gradient size", "no communication", DDP, OURS, "hpcdist time / DDP time")
 
 
 def _lines(rows: Sequence[Found]) -> Iterator[list[str]]:
@@ -78,24 +81,26 @@ KIND = Kind("ddp", "ddp", Part, text)
 def measure(
     draft: Draft[Part], torch: Path, ranks: tuple[int, ...], hosts: tuple[int, ...], rate: int, name: str, **asked: Any
 ) -> None:
-    """A job for each number of ranks, then for each number of hosts."""
+    """Run one benchmark job per local rank count in `ranks`, then one per virtual host count in `hosts`."""
     try:
         peer = peer_of(GLOO, torch)
     except Missing as why:
-        raise click.ClickException(f"no PyTorch: {why}") from why
+        raise click.ClickException(f"PyTorch is not available (see --torch): {why}") from why
     everywhere(draft, "hpcdist.bench.ddp.ranks", asked, ranks, hosts, rate, name, peer=peer)
 
 
 command = options.verb(
     KIND,
     "ddp",
-    "PyTorch models by hpcdist.adapters.torch beside DistributedDataParallel over Gloo.",
+    "Compare the step time of hpcdist.adapters.torch with DistributedDataParallel over Gloo.",
     measure,
     options.TORCH,
-    options.numbers("--ranks", "2", "Numbers of ranks on this machine; 0 for none.", none=True),
-    options.numbers("--hosts", "4", "Numbers of virtual hosts, with a rank on each; 0 for none.", none=True),
+    options.numbers("--ranks", "2", "Comma-separated rank counts to run on this machine; 0 to skip.", none=True),
+    options.numbers(
+        "--hosts", "4", "Comma-separated virtual host counts, with one rank per host; 0 to skip.", none=True
+    ),
     options.rate("1gbit"),
-    options.rounds(15, "At most, of each model."),
-    options.seconds(60, "Seconds, about so many for each number of ranks."),
+    options.rounds(15, "Maximum number of rounds per model."),
+    options.seconds(60, "Approximate time budget per rank or host count, in seconds."),
     options.NAME,
 )

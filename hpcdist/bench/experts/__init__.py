@@ -1,4 +1,5 @@
-"""Tokens that travel to experts and back, beside all-to-alls of a copy for each expert; and experts placed anew.
+"""Benchmark of mixture-of-experts token dispatch and combine against all-to-all, and of expert rebalancing.
 
-`report` has the options and the tables, `workloads` says which experts are chosen, `ranks` is what the ranks run.
+`report` defines the command and the tables, `workloads` generates the routing patterns, `placements` evaluates
+rebalancing, and `ranks` is the program that each rank runs.
 """

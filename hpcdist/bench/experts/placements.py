@@ -1,4 +1,4 @@
-"""Copies of experts that were placed for one load, and what becomes of them when it drifts."""
+"""Evaluate expert placements after the load has drifted: unchanged, incrementally repaired, or recomputed."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from hpcdist.bench.experts.report import ANEW, REPAIRED, STALE, Placed
 from hpcdist.parallel.experts import balance, repair
 
-LAYERS, EXPERTS, SLOTS, GPUS = 58, 256, 288, 32  # DeepSeek-V3's, on 4 nodes of 8 GPUs
+LAYERS, EXPERTS, SLOTS, GPUS = 58, 256, 288, 32  # as in DeepSeek-V3 on 4 nodes of 8 GPUs
 DRIFTS = (0.05, 0.3)
 
 
@@ -27,7 +27,7 @@ LOADS = {"lognormal, 0.5": _lognormal(0.5), "lognormal, 1": _lognormal(1.0), "Zi
 
 
 def busiest(phy2log: NDArray, load: NDArray, gpus: int) -> NDArray:
-    """The load of the busiest GPU over the mean, by layer, if copies share it evenly."""
+    """Return the maximum GPU load divided by the mean, per layer. Replicas of an expert split its load evenly."""
     layers, experts = load.shape
     count = np.stack([np.bincount(slots, minlength=experts) for slots in phy2log])
     sums = np.take_along_axis(load / count, phy2log, axis=1).reshape(layers, gpus, -1).sum(axis=2)
@@ -35,7 +35,7 @@ def busiest(phy2log: NDArray, load: NDArray, gpus: int) -> NDArray:
 
 
 def placements() -> Iterator[Placed]:
-    """All loads and drifts; the same numbers each time."""
+    """Yield the placement results for every load distribution and drift. The results are deterministic."""
     for name, draw in LOADS.items():
         for drift in DRIFTS:
             rng = np.random.default_rng(0)

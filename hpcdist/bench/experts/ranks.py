@@ -1,4 +1,4 @@
-"""What the ranks do: tokens travel to experts and back, in all ways in turn."""
+"""Rank program of `hpcdist bench experts`: time token dispatch and combine with each method."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ from hpcdist.parallel.experts import Dispatcher
 from hpcdist.parallel.experts.workspace import Rows
 from hpcdist.util.sampling import Spread
 
-LEAST = 3  # rounds
-STEPS = 4  # of a workload, in which loads change that do
+LEAST = 3  # minimum number of rounds
+STEPS = 4  # steps per workload; the time-varying workloads change from step to step
 FLOAT = np.dtype(np.float32)
-FACTORS = 5  # by which experts multiply, from 1 on, where results are looked at
+FACTORS = 5  # for verification, expert e multiplies its inputs by e % FACTORS + 1
 
-Exchange = Callable[[NDArray, Sequence[int], NDArray, Sequence[int]], object]  # rows and counts out, then in
+Exchange = Callable[[NDArray, Sequence[int], NDArray, Sequence[int]], object]  # send rows, counts; receive rows, counts
 
 
 class Micro(NamedTuple):
-    """A micro-batch of a rank: [tokens, width], and for each token its experts and their weights, [tokens, top_k]."""
+    """One rank's micro-batch: tokens `x` of shape [tokens, width], `experts` and `weights` of [tokens, top_k]."""
 
     x: NDArray[np.float32]
     experts: NDArray[np.int64]
@@ -42,7 +42,7 @@ class Micro(NamedTuple):
 
 
 class Ours:
-    """By a dispatcher. `sent` are the bytes that left this rank on the last way there."""
+    """Dispatch and combine with hpcdist's `Dispatcher`. `sent` counts the bytes of this rank's last dispatch."""
 
     def __init__(
         self, comm: MPI.Intracomm, experts: int, width: int, topology: Sequence[int] | None = None, shared: bool = False
@@ -51,7 +51,10 @@ class Ours:
         self._rank, self._inputs, self._sums, self.sent = comm.rank, *(Rows(width, FLOAT) for _ in range(2)), 0
 
     def __call__(self, micro: Micro, multiplied: bool = False) -> NDArray:
-        """There and back; the sums. Collective."""
+        """Dispatch and combine `micro`, and return the weighted sums. Collective.
+
+        If `multiplied` is true, each expert scales its inputs, so that misrouted tokens change the result.
+        """
         batch = self._dispatcher.route(micro.experts, micro.weights)
         inputs = batch.dispatch(micro.x, out=batch.shared() if self._shared else self._inputs.first(len(batch.experts)))
         if multiplied:
@@ -62,7 +65,10 @@ class Ours:
 
 
 class AllToAll:
-    """By two all-to-alls of a copy for each expert, which are then put together by expert, or left in pieces."""
+    """Baseline dispatch and combine with two all-to-alls that send one copy of a token per selected expert.
+
+    Received tokens are regrouped by expert, unless `pieces` is true, in which case they stay grouped by source rank.
+    """
 
     def __init__(self, comm: MPI.Intracomm, experts: int, width: int, exchange: Exchange, pieces: bool) -> None:
         self._comm, self._exchange, self._pieces = comm, exchange, pieces
@@ -71,11 +77,11 @@ class AllToAll:
         self._inputs = Rows(width, FLOAT)
 
     def __call__(self, micro: Micro, multiplied: bool = False) -> NDArray:
-        """As ours."""
+        """Dispatch and combine `micro`, and return the weighted sums; see `Ours.__call__`. Collective."""
         comm, ends, top_k = self._comm, self._ends, micro.experts.shape[1]
         flat = micro.experts.reshape(-1)
         order = np.argsort(flat, kind="stable")
-        counts = np.empty((comm.size, ends[-1]), np.int64)  # of all ranks, by expert
+        counts = np.empty((comm.size, ends[-1]), np.int64)  # token counts by source rank and expert
         comm.Allgather(np.bincount(flat, minlength=ends[-1]), counts)
         mine = slice(*ends[comm.rank : comm.rank + 2])
         out, into = np.diff(np.cumsum([0, *counts[comm.rank]])[ends]), counts[:, mine].sum(axis=1)
@@ -103,7 +109,10 @@ Way = Ours | AllToAll
 
 
 def by_mpi(comm: MPI.Intracomm, here: NDArray, out: Sequence[int], there: NDArray, into: Sequence[int]) -> None:
-    """Exchange rows. Collective."""
+    """Send the rows of `here` and receive into `there` with MPI_Alltoallv. Collective over `comm`.
+
+    `out` and `into` are the numbers of rows sent to and received from each rank.
+    """
     width = here.shape[1]
     sends, receives = ([rows * width for rows in counts] for counts in (out, into))
     comm.Alltoallv([here, sends, MPI.FLOAT], [there, receives, MPI.FLOAT])
@@ -111,7 +120,7 @@ def by_mpi(comm: MPI.Intracomm, here: NDArray, out: Sequence[int], there: NDArra
 
 @contextmanager
 def gloo(comm: MPI.Intracomm) -> Iterator[Exchange | None]:
-    """The same by torch, where there is one. Collective."""
+    """Yield a row-exchange function that uses Gloo's all-to-all, or None without torch. Collective over `comm`."""
     if not find_spec("torch"):
         yield None
         return
@@ -129,7 +138,7 @@ def gloo(comm: MPI.Intracomm) -> Iterator[Exchange | None]:
 
 
 def micro_batches(comm: MPI.Intracomm, workload: str, tokens: int, width: int, experts: int, top_k: int) -> list[Micro]:
-    """Of this rank, for each step: small whole numbers, whose sums are exact in any order."""
+    """Generate this rank's micro-batch for each step. Values are small integers, so sums are exact in any order."""
     rng, found = np.random.default_rng(comm.rank), []
     for step in range(STEPS):
         choices = chosen(workload, step, comm.rank, comm.size, tokens, experts, top_k)
@@ -139,12 +148,12 @@ def micro_batches(comm: MPI.Intracomm, workload: str, tokens: int, width: int, e
 
 
 def must_leave(micro: Micro, part: NDArray, mine: int) -> int:
-    """Bytes of copies of tokens, one for each other part that has experts for it.
+    """Return the minimum bytes that this rank must send: one copy of each token per remote rank or node it needs.
 
     Args:
-        micro: Of this rank.
-        part: Of each expert: its rank, or its node.
-        mine: This rank's.
+        micro: This rank's micro-batch.
+        part: Location of each expert, as a rank or node index.
+        mine: Location of this rank, in the same numbering.
     """
     parts = np.sort(part[micro.experts], axis=1)
     new = np.diff(parts, axis=1, prepend=-1) != 0
@@ -160,7 +169,7 @@ def measure(
     most: int,
     seconds: float,
 ) -> Found:
-    """One workload in all ways. Collective."""
+    """Verify and time one workload with every dispatch method. Collective."""
     comm, owner = found.comm, owners(experts, found.comm.size)
     parts = {OURS: np.array(found.topology)[owner], MESSAGES: owner}
     own = {OURS: found.topology[comm.rank], MESSAGES: comm.rank}
@@ -189,7 +198,7 @@ def measure(
 
 
 def work(found: Findings[Part], tokens: int, width: int, experts: int, top_k: int, rounds: int, seconds: float) -> None:
-    """All workloads, then placements on one rank."""
+    """Measure every workload, then evaluate expert placements on rank 0. Collective."""
     comm = found.comm
     with gloo(comm) as by_gloo:
         ways: dict[str, Way] = {

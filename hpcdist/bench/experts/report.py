@@ -1,4 +1,4 @@
-"""`hpcdist bench experts`: its options and its tables."""
+"""Command, result rows and tables of `hpcdist bench experts`."""
 
 from __future__ import annotations
 
@@ -16,38 +16,52 @@ from hpcdist.bench.harness.jobs import everywhere
 from hpcdist.bench.harness.peers import GLOO, Missing, peer_of
 from hpcdist.util.sampling import Spread
 
-# Ways to experts and back
+# Dispatch methods and placement strategies, as stored in the JSON report.
 OURS, MESSAGES, PLAIN, PIECES = "hpcdist", "hpcdist, in messages", "MPI_Alltoallv", "MPI_Alltoallv, in pieces"
 PRIVATE, GLOO_PIECES = "hpcdist, ordinary arrays", "Gloo, in pieces"
 WAYS = (OURS, PRIVATE, MESSAGES, PLAIN, PIECES, GLOO, GLOO_PIECES)
 STALE, REPAIRED, ANEW = "as they lie", "repaired", "placed anew"
+# Display labels of those names.
+LABELS = {
+    PRIVATE: "hpcdist, private arrays",
+    MESSAGES: "hpcdist, messages only",
+    PIECES: "MPI_Alltoallv, not regrouped",
+    GLOO_PIECES: "Gloo, not regrouped",
+    STALE: "unchanged",
+    ANEW: "recomputed",
+}
 
 EXPLANATION = """\
-Tokens travel to the experts that they chose, and come back as one weighted sum; experts return what they get. hpcdist
-sends a token once to each node, whose ranks share memory: experts have their inputs there (`Batch.shared`), or in
-ordinary arrays. In messages it sends one to each rank. All-to-alls send a copy for each expert, put rows in order with
-`numpy.take`, and take sums by our loops. Each expert gets its tokens in one piece, as a matrix product wants them; "in
-pieces" it gets one from each rank, which saves two copies. Times are those of the slowest rank, with all that it takes
-to know who goes where. Medians over rounds, and the range of the middle 80 %. "Sent" are the copies of a token that
-leave its rank in messages on the way there; with each of ours go 8 bytes for each expert that the token has chosen.
+This benchmark dispatches tokens to their selected experts and combines the results into one weighted sum per token. The
+experts return their input unchanged. Times are those of the slowest rank and include the exchange of routing metadata.
+Figures are medians over rounds, with the 10th to 90th percentile in parentheses.
+
+- **hpcdist** sends a token once per node and keeps the experts' inputs in shared memory (`Batch.shared`). With
+  **private arrays**, the inputs are in ordinary arrays. With **messages only**, it sends a token once per rank.
+- **MPI_Alltoallv** and **Gloo** send one copy per selected expert, reorder rows with `numpy.take`, and compute the sums
+  with hpcdist's kernels. Each expert gets its tokens contiguously, as a matrix product needs them. In the **not
+  regrouped** variants, it gets one block per source rank, which saves two copies.
+- **Copies sent per token** lists, in column order, how many copies of a token leave its rank in messages during
+  dispatch. hpcdist adds 8 bytes per selected expert to each copy.
+- **Time relative to hpcdist** lists the other methods in column order.
 """
 PLACED = """\
-Copies of experts were placed for a load, which then drifted. The load of the busiest GPU over the mean, in the mean
-over layers: as the copies lie, with few of them changed, and placed anew. In brackets, how many of the slots that
-changes.
+Expert replicas were placed for one load, and then the load drifted. The table shows the load of the busiest GPU divided
+by the mean load, averaged over layers, when the placement is left unchanged, repaired with a few changes, or recomputed
+from scratch. The percentage of expert slots that change is in parentheses.
 """
 
 
 class Found(saved.Row):
-    """One workload.
+    """Results of one routing workload. Every dictionary is keyed by dispatch method.
 
     Attributes:
-        workload: Its name.
-        seconds: Way -> there and back.
-        ratio: Way -> its time over ours, by round.
-        sent: Way -> copies of a token that leave its rank on the way there, in the mean.
-        least: Way -> to how many other nodes, or ranks, a token must get.
-        wrong: Way -> elements of the sums, on all ranks.
+        workload: Workload name.
+        seconds: Time of dispatch plus combine.
+        ratio: Time relative to hpcdist, paired by round.
+        sent: Mean number of copies of a token that leave its rank during dispatch.
+        least: Lower bound for `sent`: the mean number of other nodes or ranks that a token must reach.
+        wrong: Number of incorrect result elements, summed over all ranks.
     """
 
     workload: str
@@ -58,20 +72,20 @@ class Found(saved.Row):
     wrong: dict[str, int]
 
     def problems(self) -> list[str]:
-        """Wrong elements, and more copies than there need be."""
-        wrong = [f"{self.workload}: {count} elements by {way}" for way, count in self.wrong.items() if count]
+        """Return messages for incorrect results and for methods that sent more token copies than necessary."""
+        wrong = [f"{self.workload}: {count} wrong elements with {way}" for way, count in self.wrong.items() if count]
         many = [way for way, least in self.least.items() if self.sent[way] > least]
-        return wrong + [f"{self.workload}: {self.sent[way]:.3f} copies of a token sent by {way}" for way in many]
+        return wrong + [f"{self.workload}: {way} sent too many copies per token: {self.sent[way]:.3f}" for way in many]
 
 
 class Placed(saved.Row):
-    """A load that drifted.
+    """Load balance of each placement strategy after the load has drifted.
 
     Attributes:
-        load: How it is distributed over experts.
-        drift: Standard deviation of the logarithm of each expert's change.
-        busiest: Placement -> the load of the busiest GPU, over the mean.
-        changed: Placement -> part of the slots.
+        load: Name of the load distribution over experts.
+        drift: Standard deviation of the logarithm of each expert's load change.
+        busiest: Load of the busiest GPU divided by the mean, by placement strategy.
+        changed: Fraction of expert slots that change, by placement strategy.
     """
 
     load: str
@@ -81,23 +95,28 @@ class Placed(saved.Row):
 
 
 class Part(saved.Part):
-    """A number of ranks, or of hosts."""
+    """Dispatch timings for one rank count or host count, and the placement results."""
 
     rows: list[Found] = field(default_factory=list)
     placed: list[Placed] = field(default_factory=list)
 
 
 def text(report: saved.Report[Part], figures: Mapping[str, str]) -> str:
-    """The report as Markdown."""
+    """Render the report as Markdown."""
     body = [EXPLANATION]
     for name, part in report.parts.items():
         ways = [way for way in WAYS if part.rows and way in part.rows[0].seconds]
-        body += [f"## {name}", "", *page.rows(("experts chosen", *ways, "sent", "over ours"), _lines(part.rows, ways))]
+        columns = ["workload", *map(_label, ways), "copies sent per token", "time relative to hpcdist"]
+        body += [f"## {name}", "", *page.rows(columns, _lines(part.rows, ways))]
     placed = next((part.placed for part in reversed(report.parts.values()) if part.placed), [])
     if placed:
-        head = ("load", "drift", *placed[0].busiest)
-        body += ["## Experts placed for a load that drifts", "", PLACED, *page.rows(head, _placed(placed))]
-    return page.page("Tokens to experts and back", report, body, "Every element of every sum was right.")
+        head = ("load", "drift", *map(_label, placed[0].busiest))
+        body += ["## Expert placement under load drift", "", PLACED, *page.rows(head, _placed(placed))]
+    return page.page("Mixture-of-experts dispatch and combine", report, body, "All results were correct.")
+
+
+def _label(name: str) -> str:
+    return LABELS.get(name, name)
 
 
 def _lines(rows: Sequence[Found], ways: Sequence[str]) -> Iterator[list[str]]:
@@ -126,28 +145,50 @@ def measure(
     name: str,
     **asked: Any,
 ) -> None:
-    """A job for each number of ranks, then for each number of hosts."""
+    """Run one benchmark job per local rank count in `ranks`, then one per virtual host count in `hosts`."""
     try:
         peer = peer_of(GLOO, torch) if torch else HERE
     except Missing as why:
-        raise click.ClickException(f"no PyTorch: {why}") from why
+        raise click.ClickException(f"PyTorch is not available (see --torch): {why}") from why
     everywhere(draft, "hpcdist.bench.experts.ranks", asked, ranks, hosts, rate, name, peer=peer)
 
 
 command = options.verb(
     KIND,
     "experts",
-    "Tokens to experts on other ranks and back, beside all-to-alls; and experts placed for loads that drift.",
+    "Compare mixture-of-experts dispatch and combine with all-to-all, and evaluate expert rebalancing.",
     measure,
-    click.option("--torch", type=click.Path(path_type=Path), help="A Python that has torch, to measure Gloo, too."),
-    click.option("--tokens", type=click.IntRange(1), default=2048, show_default=True, help="Of each rank."),
-    click.option("--width", type=click.IntRange(1), default=1024, show_default=True, help="Elements of a token."),
-    click.option("--experts", type=click.IntRange(1), default=16, show_default=True, help="On all ranks together."),
-    click.option("--top-k", type=click.IntRange(1), default=4, show_default=True, help="Experts of a token."),
-    options.numbers("--ranks", "2,4", "Numbers of ranks on this machine; 0 for none.", none=True),
-    options.numbers("--hosts", "0", "Numbers of virtual hosts, with a rank on each; 0 for none.", none=True),
+    click.option(
+        "--torch",
+        type=click.Path(path_type=Path),
+        help="Python interpreter with torch installed. If given, Gloo is measured too.",
+    ),
+    click.option(
+        "--tokens", type=click.IntRange(1), default=2048, show_default=True, help="Number of tokens per rank."
+    ),
+    click.option(
+        "--width", type=click.IntRange(1), default=1024, show_default=True, help="Number of float32 elements per token."
+    ),
+    click.option(
+        "--experts",
+        type=click.IntRange(1),
+        default=16,
+        show_default=True,
+        help="Total number of experts across all ranks.",
+    ),
+    click.option(
+        "--top-k",
+        type=click.IntRange(1),
+        default=4,
+        show_default=True,
+        help="Number of experts that each token is routed to.",
+    ),
+    options.numbers("--ranks", "2,4", "Comma-separated rank counts to run on this machine; 0 to skip.", none=True),
+    options.numbers(
+        "--hosts", "0", "Comma-separated virtual host counts, with one rank per host; 0 to skip.", none=True
+    ),
     options.rate("1gbit"),
-    options.rounds(15, "At most, of each workload."),
-    options.seconds(60, "Seconds, about so many for each number of ranks."),
+    options.rounds(15, "Maximum number of rounds per workload."),
+    options.seconds(60, "Approximate time budget per rank or host count, in seconds."),
     options.NAME,
 )

@@ -1,6 +1,6 @@
-"""Which experts tokens choose: eight kinds of load, each with one thing that makes it hard.
+"""Eight synthetic token-routing workloads: a balanced one, and seven with different kinds of imbalance.
 
-After the workloads W0 to W7 of https://github.com/NVIDIA/Megatron-LM/pull/7488.
+They follow the workloads W0 to W7 of https://github.com/NVIDIA/Megatron-LM/pull/7488.
 """
 
 from __future__ import annotations
@@ -12,25 +12,26 @@ BALANCED, HOT, HOT_RANK, SPREAD = "balanced", "hot experts", "hot rank", "hot ex
 RAGGED, IDLE, ROTATING, BURST = "ragged sources", "idle rank", "rotating hot rank", "burst"
 WORKLOADS = (BALANCED, HOT, HOT_RANK, SPREAD, RAGGED, IDLE, ROTATING, BURST)
 
-HEAT = 8.0  # how much more often an expert is chosen that is hot
+HEAT = 8.0  # selection weight of a hot expert relative to a normal one
 
 
 def owners(experts: int, size: int) -> NDArray[np.int64]:
-    """The rank of each expert."""
+    """Return the rank that owns each expert when `experts` experts are split evenly over `size` ranks."""
     return np.repeat(np.arange(size), np.diff(np.arange(size + 1) * experts // size))
 
 
 def chosen(workload: str, step: int, rank: int, size: int, tokens: int, experts: int, top_k: int) -> NDArray[np.int64]:
-    """The experts of each token of a rank, all different: [tokens, top_k].
+    """Return the distinct experts selected by each token of a rank, as an array of shape [tokens, top_k].
 
     Args:
-        workload: One of WORKLOADS.
-        step: Of the run: some loads change.
-        rank: Whose tokens.
-        size: How many ranks there are.
-        tokens: How many a rank has in the mean. Of ragged sources the first has none, the last twice as many.
-        experts: How many there are, in near-equal parts on the ranks.
-        top_k: Of each token.
+        workload: One of `WORKLOADS`.
+        step: Step number; the rotating and burst workloads vary with it.
+        rank: Rank that holds the tokens.
+        size: Number of ranks.
+        tokens: Mean number of tokens per rank. In the ragged workload, the first rank has none and the last has twice
+            the mean.
+        experts: Total number of experts, split evenly over the ranks.
+        top_k: Number of experts per token.
     """
     owner = owners(experts, size)
     heat, few = np.ones(experts), max(1, experts // 8)

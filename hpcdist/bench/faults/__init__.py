@@ -1,1 +1,1 @@
-"""What becomes of sums and of training runs when ranks and hosts die."""
+"""Fault-tolerance benchmarks: recovery of all-reduces and training runs from rank and host failures."""

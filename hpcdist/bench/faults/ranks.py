@@ -1,4 +1,4 @@
-"""What the ranks do: sums in turn, with and without what is to cost little."""
+"""Rank program of `hpcdist bench faults`: time all-reduces with and without each fault-tolerance feature."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from hpcdist.bench.harness.sampling import rounds, together
 from hpcdist.executor.bind import BoundProgram
 from hpcdist.executor.python import PythonRunner
 
-COMPUTE = 0.05  # s of a step beside a shadow
-MANY = 50  # runners of a kind
+COMPUTE = 0.05  # compute seconds per step in the shadow-rank benchmark
+MANY = 50  # runner instances per variant
 Calls = Mapping[str, Callable[[], object]]
 
 
 def shadow(comm: MPI.Intracomm, buffer: NDArray) -> Calls:
-    """Steps that compute and add up gradients; to every other one the last rank listens."""
+    """Return training-step functions with and without the last rank acting as a shadow. Collective over `comm`."""
     works = comm.rank < comm.size - 1
     workers = MPI.Intracomm(comm.Split(works, comm.rank))
 
@@ -40,7 +40,11 @@ def shadow(comm: MPI.Intracomm, buffer: NDArray) -> Calls:
 
 
 def slow(comm: MPI.Intracomm, buffer: NDArray) -> Calls:
-    """Sums with a slow host, the last; and one of the others, with as many bytes for each as if all were alike."""
+    """Return the all-reduces to compare when the last host has a slow link. Collective over `comm`.
+
+    These are a plain ring, the straggler-aware algorithm, and a baseline ring without the slow host. The baseline's
+    buffer is scaled so that each host sends as many bytes as in a full ring.
+    """
     size, last = comm.size, comm.size - 1
     others = MPI.Intracomm(comm.Split(comm.rank == last, comm.rank))
     as_many = np.zeros(round(buffer.size * (size - 1) / size * (size - 1) / (size - 2)), buffer.dtype)
@@ -51,8 +55,8 @@ def slow(comm: MPI.Intracomm, buffer: NDArray) -> Calls:
     }
 
 
-class _Blind(PythonRunner):
-    """Nobody can see how far it is."""
+class _UntrackedRunner(PythonRunner):
+    """A runner that does not expose its progress to the watchdog."""
 
     def _run_rest(self) -> None:
         for function in self._functions:
@@ -60,9 +64,9 @@ class _Blind(PythonRunner):
 
 
 def seen(comm: MPI.Intracomm, buffer: NDArray) -> Calls:
-    """Sums by the same calls, by runners that tell how far they are, and by others that do not.
+    """Return all-reduce functions with and without progress tracking for the watchdog. Collective over `comm`.
 
-    There are many of each, taken in turn, since it matters by a percent or two where in memory one lies.
+    Each variant cycles through many runner instances, because a runner's address affects its speed by 1 to 2 %.
     """
     plan = hpcdist.plan(comm, buffer, algorithm=RING)
     bound = plan.bound
@@ -72,7 +76,7 @@ def seen(comm: MPI.Intracomm, buffer: NDArray) -> Calls:
         bound._runner = next(runners)
         plan()
 
-    kinds = {WITHOUT: _Blind, WITH: PythonRunner}
+    kinds = {WITHOUT: _UntrackedRunner, WITH: PythonRunner}
     return {name: partial(add, cycle([kind(bound._calls) for _ in range(MANY)])) for name, kind in kinds.items()}
 
 
@@ -80,7 +84,7 @@ MAKE = {SHADOW: shadow, SLOW: slow, SEEN: seen}
 
 
 def work(found: Findings[Part], what: str, nbytes: int, sums: int, turns: int) -> None:
-    """All turns, of so many sums each."""
+    """Run the benchmark `what` for `turns` rounds of `sums` calls per variant. Collective."""
     comm = found.comm
 
     def together_all(call: Callable[[], object]) -> float:

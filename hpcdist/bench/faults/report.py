@@ -1,4 +1,4 @@
-"""`hpcdist bench faults`: its options and its tables."""
+"""Command, result rows and tables of `hpcdist bench faults`."""
 
 from __future__ import annotations
 
@@ -24,30 +24,46 @@ from hpcdist.util.sizes import BYTES
 KILLS, TRAINING = "ranks killed", "training"
 WITHOUT, WITH = "without", "with it"
 RING, SPARING, EVEN = "ring", "sparing", "a ring of hosts that are all alike"
-SHADOW, SLOW, SEEN = "shadow", "slow", "seen"  # what ranks are asked for
+SHADOW, SLOW, SEEN = "shadow", "slow", "seen"  # benchmarks that the rank program can run
 STEPS, SUMS = {"sums": 5, "turns": 40}, {"sums": 1, "turns": 20}
-FAST, HALF = 2 * 10**8, 10**8  # bit/s of links beside a slow one: such that the cores of this machine keep up
-SMALL, SMALL_SUMS = 1 << 16, {"sums": 50, "turns": 400}  # bytes from which on a watchdog is to cost little
-RANKS, NBYTES = 8, 100_000  # of the sums in which ranks are killed
+FAST, HALF = 2 * 10**8, 10**8  # bit/s of normal and slow links; low enough that the CPU is not the bottleneck
+SMALL, SMALL_SUMS = 1 << 16, {"sums": 50, "turns": 400}  # smallest size at which tracking should be cheap
+RANKS, NBYTES = 8, 100_000  # ranks and buffer bytes of the all-reduces in which ranks are killed
 NAMES = [name for name in algorithms.ALLREDUCE if name != "hierarchical"]
 
+# Display labels of the case names that are stored in the JSON report.
+LABELS = {
+    EVEN: "baseline: ring without a slow host",
+    SPARING: "straggler-aware (`sparing`)",
+    training.NOBODY: "none",
+    training.RANK: "rank killed, survivors continue",
+    training.HOST: "host killed, job restarted",
+}
+
 EXPLANATION = """\
-Ranks are killed in a step of a sum, drawn by seed, and some of them while the others recover from the first loss; those
-that are left go on, until two are. A shadow is one more rank that listens to the sums of gradients, to write
-checkpoints for which nobody waits: a step computes, asleep, and adds up gradients. Training runs lose a rank, or a
-whole host, again and again: without a rank the others go on; without a host mpirun ends the job, which is started again
-once there is another one. A host with half the rate of the others slows down a ring, and not one that spares it.
-Watchdogs see at any time how far a rank is; beside such sums are others of which they see nothing.
+This benchmark measures recovery from failures and the overhead of the fault-tolerance features. Times are medians, with
+the 10th to 90th percentile in parentheses. Ratios are medians paired by round, with one-sided 95 % bounds.
+
+- **Recovery**: ranks are killed at a random step of an all-reduce, some of them while the others are recovering from
+  the first failure. The surviving ranks continue until only two remain.
+- **Shadow rank**: an extra rank receives the reduced gradients and writes checkpoints without blocking training. A step
+  consists of simulated computation (a sleep) and a gradient all-reduce.
+- **Training**: a rank or a whole host is killed at regular intervals. After a rank failure, the surviving ranks
+  continue. After a host failure, mpirun aborts the job, which is restarted once the host has been replaced.
+- **Slow host**: one host has half the link rate of the others. A ring runs at the speed of that host, whereas the
+  straggler-aware algorithm sends less data through it.
+- **Progress tracking**: the watchdog can read a rank's progress through an all-reduce at any time. The overhead is
+  measured against a runner without this tracking.
 """
 
 
 class Found(saved.Row):
-    """One trial.
+    """One sample of a fault-tolerance benchmark.
 
     Attributes:
-        case: What was tried.
-        value: Seconds of a recovery or of a step; of a training run, its accuracy.
-        wrong: Elements that were.
+        case: Name of the measured case.
+        value: Seconds of a recovery, step or all-reduce; for a training run, the test accuracy.
+        wrong: Number of incorrect result elements.
     """
 
     case: str
@@ -55,7 +71,7 @@ class Found(saved.Row):
     wrong: int = 0
 
     def problems(self) -> list[str]:
-        """Wrong sums."""
+        """Return an error message if the all-reduce result was incorrect."""
         return [f"{self.case}: {self.wrong} elements wrong"] if self.wrong else []
 
 
@@ -63,7 +79,11 @@ Part = saved.Part[Found]
 
 
 def losses(seed: int, ranks: int = RANKS) -> tuple[list[dict[str, Any]], list[int]]:
-    """Sums that lose one or two ranks each until two are left, for `faults.injection.command.play`; and who is left."""
+    """Generate all-reduce calls that each kill one or two ranks, until two ranks remain.
+
+    Returns:
+        The calls, in the format of `faults.injection.command.play`, and the surviving ranks.
+    """
     draw = random.Random(seed)
     left, calls = [*range(ranks)], []
     while len(left) > 2:
@@ -77,7 +97,7 @@ def losses(seed: int, ranks: int = RANKS) -> tuple[list[dict[str, Any]], list[in
 
 
 def _kill(draft: Draft[Part], kills: int, seed: int) -> None:
-    """Jobs, one after the other, until so many ranks were killed."""
+    """Run fault-injection jobs until `kills` ranks have been killed, and record the recovery times."""
     part, begun = draft.start_here(KILLS), time.monotonic()
     while kills > 0:
         calls, left = losses(seed)
@@ -87,7 +107,7 @@ def _kill(draft: Draft[Part], kills: int, seed: int) -> None:
             part.wrong.append(f"seed {seed}: {error.message}")
         else:
             if found["survivors"] != left:
-                part.wrong.append(f"seed {seed}: ranks {found['survivors']} are left, and not {left}")
+                part.wrong.append(f"seed {seed}: the surviving ranks are {found['survivors']}, expected {left}")
             for call, seconds in zip(calls, found["recovery_s"], strict=True):
                 part.rows.append(Found(f"{len(call['events'])} at once", seconds))
             part.rows[-1].wrong = found["wrong"]
@@ -103,26 +123,38 @@ def _section(name: str, part: Part) -> Iterator[str]:
     }
     if name == KILLS:
         lines = ([case, str(len(values)), page.milliseconds(Spread.of(values))] for case, values in cases.items())
-        yield from page.rows(("killed", "times", "until the others had the sum [ms]"), lines)
+        yield from page.rows(("ranks killed", "trials", "time until the survivors have the result [ms]"), lines)
     elif name.startswith(TRAINING):
-        lines = ([case, ", ".join(f"{100 * value:.2f} %" for value in values)] for case, values in cases.items())
-        yield from page.rows(("lost", "test accuracy, by seed"), lines)
+        lines = (
+            [_label(case), ", ".join(f"{100 * value:.2f} %" for value in values)] for case, values in cases.items()
+        )
+        yield from page.rows(("failures", "test accuracy, by seed"), lines)
     elif EVEN in cases:
-        times = ([case, page.milliseconds(Spread.of(cases[case])), _over(cases, case, EVEN)] for case in cases)
-        yield from page.rows(("all-reduce", "time [ms]", "of the first"), times)
+        times = ([_label(case), page.milliseconds(Spread.of(cases[case])), _over(cases, case, EVEN)] for case in cases)
+        yield from page.rows(("all-reduce", "time [ms]", "relative to baseline"), times)
     else:
-        what, unit, factor = ("sum", "us", 1e6) if "host" not in name else ("step", "ms", 1e3)
-        steps = (f"{digits(factor * Spread.of(cases[case]).median)} {unit}" for case in (WITHOUT, WITH))
-        yield f"A {what} takes {' without and '.join(steps)} with it: {_over(cases, WITH, WITHOUT)} of the time."
+        what, feature, unit, factor = (
+            ("A step", "a shadow rank", "ms", 1e3)
+            if "host" in name
+            else ("An all-reduce", "progress tracking", "us", 1e6)
+        )
+        off, on = (f"{digits(factor * Spread.of(cases[case]).median)} {unit}" for case in (WITHOUT, WITH))
+        yield f"{what} takes {off} without {feature} and {on} with it, a ratio of {_over(cases, WITH, WITHOUT)}."
         yield ""
 
 
+def _label(case: str) -> str:
+    """Return the display label of a stored case name, which may end in a failure count such as ": 2 times"."""
+    name, _, count = case.partition(": ")
+    return LABELS.get(name, name) + (f" (kills: {count.removesuffix(' times')})" if count else "")
+
+
 def _over(cases: Mapping[str, Sequence[float]], ours: str, other: str) -> str:
-    """Of pairs, how much of the other one's time it takes."""
+    """Format the time of case `ours` as a percentage of the time of case `other`, paired by round."""
     return page.percent(Spread.bounded([a / b for a, b in zip(cases[ours], cases[other], strict=True)]), 1)
 
 
-text = page.by_part("Ranks and hosts that die", EXPLANATION, _section, "All that were left had the right sums.")
+text = page.by_part("Fault tolerance", EXPLANATION, _section, "All surviving ranks had correct results.")
 KIND = Kind("faults", "faults", Part, text)
 
 
@@ -163,25 +195,59 @@ def _measure(
 command = options.verb(
     KIND,
     KIND.name,
-    "Ranks and hosts that die: how soon the others go on, and what that does to a training run.",
+    "Measure recovery from rank and host failures, and the overhead of the fault-tolerance features.",
     _measure,
-    click.option("--kills", type=click.IntRange(0), default=500, show_default=True, help="Of ranks, in sums."),
-    click.option("--seed", type=int, default=0, show_default=True, help="Chooses ranks and steps."),
-    options.numbers("--hosts", "8", "Virtual, with a rank on each; a shadow has one more."),
-    options.rate("1gbit"),
     click.option(
-        "--nbytes", type=BYTES, default="1MiB", show_default=True, help="Of gradients beside a shadow; 0: none."
+        "--kills",
+        type=click.IntRange(0),
+        default=500,
+        show_default=True,
+        help="Number of ranks to kill during all-reduces; 0 to skip.",
     ),
     click.option(
-        "--slow-nbytes", type=BYTES, default="16MiB", show_default=True, help="Of sums with a slow host; 0: none."
+        "--seed",
+        type=int,
+        default=0,
+        show_default=True,
+        help="Random seed that selects the ranks to kill and the steps.",
+    ),
+    options.numbers(
+        "--hosts", "8", "Comma-separated virtual host counts, with one rank per host. A shadow rank adds one host."
+    ),
+    options.rate("1gbit"),
+    click.option(
+        "--nbytes",
+        type=BYTES,
+        default="1MiB",
+        show_default=True,
+        help="Gradient size in the shadow-rank benchmark; 0 to skip.",
+    ),
+    click.option(
+        "--slow-nbytes",
+        type=BYTES,
+        default="16MiB",
+        show_default=True,
+        help="All-reduce size in the slow-host benchmark; 0 to skip.",
     ),
     click.option(
         "--watched/--no-watched",
         default=True,
         show_default=True,
-        help="What it costs that others see how far a sum is.",
+        help="Measure the overhead of the watchdog's progress tracking.",
     ),
-    click.option("--seeds", type=click.IntRange(0), default=2, show_default=True, help="Of training runs."),
-    click.option("--period", type=click.FloatRange(1), default=60, show_default=True, help="Seconds between losses."),
+    click.option(
+        "--seeds",
+        type=click.IntRange(0),
+        default=2,
+        show_default=True,
+        help="Number of seeds for the training runs with failures; 0 to skip.",
+    ),
+    click.option(
+        "--period",
+        type=click.FloatRange(1),
+        default=60,
+        show_default=True,
+        help="Seconds between failures in the training runs.",
+    ),
     options.NAME,
 )

@@ -1,4 +1,4 @@
-"""Training runs on virtual hosts that lose a rank, or a whole host, again and again."""
+"""Training runs on virtual hosts in which a rank or a whole host is killed periodically."""
 
 from __future__ import annotations
 
@@ -33,10 +33,10 @@ TRAIN = (
 
 
 def runs(place: Hosts, seeds: int, period: float) -> Iterator[tuple[str, float]]:
-    """(who is lost, test accuracy) of all runs: each seed without losses, with lost ranks and with lost hosts."""
+    """Train each seed without failures, with rank failures and with host failures; yield (case, test accuracy)."""
     for seed in range(seeds):
         for case, lose in ((NOBODY, None), (RANK, _lose_rank), (HOST, _lose_host)):
-            click.echo(f"training, seed {seed}, lost: {case} ...", err=True)
+            click.echo(f"training, seed {seed}, failing component: {case} ...", err=True)
             with tempfile.TemporaryDirectory(prefix="hpcdist-faults-") as folder:
                 out = Path(folder) / "run"
                 lost = _train(place, seed, out, period, lose)
@@ -45,7 +45,7 @@ def runs(place: Hosts, seeds: int, period: float) -> Iterator[tuple[str, float]]
 
 
 def _train(place: Hosts, seed: int, out: Path, period: float, lose: Callable[[Hosts, int, int], None] | None) -> int:
-    """Train until the run is complete, however often it is started; how often somebody was lost."""
+    """Train to completion, calling `lose` every `period` seconds and restarting as needed; return the kill count."""
     count, lost = len(place.network.hosts), 0
     train = [sys.executable, *CLI, *TRAIN, "--seed", str(seed), "--out", str(out), "--resume", "auto"]
     command = [
@@ -74,14 +74,14 @@ def _train(place: Hosts, seed: int, out: Path, period: float, lose: Callable[[Ho
 
 
 def _lose_rank(place: Hosts, job: int, number: int) -> None:
-    """Kill one that is left."""
+    """Kill one of the job's surviving ranks."""
     found = ranks_of(job)
     found[sorted(found)[number % len(found)]].kill()
 
 
 def _lose_host(place: Hosts, job: int, number: int) -> None:
-    """Kill a host, and have another in its place."""
+    """Kill a virtual host and bring up a replacement."""
     name = place.network.hosts[number].name
     hosts.kill(place.cluster, name)
-    time.sleep(1)  # in which the launcher sees it
+    time.sleep(1)  # give the launcher time to notice the failure
     hosts.heal(place.cluster, name)

@@ -1,5 +1,5 @@
-"""All-reduce of device buffers on one machine's GPUs, beside what the GPU itself, MPI and NCCL do.
+"""Single-node benchmark of GPU all-reduce, compared with device copies, MPI and NCCL.
 
-`report` is the command and its tables, `ranks` what the ranks of its jobs do, which take their device before MPI
-starts: `bench` goes through the sizes and holds the cases, `services` are what else there may be, NCCL and MPS.
+`report` defines the command and the tables. `ranks` is the rank program, which selects its GPU before MPI starts.
+`bench` times the cases at each size, and `services` detects NCCL and CUDA MPS.
 """

@@ -1,10 +1,12 @@
-"""The cases of the report at one size: our algorithms on all paths, and what they are compared with.
+"""Time hpcdist's GPU all-reduce algorithms on every transfer path, together with their baselines.
 
-Two copies within the device's memory, by one rank alone and by all at once, run in the same rounds. An all-reduce must
-read and write the buffer of every rank once, as many bytes as one copy by each; so the faster of the two is the floor
-of the GPU that most ranks share: the time below which nobody gets. Large buffers are copied several times in a row,
-each time others, so that the limit is the memory's, not the launches' nor the cache's; small ones once, as an
-all-reduce of one waits for one launch, too.
+Two device-to-device copies run in the same rounds: one on a single rank, and one on all ranks at once. An all-reduce
+must read and write each rank's buffer once, which moves as many bytes as one copy per rank. The faster of the two
+copies therefore gives a lower bound (the floor) for the GPU that is shared by the most ranks.
+
+Large buffers are copied several times in a row, rotating through different buffers, so that the bound reflects memory
+bandwidth and not launch overhead or the cache. Small buffers are copied once, because an all-reduce also has to wait
+for one launch.
 """
 
 from __future__ import annotations
@@ -34,20 +36,22 @@ from hpcdist.util.sampling import Spread
 
 ONE, ALL = "copy by one rank", "copy by all ranks"
 
-Times = dict[tuple[str, str], NDArray[np.float64]]  # (algorithm, path) -> seconds of each round
+Times = dict[tuple[str, str], NDArray[np.float64]]  # (algorithm, path) -> seconds per round
 
 
 class DeviceBench(Bench):
-    """Sums of float32 in place, in the memory of a device; `check` comes before `add_copies`, which have no result.
+    """Benchmark of in-place float32 sum all-reduces in device memory, at one buffer size.
+
+    Call `check` before `add_copies`, because the copy cases have no result to verify.
 
     Args:
-        comm: ranks of one machine.
-        accelerator: this rank's device.
-        nbytes: of the buffer.
-        algorithms: ours.
-        paths: those of our algorithms.
-        nccl: NCCL, where there is one.
-        sharers: ranks on the GPU that most share.
+        comm: Communicator whose ranks are all on one node.
+        accelerator: This rank's device.
+        nbytes: Buffer size in bytes.
+        algorithms: Names of the hpcdist algorithms to measure.
+        paths: Transfer paths on which to run them.
+        nccl: NCCL communicator, or None to skip NCCL.
+        sharers: Largest number of ranks that share one GPU.
     """
 
     def __init__(
@@ -62,7 +66,7 @@ class DeviceBench(Bench):
     ) -> None:
         point = Point(nbytes // 4, np.dtype(np.float32), "sum")
         names = [LIBRARY, *algorithms]
-        self.row = ROW if nbytes >= LARGE else 1  # copies in a row
+        self.row = ROW if nbytes >= LARGE else 1  # consecutive copies per call
         more = math.ceil(TURN / (2 * nbytes)) - 1 if nbytes >= LARGE else 0
         self._more = on_all(
             comm, lambda: [[accelerator.empty(point.count, point.dtype) for _ in range(2)] for _ in range(more)]
@@ -74,14 +78,14 @@ class DeviceBench(Bench):
         self.copies: list[Case] = []
 
     def add_copies(self, accelerator: Accelerator) -> None:
-        """Put the two copies before the others."""
+        """Insert the two device-copy baselines at the front of the case list."""
         copy = _copies(accelerator, [(self.target, self.source), *self._more], self.row)
         alone = copy if self.comm.rank == 0 else lambda: None
         self.copies = [Case(ONE, "in_place", alone, path=""), Case(ALL, "in_place", copy, path="")]
         self.cases[:0] = self.copies
 
     def measure(self, rounds: int, seconds: float) -> None:
-        """As many rounds of all cases as the slowest has time for, about so many seconds for each."""
+        """Time all cases for the same number of rounds: at most `rounds`, and about `seconds` for the slowest case."""
         self.warm_up(Effort(samples=rounds, iterations=20, seconds=seconds))
         number = max(LEAST, min(case.samples for case in self.cases))
         for case in self.cases:
@@ -90,7 +94,7 @@ class DeviceBench(Bench):
             pass
 
     def results(self) -> Iterator[Limit | Record]:
-        """The limit and the records of all other cases; collective."""
+        """Yield the device-copy bound, then one record per all-reduce case. Collective."""
         times = {(case.algorithm, case.path): self.seconds(case) for case in self.cases}
         one, every = times[ONE, ""] / self.row, times[ALL, ""] / self.row
         floor = np.minimum(self.sharers * one, every)
@@ -118,14 +122,14 @@ class DeviceBench(Bench):
 
 
 def _ratio(times: Times, theirs: tuple[str, str], ours: tuple[str, str]) -> float | None:
-    """How many times as fast ours is, the median over rounds; None for itself, or where theirs was not measured."""
+    """Return the median speedup of `ours` over `theirs`, or None if they are the same or `theirs` is missing."""
     if ours == theirs or theirs not in times:
         return None
     return float(np.median(times[theirs] / times[ours]))
 
 
 def _copies(accelerator: Accelerator, pairs: Sequence[Sequence[Any]], row: int) -> Callable[[], None]:
-    """A call that copies the second of the next `row` pairs to the first, and waits for the last."""
+    """Return a function that copies the next `row` (target, source) pairs and waits for completion."""
     stream, turns = accelerator.stream(), cycle(pairs)
 
     def call() -> None:
@@ -144,13 +148,14 @@ def work(
     rounds: int,
     seconds: float,
 ) -> None:
-    """All sizes, on ranks of one machine, each of which has a device.
+    """Verify and time GPU all-reduces at every size in `sizes`. Collective; every rank needs a device.
 
-    Raises: AgreedError on all ranks, if they are on several nodes or none of the paths can be taken.
+    Raises:
+        AgreedError: On all ranks, if they span several nodes or none of `paths` is available.
     """
     comm, accelerator, part = found.comm, found.accelerator, found.part
     nodes = len(set(found.topology))
-    agree(comm, nodes == 1, f"the report is of one machine, and the ranks are on {nodes}")
+    agree(comm, nodes == 1, f"the GPU benchmark must run on a single node, but the ranks are on {nodes} nodes")
     taken = routes.find(comm, accelerator, paths)
     part.machine["mps"] = services.mps_state()
     sharers = part.machine["devices"]["ranks_per_device"]

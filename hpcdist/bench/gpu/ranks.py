@@ -1,4 +1,4 @@
-"""What every rank runs: it takes its device, then starts MPI and measures."""
+"""Rank program of `hpcdist bench gpu`: select a GPU, then initialize MPI and run the benchmark."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from hpcdist.sweep.command import device_or_why
 
 
 def main() -> None:
-    """As `findings.main`."""
-    accelerator, no_device = device_or_why("cuda")  # chosen before MPI starts
+    """Select this rank's GPU and run the benchmark through `rank_results.main`."""
+    accelerator, no_device = device_or_why("cuda")  # must precede MPI initialization
     from hpcdist.bench.gpu.bench import work
     from hpcdist.bench.harness import rank_results
 

@@ -1,4 +1,4 @@
-"""`hpcdist bench gpu`: its options, its rows, its tables."""
+"""Command, result rows and tables of `hpcdist bench gpu`."""
 
 from __future__ import annotations
 
@@ -19,23 +19,25 @@ from hpcdist.util.sampling import Spread, digits
 from hpcdist.util.sizes import format_bytes
 
 SIZES = "4KiB,16KiB,64KiB,256KiB,1MiB,4MiB,16MiB,64MiB,256MiB"
-ALGORITHMS = ",".join((*(name for name in ALLREDUCE if name != "hierarchical"), SHARED))  # there is but one node
+ALGORITHMS = ",".join((*(name for name in ALLREDUCE if name != "hierarchical"), SHARED))  # single node only
 PATHS = tuple(path for path in ASKABLE if path != AUTO)
-LEAST = 5  # rounds of each size, however long they take
-ROW = 10  # copies in a row of large buffers
-LARGE = 1 << 20  # bytes from which buffers are
-TURN = 256 << 20  # bytes read and written before a buffer's turn comes again, several times what a cache holds
+LEAST = 5  # minimum rounds per size, regardless of the time budget
+ROW = 10  # consecutive copies per call for large buffers
+LARGE = 1 << 20  # buffers of at least this many bytes count as large
+TURN = 256 << 20  # bytes read and written before a buffer is reused; several times the cache size
 
 
 class Limit(saved.Row, tag="limit"):
-    """Copies within the devices' memory: medians over rounds; bandwidths in decimal GB/s, of bytes read and written.
+    """Device-to-device copy baseline at one size, as medians over rounds.
+
+    Bandwidths are in decimal GB/s and count both the bytes read and the bytes written.
 
     Attributes:
-        ranks: that were there.
-        nbytes: of the buffer that each copied.
-        one_GBps: by one rank, while the others wait.
-        all_GBps: by all ranks at once, all of them together.
-        floor_us: microseconds in which the buffers of all ranks can be read and written once.
+        ranks: Number of ranks.
+        nbytes: Buffer size per rank, in bytes.
+        one_GBps: Bandwidth of one rank copying while the others wait.
+        all_GBps: Aggregate bandwidth of all ranks copying at once.
+        floor_us: Microseconds needed to read and write every rank's buffer once; a lower bound for an all-reduce.
     """
 
     ranks: int
@@ -46,21 +48,20 @@ class Limit(saved.Row, tag="limit"):
 
 
 class Record(saved.Row, tag="record"):
-    """One algorithm on one path, sums of float32 in place.
+    """Timing of one algorithm on one transfer path, for an in-place float32 sum.
 
     Attributes:
-        ranks: that took part.
-        nbytes: of the buffer.
-        algorithm: ours, the MPI library's or NCCL's.
-        path: how the buffers travelled.
-        segment_nbytes: bytes of a segment; None for others than ours.
-        us: microseconds per operation, over samples, each that of the slowest rank.
-        busbw: decimal GB/s, of the median.
-        share: of the floor: its time over this one, paired by round. None for a lone rank, which need not move
-            anything.
-        to_staged: the time of the same algorithm on the staged path over this one, paired by round; None for itself.
-        to_library: the time of the MPI library on copies in host memory over this one, likewise.
-        wrong: elements, over all ranks.
+        ranks: Number of ranks.
+        nbytes: Buffer size in bytes.
+        algorithm: Name of an hpcdist algorithm, the MPI library's all-reduce, or NCCL.
+        path: Transfer path of the device buffers.
+        segment_nbytes: Segment size in bytes; None for MPI and NCCL.
+        us: Microseconds per all-reduce on the slowest rank.
+        busbw: Bus bandwidth at the median time, in decimal GB/s.
+        share: Lower bound divided by the measured time, paired by round. None for a single rank, which moves no data.
+        to_staged: Speedup over the same algorithm on the staged path, paired by round; None on that path.
+        to_library: Speedup over the MPI library on the staged path, paired by round; None for that case.
+        wrong: Number of incorrect result elements, summed over all ranks.
     """
 
     ranks: int
@@ -76,8 +77,8 @@ class Record(saved.Row, tag="record"):
     wrong: int
 
     def problems(self) -> list[str]:
-        """Wrong elements."""
-        what = f"{self.algorithm} {self.path}, {format_bytes(self.nbytes)}: {self.wrong} elements"
+        """Return an error message if any result element was incorrect."""
+        what = f"{self.algorithm} {self.path}, {format_bytes(self.nbytes)}: {self.wrong} wrong elements"
         return [what] if self.wrong else []
 
 
@@ -85,22 +86,21 @@ Part = saved.Part[Limit | Record]
 
 
 EXPLANATION = f"""\
-- Sums of float32 in place, in device memory. Every element of every result is compared with its exact value on every
-  rank before anything is timed. Times are those of the host's clock, from the call until the result is there; a sample
-  is that of the slowest rank. All cases of a size run in the same rounds, at least {LEAST}, and ratios are medians of
-  the rounds' ratios.
-- Paths: `staged` goes through page-locked host memory, `aware` hands device memory to MPI, `peer` reads the other
-  ranks' device memory. `{LIBRARY}` on the path `staged` is a copy to page-locked host memory, the library's all-reduce
-  there, and a copy back.
-- The device copy is measured in the same rounds: by one rank while the others wait, and by all at once. Its bandwidth
-  counts bytes read and written. From {format_bytes(LARGE)} on it is {ROW} copies in a row, through so many buffers that
-  {format_bytes(TURN)} are read and written before one has its turn again, which no cache holds; below it is one copy
-  and the wait for it.
-- The floor: an all-reduce must read the buffer of every rank and write it, as many bytes as one copy by each rank. It
-  is the time of that on the GPU that most ranks share, by the faster of the two copies. For small buffers the floor is
-  what one launch and the wait for it take, and they may lie in the cache. Where ranks have GPUs of their own, links
-  between them are not in the floor.
-- Share: the floor over the time, paired by round; 100 % is not to be had, and a lone rank has none.
+- Each case is an in-place float32 sum in device memory. Before timing, every result element is compared with its exact
+  value on every rank. A sample is the host wall-clock time from the call to completion on the slowest rank. All cases
+  of a size run in the same rounds (at least {LEAST}), and ratios are medians of the per-round ratios.
+- **Paths**: `staged` copies through pinned host memory, `aware` passes device pointers to CUDA-aware MPI, and `peer`
+  reads the other ranks' device memory directly. `{LIBRARY}` on the `staged` path copies to pinned host memory,
+  runs the MPI library's all-reduce there, and copies back.
+- **Device copy** is measured in the same rounds, on one rank while the others wait and on all ranks at once. Its
+  bandwidth counts bytes read plus bytes written. Buffers of {format_bytes(LARGE)} or more are copied {ROW} times in a
+  row, rotating through {format_bytes(TURN)} of reads and writes to defeat the cache. Smaller buffers are copied once.
+- **Lower bound**: an all-reduce must read and write every rank's buffer, which moves as many bytes as one copy per
+  rank. The bound is the time of those copies on the GPU shared by the most ranks, using the faster of the two copy
+  measurements. For small buffers, which may be cached, it is the cost of one launch and synchronization. It does not
+  include the links between GPUs.
+- **Efficiency** is the lower bound divided by the measured time, paired by round. 100 % is not attainable, and a
+  single rank has no efficiency figure.
 """
 
 
@@ -110,39 +110,37 @@ def _section(name: str, part: Part) -> Iterator[str]:
 
 
 class Tables:
-    """Those of a number of ranks, with a column for each size."""
+    """Markdown tables of the GPU report for one rank count, with a column per buffer size."""
 
     def __init__(self, title: str, limits: Sequence[Limit]) -> None:
         self.title, self.limits = title, limits
         self.sizes = [format_bytes(limit.nbytes) for limit in limits]
 
     def all(self, records: Sequence[Record]) -> Iterator[str]:
-        """All of them."""
+        """Yield the lines of the copy, time, efficiency and speedup tables."""
         yield from [f"## {self.title}: device copy", ""]
         limits = {
             "by one rank [GB/s]": [limit.one_GBps for limit in self.limits],
             "by all ranks at once [GB/s]": [limit.all_GBps for limit in self.limits],
-            "floor [us]": [limit.floor_us for limit in self.limits],
+            "lower bound [us]": [limit.floor_us for limit in self.limits],
         }
         yield from page.rows(["", *self.sizes], [[name, *map(digits, values)] for name, values in limits.items()])
         yield from self._table("time [us]", records, lambda r: digits(r.us.median))
         if self.limits[0].ranks == 1:
             return
-        yield from self._table("share of the floor", records, lambda r: page.percent(r.share) if r.share else "-")
+        yield from self._table("efficiency", records, lambda r: page.percent(r.share) if r.share else "-")
         ours = [record for record in records if not of_library(record.algorithm)]
         compared = [record for record in ours if record.to_staged is not None]
         fastest = ["fastest", PEER, *(_fastest(ours, limit.nbytes) for limit in self.limits)]
-        title = "how many times as fast as the same algorithm staged"
+        title = "speedup over the same algorithm on the staged path"
         yield from self._table(title, compared, lambda r: _times(r.to_staged), fastest)
         others = [record for record in records if record.to_library is not None]
-        yield from self._table(
-            f"how many times as fast as the staged {LIBRARY}", others, lambda r: _times(r.to_library)
-        )
+        yield from self._table(f"speedup over the staged {LIBRARY}", others, lambda r: _times(r.to_library))
 
     def _table(
         self, title: str, records: Sequence[Record], cell: Callable[[Record], str], *more: list[str]
     ) -> Iterator[str]:
-        """A row for each algorithm and path."""
+        """Yield a table with one row per algorithm and path."""
         yield from [f"## {self.title}: {title}", ""]
         cells = {(record.algorithm, record.path, record.nbytes): cell(record) for record in records}
         lines = [
@@ -153,7 +151,7 @@ class Tables:
 
 
 def _fastest(records: Sequence[Record], nbytes: int) -> str:
-    """The fastest algorithm staged over the fastest by memory of peers, by their medians."""
+    """Format the speedup of the fastest peer-path algorithm over the fastest staged one, by median time."""
     times = {
         path: [record.us.median for record in records if (record.nbytes, record.path) == (nbytes, path)]
         for path in (STAGED, PEER)
@@ -165,38 +163,40 @@ def _times(ratio: float | None) -> str:
     return "-" if ratio is None else f"{ratio:.2f}"
 
 
-text = page.by_part(
-    "All-reduce of device buffers on one machine", EXPLANATION, _section, "Every element of every result was right."
-)
+text = page.by_part("GPU all-reduce on a single node", EXPLANATION, _section, "All results were correct.")
 KIND = Kind("gpu", "gpu", Part, text)
 
 
 def measure(draft: Draft[Part], ranks: tuple[int, ...], **asked: Any) -> None:
-    """A job for each number of ranks."""
+    """Run one benchmark job per rank count in `ranks`. Fails at once if CuPy or a GPU is missing."""
     try:
         cupy_with_gpu()
     except RuntimeError as error:
-        raise click.ClickException(f"nothing was measured: {error}") from None
+        raise click.ClickException(f"cannot run the GPU benchmark: {error}") from None
     everywhere(draft, "hpcdist.bench.gpu.ranks", asked, ranks)
 
 
 command = options.verb(
     KIND,
     "gpu",
-    "All-reduces of device buffers on this machine's GPUs, which ranks share where there are fewer.",
+    "Measure all-reduce of device buffers on this machine. Ranks share GPUs if there are fewer GPUs than ranks.",
     measure,
     options.sizes(SIZES),
     click.option(
-        "--algorithms", type=Listed("names", check), default=ALGORITHMS, show_default=True, help="Ours to measure."
+        "--algorithms",
+        type=Listed("names", check),
+        default=ALGORITHMS,
+        show_default=True,
+        help="Comma-separated hpcdist algorithms to measure.",
     ),
     click.option(
         "--paths",
         type=Chosen("paths", "path", PATHS),
         default=",".join((STAGED, AWARE, PEER)),
         show_default=True,
-        help="On which; what this machine or its MPI cannot do is left out, and the report says why.",
+        help="Comma-separated transfer paths. Unsupported paths are skipped, and the report gives the reason.",
     ),
-    options.numbers("--ranks", "1,2,4,8", "Numbers of ranks on this machine.", least=1),
+    options.numbers("--ranks", "1,2,4,8", "Comma-separated rank counts to run on this machine.", least=1),
     options.rounds(31, least=LEAST),
-    options.seconds(0.3, f"Seconds, about so many for a case at a size; {LEAST} rounds are always done."),
+    options.seconds(0.3, f"Approximate time budget per case and size, in seconds. At least {LEAST} rounds always run."),
 )

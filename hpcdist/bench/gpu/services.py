@@ -1,4 +1,4 @@
-"""What else there is on a machine's GPUs: NCCL, whose all-reduce is called as ours are, and CUDA's MPS."""
+"""NCCL baseline of the GPU benchmark, and detection of CUDA's Multi-Process Service (MPS)."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ NAME = "NCCL"
 
 
 class Nccl:
-    """A communicator of NCCL, one GPU per rank. Collective.
+    """An NCCL communicator with one GPU per rank. Construction is collective over `comm`.
 
     Args:
-        comm: the ranks.
-        nccl: CuPy's module of that name.
+        comm: MPI communicator of the ranks.
+        nccl: The `cupy.cuda.nccl` module.
 
     Raises:
-        AgreedError: on all ranks, if NCCL refuses on any.
+        AgreedError: On all ranks, if NCCL initialization fails on any rank.
     """
 
     def __init__(self, comm: MPI.Intracomm, nccl: Any) -> None:
@@ -34,7 +34,7 @@ class Nccl:
         self.communicator = on_all(comm, lambda: nccl.NcclCommunicator(comm.size, token, comm.rank))
 
     def allreduce(self, array: Any) -> Callable[[], None]:
-        """A call that sums a float32 array over all ranks, in place."""
+        """Return a function that sums the float32 device `array` in place across all ranks and waits for the result."""
         address, reduce, nccl = array.data.ptr, self.communicator.allReduce, self.nccl
         current = sys.modules["cupy"].cuda.get_current_stream
 
@@ -47,45 +47,48 @@ class Nccl:
 
 
 def find(comm: MPI.Intracomm, ranks_per_device: Sequence[int]) -> tuple[Nccl | None, str]:
-    """(NCCL for these ranks, why there is none); collective.
+    """Create an NCCL communicator if possible. Collective over `comm`.
 
     Args:
-        comm: the ranks.
-        ranks_per_device: for each GPU in use; NCCL takes one rank on each.
+        comm: MPI communicator of the ranks.
+        ranks_per_device: Number of ranks on each GPU in use. NCCL requires one rank per GPU.
+
+    Returns:
+        (communicator, "") on success, or (None, the reason that NCCL cannot be used).
     """
     module = _module()
-    reasons = comm.allgather(_hindrance(comm.size, ranks_per_device, module))
+    reasons = comm.allgather(_why_unavailable(comm.size, ranks_per_device, module))
     why = next(filter(None, reasons), "")
     return (None if why else Nccl(comm, module)), why
 
 
 def _module() -> Any:
-    """CuPy's way to NCCL; None without CuPy, or if that finds no NCCL."""
-    if "cupy" not in sys.modules:  # whoever has made device memory with it has loaded it
+    """Return CuPy's NCCL bindings, or None if CuPy is not loaded or cannot find NCCL."""
+    if "cupy" not in sys.modules:  # it is already imported if it allocated the device buffers
         return None
     with suppress(ImportError, AttributeError):
-        found = __import__("cupy.cuda", fromlist=["nccl"]).nccl  # a module, or an attribute, as the version pleases
+        found = __import__("cupy.cuda", fromlist=["nccl"]).nccl  # a module or an attribute, by CuPy version
         return found if getattr(found, "available", False) else None
     return None
 
 
-def _hindrance(ranks: int, ranks_per_device: Sequence[int], module: Any) -> str:
+def _why_unavailable(ranks: int, ranks_per_device: Sequence[int], module: Any) -> str:
     if ranks == 1:
-        return "a lone rank has nobody to reduce with"
+        return "NCCL needs at least two ranks"
     if max(ranks_per_device) > 1:
-        return f"it takes one GPU per rank, and {ranks} ranks are on {len(ranks_per_device)}"
+        return f"NCCL needs one GPU per rank, but {ranks} ranks share {len(ranks_per_device)} GPU(s)"
     if module is None:
-        return "CuPy finds no NCCL here; pip install nvidia-nccl-cu12"
+        return "CuPy cannot find NCCL; install it with `pip install nvidia-nccl-cu12`"
     return ""
 
 
 DAEMON = "nvidia-cuda-mps-control"
-FOLDER = "/tmp/nvidia-mps"  # unless CUDA_MPS_PIPE_DIRECTORY names another
+FOLDER = "/tmp/nvidia-mps"  # default of CUDA_MPS_PIPE_DIRECTORY
 VARIABLE = "CUDA_MPS_PIPE_DIRECTORY"
 
 
 def mps_state(environment: Mapping[str, str] = os.environ) -> str:
-    """What can be seen of it from here, in words."""
+    """Describe whether CUDA MPS is running, based on its control daemon and pipe."""
     processes = [each.info["pid"] for each in psutil.process_iter(["pid", "name"]) if each.info["name"] == DAEMON]
     control = Path(environment.get(VARIABLE) or FOLDER) / "control"
     if processes and control.exists():
@@ -95,5 +98,5 @@ def mps_state(environment: Mapping[str, str] = os.environ) -> str:
             f"does not serve these ranks: {DAEMON} is process {processes[0]}, but there is no {control}; see {VARIABLE}"
         )
     if control.exists():
-        return f"unknown: there is {control}, but no {DAEMON} that can be seen; it may be outside of this container"
+        return f"unknown: {control} exists, but no {DAEMON} process is visible; it may run outside this container"
     return "does not run: ranks that share a GPU take turns on it"

@@ -1,4 +1,4 @@
-"""How much of a training step's messages is hidden behind its computation, in buckets and split.
+"""Benchmark of overlapping gradient communication with computation, using buckets and a sharded optimizer.
 
-`report` has the options, the limits and the tables; `ranks` is what the ranks run.
+`report` defines the command, the lower bound on step time and the tables; `ranks` is the program that each rank runs.
 """

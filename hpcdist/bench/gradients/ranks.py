@@ -1,4 +1,4 @@
-"""What the ranks do: steps of a model that has no more than a gradient, in all ways in turn."""
+"""Rank program of `hpcdist bench gradients`: time synthetic training steps with each overlap strategy."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from hpcdist.optim.layers import layers_of
 from hpcdist.util.sampling import Spread
 
 LAYERS = 16
-STEPS = 3  # in a row, in each sample, after one that is not counted
-PRODUCTS = 1000  # by which their time is taken
+STEPS = 3  # timed steps per sample, after one warm-up step
+PRODUCTS = 1000  # matrix products per calibration run
 
-Compute = Callable[[float], object]  # for so many seconds
+Compute = Callable[[float], object]  # computes for the given number of seconds
 
 
 class Steps:
-    """A gradient in layers, and both ways to add it up. Collective."""
+    """Synthetic training steps over a layered gradient, with all-reduce and sharded reducers. Collective."""
 
     def __init__(self, comm: MPI.Intracomm, nbytes: int, bucket_nbytes: int) -> None:
         self.comm = comm
@@ -37,12 +37,12 @@ class Steps:
         self.layers = layers_of({f"layer{number}": (count,) for number in range(LAYERS)})
         self.gradient, self.parameters = (np.zeros(count * LAYERS, np.float32) for _ in range(2))
         self.buckets = buckets_of(self.layers, 4, bucket_nbytes)
-        how = [{"algorithm": "ring"}]  # which has the two phases
+        how = [{"algorithm": "ring"}]  # ring has separate reduce-scatter and all-gather phases
         self.whole = Reducer(comm, self.gradient, self.buckets, how)
         self.split = Reducer(comm, self.gradient, self.buckets, how, self.parameters)
 
     def step(self, way: str, compute: Compute, forward: float, backward: float) -> None:
-        """One step, of passes that take so many seconds."""
+        """Run one step with the strategy `way`. `forward` and `backward` are the pass durations in seconds."""
         reducer = self.split if way == SPLIT else self.whole
         for layer in self.layers:
             reducer.need(layer.name)
@@ -58,7 +58,7 @@ class Steps:
             reducer.share()
 
     def sample(self, way: str, compute: Compute, forward: float, backward: float) -> float:
-        """Seconds of a step among others, on the slowest rank. Collective."""
+        """Return the steady-state seconds per step on the slowest rank. Collective."""
         self.step(way, compute, forward, backward)
         began = time.perf_counter()
         for _ in range(STEPS):
@@ -68,11 +68,11 @@ class Steps:
         return self.comm.allreduce(seconds, MPI.MAX)
 
     def messages(self) -> float:
-        """Seconds of the messages alone, on the slowest rank. Collective."""
+        """Return the seconds of a step without computation, on the slowest rank. Collective."""
         return together(self.comm, partial(self.step, BUCKETS, lambda seconds: None, 0, 0))
 
     def wrong(self) -> int:
-        """Wrong elements of sums and of parameters that were gathered, on all ranks. Collective."""
+        """Return the number of incorrect gradient and gathered parameter elements over all ranks. Collective."""
         comm, found = self.comm, 0
         numbers = np.arange(len(self.gradient), dtype=np.float32) % 97
         for way, reducer in ((BUCKETS, self.whole), (SPLIT, self.split)):
@@ -88,20 +88,20 @@ class Steps:
         return comm.allreduce(found + int(np.count_nonzero(self.parameters != numbers)))
 
     def close(self) -> None:
-        """Collective."""
+        """Close both reducers. Collective."""
         self.whole.close()
         self.split.close()
 
 
 def products(comm: MPI.Intracomm) -> Compute:
-    """Matrix products that take so long while all ranks compute. Collective."""
+    """Return a function that runs matrix products for a given time, calibrated with all ranks busy. Collective."""
     work = Work(comm)
     once = float(np.median([together(comm, partial(work.do, PRODUCTS, PRODUCTS)) for _ in range(5)])) / PRODUCTS
     return lambda seconds: work.do(round(seconds / once), PRODUCTS)
 
 
 def measure(steps: Steps, model: str, compute: Compute, ratio: float, most: int, seconds: float) -> Found:
-    """Steps whose backward pass takes `ratio` of the time of the messages. Collective."""
+    """Time each overlap strategy with a backward pass of `ratio` times the communication time. Collective."""
     messages = steps.comm.bcast(float(np.median([steps.messages() for _ in range(5)])))
     backward = messages * ratio
     forward = backward / 2
@@ -124,7 +124,7 @@ def measure(steps: Steps, model: str, compute: Compute, ratio: float, most: int,
 
 
 def work(found: Findings[Part], nbytes: int, bucket_bytes: int, rounds: int, seconds: float) -> None:
-    """All models and lengths."""
+    """Measure every combination of compute model and backward-pass length. Collective."""
     with threadpool_limits(1, "blas"):
         steps = Steps(found.comm, nbytes, bucket_bytes)
         models: dict[str, Compute] = {SLEEPS: Device().compute, COMPUTES: products(found.comm)}

@@ -1,4 +1,4 @@
-"""`hpcdist bench gradients`: its options, the least that a step can take, its tables."""
+"""Command, result rows, step-time lower bound and tables of `hpcdist bench gradients`."""
 
 from __future__ import annotations
 
@@ -11,32 +11,39 @@ from hpcdist.bench.harness.draft import Kind
 from hpcdist.util.sampling import Spread
 from hpcdist.util.sizes import BYTES, format_bytes
 
-APART, BUCKETS, SPLIT = "one after the other", "buckets", "split"  # ways to take a step
-SLEEPS, COMPUTES = "sleeps", "matrix products"  # what stands for the model
-BACKWARD = (1.0, 0.5)  # passes as long as the messages, and half as long; the forward pass takes half of it
+APART, BUCKETS, SPLIT = "one after the other", "buckets", "split"  # overlap strategies
+SLEEPS, COMPUTES = "sleeps", "matrix products"  # stand-ins for the model's computation
+BACKWARD = (1.0, 0.5)  # backward time relative to communication time; forward takes half as long as backward
 
 EXPLANATION = """\
-A step computes forward, then backward, and adds up gradients of float32, a bucket as soon as its layers are there.
-"Hidden" is the time that this saves beside sending all of them after the backward pass, as a share of the most that it
-could save with so many buckets: the last one always travels alone. Split, sums are scattered under the backward pass
-and parameters gathered under the next forward pass. Where the model sleeps, it leaves its core to the messages, as one
-on a GPU does; matrix products share the cores with them. Medians over rounds, and the range of the middle 80 %.
+A step runs a forward pass and a backward pass, and all-reduces float32 gradients. The computation is either a sleep,
+which leaves the CPU core free for communication as a GPU would, or matrix products, which compete for the cores.
+Figures are medians over rounds, with the 10th to 90th percentile in parentheses.
+
+- **Backward / communication** is the duration of the backward pass relative to the communication time alone, which is
+  given in parentheses.
+- **No overlap** is the step time when all gradients are sent after the backward pass.
+- **Bucketed** is the step time when each bucket is sent as soon as its layers are ready.
+- **Overlap achieved** is the time that bucketing saves, as a fraction of the most that it could save with this number
+  of buckets. The last bucket can never be overlapped.
+- **Sharded** is the step time when gradients are reduce-scattered during the backward pass and parameters are
+  all-gathered during the next forward pass.
 """
 
 
 class Found(saved.Row):
-    """Steps of one length.
+    """Step timings for one compute model and backward-pass length.
 
     Attributes:
-        model: SLEEPS or COMPUTES.
-        backward: Seconds of a backward pass, over those of the messages alone.
-        nbytes: Of the gradient.
-        buckets: How many.
-        messages: Seconds of the messages alone.
-        seconds: Way -> of a step on the slowest rank.
-        hidden: Share of what buckets could hide, by round.
-        faster: Time of a step in buckets over one that is split, by round.
-        wrong: Elements, on all ranks.
+        model: Stand-in for the computation, `SLEEPS` or `COMPUTES`.
+        backward: Duration of the backward pass relative to the communication time.
+        nbytes: Gradient size in bytes.
+        buckets: Number of gradient buckets.
+        messages: Seconds of communication alone.
+        seconds: Step time on the slowest rank, by overlap strategy.
+        hidden: Time saved by bucketing as a fraction of the maximum possible saving, paired by round.
+        faster: Bucketed step time divided by sharded step time, paired by round.
+        wrong: Number of incorrect elements, summed over all ranks.
     """
 
     model: str
@@ -50,22 +57,33 @@ class Found(saved.Row):
     wrong: int
 
     def problems(self) -> list[str]:
-        """Wrong elements."""
-        return [f"{self.model}: {self.wrong} elements"] if self.wrong else []
+        """Return an error message if any result element was incorrect."""
+        return [f"{self.model}: {self.wrong} wrong elements"] if self.wrong else []
 
 
 Part = saved.Part[Found]
 
 
 def least(forward: float, backward: float, messages: float, buckets: int) -> float:
-    """The least that a step in buckets can take, each of which starts when its part of the backward pass is done."""
+    """Return the minimum step time in seconds if each bucket is sent as soon as its gradients are ready.
+
+    `forward`, `backward` and `messages` are the seconds of the two passes and of communication alone.
+    """
     end = 0.0
     for number in range(1, buckets + 1):
         end = max(end, number * backward / buckets) + messages / buckets
     return forward + end
 
 
-HEAD = ("the model", "backward pass, over messages", APART, BUCKETS, "hidden", SPLIT, "buckets' time over split")
+HEAD = (
+    "computation",
+    "backward / communication",
+    "no overlap",
+    "bucketed",
+    "overlap achieved",
+    "sharded",
+    "bucketed / sharded",
+)
 
 
 def _section(name: str, part: Part) -> Iterator[str]:
@@ -82,20 +100,26 @@ def _lines(rows: Sequence[Found]) -> Iterator[list[str]]:
 
 
 text = page.by_part(
-    "Messages hidden in a training step", EXPLANATION, _section, "Every element of every sum was right."
+    "Overlap of gradient communication and computation", EXPLANATION, _section, "All results were correct."
 )
 KIND = Kind("gradients", "gradients", Part, text)
 
 command = jobs.verb(
     KIND,
     "hpcdist.bench.gradients.ranks",
-    "How much of a training step's messages is hidden behind its computation, in buckets and split.",
-    click.option("--nbytes", type=BYTES, default="8MiB", show_default=True, help="Of the gradient, in 16 layers."),
-    click.option("--bucket-bytes", type=BYTES, default="1MiB", show_default=True, help="Of a bucket, at least."),
-    options.numbers("--ranks", "0", "Numbers of ranks on this machine; 0 for none.", none=True),
-    options.numbers("--hosts", "4", "Numbers of virtual hosts, with a rank on each; 0 for none.", none=True),
+    "Measure how much gradient communication overlaps with computation, bucketed and with a sharded optimizer.",
+    click.option(
+        "--nbytes", type=BYTES, default="8MiB", show_default=True, help="Total gradient size, split into 16 layers."
+    ),
+    click.option(
+        "--bucket-bytes", type=BYTES, default="1MiB", show_default=True, help="Minimum size of a gradient bucket."
+    ),
+    options.numbers("--ranks", "0", "Comma-separated rank counts to run on this machine; 0 to skip.", none=True),
+    options.numbers(
+        "--hosts", "4", "Comma-separated virtual host counts, with one rank per host; 0 to skip.", none=True
+    ),
     options.rate("200mbit"),
-    options.rounds(9, "At most, of each kind of step."),
-    options.seconds(60, "Seconds, about so many for each number of ranks."),
+    options.rounds(9, "Maximum number of rounds per case."),
+    options.seconds(60, "Approximate time budget per rank or host count, in seconds."),
     options.NAME,
 )

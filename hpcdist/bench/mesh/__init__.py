@@ -1,4 +1,4 @@
-"""Training steps for which ranks share out the model in all ways at once, beside what virtual time says of them.
+"""Benchmark of training with combined data, pipeline and expert parallelism, compared with simulated step times.
 
-`report` has the options, the table and the timelines; `ranks` is what the ranks run.
+`report` defines the command, the table and the timelines; `ranks` is the program that each rank runs.
 """

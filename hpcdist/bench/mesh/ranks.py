@@ -1,4 +1,4 @@
-"""What the ranks do: train together, and then rank 0 alone."""
+"""Rank program of `hpcdist bench mesh`: train on the parallel mesh, then on rank 0 alone to verify the losses."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ from hpcdist.train.setup import open_data, order_of
 from hpcdist.train.trainer import Trainer
 from hpcdist.util.sampling import Spread
 
-SAMPLES = 4  # of a rank, in a micro-batch
+SAMPLES = 4  # samples per rank in a micro-batch
 
 
 class Timed:
-    """A stage whose passes take so long at least, as if a device computed them."""
+    """Wrapper that pads each pass of a pipeline stage to at least `seconds`, to simulate a device."""
 
     def __init__(self, stage: Stage, device: Device, seconds: float) -> None:
         self.stage, self.device, self.seconds = stage, device, seconds
@@ -48,27 +48,27 @@ class Timed:
         self.device.compute(began + self.seconds - time.perf_counter())
 
     def forward(self, number: int, x: NDArray) -> NDArray:
-        """See `pipeline.stage.Stage`."""
+        """Run the padded forward pass of micro-batch `number`."""
         began = time.perf_counter()
         y = self.stage.forward(number, x)
         self._pass(began)
         return y
 
     def by_input(self, number: int, delta: NDArray) -> NDArray:
-        """See `pipeline.stage.Stage`."""
+        """Run the padded input-gradient pass of micro-batch `number`."""
         began = time.perf_counter()
         found = self.stage.by_input(number, delta)
         self._pass(began)
         return found
 
     def by_weights(self, number: int) -> None:
-        """See `pipeline.stage.Stage`."""
+        """Run the padded weight-gradient pass of micro-batch `number`."""
         began = time.perf_counter()
         self.stage.by_weights(number)
         self._pass(began)
 
     def forget(self, number: int) -> None:
-        """See `pipeline.stage.Stage`."""
+        """Release the activations of micro-batch `number`."""
         self.stage.forget(number)
 
 
@@ -83,7 +83,7 @@ def work(
     steps: int,
     links: dict[str, Any],
 ) -> None:
-    """Steps of one mesh; on racks also with its ranks where `hpcdist place` would have them."""
+    """Time training steps on one mesh. With several racks, also time the placement of `hpcdist place`. Collective."""
     comm, seconds = found.comm, milliseconds / 1e3
     samples = SAMPLES * micro_batches * comm.size // stages
     shared: dict[str, Any] = {"pp": stages, "ep": sharers, "experts": experts, "schedule": schedule}
@@ -100,7 +100,7 @@ def work(
 
 
 def _placed(config: Config, data: Dataset, network: plan.Network) -> list[int]:
-    """The host of each rank, by the bytes that ranks will send."""
+    """Return the host of each rank, chosen from the predicted traffic between ranks."""
     model = model_for(config, data.sample_shape, data.classes)
     gradients = 4 * model.size / (config.pp * config.ep)
     activations = 4 * SAMPLES * config.parts * math.prod(model.shapes["positions"])
@@ -110,7 +110,7 @@ def _placed(config: Config, data: Dataset, network: plan.Network) -> list[int]:
 
 
 def _measure(comm: MPI.Intracomm, config: Config, data: Dataset, seconds: float, steps: int, placement: str) -> Found:
-    """Take steps whose passes last so many seconds. Collective."""
+    """Time `steps` training steps whose passes are padded to `seconds`. Collective over `comm`."""
     mesh, order = Mesh.of(comm.size, comm.rank, config.pp, config.ep), order_of(config)
     times, losses, spans = list[float](), list[float](), list[tuple[int, str, float, float]]()
 
@@ -130,9 +130,11 @@ def _measure(comm: MPI.Intracomm, config: Config, data: Dataset, seconds: float,
     different = _different(config, data, losses) if comm.rank == 0 else None
     sleeping_barrier(comm)
     everywhere = sorted(span for each in comm.allgather(spans) for span in each)
-    foreseen = simulate(order, Costs(seconds, seconds, seconds)).seconds
+    predicted = simulate(order, Costs(seconds, seconds, seconds)).seconds
     shape = mesh.copies, config.pp, config.ep, config.schedule, config.parts
-    return Found(*shape, seconds, foreseen, Spread.of(times[1:] or times), comm.bcast(different), everywhere, placement)
+    return Found(
+        *shape, seconds, predicted, Spread.of(times[1:] or times), comm.bcast(different), everywhere, placement
+    )
 
 
 def _step(trainer: Trainer, losses: list[float]) -> None:
@@ -140,7 +142,7 @@ def _step(trainer: Trainer, losses: list[float]) -> None:
 
 
 def _different(config: Config, data: Dataset, losses: list[float]) -> float:
-    """The largest relative difference of a loss from that of one rank."""
+    """Return the largest relative difference between `losses` and the losses of a single-rank run."""
     alone, comm = Config(**{**config.lasting(), "pp": 1, "ep": 1, "accumulate": 1}), MPI.COMM_SELF
     model = model_for(alone, data.sample_shape, data.classes)
     trainer = Trainer(comm, alone, model, data, resume.execution(alone, 1, 1, None))

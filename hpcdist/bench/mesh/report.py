@@ -1,4 +1,4 @@
-"""`hpcdist bench mesh`: its options, its table, and timelines of a step."""
+"""Command, result rows, table and step timelines of `hpcdist bench mesh`."""
 
 from __future__ import annotations
 
@@ -16,31 +16,34 @@ from hpcdist.parallel.pipeline.schedules import make
 from hpcdist.parallel.pipeline.simulation import Costs, Played, Span, simulate
 from hpcdist.util.sampling import Spread
 
-BLOCKS, PLACED = "in blocks", "by hpcdist place"  # how ranks lie on hosts
+BLOCKS, PLACED = "in blocks", "by hpcdist place"  # placements of ranks on hosts
 
 EXPLANATION = """\
-A mixture of experts learns the digits. Ranks have copies of the model, stages of a pipeline, and experts of a stage.
-Each pass takes a given time, in which its tokens travel as well, so that many ranks can share few cores. "Foreseen" is
-the pipeline in virtual time, without other messages and optimizer. Losses are compared with those of one rank. Medians
-over steps, and the range of the middle 80 %.
+A mixture-of-experts model is trained on the digits data set with data parallelism (dp), pipeline parallelism (pp) and
+expert parallelism (ep). Each pass is padded to a fixed duration, which includes its token exchange, so that many ranks
+can share a few CPU cores. Step times are medians, with the 10th to 90th percentile in parentheses.
+
+- **Placement** is the assignment of ranks to hosts: in rank order ("in blocks"), or optimized by `hpcdist place`.
+- **Predicted** is the simulated time of the pipeline schedule, without other communication or the optimizer.
+- **Loss difference** is the largest relative difference from the losses of a single-rank run.
 """
 
 
 class Found(saved.Row):
-    """Steps of one kind.
+    """Step timings of one mesh and rank placement.
 
     Attributes:
-        copies: Of the model.
-        stages: Of its pipeline.
-        sharers: Ranks that share out the experts of a stage.
-        schedule: Of the pipeline.
-        micro_batches: How many.
-        passes: Seconds that a pass of a stage takes.
-        foreseen: Seconds of a step in virtual time.
-        seconds: Measured, on the slowest rank.
-        different: The largest relative difference of a loss from that of one rank.
-        spans: Of the last step: (rank, cell, start, end).
-        placement: BLOCKS or PLACED.
+        copies: Data-parallel degree.
+        stages: Pipeline-parallel degree.
+        sharers: Expert-parallel degree.
+        schedule: Name of the pipeline schedule.
+        micro_batches: Number of micro-batches per step.
+        passes: Seconds per pass of a stage.
+        foreseen: Simulated seconds per step.
+        seconds: Measured seconds per step on the slowest rank.
+        different: Largest relative difference between the losses and those of a single-rank run.
+        spans: Timeline of the last step, as (rank, schedule cell, start, end) with times in seconds.
+        placement: Placement of ranks on hosts, `BLOCKS` or `PLACED`.
     """
 
     copies: int
@@ -56,20 +59,20 @@ class Found(saved.Row):
     placement: str = BLOCKS
 
     def problems(self) -> list[str]:
-        """Losses that are no longer the same to rounding."""
-        return [f"losses differ from those of one rank by {self.different:.2g}"] if self.different > 1e-3 else []
+        """Return an error message if the losses differ from a single-rank run by more than rounding error."""
+        return [f"losses differ from a single-rank run by {self.different:.2g}"] if self.different > 1e-3 else []
 
 
 Part = saved.Part[Found]
 HEAD = (
-    "copies x stages x sharers",
+    "dp x pp x ep",
     "schedule",
     "micro-batches",
-    "ranks",
-    "foreseen",
+    "placement",
+    "predicted",
     "measured",
-    "over foreseen",
-    "losses differ by",
+    "measured / predicted",
+    "loss difference",
 )
 
 
@@ -82,7 +85,7 @@ def _lines(part: Part) -> Iterator[list[str]]:
 
 
 def text(report: saved.Report[Part], figures: Mapping[str, str]) -> str:
-    """The report as Markdown."""
+    """Render the report as Markdown."""
     body = [EXPLANATION]
     for name, part in report.parts.items():
         body += [f"## {name}", "", *page.rows(HEAD, _lines(part))]
@@ -92,11 +95,12 @@ def text(report: saved.Report[Part], figures: Mapping[str, str]) -> str:
             if file.rsplit("-", 2)[0] == _slug(name)
             for line in _picture(file, figures)
         ]
-    return page.page("Models that ranks share out", report, body, "")
+    return page.page("Combined data, pipeline and expert parallelism", report, body, "")
 
 
 def _picture(file: str, figures: Mapping[str, str]) -> list[str]:
-    return page.picture("virtual time" if file.endswith("foreseen") else "a step", figures[file])
+    title = "Simulated timeline of a step" if file.endswith("foreseen") else "Measured timeline of a step"
+    return page.picture(title, figures[file])
 
 
 def _slug(name: str) -> str:
@@ -104,28 +108,28 @@ def _slug(name: str) -> str:
 
 
 def draw(folder: Path, report: saved.Report[Part]) -> list[Path]:
-    """A step of each kind as it was, and as it was foreseen."""
+    """Draw the measured and the simulated timeline of a step for each result, and return the image paths."""
     from hpcdist.parallel.pipeline.plot import draw as picture
 
     files = []
     for name, part in report.parts.items():
         for number, row in enumerate(part.rows):
             order = make(row.schedule, row.stages, row.micro_batches)
-            everybody = together(order, row)
+            combined = together(order, row)
             measured = [Span(rank, next(cells_of([text], name)), start, end) for rank, text, start, end in row.spans]
             end = max(span.end for span in measured)
-            busy = sum(span.end - span.start for span in measured) / len(everybody.rows)
-            for kind, played in (
+            busy = sum(span.end - span.start for span in measured) / len(combined.rows)
+            for kind, timeline in (
                 ("measured", Played(tuple(measured), end, 1 - busy / end, ())),
-                ("foreseen", simulate(everybody, Costs(*[row.passes] * 3))),
+                ("foreseen", simulate(combined, Costs(*[row.passes] * 3))),
             ):
                 files.append(folder / f"{_slug(name)}-{number}-{kind}.png")
-                picture(everybody, played, files[-1], "s")
+                picture(combined, timeline, files[-1], "s")
     return files
 
 
 def together(order: Order, row: Found) -> Order:
-    """The order of all pipelines side by side, each with stages of its own numbers."""
+    """Combine the schedules of all parallel pipelines into one `Order`, with a row per rank of the mesh."""
     size = row.copies * row.stages * row.sharers
     places = [Mesh.of(size, rank, row.stages, row.sharers, row.copies) for rank in range(size)]
     return Order(
@@ -136,7 +140,7 @@ def together(order: Order, row: Found) -> Order:
 
 
 def moved(cell: Cell, line: int, order: Order) -> Cell:
-    """The same in another pipeline."""
+    """Renumber the stages and micro-batches of `cell` for the pipeline with index `line`."""
     count = order.micro_batches
     return tuple(Action(stage + line * order.depth, kind, number + line * count) for stage, kind, number in cell)
 
@@ -152,20 +156,42 @@ def _measure(draft: Draft[Part], ranks: tuple[int, ...], hosts: tuple[int, ...],
 command = options.verb(
     KIND,
     KIND.name,
-    "Training steps for which ranks share out the model in all ways at once; on racks also as hpcdist place has them.",
+    "Time training with combined data, pipeline and expert parallelism. With --racks, also test hpcdist place.",
     _measure,
-    options.numbers("--ranks", "0", "Numbers of ranks on this machine; 0 for none.", none=True),
-    options.numbers("--hosts", "8", "Numbers of virtual hosts, with a rank on each; 0 for none.", none=True),
+    options.numbers("--ranks", "0", "Comma-separated rank counts to run on this machine; 0 to skip.", none=True),
+    options.numbers(
+        "--hosts", "8", "Comma-separated virtual host counts, with one rank per host; 0 to skip.", none=True
+    ),
     options.rate("1gbit"),
     options.RACKS,
-    click.option("--stages", type=click.IntRange(1), default=2, show_default=True, help="Of a pipeline."),
-    click.option("--sharers", type=click.IntRange(1), default=2, show_default=True, help="Of the experts of a stage."),
-    click.option("--experts", type=click.IntRange(2), default=8, show_default=True, help="In each block."),
-    click.option("--schedule", default="1f1b", show_default=True, help="Of the pipeline."),
-    click.option("--micro-batches", type=click.IntRange(1), default=8, show_default=True, help="Parts of a batch."),
+    click.option("--stages", type=click.IntRange(1), default=2, show_default=True, help="Pipeline-parallel degree."),
     click.option(
-        "--milliseconds", type=click.FloatRange(0.1, 1e4), default=50.0, show_default=True, help="Of each pass."
+        "--sharers",
+        type=click.IntRange(1),
+        default=2,
+        show_default=True,
+        help="Expert-parallel degree: the number of ranks that split the experts of a stage.",
     ),
-    click.option("--steps", type=click.IntRange(1), default=20, show_default=True, help="How many are taken."),
+    click.option(
+        "--experts", type=click.IntRange(2), default=8, show_default=True, help="Number of experts per model block."
+    ),
+    click.option("--schedule", default="1f1b", show_default=True, help="Name of the pipeline schedule."),
+    click.option(
+        "--micro-batches",
+        type=click.IntRange(1),
+        default=8,
+        show_default=True,
+        help="Number of micro-batches per step.",
+    ),
+    click.option(
+        "--milliseconds",
+        type=click.FloatRange(0.1, 1e4),
+        default=50.0,
+        show_default=True,
+        help="Minimum duration of each forward or backward pass, in milliseconds.",
+    ),
+    click.option(
+        "--steps", type=click.IntRange(1), default=20, show_default=True, help="Number of training steps to time."
+    ),
     options.NAME,
 )

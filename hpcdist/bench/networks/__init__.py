@@ -1,1 +1,1 @@
-"""Training steps while data, logs and checkpoints travel, over the network of the ranks or over another one."""
+"""Benchmark of training step time when storage traffic shares the all-reduce network or uses a separate one."""

@@ -1,4 +1,4 @@
-"""What the ranks do: steps in turn, with nothing else on the links, with all of it, and with it on another network."""
+"""Rank program of `hpcdist bench networks`: time steps with no storage traffic, one network and two networks."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ from hpcdist.mpi.collective_errors import on_root
 from hpcdist.util import interfaces
 from hpcdist.util.sampling import Spread, order
 
-PERIOD = 50  # steps of a kind before the next has its turn
-COMPUTE = 0.02  # s
-SAMPLE = 1 << 14  # numbers
-RATE = 640 << 10  # bytes that the writer of checkpoints may write in a second, on two networks: done within a period
+PERIOD = 50  # consecutive steps per case, and the checkpoint interval
+COMPUTE = 0.02  # compute seconds per step
+SAMPLE = 1 << 14  # float32 elements per sample
+RATE = 640 << 10  # checkpoint write limit in bytes/s with two networks; finishes within one period
 
 
 @dataclass
-class _Way:
-    """By which a kind has its data, its log and its checkpoints; none of them if the data is None."""
+class _Storage:
+    """The data loader, log file and checkpoint store of one case. All are None in the case without storage traffic."""
 
     data: prefetch.Prefetcher | None = None
     log: TextIO | None = None
@@ -39,26 +39,29 @@ class _Way:
 
 
 def work(found: Findings[Part], nbytes: int, batch_bytes: int, steps: int, back: str, front: str) -> None:
-    """All kinds, a period after the other."""
+    """Time `steps` steps of each case, switching cases every `PERIOD` steps. Collective.
+
+    `back` and `front` are mounts of the same directory over the all-reduce network and over the second network.
+    """
     comm = found.comm
     each = max(1, batch_bytes // (4 * SAMPLE))  # samples of a rank in a step
     on_root(comm, lambda: _write_data(Path(back) / "set.h5", each * steps * comm.size))
     gradients = np.zeros(nbytes // 4, np.float32)
     plan = hpcdist.plan(comm, gradients, algorithm="ring")
-    prefetch.SMALL = 0  # also what fits into memory is read in a thread
+    prefetch.SMALL = 0  # prefetch in a thread even if the data set would fit in memory
 
-    def way(over: str, rate: int = 0) -> _Way:
-        """Data and log over one network, checkpoints over that of the ranks."""
+    def way(over: str, rate: int = 0) -> _Storage:
+        """Open the data and the log under the mount `over`. Checkpoints always use the all-reduce network."""
         log = (Path(over) / "log").open("w") if comm.rank == 0 else None
         store = Store(comm, Path(back) / f"checkpoints-{rate}", rate=rate)
-        return _Way(prefetch.Prefetcher(Dataset(Path(over) / "set.h5")), log, store)
+        return _Storage(prefetch.Prefetcher(Dataset(Path(over) / "set.h5")), log, store)
 
-    ways = {ALONE: _Way(), APART: way(front, RATE), TOGETHER: way(back)}
+    ways = {ALONE: _Storage(), APART: way(front, RATE), TOGETHER: way(back)}
     times: dict[str, list[float]] = defaultdict(list)
     traffic: dict[str, list[dict[str, dict[str, int]]]] = defaultdict(list)
     taken = dict.fromkeys(KINDS, 0)
 
-    def step(way: _Way, number: int) -> None:
+    def step(way: _Storage, number: int) -> None:
         mine = np.arange(each) + (number * comm.size + comm.rank) * each
         if way.data:
             way.data.read(mine)
@@ -68,7 +71,7 @@ def work(found: Findings[Part], nbytes: int, batch_bytes: int, steps: int, back:
         if way.log:
             print(f"step {number}, loss {gradients[0]}", file=way.log, flush=True)
         if way.store and number % PERIOD == 0:
-            gradients[:] = number  # or nothing would be written
+            gradients[:] = number  # incremental checkpoints would skip unchanged data
             way.store.save(number, {"gradients": gradients, "momentum": gradients}, {})
 
     for period in range(-(-steps // PERIOD)):
@@ -96,7 +99,7 @@ def work(found: Findings[Part], nbytes: int, batch_bytes: int, steps: int, back:
 
 
 def _write_data(path: Path, samples: int) -> None:
-    """Zeros, as only their bytes count."""
+    """Write a data set of zeros; only its size matters."""
     with h5py.File(path, "w") as file:
         for split, count in (("train", samples), ("test", 1)):
             file.create_dataset(f"{split}/x", (count, SAMPLE), np.float32, chunks=None).id.get_offset()

@@ -1,4 +1,4 @@
-"""`hpcdist bench networks`: its options and its table."""
+"""Command, result rows and table of `hpcdist bench networks`."""
 
 from __future__ import annotations
 
@@ -16,25 +16,29 @@ from hpcdist.util.sampling import Spread, digits
 from hpcdist.util.sizes import BYTES, format_bytes
 
 ALONE, APART, TOGETHER = KINDS = ("nothing else travels", "two networks", "one network")
+LABELS = {ALONE: "no storage traffic"}  # display labels of the case names that are stored in the JSON report
 
 EXPLANATION = """\
-A step computes, asleep as a GPU would leave the cores alone, and adds up gradients around a ring of hosts. Meanwhile
-each host reads the samples of its next step, and rank 0 writes a line into a log, in a folder that hosts mount from a
-server; now and then a checkpoint is written there. With one network all that shares the links of the ranks. With two,
-samples and logs come over the other one, and writers of checkpoints keep to a rate. Kinds take turns, some steps each.
+A step consists of simulated computation (a sleep, because a GPU would also leave the CPU cores free) and a ring
+all-reduce of the gradients. Meanwhile, each host prefetches the samples of its next step, rank 0 appends a line to a
+log, and a checkpoint is written periodically. All these files are in a directory that the hosts mount from a server.
+
+With **one network**, this storage traffic shares the links of the all-reduce. With **two networks**, samples and logs
+use the second network, and checkpoint writes are rate-limited. The cases alternate in blocks of steps. **p95 increase**
+is relative to the case without storage traffic.
 """
 
 
 class Found(saved.Row):
-    """Steps of one kind.
+    """Step timings of one network configuration.
 
     Attributes:
-        kind: One of KINDS.
-        steps: How many.
-        seconds: Of a step, on the slowest rank: median, and the middle 80 %.
-        late: The 95th percentile.
-        sent: Bytes that rank 0's host has sent over each interface, in a step.
-        received: Likewise.
+        kind: Network configuration, one of `KINDS`.
+        steps: Number of timed steps.
+        seconds: Step time on the slowest rank.
+        late: 95th percentile of the step time, in seconds.
+        sent: Bytes sent per step by the host of rank 0, by network interface.
+        received: Bytes received per step by that host, by network interface.
     """
 
     kind: str
@@ -47,12 +51,12 @@ class Found(saved.Row):
 
 Part = saved.Part[Found]
 HEAD = (
-    "",
+    "case",
     "steps",
-    "a step",
-    "95 % take at most",
-    "more than with nothing else",
-    "a host sends, and receives, in a step",
+    "median step time",
+    "p95 step time",
+    "p95 increase",
+    "sent, received per step by one host",
 )
 
 
@@ -66,10 +70,11 @@ def _lines(part: Part) -> Iterator[list[str]]:
     for row in part.rows:
         ways = (f"{name} {format_bytes(row.sent[name])}, {format_bytes(row.received[name])}" for name in row.sent)
         times = (f"{digits(1e3 * each)} ms" for each in (row.seconds.median, row.late))
-        yield [row.kind, str(row.steps), *times, f"{row.late / alone.late - 1:.1%}", "; ".join(ways)]
+        increase = f"{row.late / alone.late - 1:.1%}"
+        yield [LABELS.get(row.kind, row.kind), str(row.steps), *times, increase, "; ".join(ways)]
 
 
-text = page.by_part("One network, or two", EXPLANATION, _section)
+text = page.by_part("Storage traffic on a shared or a separate network", EXPLANATION, _section)
 KIND = Kind("networks", "networks", Part, text)
 
 
@@ -83,15 +88,37 @@ def _measure(draft: Draft[Part], hosts: tuple[int, ...], rate: int, front_rate: 
 command = options.verb(
     KIND,
     KIND.name,
-    "Training steps while data, logs and checkpoints travel, over one network or two.",
+    "Measure training step time when data, log and checkpoint traffic uses the same or a separate network.",
     _measure,
-    options.numbers("--hosts", "4", "Virtual, with a rank on each."),
+    options.numbers("--hosts", "4", "Comma-separated virtual host counts, with one rank per host."),
     options.rate("200mbit"),
-    click.option("--front-rate", type=RATE, default="200mbit", show_default=True, help="Of the second network."),
-    click.option("--nbytes", type=BYTES, default="1MiB", show_default=True, help="Of gradients."),
     click.option(
-        "--batch-bytes", type=BYTES, default="768KiB", show_default=True, help="Of a rank's samples in a step."
+        "--front-rate",
+        type=RATE,
+        default="200mbit",
+        show_default=True,
+        help="Link rate of the second (front-end) network.",
     ),
-    click.option("--steps", type=click.IntRange(20), default=500, show_default=True, help="Of each kind."),
+    click.option(
+        "--nbytes",
+        type=BYTES,
+        default="1MiB",
+        show_default=True,
+        help="Size of the gradient that is all-reduced in each step.",
+    ),
+    click.option(
+        "--batch-bytes",
+        type=BYTES,
+        default="768KiB",
+        show_default=True,
+        help="Size of the samples that each rank reads per step.",
+    ),
+    click.option(
+        "--steps",
+        type=click.IntRange(20),
+        default=500,
+        show_default=True,
+        help="Number of steps per network configuration.",
+    ),
     options.NAME,
 )

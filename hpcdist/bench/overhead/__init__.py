@@ -1,4 +1,4 @@
-"""What checkpoints cost a training run.
+"""Benchmark of the checkpointing overhead in a training run.
 
-`report` is the command and its tables, `ranks` what the ranks of its jobs do.
+`report` defines the command and the tables; `ranks` is the program that each rank runs.
 """

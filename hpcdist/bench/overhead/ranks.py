@@ -1,7 +1,7 @@
-"""What the ranks do: one trainer that goes through periods of equally many steps.
+"""Rank program of `hpcdist bench overhead`: time one trainer over periods with equal numbers of steps.
 
-It does so in turn without checkpoints, with checkpoints in the background, and with checkpoints by a single writer for
-which all wait. A round has one period of each, the order is rotated and reversed.
+Each round has three periods: without checkpoints, with sharded background checkpoints, and with blocking single-writer
+checkpoints. Their order is rotated and reversed between rounds.
 """
 
 from __future__ import annotations
@@ -34,33 +34,33 @@ from hpcdist.train.threads import share
 from hpcdist.train.trainer import Trainer
 from hpcdist.util.sampling import order
 
-FEATURES, CLASSES, SAMPLES = 64, 10, 1024  # of the data, which are noise
-WEIGHTS = FEATURES + 1 + CLASSES  # of each hidden unit
-# A rate so small that so wide a model does not diverge, and a decay that changes every parameter in every step all the
-# same: what has not changed since the checkpoint before is not written again.
+FEATURES, CLASSES, SAMPLES = 64, 10, 1024  # shape of the random data set
+WEIGHTS = FEATURES + 1 + CLASSES  # parameters per hidden unit
+# The tiny learning rate keeps this wide model from diverging. The weight decay still changes every parameter in every
+# step, which matters because incremental checkpoints skip unchanged data.
 STEADY: dict[str, Any] = {"learning_rate": 1e-6, "weight_decay": 1.0, "policy": "constant", "warmup": 0}
 WARM_UP = 3  # steps
 
 
 def hidden_units(nbytes: int) -> int:
-    """Width of the hidden layer with which parameters and velocity, in float32, have at least so many bytes."""
+    """Return the hidden-layer width at which float32 parameters and momentum take at least `nbytes` bytes."""
     return math.ceil((nbytes / 8 - CLASSES) / WEIGHTS)
 
 
 def save_after(steps: int, count: int) -> list[int]:
-    """The steps of a period after which to save: `count` of them, the first half an interval from the beginning."""
+    """Return `count` evenly spaced checkpoint steps in a period of `steps`, starting half an interval in."""
     return [max(1, round((number + 0.5) * steps / count)) for number in range(count)]
 
 
 class Bench:
-    """A trainer with a store for each kind of period. All methods are collective."""
+    """A trainer with one checkpoint store per checkpointing mode. All methods are collective."""
 
     def __init__(self, trainer: Trainer, stores: dict[str, Store]) -> None:
         self.trainer, self.stores = trainer, stores
         self.savers = {kind: Saver(Run(trainer, store, None), None) for kind, store in stores.items()}
 
     def seconds_per_step(self) -> float:
-        """Measured after a warm-up, by rank 0's clock."""
+        """Return the seconds per training step after a warm-up, as measured by rank 0."""
         for _ in range(WARM_UP):
             self.trainer.step()
         began = time.perf_counter()
@@ -69,7 +69,7 @@ class Bench:
         return self.trainer.comm.bcast((time.perf_counter() - began) / WARM_UP)
 
     def period(self, kind: str, steps: int, saves: int) -> Period:
-        """Take the steps, with `saves` checkpoints if it is a kind that has them; all are committed at the end."""
+        """Time `steps` steps with `saves` checkpoints in the mode `kind`, including the wait for the last commit."""
         comm, saver = self.trainer.comm, self.savers.get(kind)
         after = save_after(steps, saves) if saver else []
         blocking = []
@@ -90,7 +90,7 @@ class Bench:
 def work(
     found: Findings[Part], state: int, batch: int, every: float, seconds: float, rounds: int, scratch: str
 ) -> None:
-    """All rounds."""
+    """Time `rounds` rounds, each with one period of about `seconds` per checkpointing mode. Collective."""
     with _bench(found.comm, state, batch, Path(found.comm.bcast(scratch))) as bench:
         part, per_step = found.part, bench.seconds_per_step()
         part.seconds_per_step, part.state = (
@@ -105,7 +105,7 @@ def work(
 
 @contextmanager
 def _bench(comm: MPI.Intracomm, nbytes: int, batch: int, folder: Path) -> Iterator[Bench]:
-    """A trainer on noise, with stores in `folder`."""
+    """Yield a `Bench` that trains on random data with about `nbytes` of state, and saves under `folder`."""
     config = Config(data=str(folder / "noise.h5"), batch=batch, epochs=10**6, **STEADY)
     on_root(comm, lambda: _write_noise(Path(config.data)))
     with dataset.Dataset(Path(config.data)) as data:
@@ -117,7 +117,7 @@ def _bench(comm: MPI.Intracomm, nbytes: int, batch: int, folder: Path) -> Iterat
         }
         with threadpool_limits(trainer.execution.threads, "blas"):
             yield Bench(trainer, stores)
-        for store in stores.values():  # not in a finally: closing is collective, and an exception may be this rank's
+        for store in stores.values():  # skipped on error: close is collective, and only this rank may have failed
             store.close()
         trainer.close()
 

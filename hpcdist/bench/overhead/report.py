@@ -1,6 +1,6 @@
-"""`hpcdist bench overhead`: its options, its rows, its tables.
+"""Command, result rows and tables of `hpcdist bench overhead`.
 
-The figures are ratios within rounds, so that a drift of the machine cancels.
+Overheads are ratios within a round, so that drift in machine performance cancels out.
 """
 
 from __future__ import annotations
@@ -16,10 +16,12 @@ from hpcdist.util.sizes import BYTES, format_bytes
 
 NONE, BACKGROUND, SINGLE = "no checkpoints", "background shards", "single writer, waiting"
 KINDS = (NONE, BACKGROUND, SINGLE)
+# Display labels of the mode names that are stored in the JSON report.
+LABELS = {BACKGROUND: "sharded, asynchronous", SINGLE: "single writer, synchronous"}
 
 
 class Period(saved.Row):
-    """Steps of one kind: seconds of all, and of what they were held up by each checkpoint, on the slowest rank."""
+    """Timing of one period on the slowest rank: the total `seconds`, and the `blocking` seconds of each checkpoint."""
 
     kind: str
     seconds: float
@@ -27,13 +29,13 @@ class Period(saved.Row):
 
 
 class Part(saved.Part[Period]):
-    """A number of ranks: round by round, one period of each of KINDS.
+    """Results for one rank count. Each round adds one period per mode in `KINDS`.
 
     Attributes:
-        state: Bytes of parameters and momentum.
-        steps: Of a period.
-        saves: In a period.
-        seconds_per_step: Before all.
+        state: Size of the parameters and momentum in bytes.
+        steps: Steps per period.
+        saves: Checkpoints per period.
+        seconds_per_step: Step time measured before the first round.
     """
 
     state: int = 0
@@ -43,50 +45,63 @@ class Part(saved.Part[Period]):
 
 
 EXPLANATION = """\
-Median, and in brackets the range of the middle 80 %, of checkpoints in the first column, of rounds in the others.
+Each round trains for one period without checkpoints and for one period with each checkpointing mode. **Blocking time**
+is the time for which a checkpoint stops training. **Run time increase** compares a period with the checkpoint-free
+period of the same round.
+
+Figures are medians, with the 10th to 90th percentile in parentheses. They are taken over checkpoints in the first
+numeric column and over rounds in the others.
 """
 
 
-HEAD = ("checkpoints", "held up by one [ms]", "held up, share of the run", "run longer by")
+HEAD = ("checkpointing mode", "blocking time per checkpoint [ms]", "share of run time blocked", "run time increase")
 
 
 def _section(name: str, part: Part) -> Iterator[str]:
     yield from [f"## {name}", ""]
     yield (
-        f"A multi-layer perceptron with {format_bytes(part.state)} of parameters and momentum, "
-        f"{part.seconds_per_step:.2f} s a step; {len(part.rows) // len(KINDS)} rounds of periods of {part.steps} steps "
-        f"with {part.saves} checkpoints each.\n"
+        f"The model is an MLP with {format_bytes(part.state)} of parameters and momentum, and a step takes "
+        f"{part.seconds_per_step:.2f} s. Rounds: {len(part.rows) // len(KINDS)}. Steps per period: {part.steps}. "
+        f"Checkpoints per period: {part.saves}.\n"
     )
     yield from page.rows(HEAD, costs(part.rows))
 
 
 def costs(rows: Sequence[Period]) -> Iterator[list[str]]:
-    """What checkpoints of each kind cost, over the rounds: a period beside that without checkpoints in its round."""
+    """Yield a table row per checkpointing mode, comparing each period with the checkpoint-free one of its round."""
     periods = {kind: [row for row in rows if row.kind == kind] for kind in KINDS}
     for kind in (BACKGROUND, SINGLE):
-        beside = list(zip(periods[kind], periods[NONE], strict=True))
+        pairs = list(zip(periods[kind], periods[NONE], strict=True))
         yield [
-            kind,
+            LABELS[kind],
             page.milliseconds(Spread.of([seconds for row in periods[kind] for seconds in row.blocking])),
             page.percent(Spread.of([sum(row.blocking) / row.seconds for row in periods[kind]]), 2),
-            page.percent(Spread.of([row.seconds / none.seconds - 1 for row, none in beside]), 2),
+            page.percent(Spread.of([row.seconds / none.seconds - 1 for row, none in pairs]), 2),
         ]
 
 
-text = page.by_part("What checkpoints cost a training run", EXPLANATION, _section)
+text = page.by_part("Checkpointing overhead in training", EXPLANATION, _section)
 KIND = Kind("overhead", "checkpoints", Part, text)
 
 command = jobs.verb(
     KIND,
     "hpcdist.bench.overhead.ranks",
-    "What checkpoints cost a data-parallel training run.",
-    click.option("--state", type=BYTES, default="512MiB", show_default=True, help="Parameters and momentum, at least."),
-    click.option("--batch", type=click.IntRange(min=1), default=64, show_default=True, help="Samples per step."),
+    "Measure how much checkpointing slows down a data-parallel training run.",
     click.option(
-        "--every", type=click.FloatRange(min=0.1), default=30, show_default=True, help="Seconds between saves."
+        "--state",
+        type=BYTES,
+        default="512MiB",
+        show_default=True,
+        help="Minimum total size of the parameters and momentum.",
     ),
-    options.numbers("--ranks", "4", "Numbers of ranks on this machine.", least=1),
-    options.rounds(3, "So many."),
-    options.seconds(90, "Seconds, about so many for a period."),
+    click.option(
+        "--batch", type=click.IntRange(min=1), default=64, show_default=True, help="Global batch size, in samples."
+    ),
+    click.option(
+        "--every", type=click.FloatRange(min=0.1), default=30, show_default=True, help="Seconds between checkpoints."
+    ),
+    options.numbers("--ranks", "4", "Comma-separated rank counts to run on this machine.", least=1),
+    options.rounds(3, "Number of rounds; each round has one period per checkpointing mode."),
+    options.seconds(90, "Approximate duration of a period, in seconds."),
     options.scratch(),
 )

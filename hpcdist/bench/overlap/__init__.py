@@ -1,4 +1,4 @@
-"""How much of an all-reduce is hidden behind its caller's own work, by who goes on with it meanwhile.
+"""Benchmark of overlapping a non-blocking all-reduce with computation, for each way of making progress.
 
-`report` is the command and its tables, `ranks` what the ranks of its jobs do.
+`report` defines the command and the tables; `ranks` is the program that each rank runs.
 """

@@ -1,9 +1,8 @@
-"""What the ranks do: work, and an all-reduce beside it, each way in turn.
+"""Rank program of `hpcdist bench overlap`: run computation concurrently with an all-reduce in each progress mode.
 
-Work is matrix products of one thread on each rank, in pieces, that take together about as long as the all-reduce. A
-round takes one sample of ours and of the MPI library's alone, of the work alone, and of both at once in each way, in an
-order that is rotated. What is hidden is the time by which both at once are shorter than one after the other, as a share
-of the shorter of the two.
+The computation is a series of single-threaded matrix products that takes about as long as the all-reduce. Each round
+times, in rotating order, hpcdist's all-reduce alone, the MPI library's alone, the computation alone, and both together
+in each mode. Overlap is the time saved over running them sequentially, as a fraction of the shorter of the two.
 """
 
 from __future__ import annotations
@@ -27,21 +26,21 @@ from hpcdist.collectives.plan import Plan
 from hpcdist.executor.progress_thread import CALLS, THREAD
 from hpcdist.util.sampling import Spread
 
-SIDE = 64  # of the matrices: a product takes some ten microseconds
+SIDE = 64  # matrix dimension; one product takes on the order of 10 microseconds
 WARM_UP = 9  # calls
 
 
 class Work:
-    """Products of matrices."""
+    """Small matrix products that stand in for the caller's computation."""
 
     def __init__(self, comm: MPI.Intracomm) -> None:
-        """Collective, since all ranks are to do as much."""
+        """Time one product on rank 0 and broadcast it, so that all ranks do equal work. Collective over `comm`."""
         self._left, self._right, self._out = (np.ones((SIDE, SIDE), np.float32) for _ in range(3))
         once = min(timed(partial(self.do, 1000, 1000)) for _ in range(WARM_UP)) / 1000
-        self.seconds = comm.bcast(once)  # of a product
+        self.seconds = comm.bcast(once)  # per product
 
     def do(self, products: int, piece: int, look: Callable[[], object] | None = None) -> None:
-        """So many products; `look` is called after each piece of some."""
+        """Compute `products` matrix products, calling `look` after every `piece` of them."""
         for done in range(1, products + 1):
             np.matmul(self._left, self._right, out=self._out)
             if look and done % piece == 0:
@@ -50,7 +49,15 @@ class Work:
 
 @dataclass(frozen=True)
 class Way:
-    """How an all-reduce is begun, gone on with between pieces of work if it is, and waited for; the same alone."""
+    """One progress mode of a non-blocking all-reduce.
+
+    Attributes:
+        name: Name of the case.
+        alone: Name of the baseline case that runs the same all-reduce without computation.
+        start: Starts the all-reduce.
+        wait: Waits for its completion.
+        look: Polls it between pieces of computation; None for no polling.
+    """
 
     name: str
     alone: str
@@ -59,7 +66,7 @@ class Way:
     look: Callable[[], object] | None = None
 
 
-class _OfLibrary:
+class _MpiIallreduce:
     """The MPI library's non-blocking all-reduce."""
 
     def __init__(self, comm: MPI.Intracomm, buffer: NDArray) -> None:
@@ -76,8 +83,8 @@ class _OfLibrary:
 
 
 def ways(comm: MPI.Intracomm, buffer: NDArray, plan: Plan) -> list[Way]:
-    """All that are measured, ours first."""
-    library = _OfLibrary(comm, buffer)
+    """Return the progress modes to measure: those of hpcdist's `plan`, then those of MPI_Iallreduce."""
+    library = _MpiIallreduce(comm, buffer)
     return [
         Way("calls before and after the work", OURS, partial(plan.start, CALLS), plan.wait),
         Way("test() after each piece", OURS, partial(plan.start, CALLS), plan.wait, plan.test),
@@ -88,27 +95,34 @@ def ways(comm: MPI.Intracomm, buffer: NDArray, plan: Plan) -> list[Way]:
 
 
 def hidden(alone: Sequence[float], work: Sequence[float], both: Sequence[float]) -> Spread:
-    """The share of the shorter of the two that was hidden, by round; below 0 where both took longer together."""
+    """Return the overlap achieved: the time saved as a fraction of the shorter of all-reduce and computation.
+
+    The arguments are seconds per round for the all-reduce alone, the computation alone, and both together. The result
+    is negative if running them together is slower than running them sequentially.
+    """
     rows = zip(alone, work, both, strict=True)
     return Spread.of([(first + second - together) / min(first, second) for first, second, together in rows])
 
 
 def measure(comm: MPI.Intracomm, nbytes: int, work: Work, looks: int, most: int, seconds: float, **how: Any) -> Found:
-    """All ways at one size, float32 maxima in place, which stay the same run after run; collective.
+    """Measure every progress mode at one buffer size. Collective over `comm`.
+
+    The operation is an in-place float32 maximum, so the result is the same after any number of calls.
 
     Args:
-        comm: the ranks.
-        nbytes: of the buffer.
-        work: what is done meanwhile.
-        looks: pieces of the work.
-        most: rounds.
-        seconds: for all rounds, about.
-        how: of the plan.
+        comm: Communicator of the benchmark ranks.
+        nbytes: Buffer size in bytes.
+        work: Computation to overlap with the all-reduce.
+        looks: Number of pieces into which the computation is split for polling.
+        most: Maximum number of rounds.
+        seconds: Approximate time budget for all rounds.
+        **how: Keyword arguments for `hpcdist.plan`.
     """
     count = max(1, nbytes // 4)
     buffer = np.arange(count, dtype=np.float32) + comm.rank
     plan = calls.plan(comm, buffer, op="max", **how)
-    each = comm.bcast(float(np.median([together(comm, plan) for _ in range(WARM_UP)])))  # a link lets the first pass
+    # Use the median, because a rate-limited link lets the first call through as a burst.
+    each = comm.bcast(float(np.median([together(comm, plan) for _ in range(WARM_UP)])))
     products = max(1, round(each / work.seconds))
     piece = -(-products // looks)
     found = ways(comm, buffer, plan)
@@ -120,7 +134,7 @@ def measure(comm: MPI.Intracomm, nbytes: int, work: Work, looks: int, most: int,
     }
     number = max(3, min(most, int(seconds / (2 * each * len(cases)))))
     samples = rounds({name: partial(together, comm, call) for name, call in cases.items()}, range(number + 1))
-    times = {name: values[1:] for name, values in samples.items()}  # the first round is not counted
+    times = {name: values[1:] for name, values in samples.items()}  # the first round is a warm-up
     wrong = comm.allreduce(int(np.count_nonzero(buffer != np.arange(count, dtype=np.float32) + (comm.size - 1))))
     plan.close()
     shares = {way.name: hidden(times[way.alone], times[WORK], times[way.name]) for way in found}
@@ -147,7 +161,7 @@ def work(
     rounds: int,
     seconds: float,
 ) -> None:
-    """All sizes."""
+    """Measure the overlap at every size in `sizes`. Collective."""
     comm, how = found.comm, {"algorithm": algorithm, "segment_nbytes": segment_bytes}
     with threadpool_limits(1, "blas"):
         meanwhile = Work(comm)

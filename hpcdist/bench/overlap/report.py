@@ -1,4 +1,4 @@
-"""`hpcdist bench overlap`: its options, its rows, its tables."""
+"""Command, result rows and tables of `hpcdist bench overlap`."""
 
 from __future__ import annotations
 
@@ -15,24 +15,38 @@ from hpcdist.util.sizes import BYTES, format_bytes
 
 SIZES = "256KiB,1MiB,4MiB,16MiB"
 OURS, LIBRARY, WORK = "ours alone", "MPI_Iallreduce alone", "work alone"
+# Display labels of the case names that are stored in the JSON report.
+LABELS = {
+    OURS: "hpcdist all-reduce alone",
+    WORK: "computation alone",
+    "calls before and after the work": "hpcdist, start() and wait() only",
+    "test() after each piece": "hpcdist, polling with test()",
+    "thread": "hpcdist, progress thread",
+    "MPI_Iallreduce": "MPI_Iallreduce, no polling",
+    "MPI_Iallreduce, MPI_Test after each piece": "MPI_Iallreduce, polling with MPI_Test",
+}
 
 EXPLANATION = """\
-float32; work of one thread on each rank, about as long as the all-reduce. Share of the shorter of the two that was
-hidden: 100 % if both together take as long as the longer one, 0 % if one comes after the other, less if they get in
-each other's way. Median over rounds, and the range of the middle 80 %; in the second row the milliseconds that it took.
+Each rank starts a non-blocking float32 all-reduce, runs single-threaded computation that takes about as long, and then
+waits for the result. Columns are buffer sizes.
+
+The percentages give the overlap: the time saved, as a fraction of the shorter of the two activities. At 100 %, both
+together take as long as the longer one. At 0 %, they run sequentially, and below 0 % they slow each other down. Figures
+are medians over rounds, with the 10th to 90th percentile in parentheses. The row below each percentage is the total
+time.
 """
 
 
 class Found(saved.Row):
-    """What was found at one size.
+    """Overlap results at one buffer size.
 
     Attributes:
-        nbytes: Of the buffer.
-        algorithm: Of ours.
-        products: Of work.
-        seconds: Case -> of the slowest rank.
-        hidden: Way -> share of the shorter one, of the all-reduce and the work, that was hidden, by round.
-        wrong: Elements, on all ranks.
+        nbytes: Buffer size in bytes.
+        algorithm: Name of the hpcdist algorithm used.
+        products: Number of matrix products in the computation.
+        seconds: Time on the slowest rank, by case.
+        hidden: Time saved as a fraction of the shorter of all-reduce and computation, by progress mode.
+        wrong: Number of incorrect result elements, summed over all ranks.
     """
 
     nbytes: int
@@ -43,8 +57,8 @@ class Found(saved.Row):
     wrong: int
 
     def problems(self) -> list[str]:
-        """Wrong elements."""
-        return [f"{format_bytes(self.nbytes)}: {self.wrong} elements"] if self.wrong else []
+        """Return an error message if any result element was incorrect."""
+        return [f"{format_bytes(self.nbytes)}: {self.wrong} wrong elements"] if self.wrong else []
 
 
 Part = saved.Part[Found]
@@ -61,33 +75,43 @@ def _lines(found: Sequence[Found]) -> Iterator[list[str]]:
     for name in found[0].seconds:
         took = [f"{1e3 * each.seconds[name].median:.3g} ms" for each in found]
         if name in found[0].hidden:
-            yield [name, *(page.percent(each.hidden[name]) for each in found)]
-        yield ["" if name in found[0].hidden else name, *took]
+            yield [LABELS.get(name, name), *(page.percent(each.hidden[name]) for each in found)]
+        yield ["" if name in found[0].hidden else LABELS.get(name, name), *took]
 
 
-text = page.by_part(
-    "How much of an all-reduce is hidden", EXPLANATION, _section, "Every element of every result was right."
-)
+text = page.by_part("Overlap of all-reduce and computation", EXPLANATION, _section, "All results were correct.")
 KIND = Kind("overlap", "overlap", Part, text)
 
 command = jobs.verb(
     KIND,
     "hpcdist.bench.overlap.ranks",
-    "How much of an all-reduce is hidden behind its caller's work: by calls, by a thread, by the MPI library.",
+    "Measure the overlap of all-reduce and computation with polling, a progress thread and MPI_Iallreduce.",
     options.sizes(SIZES),
     click.option(
         "--algorithm",
         type=Parsed("name", lambda text: text if text == "auto" else check(text)),
         default="auto",
         show_default=True,
-        help="Of ours.",
+        help="hpcdist all-reduce algorithm to use.",
     ),
-    click.option("--segment-bytes", type=BYTES, help="Of a pipeline segment."),
-    click.option("--looks", type=click.IntRange(min=1), default=20, show_default=True, help="Pieces of the work."),
-    options.numbers("--ranks", "2", "Numbers of ranks on this machine; 0 for none.", none=True),
-    options.numbers("--hosts", "0", "Numbers of virtual hosts, with a rank on each; 0 for none.", none=True),
+    click.option(
+        "--segment-bytes",
+        type=BYTES,
+        help="Size of the segments in which the all-reduce is pipelined.  [default: automatic]",
+    ),
+    click.option(
+        "--looks",
+        type=click.IntRange(min=1),
+        default=20,
+        show_default=True,
+        help="Number of times that the polling cases test the all-reduce during the computation.",
+    ),
+    options.numbers("--ranks", "2", "Comma-separated rank counts to run on this machine; 0 to skip.", none=True),
+    options.numbers(
+        "--hosts", "0", "Comma-separated virtual host counts, with one rank per host; 0 to skip.", none=True
+    ),
     options.rate("200mbit"),
     options.rounds(41),
-    options.seconds(60, "Seconds, about so many for each size."),
+    options.seconds(60, "Approximate time budget per buffer size, in seconds."),
     options.NAME,
 )

@@ -1,4 +1,4 @@
-"""Pipeline schedules side by side, on ranks whose passes take a given time, beside what virtual time says of them.
+"""Benchmark of pipeline schedules with fixed-duration passes, compared with their simulated times.
 
-`report` has the options and the table; `ranks` is what the ranks run.
+`report` defines the command and the tables; `ranks` is the program that each rank runs.
 """

@@ -1,4 +1,4 @@
-"""What the ranks do: sleep through all schedules in turn."""
+"""Rank program of `hpcdist bench pipelines`: run every pipeline schedule with stages that sleep."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ from hpcdist.parallel.pipeline.schedules import NAMES, make
 from hpcdist.parallel.pipeline.simulation import Costs, simulate
 from hpcdist.util.sampling import Spread
 
-LAYERS = 4  # of a stage, each of which computes and then waits for tokens
-WITH_EXPERTS = ("dualpipe", "dualpipev", "1f1b")  # those that pair passes, and one of those that hide nothing
+LAYERS = 4  # layers per stage; each computes and then waits for expert communication
+WITH_EXPERTS = ("dualpipe", "dualpipev", "1f1b")  # the schedules that overlap passes, and 1F1B as a baseline
 
 
 class Sleeper:
-    """A stage whose passes take a given time, on a device that computes for one pass at a time.
+    """A pipeline stage that sleeps instead of computing, on a simulated device that runs one pass at a time.
 
     Args:
-        device: Which all stages of the rank share.
-        seconds: In which a pass computes.
-        traffic: Seconds for which it waits for the tokens of its experts, but for the gradient by weights.
+        device: Simulated device, shared by all stages of the rank.
+        seconds: Compute time per pass.
+        traffic: Seconds that a forward or input-gradient pass waits for expert communication.
     """
 
     def __init__(self, device: Device, seconds: float, traffic: float) -> None:
@@ -44,32 +44,35 @@ class Sleeper:
             self.device.wait(traffic / LAYERS)
 
     def forward(self, number: int, x: NDArray) -> NDArray:
-        """See `pipeline.stage.Stage`."""
+        """Simulate a forward pass and return `x` unchanged."""
         self._pass(self.traffic)
         return x
 
     def by_input(self, number: int, delta: NDArray) -> NDArray:
-        """See `pipeline.stage.Stage`."""
+        """Simulate an input-gradient pass and return `delta` unchanged."""
         self._pass(self.traffic)
         return delta
 
     def by_weights(self, number: int) -> None:
-        """See `pipeline.stage.Stage`."""
+        """Simulate a weight-gradient pass, which has no expert communication."""
         self._pass(0.0)
 
     def forget(self, number: int) -> None:
-        """See `pipeline.stage.Stage`."""
+        """Do nothing, since this stage keeps no activations."""
 
 
 def pipeline(comm: MPI.Intracomm, order: Order, seconds: float, traffic: float) -> Pipeline:
-    """Of sleepers, whose passes through all stages of a rank compute, and wait for tokens, for so long."""
+    """Build a pipeline of `Sleeper` stages.
+
+    A pass through all stages of one rank computes for `seconds` and waits `traffic` seconds for expert communication.
+    """
     share, device = comm.size / order.depth, Device()
     mine = [stage for stage, rank in order.rank_of.items() if rank == comm.rank]
     return Pipeline(comm, order, {stage: Sleeper(device, seconds * share, traffic * share) for stage in mine})
 
 
 def work(found: Findings[Part], micro_batches: Sequence[int], **how: Any) -> None:
-    """All schedules that there are for so many ranks, for each number of micro-batches."""
+    """Measure all schedules that support this rank count, for each count in `micro_batches`. Collective."""
     for number in micro_batches:
         measure(found, number, **how)
 
@@ -77,7 +80,7 @@ def work(found: Findings[Part], micro_batches: Sequence[int], **how: Any) -> Non
 def measure(
     found: Findings[Part], micro_batches: int, milliseconds: float, traffic: float, nbytes: int, rounds: int
 ) -> None:
-    """Without and with traffic of experts."""
+    """Time and simulate each schedule for one micro-batch count, with and without expert traffic. Collective."""
     comm, seconds, x = found.comm, milliseconds / 1e3, np.zeros(max(1, nbytes // 4), np.float32)
     orders = {}
     for name in NAMES:
@@ -96,11 +99,11 @@ def measure(
     for case, run in runs.items():
         name, wait = waits[case]
         costs = Costs(seconds + wait, seconds + wait, seconds, both=max(3 * seconds, 2 * seconds + wait))
-        played = simulate(orders[name], costs)
+        simulated = simulate(orders[name], costs)
         busy = 3 * seconds * micro_batches
         took = Spread.of(times[case])
         waited = 2 * wait * micro_batches
-        found.part.rows.append(Found(name, micro_batches, played.seconds, took, busy, max(played.peaks), waited))
+        found.part.rows.append(Found(name, micro_batches, simulated.seconds, took, busy, max(simulated.peaks), waited))
         run.close()
     found.write()
 

@@ -1,4 +1,4 @@
-"""`hpcdist bench pipelines`: its options and its table."""
+"""Command, result rows and tables of `hpcdist bench pipelines`."""
 
 from __future__ import annotations
 
@@ -15,27 +15,31 @@ from hpcdist.util.sampling import Spread
 from hpcdist.util.sizes import BYTES
 
 EXPLANATION = """\
-Each rank sleeps as long as its passes take, so that many ranks can share few cores. "Foreseen" is the same schedule in
-virtual time, without messages; "waiting" the part of the time in which a rank does nothing. Activations are the most
-micro-batches of which a rank keeps those of all its layers. Medians over rounds, and the range of the middle 80 %. A
-whole backward pass sends its result before it turns to the weights, and in virtual time after, so it can be sooner.
+Each rank sleeps for the duration of its passes, so that many ranks can share a few CPU cores. Figures are medians over
+rounds, with the 10th to 90th percentile in parentheses.
 
-Where stages have experts, forward passes and gradients by the input also wait for tokens. "Exposed" is how much longer
-a batch takes for that, as a part of all that waiting. DualPipe's pairs compute for one pass while the other waits.
+- **Predicted** is the simulated time of the same schedule, without communication. A measurement can be slightly faster:
+  a real full backward pass sends the input gradient before it computes the weight gradient, whereas the simulator sends
+  it afterwards.
+- **Bubble** is the fraction of the time for which a rank is idle.
+- **Peak activations** is the largest number of micro-batches whose activations a rank holds, counted in units of all
+  its layers.
+- **With experts**, forward and input-gradient passes also wait for token communication. **Exposed** is the resulting
+  increase in batch time, as a fraction of the total wait. DualPipe computes one pass of a pair while the other waits.
 """
 
 
 class Found(saved.Row):
-    """A schedule.
+    """Measured and simulated batch time of one pipeline schedule.
 
     Attributes:
-        schedule: Its name.
-        micro_batches: How many.
-        foreseen: Seconds in virtual time.
-        seconds: Measured, on the slowest rank.
-        busy: Seconds of passes on each rank.
-        activations: The most that a rank keeps.
-        tokens: Seconds for which the passes of each rank wait for tokens of experts.
+        schedule: Name of the schedule.
+        micro_batches: Number of micro-batches per batch.
+        foreseen: Simulated seconds per batch.
+        seconds: Measured seconds per batch on the slowest rank.
+        busy: Compute seconds per rank and batch.
+        activations: Peak number of micro-batches whose activations a rank holds.
+        tokens: Seconds per rank and batch spent waiting for expert communication.
     """
 
     schedule: str
@@ -48,13 +52,13 @@ class Found(saved.Row):
 
 
 class Part(saved.Part):
-    """A number of ranks, or of hosts."""
+    """Results for one rank count or host count."""
 
     rows: list[Found] = field(default_factory=list)
 
 
 def text(report: saved.Report[Part], figures: Mapping[str, str]) -> str:
-    """The report as Markdown."""
+    """Render the report as Markdown."""
     body = [EXPLANATION]
     for name, part in report.parts.items():
         body += [f"## {name}", "", *page.rows(HEAD, _lines([row for row in part.rows if not row.tokens]))]
@@ -66,12 +70,12 @@ def text(report: saved.Report[Part], figures: Mapping[str, str]) -> str:
 HEAD = (
     "schedule",
     "micro-batches",
-    "foreseen",
+    "predicted",
     "measured",
-    "over foreseen",
-    "waiting, foreseen",
-    "waiting",
-    "activations",
+    "measured / predicted",
+    "predicted bubble",
+    "measured bubble",
+    "peak activations",
 )
 
 
@@ -84,11 +88,11 @@ def _lines(rows: Sequence[Found]) -> Iterator[list[str]]:
         yield [row.schedule, str(row.micro_batches), *times, ratio, *parts, f"{row.activations:g}"]
 
 
-EXPOSED = ("schedule", "micro-batches", "waiting for tokens", "exposed, foreseen", "exposed")
+EXPOSED = ("schedule", "micro-batches", "expert communication", "exposed, predicted", "exposed, measured")
 
 
 def _exposed(rows: Sequence[Found]) -> Iterator[list[str]]:
-    """What tokens add to the time of each schedule."""
+    """Yield a table row per schedule with the fraction of expert communication that is not overlapped."""
     without = {(row.schedule, row.micro_batches): row for row in rows if not row.tokens}
     for row in sorted((row for row in rows if row.tokens), key=lambda row: row.foreseen):
         other = without[row.schedule, row.micro_batches]
@@ -103,34 +107,42 @@ KIND = Kind("pipelines", "pipelines", Part, text)
 def measure(
     draft: Draft[Part], ranks: tuple[int, ...], hosts: tuple[int, ...], rate: int, name: str, **asked: Any
 ) -> None:
-    """A job for each number of ranks, then for each number of hosts."""
+    """Run one benchmark job per local rank count in `ranks`, then one per virtual host count in `hosts`."""
     everywhere(draft, "hpcdist.bench.pipelines.ranks", asked, ranks, hosts, rate, name)
 
 
 command = options.verb(
     KIND,
     "pipelines",
-    "Pipeline schedules on ranks whose passes take a given time, beside virtual time.",
+    "Time pipeline schedules with fixed-duration passes, and compare them with the pipeline simulator.",
     measure,
-    options.numbers("--ranks", "4", "Numbers of ranks on this machine; 0 for none.", none=True),
-    options.numbers("--hosts", "0", "Numbers of virtual hosts, with a rank on each; 0 for none.", none=True),
+    options.numbers("--ranks", "4", "Comma-separated rank counts to run on this machine; 0 to skip.", none=True),
+    options.numbers(
+        "--hosts", "0", "Comma-separated virtual host counts, with one rank per host; 0 to skip.", none=True
+    ),
     options.rate("1gbit"),
-    options.numbers("--micro-batches", "16,64", "Parts of a batch."),
+    options.numbers("--micro-batches", "16,64", "Comma-separated numbers of micro-batches per batch."),
     click.option(
         "--milliseconds",
         type=click.FloatRange(0.1, 1e4),
         default=20.0,
         show_default=True,
-        help="Of a rank's forward pass, and of each half of its backward pass.",
+        help="Duration of a rank's forward pass, and of each half of its backward pass, in milliseconds.",
     ),
     click.option(
         "--traffic",
         type=click.FloatRange(0, 10),
         default=1.0,
         show_default=True,
-        help="How long passes wait for tokens of experts, in a second table, as a part of their computing; 0 for none.",
+        help="Expert communication time per pass, relative to its compute time; 0 skips the table with experts.",
     ),
-    click.option("--nbytes", type=BYTES, default="64KiB", show_default=True, help="Of what goes from stage to stage."),
-    options.rounds(3, "Of each schedule."),
+    click.option(
+        "--nbytes",
+        type=BYTES,
+        default="64KiB",
+        show_default=True,
+        help="Size of the activations sent from one stage to the next.",
+    ),
+    options.rounds(3, "Number of rounds per schedule."),
     options.NAME,
 )

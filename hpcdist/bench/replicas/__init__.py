@@ -1,1 +1,1 @@
-"""Sums of groups of replicas, which outlive ranks, beside those of plain ranks."""
+"""Benchmark of the replicated, fault-tolerant all-reduce against an unreplicated one."""

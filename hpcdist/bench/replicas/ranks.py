@@ -1,4 +1,4 @@
-"""What the ranks do: sums by the first replica of each group alone, and by all of them in two ways."""
+"""Rank program of `hpcdist bench replicas`: time an unreplicated all-reduce and both replication modes."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from hpcdist.sweep.measure import sample
 from hpcdist.sweep.model import fit
 from hpcdist.util.sampling import Spread
 
-CALLS = 5  # in a row, so that links that let bursts through have none to spare
+CALLS = 5  # consecutive calls per sample, to use up the burst allowance of rate-limited links
 
 
 def work(
     found: Findings[Part], sizes: tuple[int, ...], algorithm: str, replicas: int, most: int, seconds: float
 ) -> None:
-    """All ways at all sizes, in turns."""
+    """Time and predict each all-reduce variant at every size in `sizes`. Collective."""
     comm = found.comm
     worlds = {way: hpcdist.Replicated(comm, replicas, by_data=way == DATA) for way in (CHECKSUMS, DATA)}
     world = worlds[CHECKSUMS]
@@ -34,7 +34,7 @@ def work(
     model = comm.bcast(fit(alone, range(alone.size)) if is_first else None)
 
     def measure(nbytes: int, left: int) -> Iterator[Found]:
-        array = np.zeros(nbytes // 4, np.float32)  # of which sums are zeros again
+        array = np.zeros(nbytes // 4, np.float32)  # zeros stay zeros under repeated in-place sums
         plans: dict[str, Callable[[], object]] = {
             way: each.plan(array, algorithm=algorithm) for way, each in worlds.items()
         }
@@ -43,10 +43,10 @@ def work(
         times = rounds(cases, until(comm, 3, most, seconds / left))
         for way in WAYS:
             ratio = Spread.of([one / plain for one, plain in zip(times[way], times[PLAIN], strict=True)])
-            yield Found(way, nbytes, Spread.of(times[way]), ratio, *_said(way, world.size, nbytes, model))
+            yield Found(way, nbytes, Spread.of(times[way]), ratio, *_predicted(way, world.size, nbytes, model))
 
-    def _said(way: str, size: int, nbytes: int, model: Model) -> tuple[float, int]:
-        """Seconds as predicted, and the bytes that the busiest rank sends."""
+    def _predicted(way: str, size: int, nbytes: int, model: Model) -> tuple[float, int]:
+        """Return the predicted seconds and the bytes sent by the busiest rank."""
         schedule = hpcdist.algorithms.allreduce(algorithm, size)
         if way != PLAIN:
             schedule = traffic(schedule, replicas, way == DATA)
@@ -57,7 +57,7 @@ def work(
 
 
 def _seconds(comm: MPI.Intracomm, called: Callable[[], object]) -> float:
-    """Of a call, on the slowest rank. Collective."""
+    """Return the seconds per call of `called` on the slowest rank. Collective over `comm`."""
     return slowest(comm, sample(comm, called, CALLS))[0]
 
 

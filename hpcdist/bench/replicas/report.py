@@ -1,4 +1,4 @@
-"""`hpcdist bench replicas`: its options and its table."""
+"""Command, result rows and table of `hpcdist bench replicas`."""
 
 from __future__ import annotations
 
@@ -14,25 +14,29 @@ from hpcdist.util.sampling import Spread, digits
 from hpcdist.util.sizes import format_bytes
 
 PLAIN, CHECKSUMS, DATA = WAYS = ("plain ranks", "replicas, logs of checksums", "replicas, logs of data")
+# Display labels of the variant names that are stored in the JSON report.
+LABELS = {PLAIN: "unreplicated", CHECKSUMS: "replicated, logging checksums", DATA: "replicated, logging data"}
 
 EXPLANATION = """\
-Each host has a rank. Some of them are the first ranks of groups of replicas, and add up numbers among themselves, as if
-there were no others; then all of them do so together, and could lose a minority of each group. All ways take turns;
-ratios are of one round each. What is predicted comes from the messages of each way, and prices that were fitted to the
-first ranks.
+Each host runs one rank, and the ranks form replica groups. The **unreplicated** baseline is an all-reduce among the
+first ranks of the groups only. In the **replicated** variants all ranks take part, and each group can tolerate the
+failure of a minority of its replicas.
+
+The variants alternate, and ratios are paired by round, with the 10th to 90th percentile in parentheses. **Predicted**
+applies a cost model, fitted on the baseline's ranks, to the messages of each variant.
 """
 
 
 class Found(saved.Row):
-    """Sums of one size, in one way.
+    """Timing of one all-reduce variant at one buffer size.
 
     Attributes:
-        way: One of WAYS.
-        nbytes: Of the buffer.
-        seconds: Of a sum, on the slowest rank.
-        ratio: Over those of plain ranks in the same rounds.
-        predicted: Seconds.
-        sent: Bytes, by the rank that sends most.
+        way: Variant, one of `WAYS`.
+        nbytes: Buffer size in bytes.
+        seconds: Time per all-reduce on the slowest rank.
+        ratio: Time relative to the unreplicated all-reduce, paired by round.
+        predicted: Seconds predicted by the cost model.
+        sent: Bytes sent by the busiest rank.
     """
 
     way: str
@@ -44,7 +48,7 @@ class Found(saved.Row):
 
 
 Part = saved.Part[Found]
-HEAD = ("size", "", "a sum", "predicted", "over plain ranks", "the busiest rank sends")
+HEAD = ("size", "variant", "measured", "predicted", "time relative to unreplicated", "sent by the busiest rank")
 
 
 def _section(name: str, part: Part) -> Iterator[str]:
@@ -55,29 +59,42 @@ def _section(name: str, part: Part) -> Iterator[str]:
 def _line(row: Found) -> list[str]:
     times = (f"{digits(1e3 * each)} ms" for each in (row.seconds.median, row.predicted))
     ratio = f"{row.ratio.median:.2f} ({row.ratio.low:.2f} to {row.ratio.high:.2f})"
-    return [format_bytes(row.nbytes), row.way, *times, ratio, format_bytes(row.sent)]
+    return [format_bytes(row.nbytes), LABELS.get(row.way, row.way), *times, ratio, format_bytes(row.sent)]
 
 
-text = page.by_part("Sums that outlive ranks, and what they cost", EXPLANATION, _section)
+text = page.by_part("Cost of the replicated all-reduce", EXPLANATION, _section)
 KIND = Kind("replicas", "replicas", Part, text)
 
 
 def _measure(draft: Draft[Part], hosts: tuple[int, ...], rate: int, name: str, **asked: Any) -> None:
-    os.environ.update(OMPI_MCA_mpi_ft_enable="1")  # nobody dies here, but such sums want an MPI in which one may
+    os.environ.update(OMPI_MCA_mpi_ft_enable="1")  # replication requires a fault-tolerant MPI, even without failures
     jobs.everywhere(draft, "hpcdist.bench.replicas.ranks", asked, (), hosts, rate, name)
 
 
 command = options.verb(
     KIND,
     KIND.name,
-    "Sums of groups of replicas, which outlive ranks, beside those of plain ranks.",
+    "Compare the replicated, fault-tolerant all-reduce with an unreplicated one.",
     _measure,
-    options.numbers("--hosts", "6", "Virtual, with a rank on each: a multiple of the replicas.", least=3),
+    options.numbers(
+        "--hosts",
+        "6",
+        "Comma-separated virtual host counts, with one rank per host. Each must be a multiple of --replicas.",
+        least=3,
+    ),
     options.rate("200mbit"),
     options.sizes("64KiB,1MiB,4MiB"),
-    click.option("--replicas", type=click.Choice([3, 5]), default=3, show_default=True, help="Of each group."),
-    click.option("--algorithm", default="binary_blocks", show_default=True, help="Of the all-reduce."),
-    click.option("--most", type=click.IntRange(3), default=20, show_default=True, help="Rounds of a size."),
+    click.option(
+        "--replicas", type=click.Choice([3, 5]), default=3, show_default=True, help="Number of replicas per group."
+    ),
+    click.option("--algorithm", default="binary_blocks", show_default=True, help="All-reduce algorithm to use."),
+    click.option(
+        "--most",
+        type=click.IntRange(3),
+        default=20,
+        show_default=True,
+        help="Maximum number of rounds per buffer size.",
+    ),
     options.seconds(60.0),
     options.NAME,
 )

@@ -1,1 +1,1 @@
-"""Simulated times beside measured ones, closed forms, SimGrid and published figures."""
+"""Validation of the network simulator against measurements, closed-form results, SimGrid and published figures."""

@@ -1,4 +1,4 @@
-"""What the ranks do: all-reduces on virtual hosts, beside the same programs in virtual time."""
+"""Rank program of `hpcdist bench simulator`: time all-reduces on virtual hosts and simulate the same programs."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ from hpcdist.transport.mpi import transport_of
 from hpcdist.util.sampling import Spread
 from hpcdist.util.sizes import format_bytes
 
-CALLS = 0.25  # seconds of calls in a row, about, ...
-FEWEST, MOST = 2, 20  # ... and so many at least and at most
-LEAST, SOME = 3, 12  # rounds: always, and of short cases, of which three may agree by chance
-PRECISE = 0.025  # relative standard error of a median, at which a case needs no more rounds
-FITTED = 192 << 10  # bytes of the largest message that prices are fitted to: no power of two, as those tested are
-PRICES = "prices"  # a case of each round, for the speed of shared cores drifts within seconds
+CALLS = 0.25  # target seconds of consecutive calls per sample
+FEWEST, MOST = 2, 20  # minimum and maximum number of calls per sample
+LEAST, SOME = 3, 12  # minimum rounds for long cases and for short ones, where three may agree by chance
+PRECISE = 0.025  # stop sampling a case when the relative standard error of its median is below this
+FITTED = 192 << 10  # largest calibration message in bytes; unlike the tested sizes, not a power of two
+PRICES = "prices"  # calibration case; it runs in every round because CPU speed drifts within seconds
 
 
 def work(
@@ -51,7 +51,7 @@ def work(
     most: int,
     seconds: float,
 ) -> None:
-    """All algorithms at all sizes, by prices that were fitted to messages of other sizes."""
+    """Measure and simulate every algorithm at every size, with a cost model fitted on other sizes. Collective."""
     comm, network = found.comm, plan.network(found.comm.size, rate, racks, rack_rate, lossless=lossless)
     links = replace(topology_of(network), eager=transport_of(comm).sent_at_once or 0)
     gamma = fit(comm, found.topology, FITTED).gamma
@@ -63,15 +63,15 @@ def work(
         plans = {name: hpcdist.plan(comm, array, algorithm=name) for name in names}
         calls = max(FEWEST, min(MOST, math.ceil(CALLS * rate / (16 * nbytes))))  # each sends about twice its bytes
         cases = {name: partial(_measured, comm, each, calls, lull) for name, each in plans.items()}
-        samples = _sampled(cases, partial(_prices, comm, beta), until(comm, LEAST, most, seconds))
+        samples = _sampled(cases, partial(_calibrate, comm, beta), until(comm, LEAST, most, seconds))
         alpha, gap, copying = np.median(samples[PRICES], axis=0).tolist()
         topology = fitted(links, Model(alpha, gamma=gamma, gap=gap, burst_beta=copying))
         rows: list[Found] = []
-        prices = f"alpha {1e6 * alpha:.0f} us, gap {1e6 * gap:.0f} us, copying {1e9 * copying:.2f} ns/B"
+        parameters = f"alpha {1e6 * alpha:.0f} us, gap {1e6 * gap:.0f} us, copying {1e9 * copying:.2f} ns/B"
         for name in names if comm.rank == 0 else ():
             as_packets, as_flows = _simulated(plans[name], nbytes, topology, calls)
             case, measured = f"{name}, {format_bytes(nbytes)}", Spread.of(samples[name])
-            rows.append(Found(case, as_packets, measured, note="" if rows else prices, flows=as_flows))
+            rows.append(Found(case, as_packets, measured, note="" if rows else parameters, flows=as_flows))
         sleeping_barrier(comm)
         for each in plans.values():
             each.close()
@@ -80,11 +80,11 @@ def work(
     found.sizes(sizes, measure)
 
 
-def _sampled(cases: dict[str, Any], prices: Callable[[], object], numbers: Iterable[int]) -> dict[str, list]:
-    """Samples of cases and of `PRICES`, in rounds. Time goes to those that vary: cores do, and links hardly."""
+def _sampled(cases: dict[str, Any], calibrate: Callable[[], object], numbers: Iterable[int]) -> dict[str, list]:
+    """Sample the cases and the calibration in rounds, dropping each case once its median is precise enough."""
     samples: dict[str, list] = defaultdict(list)
     for number in numbers:
-        for name, one in rounds({**cases, PRICES: prices}, [number]).items():
+        for name, one in rounds({**cases, PRICES: calibrate}, [number]).items():
             samples[name] += one
         if not (cases := {name: case for name, case in cases.items() if not _is_precise(samples[name])}):
             break
@@ -93,24 +93,27 @@ def _sampled(cases: dict[str, Any], prices: Callable[[], object], numbers: Itera
 
 def _is_precise(seconds: list[float]) -> bool:
     low, median, high = np.percentile(seconds, [10, 50, 90]).tolist()
-    error = (high - low) / 2 / math.sqrt(len(seconds))  # if they were normal; outliers do not count
+    error = (high - low) / 2 / math.sqrt(len(seconds))  # assumes normality; percentiles ignore outliers
     return len(seconds) >= (SOME if median < CALLS else LEAST) and error < PRECISE * median
 
 
-def _prices(comm: MPI.Intracomm, beta: float) -> tuple[float, float, float]:
-    """(alpha, gap, burst_beta) at this moment, as a sweep fits them. Collective."""
+def _calibrate(comm: MPI.Intracomm, beta: float) -> tuple[float, float, float]:
+    """Fit and return the current (alpha, gap, burst_beta) of the cost model. Collective over `comm`."""
     small = fit_latencies(comm)
     return small.alpha, small.gap or 0.0, fit_burst(comm, small.alpha, beta, FITTED)[1]
 
 
 def _measured(comm: MPI.Intracomm, called: Plan, calls: int, lull: float) -> float:
-    """Seconds of a call, of so many in a row on the slowest rank, after a lull in which buckets fill. Collective."""
+    """Return the seconds per call over `calls` consecutive calls on the slowest rank. Collective over `comm`.
+
+    The function first sleeps for `lull` seconds, so that the links' token buckets are full.
+    """
     sleep(lull)
     return slowest(comm, sample(comm, called, calls))[0]
 
 
 def _simulated(called: Plan, nbytes: int, topology: Topology, calls: int) -> list[float]:
-    """The same in virtual time, with the programs of all ranks: as packets, and as flows."""
+    """Return the simulated seconds per call with the packet-level model and with the flow-level model."""
     networks = Network(topology), Network(replace(topology, window=0))
     with collector_paused():
         return [play_plan(called.schedule, nbytes, network, calls).seconds / calls for network in networks]

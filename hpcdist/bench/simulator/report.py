@@ -1,4 +1,4 @@
-"""`hpcdist bench simulator`: its options and its table."""
+"""Command, reference cases and tables of `hpcdist bench simulator`."""
 
 from __future__ import annotations
 
@@ -29,26 +29,27 @@ from hpcdist.util.sampling import Spread, digits
 from hpcdist.util.sizes import format_bytes
 
 EXPLANATION = """\
-Each table has what the simulator says, and beside it what was measured, what a formula or another simulator says, or
-what others have published. An error is the difference over that.
+Each table compares the simulator's prediction with a **reference**: a measurement on virtual hosts, a closed-form
+result, another simulator (SimGrid), or a published figure. **Error** is (simulated - reference) / reference.
+**Simulator run time** is the wall-clock time of the simulation itself.
 
-On hosts, the programs of all ranks are played as packets, as `hpcdist simulate --cluster` does, and once more as flows
-that share links fairly. Links have their nominal rates, less headers. What hosts take is fitted in each round, to
-messages of 8 B and of 12 to 192 KiB. A sample is 2 to 20 calls in a row, from a barrier on idle links until the last
-rank is done, on hosts and in virtual time. Medians over rounds.
+For virtual hosts, the programs of all ranks are simulated at packet level, as in `hpcdist simulate --cluster`, and
+again at flow level with fair link sharing. Links have their nominal rates minus header overhead. Host overheads are
+fitted in every round, using messages of 8 B and of 12 to 192 KiB. In both measurement and simulation, a sample is 2 to
+20 consecutive calls, from a barrier on idle links until the last rank finishes. Figures are medians over rounds.
 """
 
 
 class Found(saved.Row):
-    """A case.
+    """One simulated case and its reference time.
 
     Attributes:
-        case: What was simulated.
-        simulated: Seconds that it takes.
-        beside: Seconds that it takes otherwise; none if there is nothing to compare with.
-        took: Seconds that it took to simulate; 0 if nobody looked.
-        note: Where the other figure comes from, or why it differs.
-        flows: Seconds that it takes as flows, where `simulated` is of packets; else 0.
+        case: Description of the case.
+        simulated: Simulated time in seconds.
+        beside: Reference time in seconds, or None if there is no reference.
+        took: Wall-clock seconds of the simulation; 0 if not measured.
+        note: Source of the reference, or the reason for a discrepancy.
+        flows: Flow-level simulated seconds if `simulated` is packet-level; otherwise 0.
     """
 
     case: str
@@ -59,22 +60,24 @@ class Found(saved.Row):
     flows: float = 0.0
 
     def error(self, seconds: float) -> float:
-        """Of a simulated time; positive if it is too long."""
+        """Return the relative error of the simulated time `seconds`; positive if it exceeds the reference."""
         return seconds / self.beside.median - 1 if self.beside else 0.0
 
 
 Part = saved.Part[Found]
 MOST_ROWS, WORST = 60, 10
+# Display labels of the notes that are stored in the JSON report.
+NOTES = {"all GPUs": "the reference is a simulation of all GPUs"}
 
 
 def _section(name: str, part: Part) -> Iterator[str]:
     yield from [f"## {name}", ""]
-    yield from _errors("Error", [row.error(row.simulated) for row in part.rows if row.beside])
-    yield from _errors("As flows", [row.error(row.flows) for row in part.rows if row.flows])
+    yield from _errors("Absolute error", [row.error(row.simulated) for row in part.rows if row.beside])
+    yield from _errors("Absolute error at flow level", [row.error(row.flows) for row in part.rows if row.flows])
     shown = part.rows
     if len(shown) > MOST_ROWS:
         shown = sorted(shown, key=lambda row: -abs(row.error(row.simulated)))[:WORST]
-        yield from [f"The {WORST} with the largest errors:", ""]
+        yield from [f"The {WORST} cases with the largest errors:", ""]
     lines = [_line(row) for row in shown]
     filled = [column for column in (lines[0] if lines else ()) if any(line[column] for line in lines)]
     yield from page.rows(filled, ([line[column] for column in filled] for line in lines))
@@ -83,39 +86,39 @@ def _section(name: str, part: Part) -> Iterator[str]:
 def _errors(title: str, errors: list[float]) -> Iterator[str]:
     if errors:
         sizes = np.abs(errors)
-        yield from [f"{title}: median {np.median(sizes):.1%}, largest {sizes.max():.1%}, of {len(sizes)}.", ""]
+        yield from [f"{title}: median {np.median(sizes):.1%}, maximum {sizes.max():.1%} ({len(sizes)} cases).", ""]
 
 
 def _line(row: Found) -> dict[str, str]:
     return {
         "case": row.case,
         "simulated": f"{digits(1e3 * row.simulated)} ms",
-        "beside it": f"{digits(1e3 * row.beside.median)} ms" if row.beside else "",
+        "reference": f"{digits(1e3 * row.beside.median)} ms" if row.beside else "",
         "error": f"{row.error(row.simulated):+.1%}" if row.beside else "",
-        "as flows": f"{row.error(row.flows):+.1%}" if row.flows else "",
-        "took": f"{digits(row.took)} s" if row.took else "",
-        "note": row.note,
+        "flow-level error": f"{row.error(row.flows):+.1%}" if row.flows else "",
+        "simulator run time": f"{digits(row.took)} s" if row.took else "",
+        "note": NOTES.get(row.note, row.note),
     }
 
 
-text = page.by_part("The simulator beside the world", EXPLANATION, _section)
+text = page.by_part("Simulator accuracy", EXPLANATION, _section)
 KIND = Kind("simulator", "simulator", Part, text)
 
 
-def _timed(case: str, play: Callable[..., Any], *given: Any, beside: float = 0.0, note: str = "") -> Found:
-    """Simulate, and look at the clock."""
+def _timed(case: str, simulate: Callable[..., Any], *given: Any, beside: float = 0.0, note: str = "") -> Found:
+    """Call `simulate(*given)`, time it, and return a result row with the reference time `beside` (0 for none)."""
     began = perf_counter()
-    seconds = play(*given).seconds
+    seconds = simulate(*given).seconds
     return Found(case, seconds, Spread(beside, beside, beside, 1) if beside else None, perf_counter() - began, note)
 
 
-# --- formulas ---
+# --- closed-form results ---
 
 PRICES = Model(alpha=5e-6, beta=1e-10, gamma=1e-11)
 
 
 def _formulas() -> Iterator[Found]:
-    """Ring, halving-doubling, and the bubble of a pipeline."""
+    """Compare ring, halving-doubling and a 1F1B pipeline with their closed-form times."""
     for size in (8, 64, 1024, 16384):
         network = Network(priced(PRICES, size))
         for nbytes in (1 << 10, 1 << 26):
@@ -132,13 +135,13 @@ def _formulas() -> Iterator[Found]:
         yield _timed(f"1f1b, {stages} stages, 32 micro-batches", step.play, Network(topology), beside=wanted)
 
 
-# --- another simulator ---
+# --- SimGrid ---
 
-SETS, HOSTS, RACKS, APART = 200, 16, 4, 1e4  # flow sets, which begin so many seconds apart
+SETS, HOSTS, RACKS, APART = 200, 16, 4, 1e4  # flow sets, hosts, racks, and seconds between set starts
 
 
 def _simgrid(python: Path) -> Iterator[Found]:
-    """Random messages on hosts in racks, whose links are too small for all."""
+    """Compare with SimGrid on random sets of messages between hosts in oversubscribed racks."""
     random = np.random.default_rng(0)
     network = Network(made(HOSTS, [Switches(HOSTS // RACKS, oversubscription=2)], nic=1e9, latency=0.0))
     sets = []
@@ -163,14 +166,14 @@ def _simgrid(python: Path) -> Iterator[Found]:
         yield _timed(f"set {number}, {len(src)} messages", work.play, beside=end - number * APART)
 
 
-# --- what others have published ---
+# --- published figures ---
 
 
 def _published() -> Iterator[Found]:
-    """Set-ups that are known well enough to be simulated."""
+    """Compare with published measurements whose setups are documented well enough to simulate."""
     split = Split(2, 16, 64)
     step = TrainingStep(MODELS["deepseek-v3"], split, "dualpipe", 120)
-    rate = split.size * 1e12 / (180e3 * 3600)  # tokens a second: 180,000 GPU hours for 10**12 of them
+    rate = split.size * 1e12 / (180e3 * 3600)  # tokens/s, from 180,000 GPU hours per 10**12 tokens
     yield _timed(
         "a step of DeepSeek-V3 on 256 hosts",
         step.play,
@@ -187,17 +190,20 @@ def _published() -> Iterator[Found]:
 
 
 def _in_network(nbytes: int, latency: float) -> collective.Simulated:
-    """An all-reduce by switches for 18 hosts each, which add 256 bytes at once."""
+    """Simulate an in-network all-reduce on 128 hosts, with 18 hosts per switch and 256-byte reduction units."""
     topology = made(128, [Switches(18)], nic=12.5e9, latency=latency, switch=latency / 4)
     schedule = in_network(128, [host // 18 for host in range(128)], pieces_of(nbytes, 256))
     return collective.simulate(schedule, nbytes, Network(topology))
 
 
-# --- how large it can be ---
+# --- scalability ---
 
 
 def _scale() -> Iterator[Found]:
-    """A step on ever more GPUs: one copy of the model stands for all; on few GPUs it is held against all of them."""
+    """Simulate a training step on increasing GPU counts, using one data-parallel replica to represent all.
+
+    Up to 256 GPUs, the reference is a full simulation of all replicas.
+    """
     for copies, ranks, sharers in (
         (2, 4, 8),
         (4, 4, 16),
@@ -243,7 +249,7 @@ def _measure(
             try:
                 part.rows += find(simgrid) if find is _simgrid else find()
             except (OSError, subprocess.CalledProcessError) as error:
-                draft.miss(part, f"{error}; Debian's python3-simgrid has it")
+                draft.miss(part, f"{error}; install SimGrid (Debian: python3-simgrid) and check --simgrid")
             part.seconds = perf_counter() - began
             draft.write()
     if ON_HOSTS in only:
@@ -255,21 +261,21 @@ def _measure(
 command = options.verb(
     KIND,
     KIND.name,
-    "What the simulator says, beside virtual hosts, formulas, SimGrid and published figures.",
+    "Validate the simulator against virtual hosts, closed-form results, SimGrid and published figures.",
     _measure,
     click.option(
         "--only",
         type=Chosen("parts", "part", (*PARTS, ON_HOSTS)),
         default=",".join((*PARTS, ON_HOSTS)),
         show_default=True,
-        help="Which parts.",
+        help="Comma-separated comparisons to run.",
     ),
     click.option(
         "--simgrid",
         type=click.Path(path_type=Path),
         default="/usr/bin/python3",
         show_default=True,
-        help="A Python that has SimGrid.",
+        help="Python interpreter with SimGrid installed.",
     ),
     options.sizes("64KiB,256KiB,1MiB,4MiB,16MiB,24MiB"),
     click.option(
@@ -278,20 +284,25 @@ command = options.verb(
         type=Listed("names", algorithms.check),
         default=",".join(algorithms.ALLREDUCE),
         show_default=True,
-        help="On hosts.",
+        help="Comma-separated all-reduce algorithms to measure on virtual hosts.",
     ),
-    options.numbers("--hosts", "5,8,16", "Virtual, with a rank on each."),
+    options.numbers("--hosts", "5,8,16", "Comma-separated virtual host counts, with one rank per host."),
     options.rate("200mbit"),
     options.RACKS,
     click.option(
         "--lossless/--lossy",
         default=True,
         show_default=True,
-        help="Hosts as `hpcdist cluster up --lossless` makes them, or with TCP's own buffers and losses.",
+        help="Use lossless links, as with `hpcdist cluster up --lossless`, or default TCP buffers and packet loss.",
     ),
     click.option(
-        "--rounds", "most", type=click.IntRange(3), default=200, show_default=True, help="At most, of each size."
+        "--rounds",
+        "most",
+        type=click.IntRange(3),
+        default=200,
+        show_default=True,
+        help="Maximum number of rounds per buffer size.",
     ),
-    options.seconds(120, "For each size on each number of hosts, at most; but 3 rounds always."),
+    options.seconds(120, "Time limit per buffer size and host count, in seconds. At least 3 rounds always run."),
     options.NAME,
 )

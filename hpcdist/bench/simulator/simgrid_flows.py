@@ -1,7 +1,7 @@
-"""Plays messages in SimGrid: run by a Python that has it, such as Debian's with python3-simgrid.
+"""Simulate sets of messages in SimGrid. Requires a Python with SimGrid, such as Debian's python3-simgrid.
 
-Reads JSON from standard input: hosts in racks, rates [B/s], and sets of messages, each with its ends, bytes, and when
-it begins [s]. Writes when the last message of each set has come.
+Reads JSON from stdin: the rack of each host, link rates in bytes/s, and sets of messages, each given as (source,
+destination, bytes, start time in seconds). Writes the completion time of each set to stdout as JSON.
 """
 
 import json
@@ -13,7 +13,7 @@ OPTIONS = ("network/model:CM02", "network/crosstraffic:0", "network/weight-S:0")
 
 
 def main() -> None:
-    """Build hosts and links, and let an actor send each message."""
+    """Build the network, simulate each message set with one actor, and print the completion times."""
     asked = json.load(sys.stdin)
     engine = Engine(["flows", *(f"--cfg={option}" for option in OPTIONS), "--log=root.thresh:critical"])
     zone = NetZone.create_full_zone("network")

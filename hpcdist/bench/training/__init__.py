@@ -1,4 +1,4 @@
-"""Optimizers, policies, precision and large batches side by side on one task, each beside plain synchronous SGD.
+"""Benchmark of test accuracy across optimizers, learning-rate policies, precisions, batch sizes and codecs.
 
-`report` has the options, the cases and the tables; `ranks` is what the ranks run.
+`report` defines the command, the cases and the tables; `ranks` is the program that each rank runs.
 """

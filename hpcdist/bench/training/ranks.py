@@ -1,4 +1,4 @@
-"""What the ranks do: train in all ways, one seed after the other."""
+"""Rank program of `hpcdist bench training`: train every case with every seed."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from hpcdist.train.trainer import Trainer
 
 
 def work(found: Findings[Part], data: str, epochs: int, seeds: int, only: str) -> None:
-    """All seeds of all cases, or of a group."""
+    """Train every case in the group `only` (or "all") and its baseline, with `seeds` seeds each. Collective."""
     groups = {title: cases for title, cases in CASES.items() if only in ("all", title.partition(",")[0])}
     cases: dict[str, dict[str, Any]] = {
         name: {"optimizer": name} for name in (BESIDE.get(title, PLAIN) for title in groups)
@@ -40,7 +40,7 @@ def work(found: Findings[Part], data: str, epochs: int, seeds: int, only: str) -
 
 
 def train(comm: MPI.Intracomm, config: Config, data: Dataset, case: str) -> Trained:
-    """One run. Collective."""
+    """Train one configuration to completion and return its test accuracy and run time. Collective over `comm`."""
     model = MODELS[config.model](data.sample_shape, data.classes)
     trainer = Trainer(comm, config, model, data, execution(config, comm.size, share(comm), None))
     began = time.perf_counter()

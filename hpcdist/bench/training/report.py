@@ -1,6 +1,6 @@
-"""`hpcdist bench training`: its options, its cases, its tables.
+"""Command, cases and tables of `hpcdist bench training`.
 
-A case is judged by what it does better or worse than plain SGD with the same seed, so that lucky seeds cancel.
+Each case is compared with a baseline run of the same seed, so that variation between seeds cancels out.
 """
 
 from __future__ import annotations
@@ -45,11 +45,19 @@ CASES: dict[str, dict[str, dict[str, Any]]] = {
         "the same without a codec": TECHNIQUES,
     },
 }
-BESIDE = {CODECS: DENSE}  # what the cases of a group are compared with, if not with plain SGD
+BESIDE = {CODECS: DENSE}  # baseline of each group that is not compared with plain SGD
+# Display labels of group names, which are also values of --only, and of case names stored in the JSON report.
+LABELS = {
+    "policies, with momentum": "learning-rate policies, with momentum",
+    "ways to send, with momentum": "optimizer sharding and gradient accumulation, with momentum",
+    "split": "sharded optimizer",
+    "all techniques at once": "dgc, LARS, float16, binary_blocks, batch 256",
+    "the same without a codec": "no codec, LARS, float16, binary_blocks, batch 256",
+}
 
 
 class Trained(saved.Row):
-    """A run: its case, its seed, and what came of it; `accuracy` is that on the test set."""
+    """Result of one training run: its case, seed, step count, final test accuracy and training time in seconds."""
 
     case: str
     seed: int
@@ -62,19 +70,22 @@ Part = saved.Part[Trained]
 
 
 EXPLANATION = f"""\
-Test accuracy, the mean over seeds. Beside another case: the mean difference between runs of one seed, and next to it a
-lower bound that holds with 95 % (Student's t). Batches of {BATCH} samples unless said; rates as the optimizers have
-them, and scaled with large batches but for LAMB.
+Each case trains the same model on the same data set with several seeds. **Accuracy** is the mean test accuracy. The
+next column is the mean difference from the baseline run with the same seed, in percentage points, followed by its 95 %
+lower confidence bound (Student's t).
+
+The batch size is {BATCH} unless stated otherwise. Each optimizer uses its default learning rate, which is scaled for
+large batches except with LAMB.
 """
 
 
 def head(beside: str) -> tuple[str, ...]:
-    """Of a table whose cases are compared with another."""
-    return "case", "steps", "accuracy", f"beside {beside}", "at least", f"time of a run, over that with {beside}"
+    """Return the column titles of a table whose baseline is the case `beside`."""
+    return "case", "steps", "accuracy", f"difference from {beside}", "lower bound", f"run time relative to {beside}"
 
 
 def lines(rows: Sequence[Trained], cases: Sequence[str], beside: str = PLAIN) -> Iterator[list[str]]:
-    """A line for each case that was measured."""
+    """Yield a table row for each measured case in `cases`, paired by seed with the baseline case `beside`."""
     plain = {row.seed: row for row in rows if row.case == beside}
     for case in cases:
         pairs = [(row, plain[row.seed]) for row in rows if row.case == case and row.seed in plain]
@@ -84,32 +95,40 @@ def lines(rows: Sequence[Trained], cases: Sequence[str], beside: str = PLAIN) ->
             accuracy = np.mean([100 * row.accuracy for row, _ in pairs])
             least = f"{better.mean() - margin(better):+.2f}" if len(pairs) > 1 else "-"
             steps = str(pairs[0][0].steps)
-            yield [case, steps, f"{accuracy:.2f} %", f"{better.mean():+.2f}", least, f"{time:.2f}"]
+            yield [LABELS.get(case, case), steps, f"{accuracy:.2f} %", f"{better.mean():+.2f}", least, f"{time:.2f}"]
 
 
 def _section(name: str, part: Part) -> Iterator[str]:
     for title, cases in CASES.items():
         if found := [*lines(part.rows, [*cases], BESIDE.get(title, PLAIN))]:
-            yield from [f"## {name}: {title}", ""]
+            yield from [f"## {name}: {LABELS.get(title, title)}", ""]
             yield from page.rows(head(BESIDE.get(title, PLAIN)), found)
 
 
-text = page.by_part("Ways to train", EXPLANATION, _section)
+text = page.by_part("Accuracy of training configurations", EXPLANATION, _section)
 KIND = Kind("training", "training", Part, text)
 
 command = jobs.verb(
     KIND,
     "hpcdist.bench.training.ranks",
-    "Optimizers, policies, precision and large batches beside plain SGD on one task.",
-    click.option("--data", default="teacher", show_default=True, help="Data set, as for hpcdist train."),
-    click.option("--epochs", type=click.IntRange(min=1), default=6, show_default=True, help="Of each run."),
-    click.option("--seeds", type=click.IntRange(min=1), default=5, show_default=True, help="Runs of each case."),
+    "Compare the test accuracy of optimizers, learning-rate policies, precisions, batch sizes and codecs.",
+    click.option("--data", default="teacher", show_default=True, help="Data set name or file, as for hpcdist train."),
+    click.option(
+        "--epochs", type=click.IntRange(min=1), default=6, show_default=True, help="Number of epochs per run."
+    ),
+    click.option(
+        "--seeds",
+        type=click.IntRange(min=1),
+        default=5,
+        show_default=True,
+        help="Number of runs, with different seeds, per case.",
+    ),
     click.option(
         "--only",
         type=click.Choice(["all", *(title.partition(",")[0] for title in CASES)]),
         default="all",
         show_default=True,
-        help="One group of cases, and what they are compared with.",
+        help="Run only this group of cases and its baseline.",
     ),
-    options.numbers("--ranks", "2", "Numbers of ranks on this machine.", least=1),
+    options.numbers("--ranks", "2", "Comma-separated rank counts to run on this machine.", least=1),
 )

@@ -1,4 +1,4 @@
-"""The report of who waits for whom, from numbers that are made up."""
+"""Tests of the asynchronous-training benchmark report, using synthetic results."""
 
 from collections import Counter
 
@@ -21,10 +21,10 @@ def test_times_are_beside_undisturbed_ones_by_the_capacity_that_is_left():
     slow = row("ssp", SLOW, ((30.0, 0.89), (40.0, 0.91)), capacity=0.75)
     rows = [row(), row("ssp", nbytes=10), slow, row("ssp", KILLED, deaths=3)]
     text = KIND.text(Report({"8 hosts": Part(rows=rows)}), {"staleness": "staleness.png"})
-    assert "Times until 89.0 %." in text
+    assert "Target accuracy: 89.0 %." in text
     assert "| ssp | undisturbed | 1 | 90.00 % | +0.00 | 12 | 0.25 | 19.8 s | 1.00 | 90 % | 1/100 |" in text
-    assert "of the speed | 1 | 91.00 % | +1.00 | 12 | 0.25 | 30 s | 1.14 | 90 % | 1.00 |" in text
-    assert "| ssp | a host dies again and again, 3 times |" in text
+    assert "at 1/4 speed | 1 | 91.00 % | +1.00 | 12 | 0.25 | 30 s | 1.14 | 90 % | 1.00 |" in text
+    assert "| ssp | repeated host failures (3 killed) |" in text
     assert "](staleness.png)" in text
 
 

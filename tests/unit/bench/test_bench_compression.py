@@ -1,4 +1,4 @@
-"""Whether codecs pay: what is foreseen from the cores and the link, and what a report reads off measured times."""
+"""Tests of the compression cost model and of the break-even rates in the benchmark report."""
 
 import math
 
@@ -35,7 +35,7 @@ def test_at_the_even_rate_a_codec_takes_as_long_as_plain_messages():
 
 
 def row(codec, rate, cost):
-    """A row whose messages take what a cost says."""
+    """Return a result row whose communication time is the one that `cost` predicts."""
     spread = Spread(cost.took(rate or 1e15), 0, 0, 1)
     return Found(codec, rate, cost.buckets, int(cost.payload), 0, spread, spread, spread, 0, cost.own)
 

@@ -1,4 +1,4 @@
-"""The report on experts: what it calls wrong, its tables, and the loads that it measures."""
+"""Tests of the mixture-of-experts benchmark: its error checks, tables and workloads."""
 
 import numpy as np
 import pytest
@@ -26,8 +26,8 @@ def found(sent=1.0, wrong=0):
 def test_wrong_sums_and_copies_in_vain_are_told():
     assert found().problems() == []
     assert found(sent=1.001, wrong=7).problems() == [
-        "balanced: 7 elements by hpcdist",
-        "balanced: 1.001 copies of a token sent by hpcdist, in messages",
+        "balanced: 7 wrong elements with hpcdist",
+        "balanced: hpcdist, in messages sent too many copies per token: 1.001",
     ]
 
 

@@ -1,4 +1,4 @@
-"""The report on GPUs: its numbers, its files, its tables, and the command that starts the ranks."""
+"""Tests of the GPU benchmark: NCCL and MPS detection, report files, tables and the command."""
 
 import json
 import os
@@ -97,10 +97,10 @@ def rows(text, title):
 
 def test_nccl_wants_a_gpu_for_each_rank():
     module = object()
-    assert services._hindrance(4, [1, 1, 1, 1], module) == ""
-    assert services._hindrance(4, [4], module) == "it takes one GPU per rank, and 4 ranks are on 1"
-    assert "lone rank" in services._hindrance(1, [1], module)
-    assert "finds no NCCL" in services._hindrance(2, [1, 1], None)
+    assert services._why_unavailable(4, [1, 1, 1, 1], module) == ""
+    assert services._why_unavailable(4, [4], module) == "NCCL needs one GPU per rank, but 4 ranks share 1 GPU(s)"
+    assert "at least two ranks" in services._why_unavailable(1, [1], module)
+    assert "cannot find NCCL" in services._why_unavailable(2, [1, 1], None)
 
 
 # --- CUDA's Multi-Process Service ---
@@ -124,7 +124,7 @@ def test_without_daemon_and_pipe_it_does_not_run(tmp_path):
 
 def test_a_pipe_without_a_daemon_is_no_proof(tmp_path):
     os.mkfifo(tmp_path / "control")
-    assert mps_state({VARIABLE: str(tmp_path)}).startswith(f"unknown: there is {tmp_path}/control")
+    assert mps_state({VARIABLE: str(tmp_path)}).startswith(f"unknown: {tmp_path}/control exists")
 
 
 def test_a_daemon_runs_if_its_pipe_is_where_ranks_look_for_it(tmp_path, daemon):
@@ -156,8 +156,8 @@ def test_what_is_no_report_is_refused_by_name(tmp_path, text):
     [
         (["--paths", "auto"], "there is no path 'auto'; choose from staged, aware, peer"),
         (["--algorithms", "rign"], "choose from"),
-        (["--sizes", "6"], "no whole number of float32"),
-        (["--ranks", "0"], "'0' is no number of ranks from 1"),
+        (["--sizes", "6"], "size must be a positive multiple of 4 bytes"),
+        (["--ranks", "0"], "must be an integer from 1 to 200, got '0'"),
         (["--rounds", "4"], "4 is not in the range 5<=x<=1000"),
     ],
 )
@@ -180,8 +180,8 @@ def test_the_machine_its_driver_and_the_multi_process_service_are_told():
 def test_every_row_has_its_share_of_the_floor():
     tree = record("tree", share=Spread(0.5, 0.2, 0.5, 9))
     told = text(report(record(), tree, record(nbytes=4 * MIB)))
-    assert "| floor [us] | 25 | 25 |" in told
-    found = rows(told, "4 ranks: share of the floor")
+    assert "| lower bound [us] | 25 | 25 |" in told
+    found = rows(told, "4 ranks: efficiency")
     assert found == {("ring", "peer"): ["25 % (20 to 50)"] * 2, ("tree", "peer"): ["50 % (20 to 50)", "-"]}
 
 
@@ -196,30 +196,30 @@ def test_peer_stands_beside_staged_by_algorithm_and_at_its_best():
             record("MPI_Allreduce", "aware", us=5.0),
         )
     )
-    found = rows(told, "4 ranks: how many times as fast as the same algorithm staged")
+    found = rows(told, "4 ranks: speedup over the same algorithm on the staged path")
     assert found == {("ring", "peer"): ["3.00"], ("fastest", "peer"): ["4.00"]}
-    beside = rows(told, "4 ranks: how many times as fast as the staged MPI_Allreduce")
+    beside = rows(told, "4 ranks: speedup over the staged MPI_Allreduce")
     assert ("MPI_Allreduce", "staged") not in beside
     assert beside["MPI_Allreduce", "aware"] == ["4.00"]
 
 
 def test_without_the_path_peer_there_is_no_fastest_one():
-    found = rows(text(report(record(path="staged"))), "4 ranks: how many times as fast as the same algorithm staged")
+    found = rows(text(report(record(path="staged"))), "4 ranks: speedup over the same algorithm on the staged path")
     assert found == {("fastest", "peer"): ["-"]}
 
 
 def test_a_lone_rank_has_its_times_and_no_shares():
     told = text(report(record(ranks=1, share=None)))
     assert "## 1 rank: time [us]" in told
-    assert "1 rank: share" not in told
+    assert "1 rank: efficiency" not in told
 
 
 def test_what_is_wrong_or_missing_is_said():
     told = text(report(record(), replace(record(), wrong=7), missing=["path aware left out"]))
-    assert "- 4 ranks: ring peer, 1 MiB: 7 elements" in told
+    assert "- 4 ranks: ring peer, 1 MiB: 7 wrong elements" in told
     assert "- 4 ranks: path aware left out" in told
-    assert "was right" not in told
-    assert "Every element of every result was right." in text(report(record()))
+    assert "were correct" not in told
+    assert "All results were correct." in text(report(record()))
 
 
 # --- the command ---
@@ -229,7 +229,7 @@ def test_what_is_wrong_or_missing_is_said():
 def test_without_a_gpu_nothing_is_measured_and_the_reason_said(tmp_path):
     result = CliRunner().invoke(main, ["bench", "gpu", "--out", str(tmp_path / "a")])
     assert result.exit_code == 1
-    assert "nothing was measured: " in result.output
+    assert "cannot run the GPU benchmark: " in result.output
     assert "CuPy" in result.output
     assert not list(tmp_path.iterdir())
 
@@ -256,7 +256,7 @@ def test_all_numbers_of_ranks_are_measured_by_real_ranks_and_are_one_report(tmp_
         assert any("path aware left out" in what for what in part.missing)
         assert part.machine["devices"]["ranks_per_device"] == [ranks]
     assert not found.wrong
-    assert "## 2 ranks: share of the floor" in (tmp_path / "out" / "gpu.md").read_text()
+    assert "## 2 ranks: efficiency" in (tmp_path / "out" / "gpu.md").read_text()
 
 
 def test_a_run_that_fails_is_missing_and_does_not_end_the_report(tmp_path, monkeypatch):

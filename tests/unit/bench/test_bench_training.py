@@ -1,4 +1,4 @@
-"""The report on ways to train: its arithmetic and its table."""
+"""Tests of the statistics and tables of the training-accuracy benchmark."""
 
 import numpy as np
 import pytest

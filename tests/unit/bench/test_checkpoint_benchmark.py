@@ -1,4 +1,4 @@
-"""The report on checkpoints: its statistics, its files, its tables; and what checkpoints cost a run."""
+"""Tests of the checkpoint and checkpoint-overhead benchmarks: statistics, files and tables."""
 
 import os
 
@@ -138,7 +138,7 @@ def test_files_that_were_just_written_are_in_the_cache_until_it_is_dropped(tmp_p
 def test_what_does_not_fit_is_said_with_numbers(tmp_path):
     assert state.lacking(MPI.COMM_SELF, MIB, tmp_path) == ""
     assert f"4096 TiB are needed on {tmp_path}" in state.lacking(MPI.COMM_SELF, 1 << 50, tmp_path)
-    assert "takes 1024 TiB of a node's memory" in state.too_large(MPI.COMM_SELF, 1 << 50, (0, 1))
+    assert "needs 1024 TiB of extra memory per node" in state.too_large(MPI.COMM_SELF, 1 << 50, (0, 1))
     assert state.too_large(MPI.COMM_SELF, 1 << 50, (0, 0)) == ""
 
 
@@ -175,7 +175,7 @@ def test_what_was_wrong_is_not_called_right():
     one = report()
     one.rows[-1].wrong = True
     told = text(one, {})
-    assert "## WRONG\n\n- 4 ranks: 64 MiB: shards restored something else\n" in told
+    assert "## WRONG\n\n- 4 ranks: 64 MiB: shards restored incorrect data\n" in told
     assert "bit for bit" not in told
 
 
@@ -240,6 +240,5 @@ def test_costs_are_ratios_within_a_round():
     part = costs.Part(["hpcdist"], "now", rows=rows, state=8 * MIB, steps=20, saves=2, seconds_per_step=0.5)
     words = costs.text(saved.Report({"4 ranks": part}), {})
     assert f"| {' | '.join(background)} |" in words
-    assert (
-        "8 MiB of parameters and momentum, 0.50 s a step; 3 rounds of periods of 20 steps with 2 checkpoints" in words
-    )
+    assert "8 MiB of parameters and momentum, and a step takes 0.50 s." in words
+    assert "Rounds: 3. Steps per period: 20. Checkpoints per period: 2." in words

@@ -1,4 +1,4 @@
-"""The crash report: which stage a kill has interrupted, what counts as a problem, what the tables say."""
+"""Tests of the checkpoint crash benchmark: stage classification, error checks and tables."""
 
 import random
 import subprocess
@@ -66,7 +66,9 @@ def test_a_trial_that_resumed_from_the_newest_has_no_problem():
 
 @pytest.mark.parametrize("resumed", [32, 0, 48])
 def test_resuming_from_another_than_the_newest_is_a_problem(resumed):
-    assert trial(resumed=resumed).problems() == [f"trial 3, one rank: resumed from {resumed}, the newest was 40"]
+    assert trial(resumed=resumed).problems() == [
+        f"trial 3, one rank: resumed from step {resumed}, but the newest was step 40"
+    ]
 
 
 def test_an_orphan_may_have_committed_another_one():
@@ -148,20 +150,20 @@ def test_the_table_counts_stages_by_victim(tmp_path):
     assert "| one rank | 2 | 1 | 1 | 0 | 0 | 0 | 2 of 2 | 0 | 3 (5) |" in words
     assert "| the writer | 1 | 0 | 0 | 1 | 0 | 0 | 0 of 0 | 0 | - |" in words
     assert "| all | 3 | 1 | 1 | 1 | 0 | 0 | 2 of 2 | 0 | 3 (5) |" in words
-    assert "2 runs were complete" in words
-    assert "Nothing went wrong." in words
-    assert "It ended after" not in words
+    assert "checkpoints as the reference run: 2." in words
+    assert "All checks passed." in words
+    assert "The test stopped after" not in words
     one.write(tmp_path / "crash.json")
     assert read(tmp_path / "crash.json", Part) == one
 
 
 def test_problems_are_said_in_the_report():
-    words = text(report(trial(resumed=32, unreadable=["torn"]), wrong=["ranks outlived their launcher"]), {})
+    words = text(report(trial(resumed=32, unreadable=["torn"]), wrong=["ranks kept running"]), {})
     assert "| one rank | 1 | 0 | 1 | 0 | 0 | 1 | 0 of 1 | 0 | 13 (13) |" in words
     assert "## WRONG\n\n- crash: trial 3, one rank: unreadable: torn" in words
-    assert "- crash: ranks outlived their launcher" in words
-    assert "Nothing went wrong." not in words
-    assert "It ended after 1 of 3 trials." in words
+    assert "- crash: ranks kept running" in words
+    assert "All checks passed." not in words
+    assert "The test stopped after 1 of 3 trials." in words
 
 
 # --- choices ---
