@@ -1,1 +1,1 @@
-"""All-reduce and its relatives: what ranks must agree on, what is decided from it, and the plan that runs."""
+"""All-reduce and other collectives: argument checks across ranks, algorithm selection, and reusable plans."""

@@ -1,8 +1,8 @@
-"""The calls: all-reduce and its relatives over an MPI communicator, each as a plan or in one line.
+"""Public collective API: all-reduce and related collectives on an MPI communicator, as plans or blocking calls.
 
-Every call is collective: all ranks of the communicator make the same calls in the same order. What ranks must agree
-on (count, dtype, op, algorithm, host or device memory, path) is compared before any data moves, and all ranks raise
-alike if it differs. Buffers are NumPy arrays, or arrays in device memory, for which uint16 stands for bfloat16.
+All ranks of the communicator must make the same calls in the same order. The count, dtype, op, algorithm, memory kind
+and data path are compared across ranks before any data moves, and a mismatch raises the same error on every rank.
+Buffers are NumPy arrays or device arrays. In device arrays, uint16 is interpreted as bfloat16.
 """
 
 from __future__ import annotations
@@ -50,39 +50,43 @@ def plan(
     collective: str = "allreduce",
     codec: str = "",
 ) -> Plan:
-    """Collective: bind an all-reduce, or another collective, to its buffers, to run it many times.
+    """Create a persistent all-reduce (or other collective) that is bound to its buffers and can run many times.
+
+    Collective over `comm`.
 
     Args:
-        comm: an mpi4py intracommunicator. It is duplicated once; its own traffic is never touched.
-        buffer: C-contiguous array of float64, float32, float16, bfloat16, int32 or int64, of the same count on all
-            ranks, in host memory everywhere or in device memory everywhere.
-        out: where the result goes, of the shape and dtype of `buffer` and in the same memory; `buffer` is then left as
-            it is. In place if None.
-        algorithm: a name from `hpcdist.algorithms.ALLREDUCE`, "hierarchical:INNER+OUTER", "shared" where all
-            ranks are on one node, "shared" or "shared:OUTER" for arrays of `empty` and for device memory on the path
-            "peer", or "auto"; or one of yours: a name that was registered, "FILE.py:FUNCTION", or a `Schedule` for
-            this number of ranks. Yours are proven first.
-        op: "sum", "max", "min", "prod" or "avg": the sum divided by the number of ranks, which is finite, and right,
-            where the sum itself has no room in its type. Integers are rounded toward zero; float16 and bfloat16 are
-            added in float32 and rounded once.
-        segment_nbytes: bytes of the pieces in which a message travels while others are reduced, between nodes if there
-            are several; 0 for whole messages, None for the table's or the default, which between nodes is what Open MPI
-            sends at once over TCP if the buffer is of 16 MiB at most.
-        topology: the node of each rank; found out from MPI if None.
-        selection: the table that "auto" reads, or its path; None for HPCDIST_SELECTION, and without that the price
-            model.
-        path: how buffers in device memory travel: "staged" through host memory, "aware" by an MPI that takes device
-            memory, "peer" by ranks of one node that open each other's memory; or "auto", which is HPCDIST_PATH if
-            that is set, and else the first of peer, aware and staged that is known to work.
-        collective: the name of the one-line call that it stands for: "allreduce", or "reduce_scatter", "allgather",
-            "bcast", "reduce" or "alltoall" with an algorithm that it has. The root is rank 0.
+        comm: An mpi4py intracommunicator. hpcdist communicates on a duplicate, so your own messages are unaffected.
+        buffer: C-contiguous array of float64, float32, float16, bfloat16, int32 or int64. All ranks must pass the same
+            count and dtype, and either all in host memory or all in device memory.
+        out: Array for the result, with the shape, dtype and memory kind of `buffer`, which is then left unchanged.
+            If None, the collective runs in place.
+        algorithm: "auto", a name from `hpcdist.algorithms.ALLREDUCE`, "hierarchical:INNER+OUTER", "shared" or
+            "shared:OUTER". "shared" accepts any host array if all ranks are on one node; otherwise the shared
+            algorithms need arrays from `empty`, or device memory on the "peer" path. A custom algorithm is a
+            registered name, "FILE.py:FUNCTION", or a `Schedule` for this number of ranks, and is verified before use.
+        op: "sum", "max", "min", "prod" or "avg". "avg" is correct even if the sum would overflow the dtype. Integer
+            averages are rounded toward zero; float16 and bfloat16 averages are summed in float32 and rounded once.
+        segment_nbytes: Pipelining segment size in bytes, applied to inter-node messages if there are several nodes.
+            0 sends whole messages. None uses the selection table or the default, which between nodes is Open MPI's
+            TCP eager limit for buffers of up to 16 MiB.
+        topology: Node number of each rank. Detected through MPI if None.
+        selection: Selection table for algorithm="auto", or its path. If None, HPCDIST_SELECTION names the table; if
+            that is unset, the cost model chooses.
+        path: Data path for device buffers: "staged" (through host memory), "aware" (CUDA-aware MPI), "peer" (direct
+            access to peer memory on one node) or "auto". "auto" uses HPCDIST_PATH if set, and otherwise the first of
+            peer, aware and staged that is known to work.
+        collective: "allreduce", "reduce_scatter", "allgather", "bcast", "reduce" or "alltoall". All except
+            "allreduce" need an explicit `algorithm`. The root is rank 0.
+        codec: Compression to apply at every hop, from `hpcdist.codecs.CODECS`, such as "blockwise8" or "topk:0.001".
+            Only for float32 sums in host memory. Error feedback carries the compression error into the next run.
 
-        codec: by what messages are made smaller at every hop, one of `hpcdist.codecs.CODECS`, such as "blockwise8" or
-            "topk:0.001"; for sums of float32 in host memory. What a run loses is made up for in the next.
+    Returns:
+        The plan. Call it to run the collective, and call `Plan.close` on all ranks to free it.
 
-    Raises, on all ranks alike:
-        ArgumentError: if a rank's argument cannot be used or the ranks do not agree.
-        AgreedError: if a rank cannot bind its buffers, for want of memory or of what HPCDIST_COMPILED=1 asks for.
+    Raises:
+        ArgumentError: On all ranks, if any rank's arguments are invalid or the ranks' arguments differ.
+        AgreedError: On all ranks, if any rank cannot bind its buffers, for example because it is out of memory or
+            because HPCDIST_COMPILED=1 is set and Numba is unavailable.
     """
     transport = transport_of(comm)
     nodes, no_topology = _node_numbers(topology)
@@ -106,7 +110,7 @@ def plan(
 
 
 def _node_numbers(topology: Any) -> tuple[tuple[int, ...] | None, str | None]:
-    """(the topology of a call, what is wrong with it)."""
+    """Return (the `topology` argument as a tuple or None, an error message or None)."""
     try:
         return None if topology is None else tuple(topology), None
     except TypeError as error:
@@ -117,22 +121,25 @@ def _node_numbers(topology: Any) -> tuple[tuple[int, ...] | None, str | None]:
 
 
 def empty(shape: int | Sequence[int], dtype: DTypeLike, comm: MPI.Intracomm) -> NDArray:
-    """Collective: an array in memory that the ranks of `comm` on the same node share, as numpy.empty otherwise.
+    """Allocate an uninitialized array, like `numpy.empty`, in memory shared by the ranks of each node.
 
-    An all-reduce whose buffers are such arrays of all ranks, or the same slices of them, works in the memory of the
-    other ranks instead of sending messages inside the node (algorithm "shared").
+    Collective over `comm`. If all ranks pass such an array (or the same slice of it) to an all-reduce, ranks on the
+    same node access each other's arrays directly instead of sending messages (algorithm "shared").
 
-    The array lives as long as anything refers to it. Its memory is given back when no rank of the node refers to it
-    any more, at the next `empty` or `release` on `comm` or when `comm` is freed.
+    The array stays valid while it is referenced. Once no rank on the node references it, its memory is freed by the
+    next `empty` or `release` on `comm`, or when `comm` is freed.
 
     Args:
-        shape: the same on all ranks.
+        shape: Shape of the array. Must be the same on all ranks.
         dtype: float64, float32, float16, bfloat16, int32 or int64.
-        comm: an mpi4py intracommunicator.
+        comm: An mpi4py intracommunicator.
+
+    Returns:
+        This rank's array. Every rank gets its own elements.
 
     Raises:
-        ArgumentError: on all ranks alike, if an argument cannot be used or the ranks do not agree.
-        AgreedError: on all ranks alike, if a node has no room for it; says how much is missing.
+        ArgumentError: On all ranks, if an argument is invalid or differs between ranks.
+        AgreedError: On all ranks, if a node has too little shared memory. The message gives the size needed.
     """
     transport = transport_of(comm)
     sizes, element, problem = _shape_and_dtype(shape, dtype)
@@ -145,12 +152,16 @@ def empty(shape: int | Sequence[int], dtype: DTypeLike, comm: MPI.Intracomm) -> 
 
 
 def release(comm: MPI.Intracomm) -> int:
-    """Collective: give back the memory of arrays made by `empty` on `comm` to which no rank refers any more.
+    """Free the shared memory of unreferenced `empty` arrays and the bounce buffers of closed plans.
 
-    Delete what refers to them first (`del x`); a plan refers to its arrays until it is closed. The bounce buffers of
-    plans that were closed are given back, too.
+    Collective over `comm`. Delete all references to the arrays first (`del x`). A plan references its arrays until it
+    is closed.
 
-    Returns: bytes given back on this rank.
+    Args:
+        comm: The communicator on which the arrays and plans were created.
+
+    Returns:
+        The number of bytes freed on this rank.
     """
     transport = transport_of(comm)
     forget_shared(transport)
@@ -162,12 +173,16 @@ def release(comm: MPI.Intracomm) -> int:
 
 
 def _shape_and_dtype(shape: Any, dtype: Any) -> tuple[tuple[int, ...], np.dtype, str | None]:
-    """The arguments of `empty` as what they should be, and what is wrong with them."""
+    """Normalize the arguments of `empty` and return (shape, dtype, an error message or None)."""
     try:
         sizes = tuple(map(operator.index, shape)) if isinstance(shape, Iterable) else (operator.index(shape),)
         element = np.dtype(dtype)
     except TypeError as error:
-        return (0,), np.dtype(np.uint8), f"shape {shape!r:.60} and dtype {dtype!r:.60} make no array: {error}"
+        return (
+            (0,),
+            np.dtype(np.uint8),
+            f"shape {shape!r:.60} and dtype {dtype!r:.60} do not describe a valid array: {error}",
+        )
     if any(size < 0 for size in sizes):
         return sizes, element, f"the shape {sizes} has a negative size"
     if element not in DTYPES.values():
@@ -175,7 +190,7 @@ def _shape_and_dtype(shape: Any, dtype: Any) -> tuple[tuple[int, ...], np.dtype,
     return sizes, element, None
 
 
-# --- one-line calls ---
+# --- blocking calls ---
 
 
 def allreduce(
@@ -186,61 +201,142 @@ def allreduce(
     *,
     out: NDArray | None = None,
 ) -> NDArray:
-    """Collective: combine the buffers of all ranks; every rank gets the result, equal bit for bit.
+    """Reduce `buffer` across all ranks and give every rank the bitwise-identical result.
 
-    The plan is kept with the communicator, by what all ranks share; a rank's own address is bound beside it, and the
-    last few buffers stay bound (and alive). Each call costs one small message exchange for the check that all ranks
-    make the same call; `plan` has that behind it.
+    Blocking and collective over `comm`. The plan is cached on the communicator, and the four most recently used
+    arrays of each cached plan stay bound (and therefore alive). Reusing them is fast. Any other array or count is
+    bound first, which for small arrays costs far more than the all-reduce itself. Each call also checks that all
+    ranks make the same call; a `plan` makes this check only once.
 
-    Args, raises: as `plan`. Returns: `buffer`, or `out`.
+    Args:
+        comm: An mpi4py intracommunicator.
+        buffer: C-contiguous input array, with the same count and dtype on all ranks. See `plan` for the dtypes.
+        op: "sum", "max", "min", "prod" or "avg".
+        algorithm: "auto", an algorithm name or a `Schedule`; see `plan`.
+        out: Array for the result, with the shape and dtype of `buffer`. If None, `buffer` is overwritten.
+
+    Returns:
+        `out` if given, otherwise `buffer`.
+
+    Raises:
+        ArgumentError: On all ranks, if any rank's arguments are invalid or the ranks' arguments differ.
+        AgreedError: On all ranks, if any rank cannot bind its buffers.
     """
     run(comm, "allreduce", buffer, out, op, algorithm)
     return buffer if out is None else out
 
 
 def own_part(buffer: NDArray, rank: int, size: int) -> NDArray:
-    """Rank's near-equal part of a buffer, as a flat view: elements count*rank//size .. count*(rank+1)//size - 1."""
+    """Return the part of `buffer` that `rank` owns in `reduce_scatter` and `allgather`.
+
+    Args:
+        buffer: C-contiguous array of `count` elements.
+        rank: Rank whose part to return.
+        size: Number of ranks.
+
+    Returns:
+        A flat view of the elements `count * rank // size` up to, but excluding, `count * (rank + 1) // size`.
+    """
     return buffer.reshape(-1)[part(buffer.size, rank, size)]
 
 
 def reduce_scatter(comm: MPI.Intracomm, buffer: NDArray, op: str = "sum", algorithm: str = "ring") -> NDArray:
-    """Collective: combine the buffers of all ranks; rank r gets part r, and the other parts hold rubbish.
+    """Reduce `buffer` across all ranks in place, leaving part r of the result on rank r.
 
-    Args: as `plan`; algorithm "ring", "direct", or "halving_doubling" on a power of two of ranks.
-    Returns: this rank's part of `buffer`, a flat view (see `own_part`). Raises: as `plan`.
+    Blocking and collective over `comm`. The other parts of `buffer` have undefined contents afterwards.
+
+    Args:
+        comm: An mpi4py intracommunicator.
+        buffer: C-contiguous full-size array, with the same count and dtype on all ranks.
+        op: "sum", "max", "min", "prod" or "avg".
+        algorithm: "ring", "direct", or "halving_doubling" if the number of ranks is a power of two.
+
+    Returns:
+        This rank's part of `buffer`, as a flat view; see `own_part`.
+
+    Raises:
+        AgreedError: On all ranks, in the same cases as `plan`.
     """
     run(comm, "reduce_scatter", buffer, None, op, algorithm)
     return own_part(buffer, comm.rank, comm.size)
 
 
 def allgather(comm: MPI.Intracomm, buffer: NDArray, algorithm: str = "ring") -> NDArray:
-    """Collective: every rank has filled its own part of `buffer` (see `own_part`) and gets the others'.
+    """Gather every rank's part of `buffer` on all ranks, in place.
 
-    Args: as `reduce_scatter`. Returns: `buffer`. Raises: as `plan`.
+    Blocking and collective over `comm`.
+
+    Args:
+        comm: An mpi4py intracommunicator.
+        buffer: C-contiguous full-size array in which this rank has filled its own part; see `own_part`.
+        algorithm: "ring", "direct", or "halving_doubling" if the number of ranks is a power of two.
+
+    Returns:
+        `buffer`.
+
+    Raises:
+        AgreedError: On all ranks, in the same cases as `plan`.
     """
     run(comm, "allgather", buffer, None, algorithm=algorithm)
     return buffer
 
 
 def bcast(comm: MPI.Intracomm, buffer: NDArray, root: int = 0) -> NDArray:
-    """Collective: every rank gets what `root` has in its buffer. Returns: `buffer`. Raises: as `plan`."""
+    """Broadcast `buffer` from `root` to all ranks, in place.
+
+    Blocking and collective over `comm`.
+
+    Args:
+        comm: An mpi4py intracommunicator.
+        buffer: C-contiguous array, with the same count and dtype on all ranks.
+        root: Rank that sends the data.
+
+    Returns:
+        `buffer`.
+
+    Raises:
+        AgreedError: On all ranks, in the same cases as `plan`.
+    """
     run(comm, "bcast", buffer, None, root=root)
     return buffer
 
 
 def reduce(comm: MPI.Intracomm, buffer: NDArray, op: str = "sum", root: int = 0) -> NDArray:
-    """Collective: `root` gets the combined buffers of all ranks in its own; those of the others hold rubbish.
+    """Reduce `buffer` across all ranks into the `buffer` of `root`.
 
-    Returns: `buffer`. Raises: as `plan`.
+    Blocking and collective over `comm`. On the other ranks, `buffer` has undefined contents afterwards.
+
+    Args:
+        comm: An mpi4py intracommunicator.
+        buffer: C-contiguous array, with the same count and dtype on all ranks.
+        op: "sum", "max", "min", "prod" or "avg".
+        root: Rank that receives the result.
+
+    Returns:
+        `buffer`.
+
+    Raises:
+        AgreedError: On all ranks, in the same cases as `plan`.
     """
     run(comm, "reduce", buffer, None, op, root=root)
     return buffer
 
 
 def alltoall(comm: MPI.Intracomm, buffer: NDArray, out: NDArray) -> NDArray:
-    """Collective: part d of rank s's `buffer` becomes part s of rank d's `out`.
+    """Exchange equal parts between all ranks: part d of rank s's `buffer` becomes part s of rank d's `out`.
 
-    The count must be a multiple of the number of ranks. Returns: `out`. Raises: as `plan`.
+    Blocking and collective over `comm`.
+
+    Args:
+        comm: An mpi4py intracommunicator.
+        buffer: C-contiguous input array. Its count must be the same on all ranks and a multiple of `comm.size`.
+        out: Output array with the shape and dtype of `buffer`. It must not overlap `buffer`.
+
+    Returns:
+        `out`.
+
+    Raises:
+        AgreedError: On all ranks, in the same cases as `plan`.
     """
     run(comm, "alltoall", buffer, out)
     return out

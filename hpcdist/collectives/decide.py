@@ -1,4 +1,4 @@
-"""What is decided from the facts: the path of the data, the algorithm, the segments; a pure function."""
+"""Choose the data path, algorithm and segment sizes of a collective, as a pure function of the gathered `Facts`."""
 
 from __future__ import annotations
 
@@ -18,28 +18,27 @@ from hpcdist.tuning.auto import resolve
 from hpcdist.tuning.table import Choice, Selection
 from hpcdist.util.sizes import format_bytes
 
-# Bytes of a segment unless told otherwise, or unless less is sent at once between hosts, see `mpi.quirks`.
-# Staged data crosses three links one after the other, which overlap by segments only, and the first and the last
-# segment are alone on theirs: so they are small, though large enough that a copy takes much longer than to submit it.
-# Direct data crosses one link, the fastest there is, and each segment costs two messages of MPI beside it.
+# Default segment size in bytes for each path; between hosts the eager limit can lower it (see `mpi.quirks`).
+# Staged data is pipelined over three links, so small segments shorten the fill and drain phases; they are still large
+# enough to amortize the launch of a copy. Peer copies use one fast link and cost two MPI messages per segment.
 SEGMENTS = {HOST: SEGMENT, STAGED: 1 << 20, AWARE: 1 << 22, PEER: 1 << 24}
-LARGEST_MESSAGE = 1 << 30  # bytes; MPI counts of many libraries end at 2**31 - 1
-LEAST_WITHOUT_FLAGS = 1 << 13  # bytes; less is better sent, unless waiting is compiled
+LARGEST_MESSAGE = 1 << 30  # bytes; many MPI libraries limit counts to 2**31 - 1
+LEAST_WITHOUT_FLAGS = 1 << 13  # bytes; below this, messages beat shared arrays unless barriers are compiled
 
 
 @dataclass(frozen=True)
 class Decision:
-    """What was chosen.
+    """The algorithm, data path and segment sizes chosen for a collective. Identical on all ranks.
 
     Attributes:
-        signature: of the call, with the algorithm's name.
-        topology: the node of every rank, as the algorithm is told.
-        segment_nbytes: bytes of a segment; of messages between nodes, if there are several.
-        node_segment_nbytes: bytes of a segment of messages inside a node.
-        why: why this algorithm.
-        path: how the data travels, one of `SEGMENTS`.
-        why_path: why on this path.
-        bounced: whether arrays pass through bounce buffers, as ranks share one node, but not the arrays.
+        signature: Signature of the call, with "auto" replaced by the chosen algorithm.
+        topology: Node number of each rank, as passed to the algorithm.
+        segment_nbytes: Segment size in bytes; applies to inter-node messages if there are several nodes.
+        node_segment_nbytes: Segment size in bytes for intra-node messages.
+        why: Human-readable reason for the choice of algorithm.
+        path: Data path; a key of `SEGMENTS`.
+        why_path: Human-readable reason for the choice of path.
+        bounced: Whether the data passes through shared bounce buffers, which requires all ranks to be on one node.
     """
 
     signature: Signature
@@ -54,12 +53,12 @@ class Decision:
 
 @dataclass(frozen=True)
 class Sharing:
-    """How the ranks of a node can work in memory that they share.
+    """Whether and how the ranks of a node can use shared memory for a call.
 
     Attributes:
-        hindrance: why they cannot; None if they can.
-        bounced: whether the arrays would pass through bounce buffers, and not be that memory themselves.
-        remark: what is worth saying where "auto" is explained.
+        hindrance: Reason why shared memory cannot be used, or None if it can.
+        bounced: Whether the data would pass through bounce buffers instead of being reduced in shared arrays.
+        remark: Note to append to the explanation of an "auto" choice.
     """
 
     hindrance: str | None
@@ -68,13 +67,14 @@ class Sharing:
 
 
 def decide(facts: Facts, table: Selection | None) -> Decision:
-    """All that is to be chosen.
+    """Choose the algorithm, data path and segment sizes for a call.
 
     Args:
-        facts: what all ranks know.
-        table: what "auto" reads.
+        facts: Information gathered from all ranks.
+        table: Selection table for algorithm="auto", or None to use the cost model.
 
-    Raises: ArgumentError, on all ranks alike, if what was asked for is not possible.
+    Raises:
+        ArgumentError: On all ranks, if the requested algorithm or path cannot be used.
     """
     path, why_path = HOST, paths.IN_HOST_MEMORY
     if facts.device:
@@ -82,11 +82,13 @@ def decide(facts: Facts, table: Selection | None) -> Decision:
     sharing = _sharing(facts, path, why_path)
     name, segment, why = _algorithm(facts, table, sharing, path)
     if is_shared(name) and sharing.hindrance:
-        instead = "Name another algorithm."
+        instead = "Choose another algorithm."
         if path == HOST:
-            instead = "Make the buffers with hpcdist.empty(shape, dtype, comm) on all ranks, or name another algorithm."
+            instead = (
+                "Allocate buffers with hpcdist.empty(shape, dtype, comm) on all ranks or choose another algorithm."
+            )
         raise ArgumentError(
-            f"algorithm={name!r} works in memory that the ranks of a node share, but {sharing.hindrance}. {instead}"
+            f"algorithm={name!r} requires shared memory within a node, but {sharing.hindrance}. {instead}"
         )
     segments = _segments(facts, path, segment)
     bounced = sharing.bounced and is_shared(name)
@@ -95,70 +97,70 @@ def decide(facts: Facts, table: Selection | None) -> Decision:
 
 
 def _sharing(facts: Facts, path: str, why_path: str) -> Sharing:
-    """How ranks can share memory: in the arrays, or through bounce buffers, with which little data is faster."""
+    """Choose between shared arrays and bounce buffers. Small arrays are faster through bounce buffers."""
     if facts.signature.codec:
-        return Sharing("what a codec makes smaller are messages")
+        return Sharing("a codec can only compress messages")
     if path != HOST:
-        return Sharing(None if path == PEER else f"the path of the data is {path}: {why_path}")
+        return Sharing(None if path == PEER else f"the data path is {path}: {why_path}")
     in_place, bounced = facts.not_in_place, facts.not_bounced
     if in_place is None and (bounced or facts.nbytes > SMALL):
         return Sharing(None)
-    remark = None if in_place in (None, NOBODY) else f"not in the arrays themselves: {in_place}"
+    remark = None if in_place in (None, NOBODY) else f"zero-copy is unavailable: {in_place}"
     if bounced is None and facts.asks_for_memory:
         return Sharing(None, bounced=True, remark=remark)
     if not facts.asks_for_memory:
         return Sharing(in_place)
-    remarks = [remark, None if bounced == NOT_ONE_NODE else f"not through bounce buffers: {bounced}"]
+    remarks = [remark, None if bounced == NOT_ONE_NODE else f"bounce buffers are unavailable: {bounced}"]
     remark = "; ".join(filter(None, remarks)) or None
-    return Sharing(f"{in_place}; and the arrays cannot pass through bounce buffers: {bounced}", remark=remark)
+    return Sharing(f"{in_place}; and bounce buffers are unavailable: {bounced}", remark=remark)
 
 
 def _algorithm(facts: Facts, table: Selection | None, sharing: Sharing, path: str) -> tuple[str, int | None, str]:
-    """Which algorithm is meant; (name, segment bytes or None, why)."""
+    """Resolve the requested algorithm and return (name, segment size in bytes or None, reason)."""
     signature, topology = facts.signature, facts.topology
     if signature.algorithm != AUTO:
-        return signature.algorithm, signature.segment_nbytes, "it was asked for"
+        return signature.algorithm, signature.segment_nbytes, "it was requested explicitly"
     if not sharing.hindrance and (slow := _too_small(facts)):
-        sharing = Sharing(slow, remark=f"not in shared memory: {slow}")
+        sharing = Sharing(slow, remark=f"shared memory is not used: {slow}")
     in_place = not sharing.hindrance and not sharing.bounced
     if in_place and len(set(topology)) == 1 < len(topology):
-        return algorithms.SHARED, signature.segment_nbytes, "all ranks share the memory of the buffers"
+        return algorithms.SHARED, signature.segment_nbytes, "the buffers of all ranks are in shared memory"
     what = (signature.dtype, facts.nbytes, signature.memory, path)
     choice = resolve(table, len(topology), topology, *what, bounced=sharing.bounced)
     name, why = _in_memory(choice, in_place)
     if signature.codec and name in REDUNDANT:
-        name, why = "ring", f"{why}; that is {name}, which is of no use with a codec"
+        name, why = "ring", f"{why}; using ring instead, because {name} does not support codecs"
     why = f"{why}; {sharing.remark}" if sharing.remark else why
     return name, choice.segment_nbytes if signature.segment_nbytes is None else signature.segment_nbytes, why
 
 
 def _too_small(facts: Facts) -> str | None:
-    """Why messages are faster though the ranks could work in each other's buffers, or None."""
+    """Return why messages are faster than shared arrays for this small buffer, or None if they are not."""
     if facts.device or facts.nbytes >= LEAST_WITHOUT_FLAGS or facts.compiled:
         return None
-    said = format_bytes(facts.nbytes)
-    return f"{said} are faster in messages than where ranks wait for each other without Numba's flags"
+    return f"messages are faster for {format_bytes(facts.nbytes)} when Numba's compiled barriers are unavailable"
 
 
 def _in_memory(choice: Choice, in_place: bool) -> tuple[str, str]:
-    """(algorithm, why): hierarchical becomes shared where ranks of a node can work in each other's arrays."""
+    """Return (algorithm, reason), replacing "hierarchical" with "shared" if the arrays are in shared memory."""
     family, _, parts = choice.algorithm.partition(":")
     if not in_place:
         return choice.algorithm, choice.why
     if family != "hierarchical":
-        return choice.algorithm, f"{choice.why}; so shared memory inside a node is of no use"
+        return choice.algorithm, f"{choice.why}; this algorithm does not use shared memory"
     outer = parts.partition("+")[2]
     name = f"{algorithms.SHARED}:{outer}" if outer else algorithms.SHARED
-    return name, f"{choice.why}; inside a node in shared memory, as the buffers are"
+    return name, f"{choice.why}; the intra-node phase works directly in the shared buffers"
 
 
 def _segments(facts: Facts, path: str, asked: int | None) -> tuple[int, int]:
-    """Bytes of a segment of messages between nodes, and inside one.
+    """Return the segment sizes in bytes for inter-node and intra-node messages.
 
-    What is asked for, 0 being whole messages, is for the network where there is one: memory likes larger pieces.
+    A requested size (0 for whole messages) applies to the network if there are several nodes. Intra-node segments are
+    then at least the default size, because memory copies are faster in larger pieces.
     """
     default = SEGMENTS[path]
-    if facts.signature.codec:  # which encodes chunks as they are
+    if facts.signature.codec:  # codecs encode whole chunks
         return LARGEST_MESSAGE, LARGEST_MESSAGE
     if asked is not None:
         between = min(asked or LARGEST_MESSAGE, LARGEST_MESSAGE)

@@ -1,4 +1,4 @@
-"""What the ranks of a call tell each other, once, before anything is decided."""
+"""Exchange the arguments and capabilities of all ranks once per new call, before an algorithm is chosen."""
 
 from __future__ import annotations
 
@@ -24,26 +24,26 @@ from hpcdist.tuning.auto import loaded
 from hpcdist.tuning.table import Selection
 
 Table = Selection | str | os.PathLike[str] | None
-Places = tuple[Place | None, Place | None]  # in arrays of `empty`: of the result, and of the input if that is another
+Places = tuple[Place | None, Place | None]  # locations in `empty` arrays of the output and of a separate input
 
-NOT_ONE_NODE = "the ranks are not all on one node, or there is but one"
-OUTLIVED = "in a job that outlives ranks nobody may wait in memory for one that is dead"
-NO_FLAGS = "they need compiled code on all ranks: see HPCDIST_COMPILED, and the extra hpcdist[fast] for Numba"
+NOT_ONE_NODE = "the ranks are on several nodes, or there is only one rank"
+OUTLIVED = "a fault-tolerant job cannot use shared-memory barriers, which would hang on a failed rank"
+NO_FLAGS = "they need compiled code on all ranks: install hpcdist[fast] for Numba, and check HPCDIST_COMPILED"
 
 
 @dataclass(frozen=True)
 class Facts:
-    """What all ranks know when they decide; the same on each.
+    """The inputs to algorithm selection for one call. Identical on all ranks.
 
     Attributes:
-        signature: of the call.
-        topology: the node of every rank, as the algorithm is told.
-        hosts: the node of every rank, as it is.
-        sent_at_once: bytes that are sent to other hosts at once, or None.
-        compiled: whether all have compiled code; None if nobody asked.
-        not_in_place: why they cannot work in each other's arrays, None if they can.
-        not_bounced: why arrays cannot pass through bounce buffers, None if they can.
-        device: what decides about the path of data in device memory; None for host memory.
+        signature: Signature of the call.
+        topology: Node number of each rank, as passed to the algorithm. The caller may override it.
+        hosts: Actual node number of each rank.
+        sent_at_once: Eager limit in bytes for messages to other hosts, or None.
+        compiled: Whether all ranks have compiled code, or None if this has not been determined.
+        not_in_place: Reason why the ranks cannot access each other's arrays directly, or None if they can.
+        not_bounced: Reason why bounce buffers cannot be used, or None if they can.
+        device: Inputs to the choice of data path for device memory, or None for host memory.
     """
 
     signature: Signature
@@ -57,20 +57,20 @@ class Facts:
 
     @property
     def asks_for_memory(self) -> bool:
-        """Whether the call is one that could use shared memory."""
+        """Whether the call may use shared memory: an all-reduce with algorithm "auto" or "shared"."""
         return self.signature.call == "allreduce" and (
             self.signature.algorithm == AUTO or is_shared(self.signature.algorithm)
         )
 
     @property
     def nbytes(self) -> int:
-        """Of what is combined."""
+        """Size in bytes of the data that is reduced; see `Signature.nbytes`."""
         return self.signature.nbytes
 
 
 @dataclass(frozen=True)
-class _Told:
-    """What one rank tells."""
+class _RankInfo:
+    """One rank's contribution to the exchange in `gather`."""
 
     signature: Signature
     problem: str | None = None
@@ -85,12 +85,12 @@ class _Told:
 
 
 def is_shared(algorithm: object) -> bool:
-    """Whether the algorithm works in the memory of other ranks."""
+    """Return whether `algorithm` is "shared" or "shared:OUTER", which access other ranks' memory directly."""
     return str(algorithm).partition(":")[0] == algorithms.SHARED
 
 
 def places_of(call: str, algorithm: object, buffer: Any, out: Any) -> Places | None:
-    """Where this rank's arrays lie in shared memory; None if the call is none that could use it."""
+    """Return the shared-memory locations of this rank's arrays, or None if the call cannot use shared memory."""
     if call != "allreduce" or not (algorithm == AUTO or is_shared(algorithm)) or accelerator_of(buffer):
         return None
     return (place_of(buffer), None) if out is None else (place_of(out), place_of(buffer))
@@ -105,26 +105,31 @@ def gather(
     table: Table,
     wanted: Mapping[int, int],
 ) -> tuple[Facts, Selection | None, bool]:
-    """Collective: one exchange, and two more for device memory that could be opened by others.
+    """Exchange and validate the arguments and capabilities of all ranks.
+
+    Collective. Takes one all-gather, and two more to test peer access to device memory.
 
     Args:
-        transport: the ranks.
-        signature: of the call.
-        problem: what is wrong with this rank's arguments.
-        buffer: the input.
-        out: where the result goes; in place if None.
-        table: what "auto" reads; rank 0's counts.
-        wanted: bytes of the bounce buffers that it would have, by their numbers.
+        transport: Transport of the participating ranks.
+        signature: This rank's signature of the call.
+        problem: Error message for this rank's arguments, or None if they are valid.
+        buffer: Input array.
+        out: Output array, or None for an in-place call.
+        table: Selection table for algorithm="auto". Only rank 0's value is used.
+        wanted: Size in bytes of each bounce buffer that the call would need, by buffer ID.
 
-    Returns: what all know, the table, and whether the arrays of all lie alike.
+    Returns:
+        The facts, the loaded selection table, and whether the arrays have the same shared-memory locations on all
+        ranks.
 
-    Raises: ArgumentError, on all ranks alike, if one has a problem or they made different calls.
+    Raises:
+        ArgumentError: On all ranks, if any rank reports a problem or the signatures differ.
     """
     device = None if problem else accelerator_of(buffer)
     places = None if problem else places_of(signature.call, signature.algorithm, buffer, out)
     one_node = len(set(transport.topology)) == 1 < transport.size
-    told = _tell(transport, signature, problem, places, device, (buffer, out), table, wanted if one_node else {})
-    answers: list[_Told] = transport.exchange(told, f"agree on {signature.call}")
+    info = _local_info(transport, signature, problem, places, device, (buffer, out), table, wanted if one_node else {})
+    answers: list[_RankInfo] = transport.exchange(info, f"agree on {signature.call}")
     raise_together([each.problem for each in answers], ArgumentError)
     compare([each.signature for each in answers])
     transport.take_back([each.dropped for each in answers])
@@ -149,12 +154,12 @@ def gather(
         transport.compiled,
         not_in_place,
         not_bounced,
-        _of_device(transport, device, buffer, out, answers) if device else None,
+        _device_facts(transport, device, buffer, out, answers) if device else None,
     )
     return facts, answers[0].table, alike
 
 
-def _tell(
+def _local_info(
     transport: MpiTransport,
     signature: Signature,
     problem: str | None,
@@ -163,11 +168,11 @@ def _tell(
     arrays: tuple[Any, Any],
     table: Table,
     wanted: Mapping[int, int],
-) -> _Told:
-    """What this rank knows by itself."""
+) -> _RankInfo:
+    """Collect this rank's local information for the exchange in `gather`."""
     dropped = frozenset(transport.dropped)
     if problem:
-        return _Told(signature, problem, dropped=dropped)
+        return _RankInfo(signature, problem, dropped=dropped)
     compiled = compiled_here(transport) if places is not None or wanted else (False, None)
     no_memory = home_of(transport).no_bounce_buffers(wanted) if compiled[0] and wanted else None
     unshareable = aware = selection = no_table = None
@@ -182,24 +187,24 @@ def _tell(
             selection = loaded(table)
         except (OSError, TypeError, ValueError) as error:
             no_table = f"the selection table cannot be used: {error}"
-    return _Told(signature, problem, compiled, places, no_memory, unshareable, aware, selection, no_table, dropped)
+    return _RankInfo(signature, problem, compiled, places, no_memory, unshareable, aware, selection, no_table, dropped)
 
 
 def _not_in_place(
-    transport: MpiTransport, result: Any, answers: Sequence[_Told], topology: Sequence[int]
+    transport: MpiTransport, result: Any, answers: Sequence[_RankInfo], topology: Sequence[int]
 ) -> str | None:
-    """Why the ranks cannot work in each other's arrays, or None."""
+    """Return why the ranks cannot access each other's arrays directly, or None if they can."""
     known = [each.places for each in answers if each.places is not None]
     if not known:
-        return "the call is none that could use it"
+        return "this call does not support shared memory"
     results, inputs = zip(*known, strict=True)
     if any(results) and len(set(inputs)) > 1:
-        return "the ranks' inputs do not lie at the same place of the same array of hpcdist.empty, or all elsewhere"
+        return "the ranks' inputs are neither the same slice of one hpcdist.empty array nor all ordinary arrays"
     return obstacle(transport, result, results, topology)
 
 
-def _not_bounced(transport: MpiTransport, answers: Sequence[_Told], topology: Sequence[int]) -> str | None:
-    """Why arrays cannot pass through bounce buffers, or None."""
+def _not_bounced(transport: MpiTransport, answers: Sequence[_RankInfo], topology: Sequence[int]) -> str | None:
+    """Return why bounce buffers cannot be used, or None if they can."""
     if not len(set(topology)) == len(set(transport.topology)) == 1 < transport.size:
         return NOT_ONE_NODE
     if not transport.compiled:
@@ -211,16 +216,19 @@ def _not_bounced(transport: MpiTransport, answers: Sequence[_Told], topology: Se
 
 
 def _awareness(transport: MpiTransport) -> cuda_aware.Awareness | None:
-    """What is known on this node; its first rank looks, since it may have to read a file. Raises: ValueError."""
+    """Return whether MPI is known to be CUDA-aware, on the first rank of each node; None on other ranks.
+
+    Only one rank per node checks, because the check may read a file. Invalid settings raise `ValueError`.
+    """
     if transport.node.rank:
         return None
     return cuda_aware.known(next(iter(libraries()), ""), os.environ)
 
 
-def _of_device(
-    transport: MpiTransport, device: Accelerator, buffer: NDArray, out: NDArray | None, answers: Sequence[_Told]
+def _device_facts(
+    transport: MpiTransport, device: Accelerator, buffer: NDArray, out: NDArray | None, answers: Sequence[_RankInfo]
 ) -> paths.Facts:
-    """Collective: what decides about the path."""
+    """Gather the inputs to the choice of data path for device memory. Collective."""
     nodes = len(set(transport.topology))
     unshareable, unopened = who_says([each.unshareable for each in answers]) or None, None
     if nodes == 1 and not unshareable and answers[0].signature.path in (AUTO, PEER):
@@ -230,7 +238,7 @@ def _of_device(
 
 
 def _try_to_open(transport: MpiTransport, device: Accelerator, arrays: Sequence[NDArray]) -> str | None:
-    """Collective: why the ranks of this node cannot open each other's buffers, which is tried; None if they can."""
+    """Try to map the other ranks' device buffers, and return the reason for a failure or None. Collective."""
     shares = problem = None
     try:
         shares = [device.share(array) for array in arrays]

@@ -1,4 +1,4 @@
-"""Graphs over MPI: what all ranks must agree on, and the plan that runs them."""
+"""Run graphs over MPI: `plan_graph` binds a graph to a communicator, and `reshard` changes an array's layout."""
 
 from __future__ import annotations
 
@@ -27,11 +27,13 @@ from hpcdist.transport.mpi import MpiTransport, transport_of
 
 
 class GraphPlan:
-    """A graph bound to a communicator, to be run many times: `plan()`, or `start`, `test` and `wait`.
+    """A graph bound to a communicator, created by `plan_graph`, that can run many times.
+
+    Call the plan to run it blocking, or use `start`, `test` and `wait`.
 
     Attributes:
-        arrays: By name and device, what this rank fills before a run, or finds filled after it: inputs, and what is
-            kept.
+        arrays: This rank's inputs (fill them before a run) and kept outputs (read them afterwards), by
+            (buffer name, device).
     """
 
     def __init__(self, comm: MPI.Intracomm, bound: BoundGraph, tag: int) -> None:
@@ -44,37 +46,45 @@ class GraphPlan:
         self._dropping.atexit = False
 
     def __call__(self) -> None:
-        """Run and block until this rank's part is done. Messages travel while functions run, if MPI allows threads."""
+        """Run the graph and block until this rank's part is complete.
+
+        With MPI_THREAD_MULTIPLE, a progress thread advances messages while compute nodes run.
+        """
         with self._let_messages_travel():
             self._bound()
 
     def record(self) -> list[Event]:
-        """Collective: run as `plan()` does; what all ranks did when, each in seconds from its own beginning."""
+        """Run the graph once and record a timeline. Collective over the plan's communicator.
+
+        Returns:
+            The events of all ranks. Times are in seconds since the run began on the event's rank.
+        """
         with self._let_messages_travel():
             mine = self._bound.record()
-        everywhere = self._transport.exchange(mine, "say what they did when")
+        everywhere = self._transport.exchange(mine, "exchange their timelines")
         return [event for events in everywhere for event in events]
 
     def _let_messages_travel(self) -> AbstractContextManager[object]:
         return let_messages_travel(lambda: self._bound.computing) if self._computes_and_sends else nullcontext()
 
     def close(self) -> None:
-        """Collective: give back messages and memory. It cannot run again; to close it again does nothing.
+        """Free the plan's requests and memory. Collective over the plan's communicator.
 
-        A run that failed on any rank may still have messages on their way, so its memory and its tag are kept.
+        A closed plan cannot run again, and closing it again has no effect. If a run failed on any rank, messages may
+        still be in flight, so the failed run's memory and the plan's tag are not released.
 
         Raises:
-            AgreedError: on all ranks alike, if it is still running on any.
+            AgreedError: On all ranks, if the plan is still running on any rank.
         """
         if not self._dropping.alive:
             return
         running = self._bound.running and not self._bound.failed
         wrong = f"{self._bound.program.name} is still running and cannot be closed; call wait() first"
-        told = self._transport.exchange((wrong if running else None, self._bound.failed), "close a plan")
-        raise_together([each for each, _ in told])
+        states = self._transport.exchange((wrong if running else None, self._bound.failed), "close a plan")
+        raise_together([each for each, _ in states])
         self._dropping.detach()
         self._bound.free()
-        if not any(failed for _, failed in told):
+        if not any(failed for _, failed in states):
             self._transport.return_tag(self._tag)
 
 
@@ -87,30 +97,36 @@ def plan_graph(
     epoch: int = 0,
     most_nbytes: float = float("inf"),
 ) -> GraphPlan:
-    """Collective: bind a graph to a communicator.
+    """Bind a graph to a communicator and return a plan that can run many times.
+
+    Collective over `comm`.
 
     Args:
         comm: An mpi4py intracommunicator.
-        graph: The same on all ranks.
-        placement: The rank of each device, of which several may share one; that of its own number if None.
-        arrays: By name and device, this rank's own arrays for inputs and for what is kept, used where they are.
-        epoch: Counts how often it was settled anew who takes part; messages of earlier ones are dropped.
-        most_nbytes: Bytes of memory that this rank may use.
+        graph: The graph. Must be the same on all ranks.
+        placement: Rank of each graph device; several devices may share a rank. If None, device i is on rank i.
+        arrays: This rank's arrays for inputs and kept outputs, by (buffer name, device). They are used without
+            copying. Buffers without an entry are allocated.
+        epoch: Membership epoch, incremented when the set of ranks changes. Messages from earlier epochs are dropped.
+        most_nbytes: Memory limit for this rank, in bytes.
+
+    Returns:
+        The plan.
 
     Raises:
-        AgreedError: on all ranks alike, if the graph cannot run on any, or the ranks do not mean the same.
+        AgreedError: On all ranks, if the graph cannot run on some rank or the ranks' arguments differ.
     """
     transport = transport_of(comm)
 
     def described() -> tuple[str, list[int]]:
         places = [int(rank) for rank in (graph.devices if placement is None else placement)]
         if wrong := [rank for rank in places if not 0 <= rank < comm.size]:
-            raise ArgumentError(f"{graph.name} needs rank {wrong[0]}, and there are {comm.size} ranks.")
+            raise ArgumentError(f"{graph.name} needs rank {wrong[0]}, but the communicator has {comm.size} ranks.")
         return str(graph), places
 
     def lowered() -> BoundGraph:
         program = lower(graph, comm.rank, None if placement is None else places, most_nbytes=most_nbytes)
-        _see_arrays(graph, arrays or {})
+        _check_arrays(graph, arrays or {})
         return BoundGraph(program, transport, arrays=arrays, tag=tag, epoch=epoch)
 
     text, places = on_all(transport.comm, described)
@@ -124,20 +140,20 @@ def plan_graph(
         raise
 
 
-def _see_arrays(graph: Graph, arrays: Mapping[tuple[str, int], NDArray]) -> None:
-    """See that a run can write the caller's arrays, and that where two share memory each row has one place.
+def _check_arrays(graph: Graph, arrays: Mapping[tuple[str, int], NDArray]) -> None:
+    """Check that output arrays are writable, and that written arrays overlap others only at identical rows.
 
     Raises:
-        GraphError: it is not so.
+        GraphError: If either check fails.
     """
-    placed = []  # (first byte, byte after the last, where row 0 would be, whether it is written, what it is)
+    placed = []  # (start address, end address, implied address of row 0, whether it is written, description)
     for (name, device), array in arrays.items():
         buffer = graph.buffers.get(name)
         if buffer is None or not array.size or array.shape[:1] != (buffer.form.layout.rows(device),):
-            continue  # nothing to see, or refused where it is bound
+            continue  # nothing to check, or `BoundGraph` rejects it later
         written, where = buffer.maker >= 0, f"{name} on device {device}"
         if written and not array.flags.writeable:
-            raise GraphError(f"{where} is to be filled, and the array that was given is read-only.")
+            raise GraphError(f"{where} is an output, but the array given for it is read-only.")
         row = array.nbytes // len(array)
         for at, (_, start, stop) in buffer.form.layout.held(device):
             begin = address_of(array) + at * row
@@ -147,16 +163,16 @@ def _see_arrays(graph: Graph, arrays: Mapping[tuple[str, int], NDArray]) -> None
     for part in placed[1:]:
         (before,) = furthest
         if part[0] < before[1] and part[2] != before[2] and (part[3] or before[3]):
-            raise GraphError(f"{before[4]} and {part[4]} share memory, but not row by row.")
+            raise GraphError(f"{before[4]} and {part[4]} overlap in memory at different rows; pass separate arrays.")
         furthest = [max(before, part, key=lambda each: each[1])]
 
 
 def _agree_on(transport: MpiTransport, text: str) -> None:
-    """Raise on all ranks alike, with the first line that differs, if they have not the same graph."""
+    """Raise `ArgumentError` on all ranks if their graphs differ, quoting the first differing line."""
     if len(set(transport.exchange(zlib.crc32(text.encode()), "compare graphs"))) == 1:
         return
-    texts = transport.exchange(text.splitlines(), "say which graph they have")
-    for lines in zip_longest(*texts, fillvalue="(no more)"):
+    texts = transport.exchange(text.splitlines(), "exchange their graphs")
+    for lines in zip_longest(*texts, fillvalue="(end of graph)"):
         if len(set(lines)) > 1:
             raise ArgumentError(f"the ranks have different graphs. {who_says(lines)}")
 
@@ -164,21 +180,23 @@ def _agree_on(transport: MpiTransport, text: str) -> None:
 def reshard(
     comm: MPI.Intracomm, array: NDArray, before: Layout, after: Layout, *, out: NDArray | None = None
 ) -> NDArray:
-    """Collective: take an array from one layout to another.
+    """Redistribute the rows of a distributed array from one layout to another.
+
+    Blocking and collective over `comm`.
 
     Args:
-        comm: An mpi4py intracommunicator, whose ranks the layouts speak of.
-        array: What this rank holds: its rows in the order of its pieces; no rows if it holds none. The shape of a row
-            and the dtype are the same on all ranks.
-        before: Who holds what.
-        after: Who shall hold what.
-        out: Where to put what this rank shall hold; a new array if None. It may be `array` itself.
+        comm: An mpi4py intracommunicator. The layouts refer to its ranks.
+        array: This rank's rows under `before`, in the order of its pieces; zero rows if it holds none. The row shape
+            and the dtype must be the same on all ranks.
+        before: Current layout.
+        after: Target layout.
+        out: Array for this rank's rows under `after`; may be `array` itself. If None, a new array is allocated.
 
     Returns:
-        What this rank holds then; no rows if it holds none.
+        This rank's rows under `after`; zero rows if it holds none.
 
     Raises:
-        AgreedError: on all ranks alike, if an array does not fit, or the ranks do not mean the same.
+        AgreedError: On all ranks, if an array does not match its layout or the ranks' arguments differ.
     """
     rank = comm.rank
 

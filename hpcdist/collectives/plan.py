@@ -1,4 +1,4 @@
-"""Plans: an agreed collective, bound to its buffers, to be run many times."""
+"""Plans: persistent collectives that are bound to their buffers once and run many times."""
 
 from __future__ import annotations
 
@@ -43,34 +43,35 @@ from hpcdist.transport.mpi import MpiTransport
 from hpcdist.transport.shared_memory import home_of, memory_of
 from hpcdist.util.sizes import format_bytes
 
-CACHED_BUFFERS = 4  # per cached plan
-COMMON, COMMON_SMALL = -1, -2  # numbers of the bounce buffers of all one-line calls, beside the tags of plans
+CACHED_BUFFERS = 4  # arrays that stay bound for each cached collective
+COMMON, COMMON_SMALL = -1, -2  # IDs of the bounce buffers that blocking calls share; a plan's ID is its tag
 
 
 class Plan:
-    """A collective bound to its buffers, to be run many times.
+    """A persistent collective bound to its buffers, created by `hpcdist.plan`.
 
-    `plan()` blocks. `plan.start()`, `plan.test()` and `plan.wait()` do not; the buffers belong to the plan in between.
+    Call the plan to run it blocking. For a non-blocking run, call `start`, then `test` or `wait`, and do not access
+    the buffers until the run completes.
 
     Attributes:
-        algorithm: the algorithm's name, never "auto".
-        segment_nbytes: bytes of a segment; of messages between nodes, if there are several.
-        topology: the node of every rank, as the algorithm was told.
-        accelerator: the device of the buffers; None for host memory.
-        why: why this algorithm.
-        schedule: what is run.
-        executor: who runs it: "python", "compiled" or "gpu_streams", and inside a node also "bounce_buffers" or
-            "gpu_peer_memory".
-        in_shared_memory: whether an array of this rank is one of `empty`.
-        path: how the data travels: "host" for NumPy arrays, else "staged", "aware" or "peer".
-        why_path: why on this path.
+        algorithm: Name of the chosen algorithm; never "auto".
+        segment_nbytes: Segment size in bytes; applies to inter-node messages if there are several nodes.
+        topology: Node number of each rank, as passed to the algorithm.
+        accelerator: Device that holds the buffers, or None for host memory.
+        why: Human-readable reason for the choice of algorithm.
+        schedule: The schedule that the plan executes.
+        executor: Name of the executor: "python", "compiled" or "gpu_streams", or on a single node also
+            "bounce_buffers" or "gpu_peer_memory".
+        in_shared_memory: Whether any of this rank's arrays was allocated by `hpcdist.empty`.
+        path: Data path: "host" for NumPy arrays, otherwise "staged", "aware" or "peer".
+        why_path: Human-readable reason for the choice of path.
     """
 
     def __init__(self, collective: Collective, buffer: NDArray, out: NDArray | None) -> None:
-        """Bind, on this rank alone; `Collective` makes plans."""
+        """Bind `collective` to this rank's arrays. Use `hpcdist.plan` instead of calling this directly."""
         self.collective, self.key = collective, addresses_of(buffer, out)
-        self.sight: Any = None  # by which a one-line call finds it at a glance
-        self.last_call = 0  # of one-line calls, the number of the last that ran it
+        self.sight: Any = None  # key of this plan in the fast-path cache of blocking calls
+        self.last_call = 0  # sequence number of the last blocking call that ran this plan, for LRU eviction
         decision = collective.decision
         self.algorithm = decision.signature.algorithm
         self.segment_nbytes = decision.segment_nbytes
@@ -80,85 +81,98 @@ class Plan:
         self.accelerator = next(filter(None, map(accelerator_of, (buffer, out))), None)
         self.in_shared_memory = any(map(memory_of, (buffer, out)))
         self.bound = collective.bound(buffer, out)
-        self.checked: Callable[[], bool] | None = None  # runs it if all ranks mean this call, in one with the check
+        self.checked: Callable[[], bool] | None = None  # fused same-call check and run, if supported
         if isinstance(self.bound, BouncedProgram) and self.bound.compares:
             self.checked = self.bound.checked
         self.executor = self.bound.executor
-        self._helped = BackgroundRun(self.bound, self.topology, self.accelerator)
-        tag = None if collective.number else collective.tag  # which one-line calls of a kind have together
+        self._background = BackgroundRun(self.bound, self.topology, self.accelerator)
+        tag = None if collective.number else collective.tag  # the plans of a blocking call share its tag
         self._dropping = weakref.finalize(self.bound, drop, collective.transport, tag, self.bound.requests)
         self._dropping.atexit = False
         self._closed = False
         collective.transport.plans.add(self)
 
     def __call__(self) -> None:
-        """Run and block until the result is there."""
+        """Run the collective and block until the result is ready. All ranks must run the plan."""
         self.bound()
 
     def start(self, progress: str = AUTO) -> None:
-        """Begin a run; goes as far as it can without waiting.
+        """Start a non-blocking run. Complete it with `test` or `wait`.
 
         Args:
-            progress: who goes on with it: "calls", that is your calls of `test` and `wait`; "thread", a thread beside
-                you, which looks at it up to ten thousand times a second, and whose errors your next `test` or `wait`
-                raises; or "auto", a thread if messages travel between nodes and MPI allows one, else your calls.
+            progress: How the run makes progress. "calls": only inside your calls to `test` and `wait`. "thread": a
+                background thread polls it up to 10,000 times per second, and your next `test` or `wait` raises any
+                error from that thread. "auto": "thread" if the ranks span several nodes and MPI supports threads,
+                otherwise "calls".
 
-        Raises: ValueError if `progress` is something else; RuntimeError if the plan is running or was closed, or if MPI
-        was not started with MPI_THREAD_MULTIPLE, which a thread needs.
+        Raises:
+            ValueError: If `progress` has any other value.
+            RuntimeError: If the plan is running or closed, or if `progress` is "thread" and MPI was initialized
+                without MPI_THREAD_MULTIPLE.
         """
-        self._helped.start(progress)
+        self._background.start(progress)
 
     def test(self) -> bool:
-        """Go on as far as possible without waiting; whether the result is there."""
-        return self._helped.test()
+        """Make as much progress as possible without blocking.
+
+        Returns:
+            True if the run is complete or no run is active.
+        """
+        return self._background.test()
 
     @property
     def in_background(self) -> bool:
-        """Whether a thread goes on with the run."""
-        return self._helped.in_background
+        """Whether the progress thread is driving the current run."""
+        return self._background.in_background
 
     left = Renamed("in_background")
 
     def detach_progress(self) -> None:
-        """Leave the run to no thread any more, for who has nothing to do but to call `test` of several plans."""
-        self._helped.detach_progress()
+        """Detach this plan from the progress thread; the caller must then call `test` or `wait`.
+
+        Use this when the caller has no more computation to overlap and only polls several plans.
+        """
+        self._background.detach_progress()
 
     take_back = Renamed("detach_progress")
 
     def wait(self) -> None:
-        """Block until the run that was begun is complete."""
-        self._helped.wait()
+        """Block until the run started by `start` is complete."""
+        self._background.wait()
 
     @property
     def running(self) -> bool:
-        """Whether a run was begun and has not ended; one that failed never ends."""
+        """Whether a run has started and not yet completed. A failed run counts as running."""
         return self.bound.running
 
     def describe(self) -> str:
-        """For whom it waits, in words."""
+        """Return a one-line description of the step and the peer that this rank is waiting for."""
         return self.bound.describe()
 
     @property
     def payload(self) -> int:
-        """Bytes of the messages that this rank sends in a run; none go through memory that ranks share."""
+        """Bytes that this rank sends in messages per run, excluding transfers through shared memory."""
         return self.bound.payload
 
     @property
     def coded(self) -> CodedTransport | None:
-        """What encodes its messages, and keeps what they lose; None without a codec."""
+        """The transport that compresses the messages and holds the error-feedback state, or None without a codec."""
         carrier = self.bound.transport if isinstance(self.bound, BoundProgram) else None
         return carrier if isinstance(carrier, CodedTransport) else None
 
     def free(self) -> None:
-        """Give up what it is bound to, on this rank alone; the plan cannot run again."""
+        """Release this rank's requests and buffers without communicating. The plan cannot run again."""
         self._dropping.detach()
         self.collective.transport.plans.discard(self)
         self.bound.free()
 
     def close(self) -> None:
-        """Collective: free the plan's requests and its tag. It cannot run again; to close it again does nothing.
+        """Free the plan's requests and message tag. Collective over the plan's communicator.
 
-        Raises: AgreedError, on all ranks alike, if it is still running on any.
+        A closed plan cannot run again, and closing it again has no effect.
+
+        Raises:
+            AgreedError: On all ranks, if the plan is still running on any rank.
         """
         if self._closed:
             return
@@ -173,7 +187,7 @@ class Plan:
 
 
 def drop(transport: MpiTransport, tag: int | None, requests: list[Request]) -> None:
-    """Nobody refers to a plan any more: give up its messages, and tell the others when next all are asked."""
+    """Free the requests of a garbage-collected plan, and queue its tag for release at the next exchange."""
     if MPI.Is_finalized() or transport.freed:
         return
     for request in requests:
@@ -183,33 +197,33 @@ def drop(transport: MpiTransport, tag: int | None, requests: list[Request]) -> N
 
 
 class Collective:
-    """An agreed collective of one communicator: everything of a plan but the addresses."""
+    """The address-independent part of a plan (decision, schedule, program and tag), shared by its bindings."""
 
     def __init__(self, transport: MpiTransport, decision: Decision, call: int = 0) -> None:
-        """Collective, since it takes a tag.
+        """Build the schedule and reserve a message tag. All ranks must call this in the same order.
 
         Args:
-            transport: the ranks.
-            decision: what is to be done, and how.
-            call: of a one-line call, the number that all ranks compare before each run; so it needs no bounce buffer
-                of its own. 0 for a plan.
+            transport: Transport of the participating ranks.
+            decision: Chosen algorithm, data path and segment sizes.
+            call: For a blocking call, the ID that the ranks compare before each run; such calls share common bounce
+                buffers. 0 for an explicit plan, which gets its own bounce buffer.
         """
         self.transport, self.decision, self.signature = transport, decision, decision.signature
         self.shared = is_shared(self.signature.algorithm)
         self.schedule = self._schedule()
         self.room = room_for(DTYPES[self.signature.dtype], self.signature.op, decision.bounced or self._at_once)
-        self._rooms: dict[str, NDArray] = {}  # by device
-        self._programs: dict[bool, Program] = {}  # by whether they read their input
+        self._accumulators: dict[str, NDArray] = {}  # by device
+        self._programs: dict[bool, Program] = {}  # by `reads_input`
         self.tag = transport.take_tag()
         self.number = call
-        self.key: tuple = ()  # by which it is kept
+        self.key: tuple = ()  # key in the communicator's plan cache
         self.plans: dict[tuple[int, int], Plan] = {}
-        self.last_call = 0  # of one-line calls, the number of the last that ran it
+        self.last_call = 0  # sequence number of the last blocking call that used it, for LRU eviction
         self._inboxes: dict[str, NDArray] = {}  # by device
-        self.spoiled = False  # a run was left before its end, whose messages or flags may still come
+        self.spoiled = False  # a run was interrupted, so its messages or flag updates may still arrive
 
     def _elements(self, nbytes: int) -> int:
-        """Elements of a segment of so many bytes."""
+        """Convert a segment size from bytes to accumulator elements, at least 1."""
         return max(1, nbytes // self.room.dtype.itemsize)
 
     def _schedule(self) -> Schedule:
@@ -219,21 +233,21 @@ class Collective:
 
     @cached_property
     def _reach(self) -> Reach:
-        """The ranks whose memory this one reaches."""
+        """The ranks whose memory this rank accesses directly."""
         if not self.shared:
             return Reach()
-        everybody, nodes, rank = range(self.transport.size), self.decision.topology, self.transport.rank
+        all_ranks, nodes, rank = range(self.transport.size), self.decision.topology, self.transport.rank
         if self.decision.path == HOST:
-            return reach(self.schedule, [other for other in everybody if nodes[other] == nodes[rank]])
-        return reach(self.schedule, everybody)
+            return reach(self.schedule, [other for other in all_ranks if nodes[other] == nodes[rank]])
+        return reach(self.schedule, all_ranks)
 
     @property
     def _at_once(self) -> bool:
-        """Whether all that ranks contribute is added in one go, which on devices takes several kernels."""
+        """Whether all contributions are summed in a single pass. On devices this takes several kernels."""
         return self._reach.at_once and self.decision.path == HOST
 
     def program(self, reads_input: bool) -> Program:
-        """What this rank does."""
+        """Return this rank's lowered program, cached. `reads_input` selects the variant with a separate input."""
         if reads_input not in self._programs:
             self._programs[reads_input] = self._lowered(reads_input)
         return self._programs[reads_input]
@@ -259,7 +273,7 @@ class Collective:
         )
 
     def _inbox(self, program: Program, buffer: NDArray, device: Accelerator | None) -> NDArray:
-        """Memory for messages, for all bindings of the program to buffers on the same device."""
+        """Return the message scratch buffer that all bindings on `device` share."""
         key = device.identity if device else HOST
         if key not in self._inboxes:
             self._inboxes[key] = boxes_for(program, buffer.dtype, device)
@@ -267,40 +281,40 @@ class Collective:
 
     @cached_property
     def bounce_buffer(self) -> NDArray[np.uint8]:
-        """That of all bindings; collective at the first of them."""
+        """The bounce buffer that all bindings share. The first access is collective."""
         nbytes = self.signature.nbytes
         wanted = bounce_buffers_for(nbytes) if self.number else {self.tag: bounce_layout.nbytes_for(nbytes)}
         return home_of(self.transport).bounce_buffers(wanted)[-1]
 
     def forget_bounce_buffer(self) -> None:
-        """Refer to it no longer, so that it may be given back."""
+        """Drop the reference to the bounce buffer, so that its memory can be released."""
         self.__dict__.pop("bounce_buffer", None)
 
     def bound(self, buffer: NDArray, out: NDArray | None) -> Bound:
-        """What runs it on these arrays."""
+        """Bind the collective to these arrays, adding an accumulator array if an average needs one."""
         if self.room == (1, DTYPES[self.signature.dtype], self.signature.op):
             return self._reduced(buffer, out)
         device = accelerator_of(buffer)
-        room = self._array_with_room(device)
+        room = self._accumulator(device)
         result = buffer if out is None else out
         return Averaged(self._reduced(room, None), room, buffer, result, self.transport.size, device)
 
-    def _array_with_room(self, device: Accelerator | None) -> NDArray:
-        """For all bindings to buffers on a device; in memory that ranks share, collective at the first of them."""
+    def _accumulator(self, device: Accelerator | None) -> NDArray:
+        """Return the accumulator array for all bindings on `device`. Allocating it in shared memory is collective."""
         key, count = device.identity if device else HOST, self.room.each * self.signature.count
-        if key not in self._rooms:
+        if key not in self._accumulators:
             if device:
-                self._rooms[key] = idle(device, count, self.room.dtype)
+                self._accumulators[key] = idle(device, count, self.room.dtype)
             elif self.shared and not self.decision.bounced:
                 nbytes = count * self.room.dtype.itemsize
-                memory = home_of(self.transport).allocate(nbytes, f"the sums of an average, {format_bytes(nbytes)},")
-                self._rooms[key] = memory.view(self.room.dtype)
+                memory = home_of(self.transport).allocate(nbytes, f"an average's accumulator of {format_bytes(nbytes)}")
+                self._accumulators[key] = memory.view(self.room.dtype)
             else:
-                self._rooms[key] = np.empty(count, self.room.dtype)
-        return self._rooms[key]
+                self._accumulators[key] = np.empty(count, self.room.dtype)
+        return self._accumulators[key]
 
     def _reduced(self, buffer: NDArray, out: NDArray | None) -> Bound:
-        """What runs it on arrays that have room."""
+        """Choose the executor and bind it to arrays that are already in the accumulator format."""
         op, tag, transport = self.room.op, self.tag, self.transport
         result = buffer if out is None else out
         if self.decision.bounced:
@@ -330,28 +344,29 @@ class Collective:
         )
 
     def carrier(self, device: Accelerator | None) -> Transport:
-        """How messages travel."""
+        """Return the transport for this collective's messages: CUDA IPC on the "peer" path, otherwise MPI."""
         if device and self.decision.path == PEER:
             return IpcTransport(self.transport, device)
         return self.transport
 
     def bind_together(self, buffer: NDArray, out: NDArray | None) -> Plan:
-        """Collective: the first plan; if one rank cannot bind, none does.
+        """Create the first plan on all ranks, or on none if any rank fails. Collective.
 
-        Raises: AgreedError, on all ranks alike.
+        Raises:
+            AgreedError: On all ranks, if any rank cannot bind its buffers.
         """
-        plan, trouble = None, None
+        plan, failure = None, None
         try:
             if self.shared and self.decision.path == HOST and not self.decision.bounced:
-                home_of(self.transport).flag(self.tag).fill(0)  # which the last plan of this tag left apart on nodes
+                home_of(self.transport).flag(self.tag).fill(0)  # the tag's last plan may have left unequal counts
             plan = Plan(self, buffer, out)
         except AgreedError:
             self.transport.return_tag(self.tag)
             raise
         except Exception as error:
-            trouble = error
-        said = None if trouble is None else f"the buffers cannot be bound: {type(trouble).__name__}: {trouble}"
-        problems = self.transport.exchange(said, "bind a plan")
+            failure = error
+        message = None if failure is None else f"the buffers cannot be bound: {type(failure).__name__}: {failure}"
+        problems = self.transport.exchange(message, "bind a plan")
         if any(problems):
             if plan:
                 plan.free()
@@ -359,11 +374,11 @@ class Collective:
             try:
                 raise_together(problems)
             except AgreedError as agreed:
-                raise agreed from trouble
-        return plan  # type: ignore[return-value]  # it is None only where there is a problem
+                raise agreed from failure
+        return plan  # type: ignore[return-value]  # None only if an error was raised above
 
     def plan_for(self, buffer: NDArray, out: NDArray | None) -> Plan:
-        """The plan for these addresses, which only this rank knows."""
+        """Return this rank's cached plan for these arrays, or bind one and evict the least recently used."""
         key = addresses_of(buffer, out)
         if key in self.plans:
             return self.plans[key]
@@ -373,19 +388,22 @@ class Collective:
         return self.plans[key]
 
     def drop(self, key: tuple[int, int]) -> None:
-        """Free a binding of this rank."""
+        """Free this rank's cached plan for the buffer addresses `key`."""
         plan = self.plans.pop(key)
         self.transport.seen.pop(plan.sight, None)
         self.spoiled = self.spoiled or plan.running
         plan.free()
 
     def forget_shared(self) -> None:
-        """Drop the bindings of this rank to arrays of `empty`, in which the others do not work."""
+        """Free this rank's cached plans that reference arrays from `hpcdist.empty`."""
         for key in [key for key, plan in self.plans.items() if plan.in_shared_memory]:
             self.drop(key)
 
     def free(self) -> None:
-        """Collective: drop all bindings and the tag, which nobody uses again if a run failed on any rank."""
+        """Free all cached plans and release the tag. Collective.
+
+        If a run failed on any rank, the tag is never reused, because its messages may still arrive.
+        """
         for key in list(self.plans):
             self.drop(key)
         if not any(self.transport.exchange(self.spoiled, "drop a plan")):
@@ -395,18 +413,18 @@ class Collective:
 def own_bounce_buffer(
     transport: MpiTransport, signature: Signature, buffer: NDArray, out: NDArray | None
 ) -> dict[int, int]:
-    """Bytes of the bounce buffer that a plan would have, by its number; none if the call could use none."""
+    """Return {buffer ID: size in bytes} for the bounce buffer that a new plan would need, or {} for none."""
     if places_of(signature.call, signature.algorithm, buffer, out) is None:
         return {}
     return {transport.coming_tag: bounce_layout.nbytes_for(signature.nbytes)}
 
 
 def bounce_buffers_for(nbytes: int) -> dict[int, int]:
-    """Bytes of the bounce buffers that one-line calls need, by their numbers; the last one is for `nbytes`."""
+    """Return {buffer ID: size in bytes} for the bounce buffers of blocking calls; the last serves `nbytes`."""
     small = {COMMON_SMALL: bounce_layout.nbytes_for(0)}
     return small if nbytes <= bounce_layout.SMALL else {**small, COMMON: bounce_layout.nbytes_for(nbytes)}
 
 
 def addresses_of(buffer: NDArray, out: NDArray | None) -> tuple[int, int]:
-    """What tells the bindings of a collective apart."""
+    """Return the buffer addresses that identify a binding of a collective, with -1 for a missing `out`."""
     return address_of(buffer), -1 if out is None else address_of(out)

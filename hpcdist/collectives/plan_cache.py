@@ -1,7 +1,7 @@
-"""One-line calls: plans that are kept with the communicator, each run after a check that all ranks mean the same one.
+"""Plan cache behind the blocking calls. Each call runs a cached plan after checking that all ranks make the same call.
 
-A call with arguments that this rank has seen before finds its plan at a glance. Whatever is new, or wrong, or different
-on another rank, goes the long way, in which all ranks tell each other what they want.
+A call whose arguments this rank has seen before takes the fast path, a single dictionary lookup. A call that is new,
+invalid or different on another rank takes the slow path, in which all ranks exchange their arguments.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ from hpcdist.transport.shared_memory import home_of
 from hpcdist.tuning.table import Selection
 
 CACHED_PLANS = 64  # per communicator
-ORDINARY = (None, None)  # the places of arrays that are none of `empty`
-DIFFERENT = "at different places"  # those of the arrays of all ranks, if not alike; each rank alone cannot see that
-_ARRAY, _address = np.ndarray, MPI.Get_address  # found sooner than by name
-INTERRUPTED = "an earlier call like this one was interrupted, so that the ranks are out of step; let the job end"
+ORDINARY = (None, None)  # locations of arrays that were not allocated by `empty`
+DIFFERENT = "at different places"  # cache key if the locations differ between ranks, which only an exchange reveals
+_ARRAY, _address = np.ndarray, MPI.Get_address  # avoids attribute lookups on the fast path
+INTERRUPTED = "an earlier call with these arguments was interrupted, so the ranks are out of sync; end the job"
 
 
 def run(
@@ -49,19 +49,22 @@ def run(
     algorithm: str | Schedule = "tree",
     root: int = 0,
 ) -> None:
-    """Collective: run a cached plan, after a check that all ranks mean the same one."""
+    """Run a blocking collective through the plan cache, checking that all ranks make the same call.
+
+    Collective over `comm`.
+    """
     transport = transport_of(comm)
-    sight = _at_a_glance(call, buffer, out, op, algorithm, root)
+    sight = _fast_key(call, buffer, out, op, algorithm, root)
     try:
         plan: Plan | None = transport.seen.get(sight)
-    except TypeError:  # what cannot be hashed was never good
+    except TypeError:  # an unhashable argument is invalid; the slow path reports it
         sight = plan = None
     if plan is not None and _run_if_same(transport, plan):
         return
-    asked = _Asked(call, buffer, out, op, settled(algorithm, transport.size, transport.topology), root)
-    found = _known(transport, asked) if plan is None else None
+    args = _CallArgs(call, buffer, out, op, settled(algorithm, transport.size, transport.topology), root)
+    found = _cached_plan(transport, args) if plan is None else None
     if found is None or not _run_if_same(transport, found):
-        found = _agreed(transport, asked)
+        found = _agree_on_plan(transport, args)
         transport.calls += 1
         found.collective.last_call = found.last_call = transport.calls
         try:
@@ -74,7 +77,7 @@ def run(
 
 
 def _run_if_same(transport: MpiTransport, plan: Plan) -> bool:
-    """Collective: run it, if all ranks have come to the same call; whether they have."""
+    """Run `plan` if all ranks are making the same call, and return whether they are. Collective."""
     collective = plan.collective
     transport.calls += 1
     collective.last_call = plan.last_call = transport.calls
@@ -91,22 +94,22 @@ def _run_if_same(transport: MpiTransport, plan: Plan) -> bool:
 
 
 def _spoil(transport: MpiTransport, plan: Plan) -> None:
-    """A run was left before its end: nobody may take it up again."""
+    """Mark the plan's collective as unusable after an interrupted run."""
     plan.collective.spoiled = True
     transport.seen.clear()
 
 
 def _remember(transport: MpiTransport, sight: tuple | None, plan: Plan) -> None:
-    """Find the plan by this from now on, and by nothing else, so that it is forgotten with the plan."""
+    """Store `plan` in the fast-path cache under `sight` only, so that freeing the plan removes its entry."""
     transport.seen.pop(plan.sight, None)
     if sight:
         transport.seen[sight], plan.sight = plan, sight
 
 
-def _at_a_glance(call: str, buffer: Any, out: Any, op: Any, algorithm: Any, root: Any) -> tuple | None:
-    """What tells this call from all others of this rank; None if that takes a closer look at its arguments.
+def _fast_key(call: str, buffer: Any, out: Any, op: Any, algorithm: Any, root: Any) -> tuple | None:
+    """Return the fast-path cache key of a call, or None if its arguments need full validation.
 
-    Arguments that were good once are good again: what could make them bad is part of it.
+    The key includes every property that validation depends on, so a cache hit implies valid arguments.
     """
     if type(buffer) is not _ARRAY or not buffer.flags.carray or type(root) is not int:
         return None
@@ -118,8 +121,8 @@ def _at_a_glance(call: str, buffer: Any, out: Any, op: Any, algorithm: Any, root
     return *what, out.dtype, out.shape, _address(out)
 
 
-class _Asked(NamedTuple):
-    """The arguments of a call."""
+class _CallArgs(NamedTuple):
+    """The unvalidated arguments of a blocking call."""
 
     call: str
     buffer: Any
@@ -130,7 +133,7 @@ class _Asked(NamedTuple):
 
     @property
     def what(self) -> tuple:
-        """All that tells it from other calls, but for where its arrays lie."""
+        """The part of the cache key that does not depend on where the arrays are stored."""
         device = None if type(self.buffer) is np.ndarray else accelerator_of(self.buffer)
         memory, path = (HOST, AUTO) if device is None else (device.kind, asked_for(AUTO))
         count, dtype = getattr(self.buffer, "size", -1), getattr(self.buffer, "dtype", None)
@@ -138,7 +141,7 @@ class _Asked(NamedTuple):
 
     @property
     def places(self) -> Any:
-        """Where its arrays lie, as far as that matters."""
+        """The part of the cache key that describes whether and where the arrays are in shareable memory."""
         device = accelerator_of(self.buffer)
         if device is not None:
             return tuple(device.unshareable(each) for each in (self.buffer, self.out) if accelerator_of(each))
@@ -146,53 +149,56 @@ class _Asked(NamedTuple):
 
     @property
     def signature(self) -> Signature:
-        """On which ranks must agree."""
+        """The signature on which all ranks must agree."""
         path = asked_for(AUTO) if accelerator_of(self.buffer) else AUTO
         return signature_of(self.call, self.buffer, self.op, self.algorithm, root=self.root, path=path)
 
 
-def _known(transport: MpiTransport, asked: _Asked) -> Plan | None:
-    """The plan of a call that was made before, perhaps with other arrays; if there is none, the others are told so."""
-    if transport.same_call is None:  # nobody has a plan yet
+def _cached_plan(transport: MpiTransport, args: _CallArgs) -> Plan | None:
+    """Return a plan from a cached collective, binding new arrays if needed.
+
+    On a cache miss, make the same-call check fail on all ranks and return None.
+    """
+    if transport.same_call is None:  # no rank has a cached plan yet
         return None
-    known: Collective | None = transport.cache.get((*asked.what, asked.places))
-    if known and not known.spoiled and not problem_of_buffers(asked.call, asked.buffer, asked.out):
-        with suppress(Exception):  # what keeps this rank from it is found again where all hear of it
-            return known.plan_for(asked.buffer, asked.out)
-    transport.same_call(-2 - transport.rank)  # which no other rank says, so that all go the long way
+    known: Collective | None = transport.cache.get((*args.what, args.places))
+    if known and not known.spoiled and not problem_of_buffers(args.call, args.buffer, args.out):
+        with suppress(Exception):  # the slow path tries again
+            return known.plan_for(args.buffer, args.out)
+    transport.same_call(-2 - transport.rank)  # unique to this rank, so all ranks take the slow path
     return None
 
 
-def _agreed(transport: MpiTransport, asked: _Asked) -> Plan:
-    """Collective: the plan of a call, made if need be."""
-    _, buffer, out, _, _, _ = asked
-    signature, places = asked.signature, asked.places
-    known: Collective | None = transport.cache.get((*asked.what, places))
+def _agree_on_plan(transport: MpiTransport, args: _CallArgs) -> Plan:
+    """Take the slow path: exchange and validate the arguments, and return a cached or new plan. Collective."""
+    _, buffer, out, _, _, _ = args
+    signature, places = args.signature, args.places
+    known: Collective | None = transport.cache.get((*args.what, places))
     problem = problem_of(signature, transport, buffer, out)
     if not problem and known and known.spoiled:
         problem = INTERRUPTED
-    differing = transport.cache.get((*asked.what, DIFFERENT))
+    differing = transport.cache.get((*args.what, DIFFERENT))
     if not problem and differing and differing.spoiled:
         problem = INTERRUPTED
     nbytes = 0 if problem or places is None else signature.nbytes
     facts, table, alike = gather(transport, signature, problem, buffer, out, None, bounce_buffers_for(nbytes))
-    key = (*asked.what, places if alike else DIFFERENT)
+    key = (*args.what, places if alike else DIFFERENT)
     known = transport.cache.get(key)
     if known is None:
-        known = _made(transport, facts, table, key, buffer, out)
+        known = _create_collective(transport, facts, table, key, buffer, out)
     return known.plan_for(buffer, out)
 
 
-def _made(
+def _create_collective(
     transport: MpiTransport, facts: Facts, table: Selection | None, key: tuple, buffer: NDArray, out: NDArray | None
 ) -> Collective:
-    """Collective: a new one, in the cache, with a plan for these arrays; and at first the check of all calls."""
+    """Create and cache a `Collective` with a plan for these arrays, and the same-call check if missing. Collective."""
     if len(transport.cache) == CACHED_PLANS:
-        oldest = min(transport.cache.values(), key=lambda collective: collective.last_call)  # alike on all ranks
+        oldest = min(transport.cache.values(), key=lambda collective: collective.last_call)  # the same on all ranks
         transport.cache.pop(oldest.key).free()
     decision = decide(facts, table)
     if transport.same_call is None:
-        transport.same_call = _check(transport, facts, facts.nbytes if decision.bounced else 0)
+        transport.same_call = _create_check(transport, facts, facts.nbytes if decision.bounced else 0)
     made = Collective(transport, decision, call=facts.signature.number(key[-1]) or 1)
     made.key = key
     first = made.bind_together(buffer, out)
@@ -201,15 +207,15 @@ def _made(
     return made
 
 
-def _check(transport: MpiTransport, facts: Facts, nbytes: int) -> ByFlags | ByMessages:
-    """Collective: the check before all calls; its bounce buffer comes with the one of the first."""
+def _create_check(transport: MpiTransport, facts: Facts, nbytes: int) -> ByFlags | ByMessages:
+    """Create the same-call check, allocating its bounce buffer together with the first call's. Collective."""
     if facts.not_bounced is None:
         return ByFlags(transport, home_of(transport).bounce_buffers(bounce_buffers_for(nbytes))[0])
     return on_all(transport.comm, partial(ByMessages, transport))
 
 
 def forget_shared(transport: MpiTransport) -> None:
-    """Collective: drop the cached plans that keep arrays of `empty` alive."""
+    """Free the cached plans that keep arrays from `hpcdist.empty` alive. Collective."""
     for key, collective in list(transport.cache.items()):
         if collective.shared and key[-1] != ORDINARY:
             transport.cache.pop(key).free()
@@ -217,16 +223,16 @@ def forget_shared(transport: MpiTransport) -> None:
             collective.forget_shared()
 
 
-# --- the check before a call ---
+# --- the same-call check ---
 #
-# On one node it is a number beside the data of a small all-reduce through bounce buffers, which is compared before
-# anything is reduced; otherwise a message exchange of its own.
+# On one node, the call ID is sent with the data of a small bounce-buffer all-reduce and compared before anything is
+# reduced. Otherwise the check is a separate message exchange.
 
-NAME = "the check that all make the same call"  # what the watchdog says
+NAME = "the check that all ranks make the same call"  # shown in watchdog reports
 
 
 class ByFlags:
-    """An all-reduce of nothing, in the bounce buffer of all small one-line calls."""
+    """Same-call check on one node: an empty all-reduce through the bounce buffer of small blocking calls."""
 
     def __init__(self, transport: MpiTransport, bounce: np.ndarray) -> None:
         nothing = np.empty(0, np.float32)
@@ -234,33 +240,36 @@ class ByFlags:
         self._nothing = BouncedProgram(schedule, transport, nothing, nothing, "sum", bounce, name=NAME)
 
     def __call__(self, number: int) -> bool:
-        """Collective: whether all ranks have the same number."""
+        """Return whether all ranks passed the same call ID `number`. Collective."""
         self._nothing.number(number)
         return self._nothing.checked()
 
     def free(self) -> None:
-        """Refer to no memory any more."""
+        """Drop the reference to the bounce buffer."""
         self._nothing.free()
 
 
 class ByMessages:
-    """An all-reduce of two numbers, bound once, as every call waits for it. Collective, since it takes a tag."""
+    """Same-call check over MPI messages: a persistent max all-reduce of the call ID and its negation.
+
+    It is bound once because every blocking call waits for it. Construction is collective, since it reserves a tag.
+    """
 
     def __init__(self, transport: MpiTransport) -> None:
         numbers = np.zeros(2, np.int64)
-        self._numbers = numbers.data  # whose elements are Python's own, without an array's delay
+        self._numbers = numbers.data  # indexing a memoryview is faster than indexing an array
         schedule = replace(recursive_doubling(transport.size), name=NAME)
         chunk_map = ChunkMap.near_equal(schedule, numbers.size)
         program = lower(schedule, transport.rank, chunk_map, numbers.size)
         self._largest = BoundProgram(program, transport, numbers, op="max", tag=transport.take_tag())
 
     def __call__(self, number: int) -> bool:
-        """Collective: whether all ranks have the same number."""
+        """Return whether all ranks passed the same call ID `number`. Collective."""
         numbers = self._numbers
         numbers[0], numbers[1] = number, -number
         self._largest()
         return numbers[0] == -numbers[1]
 
     def free(self) -> None:
-        """Give up its requests."""
+        """Free the message requests."""
         self._largest.free()

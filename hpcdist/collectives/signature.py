@@ -1,4 +1,4 @@
-"""What the ranks of a collective call must agree on before data moves, and the errors they all raise if they do not."""
+"""Call signatures: validate a collective's arguments and check that they match on all ranks before data moves."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ from hpcdist.mpi.collective_errors import raise_together, who_says
 from hpcdist.schedule.ir import Schedule
 from hpcdist.transport.mpi import MpiTransport
 
-MOST_INT32 = 1 << 15  # ranks whose lower halves of an int32 can be added in one
-REDUNDANT = ("recursive_doubling",)  # algorithms by which several ranks send the same sums
+MOST_INT32 = 1 << 15  # maximum number of ranks for which the low 16-bit halves of an int32 average sum without overflow
+REDUNDANT = ("recursive_doubling",)  # algorithms in which several ranks send the same partial sums
 CALLS = ("allreduce", "reduce_scatter", "allgather", "bcast", "reduce", "alltoall")
 
 
 @dataclass(frozen=True)
 class Signature:
-    """What all ranks must agree on before they can work together. Never an address: those differ.
+    """The arguments of a collective call that must be equal on all ranks. Buffer addresses are excluded.
 
-    `memory` is "host" or the kind of the device in which the buffer lies, `path` the one that was asked for.
+    `memory` is "host" or the kind of device that holds the buffer. `path` is the requested data path.
     """
 
     call: str
@@ -48,17 +48,17 @@ class Signature:
 
     @property
     def nbytes(self) -> int:
-        """Of what is combined: integers that are averaged are in two parts."""
+        """Size in bytes of the data that is reduced. Integer averages take twice the size of the buffer."""
         dtype = DTYPES[self.dtype]
         return self.count * room_for(dtype, self.op, at_once=True).each * dtype.itemsize
 
     def number(self, said: Any = None) -> int:
-        """The signature, and something else that was said, as a number that is the same on every rank."""
+        """Return a CRC-32 of the signature and the extra value `said`. It is the same on every rank."""
         return zlib.crc32(repr((self, said)).encode())
 
 
 def signature_of(call: str, buffer: Any, op: str, algorithm: str, **more: Any) -> Signature:
-    """The signature of a call; of an argument that is no array it says what it is."""
+    """Build the signature of a call. If `buffer` is not an array, the count is -1 and the dtype is its type name."""
     if device := accelerator_of(buffer):
         count, dtype, memory = buffer.size, device.dtype_of(buffer).name, device.kind
     elif isinstance(buffer, np.ndarray):
@@ -69,7 +69,7 @@ def signature_of(call: str, buffer: Any, op: str, algorithm: str, **more: Any) -
 
 
 def schedule_of(signature: Signature, size: int, topology: Sequence[int]) -> Schedule:
-    """The schedule behind a signature."""
+    """Return the schedule that implements the call `signature` on `size` ranks."""
     match signature.call:
         case "allreduce":
             return algorithms.allreduce(signature.algorithm, size, topology)
@@ -86,13 +86,13 @@ def schedule_of(signature: Signature, size: int, topology: Sequence[int]) -> Sch
 
 
 def problem_of(signature: Signature, transport: MpiTransport, buffer: Any, out: Any) -> str | None:
-    """The first thing that is wrong with this rank's arguments, in words."""
+    """Return an error message for this rank's first invalid argument, or None if all are valid."""
     problems = chain(_buffer_problems(signature.call, buffer, out), _argument_problems(signature, transport))
     return next(problems, None)
 
 
 def problem_of_buffers(call: str, buffer: Any, out: Any) -> str | None:
-    """The first thing that is wrong with the buffers of a call whose other arguments are known to be good."""
+    """Validate only `buffer` and `out`, and return the first error message or None."""
     return next(_buffer_problems(call, buffer, out), None)
 
 
@@ -108,25 +108,25 @@ def _buffer_problems(call: str, buffer: Any, out: Any) -> Iterator[str]:
         if out.shape != buffer.shape or out.dtype != buffer.dtype:
             yield f"out is {out.dtype}{list(out.shape)}, but buffer is {buffer.dtype}{list(buffer.shape)}"
         if np.may_share_memory(buffer, out) if usual else _overlap(buffer, out):
-            yield "out overlaps buffer; leave out away to work in place"
+            yield "out overlaps buffer; omit out to work in place"
     elif call == "alltoall":
-        yield "an all-to-all needs out, an array like buffer"
+        yield "an all-to-all needs out, an array with the shape and dtype of buffer"
 
 
 def _apart(buffer: Any, out: Any) -> str | None:
-    """That two arrays are not in the same memory, in words; None if they are."""
+    """Return an error message if `buffer` and `out` are in different memory spaces, otherwise None."""
     here, there = map(_memory, (out, buffer))
     return f"out is in {here}, but buffer is in {there}; both must be in the same memory" if here != there else None
 
 
 def _memory(array: Any) -> str:
-    """The memory in which an array lies, in words."""
+    """Describe the memory space that holds `array`, for error messages."""
     device = accelerator_of(array)
     return f"the memory of {device.kind} device {device.identity}" if device else "host memory"
 
 
 def _overlap(buffer: Any, out: Any) -> bool:
-    """Whether two arrays without gaps in the same memory have elements in common."""
+    """Return whether two contiguous arrays in the same memory space overlap."""
     first, second = address_of(buffer), address_of(out)
     return first < second + out.nbytes and second < first + buffer.nbytes
 
@@ -135,15 +135,15 @@ def _argument_problems(signature: Signature, transport: MpiTransport) -> Iterato
     if signature.call not in CALLS:
         yield f"there is no collective {signature.call!r}; choose from {', '.join(CALLS)}"
     if signature.call == "alltoall" and signature.count % transport.size:
-        yield f"an all-to-all of {signature.count} elements cannot be cut into {transport.size} equal parts"
+        yield f"an all-to-all of {signature.count} elements cannot be split into {transport.size} equal parts"
     if signature.memory == HOST and signature.path != AUTO:
         yield f"path={signature.path!r} is for buffers in device memory, and buffer is in host memory"
     if signature.op not in OPS:
         yield f"there is no operation {signature.op!r}; choose from {', '.join(OPS)}"
     if signature.op == "avg" and signature.dtype == "int32" and transport.size > MOST_INT32:
-        yield f"an average of int32 has room on up to {MOST_INT32} ranks, and here are {transport.size}; take int64"
+        yield f"op='avg' on int32 supports at most {MOST_INT32} ranks, got {transport.size}; use int64"
     if not isinstance(signature.root, int) or not 0 <= signature.root < transport.size:
-        yield f"there is no rank {signature.root!r} to be the root; ranks are 0..{transport.size - 1}"
+        yield f"root must be a rank in 0..{transport.size - 1}, got {signature.root!r}"
     segment = signature.segment_nbytes
     if segment is not None and (not isinstance(segment, int) or segment < 0):
         yield f"segment_nbytes must be a number of bytes (0: whole messages), not {segment!r}"
@@ -158,16 +158,19 @@ def _argument_problems(signature: Signature, transport: MpiTransport) -> Iterato
         except ValueError as error:
             yield str(error)
     elif signature.call != "allreduce":
-        yield f"algorithm='auto' chooses among all-reduces; name one for {signature.call}"
+        yield f"algorithm='auto' is supported only for allreduce; specify an algorithm for {signature.call}"
 
 
 def _codec_problems(signature: Signature) -> Iterator[str]:
-    """Why messages cannot be encoded as was asked for."""
+    """Yield the reasons why the requested codec cannot be used for this call."""
     if (signature.call, signature.op, signature.dtype, signature.memory) != ("allreduce", "sum", "float32", HOST):
-        what = f"{signature.call} by {signature.op!r} of {signature.dtype} in {signature.memory} memory"
-        yield f"codecs are for all-reduces that add float32 in host memory, not for {what}"
+        what = f"{signature.call} with op={signature.op!r} on {signature.dtype} in {signature.memory} memory"
+        yield f"codecs support only allreduce with op='sum' on float32 in host memory, got {what}"
     if signature.algorithm in REDUNDANT:
-        yield f"{signature.algorithm} sends the same sums from several ranks, which would make up for a loss twice"
+        yield (
+            f"{signature.algorithm} does not support codecs: several ranks send the same partial sums, so error "
+            "feedback would be applied twice; choose another algorithm"
+        )
     try:
         codec_of(signature.codec)
     except ValueError as error:
@@ -175,7 +178,7 @@ def _codec_problems(signature: Signature) -> Iterator[str]:
 
 
 def compare(signatures: Sequence[Signature]) -> None:
-    """Raise if ranks made different calls; the same text everywhere, with the fields that differ."""
+    """Raise `ArgumentError` if the ranks' signatures differ. The message lists the differing fields by rank."""
     if len(set(signatures)) == 1:
         return
     differing = [f.name for f in fields(Signature) if len({getattr(s, f.name) for s in signatures}) > 1]
@@ -184,7 +187,7 @@ def compare(signatures: Sequence[Signature]) -> None:
 
 
 def agree_on(transport: MpiTransport, signature: Signature, problem: str | None) -> None:
-    """Collective: raise on all ranks alike if one has a problem or they made different calls."""
+    """Raise `ArgumentError` on all ranks if any rank reports a `problem` or the signatures differ. Collective."""
     answers = transport.exchange((problem, signature), f"agree on {signature.call}")
     raise_together([answer[0] for answer in answers], ArgumentError)
     compare([answer[1] for answer in answers])

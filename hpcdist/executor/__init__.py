@@ -1,1 +1,1 @@
-"""Runs programs: bound to buffers once, then started, tested and waited for any number of times."""
+"""Executors: bind a rank's program to its buffers once, then run it any number of times, blocking or not."""

@@ -1,7 +1,7 @@
-"""Averages whose sum has no room in their type: it is made in another array, of wider elements or of two for each.
+"""Averages that need a wider accumulator array, because the sum could overflow or lose precision in the input dtype.
 
-A half type is added in float32, and its mean rounded once. Of integers the upper and lower halves of their bits
-are added apart, which is exact; the mean is rounded toward zero.
+float16 and bfloat16 are summed in float32 and the mean is rounded once. Integers are split into their high and low
+halves, which are summed separately and exactly; the mean is rounded toward zero.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from hpcdist.kernels.jit import compiled_function
 
 
 class Room(NamedTuple):
-    """What an array is reduced in: how many elements for each of its own, of which type, and by which operation."""
+    """Accumulator format of a reduction: `each` elements of `dtype` per input element, reduced with `op`."""
 
     each: int
     dtype: np.dtype
@@ -29,12 +29,13 @@ class Room(NamedTuple):
 
 
 def room_for(dtype: np.dtype, op: str, at_once: bool) -> Room:
-    """The array's own type, unless partial sums of an average need more.
+    """Return the accumulator format for a reduction. It equals the input format except for some averages.
 
     Args:
-        dtype: of the array.
-        op: of the reduction.
-        at_once: whether all that ranks contribute is added in one go, for which half types need no other array.
+        dtype: Element type of the input.
+        op: Reduction operator.
+        at_once: Whether all ranks' contributions are summed in a single pass. In that case 16-bit types need no
+            separate accumulator array.
     """
     if op == "avg" and dtype.kind == "i":
         return Room(2, dtype, "sum")
@@ -43,23 +44,23 @@ def room_for(dtype: np.dtype, op: str, at_once: bool) -> Room:
     return Room(1, dtype, op)
 
 
-Way = tuple[Callable[[], object], Callable[[], object]]  # into the room, and out of it
+Way = tuple[Callable[[], object], Callable[[], object]]  # convert to and from the accumulator
 
 
 def _nothing() -> None:
-    """Where there is no room any more."""
+    """Replace a conversion after the accumulator has been freed."""
 
 
-def _way(room: NDArray, buffer: NDArray, out: NDArray, size: int) -> Way:
-    """By compiled loops if there are any, and the arrays are for them."""
+def _conversions(room: NDArray, buffer: NDArray, out: NDArray, size: int) -> Way:
+    """Return the conversions into and out of the accumulator, compiled if available and if the arrays are aligned."""
     enter, leave = (compiled_function("kernels.widen_loops", name) for name in ("enter", "leave"))
     if not (enter and leave and buffer.flags.aligned and out.flags.aligned):
-        return _way_in_numpy(room, buffer, out, size)
+        return _numpy_conversions(room, buffer, out, size)
     kind, at, count = ROOMY.index(buffer.dtype.name), address_of(room), buffer.size
     return partial(enter, kind, at, address_of(buffer), count), partial(leave, kind, at, address_of(out), count, size)
 
 
-def _way_in_numpy(room: NDArray, buffer: NDArray, out: NDArray, size: int) -> Way:
+def _numpy_conversions(room: NDArray, buffer: NDArray, out: NDArray, size: int) -> Way:
     integers = buffer.dtype.kind == "i"
 
     def enter() -> None:
@@ -72,8 +73,8 @@ def _way_in_numpy(room: NDArray, buffer: NDArray, out: NDArray, size: int) -> Wa
     return enter, leave
 
 
-def _way_on_device(accelerator: Accelerator, room: Any, buffer: Any, out: Any, size: int) -> Way:
-    """In the caller's stream, which the reduction follows; the result is there at the end."""
+def _device_conversions(accelerator: Accelerator, room: Any, buffer: Any, out: Any, size: int) -> Way:
+    """Return conversions that run on the caller's stream. The conversion back blocks until the result is ready."""
     integers = room.size > buffer.size
 
     def enter() -> None:
@@ -89,7 +90,7 @@ def _way_on_device(accelerator: Accelerator, room: Any, buffer: Any, out: Any, s
 
 
 class Averaged(Bound):
-    """An average that is made in an array with room."""
+    """An average computed in a separate accumulator array: convert the input, all-reduce, and convert back."""
 
     def __init__(
         self,
@@ -100,20 +101,20 @@ class Averaged(Bound):
         size: int,
         accelerator: Accelerator | None,
     ) -> None:
-        """Bind.
+        """Wrap an all-reduce of the accumulator with the conversions to and from the caller's arrays.
 
         Args:
-            inner: the reduction of `room`, in place.
-            room: as `room_for` says.
-            buffer: what is averaged; left as it is unless it is `out`.
-            out: where the result goes.
-            size: the number of ranks.
-            accelerator: the device where the arrays are; None for host memory.
+            inner: Bound in-place all-reduce of `room`.
+            room: Accumulator array, in the format returned by `room_for`.
+            buffer: Input array. It is not modified unless it is also `out`.
+            out: Output array.
+            size: Number of ranks.
+            accelerator: Device that holds the arrays, or None for host memory.
         """
-        way = partial(_way_on_device, accelerator) if accelerator else _way
+        conversions = partial(_device_conversions, accelerator) if accelerator else _conversions
         arrays = room, buffer.reshape(-1), out.reshape(-1)
         self._inner, self._keep = inner, [*arrays]
-        self._enter, self._leave = way(*arrays, size)
+        self._enter, self._leave = conversions(*arrays, size)
         self.executor, self.requests, self.payload = inner.executor, inner.requests, inner.payload
         super().__init__()
 
@@ -137,7 +138,7 @@ class Averaged(Bound):
         self._leave()
 
     def _forget(self) -> None:
-        self._inner.requests = []  # which are free
+        self._inner.requests = []  # already freed by `Bound.free`
         self._inner.free()
         self._keep, self._enter, self._leave = [], _nothing, _nothing
 
@@ -145,5 +146,5 @@ class Averaged(Bound):
         return self._inner.progress()
 
     def describe(self) -> str:
-        """What `inner` says."""
+        """Describe what the wrapped all-reduce is waiting for."""
         return self._inner.describe()

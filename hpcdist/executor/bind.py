@@ -1,9 +1,8 @@
-"""Runs a program over a transport: bound to its buffers once, then run any number of times.
+"""Bind a rank's program to its buffers and a transport, so that it can be run any number of times.
 
-Binding turns the program into a list of calls - start this message, wait for that one, add this range to that - so
-that a run is one pass over the list: nothing is looked up, sliced or allocated in a step. Who makes the calls is a
-runner: plain Python (`python`), or the same pass compiled (`compiled`), where numba is installed. For buffers in device
-memory a third one (`gpu_streams`) makes each call as soon as what it depends on allows.
+Binding turns the program into a flat list of calls (start a message, wait for a message, reduce a range). A run is one
+pass over this list, with no lookups, slicing or allocation. A runner executes the list: in plain Python (`python`), in
+compiled code if Numba is installed (`compiled`), or in dependency order for device memory (`gpu_streams`).
 """
 
 from __future__ import annotations
@@ -32,9 +31,12 @@ from hpcdist.transport.coded import CodedTransport
 
 
 def runner_for(calls: Sequence[Call]) -> Runner:
-    """The compiled runner where there can be one, unless HPCDIST_COMPILED is 0; if it is 1, no other will do.
+    """Return the compiled runner for `calls` if it is usable, and the Python runner otherwise.
 
-    Raises: RuntimeError if HPCDIST_COMPILED is neither, or if it is 1 and numba does not work.
+    HPCDIST_COMPILED=0 forces the Python runner; HPCDIST_COMPILED=1 makes a failure to load compiled code an error.
+
+    Raises:
+        RuntimeError: If HPCDIST_COMPILED has an invalid value, or is 1 and Numba does not work.
     """
     compiled, problem = compiled_or_none(partial(_compiled_for, calls))
     if problem:
@@ -43,7 +45,7 @@ def runner_for(calls: Sequence[Call]) -> Runner:
 
 
 def _compiled_for(calls: Sequence[Call]) -> Callable[[Sequence[Call]], Runner] | None:
-    """The compiled runner, of which all that it calls is loaded; None if these are no calls for it."""
+    """Load the compiled code that `calls` need and return `CompiledRunner`, or None if it cannot run them."""
     requests = [call.request for call in calls if call.request]
     native = bool(requests) and all(request.native or isinstance(request, FlagBarrier) for request in requests)
     if not native or not all(array.flags.aligned for call in calls for array in call.arrays):
@@ -57,12 +59,13 @@ def _compiled_for(calls: Sequence[Call]) -> Callable[[Sequence[Call]], Runner] |
 
 @dataclass(frozen=True)
 class Peers:
-    """What is needed of ranks that reach each other's memory.
+    """Direct access to the memory of the other ranks on this node.
 
     Attributes:
-        memories: of the others, by rank.
-        barrier: binds a barrier of them all; `what` each rank has done that is there, in words.
-        keep: what must stay alive as long as these.
+        memories: Memory of each peer, by rank.
+        barrier: Creates a barrier request over the peers. Its argument describes, for watchdog reports, the state
+            that each rank has reached on arrival.
+        keep: Objects that must stay alive while the memories are in use.
     """
 
     memories: dict[int, Memory]
@@ -70,13 +73,15 @@ class Peers:
     keep: tuple[object, ...] = field(default=())
 
 
-READY, WRITTEN = "its input ready", "its part written"  # by a rank that has come to the first, or a later barrier
+# For watchdog reports: the state of a rank that has reached the first barrier, or a later one.
+READY, WRITTEN = "its input ready", "its part written"
 
 
 def boxes_for(program: Program, dtype: DTypeLike, accelerator: Accelerator | None = None) -> NDArray | DeviceArray:
-    """Memory for the inbox and the outbox of a program: where its buffer is, or page-locked if it is staged.
+    """Allocate the scratch buffer (inbox and outbox) for a program's messages.
 
-    What is received into the inbox does not wait for the caller's work, so nothing of that may still use the memory.
+    It is in the same memory as the program's buffer, or in pinned host memory for a staged program. Receives into the
+    inbox do not wait for the caller's stream, so no pending device work may still be using this memory.
     """
     count = program.inbox + program.outbox
     if accelerator is None:
@@ -85,11 +90,11 @@ def boxes_for(program: Program, dtype: DTypeLike, accelerator: Accelerator | Non
 
 
 class BoundProgram(Bound):
-    """A program bound to buffers, as a list of calls.
+    """A rank's program bound to buffers and a transport, stored as a list of calls.
 
     Attributes:
-        executor: who makes the calls: "python", "compiled" or "gpu_streams".
-        transport: how messages move.
+        executor: Name of the runner: "python", "compiled" or "gpu_streams".
+        transport: Transport that carries the messages.
     """
 
     def __init__(
@@ -106,25 +111,26 @@ class BoundProgram(Bound):
         accelerator: Accelerator | None = None,
         peers: Peers | None = None,
     ) -> None:
-        """Bind.
+        """Bind `program` to the buffers and create its message requests.
 
         Args:
-            program: made by `lower` for the transport's rank; staged if the transport cannot read the buffer, and with
-                averages if `op` is "avg".
-            transport: how messages move.
-            buffer: the chunks 0.. of the schedule, C-contiguous; the result ends up here.
-            source: the input, if the program reads one.
-            op: how reductions combine.
-            tag: the tag of all messages; no other plan in flight between these ranks may use it.
-            copy_from: copied into the buffer at the start of each run, for a result out of place.
-            inbox: what `boxes_for` gives, if bindings that never run together are to share it.
-            accelerator: the device where the arrays are; None for host memory.
-            peers: the ranks whose memory the program reaches, if there are any.
+            program: Result of `lower` for the transport's rank. It must be staged if the transport cannot access the
+                buffer, and lowered with `average=True` if `op` is "avg".
+            transport: Transport that carries the messages.
+            buffer: C-contiguous array that holds the schedule's chunks and receives the result.
+            source: Separate input array, if the program reads one.
+            op: Reduction operator.
+            tag: Tag of all messages. No other plan in flight between these ranks may use it.
+            copy_from: Array to copy into `buffer` at the start of each run, for an out-of-place result.
+            inbox: Scratch buffer from `boxes_for`, to share it between bindings that never run concurrently.
+            accelerator: Device that holds the arrays, or None for host memory.
+            peers: Ranks whose memory the program accesses directly, if any.
 
-        Raises: ValueError for an "avg" of a program without averages, or another op of one with.
+        Raises:
+            ValueError: If `op` does not match `program.average`, or if the program needs `peers` and none are given.
         """
         if (op == "avg") != program.average:
-            raise ValueError(f"op={op!r} does not fit a program {'with' if program.average else 'without'} averages.")
+            raise ValueError(f"op={op!r} requires a program lowered with average={op == 'avg'}, got {program.average}.")
         self.program, self.op, self.tag = program, op, tag
         self.dtype = buffer.dtype if accelerator is None else accelerator.dtype_of(buffer)
         self.transport, self._peers = transport, peers
@@ -140,7 +146,7 @@ class BoundProgram(Bound):
         sent = sum(operation.count for operation in program.operations if operation.kind is Kind.SEND)
         self.payload = transport.payload if isinstance(transport, CodedTransport) else sent * self.dtype.itemsize
         if accelerator is None:
-            self._calls = [copy] * bool(copy.sources) + fused(self._in_turn(calls))
+            self._calls = [copy] * bool(copy.sources) + fused(self._ordered(calls))
             self._runner: Runner = runner_for(self._calls)
         else:
             prepare(accelerator, op, self.dtype)
@@ -150,14 +156,14 @@ class BoundProgram(Bound):
         super().__init__()
 
     def _call(self, operation: Operation) -> Call:
-        """An operation as a call; of what takes other ranks, its start."""
+        """Convert an operation to a call. For a message or a barrier, return the call that starts it."""
         kind = operation.kind
         if kind is Kind.BARRIER:
             return Call(Act.START, operation, self._barrier())
         mine = self._view(Place(operation.owner, operation.start), operation.count)
         if kind in (Kind.SEND, Kind.RECV):
             transport: Transport = self.transport
-            if isinstance(transport, CodedTransport):  # which wants to know where in the buffer the elements lie
+            if isinstance(transport, CodedTransport):  # the codec needs the elements' offset in the buffer
                 into_buffer = operation.start < self.program.chunk_map.count
                 transport = transport.at(self.program.chunk_map.start(operation.row), into_buffer)
             move = transport.send if kind is Kind.SEND else transport.receive
@@ -172,7 +178,7 @@ class BoundProgram(Bound):
 
     def _barrier(self) -> Request:
         if self._peers is None:
-            raise ValueError(f"the program of {self.program.schedule.name} reaches memory of others: give its peers.")
+            raise ValueError(f"{self.program.schedule.name} accesses other ranks' memory, so `peers` is required.")
         self._barriers += 1
         return self._peers.barrier(READY if self._barriers == 1 else WRITTEN)
 
@@ -180,20 +186,23 @@ class BoundProgram(Bound):
         memory = self._memory if place.rank == HERE else self._peers.memories[place.rank]  # type: ignore[union-attr]
         return memory.view(place.start, count)
 
-    def _in_turn(self, calls: Sequence[Call]) -> list[Call]:
-        """The calls of the operations, and the waits, in an order that never waits without need."""
+    def _ordered(self, calls: Sequence[Call]) -> list[Call]:
+        """Order the calls and insert the waits, so that the rank never blocks earlier than necessary."""
         order = in_order(self.program.operations)
         return [replace(calls[number], act=act) if act is Act.WAIT else calls[number] for act, number in order]
 
     def insert(self, step: int, function: Callable[[], object]) -> None:
-        """Call a function before the first operation of a step, or of a later one; for who tries out failures."""
+        """Insert a call to `function` before the first operation of `step` or later, for fault injection.
+
+        The program then uses the Python runner.
+        """
         late = (call.operation is not None and call.operation.step >= step for call in self._calls)
         place = next((number for number, is_late in enumerate(late) if is_late), len(self._calls))
         self._calls = [*self._calls[:place], Call(Act.DO, function=function), *self._calls[place:]]
         self._runner = PythonRunner(self._calls)
 
     def _begin(self) -> None:
-        """The first call of its runner begins the run."""
+        """Do nothing: the runner's first call starts the run."""
 
     def _attempt(self) -> bool:
         return self._runner.attempt()
@@ -212,12 +221,12 @@ class BoundProgram(Bound):
         return self._runner.position
 
     def describe(self) -> str:
-        """Which algorithm waits in which step for which peer and how many bytes."""
+        """Return the algorithm, step, peer and message size that this rank is waiting for."""
         schedule = self.program.schedule
         where = f"rank {self.transport.rank} of {schedule.size} in {schedule.name} ({self.op}, {self.dtype}"
         where += f", {self.program.chunk_map.count * self.dtype.itemsize} bytes, run {self._run})"
         position = self._runner.position
-        call = next(iter(self._calls[position:]), None) if self.running else None  # past the last one, it ends
+        call = next(iter(self._calls[position:]), None) if self.running else None  # None after the last call
         op = call.operation if call else None
         if op is None and self.running and self.executor == DeviceRunner.name:
             return f"{where}: waits for {'its last work' if position else 'earlier work'} on its device"

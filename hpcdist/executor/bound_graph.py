@@ -1,4 +1,4 @@
-"""Runs a rank's part of a graph: bound to its memory once, then run any number of times."""
+"""Executor for graphs: binds a rank's part of a graph to memory once, then runs it any number of times."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ from hpcdist.util.backoff import wait_until
 
 
 class BoundGraph(Bound):
-    """A rank's program of a graph, as a list of calls. Every message carries its key.
+    """A rank's graph program bound to memory, stored as a list of calls. Every message carries an identifying key.
 
     Attributes:
-        arrays: By name and device, what the caller fills before a run, or finds filled after it.
-        computing: Whether a function of the caller's is running, in which nobody looks at messages.
+        arrays: The graph's inputs and kept outputs on this rank, by (buffer name, device).
+        computing: Whether a user function is running. This thread does not poll messages during that time.
     """
 
     executor = "python"
@@ -45,19 +45,22 @@ class BoundGraph(Bound):
         epoch: int = 0,
         turn: Callable[[], bool] | None = None,
     ) -> None:
-        """Bind.
+        """Bind `program` to memory and create its message requests.
 
         Args:
-            program: Made by `graph.lower` for the transport's rank.
-            transport: How messages move.
-            arrays: By name and device, C-contiguous arrays of the caller's that are used where they are; one may be
-                both an input and what becomes of it. The others are allocated, and zero.
-            tag: Of all messages.
-            epoch: Counts how often it was settled anew who takes part; messages of earlier ones are dropped.
-            turn: Whether the next function may be called now; messages travel meanwhile. By default always.
+            program: Result of `graph.lower` for the transport's rank.
+            transport: Transport that carries the messages.
+            arrays: Caller-owned C-contiguous arrays by (buffer name, device), used without copying. One array may
+                serve as both an input and its result. All other buffers are allocated and zero-filled.
+            tag: Tag of all messages.
+            epoch: Membership epoch, incremented when the set of ranks changes. Messages from earlier epochs are
+                dropped.
+            turn: Predicate that is polled before each user function until it returns true. If None, user functions
+                run as soon as their inputs are ready.
 
         Raises:
-            GraphError: an array is of no buffer that lasts, or does not fit it.
+            GraphError: If an array is given for a buffer that is neither an input nor kept, or has the wrong shape,
+                dtype or memory layout.
         """
         self.program, self.epoch = program, epoch
         self._transport, self._tag = transport, tag
@@ -73,7 +76,7 @@ class BoundGraph(Bound):
         self.computing = False
         calls = [self._call(op, free) for op in program.operations]
         ordered = ((act, calls[number]) for act, number in in_order(program.operations))
-        self._calls = [_end_of(call) if act is Act.WAIT and call.request else call for act, call in ordered]
+        self._calls = [_wait_call(call) if act is Act.WAIT and call.request else call for act, call in ordered]
         if turn:
             waits = Call(Act.WAIT, request=_Turn(turn), function=partial(wait_until, turn))
             self._calls = [each for call in self._calls for each in ([waits, call] if _computes(call) else [call])]
@@ -81,7 +84,7 @@ class BoundGraph(Bound):
         super().__init__()
 
     def _call(self, op: Operation, keys: Iterator[NDArray]) -> Call:
-        """An operation as a call; of a message, its start."""
+        """Convert an operation to a call. For a message, return the call that starts it."""
         if op.task:
             function = partial(op.task.function, *map(self._memory.array, (*op.task.reads, *op.task.fills)))
             return Call(Act.DO, op, function=partial(self._compute, function))
@@ -94,11 +97,11 @@ class BoundGraph(Bound):
             return Call(Act.START, op, request)
         sources = tuple(self._memory.view(place.start, op.count) for place in op.operands)
         if op.kind is Kind.COPY and address_of(sources[0]) == address_of(mine):
-            return Call(Act.DO, op, function=_nothing)  # the caller has given one array for both
+            return Call(Act.DO, op, function=_nothing)  # the source and the target are the same array
         return Call(Act.DO, op, op="sum" if op.kind is Kind.REDUCE else "", sources=sources, targets=(mine,))
 
     def _compute(self, function: Callable[[], object]) -> None:
-        """Call a function of the caller's, for whom NumPy warns as it would without us."""
+        """Call a user function in the caller's context, so that the caller's NumPy error settings apply."""
         self.computing = True
         try:
             self._as_caller(function)
@@ -106,7 +109,7 @@ class BoundGraph(Bound):
             self.computing = False
 
     def _message(self, op: Operation, memory: NDArray, key: NDArray) -> Request:
-        transport, tag = self._transport, self._tag  # and not `self`, which requests outlive
+        transport, tag = self._transport, self._tag  # requests must not keep `self` alive
 
         def bound(part: NDArray) -> Request:
             if op.kind is Kind.SEND:
@@ -118,18 +121,18 @@ class BoundGraph(Bound):
         return CountedRequest(bound, memory, self._memory.view(op.counter.start, 1), op.counter.each)
 
     def _check(self, op: Operation, counts: NDArray) -> None:
-        """Note a count that cannot be, which is raised at the end of the run, when nobody waits for this rank."""
+        """Record an out-of-range count. The error is raised after the run, so that no peer is left waiting."""
         wrong = np.flatnonzero((counts < 0) | (counts > op.most)).tolist()
         if wrong:
             where = f"{self.program.nodes[op.node]}, rank {self.program.rank}"
             found = f"row {wrong[0]} has {counts[wrong[0]]} entries"
-            self._wrong_count = f"{where}: {found}; there is room for 0 to {op.most}."
+            self._wrong_count = f"{where}: {found}; the count must be between 0 and {op.most}."
 
-    def _see_counts(self) -> None:
+    def _raise_if_bad_count(self) -> None:
         if self._wrong_count:
             raise GraphError(self._wrong_count)
 
-    # --- a run ---
+    # --- running ---
 
     def _begin(self) -> None:
         if self.requests:
@@ -138,12 +141,12 @@ class BoundGraph(Bound):
     def _attempt(self) -> bool:
         done = self._runner.attempt()
         if done:
-            self._see_counts()
+            self._raise_if_bad_count()
         return done
 
     def _complete(self) -> None:
         self._runner.run()
-        self._see_counts()
+        self._raise_if_bad_count()
 
     def _forget(self) -> None:
         self._calls, self._runner, self._memory, self.arrays = [], PythonRunner(()), Memory(), {}
@@ -151,17 +154,17 @@ class BoundGraph(Bound):
     def _position(self) -> Hashable:
         return self._runner.position
 
-    # --- what is known of it ---
+    # --- tracing and diagnostics ---
 
     def record(self) -> list[Event]:
-        """Run and block until the result is there; what this rank did when."""
+        """Run the program to completion and return this rank's timeline events."""
         plain, self._runner = self._runner, (recorder := RecordingRunner(self._calls))
         self()
         self._runner = plain
         return [event_of(self.program, *span, epoch=self.epoch, run=self._run) for span in recorder.spans()]
 
     def describe(self) -> str:
-        """What the rank waits for, and what it did last."""
+        """Return the operation that this rank is waiting for or running, and the last three it completed."""
         program = self.program
         where = f"rank {program.rank} of {self._transport.size} in {program.name} (epoch {self.epoch}, run {self._run})"
         position = self._runner.position
@@ -176,7 +179,7 @@ class BoundGraph(Bound):
 
 
 def _nothing() -> None:
-    """What there is to do where all is in its place."""
+    """Do nothing; used where a call or request has no work."""
 
 
 def _computes(call: Call) -> bool:
@@ -184,7 +187,7 @@ def _computes(call: Call) -> bool:
 
 
 class _Turn:
-    """That of the next function, as something to wait for."""
+    """Adapter that lets a runner wait for the `turn` predicate like a request."""
 
     native = None
 
@@ -193,29 +196,27 @@ class _Turn:
         self.start = self.free = _nothing
 
 
-def _end_of(start: Call) -> Call:
-    """The wait for a message, by the call that starts it."""
+def _wait_call(start: Call) -> Call:
+    """Return the call that waits for the message started by the call `start`."""
     assert start.request
     return replace(start, act=Act.WAIT, function=partial(wait_until, start.request.test))
 
 
 def _slots(program: GraphProgram, given: Mapping[tuple[str, int], NDArray]) -> Iterator[NDArray]:
-    """The memory: the caller's arrays, and our own where there are none."""
-    theirs = {}
+    """Yield the array for each memory slot: the caller's array if given, otherwise a new zero-filled one."""
+    provided = {}
     for key, array in given.items():
         where = f"{key[0]} on device {key[1]}"
         if key not in program.arrays:
-            raise GraphError(
-                f"{program.name}: {where} is neither an input nor kept, so that no array can be given for it."
-            )
+            raise GraphError(f"{program.name}: {where} is neither an input nor kept, so `arrays` must not contain it.")
         place = program.arrays[key]
         dtype = program.slot_at(place.start).dtype
         if array.shape != place.shape or array.dtype != dtype or not array.flags.c_contiguous:
             found = f"{array.dtype}{list(array.shape)}"
-            raise GraphError(f"{where} is {dtype}{list(place.shape)} without gaps, and {found} was given.")
+            raise GraphError(f"{where} must be a C-contiguous {dtype}{list(place.shape)} array, got {found}.")
         if array.size:
-            theirs[place.start] = array
+            provided[place.start] = array
     start = 0
     for slot in program.slots:
-        yield theirs[start] if start in theirs else np.zeros(slot.count, slot.dtype)
+        yield provided[start] if start in provided else np.zeros(slot.count, slot.dtype)
         start += slot.count

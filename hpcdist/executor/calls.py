@@ -1,4 +1,4 @@
-"""A bound program: the calls of a run in their order, and what it takes to make them."""
+"""The call list of a bound program, and the `Runner` interface that executes it."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from hpcdist.transport import Request
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """One entry of a bound program: a request to start or to wait for, or arrays to combine or to copy at once.
+    """One entry of a bound program: start a request, wait for a request, or reduce or copy arrays locally.
 
     Attributes:
-        act: what to do.
-        operation: of the program; None for what a run does before and after it.
-        request: of START and WAIT: a message, or a barrier.
-        op: of DO: how sources are combined, in their order; "" copies the only one.
-        sources: of DO.
-        targets: of DO: where the result goes.
-        divisor: of DO: by what the result is divided, see `kernels.reduce.combine_in_order`; 1 leaves it.
-        function: of DO, instead of the others: what is called.
+        act: Kind of call: START, WAIT or DO.
+        operation: Program operation that the call implements, or None for setup and teardown calls.
+        request: For START and WAIT, the message or barrier.
+        op: For DO, the operator that reduces `sources` in order. "" copies the single source.
+        sources: For DO, the input arrays.
+        targets: For DO, the arrays that receive the result.
+        divisor: For DO, the number to divide the result by; see `kernels.reduce.combine_in_order`.
+        function: A function to call instead of the action that the other fields describe.
     """
 
     act: Act
@@ -40,31 +40,32 @@ class Call:
 
     @property
     def arrays(self) -> tuple[NDArray, ...]:
-        """All that it touches."""
+        """All arrays that the call reads or writes."""
         return self.sources + self.targets
 
     @property
     def is_plain(self) -> bool:
-        """Whether it is a copy, or combines two arrays, as most calls do."""
+        """Whether the call is a simple copy or two-operand reduction, with one target and no divisor."""
         return len(self.targets) == 1 and self.divisor == 1 and len(self.sources) == (2 if self.op else 1)
 
 
 def fused(calls: Sequence[Call]) -> list[Call]:
-    """The same calls, where a sum is copied to others as soon as it is there: one pass over memory."""
+    """Fuse each reduction over peer memory with the copies of its result that follow, to save memory passes."""
     done: list[Call] = []
     for call in calls:
         last = done[-1] if done else None
-        if last is None or not _continues(last, call):
+        if last is None or not _can_fuse(last, call):
             done.append(call)
         else:
             done[-1] = replace(last, targets=last.targets + call.targets)
     return done
 
 
-def _continues(last: Call, call: Call) -> bool:
-    """Whether a call takes just what the last one has made of the memory of others.
+def _can_fuse(last: Call, call: Call) -> bool:
+    """Return whether `call` copies the result of `last`, and `last` is a reduction over peer memory.
 
-    Of messages nothing is fused: a 16-bit type is rounded once less so, and not by all ranks that compute a sum.
+    Reductions of received messages are never fused: fusing would skip one rounding of a 16-bit type on only some of
+    the ranks that compute the same sum.
     """
     made, next_ = last.operation, call.operation
     if made is None or next_ is None or not any(place.rank != HERE for place in made.operands) or not last.op:
@@ -77,16 +78,16 @@ def _same(one: NDArray, other: NDArray) -> bool:
 
 
 class Runner(Protocol):
-    """Makes the calls of a bound program in their order; after the last, the next is the first again."""
+    """Executes the calls of a bound program in order, and rewinds to the first call after the last."""
 
     name: str
 
     @property
     def position(self) -> int:
-        """The index of the call in hand."""
+        """Index of the current call."""
 
     def run(self) -> None:
-        """Make the calls that are left, and block until each has done its work."""
+        """Execute the remaining calls, blocking until all have completed."""
 
     def attempt(self) -> bool:
-        """Make the calls that are left up to one that would wait; whether none was left."""
+        """Execute the remaining calls until one would block. Return whether the run is complete."""

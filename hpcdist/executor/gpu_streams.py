@@ -1,9 +1,9 @@
-"""Runs a bound program on device memory: messages by the host, copies and reductions on streams of the device.
+"""Executor for device memory: the host drives the messages, and copies and reductions run on device streams.
 
-A run is a flow of data. A message starts when all that it depends on is complete, which events say: no byte of a buffer
-is sent before the kernel that makes it has finished. Copies and reductions are submitted ahead, as soon as the messages
-they depend on are complete and the other work they depend on is submitted: for that the device itself waits. The
-device as a whole is never waited for.
+A run executes in dataflow order. A message starts once events show that all its dependencies are complete, so no data
+is sent before the kernel that produces it has finished. A copy or reduction is enqueued as soon as the messages it
+depends on are complete and the device work it depends on is enqueued; stream order and events handle the rest. The
+executor never synchronizes the whole device.
 """
 
 from __future__ import annotations
@@ -25,21 +25,21 @@ from hpcdist.transport import Request
 if TYPE_CHECKING:
     from hpcdist.executor.calls import Call
 
-Key = tuple[float, bool, int]  # step, whether a send, number: of what may start, the lowest comes first
+Key = tuple[float, bool, int]  # (step, is a send, index); the ready node with the lowest key starts first
 
 
 class _Node:
-    """A part of a run that is started once, when what it waits for has been started or is complete.
+    """A node of the dataflow graph. It starts once per run, after its dependencies have started or completed.
 
     Attributes:
-        key: when to start.
-        lane: what is in flight in one lane is complete in the order of its starts.
-        told: whether the host or another stream must know when it is complete.
-        on_start: the nodes that wait for this one to be started.
-        on_done: the nodes that wait for it to be complete.
-        needs: how many nodes it waits for.
-        missing: how many of them in this run.
-        complete: whether it is, or nobody need know.
+        key: Start priority; the lowest key starts first.
+        lane: Queue identifier. Nodes in the same lane complete in the order in which they were started.
+        told: Whether the host or another stream needs to observe this node's completion.
+        on_start: Indices of the nodes that wait for this node to start.
+        on_done: Indices of the nodes that wait for this node to complete.
+        needs: Total number of dependencies.
+        missing: Number of dependencies still unmet in the current run.
+        complete: Whether the node has completed, or has started and its completion is not tracked.
     """
 
     start: Callable[[], object]
@@ -47,8 +47,9 @@ class _Node:
 
     def __init__(self, key: Key, lane: Hashable, told: bool) -> None:
         self.key, self.lane, self.told = key, lane, told
-        self.on_start: list[int] = []  # numbers, not nodes: memory goes when the last plan goes, not when Python
-        self.on_done: list[int] = []  # looks for circles
+        # Indices avoid reference cycles, so device memory is freed with the plan without waiting for the collector.
+        self.on_start: list[int] = []
+        self.on_done: list[int] = []
         self.needs = self.missing = 0
         self.complete = False
 
@@ -60,7 +61,7 @@ class _Message(_Node):
 
 
 class _Work(_Node):
-    """What is submitted to a stream, after the work in other streams that it depends on."""
+    """Device work that is enqueued on a stream, after waiting for its dependencies on other streams."""
 
     def __init__(self, key: Key, stream: Stream, submit: Callable[[], object], told: bool = False) -> None:
         super().__init__(key, id(stream), told)
@@ -85,21 +86,21 @@ class _Streams(NamedTuple):
     work: Stream
 
     def begin(self, current: Callable[[], Stream], copied: Sequence[DeviceArray]) -> None:
-        """Go behind the caller's work; then copy the second of two arrays from the first, if there are two."""
+        """Order the run after the caller's stream. If `copied` is (source, target), enqueue that copy."""
         self.work.follow(current().record())
         if copied:
             source, target = copied
             self.work.copy(target, source)
 
     def end(self) -> None:
-        """Bring all together; what was copied out has been sent."""
+        """Join the host-to-device stream into the work stream. Device-to-host copies have already been sent."""
         self.work.follow(self.into.record())
 
     def node(self, number: int, call: Call) -> _Node:
-        """The call of an operation; receives come before sends."""
+        """Create the dataflow node for a call. Within a step, receives start before sends."""
         operation = call.operation
         if operation is None:
-            raise TypeError("the call is of no operation")
+            raise TypeError("a dataflow node requires a call with an operation, got None")
         key = (operation.step, operation.kind is Kind.SEND, number)
         if call.request:
             return _Message(key, operation, call.request)
@@ -114,11 +115,11 @@ class _Streams(NamedTuple):
         return _Work(key, stream, partial(stream.copy, target, source))
 
 
-_PREPARED: set[tuple[str, str, np.dtype]] = set()  # identities of devices, operations and types
+_PREPARED: set[tuple[str, str, np.dtype]] = set()  # (device identity, operator, dtype)
 
 
 def prepare(accelerator: Accelerator, op: str, dtype: np.dtype) -> None:
-    """Make the device's kernels run once: they are compiled, or fail, before the first run and not in it."""
+    """Launch the reduction kernels once, so that they are compiled, or fail, before the first run."""
     if (accelerator.identity, op, dtype) in _PREPARED:
         return
     first, second = (idle(accelerator, 1, dtype) for _ in range(2))
@@ -132,20 +133,21 @@ def prepare(accelerator: Accelerator, op: str, dtype: np.dtype) -> None:
 
 
 class DeviceRunner:
-    """Makes the calls of a bound program, each as soon as what it depends on allows.
+    """Runner for device memory that starts each call of a bound program as soon as its dependencies allow.
 
-    A run begins after what is in the caller's current stream by then; when it ends, all its work is done.
+    A run is ordered after the work already enqueued on the caller's current stream. When the run ends, all its device
+    work is complete.
     """
 
     name = "gpu_streams"
 
     def __init__(self, accelerator: Accelerator, program: Program, calls: Sequence[Call]) -> None:
-        """Bind.
+        """Create the streams and build the dataflow graph.
 
         Args:
-            accelerator: where the buffers are.
-            program: what the calls do.
-            calls: a copy to begin with, without arrays if there is none, and a call for each operation.
+            accelerator: Device that holds the buffers.
+            program: Program that the calls implement.
+            calls: An initial copy (without arrays if none is needed), followed by one call per operation.
         """
         streams = _Streams(*(accelerator.stream() for _ in range(3)))
         self._nodes: list[_Node] = [
@@ -161,14 +163,14 @@ class DeviceRunner:
         self._reset()
 
     def _link(self, program: Program) -> None:
-        """Let nodes wait for each other, and messages of a pair for the start of the one before."""
+        """Add the dependency edges. Messages with the same peer and direction start in program order."""
         last = len(self._nodes) - 1
         previous: dict[Hashable, _Node] = {}
         for number, operation in enumerate(program.operations, 1):
             node = self._nodes[number]
             for first in _dependencies(operation, program):
                 self._wait(number, first)
-                _tell(self._nodes[first], node)
+                _track_completion(self._nodes[first], node)
             if isinstance(node, _Message):
                 if before := previous.get(node.lane):
                     before.on_start.append(number)
@@ -177,7 +179,7 @@ class DeviceRunner:
             self._wait(last, number)
 
     def _wait(self, number: int, first: int) -> None:
-        """Work waits for work to be submitted; a message, or for a message, for it to be complete."""
+        """Make node `number` wait for node `first`: for its start if both are device work, else its completion."""
         node, other = self._nodes[number], self._nodes[first]
         both_work = isinstance(node, _Work) and isinstance(other, _Work)
         (other.on_start if both_work else other.on_done).append(number)
@@ -185,18 +187,18 @@ class DeviceRunner:
 
     @property
     def position(self) -> int:
-        """The index of the first call that is not complete."""
+        """Index of the first incomplete call."""
         return next((number for number, node in enumerate(self._nodes) if not node.complete), 0)
 
     def run(self) -> None:
-        """Go on until the run is complete; others get the core while nothing moves."""
+        """Poll until the run is complete, yielding the CPU between polls."""
         while not self.attempt():
             os.sched_yield()
 
     def attempt(self) -> bool:
-        """Go on as far as possible without waiting; whether the run is complete."""
+        """Make as much progress as possible without blocking. Return whether the run is complete."""
         self._start_all()
-        while self._look():
+        while self._poll():
             self._start_all()
         if not self._nodes[-1].complete:
             return False
@@ -210,7 +212,7 @@ class DeviceRunner:
         heapq.heapify(self._startable)
 
     def _start_all(self) -> None:
-        """Start what may start, and what then may."""
+        """Start all ready nodes, including nodes that become ready as a result."""
         while self._startable:
             node = heapq.heappop(self._startable)[1]
             node.start()
@@ -220,8 +222,8 @@ class DeviceRunner:
                 node.complete = True
             self._release(node.on_start)
 
-    def _look(self) -> bool:
-        """Look at the oldest in flight of each lane; whether anything has become complete."""
+    def _poll(self) -> bool:
+        """Poll the oldest in-flight node of each lane. Return whether any node completed."""
         moved = False
         for flight in self._flights.values():
             while flight and flight[0].done():
@@ -239,9 +241,10 @@ class DeviceRunner:
 
 
 def _dependencies(operation: Operation, program: Program) -> Iterator[int]:
-    """The numbers of the nodes that an operation depends on: 0 is the begin, which all wait for that touch the buffer.
+    """Yield the indices of the nodes that an operation depends on.
 
-    What comes after other work comes after the begin with it; what is received into the inbox need not wait.
+    Node 0 starts the run and must precede every access to the buffer. An operation that follows other device work
+    inherits this dependency, and a receive into the inbox does not need it.
     """
     for number in operation.after:
         yield number + 1
@@ -251,8 +254,8 @@ def _dependencies(operation: Operation, program: Program) -> Iterator[int]:
         yield 0
 
 
-def _tell(first: _Node, node: _Node) -> None:
-    """See to it that it is known of `first` when it is done, if that is not clear from the order of a stream."""
+def _track_completion(first: _Node, node: _Node) -> None:
+    """Track the completion of `first` for its dependent `node`, unless stream order already guarantees it."""
     if isinstance(first, _Work) and isinstance(node, _Work) and first.stream is node.stream:
         return
     first.told = True

@@ -1,4 +1,4 @@
-"""The life of a bound program: a run is begun, goes on, and ends; what has failed or was closed never runs again."""
+"""State machine shared by all bound programs: start, test, wait and free. A failed or freed program cannot rerun."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from hpcdist.util.watchdog import WATCHDOG
 
 IDLE, STARTED, BLOCKED, FAILED, CLOSED = range(5)  # states
 
-_IN_FLIGHT: set[Bound] = set()  # keeps them, and their memory, while data may come to it
+_IN_FLIGHT: set[Bound] = set()  # keeps programs and their buffers alive while data may still arrive
 
 
 class Bound(ABC):
-    """A program bound to buffers. Calling it runs it; `start`, `test` and `wait` run it beside other work.
+    """Base class of programs bound to buffers. Call it to run it, or use `start`, `test` and `wait` for overlap.
 
-    The results of all ranks are equal bit for bit. Between `start` and the end the buffers belong to it.
+    Results are bitwise identical on all ranks. The caller must not access the buffers between `start` and completion.
 
     Attributes:
-        executor: who runs it, by name.
-        requests: what is bound of the transport.
-        payload: bytes of the messages that this rank sends in a run.
+        executor: Name of the executor.
+        requests: Transport requests that the program owns.
+        payload: Bytes that this rank sends in messages per run.
     """
 
     executor: str
@@ -30,44 +30,44 @@ class Bound(ABC):
 
     def __init__(self) -> None:
         self._state, self._run = IDLE, 0
-        self._unusable = ""  # why it cannot run (again)
+        self._unusable = ""  # reason why the program can no longer run
         WATCHDOG.watch(self)
 
-    # --- what each kind of program does in its own way ---
+    # --- implemented by subclasses ---
 
     @abstractmethod
     def _begin(self) -> None:
-        """Begin a run; does not wait."""
+        """Start a run without blocking."""
 
     @abstractmethod
     def _attempt(self) -> bool:
-        """Go on with the run as far as possible without waiting; whether it is complete."""
+        """Make as much progress as possible without blocking. Return whether the run is complete."""
 
     @abstractmethod
     def _complete(self) -> None:
-        """Go on with the run until it is complete."""
+        """Block until the current run is complete."""
 
     def _run_whole(self) -> None:
-        """Begin a run, and go on until it is complete."""
+        """Start a run and block until it is complete."""
         self._begin()
         self._complete()
 
     @abstractmethod
     def _forget(self) -> None:
-        """Refer to no memory any more."""
+        """Drop all references to buffers."""
 
     @abstractmethod
     def _position(self) -> Hashable:
-        """How far the run in hand is."""
+        """Return a value that changes as the current run makes progress."""
 
     @abstractmethod
     def describe(self) -> str:
-        """Who waits in which run for what, in one line."""
+        """Return one line that names the rank, the run and what it is waiting for."""
 
-    # --- what is common to all ---
+    # --- common interface ---
 
     def __call__(self) -> object:
-        """Run and block until the result is there."""
+        """Run the program and block until the result is ready."""
         if self._state != IDLE:
             self._refuse()
         self._run += 1
@@ -81,7 +81,7 @@ class Bound(ABC):
         return None
 
     def start(self) -> None:
-        """Begin a run; goes as far as it can without waiting."""
+        """Start a run and make as much progress as possible without blocking."""
         if self._state != IDLE:
             self._refuse()
         self._run += 1
@@ -95,7 +95,7 @@ class Bound(ABC):
         self.test()
 
     def test(self) -> bool:
-        """Go on as far as possible without waiting; whether the result is there."""
+        """Make as much progress as possible without blocking. Return whether the result is ready."""
         if self._state == FAILED:
             self._refuse()
         if not self.running:
@@ -110,7 +110,7 @@ class Bound(ABC):
         return done
 
     def wait(self) -> None:
-        """Block until the run that was begun is complete."""
+        """Block until the started run is complete."""
         if self._state == FAILED:
             self._refuse()
         if not self.running:
@@ -125,16 +125,16 @@ class Bound(ABC):
 
     @property
     def running(self) -> bool:
-        """Whether a run was begun and has not ended; one that failed never ends."""
+        """Whether a run has started and not yet completed. A failed run counts as running."""
         return self._state in (STARTED, BLOCKED, FAILED)
 
     @property
     def failed(self) -> bool:
-        """Whether a run has failed, whose messages may still come."""
+        """Whether a run has failed. Its messages may still arrive."""
         return self._state == FAILED
 
     def free(self) -> None:
-        """Give up the bindings of all messages, and all memory; it cannot run again."""
+        """Free the requests and, unless a run is in flight, release the buffers. The program cannot run again."""
         for request in self.requests:
             request.free()
         self.requests = []
@@ -145,7 +145,7 @@ class Bound(ABC):
         self._state, self._unusable = CLOSED, "it was closed"
 
     def progress(self) -> Hashable | None:
-        """For the watchdog: (run, how far it is), or None unless blocked in a run."""
+        """Return (run number, position) for the watchdog while blocked in a run, and None otherwise."""
         return (self._run, self._position()) if self._state == BLOCKED else None
 
     def _end(self) -> None:
@@ -154,7 +154,7 @@ class Bound(ABC):
 
     def _fail(self, error: BaseException) -> None:
         self._state, self._unusable = FAILED, f"its last run ended with {error!r}"
-        _IN_FLIGHT.add(self)  # messages, and work on a device, may still come to its memory
+        _IN_FLIGHT.add(self)  # pending messages and device work may still write to the buffers
 
     def _refuse(self) -> None:
         if self._unusable:

@@ -1,7 +1,7 @@
-"""A thread that goes on with runs that were started, while their callers compute.
+"""Progress thread that advances non-blocking runs while the caller computes.
 
-MPI moves messages when it is called, and hardly otherwise; so does what the ranks of a node do in shared memory. Either
-the caller looks at his plans between pieces of his work, or a thread does.
+MPI generally makes progress only inside MPI calls, and shared-memory collectives only when polled. Either the caller
+polls its plans between pieces of work, or this thread polls them.
 """
 
 from __future__ import annotations
@@ -19,39 +19,39 @@ from mpi4py import MPI
 from hpcdist.device import Accelerator
 from hpcdist.transport.mpi import give_mpi_a_turn
 
-AUTO, CALLS, THREAD = "auto", "calls", "thread"  # who goes on with a run: its caller's calls, or the thread
-INTERVAL = 1e-4  # seconds in which the thread lets others have its core
+AUTO, CALLS, THREAD = "auto", "calls", "thread"  # progress modes: polled by the caller, or by the thread
+INTERVAL = 1e-4  # seconds that the thread sleeps between polling rounds
 
 
 class PendingRun:
-    """A run that is left to the thread.
+    """A run that has been handed to the progress thread.
 
     Attributes:
-        lock: held by who looks at the run.
-        over: whether the thread is to look no more.
-        error: with which it ended in the thread.
+        lock: Held by whichever thread is polling the run.
+        over: Whether the progress thread should stop polling the run.
+        error: Exception that the run raised in the progress thread, if any.
     """
 
     def __init__(self, look: Callable[[], bool]) -> None:
         self.lock = threading.Lock()
         self.over = False
         self.error: BaseException | None = None
-        self._look = look
+        self._poll = look
 
     def go_on(self) -> None:
-        """What the thread does, unless the caller is at it."""
+        """Poll the run once from the progress thread, unless the caller is polling it at the moment."""
         if not self.lock.acquire(blocking=False):
             return
         try:
-            self.over = self.over or self._look()
+            self.over = self.over or self._poll()
         except BaseException as error:
-            self.over, self.error = True, error  # for the caller
+            self.over, self.error = True, error  # re-raised in the caller's thread
         finally:
             self.lock.release()
 
 
 class ProgressThread:
-    """Looks at all runs that are left to it, in turn."""
+    """Background thread that polls all pending runs in round-robin order."""
 
     def __init__(self) -> None:
         self._change = threading.Condition()
@@ -60,38 +60,39 @@ class ProgressThread:
         self._ended = False
 
     def begin(self) -> None:
-        """See that there is a thread.
+        """Start the thread if it is not running yet.
 
-        Raises: RuntimeError if the system has none to give.
+        Raises:
+            RuntimeError: If the system cannot start another thread.
         """
         if self._thread is None:
-            thread = threading.Thread(target=self._go_on, name="hpcdist progress", daemon=True)
+            thread = threading.Thread(target=self._loop, name="hpcdist progress", daemon=True)
             thread.start()
             self._thread = thread
-            atexit.register(self._end, os.getpid())  # before MPI is finalized, which no thread may call then
+            atexit.register(self._end, os.getpid())  # the thread must stop before MPI is finalized
 
     def take(self, run: PendingRun) -> None:
-        """Look at a run until it is over."""
+        """Add `run` to the runs that the thread polls until they finish."""
         with self._change:
             self._runs.append(run)
             self._change.notify()
 
-    def _go_on(self) -> None:
+    def _loop(self) -> None:
         while runs := self._next():
             for run in runs:
                 run.go_on()
-            del runs, run  # nothing is kept while the thread sleeps
+            del runs, run  # hold no references while sleeping
             time.sleep(INTERVAL)
 
     def _next(self) -> list[PendingRun]:
-        """The runs that are not over, as soon as there are any; none at the end."""
+        """Block until there are unfinished runs and return them. Return an empty list at shutdown."""
         with self._change:
             self._runs = [run for run in self._runs if not run.over]
             self._change.wait_for(lambda: self._runs or self._ended)
             return [] if self._ended else list(self._runs)
 
     def _end(self, process: int) -> None:
-        if self._thread is None or process != os.getpid():  # a child that was forked has no such thread
+        if self._thread is None or process != os.getpid():  # a forked child does not inherit the thread
             return
         with self._change:
             self._ended = True
@@ -104,7 +105,10 @@ PROGRESS = ProgressThread()
 
 @contextmanager
 def let_messages_travel(when: Callable[[], bool] = lambda: True) -> Iterator[None]:
-    """While the block computes, let the thread call MPI, if it may; `when` says whether that is of any use."""
+    """Drive MPI progress from the progress thread for the duration of the block.
+
+    The thread calls MPI only while `when()` is true. Has no effect without MPI_THREAD_MULTIPLE.
+    """
     if MPI.Query_thread() < MPI.THREAD_MULTIPLE:
         yield
         return
@@ -115,19 +119,23 @@ def let_messages_travel(when: Callable[[], bool] = lambda: True) -> Iterator[Non
         return False
 
     PROGRESS.begin()
-    left = PendingRun(look)
-    PROGRESS.take(left)
+    pending = PendingRun(look)
+    PROGRESS.take(pending)
     try:
         yield
     finally:
-        with left.lock:
-            left.over = True
+        with pending.lock:
+            pending.over = True
 
 
 def chosen(progress: str, topology: Sequence[int]) -> str:
-    """CALLS or THREAD; by itself a thread where messages travel between nodes, as it has little to do for them.
+    """Resolve a progress mode to `CALLS` or `THREAD`.
 
-    Raises: ValueError if `progress` is neither nor "auto"; RuntimeError if this MPI does not allow a thread.
+    "auto" selects the thread if the ranks span several nodes, where polling is cheap, and MPI supports threads.
+
+    Raises:
+        ValueError: If `progress` is not "auto", "calls" or "thread".
+        RuntimeError: If `progress` is "thread" and MPI does not provide MPI_THREAD_MULTIPLE.
     """
     if progress not in (AUTO, CALLS, THREAD):
         raise ValueError(f"progress must be {AUTO!r}, {CALLS!r} or {THREAD!r}, not {progress!r:.60}.")
@@ -136,97 +144,98 @@ def chosen(progress: str, topology: Sequence[int]) -> str:
         return THREAD if len(set(topology)) > 1 and allowed else CALLS
     if progress == THREAD and not allowed:
         raise RuntimeError(
-            "this MPI was not started with MPI_THREAD_MULTIPLE, so no thread may call it beside yours; leave "
-            "mpi4py.rc.thread_level as it is, take an MPI built for it, or call test() between pieces of your work."
+            "progress='thread' requires MPI_THREAD_MULTIPLE, but MPI was initialized without it. Keep the default "
+            "mpi4py.rc.thread_level, use an MPI built with thread support, or use progress='calls' and poll test()."
         )
     return progress
 
 
 class Program(Protocol):
-    """What can be begun and gone on with."""
+    """An operation with a non-blocking start/test/wait interface."""
 
     @property
     def running(self) -> bool:
-        """Whether a run was begun and has not ended."""
+        """Whether a run has started and not yet completed."""
 
     def start(self) -> None:
-        """Begin a run; goes as far as it can without waiting."""
+        """Start a run and make as much progress as possible without blocking."""
 
     def test(self) -> bool:
-        """Go on as far as possible without waiting; whether the result is there."""
+        """Make as much progress as possible without blocking. Return whether the result is ready."""
 
     def wait(self) -> None:
-        """Block until the run that was begun is complete."""
+        """Block until the started run is complete."""
 
 
 class BackgroundRun:
-    """A program whose runs may be left to the thread once they are begun.
+    """Wrapper that can hand a program's runs to the progress thread.
 
-    Only one of caller and thread looks at a run at a time, and the thread never does once the caller has seen its end.
+    The caller and the thread never poll a run at the same time, and the thread stops polling once the caller has
+    observed completion.
     """
 
     def __init__(self, program: Program, topology: Sequence[int], accelerator: Accelerator | None) -> None:
-        """Bind.
+        """Wrap `program`.
 
         Args:
-            program: what runs.
-            topology: the node of every rank.
-            accelerator: the device of its buffers; None for host memory.
+            program: Program to run.
+            topology: Node number of each rank.
+            accelerator: Device that holds the program's buffers, or None for host memory.
         """
         self._program, self._topology, self._accelerator = program, topology, accelerator
-        self._left: PendingRun | None = None  # the run in hand, if the caller has not taken it back
+        self._pending: PendingRun | None = None  # the current run, while it is attached to the progress thread
 
     def start(self, progress: str) -> None:
-        """Begin a run, and leave it to the thread if `progress` says so; see `chosen`."""
-        who = chosen(progress, self._topology)
-        if who == THREAD:
+        """Start a run, and hand it to the progress thread if `progress` selects the thread; see `chosen`."""
+        mode = chosen(progress, self._topology)
+        if mode == THREAD:
             PROGRESS.begin()
-        if self._left:
-            with self._left.lock:  # the thread has left its last look
-                self._left = None if self._left.over else self._left
+        if self._pending:
+            with self._pending.lock:  # wait for the thread to finish its last poll
+                self._pending = None if self._pending.over else self._pending
         self._program.start()
-        if who == THREAD and self._program.running:
-            self._left = PendingRun(self._look)
-            PROGRESS.take(self._left)
+        if mode == THREAD and self._program.running:
+            self._pending = PendingRun(self._poll)
+            PROGRESS.take(self._pending)
 
-    def _look(self) -> bool:
-        """What the thread does."""
+    def _poll(self) -> bool:
+        """Poll the program from the progress thread, with the program's device selected."""
         if self._accelerator:
             self._accelerator.use()
         return self._program.test()
 
     def test(self) -> bool:
-        """Go on as far as possible without waiting; whether the result is there."""
-        left = self._left
-        if left is None:
+        """Make as much progress as possible without blocking. Return whether the result is ready."""
+        pending = self._pending
+        if pending is None:
             return self._program.test()
-        with left.lock:
-            self._raise(left)
-            left.over = self._program.test()
-        if left.over:
-            self._left = None  # which refers to this plan: memory is to go when the last plan goes
-        return left.over
+        with pending.lock:
+            self._raise(pending)
+            pending.over = self._program.test()
+        if pending.over:
+            self._pending = None  # break the reference cycle, so that the buffers are freed with the plan
+        return pending.over
 
     @property
     def in_background(self) -> bool:
-        """Whether the thread goes on with the run."""
-        return self._left is not None and not self._left.over
+        """Whether the progress thread is driving the current run."""
+        return self._pending is not None and not self._pending.over
 
     def detach_progress(self) -> None:
-        """Leave the run to the thread no more: from now on it goes on when the caller looks at it."""
-        left, self._left = self._left, None
-        if left:
-            with left.lock:
-                left.over = True
-            self._raise(left)
+        """Detach the run from the progress thread; the caller must then call `test` or `wait`."""
+        pending, self._pending = self._pending, None
+        if pending:
+            with pending.lock:
+                pending.over = True
+            self._raise(pending)
 
     def wait(self) -> None:
-        """Block until the run that was begun is complete."""
+        """Block until the started run is complete."""
         self.detach_progress()
         self._program.wait()
 
-    def _raise(self, left: PendingRun) -> None:
-        """Tell the caller, once, what went wrong in the thread."""
-        error, left.error = left.error, None
+    def _raise(self, pending: PendingRun) -> None:
+        """Re-raise, once, an exception that the run raised in the progress thread."""
+        error, pending.error = pending.error, None
         if error:
             raise error

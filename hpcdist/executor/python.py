@@ -1,6 +1,6 @@
-"""Makes the calls of a bound program one after the other, in plain Python: the first runner to read.
+"""Pure-Python runner that executes the calls of a bound program in order; the simplest runner to read.
 
-A second one notes when each call was done, for timelines.
+`RecordingRunner` also timestamps each call, for timelines.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from hpcdist.schedule.program import Operation
 
 
 class PythonRunner:
-    """Each call is a function without arguments, and a run is a loop over them."""
+    """Runner that turns each call into a function without arguments and loops over these functions."""
 
     name = "python"
 
@@ -29,23 +29,23 @@ class PythonRunner:
         self._calls = calls
         self._functions = [_function(call) for call in calls]
         self._rest = iter(self._functions)
-        self._taken = 0  # whether the call in hand is taken from these already
-        context = copy_context()  # in which sums may overflow without a word, as in the MPI library
+        self._taken = 0  # 1 if the current call has already been taken from the iterator
+        context = copy_context()  # in this context sums overflow silently, as they do in MPI
         context.run(np.seterr, all="ignore")
         self._quietly = context.run
 
     @property
     def position(self) -> int:
-        """What is left of the iterator tells, so that a run need not count."""
+        """Index of the current call, derived from the iterator so that a run needs no counter."""
         return max(0, len(self._functions) - length_hint(self._rest) - self._taken)
 
     def run(self) -> None:
-        """Make the calls that are left."""
+        """Execute the remaining calls, blocking until all have completed."""
         self._taken = 1
         self._quietly(self._run_rest)
 
     def attempt(self) -> bool:
-        """Make the calls that are left up to one that would wait."""
+        """Execute the remaining calls until one would block. Return whether the run is complete."""
         self._taken = 0
         return self._quietly(self._try_rest)
 
@@ -67,7 +67,7 @@ class PythonRunner:
 
 
 def _function(call: Call) -> Callable[[], object]:
-    """What makes the call, and blocks."""
+    """Return a blocking function that executes `call`."""
     if call.function:
         return call.function
     if call.request:
@@ -80,7 +80,7 @@ def _function(call: Call) -> Callable[[], object]:
 
 
 class RecordingRunner(PythonRunner):
-    """Makes the calls of a program in their order and notes the time after each; for one run that is looked at."""
+    """Python runner that records a timestamp after each call. Use it to trace a single run."""
 
     def __init__(self, calls: Sequence[Call]) -> None:
         super().__init__(calls)
@@ -94,9 +94,9 @@ class RecordingRunner(PythonRunner):
             note(clock())
 
     def spans(self) -> Iterator[tuple[Operation, float, float]]:
-        """(operation, start, end) in the run, which is complete; in seconds from its beginning.
+        """Yield (operation, start, end) for the completed run, in seconds since the run began.
 
-        A message lasts from its start until the rank has seen that it is complete.
+        The span of a message lasts from its start until this rank observes its completion.
         """
         started: dict[int, float] = {}
         for call, (before, after) in zip(self._calls, pairwise(self._times), strict=True):

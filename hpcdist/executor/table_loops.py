@@ -1,4 +1,4 @@
-"""Compiled by Numba: goes through the table of a program, see `compiled`."""
+"""Numba-compiled loop that interprets the call table built by `executor.compiled`."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ from hpcdist.kernels.native import call, inner, words_at
 from hpcdist.transport.barrier_flags import MANY_LOOKS
 from hpcdist.transport.barrier_loops import all_there, job_at, raise_flag
 
-PATIENCE = 50_000_000  # ns until Python has its turn
-MONOTONIC = 1  # the clock, of Linux
+PATIENCE = 50_000_000  # ns of waiting before returning to Python, so that it can handle signals
+MONOTONIC = 1  # CLOCK_MONOTONIC on Linux
 
 _sched_yield: Any = types.ExternalFunction("sched_yield", types.int32())
 _clock_gettime: Any = types.ExternalFunction("clock_gettime", types.int32(types.int32, types.CPointer(types.int64)))
@@ -49,7 +49,7 @@ _clock_gettime: Any = types.ExternalFunction("clock_gettime", types.int32(types.
 
 @inner
 def _is_late(table: int) -> bool:
-    """Say whether it is time to return, and let others have the core if the wait is long."""
+    """Yield the CPU if the wait has been long, and return whether it is time to return to Python."""
     head = carray(words_at(table), HEAD)
     _clock_gettime(MONOTONIC, words_at(table + 8 * SECONDS))
     now = head[SECONDS] * 1_000_000_000 + head[NANOSECONDS]
@@ -63,17 +63,17 @@ def _is_late(table: int) -> bool:
 
 @inner
 def _wait(table: int, request: int, due: int, block: int) -> int:
-    """Look at a message until it is complete; if bytes are due, compare."""
+    """Poll a request with MPI_Test until it completes. For a receive, check that `due` bytes arrived."""
     head = carray(words_at(table), HEAD)
-    head[FLAG] = head[COUNT] = looked = 0
+    head[FLAG] = head[COUNT] = polls = 0
     while True:
         code = call(head[TEST], (request, table + 8 * FLAG, head[STATUS]))
         if code != 0:
             return code
         if head[FLAG] != 0:
             break
-        looked += 1
-        if not block or (looked % head[LOOKING] == 0 and _is_late(table)):
+        polls += 1
+        if not block or (polls % head[LOOKING] == 0 and _is_late(table)):
             return PENDING
     if due < 0:
         return DONE
@@ -82,7 +82,10 @@ def _wait(table: int, request: int, due: int, block: int) -> int:
 
 
 def advance(table: int, block: int) -> int:
-    """Make the calls that are left; without `block`, up to one that would wait. After the last comes the first."""
+    """Execute the remaining rows of the call table at address `table`, and rewind it after the last row.
+
+    If `block` is 0, stop at the first call that would block. Return DONE, PENDING, WRONG_LENGTH or an MPI error code.
+    """
     head = carray(words_at(table), HEAD)
     head[SINCE] = 0
     for position in range(head[POSITION], head[CALLS]):

@@ -201,7 +201,7 @@ reducer.wait()
         (
             "hpcdist.allreduce(comm, buffer)",
             "hpcdist.allreduce(comm, buffer)",
-            "in the check that all make the same call",
+            "in the check that all ranks make the same call",
         ),
         ("plan = hpcdist.plan(comm, buffer)", "plan.close()", "waits for all ranks to close a plan"),
     ],

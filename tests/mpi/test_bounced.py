@@ -230,7 +230,7 @@ def test_a_call_that_was_interrupted_is_not_taken_up_again(comm, monkeypatch, pl
             hpcdist.allreduce(comm, buffer)
     else:
         hpcdist.allreduce(comm, buffer)
-    with pytest.raises(ArgumentError, match=f"rank {LAST}: an earlier call like this one was interrupted"):
+    with pytest.raises(ArgumentError, match=f"rank {LAST}: an earlier call with these arguments was interrupted"):
         hpcdist.allreduce(comm, values[RANK].copy() if place == "elsewhere" else buffer)
     other = np.ones(7)
     hpcdist.allreduce(comm, other)
@@ -250,8 +250,8 @@ def test_without_numba_messages_are_sent(comm, monkeypatch):
     monkeypatch.setenv(SWITCH, "0")
     plan = hpcdist.plan(comm, np.zeros(5000))
     assert plan.algorithm in algorithms.ALLREDUCE
-    assert "not through bounce buffers: they need compiled code on all ranks" in plan.why
-    with pytest.raises(ArgumentError, match="cannot pass through bounce buffers: they need compiled code"):
+    assert "bounce buffers are unavailable: they need compiled code on all ranks" in plan.why
+    with pytest.raises(ArgumentError, match="and bounce buffers are unavailable: they need compiled code"):
         hpcdist.plan(comm, np.zeros(5000), algorithm="shared")
 
 
@@ -263,7 +263,7 @@ def test_without_room_messages_are_sent_but_a_buffer_that_is_there_is_used(comm,
     plan()
     plan = hpcdist.plan(comm, np.zeros(5000))
     assert plan.algorithm in algorithms.ALLREDUCE
-    assert "not through bounce buffers: a bounce buffer takes" in plan.why
+    assert "bounce buffers are unavailable: a bounce buffer takes" in plan.why
     assert comm.allgather(plan.why) == [plan.why] * SIZE
     with pytest.raises(ArgumentError, match="/dev/shm has 1000 B free"):
         hpcdist.plan(comm, np.zeros(5000), algorithm="shared")
@@ -275,7 +275,7 @@ def test_without_room_for_flags_messages_are_sent(comm, monkeypatch, bytes_free)
     monkeypatch.setattr(shared_memory, "free_memory", lambda where: (bytes_free * SIZE, 1 << 40))
     plan = hpcdist.plan(comm, np.zeros(8000))
     assert plan.algorithm in algorithms.ALLREDUCE
-    assert "not through bounce buffers: a bounce buffer takes" in plan.why
+    assert "bounce buffers are unavailable: a bounce buffer takes" in plan.why
     plan()
 
 
@@ -312,7 +312,7 @@ def test_who_is_waited_for_is_told(comm, tmp_path, count):
     assert plan.bound.progress() is None
 
     def look():
-        while plan.bound.progress() is None or not re.search(f"rank {LAST} to have come", plan.bound.describe()):
+        while plan.bound.progress() is None or not re.search(f"rank {LAST} to have reached", plan.bound.describe()):
             time.sleep(0.001)
         seen.with_suffix(".new").write_text(plan.bound.describe())
         seen.with_suffix(".new").rename(seen)
@@ -324,6 +324,6 @@ def test_who_is_waited_for_is_told(comm, tmp_path, count):
     plan()
     pieces = max(1, -(-8 * count // bounce_layout.PIECE))
     name = "one_shot" if 8 * count <= bounce_layout.SMALL else f"two_shot:{pieces}"
-    wanted = f"{name} (sum, float64, run 1): waits for rank {LAST} to have come to piece 1 of {pieces}"
+    wanted = f"{name} (sum, float64, run 1): waits for rank {LAST} to have reached piece 1 of {pieces}"
     assert wanted in seen.read_text()
     assert plan.bound.progress() is None

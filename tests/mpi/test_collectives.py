@@ -44,7 +44,7 @@ def test_a_buffer_beyond_two_to_the_31_bytes_is_summed(comm):
 
 def test_a_plan_knows_its_algorithm_segment_topology_and_reason(comm):
     plan = hpcdist.plan(comm, np.zeros(4), algorithm="tree", segment_nbytes=4096)
-    assert (plan.algorithm, plan.segment_nbytes, plan.why) == ("tree", 4096, "it was asked for")
+    assert (plan.algorithm, plan.segment_nbytes, plan.why) == ("tree", 4096, "it was requested explicitly")
     assert plan.topology == (0,) * SIZE
     assert plan.schedule.size == SIZE
 
@@ -225,19 +225,23 @@ def test_an_argument_that_makes_no_sense_is_refused_on_all_ranks(keywords, said)
 
 
 def test_a_root_that_does_not_exist_is_refused_on_all_ranks():
-    assert_same_error(lambda: hpcdist.bcast(COMM, np.zeros(3), root=SIZE), f"no rank {SIZE} to be the root")
-    assert_same_error(lambda: hpcdist.reduce(COMM, np.zeros(3), root=-1), "no rank -1 to be the root")
+    assert_same_error(
+        lambda: hpcdist.bcast(COMM, np.zeros(3), root=SIZE), f"root must be a rank in 0..{SIZE - 1}, got {SIZE}"
+    )
+    assert_same_error(
+        lambda: hpcdist.reduce(COMM, np.zeros(3), root=-1), f"root must be a rank in 0..{SIZE - 1}, got -1"
+    )
 
 
 @pytest.mark.mpi(min_size=2)
 def test_an_alltoall_that_cannot_be_cut_into_equal_parts_is_refused_on_all_ranks():
     buffer, out = np.zeros(SIZE + 1), np.zeros(SIZE + 1)
-    assert_same_error(lambda: hpcdist.alltoall(COMM, buffer, out), f"{SIZE + 1} elements cannot be cut into {SIZE}")
+    assert_same_error(lambda: hpcdist.alltoall(COMM, buffer, out), f"{SIZE + 1} elements cannot be split into {SIZE}")
 
 
 def test_auto_is_refused_where_there_is_nothing_to_choose_from():
     assert_same_error(
-        lambda: hpcdist.reduce_scatter(COMM, np.zeros(4), algorithm="auto"), "name one for reduce_scatter"
+        lambda: hpcdist.reduce_scatter(COMM, np.zeros(4), algorithm="auto"), "specify an algorithm for reduce_scatter"
     )
 
 
@@ -309,7 +313,7 @@ def test_a_call_after_one_that_was_interrupted_is_refused_on_all_ranks(comm, mon
     monkeypatch.setattr(plan.bound._runner, "run", interrupted, raising=False)
     with pytest.raises(KeyboardInterrupt):
         hpcdist.allreduce(comm, buffer, algorithm="ring")
-    with pytest.raises(hpcdist.ArgumentError, match="an earlier call like this one was interrupted"):
+    with pytest.raises(hpcdist.ArgumentError, match="an earlier call with these arguments was interrupted"):
         hpcdist.allreduce(comm, buffer, algorithm="ring")
     np.testing.assert_array_equal(hpcdist.allreduce(comm, np.ones(3), algorithm="tree"), [SIZE] * 3)
 

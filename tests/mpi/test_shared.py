@@ -287,7 +287,7 @@ def test_auto_takes_shared_for_arrays_that_are(comm, waiting):
         plan = hpcdist.plan(comm, hpcdist.empty(count, "float64", comm))
         small = waiting == "messages" and count == 1
         assert (plan.algorithm == "shared") == (SIZE > 1 and not small)
-        assert ("faster in messages" in plan.why) == small
+        assert ("messages are faster" in plan.why) == small
         assert comm.allgather((plan.algorithm, plan.why)) == [(plan.algorithm, plan.why)] * SIZE
 
 
@@ -298,7 +298,7 @@ def test_algorithms_of_messages_work_on_shared_arrays_as_on_others(comm):
         buffer[:] = values[RANK]
         plan = hpcdist.plan(comm, buffer, algorithm=name)
         plan()
-        assert (plan.algorithm, plan.why) == (name, "it was asked for")
+        assert (plan.algorithm, plan.why) == (name, "it was requested explicitly")
         np.testing.assert_array_equal(buffer, values.sum(axis=0))
 
 
@@ -370,7 +370,7 @@ def test_shared_is_refused_for_arrays_that_are_not(comm, waiting):
         lambda: hpcdist.plan(comm, hpcdist.empty(5, "float64", comm), zeros, algorithm="shared:ring", topology=several),
         *([lambda: hpcdist.allreduce(comm, zeros, algorithm="shared")] if waiting == "messages" else []),
     ):
-        with pytest.raises(ArgumentError, match=r"no rank's result lies in an array of hpcdist\.empty; and .*Make"):
+        with pytest.raises(ArgumentError, match=r"no rank's result lies in an array of hpcdist\.empty; and .*Allocate"):
             call()
     with pytest.raises(ArgumentError, match="no reduce-scatter called 'shared'"):
         hpcdist.reduce_scatter(comm, np.zeros(5), algorithm="shared")
@@ -382,7 +382,7 @@ def test_an_input_shared_on_some_ranks_only_is_not_worked_on_where_it_lies(comm)
     out, shared = hpcdist.empty(2000, "int64", comm), filled(comm, values)
     buffer = values[RANK].copy() if RANK == LAST else shared
     plan = hpcdist.plan(comm, buffer, out)
-    assert "the ranks' inputs do not lie at the same place" in plan.why
+    assert "the ranks' inputs are neither the same slice" in plan.why
     plan()
     np.testing.assert_array_equal(out, values.sum(axis=0))
 
@@ -572,9 +572,9 @@ def test_more_plans_than_a_page_has_flags(comm, monkeypatch):
     ("shape", "dtype", "said"),
     [
         (-1, "float64", "negative size"),
-        ((3, 2.5), "float64", "make no array"),
+        ((3, 2.5), "float64", "do not describe a valid array"),
         (3, "complex128", "dtype complex128 is not supported; choose from float64"),
-        (3, "nonsense", "make no array"),
+        (3, "nonsense", "do not describe a valid array"),
     ],
 )
 def test_arguments_that_make_no_array_are_refused_on_all_ranks(comm, shape, dtype, said):

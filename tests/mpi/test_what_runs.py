@@ -334,7 +334,7 @@ def test_a_wrong_schedule_gives_a_wrong_result_or_is_refused(comm, monkeypatch, 
     buffer = hpcdist.empty(5000, "float64", comm) if where == "in place" else np.empty(5000)
     buffer[:] = 1
     if where == "bounce buffers":
-        with pytest.raises(AgreedError, match="bounce buffers run one_shot and two_shot only"):
+        with pytest.raises(AgreedError, match="bounce buffers support only the built-in one_shot and two_shot"):
             hpcdist.plan(comm, buffer)
         return
     hpcdist.plan(comm, buffer, algorithm="shared" if where == "in place" else "direct")()

@@ -1,1 +1,1 @@
-"""Programs of the ranks of one node, which read and write memory of each other."""
+"""Intra-node executors, in which ranks read and write each other's memory directly."""

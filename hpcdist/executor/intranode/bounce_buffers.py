@@ -1,6 +1,6 @@
-"""Runs an all-reduce of ordinary arrays on one node: they pass through bounce buffers that its ranks share.
+"""Single-node all-reduce of ordinary arrays through bounce buffers in shared memory.
 
-The run is one fused kernel. Its schedule is declared beside it, in `algorithms.shared`, and no other is taken.
+A run is one fused kernel. It implements only the `one_shot` and `two_shot` schedules of `algorithms.shared`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from hpcdist.transport.shared_memory import views
 
 
 class BouncedProgram(Bound):
-    """An all-reduce of arrays anywhere in host memory, of ranks that share one node and have compiled flags."""
+    """All-reduce of host arrays through shared bounce buffers. All ranks must be on one node and have Numba."""
 
     executor = "bounce_buffers"
 
@@ -36,22 +36,23 @@ class BouncedProgram(Bound):
         bounce: NDArray[np.uint8],
         name: str = "",
     ) -> None:
-        """Bind; no collective call.
+        """Bind the kernel to the arrays. Not a collective call.
 
         Args:
-            schedule: of the kernel.
-            transport: the ranks.
-            buffer: what is reduced; left as it is unless it is `out`.
-            out: where the result goes.
-            op: how to combine.
-            bounce: this rank's bounce buffer, which begins with zeros at first; all ranks give that of one number. All
-                programs that share it run in the same order on all ranks, one at a time.
-            name: what is said to wait; the schedule's if empty.
+            schedule: Schedule that the kernel implements, from `bounce_layout.schedule`.
+            transport: Transport of the participating ranks.
+            buffer: Input array. It is not modified unless it is also `out`.
+            out: Output array.
+            op: Reduction operator.
+            bounce: This rank's bounce buffer, zero-filled before its first use. All ranks must pass the buffer with
+                the same ID. Programs that share a bounce buffer must run one at a time, in the same order on all ranks.
+            name: Name in watchdog reports. Defaults to the schedule's name.
 
-        Raises: ValueError for a schedule that is not the kernel's.
+        Raises:
+            ValueError: If the kernel does not implement `schedule`.
         """
-        if schedule != bounce_layout.schedule(transport.size, out.nbytes):  # equal by its very steps
-            raise ValueError(f"bounce buffers run one_shot and two_shot only, not this {schedule.name}.")
+        if schedule != bounce_layout.schedule(transport.size, out.nbytes):  # compares the steps, not just the name
+            raise ValueError(f"bounce buffers support only the built-in one_shot and two_shot, got {schedule.name}.")
         self.op, self.dtype, self.requests = op, out.dtype, []
         self._schedule, self._transport = schedule, transport
         self._name = name or schedule.name
@@ -70,15 +71,18 @@ class BouncedProgram(Bound):
 
     @property
     def compares(self) -> bool:
-        """Whether a run can tell that all ranks have come to the same call; see `checked`."""
+        """Whether a run also checks that all ranks are making the same call; see `checked`."""
         return len(self._schedule.steps) == 1
 
     def number(self, call: int) -> None:
-        """Say which call its runs are."""
+        """Set the call ID that the ranks compare in `checked`."""
         self._job[bounce_job.CALL] = call
 
     def checked(self) -> bool:
-        """Run, if all ranks have come to a call of the same number; else do nothing. Whether they have."""
+        """Run the all-reduce if all ranks have the same call ID, and return whether they do.
+
+        On a mismatch the output is unchanged. IDs are compared only if `compares` is true.
+        """
         if self._state != IDLE:
             self._refuse()
         self._run += 1
@@ -97,7 +101,7 @@ class BouncedProgram(Bound):
         self._state = IDLE
         return code == DONE
 
-    __call__ = checked  # the ranks of a plan have all come to the same
+    __call__ = checked  # for a plan, the call IDs always match
 
     def _begin(self) -> None:
         if self._pair:
@@ -113,7 +117,7 @@ class BouncedProgram(Bound):
         self._after(True)
 
     def _after(self, done: bool) -> bool:
-        """Copy the result of a run that is complete to an array that compiled code does not take."""
+        """If `done`, copy the result from the aligned temporary to an unaligned output. Return `done`."""
         if done and self._pair:
             np.copyto(self._pair[1], self._inner)
         return done
@@ -122,16 +126,15 @@ class BouncedProgram(Bound):
         self._keep, self._pair, self._inner = (), None, np.empty(0)
 
     def _position(self) -> Hashable:
-        """How far it is, and who is waited for."""
         return self._waits_for()
 
     def _waits_for(self) -> str:
-        """The first rank whose flag was not seen raised."""
+        """Describe the first rank that has not been seen to reach the current barrier."""
         rank = min(int(self._job[AT]), self._transport.size - 1)
         return f"rank {rank} to have {bounce_job.awaited(self._job)}"
 
     def describe(self) -> str:
-        """Which run waits for which rank."""
+        """Return the current run and the rank that it is waiting for."""
         where = f"rank {self._transport.rank} of {self._transport.size} in {self._name} ({self.op}"
         where += f", {self.dtype}, run {self._run})"
         return f"{where}: waits for {self._waits_for()}" if self.running else f"{where} is between two runs"

@@ -1,17 +1,17 @@
-"""All-reduces of ordinary arrays on one node, through bounce buffers that its ranks share.
+"""Job descriptor for the compiled single-node all-reduce through shared bounce buffers.
 
-The array travels in pieces. Each rank copies a piece into its bounce buffer; after a barrier each reduces its part of
-the piece from the bounce buffers of all and puts the result into its own; after another barrier each copies the
-parts of the others out. A barrier serves three pieces: after it one is copied out, the next is reduced, and the one
-after that copied in. So a bounce buffer has three slots, taken in turn, and there is one barrier more than there are
-pieces. A small array is one piece, which every rank reduces for itself after a single barrier.
+The array is processed in pieces. Each rank copies a piece into its bounce buffer. After a barrier, each rank reduces
+its part of the piece from all bounce buffers and writes the result to its own. After another barrier, each rank copies
+out the other ranks' parts. These stages are pipelined: after one barrier, piece i - 1 is copied out, piece i is reduced
+and piece i + 1 is copied in. A bounce buffer therefore has three rotating slots, and n pieces need n + 1 barriers. A
+small array is a single piece, which every rank reduces in full after one barrier.
 
-The slot of a piece follows from the flags, which count the barriers of all runs: a run may follow another at once.
+The slot of a piece is derived from the flags, which count barriers across all runs, so runs can follow back to back.
 
-What others will read can be streamed, that is written past the caches. Between cores that are far from each other, what
-was changed in the cache of one comes to the other at a fraction of the rate of memory; between near ones it is faster
-than memory. Nobody says how far they are, and a virtual machine moves them: so a few pieces of every EVERY are trials
-of both ways, and the time that they take, waiting left out, decides about the others. Ranks need not decide alike.
+Data for other ranks can be written with streaming (non-temporal) stores. Between distant cores, reading a line that is
+modified in the other core's cache is much slower than reading memory; between nearby cores it is faster. The distance
+is unknown, and a hypervisor can change it. So in every `EVERY` pieces a few are timed with each kind of store,
+excluding waits, and the faster kind is used for the rest. Each rank decides independently.
 """
 
 from __future__ import annotations
@@ -28,19 +28,21 @@ from hpcdist.kernels.machine_code import code_of
 from hpcdist.transport import barrier_flags
 from hpcdist.transport.barrier_flags import OWN, REDUCE, ROW
 
-# fields of a job; behind the flags there are the addresses of the bounce buffers
+# Field indices of a job. The addresses of the bounce buffers follow those of the flags.
 PASSED, PIECES, LENGTH, NBYTES, ITEMSIZE, SOURCE, TARGET, WHOLE = range(OWN, OWN + 8)
-BEFORE, COST, TIME = OWN + 8, OWN + 9, OWN + 15  # pieces of earlier runs; see `_note`; seconds and nanoseconds
+# Pieces in earlier runs; six trial times (see `bounce_loops._record_trial`); a timespec for clock_gettime.
+BEFORE, COST, TIME = OWN + 8, OWN + 9, OWN + 15
 COPY, STREAM = OWN + 17, OWN + 18  # addresses of functions of `kernels.copy_loops`
-CALL = OWN + 19  # the number of the call, which all ranks compare before a small reduction
+CALL = OWN + 19  # the call ID, which all ranks compare before a small reduction
 
-EVERY, AT_FIRST = 1021, 127  # pieces, and those of a plan's first EVERY; primes, so that trials come anywhere in a run
+# Pieces between trials: AT_FIRST for a plan's first EVERY pieces, then EVERY. Primes spread the trials over a run.
+EVERY, AT_FIRST = 1021, 127
 BEGIN, ADVANCE, RUN = (("executor.intranode.bounce_loops", name) for name in ("begin", "advance", "run"))  # functions
-PENDING, DONE, DIFFERENT = range(3)  # what a run answers; nothing is done if a rank is in a different call
+PENDING, DONE, DIFFERENT = range(3)  # return codes; DIFFERENT: the call IDs differ and nothing was reduced
 
 
 def reduction(dtype: np.dtype, size: int, op: str) -> Reduction:
-    """What reduces on each of `size` ranks; a job sets the addresses."""
+    """Create the reduction kernel for `size` ranks. The job fills in its addresses at run time."""
     return Reduction(dtype, [0] * size, [0], 0, op, size if op == "avg" else 1)
 
 
@@ -54,7 +56,18 @@ def job(
     crowded: bool,
     number: int = 0,
 ) -> NDArray[np.int64]:
-    """A job of rank `me`: addresses of flags and of slots, the own array, where its result goes, and the call."""
+    """Build the int64 descriptor that the compiled loops read, for rank `me`.
+
+    Args:
+        me: This rank.
+        flags: Address of each rank's barrier flag.
+        slots: Address of the first slot in each rank's bounce buffer.
+        work: Reduction kernel, from `reduction`.
+        source: Input array.
+        target: Output array.
+        crowded: Whether ranks share cores. If so, a waiting rank yields its core after every poll.
+        number: Call ID, which the ranks compare before a small reduction.
+    """
     fields = barrier_flags.job(me, flags, crowded, slots)
     fields[CALL] = number
     fields[[REDUCE, ROW]] = work.code, work.row
@@ -68,6 +81,6 @@ def job(
 
 
 def awaited(job: NDArray[np.int64]) -> str:
-    """What a rank must have done for which a job waits."""
+    """Describe, for watchdog reports, the stage that `job` is waiting for another rank to reach."""
     passed, pieces = job[PASSED], job[PIECES]
-    return f"come to piece {passed + 1} of {pieces}" if passed < pieces else "reduced its part of the last piece"
+    return f"reached piece {passed + 1} of {pieces}" if passed < pieces else "reduced its part of the last piece"

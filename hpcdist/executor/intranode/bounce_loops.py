@@ -1,4 +1,4 @@
-"""Compiled by Numba: all-reduces through bounce buffers, see `bounce_job`."""
+"""Numba-compiled loops of the bounce-buffer all-reduce. See `bounce_job` for the algorithm."""
 
 from __future__ import annotations
 
@@ -36,16 +36,16 @@ from hpcdist.kernels.native import call, fence, inner, intrinsic, words_at
 from hpcdist.transport.barrier_flags import FLAGS, GOAL, ME, REDUCE, ROW, SIZE, STAGE
 from hpcdist.transport.barrier_loops import all_there, raise_flag, set_goal
 
-TRIALS = 6  # trials of each way; the first half is not timed, since it finds the caches as the other way left them
-IN, REDUCE_PART, OUT = range(3)  # what is timed
+TRIALS = 6  # trials per kind of store; the first half is untimed warm-up, because the other kind filled the caches
+IN, REDUCE_PART, OUT = range(3)  # timed phases
 WAITING, COMPLETE = range(2)  # stages
-MONOTONIC = 1  # the clock, of Linux
+MONOTONIC = 1  # CLOCK_MONOTONIC on Linux
 NEVER = 1 << 40  # nanoseconds
 
 
 @intrinsic
 def _address(_context: Any, array: Any) -> Any:
-    """Where the elements of an array are."""
+    """Return the address of an array's data."""
 
     def generate(context: Any, builder: Any, signature: Any, values: Any) -> Any:
         data = context.make_array(signature.args[0])(context, builder, values[0]).data
@@ -59,14 +59,14 @@ _clock_gettime: Any = types.ExternalFunction("clock_gettime", types.int32(types.
 
 @inner
 def _turn(job: NDArray, piece: int) -> int:
-    """The number of a piece since trials began: first those of copies through the caches, then those of streams."""
+    """Return a piece's position in the trial cycle: cached-store trials come first, then streaming-store trials."""
     number = job[BEFORE] + piece
     return number % (AT_FIRST if number < EVERY else EVERY)
 
 
 @inner
 def _streams(job: NDArray, piece: int) -> bool:
-    """Whether this rank streams a piece."""
+    """Return whether this rank writes `piece` with streaming (non-temporal) stores."""
     turn, cached, streamed = _turn(job, piece), COST, COST + 3
     if turn < 2 * TRIALS:
         return turn >= TRIALS
@@ -75,7 +75,7 @@ def _streams(job: NDArray, piece: int) -> bool:
 
 @inner
 def _now(job: NDArray, piece: int) -> int:
-    """Nanoseconds, if the piece is a trial."""
+    """Return the monotonic time in nanoseconds if `piece` is a trial, and 0 otherwise."""
     if _turn(job, piece) >= 2 * TRIALS:
         return 0
     _clock_gettime(MONOTONIC, _address(job) + 8 * TIME)
@@ -83,47 +83,47 @@ def _now(job: NDArray, piece: int) -> int:
 
 
 @inner
-def _note(job: NDArray, piece: int, what: int, began: int) -> None:
-    """Remember how long something took, the shortest of the trials of each way."""
+def _record_trial(job: NDArray, piece: int, what: int, began: int) -> None:
+    """Record the duration of phase `what` of a trial piece, keeping the minimum for each kind of store."""
     turn = _turn(job, piece)
     if turn >= 2 * TRIALS:
         return
     at = COST + 3 * (turn // TRIALS) + what
     if turn % TRIALS < TRIALS // 2:
         job[at] = NEVER
-    elif piece == 0 or piece + 1 < job[PIECES]:  # the last one may be shorter
+    elif piece == 0 or piece + 1 < job[PIECES]:  # skip the last piece, which may be shorter
         job[at] = min(job[at], _now(job, piece) - began)
 
 
 @inner
 def _copy(job: NDArray, piece: int, target: int, source: int, nbytes: int) -> None:
-    """Copy bytes of a piece to where others read them."""
+    """Copy bytes of a piece into the bounce buffer, with cached or streaming stores."""
     call(job[STREAM] if _streams(job, piece) else job[COPY], (target, source, nbytes))
 
 
 @inner
 def _slot(job: NDArray, rank: int, piece: int) -> int:
-    """Where a piece is in a rank's bounce buffer."""
+    """Return the address of the slot for `piece` in the bounce buffer of `rank`."""
     turn = (job[GOAL] - job[PASSED] + piece) % SLOTS
     return job[FLAGS + job[SIZE] + rank] + turn * job[LENGTH]
 
 
 @inner
 def _nbytes(job: NDArray, piece: int) -> int:
-    """Bytes of a piece."""
+    """Return the size of `piece` in bytes."""
     return min(job[LENGTH], job[NBYTES] - piece * job[LENGTH])
 
 
 @inner
 def _call_at(slot: int) -> NDArray:
-    """The number of the call before a small array."""
+    """Return a one-element view of the call ID at the start of a small array's slot."""
     return carray(words_at(slot), 1)
 
 
 @inner
 def _is_same_call(job: NDArray) -> bool:
-    """Whether all ranks have come to the same one."""
-    for rank in range(job[SIZE]):  # noqa: SIM110  # Numba knows no generators
+    """Return whether all ranks have written the same call ID."""
+    for rank in range(job[SIZE]):  # noqa: SIM110  # Numba does not support generator expressions
         if _call_at(_slot(job, rank, 0))[0] != job[CALL]:
             return False
     return True
@@ -131,7 +131,7 @@ def _is_same_call(job: NDArray) -> bool:
 
 @inner
 def _reduce_whole(job: NDArray) -> None:
-    """Reduce a small array, all of it."""
+    """Reduce the whole of a small array from the bounce buffers of all ranks."""
     row, size = carray(words_at(job[ROW]), ADDRESSES + job[SIZE] + 1), job[SIZE]
     row[COUNT] = job[NBYTES] // job[ITEMSIZE]
     for rank in range(size):
@@ -142,24 +142,24 @@ def _reduce_whole(job: NDArray) -> None:
 
 @inner
 def _start(job: NDArray, piece: int, rank: int) -> int:
-    """The byte of a piece at which the part of a rank begins."""
+    """Return the byte offset in `piece` of the part that `rank` reduces."""
     return _nbytes(job, piece) // job[ITEMSIZE] * rank // job[SIZE] * job[ITEMSIZE]
 
 
 @inner
 def _copy_in(job: NDArray, piece: int) -> None:
-    """Copy a piece to where others read it, all but the own part."""
+    """Copy a piece of the input into the bounce buffer, except the part that this rank reduces."""
     began = _now(job, piece)
     slot, source, nbytes = _slot(job, job[ME], piece), job[SOURCE] + piece * job[LENGTH], _nbytes(job, piece)
     own, behind = _start(job, piece, job[ME]), _start(job, piece, job[ME] + 1)
     _copy(job, piece, slot, source, own)
     _copy(job, piece, slot + behind, source + behind, nbytes - behind)
-    _note(job, piece, IN, began)
+    _record_trial(job, piece, IN, began)
 
 
 @inner
 def _reduce(job: NDArray, piece: int, first: int, end: int) -> None:
-    """Reduce these bytes of a piece, in the order of the ranks."""
+    """Reduce the byte range [first, end) of a piece, in rank order."""
     row, size, skip = carray(words_at(job[ROW]), ADDRESSES + job[SIZE] + 1), job[SIZE], piece * job[LENGTH] + first
     row[COUNT] = (end - first) // job[ITEMSIZE]
     for rank in range(size):
@@ -171,47 +171,47 @@ def _reduce(job: NDArray, piece: int, first: int, end: int) -> None:
 
 @inner
 def _reduce_part(job: NDArray, piece: int) -> None:
-    """Reduce the own part of a piece, and copy it to where the others read it."""
+    """Reduce this rank's part of a piece, and copy the result into the bounce buffer for the other ranks."""
     began = _now(job, piece)
     first, end = _start(job, piece, job[ME]), _start(job, piece, job[ME] + 1)
     _reduce(job, piece, first, end)
     result = job[TARGET] + piece * job[LENGTH] + first
     _copy(job, piece, _slot(job, job[ME], piece) + first, result, end - first)
-    _note(job, piece, REDUCE_PART, began)
+    _record_trial(job, piece, REDUCE_PART, began)
 
 
 @inner
 def _copy_out(job: NDArray, piece: int) -> None:
-    """Copy the parts of a piece that others have reduced."""
+    """Copy the parts of a piece that other ranks have reduced into the output."""
     began = _now(job, piece)
     target = job[TARGET] + piece * job[LENGTH]
     for rank in range(job[SIZE]):
         if rank != job[ME]:
             first, end = _start(job, piece, rank), _start(job, piece, rank + 1)
             call(job[COPY], (target + first, _slot(job, rank, piece) + first, end - first))
-    _note(job, piece, OUT, began)
+    _record_trial(job, piece, OUT, began)
 
 
 @inner
 def _end(job: NDArray) -> None:
-    """The result is there."""
+    """Mark the run as complete."""
     job[BEFORE] += job[PIECES]
     job[STAGE] = COMPLETE
 
 
 @inner
 def _job_at(address: int) -> NDArray[np.int64]:
-    """The job at an address: Python hands over a number sooner than an array."""
+    """Return the job array at `address`. Passing an integer from Python is faster than passing an array."""
     size = carray(words_at(address), FLAGS)[SIZE]
     return carray(words_at(address), FLAGS + 2 * size)
 
 
 @inner
 def begin(address: int) -> None:
-    """Begin the run of the job at an address: copy the first piece in."""
+    """Start a run of the job at `address`: copy in the first piece and enter the first barrier."""
     job = _job_at(address)
     job[STAGE], job[PASSED] = WAITING, 0
-    set_goal(job)  # from which the slot follows
+    set_goal(job)  # the slot index is derived from the goal
     if job[WHOLE]:
         slot = _slot(job, job[ME], 0)
         _call_at(slot)[0] = job[CALL]
@@ -224,7 +224,7 @@ def begin(address: int) -> None:
 
 @inner
 def advance(address: int, looks: int) -> int:
-    """Go on as far as `looks` allow; whether all is done."""
+    """Advance the job at `address`, with a budget of `looks` polls per barrier. Return DONE, PENDING or DIFFERENT."""
     job = _job_at(address)
     while job[STAGE] == WAITING:
         if not all_there(job, looks):
@@ -251,6 +251,6 @@ def advance(address: int, looks: int) -> int:
 
 
 def run(address: int, looks: int) -> int:
-    """`begin` and `advance` in one call, which a small reduction is worth."""
+    """Call `begin` and `advance` in one compiled call, which saves overhead for small arrays."""
     begin(address)
     return advance(address, looks)

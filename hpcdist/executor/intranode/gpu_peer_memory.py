@@ -1,7 +1,7 @@
-"""Runs a program in device memory that the ranks of a node open for each other.
+"""Single-node executor in which ranks access each other's device memory directly, through CUDA IPC.
 
-At the first barrier everybody tells everybody where its arrays lie, once they are ready; then kernels read and write
-the memory of others where it is.
+At the first barrier of a run, each rank publishes the IPC handles of its arrays once they are ready. Kernels then read
+and write peer memory in place.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from hpcdist.transport.mpi import MpiTransport, give_mpi_a_turn
 
 
 class OnDevice:
-    """Work in a stream, complete when the event after it is: a request, as barriers are."""
+    """A `Request` that enqueues device work and completes when the event recorded after that work does."""
 
     native = None
 
@@ -36,50 +36,51 @@ class OnDevice:
         self._event: Event
 
     def start(self) -> None:
-        """Submit it."""
+        """Enqueue the work."""
         self._event = self._submit()
 
     def test(self) -> bool:
-        """Ask the device."""
+        """Return whether the work has completed."""
         return self._event.done()
 
     def wait(self) -> None:
-        """Let others have the core, and MPI its turn, until it is done."""
+        """Poll until the work completes, driving MPI progress and yielding the CPU between polls."""
         while not self._event.done():
             give_mpi_a_turn()
             os.sched_yield()
 
     def waits_for(self) -> str:
-        """It waits for nobody else."""
+        """Describe the wait for watchdog reports: this request depends only on the local device."""
         return "its own device"
 
     def free(self) -> None:
-        """Nothing to give up."""
+        """Do nothing: the request holds no resources."""
 
 
 class PeerMemoryProgram(Bound):
-    """A program bound to device memory that all ranks can open; it sends no messages."""
+    """A program bound to device memory that all ranks can map. No array data is sent in messages."""
 
     executor = "gpu_peer_memory"
 
     def __init__(
         self, program: Program, transport: MpiTransport, buffer: DeviceArray, out: DeviceArray, op: str, tag: int
     ) -> None:
-        """Bind; not a collective call.
+        """Bind `program` to the arrays. Not a collective call.
 
         Args:
-            program: made by `lower` for ranks that all reach each other; it reads its input if `out` is not `buffer`.
-            transport: the ranks.
-            buffer: what is reduced; left as it is unless it is `out`.
-            out: where the result goes.
-            op: how reductions combine.
-            tag: of the plan.
+            program: Result of `lower` with all ranks reachable. It reads a separate input if `out` is not `buffer`.
+            transport: Transport of the participating ranks.
+            buffer: Input array. It is not modified unless it is also `out`.
+            out: Output array.
+            op: Reduction operator.
+            tag: Message tag of the plan, used for its barriers.
 
-        Raises: ValueError if `out` is not in device memory.
+        Raises:
+            ValueError: If `out` is not in device memory.
         """
         accelerator = accelerator_of(out)
         if accelerator is None:
-            raise ValueError("peer memory is of devices; this array is in host memory.")
+            raise ValueError("the peer-memory executor requires device memory, but out is in host memory.")
         self.program, self.op, self.tag = program, op, tag
         self.dtype = accelerator.dtype_of(out)
         prepare(accelerator, op, self.dtype)
@@ -94,7 +95,7 @@ class PeerMemoryProgram(Bound):
         super().__init__()
 
     def _begin(self) -> None:
-        """The first call of its runner begins the run."""
+        """Do nothing: the runner's first call starts the run."""
 
     def _attempt(self) -> bool:
         return self._runner.attempt()
@@ -109,7 +110,7 @@ class PeerMemoryProgram(Bound):
         return self._runner.position
 
     def describe(self) -> str:
-        """Which algorithm waits in which step for which rank."""
+        """Return the algorithm, the step, and the rank or device that this rank is waiting for."""
         schedule = self.program.schedule
         where = f"rank {self._transport.rank} of {schedule.size} in {schedule.name} ({self.op}, {self.dtype}"
         where += f", run {self._run})"
@@ -122,7 +123,7 @@ class PeerMemoryProgram(Bound):
 
 
 class _Work:
-    """What a rank has its device do, in one stream."""
+    """Builds the calls that enqueue a rank's operations on a single device stream."""
 
     def __init__(
         self,
@@ -132,28 +133,28 @@ class _Work:
         peers: _PeerArrays,
         copied: tuple[DeviceArray, DeviceArray] | None,
     ) -> None:
-        """`copied`: target and source of a copy to begin with."""
+        """Create the stream. `copied` is the (target, source) of an initial copy, or None."""
         self._accelerator, self._op = accelerator, op
         self._memory, self._peers, self._copied = memory, peers, copied
         self._stream = accelerator.stream()
 
     def calls(self, program: Program) -> Iterator[Call]:
-        """Work goes to the stream in the order of the program, and is waited for before each barrier and at the end.
+        """Yield calls that enqueue the work in program order, and wait for it before each barrier and at the end.
 
-        A run begins with the event after what makes the input, or still reads the last result.
+        A run first waits for the caller's stream, which may still be writing the input or reading the last result.
         """
-        yield from _both(OnDevice(self._first))
+        yield from _start_and_wait(OnDevice(self._first))
         for group in _fused(program.operations):
             operation = group[0]
             if operation.kind is Kind.BARRIER:
-                yield from _both(OnDevice(self._stream.record), operation)
-                yield from _both(self._peers.barrier(), operation)
+                yield from _start_and_wait(OnDevice(self._stream.record), operation)
+                yield from _start_and_wait(self._peers.barrier(), operation)
             else:
                 yield Call(Act.START, operation, OnDevice(partial(self._submit, group)))
-        yield from _both(OnDevice(self._stream.record))
+        yield from _start_and_wait(OnDevice(self._stream.record))
 
     def _first(self) -> Event:
-        """The event after the caller's work, or after a copy that begins then."""
+        """Enqueue the initial copy, if any, after the caller's work, and return an event that follows both."""
         event = self._accelerator.current().record()
         if self._copied is None:
             return event
@@ -162,7 +163,7 @@ class _Work:
         return self._stream.record()
 
     def _submit(self, group: Sequence[Operation]) -> Event:
-        """Put work that is done together into the stream."""
+        """Enqueue one group of fused operations and return an event that follows it."""
         first = group[0]
         targets = [self._view(Place(each.owner, each.start), each.count) for each in group]
         sources = [self._view(place, first.count) for place in first.operands]
@@ -180,7 +181,7 @@ class _Work:
 
 
 def _fused(operations: Sequence[Operation]) -> list[list[Operation]]:
-    """The operations, those together that put one sum into several places."""
+    """Group each reduction with the copies of its result that follow, so that one kernel writes all targets."""
     groups: list[list[Operation]] = []
     for operation in operations:
         made = groups[-1][0] if groups else None
@@ -198,7 +199,7 @@ def _fused(operations: Sequence[Operation]) -> list[list[Operation]]:
 
 
 class _PeerArrays:
-    """The arrays of the other ranks, which each tells at the first barrier of a run."""
+    """The other ranks' device arrays, mapped from the handles exchanged at the first barrier of each run."""
 
     def __init__(
         self,
@@ -216,7 +217,7 @@ class _PeerArrays:
         self._given = False
 
     def barrier(self) -> Barrier:
-        """The next one of a run."""
+        """Return the request for the run's next barrier. The first barrier also exchanges the IPC handles."""
         if not self._given:
             self._given = True
             return self._tokens
@@ -225,12 +226,12 @@ class _PeerArrays:
         return later
 
     def memory(self, rank: int) -> Memory:
-        """Of another rank, as it has told last."""
+        """Return the memory of `rank`, mapped from its most recently received handles."""
         tokens = self._tokens.tokens[rank].reshape(-1, TOKEN)
         return Memory(*(known.at(token) for known, token in zip(self._known[rank], tokens, strict=True)))
 
 
-def _both(request: Request, operation: Operation | None = None) -> Iterator[Call]:
-    """Start, and wait."""
+def _start_and_wait(request: Request, operation: Operation | None = None) -> Iterator[Call]:
+    """Yield the calls that start `request` and wait for it."""
     yield Call(Act.START, operation, request)
     yield Call(Act.WAIT, operation, request)

@@ -1,7 +1,7 @@
-"""Ranks of a node that work in each other's arrays, which lie in memory that they share.
+"""Zero-copy access to the shared-memory arrays of the other ranks on a node.
 
-Their barriers are compiled by Numba (the extra `fast`) where all ranks have it. HPCDIST_COMPILED=0 does without, as
-where there is no Numba; 1 insists.
+Barriers use compiled flag polling if all ranks have Numba (the `fast` extra), and MPI messages otherwise.
+HPCDIST_COMPILED=0 disables compiled code, and HPCDIST_COMPILED=1 requires it.
 """
 
 from __future__ import annotations
@@ -25,17 +25,21 @@ from hpcdist.transport.shared_memory import home_of, memory_of, views
 
 
 def compiled_on_all(transport: MpiTransport) -> bool:
-    """Collective the first time: whether all ranks have Numba and want it.
+    """Return whether compiled code is available and enabled on all ranks. The first call is collective.
 
-    Raises: AgreedError, on all ranks alike, if HPCDIST_COMPILED cannot be obeyed.
+    Raises:
+        AgreedError: On all ranks, if HPCDIST_COMPILED is invalid or cannot be satisfied on some rank.
     """
     if transport.compiled is None:
-        agree_on_compiled(transport, transport.exchange(compiled_here(transport), "say whether they have Numba"))
+        agree_on_compiled(transport, transport.exchange(compiled_here(transport), "agree on using Numba"))
     return bool(transport.compiled)
 
 
 def compiled_here(transport: MpiTransport) -> tuple[bool, str | None]:
-    """(whether this rank has compiled code, what is wrong with what it was told), unless that is agreed on already."""
+    """Return (whether this rank has compiled code, an HPCDIST_COMPILED error message or None).
+
+    Once the ranks have agreed, the agreed value is returned.
+    """
     if transport.compiled is not None:
         return transport.compiled, None
     here, problem = compiled_or_none(_load)
@@ -43,13 +47,17 @@ def compiled_here(transport: MpiTransport) -> tuple[bool, str | None]:
 
 
 def agree_on_compiled(transport: MpiTransport, answers: Sequence[tuple[bool, str | None]]) -> None:
-    """Take what `compiled_here` says of all ranks. Raises: as `compiled_on_all`."""
+    """Store in `transport.compiled` whether all ranks have compiled code, from their `compiled_here` results.
+
+    Raises:
+        AgreedError: If any rank reported an error.
+    """
     raise_together([problem for _, problem in answers])
     transport.compiled = all(here for here, _ in answers)
 
 
 def _load() -> bool:
-    """Load what all ranks must have, so that what fails there is agreed on, too."""
+    """Load the compiled functions now, so that the agreement between the ranks also covers load failures."""
     for function in (ADVANCE, RUN):
         code_of(*function)
     return True
@@ -58,14 +66,17 @@ def _load() -> bool:
 def peers_in_place(
     transport: MpiTransport, ranks: Sequence[int], tag: int, result: NDArray, source: NDArray | None
 ) -> Peers:
-    """Collective the first time on a communicator: the arrays of the other ranks of this node.
+    """Return views of the shared arrays of the ranks on this node, with a factory for their barriers.
+
+    The first call on a communicator is collective.
 
     Args:
-        transport: all ranks.
-        ranks: those of this node, this one among them.
-        tag: of the plan.
-        result: this rank's, an array of `empty` or a part of one; those of others lie at the same place of theirs.
-        source: this rank's input, if the program reads the inputs of others, too.
+        transport: Transport of all ranks.
+        ranks: Ranks on this node, including this rank.
+        tag: Message tag of the plan.
+        result: This rank's output: an array from `hpcdist.empty`, or a slice of one. All ranks must pass the same
+            slice of the same allocation.
+        source: This rank's input, if the program also reads the other ranks' inputs.
     """
     compiled, home = compiled_on_all(transport), home_of(transport)
     results = views(transport, result, ranks)

@@ -48,7 +48,7 @@ def test_few_bytes_in_memory_of_others_are_sent_where_waiting_is_not_compiled():
     known = facts(nbytes=512, not_in_place=None, not_bounced=NO_FLAGS, compiled=False)
     decision = decide(known, None)
     assert decision.signature.algorithm != "shared"
-    assert "faster in messages" in decision.why
+    assert "messages are faster" in decision.why
 
 
 def test_between_nodes_arrays_that_are_shared_are_used_inside():
@@ -90,5 +90,5 @@ def test_the_path_of_device_memory_decides_with(device, path, algorithm):
 
 def test_a_decision_says_why():
     decision = decide(facts(not_in_place=PLACES), None)
-    assert "not in the arrays themselves" in decision.why
+    assert "zero-copy is unavailable" in decision.why
     assert "all ranks are on one node" in decision.why

@@ -124,7 +124,7 @@ def test_once_the_caller_has_seen_the_end_the_thread_does_not_look_at_the_next_r
         plan._program.looks = ENDLESS
         plan.start(again)
         if again == THREAD:
-            run = plan._left
+            run = plan._pending
             run.over = True
             with run.lock:
                 plan.lookers.clear()
@@ -148,7 +148,7 @@ def test_a_plan_is_begun_and_ended_while_the_thread_is_busy_with_another():
 def test_what_goes_wrong_in_the_thread_is_raised_to_the_caller(ask):
     plan = Plan(in_a_look=failing)
     plan.start(THREAD)
-    until(lambda: plan._left.over)
+    until(lambda: plan._pending.over)
     assert plan.lookers == [ITS_NAME]
     with pytest.raises(OSError, match="link is down"):
         getattr(plan, ask)()
