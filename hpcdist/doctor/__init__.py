@@ -1,11 +1,11 @@
-"""The doctor: looks at a job's set-up under the job's own launcher and says what is wrong before it costs a day.
+"""`hpcdist doctor`: pre-flight checks of a job's environment, run under the job's own launcher.
 
     srun --mpi=pmix hpcdist doctor --checkpoint-dir /scratch/me/checkpoints
 
-A check is a function from the running `job.Job` to findings. What one rank can see alone it looks at inside
-`Job.ask`, which hands everybody the answers of all; what is then concluded is a pure function of those answers,
-so that all ranks conclude the same. `job` runs the checks; one that fails or hangs becomes a finding itself.
+A check is a function that takes a `job.Job` and returns findings. It collects per-rank observations with `Job.ask`,
+which all-gathers them, and then evaluates them with a pure function, so that all ranks reach the same result. `job`
+runs the checks and reports a check that raises or hangs as a failed finding.
 
-`finding` is what is found and how it is printed; `start` starts MPI; `launch`, `library`, `cores`, `memory`, `hdf5`,
-`gpu`, `storage` and `network` hold the checks; `command` is the front door.
+`command` is the CLI, `start` initializes MPI, and `finding` defines and formats results. The checks are in `launch`,
+`library`, `cores`, `memory`, `hdf5`, `gpu`, `aware`, `storage`, `shared_files` and `network`.
 """

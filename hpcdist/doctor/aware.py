@@ -1,6 +1,7 @@
-"""Does MPI take device memory, and how is that known? Never by trying it here: where it does not, it crashes.
+"""Check whether the MPI library is CUDA-aware.
 
-A child process sends itself such memory by MPI, so that only the child crashes.
+Passing a device buffer to an MPI that is not CUDA-aware crashes the process, so the probe runs in a child process that
+sends device memory to itself.
 """
 
 from __future__ import annotations
@@ -25,15 +26,18 @@ NAME = "CUDA-aware MPI"
 
 
 def check(job: Job) -> list[Finding]:
-    """What rank 0's library says of itself, and what a child of the first rank on a host with a GPU finds out."""
-    said = job.ask_rank_0("ask the MPI library about CUDA", lambda: claims(next(iter(libraries()), ""), os.environ))
-    first = job.ask("look for GPUs", driver.likely).index(True)
+    """Probe for CUDA-aware MPI on the first rank with a GPU, and compare with the support reported on rank 0.
+
+    Collective over `job.comm`.
+    """
+    said = job.ask_rank_0("query MPI for CUDA support", lambda: claims(next(iter(libraries()), ""), os.environ))
+    first = job.ask("detect GPUs", driver.likely).index(True)
     verdict = job.ask("send device memory in a child process", lambda: try_it() if job.rank == first else None)[first]
     return [judge(said, verdict)]
 
 
 def claims(path: str, environment: Mapping[str, str]) -> dict[str, bool]:
-    """Who says whether the library at `path` takes device memory -> what they say."""
+    """Return the CUDA support that the MPI library at `path` reports, keyed by the query or variable reporting it."""
     said: dict[str, bool] = {}
     built = query(path, "MPIX_Query_cuda_support")
     if built is not None:
@@ -41,13 +45,16 @@ def claims(path: str, environment: Mapping[str, str]) -> dict[str, bool]:
     if "MPICH_GPU_SUPPORT_ENABLED" in environment:
         said["MPICH_GPU_SUPPORT_ENABLED"] = environment["MPICH_GPU_SUPPORT_ENABLED"] == "1"
     kinds = MPI.COMM_WORLD.Get_info().get("mpi_memory_alloc_kinds") or ""
-    if "cuda" in kinds:  # that it is not named says nothing: Open MPI names kinds only if asked for them
+    if "cuda" in kinds:  # absence is inconclusive: Open MPI lists memory kinds only if they were requested
         said["mpi_memory_alloc_kinds"] = True
     return said
 
 
 def try_it() -> Verdict | None:
-    """The cached verdict for this library, driver and CuPy, or a new one; None without CuPy."""
+    """Return the cached probe result for this MPI library, driver and transport settings, or run the probe.
+
+    A conclusive new result is cached. Returns None if CuPy is not installed.
+    """
     if importlib.util.find_spec("cupy") is None:
         return None
     path = next(iter(libraries()), "")
@@ -56,27 +63,28 @@ def try_it() -> Verdict | None:
         return Verdict(known, "cached")
     verdict = run(DEVICE)
     if verdict.aware is not None:
-        with suppress(OSError):  # then the next run probes again
+        with suppress(OSError):  # if the cache is not writable, the next run probes again
             cuda_aware.remember(path, os.environ, verdict.aware)
     return verdict
 
 
 def judge(said: Mapping[str, bool], verdict: Verdict | None) -> Finding:
-    """What was tried counts more than what was said."""
+    """Return the CUDA-aware MPI finding. The probe's `verdict` takes precedence over the support reported in `said`."""
     claimed = (
-        ", ".join(f"{who} says {'yes' if what else 'no'}" for who, what in said.items()) or "the library does not say"
+        ", ".join(f"{source} reports {'yes' if supported else 'no'}" for source, supported in said.items())
+        or "the library does not report whether it supports CUDA"
     )
     if verdict is None:
-        return Finding(SKIP, NAME, f"not tried: there is no CuPy to make device memory with; {claimed}")
+        return Finding(SKIP, NAME, f"not tested, because CuPy is needed to allocate device memory; {claimed}")
     if verdict.aware is None:
         return Finding(
             WARN,
             NAME,
-            f"unknown: the child that should try it {verdict.how}; {claimed}",
-            "a device buffer crashes an MPI that does not take it",
-            "keep buffers in host memory until it is known",
+            f"unknown: the probe process {verdict.how}; {claimed}",
+            "passing a device buffer to an MPI that is not CUDA-aware crashes the process",
+            "keep buffers in host memory until the probe succeeds",
         )
-    found = f"{'yes' if verdict.aware else 'no'}, by a child process that sent device memory ({verdict.how}); {claimed}"
+    found = f"{'yes' if verdict.aware else 'no'}, according to a test send of device memory ({verdict.how}); {claimed}"
     if verdict.aware:
         return Finding(OK, NAME, found)
     promised = any(said.values())
@@ -84,19 +92,19 @@ def judge(said: Mapping[str, bool], verdict: Verdict | None) -> Finding:
         FAIL if promised else WARN,
         NAME,
         found,
-        "a device buffer crashes this MPI" + (", though it says that it takes one" if promised else ""),
-        "copy to host memory before sending; or use an MPI built for CUDA (Open MPI: --with-cuda, or a UCX with CUDA; "
+        "passing a device buffer crashes this MPI" + (", although it reports CUDA support" if promised else ""),
+        "copy to host memory before sending, or use a CUDA-aware MPI (Open MPI: --with-cuda, or UCX built with CUDA; "
         "MPICH: --with-cuda; Cray: MPICH_GPU_SUPPORT_ENABLED=1 and its GTL library)",
     )
 
 
-PATIENCE = 40.0  # seconds; a first use of CuPy takes several
+PATIENCE = 40.0  # probe timeout in seconds; the first use of CuPy takes several seconds
 
-# What a launcher tells its ranks. A child that kept it would take itself for one of them.
+# Prefixes of launcher variables. A child that inherited them would try to join the parent's job as a rank.
 LAUNCHERS = ("OMPI_", "PMIX_", "PMI_", "PRTE_", "HYDRA_", "HYDI_", "MPI_LOCAL", "SLURM_", "PALS_", "FLUX_")
 KEPT = ("OMPI_MCA_pml", "OMPI_MCA_btl", "OMPI_MCA_mtl", "OMPI_MCA_opal", "OMPI_MCA_accelerator", "OMPI_MCA_smsc")
 
-# A child's memory: `make` fills n bytes with 7, `right` looks whether all are.
+# Buffer helpers for the probe program: `make` fills n bytes with 7, and `right` verifies the received bytes.
 DEVICE = """
 import cupy
 def make(n): return cupy.full(n, 7, cupy.uint8)
@@ -112,12 +120,12 @@ def ready(): pass
 def right(x): return bool((x == 7).all())
 """
 
-# Sizes on both sides of any eager limit, and one that is pipelined.
+# The message sizes cover the eager, rendezvous and pipelined protocols.
 PROGRAM = """
 {memory}
 from mpi4py import MPI
 if MPI.COMM_WORLD.size != 1:
-    raise SystemExit("the child took itself for a rank of its parent's job")
+    raise SystemExit("the probe process joined its parent's MPI job instead of running alone")
 print("ready", flush=True)
 for n in (8, 1 << 16, 1 << 24):
     out, into = make(n), empty(n)
@@ -133,14 +141,19 @@ else:
 
 @dataclass(frozen=True)
 class Verdict:
-    """Whether the memory was moved by MPI, None if that is not known, and how it was seen."""
+    """The result of the CUDA-aware MPI probe.
+
+    Attributes:
+        aware: Whether MPI transferred the buffer correctly, or None if the probe was inconclusive.
+        how: Short description of the evidence, for the report.
+    """
 
     aware: bool | None
     how: str
 
 
 def run(memory: str) -> Verdict:
-    """Start a child with this kind of memory, as a job of its own, and wait for it."""
+    """Run the probe as a single-rank MPI job in a child process. `memory` is `DEVICE` or `HOST`."""
     try:
         done = subprocess.run(
             [sys.executable, "-c", PROGRAM.format(memory=memory)],
@@ -153,31 +166,31 @@ def run(memory: str) -> Verdict:
             check=False,
         )
     except subprocess.TimeoutExpired:
-        return Verdict(None, f"did not end within {PATIENCE:g} s")
+        return Verdict(None, f"timed out after {PATIENCE:g} s")
     return interpret(done.returncode, done.stdout, done.stderr)
 
 
 def alone(environment: Mapping[str, str]) -> dict[str, str]:
-    """An environment in which an MPI program is a job of one rank, with the same transports."""
+    """Return `environment` without launcher variables, so that a child runs as one rank with the same transports."""
     return {
         name: value for name, value in environment.items() if name.startswith(KEPT) or not name.startswith(LAUNCHERS)
     }
 
 
 def interpret(code: int, output: str, errors: str) -> Verdict:
-    """What a child's end means: only what happens between "ready" and its last word tells of MPI."""
+    """Derive the probe result from the child's exit code and output. A failure before "ready" is inconclusive."""
     words = output.split()
     if code == 0 and "moved" in words:
-        return Verdict(True, "8 B to 16 MiB arrived")
+        return Verdict(True, "messages of 8 B to 16 MiB arrived intact")
     if "wrong" in words:
-        return Verdict(False, "other bytes arrived")
+        return Verdict(False, "the received data was corrupted")
     if "ready" in words and code:
-        return Verdict(False, f"it {_end(code)}")
+        return Verdict(False, f"the probe process {_describe_exit(code)}")
     last = (errors.strip().splitlines() or ["no message"])[-1]
-    return Verdict(None, f"{_end(code)} before it came to send: {last}")
+    return Verdict(None, f"{_describe_exit(code)} before sending: {last}")
 
 
-def _end(code: int) -> str:
+def _describe_exit(code: int) -> str:
     if code < 0:
-        return f"was ended by {signal.Signals(-code).name}"
-    return f"exited with {code}"
+        return f"was killed by {signal.Signals(-code).name}"
+    return f"exited with status {code}"

@@ -1,4 +1,4 @@
-"""`hpcdist doctor`: what is wrong with the set-up, before it costs a day."""
+"""The `hpcdist doctor` command: its options, the list of checks, and the text and JSON reports."""
 
 from __future__ import annotations
 
@@ -32,48 +32,63 @@ STDOUT = "-"
     type=click.Path(path_type=Path),
     default=Path("."),
     show_default="the working directory",
-    help="Where checkpoints will go: is it shared, writable, with locks that work?",
+    help="Checkpoint directory to test for shared access, write permission, atomic renames and file locks.",
 )
-@click.option("--network/--no-network", default=True, show_default=True, help="Measure the links between hosts.")
+@click.option(
+    "--network/--no-network",
+    default=True,
+    show_default=True,
+    help="Measure latency and bandwidth within and between hosts.",
+)
 @click.option(
     "--network-seconds",
     type=click.FloatRange(min=1, max=3600),
     default=20.0,
     show_default=True,
-    help="Time for it; with many hosts, not all pairs are measured then.",
+    help="Time budget in seconds for the network measurement. Host pairs that do not fit in it are skipped.",
 )
 @click.option(
     "--timeout",
     type=click.FloatRange(min=1, max=3600),
     default=30.0,
     show_default=True,
-    help="Seconds that a check, or the start of MPI, may take before the doctor ends the job.",
+    help="Abort the job if MPI initialization or a single check takes longer than this many seconds.",
 )
-@click.option("--json", "file", metavar="FILE", help="Write the findings to this file; - for stdout, instead of text.")
+@click.option(
+    "--json",
+    "file",
+    metavar="FILE",
+    help="Also write the findings to FILE as JSON. Use - to print JSON to stdout instead of the text report.",
+)
 def doctor(checkpoint_dir: Path, network: bool, network_seconds: float, timeout: float, file: str | None) -> None:
-    """Look at a job's set-up, under the launcher of the job, and say what is wrong and what to do.
+    """Check a job's launcher, MPI, cores, memory, GPUs, storage and network, and suggest fixes.
+
+    Start the command with the same launcher and resources as the real job:
 
         srun --mpi=pmix hpcdist doctor --checkpoint-dir /scratch/me/run
 
         hpcdist run -n 4 -- hpcdist doctor
 
-    It exits with 1 if anything has failed; warnings leave it at 0. It writes only to a folder of its own in the
-    checkpoint directory, which it removes.
+    The exit status is 1 if any check fails, and 0 if there are only warnings. The storage checks write to a temporary
+    subdirectory of the checkpoint directory and remove it afterwards.
     """
-    comm, problem = start(timeout)  # from here on modules may need MPI, so they are imported where they are used
+    comm, problem = start(timeout)  # modules that need MPI are imported lazily, after this call
     first = is_first(os.environ) if problem else comm.rank == 0
     report = Report(file) if first else None
     refuse(comm, report)
     checks = all_checks(checkpoint_dir, network_seconds if network else None)
-    if first or not problem:  # of many worlds, one speaks for all
+    if first or not problem:  # if each process is a separate MPI world, only the first one reports
         run(comm, checks, report, timeout, problem)
-    # Only one rank fails: a launcher that sees another one fail first may drop the last lines of the report.
+    # Only the reporting rank exits nonzero: if another rank failed first, the launcher could truncate the report.
     failed = report.close() if report else problem is not None
     sys.exit(int(failed))
 
 
 def refuse(comm: MPI.Intracomm, report: Report | None) -> None:
-    """Collective: exit, the first rank with 2, if the file that was asked for cannot be there."""
+    """Exit on all ranks if the --json file cannot be written; the reporting rank exits with status 2.
+
+    Collective over `comm`.
+    """
     text = comm.bcast(report.problem_with_file() if report else None)
     if text:
         if report:
@@ -82,7 +97,7 @@ def refuse(comm: MPI.Intracomm, report: Report | None) -> None:
 
 
 def all_checks(checkpoint_dir: Path, network_seconds: float | None) -> list[Check]:
-    """Everything that the doctor looks at, in order."""
+    """Return all checks in the order in which they run. `network_seconds=None` skips the network check."""
     from hpcdist.doctor import aware, cores, gpu, hdf5, launch, library, memory, network, storage
     from hpcdist.doctor.job import Check, left_out
 
@@ -100,7 +115,10 @@ def all_checks(checkpoint_dir: Path, network_seconds: float | None) -> list[Chec
 
 
 def run(comm: MPI.Intracomm, checks: list[Check], report: Report | None, timeout: float, problem: str | None) -> None:
-    """Collective: run the checks, into the report on the rank that has one."""
+    """Run the checks and add their findings to `report`, which is None on all but the reporting rank.
+
+    `problem` is the launcher error from `start`, if any. Collective over `comm`.
+    """
     from hpcdist.doctor import launch
     from hpcdist.doctor.job import Job, Limit, examine, overdue
 
@@ -122,7 +140,7 @@ def run(comm: MPI.Intracomm, checks: list[Check], report: Report | None, timeout
 
 
 class Report:
-    """What is printed while the doctor works, and written at the end."""
+    """The doctor's output: prints findings as they arrive, and writes the summary and JSON at the end."""
 
     def __init__(self, file: str | None) -> None:
         self.file = file
@@ -130,16 +148,14 @@ class Report:
         self.head: dict[str, Any] = {}
 
     def problem_with_file(self) -> str | None:
-        """Why the findings cannot be written, or None."""
+        """Return an error message if the --json file cannot be written, and None otherwise."""
         if self.file in (None, STDOUT):
             return None
         folder = Path(self.file).absolute().parent
-        return (
-            None if os.access(folder, os.W_OK) else f"--json {self.file}: {folder} is no directory that can be written"
-        )
+        return None if os.access(folder, os.W_OK) else f"--json {self.file}: {folder} is not a writable directory"
 
     def open(self, ranks: int, hosts: list[str]) -> None:
-        """Say who is looked at."""
+        """Record the version, start time, command line, rank count and hosts for the JSON header."""
         self.head = {
             "hpcdist": __version__,
             "start_time": now(),
@@ -149,13 +165,13 @@ class Report:
         }
 
     def tell(self, finding: Finding) -> None:
-        """Keep it, and print it at once, so that it is seen even if the next check hangs."""
+        """Record a finding and print it immediately, so that it is visible even if the next check hangs."""
         self.findings.append(finding)
         if self.file != STDOUT:
             click.echo(str(finding))
 
     def close(self) -> bool:
-        """Print the summary, write the file; whether anything failed."""
+        """Print the summary, write the JSON output if requested, and return whether any check failed."""
         failed = any(finding.level == FAIL for finding in self.findings)
         found = [asdict(each) for each in self.findings]
         text = typed_json.text({**self.head, "failed": failed, "findings": found})

@@ -1,4 +1,4 @@
-"""Cores: may every rank have one to itself, and do its threads fit?"""
+"""CPU checks: oversubscription, core binding, BLAS and OpenMP thread counts, and cgroup CPU quotas."""
 
 from __future__ import annotations
 
@@ -19,10 +19,14 @@ from hpcdist.util.cgroups import quota
 
 @dataclass(frozen=True)
 class Share:
-    """What a rank may use: cores by number, threads that BLAS or OpenMP will start, whether it yields while it waits.
+    """The CPU resources and threading settings of one rank.
 
-    `quota` is the processor time that its control group has per second [s/s], or None if it is not limited;
-    `installed` is how many cores its host has for anybody.
+    Attributes:
+        cores: IDs of the cores in the rank's affinity mask.
+        threads: Number of threads that BLAS or OpenMP will start.
+        yields: Whether MPI yields the CPU while waiting, instead of busy-polling.
+        quota: CPU quota of the rank's cgroup in CPU-seconds per second, or None if unlimited.
+        installed: Total number of cores on the host.
     """
 
     cores: frozenset[int]
@@ -33,13 +37,13 @@ class Share:
 
 
 def check(job: Job) -> list[Finding]:
-    """All hosts' cores."""
-    shares = job.ask("look at the cores it may use", _look)
+    """Gather every rank's CPU resources and evaluate them per host. Collective over `job.comm`."""
+    shares = job.ask("read the CPU affinity and thread counts", _local_share)
     hosts = {name: {rank: shares[rank] for rank in ranks} for name, ranks in zip(job.names, job.nodes, strict=True)}
     return judge(hosts)
 
 
-def _look() -> Share:
+def _local_share() -> Share:
     threads = max((pool["num_threads"] for pool in threadpool_info()), default=1)
     asked = os.environ.get("OMP_NUM_THREADS", "").split(",")[0]  # a list has one number per level of nesting
     if asked.isdigit():
@@ -48,22 +52,25 @@ def _look() -> Share:
 
 
 def judge(hosts: dict[str, dict[int, Share]]) -> list[Finding]:
-    """What is wrong with any host: oversubscribed, two ranks on one core, too many threads, too small a quota."""
+    """Return findings for oversubscription, shared cores, excess threads and low CPU quotas, or one OK finding.
+
+    `hosts` maps each host name to the resources of its ranks, keyed by rank.
+    """
     crowded = [(name, ranks) for name, ranks in hosts.items() if len(ranks) > len(_usable(ranks))]
     shared = [
         text for name, ranks in hosts.items() if len(ranks) <= len(_usable(ranks)) for text in _shared(name, ranks)
     ]
     found = [_oversubscribed(crowded)] if crowded else []
     found += [_pinned(shared)] if shared else []
-    return [*found, *_threads(hosts), *_quotas(hosts)] or [_good(hosts)]
+    return [*found, *_threads(hosts), *_quotas(hosts)] or [_ok_finding(hosts)]
 
 
 def _usable(ranks: dict[int, Share]) -> frozenset[int]:
-    """The cores of a host that any of its ranks may use."""
+    """Return the union of the affinity masks of a host's ranks."""
     return frozenset().union(*(share.cores for share in ranks.values()))
 
 
-def _good(hosts: dict[str, dict[int, Share]]) -> Finding:
+def _ok_finding(hosts: dict[str, dict[int, Share]]) -> Finding:
     per_rank = sorted({len(share.cores) for ranks in hosts.values() for share in ranks.values()})
     cores = sorted({len(_usable(ranks)) for ranks in hosts.values()})
     return Finding(OK, "cores", f"{_range(cores)} per host, each rank may use {_range(per_rank)}")
@@ -74,33 +81,31 @@ def _range(numbers: Sequence[int]) -> str:
 
 
 def _oversubscribed(crowded: Sequence[tuple[str, dict[int, Share]]]) -> Finding:
-    """Ranks that yield are slow only where they wait; ranks that spin take whole time slices from each other."""
-    texts = listing(_words(name, ranks) for name, ranks in crowded)
-    fewer = "start as many ranks per host as there are cores (--ntasks-per-node, --cpus-per-task)"
+    """Report oversubscribed hosts: a warning if ranks yield while waiting, and a failure if they busy-poll."""
+    texts = listing(_describe_host(name, ranks) for name, ranks in crowded)
+    fewer = "start at most one rank per core (--ntasks-per-node, --cpus-per-task)"
     if all(share.yields for _, ranks in crowded for share in ranks.values()):
-        why = "ranks yield while they wait, so the job moves on, but times are those of the scheduler"
-        return Finding(WARN, "cores", f"oversubscribed. {texts}", why, f"{fewer}; do not compare times of this job")
+        why = "waiting ranks yield the CPU, so the job makes progress, but OS scheduling dominates its timings"
+        return Finding(WARN, "cores", f"oversubscribed. {texts}", why, f"{fewer}; do not benchmark with this job")
     advice = {
         "Open MPI": "mpirun --mca mpi_yield_when_idle 1",
         "MPICH": "export MPIR_CVAR_POLLS_BEFORE_YIELD=1",
         "Intel MPI": "export I_MPI_WAIT_MODE=1",
-    }.get(launchers.maker(MPI.Get_library_version()) or "", "the MPI's option to yield while it waits")
-    why = (
-        "ranks spin while they wait, and take the core from the rank they wait for: every message may take a time slice"
-    )
+    }.get(launchers.maker(MPI.Get_library_version()) or "", "your MPI's yield-when-idle option")
+    why = "waiting ranks busy-poll and starve their peers, so each message can take a whole scheduler time slice"
     return Finding(
-        FAIL, "cores", f"oversubscribed. {texts}", why, f"{fewer}, or let ranks yield: {advice}, or hpcdist run"
+        FAIL, "cores", f"oversubscribed. {texts}", why, f"{fewer}, or let ranks yield: {advice}, or use hpcdist run"
     )
 
 
-def _words(name: str, ranks: dict[int, Share]) -> str:
+def _describe_host(name: str, ranks: dict[int, Share]) -> str:
     cores, installed = len(_usable(ranks)), max(share.installed for share in ranks.values())
     of_how_many = f" (of its {installed})" if installed > cores else ""
     return f"{name}: {plural(len(ranks), 'rank')} on {plural(cores, 'core')}{of_how_many}"
 
 
 def _shared(name: str, ranks: dict[int, Share]) -> Iterator[str]:
-    """Groups of ranks bound to the same cores that are more than the cores."""
+    """Describe each group of ranks that is bound to the same set of cores and outnumbers those cores."""
     for cores in dict.fromkeys(share.cores for share in ranks.values()):
         bound = [rank for rank, share in ranks.items() if share.cores == cores]
         if len(bound) > len(cores):
@@ -112,17 +117,17 @@ def _pinned(texts: Sequence[str]) -> Finding:
         FAIL,
         "binding",
         listing(texts, 3),
-        "ranks take turns on a core while others are idle: the job runs at half its speed or less",
-        "bind each rank to cores of its own (srun --cpu-bind=cores --cpus-per-task=N, mpirun --bind-to core) or to "
-        "none (--cpu-bind=none, --bind-to none); two jobs at once on a host often both start at core 0",
+        "ranks share a core while other cores are idle, so the job runs at half speed or less",
+        "bind each rank to its own cores (srun --cpu-bind=cores --cpus-per-task=N, mpirun --bind-to core) or disable "
+        "binding (--cpu-bind=none, --bind-to none); concurrent jobs on a host often both bind starting at core 0",
     )
 
 
 def _threads(hosts: dict[str, dict[int, Share]]) -> Iterator[Finding]:
-    """Threads of all ranks of a host against its cores."""
+    """Yield a warning if the ranks on any host start more compute threads than they have cores."""
     many = {name: sum(share.threads for share in ranks.values()) for name, ranks in hosts.items()}
     texts = [
-        f"{name}: {many[name]} threads of {plural(len(ranks), 'rank')} on {plural(len(_usable(ranks)), 'core')}"
+        f"{name}: {many[name]} threads from {plural(len(ranks), 'rank')} on {plural(len(_usable(ranks)), 'core')}"
         for name, ranks in hosts.items()
         if many[name] > max(len(ranks), len(_usable(ranks)))
     ]
@@ -131,24 +136,24 @@ def _threads(hosts: dict[str, dict[int, Share]]) -> Iterator[Finding]:
             WARN,
             "compute threads",
             listing(texts, 3),
-            "each rank's BLAS takes all cores it may use, and the ranks' threads fight for them; `hpcdist train` "
-            "shares the cores out by itself, your own programs do not",
-            "export OMP_NUM_THREADS=1, or the cores of a rank ($SLURM_CPUS_PER_TASK)",
+            "BLAS starts one thread per available core in every rank, so the threads compete for cores; "
+            "`hpcdist train` limits its thread count automatically, but your own programs must do so themselves",
+            "export OMP_NUM_THREADS=1, or set it to the number of cores per rank ($SLURM_CPUS_PER_TASK)",
         )
 
 
 def _quotas(hosts: dict[str, dict[int, Share]]) -> Iterator[Finding]:
-    """The least quota of a host's ranks against their number."""
+    """Yield a warning if the smallest cgroup CPU quota on any host is less than one core per rank."""
     texts = []
     for name, ranks in hosts.items():
         least = min((share.quota for share in ranks.values() if share.quota is not None), default=None)
         if least is not None and least < len(ranks):
-            texts.append(f"{name}: {least:g} cores' time for {plural(len(ranks), 'rank')}")
+            texts.append(f"{name}: CPU quota of {least:g} cores for {plural(len(ranks), 'rank')}")
     if texts:
         yield Finding(
             WARN,
             "core quota",
             listing(texts, 3),
-            "the control group stops all its processes when their time is used up: ranks freeze for milliseconds",
-            "ask for more cores (--cpus-per-task, or the container's CPU limit), or start fewer ranks",
+            "the kernel throttles the whole cgroup once its quota is used up, so ranks stall for milliseconds",
+            "request more cores (--cpus-per-task, or the container's CPU limit), or start fewer ranks",
         )

@@ -1,4 +1,4 @@
-"""What the doctor found: a level, a name, what there is, why it matters, what to do."""
+"""The `Finding` type that checks return, and helpers for formatting the text report."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ from dataclasses import dataclass
 OK, WARN, FAIL, SKIP = "ok", "warn", "fail", "skip"
 LEVELS = (OK, WARN, FAIL, SKIP)
 
-WIDTH = 112  # of a line, in characters
-INDENT = 6 + 17  # of the level and the name before what was found
+WIDTH = 112  # maximum line width in characters
+INDENT = 6 + 17  # width of the level and name columns
 
 
 @dataclass(frozen=True)
 class Finding:
-    """One thing that was looked at.
+    """The result of one check, printed as one entry of the report.
 
     Attributes:
-        level: OK, WARN, FAIL, or SKIP for what could not be looked at.
-        name: of the thing, in a word or two.
-        found: what there is, with numbers and ranks or hosts.
-        why: why it matters; empty where all is well.
-        todo: what to do; empty where all is well.
+        level: `OK`, `WARN`, `FAIL`, or `SKIP` if the check could not run.
+        name: Short name of the item that was checked.
+        found: The observation, with the relevant numbers, ranks or hosts.
+        why: Explanation of the impact. Empty if there is no problem.
+        todo: Suggested fix. Empty if there is no problem.
     """
 
     level: str
@@ -34,10 +34,10 @@ class Finding:
 
     def __post_init__(self) -> None:
         if self.level not in LEVELS:
-            raise ValueError(f"there is no level {self.level!r}; choose from {', '.join(LEVELS)}")
+            raise ValueError(f"level must be one of {', '.join(LEVELS)}, got {self.level!r}")
 
     def __str__(self) -> str:
-        """The finding for people: what is well takes one line."""
+        """Format the finding for the text report, with "why" and "do" lines if there is a problem."""
         first = _wrapped(self.found, f"{self.level:<6}{self.name:<{INDENT - 7}} ")
         more = [
             _wrapped(text, f"{'':{INDENT}}{head:<5}") for head, text in (("why", self.why), ("do", self.todo)) if text
@@ -46,7 +46,7 @@ class Finding:
 
 
 def _wrapped(text: str, head: str) -> list[str]:
-    """`text` behind `head`, its further lines below its first; paths and commands are never cut."""
+    """Wrap `text` after the prefix `head` with a hanging indent, without breaking paths or options."""
     space = " " * len(head)
     return textwrap.wrap(
         text, WIDTH, initial_indent=head, subsequent_indent=space, break_long_words=False, break_on_hyphens=False
@@ -54,14 +54,14 @@ def _wrapped(text: str, head: str) -> list[str]:
 
 
 def summary(findings: Sequence[Finding]) -> str:
-    """The last line of a report."""
+    """Return the last line of the report, which counts the findings at each level."""
     count = Counter(finding.level for finding in findings)
-    words = {OK: "ok", WARN: "to look at", FAIL: "failed", SKIP: "skipped"}
+    words = {OK: "ok", WARN: "with warnings", FAIL: "failed", SKIP: "skipped"}
     return f"{len(findings)} findings: " + ", ".join(f"{count[level]} {word}" for level, word in words.items())
 
 
 def listing(names: Iterable[object], most: int = 6) -> str:
-    """Names in words, not too many: "n1, n2 and 30 more"."""
+    """Join distinct names with commas, abbreviating a long list after `most` names: "n1, n2 and 30 more"."""
     all_names = [str(name) for name in dict.fromkeys(names)]
     if len(all_names) <= most + 1:
         return ", ".join(all_names)
@@ -69,5 +69,5 @@ def listing(names: Iterable[object], most: int = 6) -> str:
 
 
 def plural(count: int, noun: str) -> str:
-    """A count in words: "1 rank", "3 ranks"."""
+    """Format a count with the singular or plural noun: "1 rank", "3 ranks"."""
     return f"{count} {noun}{'' if count == 1 else 's'}"

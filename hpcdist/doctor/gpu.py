@@ -1,4 +1,4 @@
-"""GPUs: one per rank, visible to each other, allocators that leave CUDA IPC alone, and the path of their buffers."""
+"""GPU checks: one GPU per rank, peer access, CUDA IPC-compatible allocators, and the device-buffer transfer path."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from hpcdist.errors import ArgumentError
 from hpcdist.mpi.collective_errors import naming
 from hpcdist.mpi.library import libraries
 
-# What takes device memory from pools that CUDA IPC cannot share.
+# Allocator settings (variable -> regex) that select memory pools which CUDA IPC cannot share.
 ALLOCATORS = {
     "PYTORCH_CUDA_ALLOC_CONF": r"expandable_segments:\s*True|backend:\s*cudaMallocAsync",
     "PYTORCH_ALLOC_CONF": r"expandable_segments:\s*True|backend:\s*cudaMallocAsync",
@@ -26,13 +26,13 @@ ALLOCATORS = {
 
 
 def check(job: Job) -> list[Finding]:
-    """All GPUs of the job, and whether MPI takes their memory."""
-    there = job.ask("look for GPUs", driver.likely)
+    """Run all GPU checks, including the CUDA-aware MPI probe. Collective over `job.comm`."""
+    there = job.ask("detect GPUs", driver.likely)
     if not any(there):
-        found = "no GPU here, so neither CUDA-aware MPI nor binding, peers, allocators and the path of device buffers"
+        found = "no GPU found; skipped the CUDA-aware MPI, GPU binding, peer access, allocator and device path checks"
         return [Finding(SKIP, "GPU", found)]
-    seen = job.ask("ask the CUDA driver for devices", lambda: driver.devices() if driver.likely() else Devices(()))
-    allocators = job.ask("look at allocators", lambda: unshareable(os.environ))
+    seen = job.ask("query the CUDA driver for devices", lambda: driver.devices() if driver.likely() else Devices(()))
+    allocators = job.ask("read the allocator settings", lambda: unshareable(os.environ))
     tried = aware.check(job)
     peers, allocator = judge_peers(job, seen), judge_allocators(allocators)
     asked, facts = paths.asked_for(paths.AUTO), facts_of(job, allocator, peers)
@@ -46,13 +46,13 @@ def check(job: Job) -> list[Finding]:
 
 
 def device_of(job: Places, rank: int, seen: Sequence[Devices]) -> str | None:
-    """PCI address of the device a rank takes: of those it sees, the one with its number on the node."""
+    """Return the PCI address of the GPU that `rank` selects by its node-local rank, or None if it sees no GPU."""
     visible = seen[rank].bus_ids
     return visible[job.nodes[job.node[rank]].index(rank) % len(visible)] if visible else None
 
 
 def judge_booking(job: Places, seen: Sequence[Devices]) -> Finding:
-    """A device of its own for every rank."""
+    """Check that every rank has a GPU and that no two ranks select the same one."""
     without = [rank for rank in range(len(seen)) if not seen[rank].bus_ids]
     users: dict[tuple[str, str], list[int]] = {}
     for rank in range(len(seen)):
@@ -60,21 +60,20 @@ def judge_booking(job: Places, seen: Sequence[Devices]) -> Finding:
             users.setdefault((job.host(rank), device), []).append(rank)
     twice = [f"{host} {device}: {naming(ranks)}" for (host, device), ranks in users.items() if len(ranks) > 1]
     if without or twice:
-        texts = [f"{naming(without)} may use no GPU"] if without else []
+        texts = [f"no GPU is visible to {naming(without)}"] if without else []
         return Finding(
             FAIL,
             "GPU per rank",
-            "; ".join(texts + ([f"booked more than once: {listing(twice, 3)}"] if twice else [])),
-            "ranks on one device take turns on it and share its memory, without a word if its compute mode is shared",
-            "ask for as many GPUs per node as ranks (--gpus-per-node=N --ntasks-per-node=N --gpu-bind=none), and let "
-            "each rank take the device with its number on the node; CUDA_VISIBLE_DEVICES must not name the same single "
-            "one for all",
+            "; ".join(texts + ([f"GPUs shared by ranks: {listing(twice, 3)}"] if twice else [])),
+            "ranks on the same GPU share its time and memory; in the default compute mode CUDA reports no error",
+            "request one GPU per rank (--gpus-per-node=N --ntasks-per-node=N --gpu-bind=none) and select the device by "
+            "node-local rank; CUDA_VISIBLE_DEVICES must not restrict all ranks to the same GPU",
         )
     return Finding(OK, "GPU per rank", f"{plural(len(users), 'rank')} with a GPU each, all different")
 
 
 def judge_peers(job: Places, seen: Sequence[Devices]) -> Finding:
-    """Direct copies between GPUs of a node need devices that see each other, and processes that see both."""
+    """Check that each rank sees the other GPUs of its node and that these GPUs support peer-to-peer access."""
     isolated = [
         name
         for name, ranks in zip(job.names, job.nodes, strict=True)
@@ -85,10 +84,10 @@ def judge_peers(job: Places, seen: Sequence[Devices]) -> Finding:
         return Finding(
             WARN,
             "GPU peers",
-            f"on {listing(isolated)} each rank sees one GPU only, peers seen: 0",
-            "with --gpus-per-task or --gpu-bind the ranks' GPUs are in separate control groups: CUDA IPC between them "
-            "fails, and copies inside a node crash or go through host memory without a word",
-            "--gpus-per-node=N --gpu-bind=none, and let each rank take the device with its number on the node",
+            f"on {listing(isolated)} each rank sees only its own GPU and no peers",
+            "with --gpus-per-task or --gpu-bind the ranks' GPUs are in separate cgroups, so CUDA IPC between them "
+            "fails and intra-node copies crash or silently go through host memory",
+            "use --gpus-per-node=N --gpu-bind=none and select the device by node-local rank",
         )
     possible = sum(len(each.bus_ids) * (len(each.bus_ids) - 1) for each in seen)
     able = sum(len(each.peers) for each in seen)
@@ -101,41 +100,41 @@ def judge_peers(job: Places, seen: Sequence[Devices]) -> Finding:
         return Finding(
             WARN,
             "GPU peers",
-            f"{able} of {possible} pairs can read each other's memory; not all on {listing(blind)}",
+            f"{able} of {possible} pairs of GPUs have peer access; access is missing on {listing(blind)}",
             "copies between the other pairs go through host memory",
-            "nvidia-smi topo -p2p r shows which; PCIe ACS and the IOMMU (virtual machines) prevent it",
+            "list the pairs with nvidia-smi topo -p2p r; PCIe ACS or an IOMMU (in virtual machines) can block access",
         )
-    return Finding(OK, "GPU peers", f"{able} of {possible} pairs of visible GPUs can read each other's memory")
+    return Finding(OK, "GPU peers", f"{able} of {possible} pairs of visible GPUs have peer access")
 
 
 def unshareable(environment: Mapping[str, str]) -> list[str]:
-    """Settings of allocators whose memory CUDA IPC cannot share."""
+    """Return the allocator settings in `environment`, as "NAME=value", that are incompatible with CUDA IPC."""
     return [
         f"{name}={environment[name]}" for name, bad in ALLOCATORS.items() if re.search(bad, environment.get(name, ""))
     ]
 
 
 def judge_allocators(settings: Sequence[Sequence[str]]) -> Finding:
-    """What the environment says; a program's own choice cannot be seen from here."""
+    """Warn about allocator settings that break CUDA IPC. Allocators selected in code cannot be detected."""
     found = listing(setting for each in settings for setting in each)
     if found:
         return Finding(
             WARN,
             "GPU allocator",
             found,
-            "memory of such pools cannot be shared by CUDA IPC: MPI and NCCL crash on it or copy through host memory",
-            "unset it, or allocate the buffers that are sent from a plain pool (cupy.cuda.MemoryPool, cudaMalloc)",
+            "CUDA IPC cannot share memory from these pools, so MPI and NCCL crash or copy through host memory",
+            "unset the variable, or allocate message buffers from a plain pool (cupy.cuda.MemoryPool, cudaMalloc)",
         )
     return Finding(
-        OK, "GPU allocator", "nothing set that breaks CUDA IPC; a program may still choose cudaMallocAsync itself"
+        OK, "GPU allocator", "no variable breaks CUDA IPC; a program can still select cudaMallocAsync in code"
     )
 
 
 def facts_of(job: Job, allocator: Finding, peers: Finding) -> paths.Facts:
-    """What the path of a device buffer would depend on here; collective."""
+    """Gather the inputs that `paths.decide` needs to select a device-buffer path. Collective over `job.comm`."""
     library = next(iter(libraries()), "")
     known = job.ask(
-        "read what is known of MPI and device memory",
+        "read the cached CUDA-aware MPI probe result",
         lambda: cuda_aware.known(library, os.environ) if job.is_head else None,
     )
     here = cuda_aware.least(filter(None, known))
@@ -146,20 +145,20 @@ def facts_of(job: Job, allocator: Finding, peers: Finding) -> paths.Facts:
 
 
 def judge_path(asked: str, facts: paths.Facts, cupy: bool) -> Finding:
-    """Which path a device buffer would take, by the decision that plans make."""
+    """Report the transfer path that a plan would select for device buffers, given the requested path `asked`."""
     name = "device path"
     if not cupy:
-        return Finding(SKIP, name, "there is no CuPy, and so there are no device buffers")
+        return Finding(SKIP, name, "CuPy is not installed, so device buffers are not available")
     try:
         path, why = paths.decide(asked, facts)
     except ArgumentError as error:
-        return Finding(FAIL, name, f"{paths.ENVIRONMENT}={asked}: {error}", "plans of device buffers raise this")
+        return Finding(FAIL, name, f"{paths.ENVIRONMENT}={asked}: {error}", "plans on device buffers raise this error")
     if path == paths.STAGED and asked == paths.AUTO:
         return Finding(
             WARN,
             name,
             f"{path}, {why}",
-            "each message crosses the bus to the host and back, which is right but slower",
-            "an MPI that is known to take device memory (see CUDA-aware MPI); inside a node, GPUs that see each other",
+            "every message is copied to host memory and back, which is correct but slower",
+            "use a CUDA-aware MPI (see that finding); within a node, make the GPUs visible to each other",
         )
     return Finding(OK, name, f"{path}: {why}")

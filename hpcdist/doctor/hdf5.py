@@ -1,4 +1,4 @@
-"""HDF5: which, whether it is parallel, whether it locks files, and whether it brings an MPI of its own."""
+"""HDF5 checks: version, parallel support, file locking, and whether h5py loads a second MPI library."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ MEANT = ("TRUE", "1", "FALSE", "0", "BEST_EFFORT")
 
 
 def check(job: Job) -> list[Finding]:
-    """What h5py says on every rank."""
-    answers = job.ask("import h5py", _look)
+    """Check the h5py installation and HDF5 locking setting on every rank. Collective over `job.comm`."""
+    answers = job.ask("import h5py", _local_info)
     return [judge_version(answers), judge_locking([answer["locking"] for answer in answers])]
 
 
-def _look() -> dict[str, Any]:
-    import h5py  # here, as it loads libraries, which is looked at
+def _local_info() -> dict[str, Any]:
+    import h5py  # imported here because the check inspects the libraries that this import loads
 
     return {
         "version": f"HDF5 {h5py.version.hdf5_version}, h5py {h5py.__version__}",
@@ -33,15 +33,15 @@ def _look() -> dict[str, Any]:
 
 
 def judge_version(answers: Sequence[dict[str, Any]]) -> Finding:
-    """One HDF5 on all ranks, on the MPI that the ranks use."""
+    """Check that all ranks use the same HDF5 build and that h5py does not load a second MPI library."""
     versions = list(dict.fromkeys((answer["version"], answer["parallel"]) for answer in answers))
     two = [rank for rank, answer in enumerate(answers) if len(answer["libraries"]) > 1]
     if two:
         return Finding(
             FAIL,
             "HDF5",
-            f"{naming(two)}: with h5py there is more than one MPI library: {listing(answers[two[0]]['libraries'])}",
-            "h5py was built against another MPI than mpi4py loads: its parallel files crash or hang",
+            f"{naming(two)}: more than one MPI library is loaded with h5py: {listing(answers[two[0]]['libraries'])}",
+            "h5py was built against a different MPI than mpi4py loads, so parallel HDF5 I/O will crash or hang",
             "build h5py with the MPI in use (HDF5_MPI=ON CC=mpicc pip install --no-binary=h5py h5py), and import "
             "mpi4py.MPI before h5py",
         )
@@ -50,9 +50,9 @@ def judge_version(answers: Sequence[dict[str, Any]]) -> Finding:
         return Finding(
             FAIL,
             "HDF5",
-            f"ranks have different ones: {listing(texts)}",
-            "files of the newer may not open with the older, and some ranks cannot take part in parallel writes",
-            "start all ranks from one environment",
+            f"ranks use different HDF5 builds: {listing(texts)}",
+            "an older HDF5 may not open files written by a newer one, and serial builds cannot join parallel writes",
+            "start all ranks from the same Python environment",
         )
     text, parallel = versions[0]
     kind = "parallel: --checkpoint-layout collective works" if parallel else "serial: each file has one writer"
@@ -60,16 +60,16 @@ def judge_version(answers: Sequence[dict[str, Any]]) -> Finding:
 
 
 def judge_locking(values: Sequence[str | None]) -> Finding:
-    """The variable that HDF5 reads when it opens a file."""
+    """Check that HDF5_USE_FILE_LOCKING is unset on all ranks or has the same valid value on all ranks."""
     different = set(values)
     if len(different) > 1 or not different <= {None, *MEANT}:
         return Finding(
             WARN,
             "HDF5 locking",
             f"{LOCKING} is " + listing("not set" if value is None else repr(value) for value in values),
-            f"HDF5 reads only {', '.join(MEANT)}, and ranks that lock and ranks that do not are not kept apart",
-            f"set it alike on all ranks, or on none: export {LOCKING}=FALSE",
+            f"HDF5 recognizes only {', '.join(MEANT)}, and file locks give no protection unless all ranks use them",
+            f"unset the variable, or give it the same value on all ranks, for example: export {LOCKING}=FALSE",
         )
     value = values[0]
-    text = "not set: files are locked where the file system can" if value is None else f"{value} on all ranks"
+    text = "not set: files are locked if the file system supports it" if value is None else f"{value} on all ranks"
     return Finding(OK, "HDF5 locking", f"{LOCKING} is {text}")

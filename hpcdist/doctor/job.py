@@ -1,6 +1,6 @@
-"""The running job, as the checks see it: who there is, how all ranks are asked the same question, and for how long.
+"""Infrastructure for running checks: rank placement, gathering per-rank results, error handling and timeouts.
 
-A time limit on each check is kept by a thread, so that what hangs is named and the doctor comes to an end.
+A watchdog thread enforces a time limit on each check, so a hang is reported and the doctor still terminates.
 """
 
 from __future__ import annotations
@@ -22,29 +22,29 @@ from hpcdist.errors import AgreedError
 from hpcdist.mpi.collective_errors import raise_together, who_says
 from hpcdist.mpi.world import topology_of
 
-EVERY = 0.1  # seconds between two looks
-GRACE = 1.0  # seconds: ranks that hang speak first, then rank 0 reports, then the job ends
+EVERY = 0.1  # watchdog polling interval in seconds
+GRACE = 1.0  # seconds between the timeout stages: stuck ranks print, rank 0 reports, the job is aborted
 
 
 class Limit:
-    """Watches one check at a time.
+    """A watchdog thread that enforces a time limit on the current check.
 
     Args:
-        seconds: how long a check may take.
-        report: called with the name of a check that took longer; says so, if this rank is the one to report.
-        end: called last, to end the job.
+        seconds: Time limit for each check.
+        report: Called with the name of a check that timed out. Should print the finding on the reporting rank.
+        end: Called after `report` to abort the job.
     """
 
     def __init__(self, seconds: float, report: Callable[[str], None], end: Callable[[], None]) -> None:
         self.seconds, self._report, self._end = seconds, report, end
         self.who = "this rank"
-        self._check: tuple[str, float] | None = None  # its name, and when its time is up
-        self._doing: str | None = None  # what this rank itself is at, while it does not wait for others
-        threading.Thread(target=self._look, name="hpcdist doctor limit", daemon=True).start()
+        self._check: tuple[str, float] | None = None  # name and deadline of the current check
+        self._doing: str | None = None  # this rank's current activity; None while it waits for other ranks
+        threading.Thread(target=self._poll, name="hpcdist doctor limit", daemon=True).start()
 
     @contextmanager
     def on(self, check: str, more: float = 0.0) -> Iterator[None]:
-        """Let the check in the block take `seconds`, and `more`."""
+        """Apply the time limit, extended by `more` seconds, to the check that runs inside the `with` block."""
         self._check = check, time.monotonic() + self.seconds + more
         try:
             yield
@@ -53,14 +53,14 @@ class Limit:
 
     @contextmanager
     def busy(self, what: str) -> Iterator[None]:
-        """This rank is at `what` and does not just wait for the others."""
+        """Record `what` as this rank's activity during the `with` block, to be printed if the check times out."""
         self._doing = what
         try:
             yield
         finally:
             self._doing = None
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         while True:
             time.sleep(EVERY)
             check = self._check
@@ -70,7 +70,7 @@ class Limit:
 
     def _expire(self, check: str) -> None:
         if self._doing:
-            line = f"hpcdist doctor: {self.who} does not come back from: {self._doing} (check: {check})"
+            line = f"hpcdist doctor: {self.who} timed out in step: {self._doing} (check: {check})"
             print(line, file=sys.stderr, flush=True)
         time.sleep(GRACE)
         self._report(check)
@@ -84,51 +84,51 @@ END = "the end of the check"
 
 
 class OutOfStep(RuntimeError):
-    """Some ranks left a check by an exception of their own while the others went on."""
+    """Raised when some ranks left a check with a local exception while the others continued."""
 
 
 class Places:
-    """Which rank is on which host.
+    """The mapping between ranks, nodes and host names.
 
     Args:
-        node: the node of every rank, numbered from 0; ranks of a node share its memory.
-        host_names: of every rank's host, as it calls itself.
+        node: Node index of each rank, starting at 0. Ranks on the same node share memory.
+        host_names: Host name reported by each rank.
     """
 
     def __init__(self, node: Sequence[int], host_names: Sequence[str]) -> None:
         self.node, self._host_names = node, host_names
 
     def host(self, rank: int) -> str:
-        """The name of the host of a rank; hosts of one name are told apart by their numbers."""
+        """Return the host name of `rank`. Nodes with the same name are distinguished by a "#<node index>" suffix."""
         return self.names[self.node[rank]]
 
     @cached_property
     def nodes(self) -> list[list[int]]:
-        """The ranks of every node, by its number."""
+        """The list of ranks on each node, indexed by node."""
         return [[r for r in range(len(self.node)) if self.node[r] == node] for node in range(max(self.node) + 1)]
 
     @cached_property
     def names(self) -> list[str]:
-        """The name of every node."""
+        """The unique host name of each node, indexed by node."""
         names = [self._host_names[ranks[0]] for ranks in self.nodes]
         return [name if names.count(name) == 1 else f"{name}#{number}" for number, name in enumerate(names)]
 
     @property
     def heads(self) -> list[int]:
-        """The first rank of every node."""
+        """The lowest rank on each node, indexed by node."""
         return [ranks[0] for ranks in self.nodes]
 
     def by_host(self, answers: Sequence[T]) -> dict[str, T]:
-        """Host name -> what its first rank answered."""
+        """Map each host name to the entry of the per-rank list `answers` for the host's lowest rank."""
         return {name: answers[ranks[0]] for name, ranks in zip(self.names, self.nodes, strict=True)}
 
 
 class Job(Places):
-    """The ranks of a communicator and the hosts they are on. Made by all ranks alike.
+    """The MPI job under test: its communicator and rank placement. Construction is collective over `comm`.
 
     Attributes:
-        comm: a duplicate, for the doctor's own messages.
-        limit: how long a check may take.
+        comm: Duplicate of the communicator, reserved for the doctor's messages.
+        limit: Watchdog that enforces the time limit on each check.
     """
 
     def __init__(self, comm: MPI.Intracomm, limit: Limit) -> None:
@@ -139,19 +139,22 @@ class Job(Places):
 
     @property
     def is_head(self) -> bool:
-        """Whether this rank is the first of its node."""
+        """Whether this rank is the lowest rank on its node."""
         return self.rank in self.heads
 
     def ask(self, what: str, look: Callable[[], T]) -> list[T]:
-        """Collective: every rank looks, and everybody gets the answers of all, by rank.
+        """Call `look` on every rank and all-gather the results. Collective over `comm`.
 
         Args:
-            what: the question, for the report of a rank that does not come back from it.
-            look: called on every rank; it must not communicate unless all ranks it talks to are in it, too.
+            what: Description of the step, printed if a rank times out in it. Must be the same on all ranks.
+            look: Function to call. It may only communicate with ranks that are inside the same call.
+
+        Returns:
+            The return value of `look` on each rank, indexed by rank.
 
         Raises:
-            AgreedError: on all ranks alike, naming those whose `look` raised an exception.
-            OutOfStep: if another rank has left the check.
+            AgreedError: On all ranks, if `look` raised on any rank. The message names those ranks.
+            OutOfStep: If another rank has already left the check.
         """
         answer: Any = None
         problem = None
@@ -160,68 +163,78 @@ class Job(Places):
                 answer = look()
             except Exception as error:
                 problem = said(error)
-        return self._together(what, answer, problem)
+        return self._allgather(what, answer, problem)
 
     def ask_rank_0(self, what: str, look: Callable[[], T]) -> T:
-        """Collective: rank 0 looks, and everybody gets its answer; raises as `ask` does."""
+        """Call `look` on rank 0 and return its result on all ranks. Collective over `comm`; raises like `ask`."""
         return self.ask(what, lambda: look() if self.rank == 0 else None)[0]  # type: ignore[return-value]
 
     def close(self, problem: str | None) -> str | None:
-        """Collective: after a check, what went wrong in it on any rank, the same text everywhere, or None."""
-        problems = [said for _, _, said in self.comm.allgather((END, None, problem))]
+        """Finish a check and return the errors of all ranks as one message, or None if there were none.
+
+        `problem` is this rank's error, if any. All ranks receive the same result. Collective over `comm`.
+        """
+        problems = [message for _, _, message in self.comm.allgather((END, None, problem))]
         if len(set(problems)) == 1:
             return problem
         return who_says(problems)
 
-    def _together(self, what: str, answer: Any, problem: str | None) -> list[Any]:
+    def _allgather(self, what: str, answer: Any, problem: str | None) -> list[Any]:
         answers = self.comm.allgather((what, answer, problem))
         if any(other != what for other, _, _ in answers):
-            raise OutOfStep(who_says([said for _, _, said in answers]))
-        raise_together([said for _, _, said in answers])
+            raise OutOfStep(who_says([message for _, _, message in answers]))
+        raise_together([message for _, _, message in answers])
         return [answer for _, answer, _ in answers]
 
 
 def said(error: BaseException) -> str:
-    """An exception in a line."""
+    """Format an exception as one line: "TypeName: message"."""
     text = " ".join(str(error).split())
     return f"{type(error).__name__}: {text}" if text else type(error).__name__
 
 
 @dataclass(frozen=True)
 class Check:
-    """A check: its name, the function, how much longer than others it may take [s], whether it needs a whole job."""
+    """A named check and its run-time requirements.
+
+    Attributes:
+        name: Name shown if the check is skipped, raises or times out.
+        run: Collective function that performs the check and returns its findings.
+        more: Seconds added to the default time limit.
+        alone: Whether the check is still useful when a wrong launcher made each process a separate MPI world.
+    """
 
     name: str
     run: Callable[[Job], list[Finding]]
     more: float = 0.0
-    alone: bool = False  # it says something even if every process is a world of its own
+    alone: bool = False
 
 
 def examine(job: Job, checks: Sequence[Check], tell: Callable[[Finding], None], alone: bool) -> None:
-    """Collective: run the checks and tell what they find, all ranks alike.
+    """Run the checks in order and pass each finding to `tell`. Collective over `job.comm`.
 
     Args:
-        job: what to look at.
-        checks: in the order in which to run them.
-        tell: called with each finding as soon as it is there.
-        alone: every process is a world of its own by mistake, so checks of the job would tell nothing.
+        job: The job to check.
+        checks: Checks to run.
+        tell: Called with each finding as soon as its check finishes.
+        alone: Whether a wrong launcher made each process a separate MPI world. If so, multi-rank checks are skipped.
     """
     for check in checks:
         if alone and not check.alone:
-            tell(Finding(SKIP, check.name, "the processes are not one job, see above"))
+            tell(Finding(SKIP, check.name, "the processes do not form one MPI job; see the launcher finding"))
             continue
         for finding in examined(job, check):
             tell(finding)
 
 
 def examined(job: Job, check: Check) -> list[Finding]:
-    """Collective: what one check finds; if it fails, that."""
+    """Run one check and return its findings, or a FAIL finding if it raised. Collective over `job.comm`."""
     found: list[Finding] = []
     problem = None
     with job.limit.on(check.name, check.more):
         try:
             found = check.run(job)
-        except OutOfStep as error:  # the rank that left the check is at its close, as its answer told us
+        except OutOfStep as error:  # our last all-gather already matched the failed rank's `close`
             return [_broken(check, str(error))]
         except AgreedError as error:
             problem = str(error)
@@ -232,20 +245,20 @@ def examined(job: Job, check: Check) -> list[Finding]:
 
 
 def left_out(name: str, why: str) -> Callable[[Job], list[Finding]]:
-    """A check that looks at nothing."""
+    """Return a check function that only reports SKIP, with `why` as the reason."""
     return lambda job: [Finding(SKIP, name, why)]
 
 
 def overdue(check: str, seconds: float) -> Finding:
-    """What there is to say of a check that did not come back."""
+    """Return the FAIL finding for a check that timed out after `seconds`."""
     return Finding(
         FAIL,
         check,
-        f"this check did not come back within {seconds:g} s, so the doctor ends the job here",
-        "a call that hangs here would hang the real job: a file system that does not answer, or messages that do not "
-        "get through between hosts",
-        "see the lines on stderr for the ranks that hang and in what; leave their hosts out (--exclude), or allow more "
-        "time with --timeout; for storage try another --checkpoint-dir, for the network see --no-network",
+        f"this check timed out after {seconds:g} s; aborting the job",
+        "the same call would hang a real job; typical causes are an unresponsive file system or blocked traffic "
+        "between hosts",
+        "see stderr for the stuck ranks and their current step; exclude their hosts (--exclude) or raise --timeout; "
+        "for storage, try another --checkpoint-dir; to skip the network check, pass --no-network",
     )
 
 
@@ -254,6 +267,6 @@ def _broken(check: Check, problem: str) -> Finding:
         FAIL,
         check.name,
         f"the check itself failed: {problem}",
-        "what it should have looked at is unknown",
-        "mend what the exception names, and run the doctor again; the other checks are not affected",
+        "this part of the setup was not checked",
+        "fix the cause of the exception and run hpcdist doctor again; the other checks are not affected",
     )

@@ -1,4 +1,4 @@
-"""Is this one job, of one MPI, with the same software on every rank?"""
+"""Launcher checks: all processes form one MPI world, load one MPI library, and run the same software versions."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from hpcdist.mpi.machine import library_name
 
 
 def check(job: Job) -> list[Finding]:
-    """The launcher, the library in the processes' memory, and the versions."""
+    """Check the world size, the loaded MPI libraries and the software versions. Collective over `job.comm`."""
     answers = job.ask(
-        "look at the launcher's variables and at loaded libraries",
+        "read the launcher's variables and the loaded libraries",
         lambda: (launcher.started(os.environ), libraries(), software()),
     )
     launched, paths, versions = zip(*answers, strict=True)
@@ -32,7 +32,7 @@ def check(job: Job) -> list[Finding]:
 
 
 def software() -> dict[str, str]:
-    """What must be the same on all ranks."""
+    """Return the versions of the software that must match on all ranks, keyed by name."""
     return {
         "python": platform.python_version(),
         "numpy": np.__version__,
@@ -43,27 +43,30 @@ def software() -> dict[str, str]:
 
 
 def singletons(problem: str) -> Finding:
-    """Each process is a world of its own; `problem` says which launcher did that."""
+    """Return the FAIL finding for a launcher that started each process as a separate MPI world of size 1.
+
+    `problem` is the error message that names the launcher.
+    """
     library = launcher.maker(MPI.Get_library_version())
-    srun = SRUN.get(launcher.KIND.get(library or "", ""), "srun --mpi=pmix, or pmi2 for an MPI that comes from MPICH")
+    srun = SRUN.get(launcher.KIND.get(library or "", ""), "srun --mpi=pmix (pmi2 for MPICH derivatives)")
     try:
-        fitting = f"on this machine {launcher.find(None).path} fits"
+        fitting = f"the matching launcher on this host is {launcher.find(None).path}"
     except click.ClickException:
-        fitting = "no launcher of its kind was found here: load its module"
+        fitting = "no matching launcher was found on this host, so load the MPI's environment module"
     todo = (
-        f"{library or 'this MPI'} is started by {srun} (srun --mpi=list shows what there is) or by its own mpirun; "
+        f"start {library or 'this MPI'} with {srun} (srun --mpi=list shows the choices) or with its own mpirun; "
         f"{fitting}"
     )
-    why = "n worlds of one rank look like a job that works: each does all the work, and they write the same files"
+    why = "the job appears to run, but every process does all the work and writes to the same files"
     return Finding(FAIL, "launcher", problem, why, todo)
 
 
 def judge_size(size: int, hosts: int, said: launcher.Started | None) -> Finding:
-    """Compare the size of the world with what the launcher says it started."""
+    """Compare the MPI world size with the number of processes that the launcher reports in `said`."""
     if said is None and size == 1:
         return Finding(
-            SKIP, "launcher", "one process without a launcher, so nothing between ranks can be looked at; start the "
-            "doctor as the job is started, as in: srun --mpi=pmix hpcdist doctor",
+            SKIP, "launcher", "single process without a launcher, so multi-rank checks cannot run; use the same "
+            "launcher as for the real job, for example: srun --mpi=pmix hpcdist doctor",
         )  # fmt: skip
     by, count = (said.launcher, said.processes) if said else ("an unknown launcher", size)
     if size < count:
@@ -71,30 +74,30 @@ def judge_size(size: int, hosts: int, said: launcher.Started | None) -> Finding:
             FAIL,
             "launcher",
             f"{by} started {count} processes, but this world has {plural(size, 'rank')}",
-            "the processes form several worlds, each of which does all the work and writes the same files",
-            "give the job one launcher for all hosts, and one MPI: check that modules and PATH are the same on each",
+            "the processes form several MPI worlds, each of which does all the work and writes the same files",
+            "use one launcher and one MPI for all hosts; check that modules and PATH are the same on every host",
         )
     return Finding(OK, "launcher", f"{plural(size, 'rank')} on {plural(hosts, 'host')}, started by {by}")
 
 
 def judge_libraries(paths: Sequence[Sequence[str]]) -> Finding:
-    """One MPI library per process; several share names, and calls go to whichever came first."""
+    """Check that no rank has loaded more than one MPI library, since their symbols would conflict."""
     several = [rank for rank, found in enumerate(paths) if len(found) > 1]
     if several:
         return Finding(
             FAIL,
             "libmpi",
             f"{naming(several)} loaded more than one MPI library: {listing(paths[several[0]])}",
-            "calls go to one or the other by chance: wrong results, crashes, or ranks that do not find each other",
-            "let all packages use one MPI: unload other MPI modules, look at LD_LIBRARY_PATH and LD_PRELOAD, and "
-            "reinstall packages that carry an MPI of their own",
+            "MPI calls can resolve to either library, causing wrong results, crashes or ranks that cannot connect",
+            "make all packages use one MPI: unload other MPI modules, check LD_LIBRARY_PATH and LD_PRELOAD, and "
+            "reinstall packages that bundle their own MPI",
         )
     found = listing(path for each in paths for path in each)
-    return Finding(OK, "libmpi", found or "linked into the program: no library of its own is loaded")
+    return Finding(OK, "libmpi", found or "statically linked: no shared MPI library is loaded")
 
 
 def judge_versions(versions: Sequence[Mapping[str, str]]) -> Finding:
-    """The same software everywhere."""
+    """Check that all ranks run the same software versions, and name the ranks that differ."""
     differing = [name for name in versions[0] if len({each[name] for each in versions}) > 1]
     if not differing:
         words = ", ".join(f"{name} {number}" for name, number in versions[0].items() if name != "MPI")
@@ -109,6 +112,6 @@ def judge_versions(versions: Sequence[Mapping[str, str]]) -> Finding:
         FAIL,
         "versions",
         "; ".join(texts),
-        "ranks of different versions may not understand each other's messages, and results depend on the rank",
-        "start all ranks from one environment on a shared file system, and the same modules on every host",
+        "different versions may use incompatible message formats and can compute different results",
+        "start all ranks from one environment on a shared file system, with the same modules on every host",
     )

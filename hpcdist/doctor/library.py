@@ -1,8 +1,8 @@
-"""The MPI library: its version, its threads, how its messages travel, and whether a job outlives a dead rank.
+"""MPI library checks: version, thread level, executor, transports and ULFM fault tolerance.
 
-mpi4py's ULFM calls succeed on any MPI, as long as nobody dies. What was seen: without `--with-ft ulfm`, Open MPI 5
-revokes and shrinks communicators like one that has it, and mpirun ends the job when a rank dies; so does an mpirun that
-was not told while OMPI_MCA_mpi_ft_enable is set.
+Successful ULFM calls do not show that a job survives a rank failure, because they also succeed without fault tolerance
+as long as no rank dies. Without `--with-ft ulfm`, Open MPI 5 still revokes and shrinks communicators, but mpirun aborts
+the job when a rank dies, even if OMPI_MCA_mpi_ft_enable is set.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ LEVELS = {
     MPI.THREAD_MULTIPLE: "MULTIPLE",
 }
 
-# What chooses how messages travel.
+# Open MPI parameters and environment variables that select the transport.
 OPEN_MPI = ("pml", "btl", "mtl")
 VARIABLES = ("FI_PROVIDER", "UCX_TLS", "UCX_NET_DEVICES", "I_MPI_FABRICS", "MPICH_CH4_NETMOD", "MPIR_CVAR_CH4_NETMOD")
 
 
 def check(job: Job) -> list[Finding]:
-    """All that the library says of itself; what rank 0 has is taken for all, as they have the same library."""
-    thread, chosen = job.ask_rank_0("ask the MPI library about itself", lambda: (MPI.Query_thread(), transports()))
+    """Query the MPI library on rank 0, assuming that all ranks use the same one. Collective over `job.comm`."""
+    thread, chosen = job.ask_rank_0("query the MPI library", lambda: (MPI.Query_thread(), transports()))
     revoke, enabled, launcher = job.ask_rank_0(
-        "revoke a communicator of its own", lambda: (can_revoke(), value_of("mpi_ft_enable"), launcher_command())
+        "revoke a test communicator", lambda: (can_revoke(), value_of("mpi_ft_enable"), launcher_command())
     )
     return [
         Finding(OK, "MPI", f"{library_name()}, standard {'.'.join(map(str, MPI.Get_version()))}"),
@@ -50,20 +50,20 @@ def check(job: Job) -> list[Finding]:
 
 
 def judge_executor(numba: bool, said: str | None) -> Finding:
-    """Who runs the plans of host memory."""
+    """Report whether plans on host buffers use the compiled executor. `said` is the value of HPCDIST_COMPILED."""
     if numba and said != "0":
-        return Finding(OK, "executor", "compiled: Numba is here")
+        return Finding(OK, "executor", "compiled (Numba is installed)")
     return Finding(
         WARN,
         "executor",
         "plain Python",
-        f"{f'{SWITCH}={said}' if numba else 'there is no Numba'}, and {COST}",
+        f"{f'{SWITCH}={said}' if numba else 'Numba is not installed'}, and {COST}",
         remedy(numba),
     )
 
 
 def judge_threads(level: int, environment: Mapping[str, str]) -> Finding:
-    """Two threads of hpcdist's own may call MPI: the watchdog, to end the job, and the one that runs started plans."""
+    """Check the MPI thread support level, which hpcdist's watchdog and progress threads depend on."""
     name = LEVELS[level]
     if level >= MPI.THREAD_MULTIPLE:
         return Finding(OK, "threads", f"MPI_THREAD_{name}: any thread may call MPI")
@@ -72,34 +72,34 @@ def judge_threads(level: int, environment: Mapping[str, str]) -> Finding:
             WARN,
             "threads",
             f"MPI_THREAD_{name}",
-            "the watchdog of HPCDIST_TIMEOUT ends a job that hangs by MPI_Abort from a thread of its own, which this "
-            "level does not allow: it may hang or crash instead",
-            "use an MPI built for MPI_THREAD_MULTIPLE (Open MPI 5, MPICH 4 and Intel MPI are), and leave "
-            "mpi4py.rc.thread_level as it is",
+            "the HPCDIST_TIMEOUT watchdog aborts a hung job by calling MPI_Abort from a background thread, which this "
+            "thread level does not allow, so the abort may hang or crash",
+            "use an MPI built for MPI_THREAD_MULTIPLE (Open MPI 5, MPICH 4 and Intel MPI are), and do not "
+            "lower mpi4py.rc.thread_level",
         )
     return Finding(
         OK,
         "threads",
-        f"MPI_THREAD_{name}: enough for hpcdist; threads of your own must not call MPI, and what plan.start() begins "
-        "moves in your calls of test() and wait() only",
+        f"MPI_THREAD_{name}: sufficient for hpcdist, but your own threads must not call MPI, and a started plan "
+        "makes progress only during test() and wait()",
     )
 
 
 def transports() -> dict[str, str]:
-    """What has been chosen for how messages travel; what is not in it is left to the library."""
+    """Return the MPI transport settings that are explicitly set, keyed by parameter or variable name."""
     chosen = {name: value for name in OPEN_MPI if (value := text_of(name))}
     return chosen | {name: os.environ[name] for name in VARIABLES if name in os.environ}
 
 
 def judge_transports(chosen: Mapping[str, str]) -> Finding:
-    """No library tells what it took, so only what was asked for can be said."""
+    """Report the requested transport settings. MPI libraries do not expose the transport actually in use."""
     if chosen:
-        return Finding(OK, "transports", "asked for: " + ", ".join(f"{name}={value}" for name, value in chosen.items()))
-    return Finding(OK, "transports", "left to the library; the speeds below show what it took")
+        return Finding(OK, "transports", "requested: " + ", ".join(f"{name}={value}" for name, value in chosen.items()))
+    return Finding(OK, "transports", "selected by the MPI library; see the latency and bandwidth below")
 
 
 def launcher_command() -> Sequence[str] | None:
-    """The command line of the mpirun that this process descends from, if it runs on this host."""
+    """Return the command line of the ancestor mpirun process, or None if there is none on this host."""
     for parent in psutil.Process().parents():
         try:
             if parent.name() in ("mpirun", "mpiexec", "prterun", "mpiexec.hydra"):
@@ -110,48 +110,48 @@ def launcher_command() -> Sequence[str] | None:
 
 
 def judge_tolerance(library: str | None, revoke: bool, enabled: int | None, launcher: Sequence[str] | None) -> Finding:
-    """ULFM takes a library that has it, a switch in it, and a launcher that lets the job live.
+    """Check that ULFM is supported by the library, enabled, and honored by the launcher.
 
     Args:
-        library: who made the MPI.
-        revoke: whether the library can revoke a communicator.
-        enabled: Open MPI's mpi_ft_enable; None if the library has no such switch.
-        launcher: the command line of mpirun, if it can be seen.
+        library: Name of the MPI implementation, if known.
+        revoke: Whether the library can revoke a communicator.
+        enabled: Value of Open MPI's mpi_ft_enable, or None if the library has no such parameter.
+        launcher: Command line of mpirun, or None if it is not visible from this host.
     """
     missing = _missing(library, revoke, enabled, launcher)
     if missing is None:
         return Finding(
-            OK, "fault tolerance", "ULFM is real here: revoked communicators are, and dead ranks are reported"
+            OK, "fault tolerance", "ULFM is enabled: communicators can be revoked and rank failures are reported"
         )
     found, todo = missing
     why = (
-        "a dead rank ends the whole job, or leaves the others waiting. Shrink, Agree and Get_failed may succeed all "
-        "the same, as long as nobody dies"
+        "a rank failure aborts the whole job or hangs the surviving ranks, even though Shrink, Agree and Get_failed "
+        "may succeed while all ranks are alive"
     )
-    return Finding(WARN, "fault tolerance", found, why, f"{todo}; jobs that restart from checkpoints do not need it")
+    return Finding(WARN, "fault tolerance", found, why, f"{todo}; jobs that restart from checkpoints do not need ULFM")
 
 
 def _missing(
     library: str | None, revoke: bool, enabled: int | None, launcher: Sequence[str] | None
 ) -> tuple[str, str] | None:
-    """(what is missing, what to do), or None if a job can outlive a dead rank."""
+    """Return (problem, suggested fix), or None if the job can tolerate a rank failure."""
     if not revoke:
         return "no ULFM: this MPI has no MPI_Comm_revoke", "for ULFM use Open MPI 5, started by: mpirun --with-ft ulfm"
     flags = " ".join(launcher or ())
     if enabled is None:
         if "disable-auto-cleanup" in flags:
             return None
-        return f"{library} can revoke communicators, but its launcher ends a job that loses a rank", (
+        return f"{library} can revoke communicators, but its launcher aborts the job when a rank dies", (
             "start with: mpiexec -disable-auto-cleanup"
         )
     if not enabled:
-        return "no ULFM: this MPI has it, but it is switched off", "to switch it on, start with: mpirun --with-ft ulfm"
+        return "ULFM is supported by this MPI but disabled", "to enable ULFM, start with: mpirun --with-ft ulfm"
     if launcher and "--with-ft" not in flags:
-        return "mpi_ft_enable is set, but mpirun was not told and ends a job that loses a rank", (
-            "set it by starting with: mpirun --with-ft ulfm"
+        return "mpi_ft_enable is set, but without --with-ft mpirun aborts the job when a rank dies", (
+            "start with: mpirun --with-ft ulfm"
         )
     if launcher and "mpi_add_procs_cutoff" not in flags:  # see mpi.launcher.SURVIVE
-        return "a rank that dies before all others on other hosts have sent it something leaves some waiting", (
+        return "surviving ranks can hang if a rank dies before all ranks on other hosts have sent it a message", (
             "start with: hpcdist run --survive, or mpirun --with-ft ulfm --mca mpi_add_procs_cutoff 1000000"
         )
     return None

@@ -1,4 +1,4 @@
-"""Memory that a message needs: /dev/shm within a host, pages that may be locked for InfiniBand between hosts."""
+"""Memory checks: available RAM, /dev/shm space and stale files, and the locked-memory limit for InfiniBand."""
 
 from __future__ import annotations
 
@@ -15,32 +15,40 @@ from hpcdist.util.cgroups import available_memory
 from hpcdist.util.sizes import format_bytes
 
 SHM = Path("/dev/shm")
-PER_RANK = 16 << 20  # bytes of shared memory that MPI libraries take per rank of a host, about
-SOME = 20  # files: fewer are met by one job in 3000
+PER_RANK = 16 << 20  # approximate bytes of shared memory that an MPI library uses per rank
+SOME = 20  # stale files tolerated; this many collide with about one job in 3000
 INFINIBAND = Path("/sys/class/infiniband")
 
 
 @dataclass(frozen=True)
 class Room:
-    """The memory of a host, in bytes; None for what is not there or not limited."""
+    """The memory resources of one host.
+
+    Attributes:
+        shm: Free bytes in /dev/shm, or None if it is missing or not writable.
+        available: Bytes of memory available to the job.
+        devices: Names of InfiniBand and other RDMA devices.
+        lockable: Locked-memory limit (RLIMIT_MEMLOCK) in bytes, or None if unlimited.
+        leftovers: Number of shared-memory files left behind by killed Open MPI ranks.
+    """
 
     shm: int | None
     available: int
-    devices: tuple[str, ...] = ()  # of InfiniBand and its kin
+    devices: tuple[str, ...] = ()
     lockable: int | None = None
-    leftovers: int = 0  # files of ranks of Open MPI that were killed
+    leftovers: int = 0
 
 
 def check(job: Job) -> list[Finding]:
-    """One rank of each host looks."""
-    answers = job.ask("look at /dev/shm and at limits", lambda: look() if job.is_head else None)
+    """Check the memory of each host, as seen by its lowest rank. Collective over `job.comm`."""
+    answers = job.ask("read /dev/shm usage and memory limits", lambda: look() if job.is_head else None)
     hosts = {name: room for name, room in job.by_host(answers).items() if room}
     ranks = {name: len(ranks) for name, ranks in zip(job.names, job.nodes, strict=True)}
     return [judge_memory(hosts), judge_shm(hosts, ranks), judge_leftovers(hosts), judge_locked(hosts)]
 
 
 def look() -> Room:
-    """This host's memory."""
+    """Return the memory resources of this host."""
     shm = None
     if os.access(SHM, os.W_OK):
         stat = os.statvfs(SHM)
@@ -52,14 +60,14 @@ def look() -> Room:
 
 
 def judge_memory(hosts: Mapping[str, Room]) -> Finding:
-    """What is left for buffers."""
+    """Report the available memory of the host that has the least."""
     name, least = min(hosts.items(), key=lambda item: item[1].available)
-    where = f" on {name}, the least" if len(hosts) > 1 else ""
+    where = f" on {name} (the minimum)" if len(hosts) > 1 else ""
     return Finding(OK, "memory", f"{format_bytes(least.available)} available{where}")
 
 
 def judge_shm(hosts: Mapping[str, Room], ranks: Mapping[str, int]) -> Finding:
-    """Ranks of a host talk through files in /dev/shm; without room they crash with SIGBUS when they first write."""
+    """Check that each host has enough space in /dev/shm for its ranks, which otherwise crash with SIGBUS."""
     needed = {name: PER_RANK * ranks[name] for name in hosts}
     closed = [name for name, room in hosts.items() if room.shm is None]
     small = [f"{name}: {format_bytes(room.shm)} for {plural(ranks[name], 'rank')}"
@@ -70,46 +78,46 @@ def judge_shm(hosts: Mapping[str, Room], ranks: Mapping[str, int]) -> Finding:
             FAIL if closed else WARN,
             "/dev/shm",
             "; ".join(text for text in (closed_text, listing(small)) if text),
-            "ranks of a host exchange messages through it; where it is full they die of a bus error (SIGBUS), where it "
-            f"is missing they use slower ways. About {format_bytes(PER_RANK)} per rank are taken",
-            "remove files that dead jobs left there, or make it larger: mount -o remount,size=50% /dev/shm; "
+            "ranks on a host communicate through /dev/shm; they crash with SIGBUS if it is full, and use a slower "
+            f"transport if it is missing. MPI needs about {format_bytes(PER_RANK)} per rank",
+            "remove files left by dead jobs, or enlarge /dev/shm: mount -o remount,size=50% /dev/shm; "
             "in a container: docker run --shm-size=8g, or --ipc=host",
         )
     name, least = min(hosts.items(), key=lambda item: item[1].shm or 0)
     return Finding(
-        OK, "/dev/shm", f"{format_bytes(least.shm or 0)} free" + (f" on {name}, the least" if len(hosts) > 1 else "")
+        OK, "/dev/shm", f"{format_bytes(least.shm or 0)} free" + (f" on {name} (the minimum)" if len(hosts) > 1 else "")
     )
 
 
 def judge_leftovers(hosts: Mapping[str, Room]) -> Finding:
-    """A job that draws the number of one that was killed finds its files."""
+    """Warn if killed Open MPI jobs have left many files in /dev/shm, which a new job can collide with."""
     found = [f"{name}: {room.leftovers}" for name, room in hosts.items() if room.leftovers > SOME]
     if not found:
-        return Finding(OK, "killed jobs", f"at most {SOME} files of theirs in {SHM}")
+        return Finding(OK, "killed jobs", f"at most {SOME} stale Open MPI files in {SHM}")
     return Finding(
         WARN,
         "killed jobs",
-        f"files that their ranks left in {SHM}. {listing(found)}",
-        "Open MPI names such files by 16 bits: a job that draws the number of an old one dies of SIGSEGV in MPI_Init",
-        "`hpcdist run` removes those that nobody has mapped; or rm /dev/shm/sm_segment.* while no job runs",
+        f"stale Open MPI files in {SHM}, by host: {listing(found)}",
+        "Open MPI names these files by a 16-bit job ID; a new job with the same ID crashes with SIGSEGV in MPI_Init",
+        "use `hpcdist run`, which removes unmapped files, or run rm /dev/shm/sm_segment.* while no job is running",
     )
 
 
 def judge_locked(hosts: Mapping[str, Room]) -> Finding:
-    """InfiniBand moves data from pages that are locked in memory."""
+    """Warn if a host with InfiniBand limits locked memory to less than half of its available memory."""
     fast = {name: room for name, room in hosts.items() if room.devices}
     if not fast:
-        return Finding(SKIP, "locked memory", f"no InfiniBand: there is nothing in {INFINIBAND}")
+        return Finding(SKIP, "locked memory", f"no InfiniBand devices in {INFINIBAND}")
     limits = {name: room.lockable for name, room in fast.items() if room.lockable is not None}
     small = [f"{name}: {format_bytes(limit)}" for name, limit in limits.items() if limit < fast[name].available // 2]
     if small:
         return Finding(
             WARN,
             "locked memory",
-            f"limited. {listing(small)}",
-            "messages over InfiniBand need locked pages: the library falls back to TCP or aborts at the limit",
-            "ulimit -l unlimited on the hosts: LimitMEMLOCK=infinity for slurmd, and "
-            "PropagateResourceLimitsExcept=MEMLOCK in slurm.conf, so that the login node's limit is not taken along",
+            f"low memlock limit on {listing(small)}",
+            "InfiniBand transfers need locked (pinned) pages; at the limit, MPI falls back to TCP or aborts",
+            "set ulimit -l unlimited on the hosts: LimitMEMLOCK=infinity for slurmd, and "
+            "PropagateResourceLimitsExcept=MEMLOCK in slurm.conf, so that the login node's limit is not inherited",
         )
     devices = listing(device for room in fast.values() for device in room.devices)
-    return Finding(OK, "locked memory", f"enough on {plural(len(fast), 'host')} with {devices}")
+    return Finding(OK, "locked memory", f"sufficient on {plural(len(fast), 'host')} with {devices}")

@@ -1,4 +1,4 @@
-"""What a path is mounted from."""
+"""Lookup of the mounted file system that contains a path."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 from hpcdist.util.interfaces import server_of
 
-LOCK_OPTIONS = ("flock", "noflock", "localflock", "nolock", "local_lock")  # of Lustre and NFS
+LOCK_OPTIONS = ("flock", "noflock", "localflock", "nolock", "local_lock")  # Lustre and NFS mount options
 
 
 @dataclass(frozen=True)
@@ -16,10 +16,10 @@ class Mount:
     """A mounted file system.
 
     Attributes:
-        kind: ext4, nfs4, lustre, ...
-        point: Where it is mounted.
-        options: Those for locks.
-        server: Where it is mounted from; "" for this machine.
+        kind: File system type, such as ext4, nfs4 or lustre.
+        point: Mount point.
+        options: Mount options that affect file locking.
+        server: Host name of the file server, or "" for a local file system.
     """
 
     kind: str
@@ -32,20 +32,20 @@ class Mount:
 
 
 def mount_of(path: Path, table: str | None = None) -> Mount:
-    """The mount that a path is on.
+    """Return the mount that contains `path`.
 
     Args:
-        path: it, or its parents as far as they are missing.
-        table: the text of /proc/self/mountinfo, read if not given.
+        path: Path to look up. It does not have to exist.
+        table: Contents of /proc/self/mountinfo. By default, the file is read.
     """
     text = Path("/proc/self/mountinfo").read_text(encoding="utf-8") if table is None else table
     real = os.path.realpath(path)
     found = Mount("unknown", "/")
     for line in text.splitlines():
         before, _, after = line.partition(" - ")
-        point = before.split()[4].encode().decode("unicode_escape")  # spaces are written \040
+        point = before.split()[4].encode().decode("unicode_escape")  # mountinfo escapes spaces as \040
         holds = point == "/" or real == point or real.startswith(f"{point}/")
-        if holds and len(point) >= len(found.point):  # of equal ones the last hides those before
+        if holds and len(point) >= len(found.point):  # a later mount on the same point hides earlier ones
             kind, source, options = after.split()[:3]
             found = Mount(kind, point, _lock_options(options), server_of(source))
     return found

@@ -1,6 +1,6 @@
-"""Latency and bandwidth within each host and between hosts, and which link or host is slower than the others.
+"""Network checks: latency and bandwidth within and between hosts, and detection of slow hosts and links.
 
-Messages go there and back between two ranks: every host meets every other one, or, of many hosts, some.
+Each link is measured by ping-pong between two ranks. Small jobs measure all host pairs; large jobs measure a sample.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from hpcdist.doctor.finding import OK, SKIP, WARN, Finding, listing, plural
 from hpcdist.doctor.job import Job
 
 SMALL = 8  # bytes
-FIRST, LARGEST = 1 << 18, 1 << 24  # bytes of the growing messages
-BATCH, BATCHES = 10, 20  # messages there and back, and how often
-LONG = 0.15  # seconds: messages grow until one takes so long there and back, and small ones are sent for so long
+FIRST, LARGEST = 1 << 18, 1 << 24  # smallest and largest message size in bytes for the bandwidth test
+BATCH, BATCHES = 10, 20  # round trips per latency batch, and the maximum number of batches
+LONG = 0.15  # seconds; budget for the latency test, and the round-trip time at which messages stop growing
 
 
 @dataclass(frozen=True)
 class Link:
-    """What was measured between two ranks: latency [s] of 8 bytes one way, bandwidth [B/s]."""
+    """A measurement between two ranks: one-way latency of 8 bytes in seconds, and bandwidth in bytes per second."""
 
     latency: float
     bandwidth: float
@@ -35,7 +35,10 @@ class Link:
 
 
 def measure(job: Job, peer: int | None) -> Link | None:
-    """Exchange messages with `peer`, which calls this, too; the lower rank has the link."""
+    """Measure the link to rank `peer`, which must make the matching call.
+
+    Returns the result on the lower of the two ranks, and None on the higher rank or if `peer` is None.
+    """
     if peer is None:
         return None
     link = Link(_latency(job.comm, peer), _bandwidth(job.comm, peer))
@@ -43,7 +46,7 @@ def measure(job: Job, peer: int | None) -> Link | None:
 
 
 def _latency(comm: MPI.Intracomm, peer: int) -> float:
-    """Seconds of a small message one way: the median over batches, after a first one that makes connections."""
+    """Return the median one-way latency in seconds, after a warm-up that establishes the connection."""
     _exchange(comm, peer, SMALL, 2)
     batches = [_exchange(comm, peer, SMALL, BATCH)]
     while len(batches) < BATCHES and sum(batches) < LONG:
@@ -52,7 +55,7 @@ def _latency(comm: MPI.Intracomm, peer: int) -> float:
 
 
 def _bandwidth(comm: MPI.Intracomm, peer: int) -> float:
-    """Bytes per second, of the largest message that goes there and back in a fraction of a second."""
+    """Return the bandwidth in bytes per second, doubling the message size until a round trip takes `LONG`."""
     nbytes, seconds = FIRST, _exchange(comm, peer, FIRST, 1)
     while nbytes < LARGEST and seconds < LONG:
         nbytes *= 2
@@ -61,9 +64,9 @@ def _bandwidth(comm: MPI.Intracomm, peer: int) -> float:
 
 
 def _exchange(comm: MPI.Intracomm, peer: int, nbytes: int, turns: int) -> float:
-    """Seconds of `turns` messages there and back, by the clock of the lower rank, so that both decide alike."""
+    """Time `turns` round trips. Both ranks return the lower rank's time, so they make the same loop decisions."""
     message, leads = np.zeros(nbytes, np.uint8), comm.rank < peer
-    comm.sendrecv(None, peer, source=peer)  # both are ready
+    comm.sendrecv(None, peer, source=peer)  # synchronize before timing
     start = time.perf_counter()
     for _ in range(turns):
         if leads:
@@ -77,37 +80,40 @@ def _exchange(comm: MPI.Intracomm, peer: int, nbytes: int, turns: int) -> float:
 
 
 def format_time(seconds: float) -> str:
-    """Seconds for people."""
+    """Format a duration in seconds as microseconds or milliseconds."""
     return f"{seconds * 1e6:.3g} us" if seconds < 1e-3 else f"{seconds * 1e3:.3g} ms"
 
 
 def format_rate(bandwidth: float) -> str:
-    """Bytes per second for people, in decimal units."""
+    """Format a bandwidth in bytes per second as decimal MB/s or GB/s."""
     return f"{bandwidth / 1e9:.3g} GB/s" if bandwidth >= 1e9 else f"{bandwidth / 1e6:.3g} MB/s"
 
 
-ALL_PAIRS = 16  # hosts; with more, not every pair is measured
+ALL_PAIRS = 16  # largest number of hosts for which every pair is measured
 
 Round = tuple[tuple[int, int], ...]
 
 
 def tournament(count: int) -> list[Round]:
-    """All pairs of `count` players in rounds in which nobody plays twice: the circle method, count - 1 rounds.
+    """Schedule all pairs of `count` hosts into rounds of disjoint pairs (round-robin circle method).
 
-    With an odd number there is one round more, and one player rests in each.
+    An even count needs count - 1 rounds. An odd count needs `count` rounds, with one host idle in each.
     """
-    players: list[int | None] = [*range(count), *([None] if count % 2 else [])]
+    hosts: list[int | None] = [*range(count), *([None] if count % 2 else [])]
     rounds = []
-    for _ in range(len(players) - 1):
-        half = len(players) // 2
-        pairs = zip(players[:half], reversed(players[half:]), strict=True)
+    for _ in range(len(hosts) - 1):
+        half = len(hosts) // 2
+        pairs = zip(hosts[:half], reversed(hosts[half:]), strict=True)
         rounds.append(tuple((min(a, b), max(a, b)) for a, b in pairs if a is not None and b is not None))
-        players = [players[0], players[-1], *players[1:-1]]
+        hosts = [hosts[0], hosts[-1], *hosts[1:-1]]
     return rounds
 
 
 def sample(count: int, rounds: int, seed: int = 0) -> list[Round]:
-    """A ring of neighbours in two rounds (three, if odd), then random pairings, which meet other switches."""
+    """Return `rounds` rounds of disjoint host pairs: first all ring neighbors, then random pairings.
+
+    The ring takes two rounds, or three if `count` is odd. The random pairings exercise links between switches.
+    """
     ring = [(i, (i + 1) % count) for i in range(count)]
     even, odd = ring[0 : count - count % 2 : 2], ring[1 : count - count % 2 : 2]
     first = [tuple(each) for each in (even, odd, ring[count - 1 :] if count % 2 else ()) if each]
@@ -121,51 +127,51 @@ def _pairing(count: int, draw: random.Random) -> Round:
 
 
 def plan(count: int) -> tuple[list[Round], str]:
-    """The rounds for so many hosts, and in words what they are."""
+    """Return the measurement rounds for `count` hosts, and a description of their coverage for the report."""
     if count <= ALL_PAIRS:
         return tournament(count), "all pairs"
-    return sample(count, ALL_PAIRS - 1), f"a ring and random pairs, as there are more than {ALL_PAIRS} hosts"
+    return sample(count, ALL_PAIRS - 1), f"a ring and random pairs, because there are more than {ALL_PAIRS} hosts"
 
 
 def partner(pairs: Sequence[tuple[int, int]], player: int) -> int | None:
-    """Whom `player` meets in a round, or None if it rests."""
+    """Return the host paired with host `player` in this round, or None if `player` is idle."""
     return next((b if a == player else a for a, b in pairs if player in (a, b)), None)
 
 
-SPARE = 2.0  # seconds of the budget that a round must have left to begin
+SPARE = 2.0  # a new round starts only if this many seconds of the time budget remain
 
 Links = dict[tuple[str, str], Link]
 
 
 def check(seconds: float, job: Job) -> list[Finding]:
-    """All links, within a budget of so many seconds."""
+    """Measure links within and between hosts, with a time budget of `seconds`. Collective over `job.comm`."""
     give_up = time.monotonic() + seconds
     return [*_inside(job), *_between(job, give_up)]
 
 
 def _inside(job: Job) -> list[Finding]:
-    """Two ranks of every host that has two, all hosts at the same time."""
+    """Measure the link between the first two ranks of each host, on all hosts concurrently."""
     answers = job.ask("exchange messages within the host", lambda: measure(job, _neighbour(job)))
     found = {name: link for name, link in job.by_host(answers).items() if link}
     return [judge_inside(found)]
 
 
 def _neighbour(job: Job) -> int | None:
-    """The other of the first two ranks of this node."""
+    """Return this rank's peer for the intra-host measurement, or None if this rank does not take part."""
     ranks = job.nodes[job.node[job.rank]][:2]
     return next((rank for rank in ranks if rank != job.rank), None) if job.rank in ranks and len(ranks) == 2 else None
 
 
 def _between(job: Job, give_up: float) -> list[Finding]:
-    """One rank per host, in rounds of pairs, as long as there is time."""
+    """Measure links between hosts, using one rank per host, until all rounds are done or `give_up` is near."""
     hosts = len(job.names)
     if hosts == 1:
         return [Finding(SKIP, "between hosts", "one host only")]
-    games, words = plan(hosts)
+    rounds, words = plan(hosts)
     links: Links = {}
-    for done, pairs in enumerate(games):
-        if done and not job.ask_rank_0("look at the clock", lambda: time.monotonic() + SPARE < give_up):
-            words += f"; only {done} of {len(games)} rounds, as the time was up (--network-seconds)"
+    for done, pairs in enumerate(rounds):
+        if done and not job.ask_rank_0("check the time budget", lambda: time.monotonic() + SPARE < give_up):
+            words += f"; only {done} of {len(rounds)} rounds fit in the time budget (--network-seconds)"
             break
         links |= _round(job, pairs)
     return judge_between(links, words)
@@ -180,11 +186,11 @@ def _round(job: Job, pairs: Sequence[tuple[int, int]]) -> Links:
     return {(job.names[a], job.names[b]): link for a, b in pairs if (link := by_host[a])}
 
 
-# --- judging ---
+# --- Evaluation ---
 
 
 def judge_inside(links: Mapping[str, Link]) -> Finding:
-    """Hosts against each other."""
+    """Report intra-host link speeds, and warn about hosts with less than half of the median bandwidth."""
     name = "inside hosts"
     if not links:
         return Finding(SKIP, name, "no host has two ranks")
@@ -195,49 +201,51 @@ def judge_inside(links: Mapping[str, Link]) -> Finding:
         return Finding(
             WARN,
             name,
-            f"{text}; slower than half of it: {listing(slow)}",
-            "the slowest host sets the pace of all",
-            "look for other jobs, a full /dev/shm, throttled cores (dmesg) or wrong binding on it, or leave it out: "
-            "--exclude",
+            f"{text}; below half of the median bandwidth: {listing(slow)}",
+            "the slowest host limits the speed of every collective",
+            "check the host for other jobs, a full /dev/shm, CPU throttling (dmesg) or wrong core binding, or avoid it "
+            "with --exclude",
         )
     return Finding(OK, name, f"{text}{f' on {len(links)} hosts' if len(links) > 1 else ''}")
 
 
 def judge_between(links: Links, words: str) -> list[Finding]:
-    """Which hosts, and which links of the other hosts, are slower than half of what is usual."""
-    culprits = slow_hosts(links)
-    sound = {pair: link for pair, link in links.items() if not culprits & set(pair)}
-    usual = median(link.bandwidth for link in (sound or links).values())
-    slow = {pair: link for pair, link in sound.items() if link.bandwidth < usual / 2}
-    text = f"{_text((sound or links).values())}; {plural(len(links), 'link')} measured: {words}"
-    found = [_slow_host(host, _mine(links, host), usual) for host in sorted(culprits)]
+    """Report inter-host link speeds, and warn about hosts and links with less than half of the median bandwidth.
+
+    `words` describes which pairs were measured.
+    """
+    slow_host_names = slow_hosts(links)
+    healthy = {pair: link for pair, link in links.items() if not slow_host_names & set(pair)}
+    usual = median(link.bandwidth for link in (healthy or links).values())
+    slow = {pair: link for pair, link in healthy.items() if link.bandwidth < usual / 2}
+    text = f"{_text((healthy or links).values())}; {plural(len(links), 'link')} measured: {words}"
+    found = [_slow_host(host, _links_of(links, host), usual) for host in sorted(slow_host_names)]
     if slow:
         found.append(_slow_pairs(slow, usual))
     return [Finding(OK, "between hosts", text), *found]
 
 
 def slow_hosts(links: Links) -> set[str]:
-    """Hosts all of whose links are slow: the best of them is below half of what hosts' best links usually have."""
-    best = {host: max(link.bandwidth for link in _mine(links, host).values()) for pair in links for host in pair}
+    """Return the hosts whose fastest link has less than half of the median bandwidth of all hosts' fastest links."""
+    best = {host: max(link.bandwidth for link in _links_of(links, host).values()) for pair in links for host in pair}
     usual = median(best.values())
     return {host for host, bandwidth in best.items() if bandwidth < usual / 2}
 
 
-def _mine(links: Links, host: str) -> Links:
+def _links_of(links: Links, host: str) -> Links:
     return {pair: link for pair, link in links.items() if host in pair}
 
 
 def _slow_host(host: str, links: Links, usual: float) -> Finding:
-    """A host whose own link, or whose network card, is the cause."""
+    """Return the warning for a host on which every link is slow, which points to its NIC or cable."""
     rates = sorted(link.bandwidth for link in links.values())
     return Finding(
         WARN,
         "slow host",
         f"{host}: {format_rate(rates[0])} to {format_rate(rates[-1])} on all of its {plural(len(rates), 'link')}, "
         f"others have {format_rate(usual)}",
-        "every collective operation waits for its slowest rank, so this host sets the pace of the job",
-        f"leave it out (--exclude={host}), and have its cable, its network card and its negotiated rate looked at "
-        "(ethtool, ibstat)",
+        "every collective operation waits for its slowest rank, so this host slows down the whole job",
+        f"exclude the host (--exclude={host}) and check its cable, NIC and negotiated link rate (ethtool, ibstat)",
     )
 
 
@@ -247,18 +255,18 @@ def _slow_pairs(slow: Links, usual: float) -> Finding:
         WARN,
         "slow links",
         listing(f"{a}-{b} ({slow[a, b]})" for a, b in worst) + f", others have {format_rate(usual)}",
-        "these hosts are sound with others, so what is between them is slow: a switch, or racks that share a link. "
-        "Rings and trees that cross it wait for it",
-        "ask for hosts of one switch (--switches=1), or use the hierarchical algorithm; a shared network may just be "
-        "busy: run the doctor again",
+        "these hosts have fast links to other hosts, so the bottleneck is between them: a switch or a shared rack "
+        "uplink. It slows down every ring or tree that crosses it",
+        "request hosts on one switch (--switches=1), or use the hierarchical algorithm; run hpcdist doctor again to "
+        "rule out temporary congestion",
     )
 
 
 def _text(links: Iterable[Link]) -> str:
-    """The median, and the slowest."""
+    """Format the median and the worst latency and bandwidth of the links."""
     known = list(links)
     middle = Link(median(link.latency for link in known), median(link.bandwidth for link in known))
     if len(known) == 1:
         return str(middle)
     worst = Link(max(link.latency for link in known), min(link.bandwidth for link in known))
-    return f"{middle} in the median, {worst} at worst"
+    return f"{middle} (median), {worst} (worst)"

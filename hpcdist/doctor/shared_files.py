@@ -1,7 +1,7 @@
-"""What holds in a directory between hosts: renames and locks.
+"""Checks that renames are atomic and file locks are exclusive across the hosts that share a directory.
 
-Every checkpoint is committed by a rename over a file that others may read: is that atomic? And a lock that one rank
-holds must keep out the others, on its own host and on every other one.
+Checkpoints depend on both. A checkpoint is committed by renaming over a file that other processes may be reading, and a
+lock held by one rank must exclude processes on all hosts.
 """
 
 from __future__ import annotations
@@ -23,13 +23,21 @@ from hpcdist.util.atomic_files import opened
 
 VERSIONS = 40
 PAUSE = 0.01  # seconds between two renames
-PATIENCE = 5.0  # seconds until the last version must be seen
-LINES = 512  # of a file, all alike, so that a mixture of two versions is seen
+PATIENCE = 5.0  # seconds that a reader waits for the last version to become visible
+LINES = 512  # identical lines per test file, so that a mix of two versions can be detected
 
 
 @dataclass
 class Seen:
-    """What a reader met: reads in all, those without a file, with parts of a file, with a stale handle; and the end."""
+    """The observations of one rank that reads a file while rank 0 repeatedly replaces it.
+
+    Attributes:
+        reads: Total number of read attempts.
+        missing: Reads that found no file.
+        torn: Reads that returned an incomplete file or a mix of versions.
+        stale: Reads that failed with a stale file handle (ESTALE).
+        last: Whether the reader saw the final version.
+    """
 
     reads: int = 0
     missing: int = 0
@@ -39,11 +47,14 @@ class Seen:
 
 
 def check_renames(job: Job, folder: Path, sees: Sequence[bool]) -> list[Finding]:
-    """Rank 0 renames over a file again and again while one rank of every other host reads it, and one of its own."""
+    """Test rename atomicity: rank 0 repeatedly replaces a file while the ranks from `readers_of` read it.
+
+    `sees` tells for each rank whether `folder` is visible to it. Collective over `job.comm`.
+    """
     path = folder / "renamed"
     readers = readers_of(job, sees)
     if not readers:
-        return [Finding(SKIP, "rename", "no other rank to read what rank 0 renames")]
+        return [Finding(SKIP, "rename", "needs a second rank that can see the directory")]
     job.ask_rank_0("write a file", lambda: _replace(path, 0))
 
     def look() -> Seen | None:
@@ -51,12 +62,12 @@ def check_renames(job: Job, folder: Path, sees: Sequence[bool]) -> list[Finding]
             replace_often(path)
         return read_often(path) if job.rank in readers else None
 
-    answers = job.ask("rename over a file, or read it meanwhile", look)
+    answers = job.ask("replace and read a file concurrently", look)
     return [judge_renames({f"rank {rank} on {job.host(rank)}": seen for rank, seen in enumerate(answers) if seen})]
 
 
 def readers_of(job: Job, sees: Sequence[bool]) -> list[int]:
-    """The first rank of every other host, and the second of rank 0's, as far as they see the folder."""
+    """Return the second rank on rank 0's host and the first rank on each other host, if they see the directory."""
     others = [*job.nodes[job.node[0]][1:2], *(head for head in job.heads if job.node[head] != job.node[0])]
     return [rank for rank in others if sees[rank]]
 
@@ -68,14 +79,14 @@ def _replace(path: Path, version: int) -> None:
 
 
 def replace_often(path: Path) -> None:
-    """Put one version after the other in place."""
+    """Replace the file at `path` with each successive test version, using a rename each time."""
     for version in range(1, VERSIONS):
         _replace(path, version)
         time.sleep(PAUSE)
 
 
 def read_often(path: Path, patience: float = PATIENCE) -> Seen:
-    """Read until the last version is seen, or for `patience` seconds after they should all be there."""
+    """Read `path` repeatedly until the last version appears, or until `patience` seconds after it was due."""
     seen = Seen()
     give_up = time.monotonic() + VERSIONS * PAUSE + patience
     while not seen.last and time.monotonic() < give_up:
@@ -101,19 +112,19 @@ def _judge_text(text: str, seen: Seen) -> None:
 
 
 def judge_renames(readers: Mapping[str, Seen]) -> Finding:
-    """Old or new, never nothing, never a mixture; and new before long."""
-    broken = [f"{who}: {seen.missing} times no file, {seen.torn} times parts of one, of {seen.reads} reads"
+    """Fail if any reader saw a missing or torn file; warn about stale handles or a final version never seen."""
+    broken = [f"{who}: {seen.missing} missing and {seen.torn} torn files in {seen.reads} reads"
               for who, seen in readers.items() if seen.missing or seen.torn]  # fmt: skip
     if broken:
         return Finding(
             FAIL,
             "rename",
             f"a rename over a file is not atomic. {listing(broken, 3)}",
-            "checkpoints are committed by one rename: a reader could find none, or half of one",
-            "give a directory on a POSIX file system (Lustre, GPFS, NFS, BeeGFS), not an object store behind FUSE",
+            "checkpoints are committed by a rename, so a reader could find a missing or partial checkpoint",
+            "use a directory on a POSIX file system (Lustre, GPFS, NFS, BeeGFS), not an object store behind FUSE",
         )
     stale = [
-        f"{who}: {'stale handles' if seen.last else 'the old file only'}"
+        f"{who}: {'stale file handles' if seen.last else 'saw only an old version'}"
         for who, seen in readers.items()
         if seen.stale or not seen.last
     ]
@@ -121,9 +132,9 @@ def judge_renames(readers: Mapping[str, Seen]) -> Finding:
         return Finding(
             WARN,
             "rename",
-            f"{PATIENCE:g} s after a rename not all see the new file. {listing(stale, 3)}",
-            "hosts keep what they know of files for a while: a run that resumes elsewhere may miss a checkpoint",
-            "NFS: mount with a shorter actimeo or lookupcache=none; wait a minute before a job is started again",
+            f"some ranks did not reliably see the new file within {PATIENCE:g} s of a rename. {listing(stale, 3)}",
+            "hosts cache file metadata, so a run that resumes on another host may miss the latest checkpoint",
+            "NFS: mount with a shorter actimeo or lookupcache=none; wait a minute before restarting a job",
         )
     reads = sum(seen.reads for seen in readers.values())
     return Finding(OK, "rename", f"atomic: {VERSIONS} renames, {reads} reads by {listing(readers, 3)}")
@@ -132,22 +143,25 @@ def judge_renames(readers: Mapping[str, Seen]) -> Finding:
 REFUSED, GRANTED = "refused", "granted"
 
 MEND = (
-    "Lustre: have it mounted with -o flock (not localflock, not noflock); NFS: without nolock and local_lock, and with "
+    "Lustre: mount with -o flock (not localflock or noflock); NFS: mount without nolock and local_lock, and use "
     "lockd or NFSv4"
 )
 
 
 def check_locks(job: Job, folder: Path, sees: Sequence[bool], mounts: Mapping[str, Mount]) -> list[Finding]:
-    """Rank 0 takes both kinds of locks; one rank of every other host, and one of its own, must not get them."""
+    """Test that flock and fcntl locks held by rank 0 are refused to the ranks from `readers_of`.
+
+    Collective over `job.comm`.
+    """
     others = readers_of(job, sees)
     with ExitStack() as held:
-        taken = job.ask_rank_0("take locks", lambda: {name: _take(folder, name, held) for name in LOCKS})
+        taken = job.ask_rank_0("acquire file locks", lambda: {name: _take(folder, name, held) for name in LOCKS})
         tried = job.ask("try the locks that rank 0 holds", lambda: attempts(folder) if job.rank in others else None)
     answers = {f"rank {rank} on {job.host(rank)}": each for rank, each in enumerate(tried) if each}
     return [judge_lock(name, taken[name], {who: got[name] for who, got in answers.items()}, mounts) for name in LOCKS]
 
 
-# --- taking them ---
+# --- Acquiring locks ---
 
 
 def _posix(descriptor: int, folder: Path) -> bool:
@@ -160,11 +174,11 @@ def _posix(descriptor: int, folder: Path) -> bool:
     return True
 
 
-LOCKS = {"flock": fence.acquired, "fcntl locks": _posix}  # the first is the very call that guards checkpoints
+LOCKS = {"flock": fence.acquired, "fcntl locks": _posix}  # `fence.acquired` is the call that checkpoints use
 
 
 def _take(folder: Path, name: str, held: ExitStack) -> str:
-    """Take a lock and keep it until `held` ends: "granted", "refused", or why the file system cannot."""
+    """Try to acquire a lock and hold it until `held` closes. Return "granted", "refused" or the OS error text."""
     descriptor = held.enter_context(opened(folder / name.replace(" ", "-"), os.O_RDWR | os.O_CREAT))
     try:
         return GRANTED if LOCKS[name](descriptor, folder) else REFUSED
@@ -173,37 +187,37 @@ def _take(folder: Path, name: str, held: ExitStack) -> str:
 
 
 def attempts(folder: Path) -> dict[str, str]:
-    """Try each lock for a moment; the answers of `_take`."""
+    """Try each kind of lock once, release them, and return the result of `_take` for each."""
     with ExitStack() as held:
         return {name: _take(folder, name, held) for name in LOCKS}
 
 
-# --- what that means ---
+# --- Evaluation ---
 
 
 def judge_lock(name: str, taken: str, others: Mapping[str, str], mounts: Mapping[str, Mount]) -> Finding:
-    """What one kind of lock is worth here.
+    """Check that one kind of lock can be acquired and excludes other ranks.
 
     Args:
-        name: "flock", which hpcdist and HDF5 use, or "fcntl locks", which MPI-IO uses.
-        taken: what rank 0 got.
-        others: who tried while rank 0 held it -> what they got.
-        mounts: of each host, to name the file system.
+        name: "flock" (used by hpcdist and HDF5) or "fcntl locks" (used by MPI-IO).
+        taken: Result of rank 0's attempt: "granted", "refused" or an OS error text.
+        others: Result of each other rank's attempt while rank 0 held the lock, keyed by a description of the rank.
+        mounts: Mount of the directory on each host, used to name the file system.
     """
     kind = listing(dict.fromkeys(map(str, mounts.values())), 3)
     errors = [f"rank 0: {taken}"] if taken != GRANTED else []
     errors += [f"{who}: {text}" for who, text in others.items() if text not in (GRANTED, REFUSED)]
     if errors:
         return _finding(
-            name, f"cannot be taken. {listing(errors, 3)}; {kind}", "HDF5 fails to open files where it must lock"
+            name, f"cannot be acquired. {listing(errors, 3)}; {kind}", "HDF5 cannot open files that it needs to lock"
         )
     both = [who for who, text in others.items() if text == GRANTED]
     if both:
-        found = f"rank 0 holds it, and yet it was given to {listing(both)}; {kind}"
-        return _finding(name, found, "locks are known only to the host that takes them")
+        found = f"the lock held by rank 0 was also granted to {listing(both)}; {kind}"
+        return _finding(name, found, "locks are local to each host")
     if not others:
-        return Finding(SKIP, name, "taken; no other rank to try what rank 0 holds")
-    return Finding(OK, name, f"taken by rank 0, refused to {listing(others)}")
+        return Finding(SKIP, name, "acquired by rank 0; testing exclusion needs a second rank")
+    return Finding(OK, name, f"held by rank 0, refused to {listing(others)}")
 
 
 def _finding(name: str, found: str, why: str) -> Finding:
@@ -212,15 +226,15 @@ def _finding(name: str, found: str, why: str) -> Finding:
             FAIL,
             name,
             found,
-            f"{why}. Two runs that share this directory, say a job that was requeued and what is left of it on another "
-            "host, are then not kept apart and may spoil each other's checkpoints",
-            f"{MEND}; or give each run a --checkpoint-dir of its own and make sure that the old job is gone before the "
-            "new one starts. Where HDF5 cannot open files: export HDF5_USE_FILE_LOCKING=FALSE",
+            f"{why}. Two runs that share this directory, such as a requeued job and its leftover processes on another "
+            "host, can then corrupt each other's checkpoints",
+            f"{MEND}; or give each run its own --checkpoint-dir and make sure that the old job has ended before the "
+            "new one starts. If HDF5 cannot open files: export HDF5_USE_FILE_LOCKING=FALSE",
         )
     return Finding(
         WARN,
         name,
         found,
-        f"{why}. hpcdist does without them, but MPI-IO needs them on NFS, and so does parallel HDF5",
-        f"{MEND}; for MPI-IO use another directory",
+        f"{why}. hpcdist does not use fcntl locks, but MPI-IO and parallel HDF5 need them on NFS",
+        f"{MEND}; or use another directory for MPI-IO",
     )

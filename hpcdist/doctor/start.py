@@ -1,4 +1,4 @@
-"""Start MPI, and say beforehand what may go wrong in that: an MPI that does not start ends the process."""
+"""MPI initialization for the doctor. Warns of likely failures first, because a failed MPI_Init kills the process."""
 
 from __future__ import annotations
 
@@ -22,19 +22,22 @@ SRUN = {"pmix": "srun --mpi=pmix", "hydra": "srun --mpi=pmi2"}
 
 
 def is_first(environment: Mapping[str, str]) -> bool:
-    """Whether this is rank 0 as the launcher counts: so that one of many separate worlds speaks for all."""
+    """Return whether the launcher started this process as rank 0, even if each process is a separate MPI world."""
     ranks = [environment[name] for name in (*RANK_VARIABLES, "SLURM_PROCID") if environment.get(name)]
     return not ranks or ranks[0] == "0"
 
 
 def start(timeout: float) -> tuple[MPI.Intracomm, str | None]:
-    """MPI's world, and what is wrong if it is not one; a start that hangs ends with the stack of this process."""
+    """Initialize MPI and return the world communicator, with a launcher error message or None.
+
+    If initialization takes longer than `timeout` seconds, the process prints its stack and exits.
+    """
     import mpi4py
 
     mpi4py.rc.initialize, mpi4py.rc.finalize = False, True
-    faulthandler.dump_traceback_later(timeout, exit=True)  # MPI_Init holds the interpreter, so no Python can watch it
+    faulthandler.dump_traceback_later(timeout, exit=True)  # MPI_Init holds the GIL, so a Python thread cannot do this
     with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "suspicious MPI", RuntimeWarning)  # we say that better, and once
+        warnings.filterwarnings("ignore", "suspicious MPI", RuntimeWarning)  # the doctor reports this itself
         from mpi4py import MPI
     found = doubt(os.environ, MPI.Get_library_version())
     if found and is_first(os.environ):
@@ -52,7 +55,7 @@ def start(timeout: float) -> tuple[MPI.Intracomm, str | None]:
 
 
 def doubt(environment: Mapping[str, str], library: str) -> Finding | None:
-    """Whether an MPI that comes from MPICH was started by a launcher for Open MPI, which makes most builds abort."""
+    """Return a warning if an MPICH derivative was started through PMIx, which makes most builds abort, else None."""
     made = maker(library)
     if "PMIX_RANK" not in environment or "PMI_RANK" in environment or KIND.get(made or "") != "hydra":
         return None
@@ -60,8 +63,7 @@ def doubt(environment: Mapping[str, str], library: str) -> Finding | None:
     return Finding(
         WARN,
         "launcher",
-        f"{found.launcher if found else 'a PMIx launcher'} started this by PMIx, but mpi4py loads {made}",
-        "if this is the last thing that the doctor says, MPI has ended the processes as they started (unsupported PMI "
-        "version PMIx)",
+        f"{found.launcher if found else 'a PMIx launcher'} started this process through PMIx, but mpi4py loads {made}",
+        "if no further output follows, MPI aborted the processes during initialization (unsupported PMI version PMIx)",
         f"start {made} with {SRUN['hydra']}, or with its own mpirun",
     )

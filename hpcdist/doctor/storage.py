@@ -1,6 +1,6 @@
-"""The checkpoint directory: one directory on all hosts, writable, with renames and locks that hold between hosts.
+"""Checkpoint directory checks: shared by all hosts, writable, enough space, atomic renames and working locks.
 
-Each question is put in a folder of the doctor's own inside the directory, which is removed at the end.
+All tests run in a temporary subdirectory, which is removed at the end.
 """
 
 from __future__ import annotations
@@ -22,31 +22,31 @@ from hpcdist.util import interfaces
 from hpcdist.util.atomic_files import fsync
 from hpcdist.util.sizes import format_bytes
 
-PATIENCE = 5.0  # seconds until what one host has written must be seen on the others
-SLOW = 1.0  # seconds
+PATIENCE = 5.0  # seconds to wait for a file written on one host to become visible on the others
+SLOW = 1.0  # visibility delay in seconds above which the check warns
 LEAST_FREE = 1 << 30  # bytes
 VANISHING = ("tmpfs", "ramfs", "devtmpfs")
 
 
 def check(directory: Path, job: Job) -> list[Finding]:
-    """A directory, by its absolute path on all hosts."""
-    token = job.ask_rank_0("draw a name", lambda: f".hpcdist-doctor-{uuid.uuid4().hex[:8]}")
-    problem, made = job.ask_rank_0(f"make {directory / token}", lambda: _make(directory / token))
+    """Run all storage checks on `directory`, an absolute path. Collective over `job.comm`."""
+    token = job.ask_rank_0("choose a temporary directory name", lambda: f".hpcdist-doctor-{uuid.uuid4().hex[:8]}")
+    problem, made = job.ask_rank_0(f"create {directory / token}", lambda: _make(directory / token))
     if problem:
         return [Finding(FAIL, "directory", f"{directory}: {problem}", "no checkpoint can be written",
-                        "create it, or give another one with --checkpoint-dir")]  # fmt: skip
+                        "create it, or choose another directory with --checkpoint-dir")]  # fmt: skip
     left: list[str] = []
     try:
         found = _inside(job, directory, directory / token)
-    finally:  # by rank 0 alone, as a rank that fails must not wait for others
+    finally:  # no collective here, because a rank that raised must not wait for the others
         if job.rank == 0:
             with job.limit.busy(f"remove {directory / token}"):
                 left = _remove(directory / token, made)
-    return found + _leftovers(job.ask_rank_0("say what could not be removed", lambda: left))
+    return found + _leftovers(job.ask_rank_0("report the cleanup result", lambda: left))
 
 
 def _make(folder: Path) -> tuple[str | None, list[Path]]:
-    """Make the doctor's folder: (what went wrong, all folders that were made, the innermost last)."""
+    """Create the test directory. Return an error message or None, and the new directories, outermost first."""
     missing = [each for each in (folder, *folder.parents) if not each.exists()]
     try:
         folder.mkdir(parents=True)
@@ -62,7 +62,7 @@ def _make(folder: Path) -> tuple[str | None, list[Path]]:
 def _remove(folder: Path, made: Sequence[Path]) -> list[str]:
     shutil.rmtree(folder, ignore_errors=True)
     for each in reversed(made):
-        with suppress(OSError):  # somebody else has put a file into it
+        with suppress(OSError):  # another process may have created a file in it
             each.rmdir()
     return [str(folder)] if folder.exists() else []
 
@@ -70,20 +70,20 @@ def _remove(folder: Path, made: Sequence[Path]) -> list[str]:
 def _leftovers(left: Sequence[str]) -> list[Finding]:
     if not left:
         return []
-    why = "files that this host has written cannot be removed by it, as their names and their inodes are out of step"
+    why = "this host cannot remove files that it wrote, because their directory entries and inodes are inconsistent"
     return [Finding(WARN, "cleaning up", f"{listing(left)} could not be removed", why, f"rm -r {' '.join(left)}")]
 
 
 def _inside(job: Job, directory: Path, folder: Path) -> list[Finding]:
-    """All questions that need the folder; hosts that do not see it are left out of the later ones."""
-    mounts = job.ask("look at its mount", lambda: mount_of(directory))
-    delays = job.ask(f"wait for {folder.name} to be seen", lambda: delay(folder / "here"))
+    """Run the checks that use the test directory. Hosts that cannot see it skip the write, rename and lock tests."""
+    mounts = job.ask("find the directory's mount", lambda: mount_of(directory))
+    delays = job.ask(f"wait for {folder.name} to appear", lambda: delay(folder / "here"))
     sees = [seconds is not None for seconds in delays]
     writes = job.ask("write, sync and remove a file", lambda: _write(folder, job.rank) if sees[job.rank] else None)
-    space = job.ask_rank_0("look at the space left", lambda: _space(directory))
+    space = job.ask_rank_0("read the free space", lambda: _space(directory))
     return [
         judge_mounts(directory, job.by_host(mounts)),
-        *judge_ways(job.by_host(job.ask("look for the way to its server", lambda: _ways(job, mounts[job.rank])))),
+        *judge_ways(job.by_host(job.ask("find the route to the file server", lambda: _routes(job, mounts[job.rank])))),
         judge_shared(job.by_host(delays), job.by_host(mounts)),
         judge_writes(writes),
         judge_space(*space),
@@ -93,7 +93,7 @@ def _inside(job: Job, directory: Path, folder: Path) -> list[Finding]:
 
 
 def judge_mounts(directory: Path, mounts: Mapping[str, Mount]) -> Finding:
-    """The kind of file system, and whether it outlives the host."""
+    """Report the directory's file system type, and warn if it is memory-backed on any host."""
     kinds = listing(dict.fromkeys(str(mount) for mount in mounts.values()), 3)
     vanishing = [host for host, mount in mounts.items() if mount.kind in VANISHING]
     if vanishing:
@@ -101,40 +101,44 @@ def judge_mounts(directory: Path, mounts: Mapping[str, Mount]) -> Finding:
             WARN,
             "directory",
             f"{directory} is {kinds}: in memory on {listing(vanishing)}",
-            "its files are gone with the host, and take the memory of the ranks",
-            "give a directory on disks that all hosts share with --checkpoint-dir",
+            "checkpoints stored there are lost if the host fails, and use memory that the ranks need",
+            "set --checkpoint-dir to a directory on disk storage that all hosts share",
         )
     return Finding(OK, "directory", f"{directory}: {kinds}")
 
 
-# --- which network leads to it? ---
+# --- Route to the file server ---
 
 
-def _ways(job: Job, mount: Mount) -> tuple[str, str, str]:
-    """(server, interface that leads to it, interface that leads to another host); "" for none."""
+def _routes(job: Job, mount: Mount) -> tuple[str, str, str]:
+    """Return (file server, interface to the server, interface to another host of the job), with "" if unknown."""
     others = [name for name in job.names if name != job.names[job.node[job.rank]]]
     between = interfaces.leading_to(others[0]) if others else ""
     return mount.server, interfaces.leading_to(mount.server) if mount.server else "", between
 
 
 def judge_ways(ways: Mapping[str, tuple[str, str, str]]) -> Iterator[Finding]:
-    """Whether checkpoints, and data that lie there, share a network with the messages of ranks."""
+    """Report the interfaces used for file server and inter-host traffic, and note if they are the same.
+
+    `ways` maps each host to (file server, interface to the server, interface to another host). Yields nothing if no
+    host has a route to a file server.
+    """
     known = {host: way for host, way in ways.items() if way[1]}
     if not known:
         return
     server, by, between = next(iter(known.values()))
     shared = [host for host, (_, one, other) in known.items() if one == other]
-    text = f"{server} by {by}" + (f", ranks by {between}" if between else "")
+    text = f"file server {server} via {by}" + (f", other ranks via {between}" if between else "")
     if shared:
-        text += "; both share its rate: --checkpoint-rate leaves ranks their part"
+        text += "; both share this interface: use --checkpoint-rate to leave bandwidth for MPI"
     yield Finding(OK, "way to it", text)
 
 
-# --- is it the same directory everywhere? ---
+# --- Visibility on all hosts ---
 
 
 def delay(path: Path, patience: float = PATIENCE) -> float | None:
-    """Seconds until a file that is there on another host is seen on this one, or None if it is not."""
+    """Return the seconds until `path` becomes visible on this host, or None if it takes more than `patience`."""
     start = time.monotonic()
     while not path.exists():
         if time.monotonic() - start > patience:
@@ -144,36 +148,34 @@ def delay(path: Path, patience: float = PATIENCE) -> float | None:
 
 
 def judge_shared(delays: Mapping[str, float | None], mounts: Mapping[str, Mount]) -> Finding:
-    """Every host sees what rank 0 has written, and soon."""
+    """Check that a file written by rank 0 promptly becomes visible on every host."""
     blind = [host for host, seconds in delays.items() if seconds is None]
     first = next(iter(delays))
     if blind:
         return Finding(
             FAIL,
             "shared",
-            f"{listing(blind)} did not see within {PATIENCE:g} s what rank 0 on {first} wrote; it is {mounts[first]} "
-            f"on {first} and {listing(mounts[host] for host in blind)} there",
-            "each host has a directory of its own under this name: checkpoints would be in pieces, and a run that "
-            "resumes on other hosts starts from the beginning",
-            "give a directory on a file system that all hosts mount (scratch, project, home) with --checkpoint-dir",
+            f"{listing(blind)} did not see the file written by rank 0 on {first} within {PATIENCE:g} s; the directory "
+            f"is {mounts[first]} on {first} and {listing(mounts[host] for host in blind)} on those hosts",
+            "this path is local to each host, so checkpoints would be scattered across hosts, and a run that "
+            "resumes on other hosts would start from scratch",
+            "set --checkpoint-dir to a directory on a file system that all hosts mount (scratch, project, home)",
         )
     if len(delays) == 1:
         return Finding(SKIP, "shared", "one host only")
     slowest, seconds = max(delays.items(), key=lambda item: item[1] or 0.0)
-    text = f"the same on all {len(delays)} hosts, seen after {seconds or 0.0:.2f} s at most ({slowest})"
+    text = f"the same on all {len(delays)} hosts, visible within {seconds or 0.0:.2f} s (slowest: {slowest})"
     if (seconds or 0.0) > SLOW:
-        why = (
-            "hosts keep what they know of a directory for a while, so a checkpoint may be missed by a run that resumes"
-        )
+        why = "hosts cache directory contents, so a resumed run may miss the latest checkpoint"
         return Finding(WARN, "shared", text, why, "NFS: mount with a shorter actimeo, or lookupcache=positive")
     return Finding(OK, "shared", text)
 
 
-# --- can it be written? ---
+# --- Write access and free space ---
 
 
 def _write(folder: Path, rank: int) -> str:
-    """Write a file durably and remove it; empty if that went well, else what went wrong."""
+    """Write, fsync and remove a test file. Return the error text, or "" on success."""
     path = folder / f"rank-{rank}"
     try:
         path.write_bytes(os.urandom(4096))
@@ -186,31 +188,34 @@ def _write(folder: Path, rank: int) -> str:
 
 
 def judge_writes(answers: Sequence[str | None]) -> Finding:
-    """Every rank that sees the directory can write there."""
+    """Check that every rank that sees the directory can write to it.
+
+    `answers` has one entry per rank: "" for success, an error text, or None if the rank cannot see the directory.
+    """
     if any(answers):
         return Finding(
             FAIL,
             "writable",
             who_says([text or None for text in answers]),
             "every rank must be able to write files and to make them durable (fsync of the file and its directory)",
-            "look at permissions, quotas and read-only mounts on those hosts",
+            "check permissions, quotas and read-only mounts on those hosts",
         )
     able = [rank for rank, text in enumerate(answers) if text is not None]
     return Finding(OK, "writable", f"{plural(len(able), 'rank')} wrote, synced and removed a file")
 
 
 def _space(directory: Path) -> tuple[int, int, int]:
-    """(bytes free, bytes in all, files that may still be made; -1 if that is not limited)."""
+    """Return (free bytes, total bytes, free inodes). The inode count is -1 if the file system has no limit."""
     stat = os.statvfs(directory)
     return stat.f_bavail * stat.f_frsize, stat.f_blocks * stat.f_frsize, stat.f_favail if stat.f_files else -1
 
 
 def judge_space(free: int, total: int, files: int) -> Finding:
-    """Room for a checkpoint, as far as the file system tells: quotas it does not."""
-    text = f"{format_bytes(free)} of {format_bytes(total)} free" + (f", room for {files} files" if files >= 0 else "")
+    """Warn if less than 1 GiB or fewer than 1000 inodes are free. Quotas are not taken into account."""
+    text = f"{format_bytes(free)} of {format_bytes(total)} free" + (f", {files} inodes free" if files >= 0 else "")
     if free < LEAST_FREE or 0 <= files < 1000:
-        why = "a checkpoint that does not fit fails, and the old ones are kept until a new one is complete"
+        why = "saving fails if the disk fills up, and old checkpoints take up space until the new one is complete"
         return Finding(
-            WARN, "space", text, why, "remove old runs, or give another directory; a quota may be smaller still"
+            WARN, "space", text, why, "remove old runs, or use another directory; a quota may allow even less"
         )
-    return Finding(OK, "space", f"{text}; quotas cannot be seen")
+    return Finding(OK, "space", f"{text}; quotas are not checked")

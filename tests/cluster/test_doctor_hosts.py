@@ -1,4 +1,4 @@
-"""The doctor on several virtual hosts, with a slow one, with locks that hold on one host only, with folders apart."""
+"""Tests of the doctor on virtual hosts with a slow host, host-local locks and unshared directories."""
 
 import json
 import os
@@ -29,7 +29,7 @@ def four():
 
 
 def doctor(ranks, file, *options):
-    """(exit code, findings, by name) of the doctor."""
+    """Run the doctor on the virtual cluster and return (exit code, findings by name)."""
     done = cluster("run", "-n", ranks, "--", HPCDIST, "doctor", "--json", file, *options, check=False)
     assert file.exists(), done.stdout + done.stderr
     return done.returncode, {each["name"]: each for each in json.loads(file.read_text())["findings"]}
@@ -37,7 +37,7 @@ def doctor(ranks, file, *options):
 
 @contextmanager
 def mounted(point, command):
-    """Mount something on every host, in which HOST stands for its name, in the host's own namespace only."""
+    """Run a mount command in each host's own namespace, replacing HOST with the host's name."""
     hosts = state.load(cluster.name).hosts
     for name, first in hosts.items():
         inside = namespaces.enter(first, "--mount", "--pid")
@@ -50,7 +50,7 @@ def mounted(point, command):
 
 
 def _unmount(command):
-    """A process of the last job may still be on its way out."""
+    """Unmount with retries, because a process of the last job may still be exiting."""
     give_up = time.monotonic() + 10
     while (done := subprocess.run(command, capture_output=True, text=True, check=False)).returncode:
         assert time.monotonic() < give_up, done.stderr
@@ -112,7 +112,7 @@ def test_a_directory_that_each_host_has_for_itself_fails(folder):
         code, found = doctor(4, folder / "found.json", "--no-network", "--checkpoint-dir", folder / "own")
     assert code == 1
     assert found["shared"]["level"] == "fail"
-    assert found["shared"]["found"].startswith("n2, n3, n4 did not see within 5 s what rank 0 on n1 wrote")
+    assert found["shared"]["found"].startswith("n2, n3, n4 did not see the file written by rank 0 on n1 within 5 s")
     assert "--checkpoint-dir" in found["shared"]["todo"]
     assert found["directory"]["level"] == "warn"
     assert "tmpfs" in found["directory"]["found"]

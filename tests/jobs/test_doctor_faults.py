@@ -1,4 +1,4 @@
-"""The doctor in real jobs, with real faults: each is found, and the output says what to do."""
+"""Tests that the doctor detects real faults in MPI jobs and suggests a fix for each."""
 
 import json
 import os
@@ -39,7 +39,7 @@ def run(command, cwd, timeout=60, **variables):
 
 
 def doctor(ranks, folder, *options, **variables):
-    """(exit code, finding by name) of the doctor on so many ranks."""
+    """Run the doctor on `ranks` ranks and return (exit code, findings by name, completed process)."""
     options = ("--json", folder / "findings.json", "--no-network", *options)
     done = run([*COMMAND, "run", "-n", ranks, "--", *DOCTOR, *options], folder, **variables)
     return done.returncode, read(folder / "findings.json"), done
@@ -50,7 +50,7 @@ def read(file):
 
 
 def mpirun(ranks, *options):
-    """The command line of the MPI in use that starts ranks of what follows, with options of our own."""
+    """Return the command prefix that starts `ranks` ranks with the MPI's own launcher and extra `options`."""
     launcher = launch.find(None)
     crowd = ["--map-by", ":OVERSUBSCRIBE", "--bind-to", "none"] if LIBRARY == "Open MPI" else []
     return [launcher.path, *crowd, *options, "-n", ranks]
@@ -89,7 +89,7 @@ def test_json_on_stdout_is_all_there_is(tmp_path):
 def test_a_file_for_which_there_is_no_folder_is_a_usage_error(tmp_path):
     done = run([*COMMAND, "run", "-n", "2", "--", *DOCTOR, "--json", "none/found.json"], tmp_path)
     assert done.returncode == 2
-    assert done.stderr.count("no directory that can be written") == 1
+    assert done.stderr.count("is not a writable directory") == 1
 
 
 def test_one_process_without_a_launcher_is_told_to_use_one(tmp_path):
@@ -151,10 +151,10 @@ print(launch.judge_libraries([library.libraries()]))
 @pytest.mark.parametrize(
     ("options", "variables", "level", "words"),
     [
-        ([], {}, "warn", "it is switched off"),
-        ([], {"OMPI_MCA_mpi_ft_enable": "1"}, "warn", "mpirun was not told"),
-        (["--with-ft", "ulfm"], {}, "warn", "leaves some waiting"),
-        ([*launch.SURVIVE], {}, "ok", "ULFM is real here"),
+        ([], {}, "warn", "but disabled"),
+        ([], {"OMPI_MCA_mpi_ft_enable": "1"}, "warn", "without --with-ft mpirun aborts"),
+        (["--with-ft", "ulfm"], {}, "warn", "surviving ranks can hang"),
+        ([*launch.SURVIVE], {}, "ok", "ULFM is enabled"),
     ],
 )
 def test_ulfm_is_real_only_if_mpirun_was_told(options, variables, level, words, tmp_path):
@@ -225,7 +225,7 @@ def test_more_ranks_than_cores_that_spin_are_a_failure(tmp_path):
 def test_threads_of_all_ranks_are_counted(tmp_path):
     code, found, _ = doctor(2, tmp_path, OMP_NUM_THREADS=str(CORES + 1))
     assert code == 0
-    assert f"{2 * (CORES + 1)} threads of 2 ranks" in found["compute threads"]["found"]
+    assert f"{2 * (CORES + 1)} threads from 2 ranks" in found["compute threads"]["found"]
 
 
 # --- storage ---
@@ -318,13 +318,13 @@ def test_a_check_that_hangs_is_named_with_the_rank_and_the_job_ends(tmp_path):
     done = run([*COMMAND, "run", "-n", "3", "--", sys.executable, "-c", CHECKS, "works", "hangs"], tmp_path)
     assert done.returncode != 0
     assert "overdue: hangs" in done.stdout
-    assert "does not come back from: nap (check: hangs)" in done.stderr
+    assert "timed out in step: nap (check: hangs)" in done.stderr
     assert "rank 1 on" in done.stderr
     assert "rank 2 on" not in done.stderr
 
 
 def rank(process):
-    """The number that the launcher gave a process, or None."""
+    """Return the rank that the launcher assigned to a process, or None."""
     try:
         variables = process.environ()
     except psutil.Error:
@@ -350,7 +350,7 @@ def test_a_rank_that_is_stopped_does_not_hang_the_doctor(tmp_path):
     assert time.monotonic() - began < 50
     assert first.startswith("ok    launcher")
     assert job.returncode != 0
-    assert "did not come back within 6 s" in output.replace("\n" + " " * 23, " "), output + errors
+    assert "timed out after 6 s" in output.replace("\n" + " " * 23, " "), output + errors
     found = json.loads((tmp_path / "found.json").read_text())
     assert found["failed"]
     assert found["findings"][-1]["level"] == "fail"

@@ -1,4 +1,4 @@
-"""What the doctor concludes from what it has seen, and what one process can see by itself."""
+"""Unit tests of the doctor: how observations are evaluated, and the probes that run in a single process."""
 
 import errno
 import os
@@ -60,13 +60,13 @@ def test_long_lines_are_wrapped_below_their_beginning_and_paths_are_not_cut():
 
 
 def test_levels_that_there_are_not_are_refused():
-    with pytest.raises(ValueError, match="no level 'bad'; choose from ok, warn, fail, skip"):
+    with pytest.raises(ValueError, match="level must be one of ok, warn, fail, skip, got 'bad'"):
         Finding("bad", "cores", "4")
 
 
 def test_the_summary_counts_levels():
     findings = [Finding(level, "x", "y") for level in (OK, OK, WARN, FAIL, SKIP)]
-    assert summary(findings) == "5 findings: 2 ok, 1 to look at, 1 failed, 1 skipped"
+    assert summary(findings) == "5 findings: 2 ok, 1 with warnings, 1 failed, 1 skipped"
 
 
 def test_long_listings_say_how_many_more_there_are():
@@ -95,7 +95,7 @@ def test_hosts_of_one_name_are_told_apart():
     [
         ({}, None),
         ({"SLURM_STEP_NUM_TASKS": "4"}, ("srun", 4)),
-        ({"OMPI_COMM_WORLD_SIZE": "8", "SLURM_STEP_NUM_TASKS": "2"}, ("Open MPI's mpirun", 8)),  # started its daemons
+        ({"OMPI_COMM_WORLD_SIZE": "8", "SLURM_STEP_NUM_TASKS": "2"}, ("Open MPI's mpirun", 8)),  # via srun
     ],
 )
 def test_the_innermost_launcher_says_how_many_it_started(environment, expected):
@@ -205,13 +205,13 @@ def test_plans_in_plain_python_are_said(numba, said, level, words):
     ("revoke", "enabled", "launcher", "level", "words"),
     [
         (False, None, None, WARN, "no MPI_Comm_revoke"),
-        (True, 0, ["mpirun"], WARN, "switched off"),
-        (True, 1, ["mpirun", "-n", "2"], WARN, "mpirun was not told"),
-        (True, 1, ["mpirun", "--with-ft", "ulfm"], WARN, "leaves some waiting"),
-        (True, 1, ["mpirun", "--with-ft", "ulfm", "--mca", "mpi_add_procs_cutoff", "9"], OK, "real"),
-        (True, 1, None, OK, "real"),  # mpirun is on another host
-        (True, None, ["mpiexec"], WARN, "its launcher ends a job"),
-        (True, None, ["mpiexec", "-disable-auto-cleanup"], OK, "real"),
+        (True, 0, ["mpirun"], WARN, "but disabled"),
+        (True, 1, ["mpirun", "-n", "2"], WARN, "without --with-ft mpirun aborts"),
+        (True, 1, ["mpirun", "--with-ft", "ulfm"], WARN, "surviving ranks can hang"),
+        (True, 1, ["mpirun", "--with-ft", "ulfm", "--mca", "mpi_add_procs_cutoff", "9"], OK, "ULFM is enabled"),
+        (True, 1, None, OK, "ULFM is enabled"),  # mpirun is on another host
+        (True, None, ["mpiexec"], WARN, "its launcher aborts the job"),
+        (True, None, ["mpiexec", "-disable-auto-cleanup"], OK, "ULFM is enabled"),
     ],
 )
 def test_ulfm_takes_a_library_a_switch_and_a_launcher(revoke, enabled, launcher, level, words):
@@ -251,13 +251,13 @@ def test_ranks_bound_to_the_same_core_are_named():
 def test_more_threads_than_cores_are_warned_of():
     four = frozenset(range(4))
     (found,) = cores.judge(host(Share(four, threads=4), Share(four, threads=4)))
-    assert (found.level, found.found) == (WARN, "n1: 8 threads of 2 ranks on 4 cores")
+    assert (found.level, found.found) == (WARN, "n1: 8 threads from 2 ranks on 4 cores")
     assert "OMP_NUM_THREADS" in found.todo
 
 
 def test_a_quota_below_the_number_of_ranks_is_warned_of():
     (found,) = cores.judge(host(*[Share(frozenset(range(4)), quota=1.5)] * 2))
-    assert (found.level, found.found) == (WARN, "n1: 1.5 cores' time for 2 ranks")
+    assert (found.level, found.found) == (WARN, "n1: CPU quota of 1.5 cores for 2 ranks")
 
 
 def test_a_small_or_missing_shared_memory_is_told():
@@ -271,7 +271,7 @@ def test_little_locked_memory_matters_where_there_is_infiniband():
     gib = 1 << 30
     assert memory.judge_locked({"n1": Room(0, gib, (), 65536)}).level == SKIP
     found = memory.judge_locked({"n1": Room(0, gib, ("mlx5_0",), 65536)})
-    assert (found.level, found.found) == (WARN, "limited. n1: 64 KiB")
+    assert (found.level, found.found) == (WARN, "low memlock limit on n1: 64 KiB")
     assert memory.judge_locked({"n1": Room(0, gib, ("mlx5_0",), None)}).level == OK
 
 
@@ -283,7 +283,7 @@ def test_an_h5py_with_another_mpi_or_another_version_fails():
     assert hdf5.judge_version([one, one]).level == OK
     found = hdf5.judge_version([one, {**one, "libraries": ["/a/libmpi.so.40", "/b/libmpi.so.40"]}])
     assert found.level == FAIL
-    assert found.found.startswith("rank 1: with h5py there is more than one MPI library")
+    assert found.found.startswith("rank 1: more than one MPI library is loaded with h5py")
     assert hdf5.judge_version([one, {**one, "version": "HDF5 1"}]).level == FAIL
 
 
@@ -294,9 +294,9 @@ def test_a_locking_variable_that_differs_or_means_nothing_is_told():
     assert hdf5.judge_locking(["no", "no"]).level == WARN
 
 
-# --- GPUs: what children do with host memory, and what is concluded from devices ---
+# --- GPUs: the probe process on host memory, and the evaluation of device lists ---
 
-# A device pointer is an address that this process cannot read; so is this one.
+# An unreadable address stands in for a device pointer.
 WILD = """
 from mpi4py import MPI
 def make(n): return MPI.buffer.fromaddress(4096, n)
@@ -307,7 +307,7 @@ def right(x): return True
 
 
 def test_a_child_that_can_send_its_memory_says_so():
-    assert aware.run(aware.HOST) == Verdict(True, "8 B to 16 MiB arrived")
+    assert aware.run(aware.HOST) == Verdict(True, "messages of 8 B to 16 MiB arrived intact")
 
 
 def test_a_child_that_crashes_on_an_address_it_cannot_read_is_an_mpi_that_does_not_take_it():
@@ -318,7 +318,7 @@ def test_a_child_that_crashes_on_an_address_it_cannot_read_is_an_mpi_that_does_n
 
 def test_a_child_that_receives_other_bytes_is_an_mpi_that_does_not_take_it():
     verdict = aware.run(aware.HOST.replace("(x == 7)", "(x == 8)"))
-    assert verdict == Verdict(False, "other bytes arrived")
+    assert verdict == Verdict(False, "the received data was corrupted")
 
 
 def test_a_child_that_does_not_come_to_send_says_nothing_of_mpi():
@@ -358,9 +358,9 @@ def test_a_device_for_every_rank_is_well():
 
 def test_a_device_booked_twice_and_a_rank_without_one_are_named():
     found = gpu.judge_booking(Places((0,) * 3, ("n1",) * 3), [Devices(FOUR[:2])] * 3)
-    assert (found.level, found.found) == (FAIL, "booked more than once: n1 0000:00:00.0: ranks 0, 2")
+    assert (found.level, found.found) == (FAIL, "GPUs shared by ranks: n1 0000:00:00.0: ranks 0, 2")
     found = gpu.judge_booking(Places((0,) * 2, ("n1",) * 2), [Devices(FOUR), Devices(())])
-    assert (found.level, found.found) == (FAIL, "rank 1 may use no GPU")
+    assert (found.level, found.found) == (FAIL, "no GPU is visible to rank 1")
 
 
 def test_ranks_that_see_one_gpu_each_are_isolated():
@@ -432,7 +432,7 @@ def test_little_space_and_files_in_memory_are_warned_of():
 
 
 def seen_while(write, path):
-    """What a reader sees while `write` does its work."""
+    """Return a reader's observations while `write` replaces the file in another thread."""
     path.write_text("0\n" * shared_files.LINES)
     writer = threading.Thread(target=write, args=[path])
     writer.start()
@@ -532,7 +532,7 @@ def test_partners_are_each_other_s():
 
 
 def links(hosts, slow=(), rate=1e9):
-    """All links of these hosts; those in `slow`, by host or pair, have a tenth of the rate."""
+    """Return all links between `hosts`. Hosts or pairs listed in `slow` get a tenth of the bandwidth."""
     pairs = combinations(hosts, 2)
     return {pair: Link(1e-6, rate / 10 if set(pair) & set(slow) or pair in slow else rate) for pair in pairs}
 
@@ -577,7 +577,7 @@ def test_a_check_that_does_not_come_back_is_reported_with_what_it_is_at(capsys):
     with limit.on("storage"), limit.busy("take locks"):
         assert ended.wait(20)
     assert events == ["storage", "end"]
-    assert "rank 7 on n3 does not come back from: take locks (check: storage)" in capsys.readouterr().err
+    assert "rank 7 on n3 timed out in step: take locks (check: storage)" in capsys.readouterr().err
 
 
 def test_a_check_that_only_waits_for_others_says_nothing(capsys):
