@@ -1,4 +1,4 @@
-"""All parts of the report beside the libraries at once; and the texts of all reports anew from their numbers."""
+"""The `hpcdist bench all` and `hpcdist bench table` subcommands."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ OF_VERB = {"out", "json", "environments", "torch", "peers"}
 
 
 def measure(draft: Draft[Part], asked: peer_report.Beside, seconds: float | None) -> None:
-    """Each with its defaults, but for the time."""
+    """Run each all-reduce benchmark with its default options, scaling the time budgets to `seconds` in total."""
     defaults = [part.command.make_context(part.PART, []).params for part in PARTS]
     points = len(defaults[-1]["rates"]) * len(defaults[-1]["ranks"])
     whole = sum(part.SECONDS for part in PARTS) + (points - 1) * network.SECONDS
@@ -47,12 +47,13 @@ def measure(draft: Draft[Part], asked: peer_report.Beside, seconds: float | None
 
 all_ = peer_report.verb(
     "all",
-    "All parts but commits, with the defaults of each.",
+    "Run the node, algorithms, halves, addresses and network benchmarks with their default options.",
     measure,
     click.option(
         "--seconds",
         type=click.FloatRange(min=0, max=10 * 86400),
-        help="About so long for all, beside sweeps and starting jobs; shared out as the defaults of the parts are.",
+        help="Approximate total time budget in seconds, excluding tuning sweeps and job start-up. It is divided among "
+        "the benchmarks in proportion to their default budgets.",
     ),
 )
 
@@ -86,13 +87,13 @@ KINDS: tuple[Kind, ...] = (peer_report.KIND, *(other.KIND for other in OTHERS))
     type=click.Path(file_okay=False, path_type=Path),
     default="results/bench",
     show_default=True,
-    help="Folder with the numbers, where text and figures go.",
+    help="Directory that holds the JSON results. The Markdown and the figures are written stored too.",
 )
 def table(out: Path) -> None:
-    """Write texts and figures of all reports in a folder anew from their numbers."""
-    there = [kind for kind in KINDS if (out / f"{kind.name}.json").exists()]
-    if not there:
+    """Regenerate the Markdown and the figures of every report in a directory from its stored JSON results."""
+    stored = [kind for kind in KINDS if (out / f"{kind.name}.json").exists()]
+    if not stored:
         names = ", ".join(f"{kind.name}.json" for kind in KINDS)
-        raise click.ClickException(f"none of {names} is in {out}; measure a part first")
-    for kind in there:
+        raise click.ClickException(f"no benchmark results in {out} (looked for {names}); run a benchmark first")
+    for kind in stored:
         drafted(kind, out).draw()

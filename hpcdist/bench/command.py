@@ -1,4 +1,4 @@
-"""`hpcdist bench`: what is measured, each part by itself or all of them, and the reports of what there is."""
+"""The `hpcdist bench` command group and its table of lazily imported subcommands."""
 
 from __future__ import annotations
 
@@ -9,59 +9,77 @@ from hpcdist.util.lazy_group import LazyGroup
 SUBCOMMANDS = {
     "node": (
         "hpcdist.bench.allreduce.node:command",
-        "All-reduces on ranks of this machine, beside MPI libraries and Gloo.",
+        "Compare single-node all-reduce with MPI libraries and Gloo.",
     ),
-    "network": ("hpcdist.bench.allreduce.network:command", "The same on virtual hosts: shares of their links' rate."),
+    "network": ("hpcdist.bench.allreduce.network:command", "Measure all-reduce link utilization on virtual hosts."),
     "algorithms": (
         "hpcdist.bench.allreduce.algorithms:command",
-        "Each algorithm beside the library's own, here or on hosts.",
+        "Compare each all-reduce algorithm with MPI_Allreduce.",
     ),
-    "halves": ("hpcdist.bench.allreduce.half_precision:command", "Half types beside float32."),
-    "addresses": ("hpcdist.bench.allreduce.addresses:command", "Buffers at each address within a page."),
-    "commits": ("hpcdist.bench.allreduce.commits:command", "Two commits of this package in turn."),
+    "halves": (
+        "hpcdist.bench.allreduce.half_precision:command",
+        "Compare float16 and bfloat16 all-reduce with float32.",
+    ),
+    "addresses": ("hpcdist.bench.allreduce.addresses:command", "Measure how buffer alignment affects all-reduce time."),
+    "commits": ("hpcdist.bench.allreduce.commits:command", "Compare all-reduce time with an earlier git commit."),
     "overlap": (
         "hpcdist.bench.overlap.report:command",
-        "How much of an all-reduce is hidden behind its caller's work.",
+        "Measure the overlap of all-reduce with computation.",
     ),
-    "gpu": ("hpcdist.bench.gpu.report:command", "All-reduces of device buffers on this machine's GPUs."),
-    "kernels": ("hpcdist.bench.kernels:command", "Each CUDA kernel as a share of a device copy's bandwidth."),
+    "gpu": ("hpcdist.bench.gpu.report:command", "Measure all-reduce of device buffers on local GPUs."),
+    "kernels": ("hpcdist.bench.kernels:command", "Measure the memory bandwidth of each CUDA kernel."),
     "checkpoints": (
         "hpcdist.bench.checkpoints.report:command",
-        "Saves and restores beside h5py, torch and plain files.",
+        "Compare checkpoint I/O with h5py, PyTorch and plain files.",
     ),
-    "crash": ("hpcdist.bench.crash.report:command", "Training runs killed at random moments, and resumed."),
-    "faults": ("hpcdist.bench.faults.report:command", "Ranks and hosts that die, and what becomes of the others."),
+    "crash": ("hpcdist.bench.crash.report:command", "Kill training runs at random and verify that they resume."),
+    "faults": ("hpcdist.bench.faults.report:command", "Measure recovery from rank and host failures."),
     "asynchrony": (
         "hpcdist.bench.asynchrony.report:command",
-        "Who waits for whom: with slow hosts, and with hosts that die.",
+        "Compare asynchronous presets with stragglers and failures.",
     ),
-    "gradients": ("hpcdist.bench.gradients.report:command", "How much of a training step's messages is hidden."),
+    "gradients": (
+        "hpcdist.bench.gradients.report:command",
+        "Measure the overlap of gradient communication and compute.",
+    ),
     "compression": (
         "hpcdist.bench.compression.report:command",
-        "Gradients in fewer bytes on slow links, beside plain ones.",
+        "Measure gradient compression on slow links.",
     ),
-    "ddp": ("hpcdist.bench.ddp.report:command", "PyTorch models by our adapter, beside DistributedDataParallel."),
-    "simulator": ("hpcdist.bench.simulator.report:command", "What the simulator says, beside what is."),
+    "ddp": ("hpcdist.bench.ddp.report:command", "Compare the PyTorch adapter with DistributedDataParallel."),
+    "simulator": (
+        "hpcdist.bench.simulator.report:command",
+        "Validate the simulator against measurements and formulas.",
+    ),
     "pipelines": (
         "hpcdist.bench.pipelines.report:command",
-        "Pipeline schedules beside what virtual time says of them.",
+        "Compare measured and simulated pipeline schedules.",
     ),
-    "mesh": ("hpcdist.bench.mesh.report:command", "Training steps for which ranks share out the model."),
-    "experts": ("hpcdist.bench.experts.report:command", "Tokens to experts and back, beside all-to-alls."),
-    "training": ("hpcdist.bench.training.report:command", "Optimizers, policies and precision beside plain SGD."),
-    "networks": ("hpcdist.bench.networks.report:command", "Steps while data travel over the same network, or another."),
-    "replicas": ("hpcdist.bench.replicas.report:command", "Sums that outlive ranks, beside those that do not."),
-    "controller": ("hpcdist.bench.controller.report:command", "One client that commands hosts, beside others."),
-    "overhead": ("hpcdist.bench.overhead.report:command", "What checkpoints cost a training run."),
-    "all": ("hpcdist.bench.all_reports:all_", "Those beside libraries, but for commits, with their defaults."),
-    "table": ("hpcdist.bench.all_reports:table", "Write texts and figures anew from the numbers that there are."),
+    "mesh": ("hpcdist.bench.mesh.report:command", "Measure combined data, pipeline and expert parallelism."),
+    "experts": ("hpcdist.bench.experts.report:command", "Compare MoE dispatch and combine with all-to-all."),
+    "training": (
+        "hpcdist.bench.training.report:command",
+        "Compare the accuracy of optimizers, LR schedules and codecs.",
+    ),
+    "networks": (
+        "hpcdist.bench.networks.report:command",
+        "Measure step time with shared or separate storage networks.",
+    ),
+    "replicas": ("hpcdist.bench.replicas.report:command", "Measure the overhead of replicated all-reduce."),
+    "controller": (
+        "hpcdist.bench.controller.report:command",
+        "Compare the controller runtime with Ray, Dask and Monarch.",
+    ),
+    "overhead": ("hpcdist.bench.overhead.report:command", "Measure how much checkpointing slows down training."),
+    "all": ("hpcdist.bench.all_reports:all_", "Run node, algorithms, halves, addresses and network."),
+    "table": ("hpcdist.bench.all_reports:table", "Regenerate Markdown and figures from stored JSON results."),
 }
 
 
 @click.group(cls=LazyGroup, verbs=SUBCOMMANDS)
 def bench() -> None:
-    """Measure what hpcdist does beside what others do, as reports that are kept whatever comes.
+    """Benchmark hpcdist against other libraries and write reports as JSON, Markdown and figures.
 
-    Figures are ratios wherever they can be, since machines are noisy: cases take turns, in an order that is rotated
-    and reversed, and are compared round by round.
+    Results are ratios wherever possible, to cancel machine noise: cases are interleaved in a rotated and reversed order
+    and compared round by round. Reports are saved as they grow, so an interrupted run keeps its results.
     """

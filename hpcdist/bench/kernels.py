@@ -1,9 +1,9 @@
-"""Each CUDA kernel beside a device copy of the same run: which share of the memory's bandwidth it reaches.
+"""`hpcdist bench kernels`: the memory bandwidth of each CUDA kernel, relative to a device-to-device copy.
 
-A kernel's floor is the bytes it must move, as its docstring says; its bandwidth is floor / time. The copy moves as many
-bytes as the kernel's first array has, read and written, and is measured in the same rounds, so that a drift of the
-clocks meets both. Launches are in the stream before the GPU comes to them, so that times are those of the GPU and not
-those of Python.
+A kernel's floor is the minimum number of bytes that it must move, as stated in the kernel's docstring. Its bandwidth is
+floor / time. The reference copy reads and writes an array as large as the kernel's first array, and is measured in the
+same rounds so that clock drift affects both alike. Launches are queued before the GPU reaches them, so the times
+exclude Python overhead.
 """
 
 from __future__ import annotations
@@ -31,22 +31,22 @@ from hpcdist.util.sampling import Spread
 from hpcdist.util.sizes import format_bytes
 
 LAYER = 1 << 16  # elements of each layer or tensor
-SHARE = 100  # top-k takes one element in so many
-LAUNCHES = 10  # in a sample
-BUSY_NBYTES, BUSY_COPIES = 1 << 28, 20  # some milliseconds of copies, in which launches are queued
+SHARE = 100  # top-k selects one in every SHARE elements
+LAUNCHES = 10  # launches per sample
+BUSY_NBYTES, BUSY_COPIES = 1 << 28, 20  # keeps the GPU busy for milliseconds while launches are queued
 
 Call = Callable[[], object]
 
 
 @dataclass(frozen=True)
 class Case:
-    """A kernel, the bytes it must move and must have for an array of `nbytes`, and how to get it ready."""
+    """A kernel to benchmark, with its memory traffic, its memory footprint and its setup function."""
 
     name: str
-    itemsize: int  # of the array that has `nbytes`
+    itemsize: int  # bytes per element of the kernel's first array
     floor: float  # bytes moved per element
     memory: float  # bytes held per element
-    prepare: Callable[[Device, int], Call]  # device, elements
+    prepare: Callable[[Device, int], Call]  # (device, element count) -> function that launches the kernel
 
 
 def _sum(sources: int, dtype: str) -> Callable[[Device, int], Call]:
@@ -136,16 +136,17 @@ CASES = (
 
 
 class Record(saved.Row):
-    """A kernel at one size.
+    """The result for one kernel at one size.
 
     Attributes:
-        kernel: Its name.
-        nbytes: Of its first array.
-        floor_nbytes: That it must move.
-        us: Microseconds, the median over rounds.
-        copy_GBps: Of the device copy, decimal GB/s read and written.
-        share: Of that copy's bandwidth, paired by round.
-        queued: Part of the rounds in which all launches were there before the GPU was; below 1, Python shows.
+        kernel: Name of the kernel.
+        nbytes: Size of the kernel's first array in bytes.
+        floor_nbytes: Minimum number of bytes that the kernel must move.
+        us: Time per launch in microseconds, the median over rounds.
+        copy_GBps: Bandwidth of the device copy in decimal GB/s, counting reads and writes.
+        share: Kernel bandwidth divided by copy bandwidth, paired by round.
+        queued: Fraction of rounds in which all launches were queued before the GPU reached them. Below 1, the time
+            includes Python overhead.
     """
 
     kernel: str
@@ -161,15 +162,19 @@ Part = saved.Part[Record]
 
 
 class Gpu:
-    """Times on the GPU that CuPy uses."""
+    """Times kernel launches with CUDA events on CuPy's current device."""
 
     def __init__(self) -> None:
-        """Find it; RuntimeError if there is none."""
+        """Allocate the buffers that keep the GPU busy; raise RuntimeError if there is no GPU."""
         self.cupy = cupy_with_gpu()
         self._from, self._into = (self.cupy.zeros(BUSY_NBYTES, np.uint8) for _ in range(2))
 
     def seconds(self, call: Call) -> tuple[float, bool]:
-        """Time of one call, from a row of them behind other work, and whether all were queued before that ended."""
+        """Time `LAUNCHES` calls queued behind other GPU work.
+
+        Returns:
+            Seconds per call, and whether all calls were queued before the other work finished.
+        """
         began, ended = self.cupy.cuda.Event(), self.cupy.cuda.Event()
         for _ in range(BUSY_COPIES):
             self.cupy.copyto(self._into, self._from)
@@ -182,17 +187,17 @@ class Gpu:
         return self.cupy.cuda.get_elapsed_time(began, ended) / 1e3 / LAUNCHES, queued
 
     def copy(self, nbytes: int) -> Call:
-        """A copy of `nbytes` within the device's memory."""
+        """Return a function that performs a device-to-device copy of `nbytes` bytes."""
         source, into = (self.cupy.zeros(nbytes, np.uint8) for _ in range(2))
         return lambda: self.cupy.copyto(into, source)
 
     def free(self) -> int:
-        """Bytes of memory that nobody uses, after giving back what was freed."""
+        """Release CuPy's cached blocks and return the free device memory in bytes."""
         self.cupy.get_default_memory_pool().free_all_blocks()
         return int(self.cupy.cuda.runtime.memGetInfo()[0])
 
     def describe(self) -> dict[str, Any]:
-        """What a reader must know of it."""
+        """Return the GPU's name and the driver, runtime and CuPy versions for the report header."""
         runtime = self.cupy.cuda.runtime
         name = runtime.getDeviceProperties(self.cupy.cuda.Device().id)["name"].decode()
         versions = {
@@ -204,7 +209,7 @@ class Gpu:
 
 
 def measure(gpu: Gpu, case: Case, nbytes: int, rounds: int) -> Record:
-    """Measure a kernel beside a copy."""
+    """Time a kernel and a device copy of `nbytes` bytes in alternation, for `rounds` rounds."""
     count = nbytes // case.itemsize
     kernel, copy = case.prepare(CUDA, count), gpu.copy(nbytes)
     for call in (kernel, copy):
@@ -214,7 +219,7 @@ def measure(gpu: Gpu, case: Case, nbytes: int, rounds: int) -> Record:
 
 
 def record(case: Case, nbytes: int, times: Sequence[tuple[tuple[float, bool], tuple[float, bool]]]) -> Record:
-    """The record of rounds of (copy, kernel), each as (seconds, queued)."""
+    """Build a `Record` from per-round (copy, kernel) timings, each a (seconds, queued) pair."""
     copy, kernel = (np.array([one[which][0] for one in times]) for which in (0, 1))
     floor = case.floor * (nbytes // case.itemsize)
     return Record(
@@ -228,11 +233,14 @@ def record(case: Case, nbytes: int, times: Sequence[tuple[tuple[float, bool], tu
     )
 
 
-EXPLANATION = "Shares of a device copy's bandwidth; * where Python was slower than the GPU.\n"
+EXPLANATION = (
+    "Kernel bandwidth as a percentage of a device-to-device copy's bandwidth. An asterisk marks times that include\n"
+    "Python overhead, because launches were not queued fast enough.\n"
+)
 
 
 def _section(name: str, part: Part) -> Iterator[str]:
-    """A row for each kernel and a column for each size."""
+    """Yield a Markdown table with one row per kernel and one column per size."""
     sizes = sorted({each.nbytes for each in part.rows})
     cells = {(row.kernel, row.nbytes): f"{row.share.median:.0%}{'*' * (row.queued < 1)}" for row in part.rows}
     copies = {row.nbytes: f"{row.copy_GBps:.0f}" for row in part.rows}
@@ -247,10 +255,11 @@ KIND = Kind("kernels", "kernels", Part, text)
 
 
 def _measure(draft: Draft[Part], sizes: tuple[int, ...], rounds: int, kernels: tuple[str, ...]) -> None:
-    """All kernels at all sizes that fit."""
+    """Measure the selected kernels at every size that fits in device memory."""
     cases = [case for case in CASES if not kernels or any(part in case.name for part in kernels)]
     if not cases:
-        raise click.UsageError(f"no kernel has {' or '.join(kernels)} in its name: {'; '.join(c.name for c in CASES)}")
+        names = "; ".join(case.name for case in CASES)
+        raise click.UsageError(f"--kernel {' or '.join(kernels)} matches no kernel name; choose from: {names}")
     try:
         gpu = Gpu()
     except RuntimeError as error:
@@ -262,7 +271,9 @@ def _measure(draft: Draft[Part], sizes: tuple[int, ...], rounds: int, kernels: t
         for nbytes in sizes:
             needed = 2 * nbytes + case.memory * (nbytes // case.itemsize)
             if needed * 1.1 > gpu.free():
-                part.missing.append(f"{case.name}: {format_bytes(nbytes)}, for which {format_bytes(needed)} do not fit")
+                part.missing.append(
+                    f"{case.name}: {format_bytes(nbytes)} left out: needs {format_bytes(needed)} of free device memory"
+                )
                 continue
             part.rows.append(measure(gpu, case, nbytes, rounds))
         draft.write()
@@ -271,9 +282,14 @@ def _measure(draft: Draft[Part], sizes: tuple[int, ...], rounds: int, kernels: t
 command = options.verb(
     KIND,
     "kernels",
-    "Which share of a device copy's bandwidth each CUDA kernel reaches.",
+    "Measure the memory bandwidth of each CUDA kernel relative to a device-to-device copy. Needs a GPU and CuPy.",
     _measure,
-    options.sizes("1MiB,4MiB,16MiB,64MiB,256MiB,1GiB", words="Of each kernel's first array."),
-    options.rounds(30, "Of copy and kernel in turn."),
-    click.option("--kernel", "kernels", multiple=True, help="Only kernels with this in their name; may be repeated."),
+    options.sizes("1MiB,4MiB,16MiB,64MiB,256MiB,1GiB", words="Comma-separated sizes of each kernel's first array."),
+    options.rounds(30, "Number of rounds. Each round times the copy and then the kernel."),
+    click.option(
+        "--kernel",
+        "kernels",
+        multiple=True,
+        help="Measure only kernels whose name contains this text. May be repeated.",
+    ),
 )

@@ -34,7 +34,7 @@ def test_shares_prices_and_tables_are_measured_and_the_cluster_is_ended(tmp_path
     command = [sys.executable, "-m", "hpcdist", "bench", "network", *places, *what, "--rounds", "1", "--seconds", "0"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     report = read(tmp_path / "out" / "bench.json", Part)
-    assert [why for why in report.parts["network, 500mbit, 2 ranks"].missing if "not asked for" not in why] == [], (
+    assert [why for why in report.parts["network, 500mbit, 2 ranks"].missing if "not selected" not in why] == [], (
         done.stderr
     )
     assert report.wrong == []
@@ -47,7 +47,7 @@ def test_shares_prices_and_tables_are_measured_and_the_cluster_is_ended(tmp_path
     judgement = report.parts["network, 500mbit, 2 ranks"].judgement
     assert judgement.model_error >= 0
     assert 0 <= judgement.near <= 1
-    assert "hosts behind links of 500mbit" in (tmp_path / "out" / "bench.md").read_text()
+    assert "virtual hosts, 500mbit links" in (tmp_path / "out" / "bench.md").read_text()
     assert (tmp_path / "out" / "network-500mbit-2.png").exists()
     assert state.find(NAME) is None
 

@@ -1,4 +1,4 @@
-"""Ours beside the MPI of this environment, measured by real jobs; what they measure here says nothing."""
+"""All-reduce benchmarks run as real jobs on this environment's MPI library. The timings are not checked."""
 
 import json
 import shutil
@@ -41,7 +41,7 @@ def test_all_cases_are_measured_and_right(tmp_path, places):
     command = [*BENCH, "node", *places, *node("--sizes", "8,300KiB", "--rounds", "2")]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     report = read(tmp_path / "out" / "bench.json", Part)
-    missing = [what for what in report.parts["node"].missing if "not asked for" not in what]
+    missing = [what for what in report.parts["node"].missing if "not selected with --peers" not in what]
     assert missing == [], done.stderr
     assert report.wrong == []
     assert sorted((row.nbytes, row.round) for row in report.rows) == [(8, 0), (8, 1), (300 << 10, 0), (300 << 10, 1)]
@@ -54,7 +54,7 @@ def test_all_cases_are_measured_and_right(tmp_path, places):
         assert row.chosen
     text = (tmp_path / "out" / "bench.md").read_text()
     assert "| 300 KiB |" in text
-    assert "was right." in text
+    assert "were correct in every element." in text
     assert (tmp_path / "out" / "node-2.png").exists()
 
 
@@ -66,7 +66,7 @@ def test_every_algorithm_half_type_and_address_is_measured_and_right(tmp_path, p
     command = [*BENCH, part, *places, "--sizes", "4KiB", "--rounds", "1", "--seconds", "0"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     report = read(tmp_path / "out" / "bench.json", Part)
-    missing = [what for what in report.parts[part].missing if "not asked for" not in what]
+    missing = [what for what in report.parts[part].missing if "not selected with --peers" not in what]
     assert missing == [], done.stderr
     assert report.wrong == []
     (row,) = report.rows
@@ -133,7 +133,7 @@ def test_what_was_measured_before_an_interrupt_is_kept(tmp_path, places):
     assert process.returncode == 1, said
     report = read(tmp_path / "out" / "bench.json", Part)
     assert {row.round for row in report.rows} >= {0}
-    assert report.parts["node"].missing[-1] == "interrupted: what comes after was not measured"
+    assert report.parts["node"].missing[-1] == "interrupted: the remaining measurements were skipped"
     assert "- node: interrupted" in (tmp_path / "out" / "bench.md").read_text()
     deadline = time.monotonic() + 20  # ranks see that their launcher has ended, and follow it
     while left := [path for path in Path("/proc").glob("[0-9]*/cmdline") if _is_ours(path, str(tmp_path))]:

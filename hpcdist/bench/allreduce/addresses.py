@@ -1,4 +1,4 @@
-"""Ours beside the libraries at each address that a buffer may have within a page, on 2 ranks of this machine."""
+"""`hpcdist bench addresses`: all-reduce time at different buffer offsets within a page, on 2 local ranks."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SAMPLES = Samples(3, 21, 50, 1)
 
 
 def measure(draft: Draft[Part], asked: Beside, sizes: tuple[int, ...], rounds: int, seconds: float) -> None:
-    """Ours and the library's own on 2 ranks of each MPI."""
+    """Measure hpcdist and `MPI_Allreduce` at each buffer offset, on 2 ranks of each MPI library."""
     part, found = asked.begin(draft, PART, MPIS)
     effort = Asked(PART, RANKS, rounds, min(LEAST_ROUNDS, rounds), seconds, PAIRS)
     here(draft, part, found, effort, sizes, SAMPLES, lambda peer: tuple(ADDRESSED))
@@ -28,7 +28,7 @@ def measure(draft: Draft[Part], asked: Beside, sizes: tuple[int, ...], rounds: i
 
 command = peer_report.verb(
     PART,
-    "Ours beside the libraries at each address within a page, on 2 ranks of this machine.",
+    "Compare hpcdist with MPI_Allreduce at different buffer offsets within a memory page, on 2 local ranks.",
     measure,
     options.sizes(SIZES),
     options.rounds(11, AT_LEAST),

@@ -1,7 +1,7 @@
-"""Each algorithm of ours beside the library's own all-reduce, on this machine and on virtual hosts.
+"""`hpcdist bench algorithms`: each all-reduce algorithm compared with `MPI_Allreduce`, locally or on virtual hosts.
 
-On hosts there is raw TCP as well, the bar for them all, "auto", and what the price model foresees, fitted by the first
-job.
+On virtual hosts, the benchmark also measures raw TCP as a baseline and the "auto" algorithm, and records the
+predictions of the cost model, which the first job fits.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ PART = ALGORITHMS
 SIZES = "8,4KiB,64KiB,1MiB,16MiB"
 SECONDS = 300.0
 SAMPLES = Samples(3, 31, 50, 2)
-LAYERED = "hierarchical"  # on hosts of one rank each only where they are in racks
+LAYERED = "hierarchical"  # with one rank per host, this algorithm is measured only if there are several racks
 
 
 def measure(
@@ -47,7 +47,7 @@ def measure(
     seconds: float,
     name: str,
 ) -> None:
-    """Every number of ranks of this machine on each MPI, then every cluster on Open MPI."""
+    """Measure each local rank count on every MPI library, then each virtual cluster on Open MPI."""
     try:
         networks = [plan.network(count, rate, racks, rack_rate) for rate in rates for count in filter(None, hosts)]
     except ValueError as error:
@@ -91,7 +91,8 @@ def _pairs(names: Sequence[str]) -> tuple[tuple[str, str], ...]:
 
 command = peer_report.verb(
     PART,
-    "Each algorithm beside the library's own, here or on virtual hosts: with raw TCP, and what prices foresee.",
+    "Compare each all-reduce algorithm with MPI_Allreduce, on this machine or on virtual hosts. On virtual hosts, "
+    "also compare with raw TCP and with the cost model's predictions.",
     measure,
     options.sizes(SIZES),
     click.option(
@@ -100,13 +101,14 @@ command = peer_report.verb(
         type=Listed("names", check),
         default=",".join(NAMES),
         show_default=True,
-        help="shared only on this machine, hierarchical on hosts only in racks.",
+        help="Comma-separated algorithms to measure. Virtual hosts skip shared, and also skip hierarchical unless "
+        "there are several racks.",
     ),
-    options.numbers("--ranks", "2", "Numbers of ranks on this machine; 0 for none.", none=True),
-    options.numbers("--hosts", "0", "Virtual, on Open MPI alone; 0 for none.", none=True),
+    options.numbers("--ranks", "2", "Comma-separated rank counts to run on this machine; 0 for none.", none=True),
+    options.numbers("--hosts", "0", "Comma-separated virtual host counts (Open MPI only); 0 for none.", none=True),
     options.rates("200mbit,1gbit"),
     options.RACKS,
-    options.rounds(11, "Of a size; on hosts fewer of those that take more than their part of the time."),
-    options.seconds(SECONDS, "Seconds, about so many for each number of ranks or hosts."),
+    options.rounds(11, "Rounds per size. On virtual hosts, sizes that exceed their time budget get fewer."),
+    options.seconds(SECONDS, "Approximate time budget in seconds for each rank or host count."),
     options.NAME,
 )

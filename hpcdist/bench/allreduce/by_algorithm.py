@@ -1,4 +1,4 @@
-"""Tables of algorithms on virtual hosts: shares of the links' rate, times beside prices, and who is the fastest."""
+"""Per-algorithm tables for virtual hosts: link utilization, measured and predicted times, and the fastest choice."""
 
 from __future__ import annotations
 
@@ -10,49 +10,50 @@ from hpcdist.bench.allreduce import cells
 from hpcdist.bench.allreduce.cells import Cell
 from hpcdist.bench.allreduce.compare import LIMIT, Group, Point
 from hpcdist.bench.allreduce.ratios import Side, medians
-from hpcdist.bench.allreduce.task import AUTO, LIBRARY, RAW
+from hpcdist.bench.allreduce.task import AUTO, LIBRARY, RAW, case_label
 from hpcdist.bench.harness.peers import OPEN_MPI
 
 CLAIMED = "binary_blocks"
-CLASSICS = ("ring", "halving_doubling", "recursive_doubling")  # what it is said to win against
-EVEN = 0.05  # a smaller part of the time is no difference
+CLASSICS = ("ring", "halving_doubling", "recursive_doubling")  # algorithms that binary blocks is claimed to beat
+EVEN = 0.05  # relative time differences up to this are a tie
 
 EXPLANATION = f"""\
-- Share: 2(p-1)/p of the buffer over each link each way, at its rate, over the time.
-- Foreseen: by the price model, which the first job fits, and by which `auto` goes.
-- {CLAIMED} wins, is even or loses where it takes less than {1 - EVEN:.2f}, up to {1 + EVEN:.2f} and more of the time of
-  the fastest of the others: of {", ".join(CLASSICS)}, and of all of ours.
+- Link utilization is the time to send 2(p-1)/p of the buffer at the link rate, divided by the measured time.
+- Predicted times come from the cost model, which the first job fits and which `auto` uses to choose an algorithm.
+- {CLAIMED} is compared with the fastest classic algorithm ({", ".join(CLASSICS)})
+  and with the fastest of all other hpcdist algorithms. It wins below {1 - EVEN:.2f} times that time, loses above
+  {1 + EVEN:.2f} times, and is even in between.
 """
 
 
 def tables(group: Group) -> Iterator[str]:
-    """Of one cluster."""
+    """Yield the Markdown tables for one virtual cluster."""
     names = cases(group)
     ours = [name for name in names if name not in (RAW, LIBRARY, AUTO)]
-    yield from ["Share of the links' rate.", ""]
-    yield from cells.table(group, [(name, _share(name)) for name in names])
-    yield from ["Time [us], and over what was foreseen.", ""]
-    yield from cells.table(group, [(name, _time(name)) for name in names])
-    verdicts = [(f"{CLAIMED}, {what}", cell) for what, cell in _verdicts(ours)] if CLAIMED in ours else []
+    yield from ["Link utilization:", ""]
+    yield from cells.table(group, [(case_label(name), _share(name)) for name in names])
+    yield from ["Time in microseconds, followed by the ratio of measured to predicted time:", ""]
+    yield from cells.table(group, [(case_label(name), _time(name)) for name in names])
+    verdicts = [(f"{CLAIMED} vs {what}", cell) for what, cell in _verdicts(ours)] if CLAIMED in ours else []
     columns = [
         *verdicts,
-        ("auto took", cells.chosen(OPEN_MPI)),
-        ("auto / fastest of ours", lambda point: over_fastest(point, ours)),
+        ("auto's choice", cells.chosen(OPEN_MPI)),
+        ("auto / fastest algorithm", lambda point: over_fastest(point, ours)),
         (f"auto / {OPEN_MPI}", cells.over_own(OPEN_MPI, AUTO)),
-        ("cores, raw TCP", lambda point: cells.percent(point.cores(LIMIT))),
+        ("CPU load, raw TCP", lambda point: cells.percent(point.cores(LIMIT))),
         ("refill, raw TCP", lambda point: cells.percent(point.refill(LIMIT))),
         ("rounds", lambda point: str(point.rounds)),
     ]
     yield from cells.table(group, columns)
     errors = {name: error(group.points, [name]) for name in ours}
-    told = ", ".join(f"{name} {found:.0%}" for name, found in errors.items() if found is not None)
+    per_algorithm = ", ".join(f"{name} {found:.0%}" for name, found in errors.items() if found is not None)
     overall = error(group.points, ours)
     if overall is not None:
-        yield from [f"Median of |time / foreseen - 1|: {overall:.0%}; {told}.", ""]
+        yield from [f"Cost model error, the median of |measured / predicted - 1|: {overall:.0%}; {per_algorithm}.", ""]
 
 
 def cases(group: Group) -> list[str]:
-    """Those that were measured."""
+    """Return the names of the cases that were measured in `group`, in order of first appearance."""
     return list(dict.fromkeys(case for point in group.points for row in point.rows for case in row.us))
 
 
@@ -62,27 +63,27 @@ def _share(case: str) -> Cell:
 
 def _time(case: str) -> Cell:
     def cell(point: Point) -> str:
-        foreseen = point.over_predicted(OPEN_MPI, case)
-        return cells.number(point.us(Side(OPEN_MPI, case))) + (f" x{foreseen.median:.2f}" if foreseen else "")
+        ratio = point.over_predicted(OPEN_MPI, case)
+        return cells.number(point.us(Side(OPEN_MPI, case))) + (f" x{ratio.median:.2f}" if ratio else "")
 
     return cell
 
 
 def error(points: Iterable[Point], names: Sequence[str]) -> float | None:
-    """The median of |time / foreseen - 1| over sizes and cases."""
+    """Return the cost model's median |measured / predicted - 1| over sizes and cases, or None without predictions."""
     found = [point.over_predicted(OPEN_MPI, name) for point in points for name in names]
     return median(abs(each.median - 1) for each in found if each) if any(found) else None
 
 
 def verdict(ours: float, others: Iterable[float]) -> str:
-    """Whether a time wins or loses against others, or is even with the best of them."""
+    """Return "wins", "loses" or "even" for the time `ours` against the fastest of `others`."""
     ratio = ours / min(others)
     return "wins" if ratio < 1 - EVEN else "loses" if ratio > 1 + EVEN else "even"
 
 
 def _verdicts(ours: Sequence[str]) -> Iterator[tuple[str, Cell]]:
-    """How binary blocks do by measured and by foreseen times, against the classics and against all."""
-    kinds: Sequence[tuple[str, Callable[[Point], dict[str, float]]]] = (("measured", measured), ("foreseen", foreseen))
+    """Yield columns that rate binary blocks against the classic and all algorithms, by measured and predicted time."""
+    kinds: Sequence[tuple[str, Callable[[Point], dict[str, float]]]] = (("measured", measured), ("predicted", foreseen))
     for among, others in (("classics", CLASSICS), ("all", ours)):
         for kind, times in kinds:
             yield f"{among}, {kind}", partial(_claim, others, times)
@@ -90,26 +91,26 @@ def _verdicts(ours: Sequence[str]) -> Iterator[tuple[str, Cell]]:
 
 def _claim(others: Sequence[str], of: Callable[[Point], dict[str, float]], point: Point) -> str:
     times = of(point)
-    there = [times[name] for name in others if name in times and name != CLAIMED]
-    return verdict(times[CLAIMED], there) if CLAIMED in times and there else "-"
+    available = [times[name] for name in others if name in times and name != CLAIMED]
+    return verdict(times[CLAIMED], available) if CLAIMED in times and available else "-"
 
 
 def measured(point: Point) -> dict[str, float]:
-    """Case -> median time, of those whose results were right."""
+    """Return the median microseconds of each case, ignoring incorrect results."""
     return {side.case: us for side, us in medians(point.rows, point.rows[0].us).items()}
 
 
 def foreseen(point: Point) -> dict[str, float]:
-    """Case -> median of what the price model says."""
+    """Return the cost model's median predicted microseconds for each case."""
     first = point.rows[0].predicted
     return {case: median(row.predicted[case] for row in point.rows if case in row.predicted) for case in first}
 
 
 def over_fastest(point: Point, ours: Sequence[str]) -> str:
-    """What "auto" takes over the fastest of ours, which is named."""
+    """Format the time of "auto" divided by that of the fastest algorithm in `ours`, with that algorithm's name."""
     times = measured(point)
-    there = [name for name in ours if name in times]
-    if not there or AUTO not in times:
+    available = [name for name in ours if name in times]
+    if not available or AUTO not in times:
         return "-"
-    fastest = min(there, key=times.__getitem__)
-    return f"{times[AUTO] / times[fastest]:.2f} of {fastest}"
+    fastest = min(available, key=times.__getitem__)
+    return f"{times[AUTO] / times[fastest]:.2f} ({fastest})"

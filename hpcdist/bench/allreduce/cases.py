@@ -1,6 +1,6 @@
-"""What the ranks of an MPI do with a task: `python -m hpcdist.bench.allreduce.cases TASK`.
+"""Rank program of the all-reduce benchmarks: `python -m hpcdist.bench.allreduce.cases TASK`.
 
-The cases of each size are made, checked, and timed in turn.
+For each size in the task file, the ranks set up the cases, verify their results and time them interleaved.
 """
 
 from __future__ import annotations
@@ -37,14 +37,14 @@ from hpcdist.sweep.model import fit
 from hpcdist.sweep.record import segment_name
 from hpcdist.tuning.table import Selection
 
-# Small numbers are those to check with, times 2 to such a power that all stay normal; sums end below 2 to the other.
+# Timed values are the verification values times 2**SMALL, which keeps them normal; sums stay below 2**LARGEST.
 SMALL = {"float32": harness.SMALL, "float16": -14, "bfloat16": -100}
 LARGEST = {"float32": harness.LARGEST, "float16": 15, "bfloat16": 127}
 
 
 @cache
 def numbers_of(rank: int, size: int, name: str) -> Numbers:
-    """A rank's numbers of one type."""
+    """Return the test data of `rank` in a job of `size` ranks, for the dtype called `name`."""
     dtype = np.dtype(DTYPES[name])
     own = inputs(rank, size, TILE, dtype, "sum")
     small = np.ldexp(own.astype(np.float64), SMALL[name]).astype(dtype)
@@ -54,25 +54,25 @@ def numbers_of(rank: int, size: int, name: str) -> Numbers:
 
 @dataclass(frozen=True)
 class Prices:
-    """The price model that was fitted to the ranks, and the node, or rack, of each."""
+    """A cost model fitted to the job's ranks, with the node or rack index of each rank."""
 
     topology: Sequence[int]
     model: cost.Model
 
     def us(self, plan: Plan, nbytes: int) -> float:
-        """Microseconds that the model foresees."""
+        """Return the predicted time of `plan` in microseconds, for a buffer of `nbytes` bytes."""
         return 1e6 * cost.predict(plan.schedule, nbytes, self.model, tuple(self.topology))
 
 
 class Size(Turns):
-    """All cases of a task at one size, on the same buffers: a context that closes them. All methods are collective.
+    """Context manager for all cases of a task at one size. The cases share buffers; all methods are collective.
 
     Args:
-        comm: the ranks.
-        nbytes: of a buffer of float32.
-        task: with the names of the cases.
-        neighbours: raw TCP, where the task has a link.
-        prices: by which "auto" goes, where the task says so.
+        comm: Communicator of the job.
+        nbytes: Size of a float32 buffer in bytes.
+        task: Case names and sampling settings.
+        neighbours: Raw TCP ring, if the task runs on virtual links.
+        prices: Cost model that "auto" uses, if the task asks for one.
     """
 
     def __init__(
@@ -91,12 +91,12 @@ class Size(Turns):
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *exception: object) -> None:
-        # After an error of this rank alone the others are elsewhere, and would never come to close.
+        # Closing is collective. After a local error the other ranks would never join, so skip it.
         if kind is None or issubclass(kind, AgreedError):
             self.close()
 
     def prepare(self) -> None:
-        """Make all cases; this and `check` raise AgreedError on all ranks, if one has no room."""
+        """Set up all cases. Like `check`, this raises `AgreedError` on all ranks if one runs out of memory."""
         for name in self.task.cases:
             self.cases.append(self._case(name))
 
@@ -115,7 +115,7 @@ class Size(Turns):
             target = on_all(self.comm, lambda: np.ones_like(array))
             return Case(name, partial(np.copyto, target, array), numbers, array, target, copies=True)
         ways: dict[str, Callable[[], object]] = {
-            # The type is named, or mpi4py would look for it in each call.
+            # Pass the datatype explicitly; otherwise mpi4py infers it on every call.
             LIBRARY: partial(self.comm.Allreduce, MPI.IN_PLACE, [array, MPI.FLOAT]),
             CALL: partial(calls.allreduce, self.comm, array),
         }
@@ -129,7 +129,7 @@ class Size(Turns):
         return Case(name, plan, self._numbers(dtype), array, array, plan=plan)
 
     def _array(self, dtype: str, registered: bool) -> NDArray:
-        """The array of a type and kind, its pages touched."""
+        """Return the cached ordinary or registered array of `dtype`, with its pages already touched."""
         key = dtype, registered
         if key not in self.arrays:
             make = partial(np.empty, self.count, DTYPES[dtype])
@@ -140,7 +140,7 @@ class Size(Turns):
         return self.arrays[key]
 
     def _addressed(self, name: str, case: str, offsets: tuple[int, int | None]) -> Case:
-        """The library's or ours on arrays at these offsets; all addresses lie in the same pages."""
+        """Build an MPI or hpcdist case on arrays at the given page offsets. All offsets use the same pages."""
         source, target = offsets
         array = self._at("source", source)
         out = array if target is None else self._at("target", target)
@@ -152,7 +152,7 @@ class Size(Turns):
         return Case(name, plan, numbers, array, out, plan=plan)
 
     def _at(self, pages: str, offset: int) -> NDArray[np.float32]:
-        """An array that begins so many bytes behind the beginning of a page."""
+        """Return a float32 array that starts `offset` bytes after a page boundary."""
         if pages not in self.pages:
             self.pages[pages] = on_all(self.comm, lambda: np.empty(4 * self.count + 2 * PAGESIZE, np.uint8))
         begin = -self.pages[pages].ctypes.data % PAGESIZE + offset
@@ -167,7 +167,7 @@ class Size(Turns):
         return partial(self.neighbours.exchange, nbytes)
 
     def close(self) -> None:
-        """Close the plans, and give back what ranks share."""
+        """Close the plans and release the shared memory."""
         for case in self.cases:
             if case.plan:
                 case.plan.close()
@@ -178,13 +178,13 @@ class Size(Turns):
 
 
 def chosen(cases: Sequence[Case]) -> str:
-    """What "auto" took, with its segment, where ours was measured."""
+    """Return the choice of "auto" as "algorithm/segment size", or "" if no case used "auto"."""
     plan = next((case.plan for case in cases if case.name in (AUTO, *ADDRESSED) and case.plan), None)
     return f"{plan.algorithm}/{segment_name(plan.segment_nbytes)}" if plan else ""
 
 
 def main(path: str) -> None:
-    """Measure all sizes that there is room for. Collective; rank 0 writes."""
+    """Measure every size in the task file `path` that fits in memory. Collective; rank 0 writes the results."""
     comm, task = world(), Task.read(Path(path))
     part = Part()
     found = Findings(comm, Path(task.out), part)
@@ -200,17 +200,18 @@ def main(path: str) -> None:
 def measure(
     comm: MPI.Intracomm, nbytes: int, task: Task, neighbours: Neighbours | None, prices: Prices | None
 ) -> dict[str, Any]:
-    """One size, checked and timed; collective.
+    """Verify and time the task's cases at one size. Collective over `comm`.
 
-    Raises: AgreedError on all ranks, if one has no room.
+    Raises:
+        AgreedError: On all ranks, if one rank runs out of memory.
     """
     with Size(comm, nbytes, task, neighbours, prices) as size:
         size.prepare()
         size.check()
         samples = size.measure()
         plans = {case.name: case.plan for case in size.cases if case.plan}
-        foreseen = {name: prices.us(plan, nbytes) for name, plan in plans.items()} if prices else {}
-        return size.found(samples, predicted=foreseen, chosen=chosen(size.cases))
+        predicted = {name: prices.us(plan, nbytes) for name, plan in plans.items()} if prices else {}
+        return size.found(samples, predicted=predicted, chosen=chosen(size.cases))
 
 
 if __name__ == "__main__":

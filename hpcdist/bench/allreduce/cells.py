@@ -1,4 +1,4 @@
-"""Tables of Markdown with a line for each size, and what stands in their cells."""
+"""Markdown tables with one row per buffer size, and the functions that format their cells."""
 
 from __future__ import annotations
 
@@ -16,107 +16,111 @@ from hpcdist.util.sizes import format_bytes
 Cell = Callable[[Point], str]
 Column = tuple[str, Cell]
 
-# At an address: times the best library, those below SMALL bytes; times the best address of ours.
+# Targets of the alignment benchmark: at most NEAR_BEST times the fastest library (NEAR_BEST_SMALL below SMALL bytes),
+# and at most APART times hpcdist's own fastest offset.
 SMALL = 4096
 NEAR_BEST, NEAR_BEST_SMALL, APART = 1.03, 1.2, 1.15
 
 
 def table(group: Group, columns: Sequence[Column]) -> Iterator[str]:
-    """A line for each size."""
+    """Yield a Markdown table with one row per size in `group` and the given (title, cell function) columns."""
     lines = [[format_bytes(point.nbytes), *(cell(point) for _, cell in columns)] for point in group.points]
     yield from rows(["size", *(title for title, _ in columns)], lines)
 
 
-# --- what a column tells of a point ---
+# --- cell functions: each maps a Point to the text of one column ---
 
 
 def over_own(name: str, case: str) -> Cell:
-    """A case of ours over the library that it runs on."""
+    """Return a cell function for the time of `case` divided by that of the MPI library `name` that it runs on."""
     return lambda point: ratio(point.within(name, case, LIBRARY), None)
 
 
 def chosen(name: str) -> Cell:
-    """What "auto" took in a library's jobs."""
+    """Return a cell function for the algorithm that "auto" chose in the jobs of library `name`."""
     return lambda point: point.chosen(name)
 
 
 def took(name: str) -> Cell:
-    """Microseconds of a library."""
+    """Return a cell function for the all-reduce time of library `name` in microseconds."""
     return lambda point: number(point.us(Side(name, LIBRARY)))
 
 
 def share_of(name: str) -> Cell:
-    """The part of the links' rate that a library makes use of."""
+    """Return a cell function for the link utilization of library `name`."""
     return lambda point: share(point.share(Side(name, LIBRARY)))
 
 
 def at_address(name: str) -> Cell:
-    """Ours over the best library at an address, to judge by the upper bound."""
+    """Return a cell function for hpcdist's time over the fastest library's at the buffer offset `name`.
+
+    The cell is bold if the upper confidence bound exceeds the target.
+    """
     return lambda point: ratio(point.at_address(name), NEAR_BEST if point.nbytes >= SMALL else NEAR_BEST_SMALL, "high")
 
 
 def worst_over_best(names: Sequence[str]) -> Cell:
-    """The slowest of some addresses of ours over the fastest."""
+    """Return a cell function for hpcdist's slowest time over its fastest among the buffer offsets `names`."""
     return lambda point: ratio(point.worst_over_best([addressed(AUTO, name) for name in names]), APART)
 
 
 def new_over_old(case: str) -> Cell:
-    """A case of two commits, to judge by the lower bound."""
+    """Return a cell function for the new commit's time over the old one's, bold if the lower bound is high."""
     return lambda point: ratio(point.new_over_old(case), SLOWER, "low")
 
 
 def elements(name: str, half: str, kind: str) -> Cell:
-    """Elements a second of a half type over those of float32, in a library's jobs."""
+    """Return a cell function for the elements per second of dtype `half` relative to float32, on library `name`."""
     return lambda point: rate(point.within(name, f"float32, {kind}", f"{half}, {kind}"))
 
 
-# --- values in words; "-" where there is none, WRONG where results were ---
+# --- formatting: "-" for a missing value, WRONG for an incorrect result ---
 
 
 def ratio(found: Spread | None, most: float | None = TIE, judged: str = "median") -> str:
-    """A ratio of times, bold if what is judged of it is above `most`."""
+    """Format a time ratio with its range, in bold if its attribute `judged` exceeds `most`."""
     if found is None or found is WRONG:
-        return _instead(found)
+        return _placeholder(found)
     return bold(_spread(found, "{:.2f}"), most is not None and getattr(found, judged) > most)
 
 
 def rate(found: Spread | None) -> str:
-    """A ratio of rates, bold below 1."""
+    """Format a throughput ratio with its range, in bold if the median is below 1."""
     if found is None or found is WRONG:
-        return _instead(found)
+        return _placeholder(found)
     return bold(_spread(found, "{:.2f}"), found.median < 1)
 
 
 def share(found: Spread | None) -> str:
-    """A part of a whole, with its range."""
-    return _instead(found) if found is None or found is WRONG else _spread(found, "{:.0%}")
+    """Format a fraction as a percentage with its range."""
+    return _placeholder(found) if found is None or found is WRONG else _spread(found, "{:.0%}")
 
 
 def percent(part: float | None) -> str:
-    """A part of a whole; how much more than all of it does not matter."""
+    """Format a fraction as a percentage; values above 1 become ">100%"."""
     if part is not None and isnan(part):
-        return _instead(WRONG)
+        return _placeholder(WRONG)
     return "-" if part is None else ">100%" if part > 1 else f"{part:.0%}"
 
 
 def peer(side: Side | None) -> str:
-    """The name of a library."""
+    """Return the library name of `side`, or "-" if it is None."""
     return side.peer if side else "-"
 
 
 def number(found: Spread | None) -> str:
-    """A median, with as many digits as say something."""
+    """Format a median, rounded to its significant digits."""
     if found is None or found is WRONG:
-        return _instead(found)
+        return _placeholder(found)
     return digits(found.median)
 
 
 def bold(words: str, missed: bool) -> str:
-    """What was missed stands out."""
+    """Return `words` in Markdown bold if a target was `missed`, and unchanged otherwise."""
     return f"**{words}**" if missed else words
 
 
-def _instead(found: Spread | None) -> str:
+def _placeholder(found: Spread | None) -> str:
     return "-" if found is None else bold("WRONG", True)
 
 

@@ -1,4 +1,4 @@
-"""Two commits of ours beside each other: their jobs in turn, on this machine and on virtual hosts."""
+"""`hpcdist bench commits`: compare all-reduce time between an earlier commit and the working tree."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ from hpcdist.cluster import plan
 
 PART = COMMITS
 SECONDS = 300.0
-MOST_ON_HOSTS = 16 << 20  # bytes
-HERE, ON_HOSTS = (AUTO,), (AUTO, "ring")  # cases
+MOST_ON_HOSTS = 16 << 20  # largest buffer on virtual hosts, in bytes
+HERE, ON_HOSTS = (AUTO,), (AUTO, "ring")  # cases to measure locally and on virtual hosts
 CASE_SECONDS, SAMPLES = 0.5, Samples(3, 101, 50, 0)
 ROOT = Path(__file__).parents[3]
 
@@ -47,7 +47,7 @@ def measure(
     seconds: float,
     name: str,
 ) -> None:
-    """Every number of ranks of this machine, then a cluster for every number of hosts."""
+    """Compare commit `old` with the working tree for each local rank count, then for each virtual host count."""
     with tempfile.TemporaryDirectory(prefix="hpcdist-bench-") as folder:
         both = commits(old, Path(folder))
         parts = [begin(draft, each, both) for each in (AGAIN, PART)]
@@ -64,9 +64,12 @@ def measure(
 
 
 def commits(old: str, folder: Path) -> list[Peer]:
-    """The package as git has it and a copy of the one at hand, which may change meanwhile, each in a folder.
+    """Export commit `old` and a snapshot of the working tree into `folder`, and return both as peers.
 
-    Raises: click.ClickException if git has no such commit.
+    The snapshot keeps later edits from affecting the benchmark.
+
+    Raises:
+        click.ClickException: If git cannot resolve the commit.
     """
     commit = _git("rev-parse", "--short", "--verify", "--end-of-options", f"{old}^{{commit}}").decode().strip()
     with tarfile.open(fileobj=io.BytesIO(_git("archive", commit))) as archive:
@@ -86,7 +89,7 @@ def _git(*words: str) -> bytes:
 def _measure(
     draft: Draft[Part], both: list[Peer], asked: Asked, task: Task, cases: tuple[str, ...], place: Place
 ) -> None:
-    """All rounds at a place, and once more those of sizes at which the new commit is slower."""
+    """Run all rounds at `place`, then measure again the sizes at which the new commit is slower."""
     parts = draft.report.parts
     Rounds(draft, parts[PART], place, both, asked, task, lambda peer: cases).run()
     found = (
@@ -101,14 +104,17 @@ def _measure(
 command = options.verb(
     KIND,
     PART,
-    "Two commits of this package in turn, on this machine and on virtual hosts, whose sizes end at 16 MiB.",
+    "Compare all-reduce time between an earlier git commit of hpcdist and the working tree, on this machine and on "
+    "virtual hosts. Virtual hosts skip sizes above 16 MiB.",
     measure,
-    click.option("--old", required=True, help="The commit to stand beside; the new one is the code at hand."),
+    click.option("--old", required=True, help="Baseline git commit to compare the working tree with."),
     options.sizes(SIZES),
-    options.numbers("--ranks", "2,4", "Numbers of ranks on this machine; 0 for none.", none=True),
-    options.numbers("--hosts", "5,8", "Virtual; 0 for none.", none=True),
+    options.numbers("--ranks", "2,4", "Comma-separated rank counts to run on this machine; 0 for none.", none=True),
+    options.numbers("--hosts", "5,8", "Comma-separated virtual host counts; 0 for none.", none=True),
     options.rate("200mbit"),
     options.rounds(11, AT_LEAST),
-    options.seconds(SECONDS, "Seconds, about so many for each number of ranks or hosts; as many for slower sizes."),
+    options.seconds(
+        SECONDS, "Approximate time budget in seconds per rank or host count. Repeating slower sizes can double it."
+    ),
     options.NAME,
 )

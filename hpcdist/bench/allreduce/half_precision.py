@@ -1,4 +1,4 @@
-"""Sums of half types beside those of float32: how many elements a second, where memory is the limit."""
+"""`hpcdist bench halves`: elements per second of float16 and bfloat16 all-reduce at memory-bound sizes."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ from hpcdist.bench.harness.draft import Draft
 from hpcdist.bench.harness.peers import MPIS
 
 PART = "halves"
-SIZES = "16MiB,64MiB,256MiB"  # of float32
+SIZES = "16MiB,64MiB,256MiB"  # float32 buffer sizes; half-precision buffers have the same element count
 RANKS, SECONDS = 2, 300.0
 PAIRS = tuple((f"float32, {kind}", f"{half}, {kind}") for kind in (ORDINARY, REGISTERED) for half in HALVES)
 SAMPLES = Samples(3, 11, 4, 1)
 
 
 def measure(draft: Draft[Part], asked: Beside, sizes: tuple[int, ...], rounds: int, seconds: float) -> None:
-    """Ours on 2 ranks of each MPI."""
+    """Measure hpcdist with float32, float16 and bfloat16 on 2 ranks of each MPI library."""
     part, found = asked.begin(draft, PART, MPIS)
     here(draft, part, found, Asked(PART, RANKS, rounds, rounds, seconds, PAIRS), sizes, SAMPLES, lambda _: tuple(KINDS))
 
 
 command = peer_report.verb(
     PART,
-    "Half types beside float32 on 2 ranks of this machine.",
+    "Compare the all-reduce throughput of float16 and bfloat16 with float32, on 2 local ranks.",
     measure,
     options.sizes(SIZES),
-    options.rounds(11, "So many."),
+    options.rounds(11, "Number of rounds per size."),
     options.seconds(SECONDS),
 )

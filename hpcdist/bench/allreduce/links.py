@@ -1,10 +1,10 @@
-"""Links between hosts: what they must carry, raw TCP over them, their token buckets, and how busy cores are meanwhile.
+"""A raw TCP ring between virtual hosts, used as a bandwidth baseline and to drain the links' token buckets.
 
-A token bucket that was idle lets its depth through at once, and an all-reduce of a few hundred KiB would then seem
-faster than its link. So before each sample every rank sends twice that to its right neighbour, which empties the
-buckets of both ends of all links. All have the time to fill up before that, or links that had been in use would be
-emptied later than others, which would fill up again meanwhile. What a bucket holds again when the sample begins is its
-refill.
+An idle token bucket passes a burst of its full depth at once, which would make an all-reduce of a few hundred KiB seem
+faster than its link. Before each sample, every rank therefore sends twice the depth to its right neighbour, which
+empties the buckets at both ends of all links. All buckets are first given time to fill. Otherwise they would empty at
+different times, and the early ones would fill again. The bytes that a bucket regains before the sample starts are
+reported as its refill.
 """
 
 from __future__ import annotations
@@ -21,26 +21,28 @@ from hpcdist.bench.allreduce.task import Link
 from hpcdist.mpi.collective_errors import agree
 
 BLOCK = 1 << 20  # bytes handed to the kernel at once
-PATIENCE = 60.0  # seconds without a byte
+PATIENCE = 60.0  # timeout in seconds when no data moves
 
 
 class Neighbours(ExitStack):
-    """Raw TCP in a ring: every rank sends to its right neighbour while it receives from its left one, without MPI.
+    """A ring of plain TCP connections: each rank sends to its right neighbour and receives from its left one.
 
-    This is the bar for an all-reduce on the same links. A context that closes its connections; making it is collective.
+    Its throughput is the baseline for an all-reduce on the same links. Construction is collective over `comm`. Use it
+    as a context manager to close the connections.
 
     Args:
-        comm: the communicator; over it the ranks tell each other their addresses.
-        interface: whose IPv4 address to use, as "eth0".
+        comm: Communicator over which the ranks exchange their addresses.
+        interface: Network interface whose IPv4 address is used, such as "eth0".
 
-    Raises: AgreedError on all ranks if one has no such interface.
+    Raises:
+        AgreedError: On all ranks, if one rank has no such interface.
     """
 
     def __init__(self, comm: MPI.Intracomm, interface: str):
         super().__init__()
         own = psutil.net_if_addrs().get(interface, [])
         address = next((each.address for each in own if each.family == socket.AF_INET), None)
-        agree(comm, address is not None, f"there is no interface {interface} with an IPv4 address")
+        agree(comm, address is not None, f"network interface {interface} does not exist or has no IPv4 address")
         with socket.create_server((address, 0)) as server:
             addresses = comm.allgather(server.getsockname())
             self.right = self.enter_context(socket.create_connection(addresses[(comm.rank + 1) % comm.size]))
@@ -51,9 +53,11 @@ class Neighbours(ExitStack):
         self.out, self.into = memoryview(bytes(BLOCK)), memoryview(bytearray(BLOCK))
 
     def exchange(self, nbytes: int) -> None:
-        """Send `nbytes` to the right while as many come from the left; returns when all have come.
+        """Send `nbytes` bytes to the right neighbour while receiving as many from the left one.
 
-        Raises: TimeoutError if nothing moves for a minute; ConnectionError if a neighbour is gone.
+        Raises:
+            TimeoutError: If no data moves for a minute.
+            ConnectionError: If a neighbour has closed its connection.
         """
         to_send = to_receive = nbytes
         poll = select.poll()
@@ -62,7 +66,8 @@ class Neighbours(ExitStack):
         while to_send or to_receive:
             if not poll.poll(PATIENCE * 1000):
                 raise TimeoutError(
-                    f"no byte for {PATIENCE:.0f} s: {to_send} of {nbytes} are to be sent, {to_receive} to come"
+                    f"raw TCP exchange of {nbytes} bytes made no progress for {PATIENCE:.0f} s: "
+                    f"{to_send} bytes left to send, {to_receive} to receive"
                 )
             if to_receive:
                 to_receive -= self._receive(to_receive)
@@ -74,16 +79,16 @@ class Neighbours(ExitStack):
                     poll.unregister(self.right)
 
     def _receive(self, nbytes: int) -> int:
-        """Take what has come, up to `nbytes`."""
+        """Receive up to `nbytes` bytes without blocking, and return the number received."""
         with suppress(BlockingIOError):
-            came = self.left.recv_into(self.into, min(nbytes, BLOCK))
-            if not came:
+            received = self.left.recv_into(self.into, min(nbytes, BLOCK))
+            if not received:
                 raise ConnectionError("the left neighbour has closed its connection")
-            return came
+            return received
         return 0
 
     def _send(self, nbytes: int) -> int:
-        """Hand over what there is room for, up to `nbytes`."""
+        """Send up to `nbytes` bytes without blocking, and return the number sent."""
         with suppress(BlockingIOError):
             return self.right.send(self.out[: min(nbytes, BLOCK)])
         return 0
@@ -91,7 +96,7 @@ class Neighbours(ExitStack):
 
 @contextmanager
 def network(comm: MPI.Intracomm, link: Link | None, interface: str = "eth0") -> Iterator[Neighbours | None]:
-    """Raw TCP over the links, if there are any. Collective."""
+    """Open a raw TCP ring on `interface`, or yield None if `link` is None. Collective over `comm`."""
     if link is None:
         yield None
         return

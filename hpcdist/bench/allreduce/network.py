@@ -1,4 +1,4 @@
-"""Ranks on virtual hosts: ours and the libraries' as a share of what the links carry, beside raw TCP."""
+"""`hpcdist bench network`: link utilization of hpcdist, MPI libraries, Gloo and raw TCP on virtual hosts."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ PART = NETWORK
 SIZES = "8,128,2KiB,16KiB,64KiB,256KiB,1MiB,4MiB,16MiB,64MiB"
 PAIRS = ((AUTO, LIBRARY), (AUTO, RAW), (LIBRARY, RAW))
 SECONDS = 600.0
-SEGMENTS = "60KiB,1MiB"  # below and above what Open MPI sends at once over TCP
+SEGMENTS = "60KiB,1MiB"  # below and above Open MPI's TCP eager limit
 LEAST_ROUNDS = 3
-LEAST, MOST, CASE_SECONDS = 1, 5, 0.5  # samples, and seconds for them
-CALLS = 20  # in a row in a sample, at most
+LEAST, MOST, CASE_SECONDS = 1, 5, 0.5  # minimum and maximum samples per case, and their time budget
+CALLS = 20  # maximum back-to-back calls per sample
 
 
 def cases(peer: Peer) -> tuple[str, ...]:
-    """Of a library's jobs; raw TCP is that of Open MPI's, in which ours was tuned."""
+    """Return the cases to measure in the jobs of `peer`. Raw TCP runs only with Open MPI, which is used for tuning."""
     if peer.name == OPEN_MPI:
         return RAW, LIBRARY, AUTO
     return (LIBRARY, AUTO) if peer.mpi else (LIBRARY,)
@@ -49,7 +49,7 @@ def measure(
     tune_bytes: int,
     name: str,
 ) -> None:
-    """A cluster for each rate and number of ranks."""
+    """Create a virtual cluster for each link rate and rank count, and benchmark all libraries on it."""
     for rate in rates:
         for count in ranks:
             part, found = asked.begin(draft, part_of(PART, plan.format_rate(rate), count), NAMES)
@@ -60,7 +60,7 @@ def measure(
 
 
 class Point:
-    """A number of ranks at a rate: a table first, then rounds, then how good the table was."""
+    """The benchmark of one virtual cluster, with a given rank count and link rate."""
 
     def __init__(
         self, draft: Draft[Part], part: Part, found: Sequence[Peer], asked: Asked, task: Task, sweep: tuning.Sweep
@@ -70,7 +70,7 @@ class Point:
         self.tuner = next((peer for peer in found if peer.name == OPEN_MPI), None)
 
     def measure(self, hosts: Hosts) -> None:
-        """All of it."""
+        """Tune a selection table on `hosts`, run the benchmark rounds, then validate the table with a new sweep."""
         self.hosts, self.name = hosts, part_of(PART, hosts.name, self.asked.ranks)
         with tempfile.TemporaryDirectory(prefix="hpcdist-bench-") as folder:
             table = Path(folder) / "table.json"
@@ -82,25 +82,25 @@ class Point:
         self.draft.write()
 
     def _tune(self, table: Path) -> Judgement | None:
-        why = "there is no Open MPI"
+        why = "tuning requires Open MPI, which is not available"
         if self.tuner:
             click.echo(f"{self.name}: tuning", err=True)
             records, why = tuning.tune(self.hosts, self.tuner, self.asked.ranks, self.sweep, table)
             if not why:
                 return tuning.judge(self.hosts.name, self.asked.ranks, table, records)
-        self.part.miss(f"no table, auto went by default prices: {why}")
+        self.part.miss(f"tuning failed, so auto used the default cost model: {why}")
         return None
 
     def _judge_again(self, judgement: Judgement, table: Path) -> Judgement:
         assert self.tuner
-        click.echo(f"{self.name}: is the table still right?", err=True)
+        click.echo(f"{self.name}: validating the selection table", err=True)
         json = table.with_name("later.json")
         try:
             return tuning.judge_again(
                 judgement, table, self._again(self.sweep, json), lambda duel: self._again(duel, json)
             )
         except RuntimeError as error:
-            self.part.miss(f"no later sweep: {error}")
+            self.part.miss(f"the validation sweep failed: {error}")
             return judgement
 
     def _again(self, sweep: tuning.Sweep | tuning.Duel, json: Path) -> list[Record]:
@@ -113,13 +113,16 @@ class Point:
 
 command = peer_report.verb(
     PART,
-    "Virtual hosts, which are made and ended: shares of the links' rate; wants root or user namespaces.",
+    "Compare the all-reduce link utilization of hpcdist, MPI libraries and Gloo on temporary virtual hosts. "
+    "Requires root or user namespaces.",
     measure,
     options.sizes(SIZES),
     options.rates("200mbit,1gbit"),
-    options.numbers("--ranks", "5,6,7,8", "One on each host."),
-    options.rounds(11, "Of a size; fewer of those that take more than their part of the time."),
-    options.seconds(SECONDS, "Seconds, about so many for each rate and number of ranks, beside the sweeps."),
-    click.option("--tune-bytes", type=BYTES, default="2MiB", show_default=True, help="Largest size of the sweeps."),
+    options.numbers("--ranks", "5,6,7,8", "Comma-separated rank counts, with one rank per virtual host."),
+    options.rounds(11, "Rounds per size. Sizes that exceed their time budget get fewer."),
+    options.seconds(SECONDS, "Approximate time budget in seconds per link rate and rank count, excluding tuning."),
+    click.option(
+        "--tune-bytes", type=BYTES, default="2MiB", show_default=True, help="Largest buffer size in the tuning sweeps."
+    ),
     options.NAME,
 )

@@ -1,4 +1,4 @@
-"""Ranks of one machine: ours on ordinary and on registered arrays, the library's own, a copy; all libraries in turn."""
+"""`hpcdist bench node`: single-node all-reduce on ordinary and registered arrays, against libraries and memcpy."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ PAIRS = (
 )
 SAMPLES = Samples(3, 21, 50, 2)
 SECONDS = 1500.0
-SHARED_MEMORY = Path("/dev/shm")  # where registered arrays lie
-ARRAYS = 6  # of a rank: three of its own, what plans receive into, and what a library may keep
-FEWER = 2  # times as few rounds of all numbers of ranks but the first
+SHARED_MEMORY = Path("/dev/shm")  # backs registered arrays
+ARRAYS = 6  # buffers per rank: three of the benchmark, plus the workspaces of plans and of the library
+FEWER = 2  # divides the number of rounds for every rank count after the first
 
 
 def cases(peer: Peer) -> tuple[str, ...]:
-    """Of a library's jobs."""
+    """Return the cases to measure in the jobs of `peer`. hpcdist's cases run only on MPI libraries."""
     return OURS if peer.mpi else THEIRS
 
 
@@ -55,7 +55,7 @@ def measure(
     seconds: float,
     tune: bool,
 ) -> None:
-    """All numbers of ranks; the first has half of the time."""
+    """Benchmark each rank count in `ranks`. If there are several, the first gets half of the time budget."""
     part, found = asked.begin(draft, PART, NAMES)
     with tempfile.TemporaryDirectory(prefix="hpcdist-bench-") as folder:
         for number, count in enumerate(ranks):
@@ -76,7 +76,7 @@ def here(
     cases: Callable[[Peer], tuple[str, ...]],
     tables: dict[str, Path] | None = None,
 ) -> None:
-    """The rounds of all libraries on this machine, of sizes that there is room for."""
+    """Run the benchmark rounds of all libraries on this machine, skipping sizes that do not fit in memory."""
     sizes = fitting(part, sizes, asked.ranks)
     seconds = case_seconds(asked, len(found), len(sizes), max((len(cases(peer)) for peer in found), default=1))
     task = Task(sizes, (), "", seconds, *samples, 0)
@@ -84,7 +84,7 @@ def here(
 
 
 def fitting(part: Part, sizes: tuple[int, ...], ranks: int) -> tuple[int, ...]:
-    """The sizes whose arrays fit into the memory that is available; the others are missing."""
+    """Return the sizes whose arrays fit in the available memory, and record the others in `part` as missing."""
     why = {size: lacking(size, ranks) for size in sizes}
     for size, what in why.items():
         if what:
@@ -93,19 +93,22 @@ def fitting(part: Part, sizes: tuple[int, ...], ranks: int) -> tuple[int, ...]:
 
 
 def lacking(size: int, ranks: int) -> str:
-    """What there is not enough of, in words; nothing if there is."""
+    """Return why `ranks` ranks lack the memory or /dev/shm space for buffers of `size` bytes, or "" if they fit."""
     need, available = ranks * ARRAYS * size, available_memory()
     if need > available:
-        return f"it takes about {format_bytes(need)}, and {format_bytes(available)} of memory are available"
+        return f"needs about {format_bytes(need)} of memory, but only {format_bytes(available)} is available"
     need = ranks * size
     shared = psutil.disk_usage(str(SHARED_MEMORY)).free if SHARED_MEMORY.is_dir() else available
     if need > shared:
-        return f"its registered arrays take {format_bytes(need)}, and {SHARED_MEMORY} has {format_bytes(shared)} free"
+        return f"registered arrays need {format_bytes(need)}, but {SHARED_MEMORY} has {format_bytes(shared)} free"
     return ""
 
 
 def tabled(part: Part, found: Sequence[Peer], ranks: int, folder: Path) -> dict[str, Path]:
-    """A table for ours on each MPI; where a sweep fails, "auto" goes by the price model, and the report says so."""
+    """Tune a selection table on each MPI library, and return the tables' paths by library name.
+
+    If a sweep fails, the failure is recorded in `part` and "auto" uses the default cost model on that library.
+    """
     sweep = tuning.Sweep(64 << 20, 0.03)
     tables = {}
     for peer in found:
@@ -114,7 +117,7 @@ def tabled(part: Part, found: Sequence[Peer], ranks: int, folder: Path) -> dict[
             table = folder / f"{peer.python.parent.parent.name}-{ranks}.json"
             _, why = tuning.tune(Here(), peer, ranks, sweep, table)
             if why:
-                part.miss(f"{peer.name}, {ranks} ranks: no table, auto went by default prices: {why}")
+                part.miss(f"{peer.name}, {ranks} ranks: tuning failed, so auto used the default cost model: {why}")
             else:
                 tables[peer.name] = table
     return tables
@@ -122,11 +125,17 @@ def tabled(part: Part, found: Sequence[Peer], ranks: int, folder: Path) -> dict[
 
 command = peer_report.verb(
     PART,
-    "Ranks of this machine: ordinary and registered arrays, the libraries, a copy.",
+    "Compare hpcdist's all-reduce on ordinary and registered (shared-memory) arrays with MPI libraries, Gloo and "
+    "memcpy, on this machine.",
     measure,
     options.sizes(SIZES),
-    options.numbers("--ranks", "2,4", "Numbers of ranks on this machine."),
-    options.rounds(11, "For the first number of ranks; half as many for others."),
-    options.seconds(SECONDS, "Seconds, about so many, half of it for the first number of ranks."),
-    click.option("--tune/--no-tune", default=True, show_default=True, help="Make a selection table for auto before."),
+    options.numbers("--ranks", "2,4", "Comma-separated rank counts to run on this machine."),
+    options.rounds(11, "Rounds for the first rank count. The other rank counts get half as many."),
+    options.seconds(SECONDS, "Approximate total time budget in seconds. The first rank count gets half of it."),
+    click.option(
+        "--tune/--no-tune",
+        default=True,
+        show_default=True,
+        help="Tune a selection table for the auto algorithm before measuring.",
+    ),
 )

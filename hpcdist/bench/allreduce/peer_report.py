@@ -1,4 +1,4 @@
-"""Reports of ours beside the libraries: which are asked for, where they are, and the parts of the report."""
+"""Setup shared by the all-reduce benchmarks: the report type, and the options that select peer libraries."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ KIND = Kind("bench", "bench", Part, table.text, _draw, lambda report: bool(repor
 
 @dataclass(frozen=True)
 class Beside:
-    """The libraries that were asked for.
+    """The peer libraries selected on the command line, and the locations of their environments.
 
     Attributes:
-        environments: Folder of those of the MPIs.
-        torch: A Python that has torch.
-        names: Of `peers.NAMES`.
+        environments: Directory that contains one environment per MPI library.
+        torch: Python interpreter that has PyTorch, for Gloo.
+        names: Selected libraries, from `peers.NAMES`.
     """
 
     environments: Path
@@ -43,17 +43,20 @@ class Beside:
     names: tuple[str, ...]
 
     def begin(self, draft: Draft[Part], name: str, names: Sequence[str]) -> tuple[Part, list[Peer]]:
-        """Start a part anew; returns it and those of the libraries that are there."""
+        """Start the report part `name`, and return it with the selected libraries in `names` that are usable.
+
+        The other libraries in `names` are recorded as missing.
+        """
         asked = [each for each in names if each in self.names]
         found, missing = peers.find(asked, self.environments, self.torch)
         part = begin(draft, name, found)
-        for what in missing + [f"{each}: not asked for (--peers)" for each in names if each not in asked]:
+        for what in missing + [f"{each}: not selected with --peers" for each in names if each not in asked]:
             part.miss(what)
         return part, found
 
 
 def begin(draft: Draft[Part], name: str, found: Sequence[Peer]) -> Part:
-    """Start a part anew, with these libraries."""
+    """Start the report part `name`, and record the versions of the libraries in `found`."""
     part = draft.start(name)
     part.peers = {peer.name: peer.versions for peer in found}
     return part
@@ -65,7 +68,7 @@ OPTIONS = together(
         type=click.Path(file_okay=False, path_type=Path),
         default=".venv-bench",
         show_default=True,
-        help="Folder with the environments openmpi, mpich and impi, as `make bench` makes them.",
+        help="Directory with the Python environments openmpi, mpich and impi, as created by `make bench-peers`.",
     ),
     options.TORCH,
     click.option(
@@ -73,15 +76,15 @@ OPTIONS = together(
         type=Chosen("names", "library", NAMES),
         default=",".join(NAMES),
         show_default=True,
-        help="Libraries to stand beside; those that are not there are named in the report.",
+        help="Comma-separated libraries to compare with. The report lists unavailable ones as missing.",
     ),
 )
 
 
 def verb(name: str, words: str, measure: Callable[..., None], *given: Callable) -> click.Command:
-    """A command that calls `measure` with a draft, the libraries, and what else it was given."""
+    """Build a subcommand with the peer options that calls `measure(draft, libraries, **options)`."""
 
-    def beside(draft: Draft[Part], environments: Path, torch: Path, peers: tuple[str, ...], **asked: Any) -> None:
+    def with_peers(draft: Draft[Part], environments: Path, torch: Path, peers: tuple[str, ...], **asked: Any) -> None:
         measure(draft.asked(asked), Beside(environments, torch, peers), **asked)
 
-    return options.verb(KIND, name, words, beside, *given, OPTIONS)
+    return options.verb(KIND, name, words, with_peers, *given, OPTIONS)

@@ -1,6 +1,6 @@
-"""Ratios over rounds: ours over theirs, paired within a job where both ran in it, and within a round where not.
+"""Paired time ratios and link utilization for the all-reduce benchmarks.
 
-Cases whose results were wrong do not count. Of links: how much of their rate an all-reduce makes use of.
+Two cases are paired by sample if they ran in the same job, and by round otherwise. Incorrect results are ignored.
 """
 
 from __future__ import annotations
@@ -15,33 +15,33 @@ from hpcdist.bench.allreduce.record import Row
 from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES
 from hpcdist.util.sampling import Spread
 
-TIE = 1.05  # a ratio of times up to which two are called equally fast, and so is one over it
+TIE = 1.05  # time ratios from 1 / TIE to TIE count as a tie
 
 
 def link_bytes(ranks: int, nbytes: int) -> float:
-    """What each link must carry each way in an all-reduce that wastes nothing: 2(p-1)/p of the buffer."""
+    """Return the bytes per link and direction in a bandwidth-optimal all-reduce: 2(p-1)/p of the buffer."""
     return COLLECTIVES[ALLREDUCE].carried(ranks) * nbytes
 
 
 def share(ranks: int, nbytes: int, seconds: float, rate: float) -> float:
-    """The part of a link's rate [bit/s] that an all-reduce in so many seconds makes use of; 1 is all of it."""
+    """Return the link utilization, as a fraction of `rate` in bit/s, of an all-reduce that took `seconds`."""
     return link_bytes(ranks, nbytes) * 8 / (seconds * rate)
 
 
 class Side(NamedTuple):
-    """A case of a library's jobs."""
+    """One side of a comparison: a case, and the library in whose jobs it was measured."""
 
     peer: str
     case: str
 
 
 def name_of(case: str, other: str) -> str:
-    """What the ratio of two cases of a job is called."""
+    """Return the key under which a row stores the time ratio of `case` to `other`."""
     return f"{case} / {other}"
 
 
 def paired(times: dict[str, Sequence[float]], pairs: Iterable[tuple[str, str]]) -> dict[str, float]:
-    """The median of the samples' ratios, for each pair of cases that were both measured."""
+    """Return the median of the per-sample time ratios, for each pair whose two cases were both measured."""
     return {
         name_of(case, other): float(np.median(np.divide(times[case], times[other])))
         for case, other in pairs
@@ -50,14 +50,14 @@ def paired(times: dict[str, Sequence[float]], pairs: Iterable[tuple[str, str]]) 
 
 
 def counts(row: Row, case: str) -> bool:
-    """Whether a case was measured in a job, and right."""
+    """Return whether `case` was measured in `row` and gave a correct result."""
     return case in row.us and not row.wrong.get(case)
 
 
 def medians(rows: Sequence[Row], cases: Iterable[str]) -> dict[Side, float]:
-    """Microseconds of each library's jobs in some cases, over rounds.
+    """Return the median microseconds over rounds for each library and each of `cases`.
 
-    Who took part in less than half of the rounds is not asked: it may have been lucky in them.
+    A combination with valid results in fewer than half of the rounds is omitted, because its median may be luck.
     """
     found: dict[Side, list[float]] = defaultdict(list)
     for case in cases:
@@ -69,7 +69,7 @@ def medians(rows: Sequence[Row], cases: Iterable[str]) -> dict[Side, float]:
 
 
 def best(rows: Sequence[Row], case: str) -> Side | None:
-    """The library whose jobs were fastest in a case."""
+    """Return the library in whose jobs `case` had the lowest median time, or None without results."""
     times = medians(rows, [case])
     return min(times, key=times.__getitem__, default=None)
 
@@ -77,13 +77,13 @@ def best(rows: Sequence[Row], case: str) -> Side | None:
 def ratio(
     rows: Iterable[Row], ours: Side, theirs: Side, spread: Callable[[Sequence[float]], Spread] = Spread.of
 ) -> Spread | None:
-    """Over the rounds that both took part in; None if there is none.
+    """Return the time ratio ours / theirs over the rounds that measured both, or None if there are none.
 
     Args:
-        rows: Of one part, place, number of ranks and size.
-        ours: What is asked about.
-        theirs: What it is set against.
-        spread: Which range to tell.
+        rows: Results for one benchmark, place, rank count and size.
+        ours: Numerator of the ratio.
+        theirs: Denominator of the ratio.
+        spread: Function that summarizes the per-round ratios as a median and a range.
     """
     rounds: dict[int, dict[str, Row]] = defaultdict(dict)
     for row in rows:

@@ -1,4 +1,4 @@
-"""Results of ours beside the libraries: what jobs measured, what is known of the peers."""
+"""The JSON schema of the all-reduce benchmark report, bench.json."""
 
 from __future__ import annotations
 
@@ -13,31 +13,30 @@ from hpcdist.bench.harness.launch import HERE
 from hpcdist.util.sampling import Spread
 from hpcdist.util.sizes import format_bytes
 
-NETWORK, ALGORITHMS = "network", "algorithms"  # the parts of which the report has one for each cluster
+NETWORK, ALGORITHMS = "network", "algorithms"  # benchmarks that have one report part per cluster
 COMMITS, AGAIN = "commits", "commits again"
-WRONG = Spread(nan, nan, nan, 0)  # stands where results were wrong
+WRONG = Spread(nan, nan, nan, 0)  # sentinel that replaces a statistic of incorrect results
 
 
 class Row(saved.Row):
-    """One size in one job.
+    """The results of one job at one buffer size.
 
     Attributes:
-        part: Of the report: "node", "algorithms", "halves", "addresses", "commits", "commits again" or "network".
-        place: Where: `HERE`, or the rate of the links, as "200mbit", then the racks, as "2 racks, 100mbit to each".
-        ranks: How many.
-        round: In which the job was.
-        peer: The library of the job.
-        nbytes: Of the buffer.
-        samples: Of each case.
-        us: Case -> microseconds of a call, the median over samples, each that of the slowest rank.
-        ratios: "a / b" -> the median over samples of the times of a over those of b.
-        wrong: Case -> wrong elements, on all ranks.
-        cores: Case -> the part of all cores that was busy in its samples; on virtual hosts only.
-        refill: Case -> bytes that a link's token bucket held again when a sample of it began, the median over samples;
-            on virtual hosts only.
-        predicted: Case -> microseconds of a call by the price model, where it was fitted.
-        chosen: What "auto" took.
-        tuned: Whether "auto" went by a table that was made for these ranks.
+        part: Benchmark: "node", "algorithms", "halves", "addresses", "commits", "commits again" or "network".
+        place: `HERE` for the local machine, or a cluster name such as "200mbit, 2 racks, 100mbit to each".
+        ranks: Number of ranks.
+        round: Zero-based round in which the job ran.
+        peer: Library that the job ran with.
+        nbytes: Buffer size in bytes.
+        samples: Number of samples per case.
+        us: Microseconds per call by case: the median over samples of the slowest rank's time.
+        ratios: Median of the per-sample time ratios, keyed by "case / other case".
+        wrong: Number of incorrect elements by case, summed over ranks.
+        cores: Fraction of all cores that was busy during the samples, by case. Virtual hosts only.
+        refill: Median bytes in a link's token bucket at the start of a sample, by case. Virtual hosts only.
+        predicted: Microseconds per call that the cost model predicts, by case, if a model was fitted.
+        chosen: Algorithm that "auto" chose.
+        tuned: Whether "auto" used a selection table tuned for these ranks.
     """
 
     part: str
@@ -57,25 +56,25 @@ class Row(saved.Row):
     tuned: bool = False
 
     def problems(self) -> list[str]:
-        """Cases with wrong elements."""
+        """Return a message for each case that had incorrect elements."""
         where = f"{self.place}, {self.ranks} ranks, {self.peer}"
         return [
-            f"{where}, {case}, {format_bytes(self.nbytes)}, round {self.round + 1}: {number} elements"
+            f"{where}, {case}, {format_bytes(self.nbytes)}, round {self.round + 1}: {number} incorrect elements"
             for case, number in self.wrong.items()
             if number
         ]
 
 
 class Judgement(msgspec.Struct):
-    """How the price model and the table of a cluster did.
+    """The accuracy of the cost model and the selection table on one virtual cluster.
 
     Attributes:
-        place: As of a row.
-        ranks: How many.
-        model: Prices fitted by the sweep that tuned.
+        place: Cluster name, as in `Row.place`.
+        ranks: Number of ranks.
+        model: Cost model parameters fitted by the tuning sweep.
         model_error: Median of |predicted - measured| / measured over all algorithms and sizes of that sweep.
-        sizes: How many a later sweep measured.
-        worse: Bytes -> time of what "auto" takes over that of the best, at the sizes at which it is more than 1.05.
+        sizes: Number of sizes that the validation sweep measured.
+        worse: Time of the table's choice over the fastest time, by size in bytes, where that exceeds 1.05.
     """
 
     place: str
@@ -87,24 +86,24 @@ class Judgement(msgspec.Struct):
 
     @property
     def near(self) -> float | None:
-        """The part of the sizes at which what "auto" takes was within 5 % of the best, if there was a later sweep."""
+        """The fraction of sizes at which the table's choice was within 5 % of the fastest, if validated."""
         return near([self])
 
 
 def near(judgements: Sequence[Judgement]) -> float | None:
-    """The part of all their sizes at which what "auto" takes was within 5 % of the best; None without any."""
+    """Return the fraction of all validated sizes at which the table's choice was within 5 % of the fastest, or None."""
     sizes = sum(each.sizes for each in judgements)
     return 1 - sum(len(each.worse) for each in judgements) / sizes if sizes else None
 
 
 class Part(saved.Part):
-    """How a part of the report came about, and its results.
+    """One part of the all-reduce report, with the peer libraries and the cost model that it used.
 
     Attributes:
-        rows: One for each size in each job.
-        peers: Library -> versions.
-        model: Prices, where they were fitted.
-        judgement: Of the table of a cluster, where there is one.
+        rows: One row per size and job.
+        peers: Version information by library name.
+        model: Cost model parameters, if they were fitted.
+        judgement: Accuracy of the cluster's selection table, if one was tuned.
     """
 
     rows: list[Row] = field(default_factory=list)
@@ -113,13 +112,21 @@ class Part(saved.Part):
     judgement: Judgement | None = None
 
     def software(self) -> list[str]:
-        """What the head says of each library says it."""
+        """Return no versions, because the report header lists them per library instead."""
         return []
 
 
 Report = saved.Report[Part]
 
 
+def place_label(place: str) -> str:
+    """Return the display label of a stored `Row.place`, for headings and figure titles."""
+    if place == HERE:
+        return "one machine"
+    rate, comma, rest = place.partition(",")
+    return f"virtual hosts, {rate} links{comma}{rest.replace(' to each', ' uplinks')}"
+
+
 def part_of(name: str, place: str, ranks: int) -> str:
-    """What the report calls a part; that of each cluster stands by itself."""
+    """Return the name of a report part. Each virtual cluster of `network` and `algorithms` has its own part."""
     return f"{name}, {place}, {ranks} ranks" if name in (NETWORK, ALGORITHMS) and place != HERE else name

@@ -1,4 +1,4 @@
-"""Rounds of jobs: every library in its turn, the order rotated and reversed; what they found is kept as it comes."""
+"""Run benchmark rounds: one job per library and round, in a rotated and reversed order, saving after each round."""
 
 from __future__ import annotations
 
@@ -22,24 +22,24 @@ from hpcdist.bench.harness.launch import Place, start
 from hpcdist.bench.harness.peers import Peer
 from hpcdist.util.sampling import order
 
-FAILURES = 2  # in a row, after which a library is left out
-STARTING = 4.0  # seconds that a job takes before it measures
-LEAST_ROUNDS = 5  # of fewer there are no bounds
-AT_LEAST = f"Of a size; fewer of those that take more than their part of the time, but {LEAST_ROUNDS}."
-LONGEST = 1200.0  # seconds after which a job is ended
+FAILURES = 2  # consecutive failed jobs after which a library is dropped
+STARTING = 4.0  # estimated start-up time of a job in seconds
+LEAST_ROUNDS = 5  # confidence bounds of the median need at least 5 rounds
+AT_LEAST = f"Rounds per size. Sizes that exceed their time budget stop early, but not before round {LEAST_ROUNDS}."
+LONGEST = 1200.0  # timeout of a job in seconds
 
 
 @dataclass(frozen=True)
 class Asked:
-    """What is measured at a place.
+    """The rank count, rounds and time budget of one benchmark at one place.
 
     Attributes:
-        part: Of the report.
-        ranks: How many.
-        rounds: Of each size; fewer of those that take more than their part of the time.
-        least: Rounds of each size, however long they take.
-        seconds: About so long for all.
-        pairs: Cases whose ratios are taken in a job.
+        part: Name of the benchmark, stored in each row.
+        ranks: Number of ranks.
+        rounds: Maximum rounds per size. Sizes that exceed their share of the time budget get fewer.
+        least: Minimum rounds per size, regardless of the time budget.
+        seconds: Approximate time budget for all rounds.
+        pairs: Pairs of cases whose time ratios are computed within a job.
     """
 
     part: str
@@ -51,17 +51,17 @@ class Asked:
 
 
 class Rounds:
-    """The rounds at one place.
+    """Runs the rounds of one benchmark on the local machine or on one virtual cluster.
 
     Args:
-        draft: Of the report, which is written after each round.
-        part: The one at hand, to which rows are added.
-        place: Where.
-        peers: Whose jobs.
-        asked: How much.
-        task: What a job is told, but for what changes from round to round.
-        cases: Of a library's jobs.
-        tables: Library -> the selection table for ours there.
+        draft: Report to write after each round.
+        part: Report part that receives the rows.
+        place: Local machine or virtual cluster to run on.
+        peers: Libraries to run, with one job per library and round.
+        asked: Rank count, rounds and time budget.
+        task: Template for each job's task; the per-job fields are filled in.
+        cases: Returns the cases to measure for a library.
+        tables: Path of hpcdist's selection table, by library name.
     """
 
     def __init__(
@@ -80,10 +80,10 @@ class Rounds:
         self.peers, self.cases, self.tables = list(peers), cases, tables or {}
         self.spent: dict[int, float] = defaultdict(float)  # size -> seconds
         self.failures: Counter[str] = Counter()
-        self.models: dict[str, dict[str, float | None]] = {}  # library -> prices that its first job has fitted
+        self.models: dict[str, dict[str, float | None]] = {}  # library -> cost model fitted by its first job
 
     def run(self) -> None:
-        """Measure all rounds that there is time for."""
+        """Run rounds until the requested number is reached or the time budget is spent."""
         for number in range(self.asked.rounds):
             sizes = self.sizes(number)
             if not sizes or not self.peers:
@@ -95,7 +95,7 @@ class Rounds:
             self.draft.write()
 
     def sizes(self, number: int) -> tuple[int, ...]:
-        """Those that have not had their part of the time."""
+        """Return the sizes to measure in round `number`: those within their time budget or minimum rounds."""
         share = self.asked.seconds / max(1, len(self.task.sizes))
         return tuple(
             size
@@ -104,7 +104,7 @@ class Rounds:
         )
 
     def _job(self, number: int, peer: Peer, sizes: tuple[int, ...]) -> None:
-        """One job; what it has written is taken over also if it fails or is interrupted."""
+        """Run one job, and collect its partial results even if it fails or is interrupted."""
         began = monotonic()
         with tempfile.TemporaryDirectory(prefix="hpcdist-bench-") as folder:
             out, path = Path(folder) / "found.json", Path(folder) / "task.json"
@@ -114,10 +114,10 @@ class Rounds:
             try:
                 why = start(self.place, peer, self.asked.ranks, path, self.tables.get(peer.name), LONGEST)
             finally:
-                self._take_over(number, peer, sizes, out, why)
+                self._collect(number, peer, sizes, out, why)
         self.part.seconds += monotonic() - began
 
-    def _take_over(self, number: int, peer: Peer, sizes: tuple[int, ...], out: Path, why: str) -> None:
+    def _collect(self, number: int, peer: Peer, sizes: tuple[int, ...], out: Path, why: str) -> None:
         found = json.loads(out.read_text()) if out.exists() else {"machine": {}, "rows": [], "missing": []}
         self.part.machine = self.part.machine or found["machine"]
         if found.get("model"):
@@ -136,7 +136,7 @@ class Rounds:
         self.miss(f"{peer.name}, round {number + 1}: {why} ({lacking} of {len(sizes)} sizes are missing)")
         if self.failures[peer.name] == FAILURES:
             self.peers.remove(peer)
-            self.miss(f"{peer.name}: left out of the rounds after {number + 1}, as {FAILURES} jobs in a row failed")
+            self.miss(f"{peer.name}: dropped after round {number + 1} because {FAILURES} consecutive jobs failed")
 
     def _row(self, number: int, peer: Peer, found: dict[str, Any]) -> Row:
         times = found["times"]
@@ -159,16 +159,16 @@ class Rounds:
         )
 
     def miss(self, what: str) -> None:
-        """Note what failed or was left out."""
+        """Record a failed or skipped measurement, prefixed with the rank count."""
         self.part.miss(f"{self.asked.ranks} ranks: {what}")
 
 
 def short(value: float) -> float:
-    """With as many digits as say something."""
+    """Round `value` to five significant digits."""
     return float(f"{value:.5g}")
 
 
 def case_seconds(asked: Asked, peers: int, sizes: int, cases: int) -> float:
-    """What a case at a size has of the time of all rounds, the start of jobs taken off."""
+    """Return the time budget in seconds for one case at one size in one job, excluding job start-up."""
     job = asked.seconds / (asked.rounds * max(1, peers)) - STARTING
     return max(0.002, job / max(1, sizes * cases))

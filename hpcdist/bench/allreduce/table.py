@@ -1,4 +1,4 @@
-"""The report as Markdown: ratios over sizes, what was missed in bold, and all that is missing."""
+"""Render the all-reduce benchmark report as Markdown: time ratios by buffer size, with missed targets in bold."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from hpcdist.bench.allreduce.record import (
     Report,
     Row,
     near,
+    place_label,
 )
 from hpcdist.bench.allreduce.task import ADDRESSES, AUTO, CALL, CHOOSING, COPY, HALVES, NAMES, ORDINARY, REGISTERED
 from hpcdist.bench.harness import page
@@ -28,103 +29,113 @@ from hpcdist.bench.harness.peers import NEW, OLD
 from hpcdist.sweep.report import prices
 from hpcdist.util.sizes import format_bytes
 
-ERROR = 0.15  # of the price model, at most
-NEAR = 0.95  # of the sizes
-RIGHT = "Every element of every result that was checked was right."
+ERROR = 0.15  # target: maximum median error of the cost model
+NEAR = 0.95  # target: fraction of sizes at which the selection table is within 5 % of the fastest
+RIGHT = "All verified results were correct in every element."
 
 EXPLANATION = f"""\
-- All figures are ratios, for the machine drifts: medians over n rounds, in brackets the range of the middle 80 %. In
-  a round each library has a job of its own, in an order that is rotated and reversed; within a job cases take turns,
-  sample by sample, on the same buffers, and a ratio of two of them is the median over samples.
-- A sample is a number of calls back to back after a barrier, that of the slowest rank; sums of float32 in place, unless
-  it says otherwise. Buffers are written before each sample with numbers that are neither zero nor ever infinite. Each
-  case of each job was checked once, element by element: WRONG stands where any result of a case was.
-- From 1/{TIE} to {TIE} it is a tie, below that ours is faster; **bold** is what was missed.
-- "Ours" is a plan bound to an ordinary array, by `auto`; "registered" one on arrays of `hpcdist.empty`; "one line" is
-  `hpcdist.allreduce`. Ours stands where it is best, beside whatever library is the fastest at this size; both were
-  chosen by their medians, among those that took part in half of the rounds or more.
-- Libraries choose their algorithms by their defaults, ours, where it says so above, by tables that sweeps made on the
-  same ranks right before. Open MPI and MPICH can be tuned, too (`hpcdist export`); here they are not.
-- A library is called through mpi4py, its arguments bound once; in C a call takes about 0.5 us less, which tells at 8 B.
+- Results are time ratios, because the machine's speed drifts. Each is the median over n rounds, with the 10th to 90th
+  percentile in brackets. In a round, each library runs its own job, in a rotated and reversed order. Within a job, the
+  cases are interleaved sample by sample on the same buffers, and their ratio is the median over samples.
+- A sample is the slowest rank's time for several back-to-back calls after a barrier. The operation is an in-place
+  float32 sum unless stated otherwise. Buffers are refilled before each sample with nonzero values that do not overflow.
+- Each case is verified once per job, element by element. WRONG marks a case that gave an incorrect result in any job.
+- A ratio from 1/{TIE} to {TIE} is a tie; below that, hpcdist is faster. **Bold** marks a missed target.
+- "hpcdist" is a plan bound to one reused ordinary array, with the `auto` algorithm. "registered" is a plan on an array
+  from `hpcdist.empty`. "blocking call" is `hpcdist.allreduce` on the same reused ordinary array.
+- "best" is the fastest library at each size, and hpcdist is shown on the MPI library where it is fastest. Both are
+  chosen by median time, among the libraries that took part in at least half of the rounds.
+- The libraries use their default algorithm selection. Where noted above, hpcdist uses selection tables tuned on the
+  same ranks just before the run. Open MPI and MPICH can also be tuned (`hpcdist export`), but were not.
+- MPI libraries are called through mpi4py with pre-bound arguments. A call from C takes about 0.5 us less, which matters
+  at 8 B.
 - "memcpy" is a copy of the buffer, made by all ranks at the same time.
 """
 OF_THE_NETWORK = """\
-- The limit: 2(p-1)/p of the buffer over each link each way, at its rate. Raw TCP sends as much to one neighbour while
-  as much comes from the other, without MPI.
-- Refill: token buckets were emptied before each sample; what they held again when it began, as a part of what a link
-  must carry. It flatters shares by as much: at 1 Gbit/s those of sizes up to 1 MiB.
-- Cores: the part of all cores of the machine that was busy in the samples. Ranks of an MPI that wait look for messages
-  all the time and keep cores busy; raw TCP does not. Where raw TCP itself keeps them busy, the cores are the limit.
+- Utilization is the time to send 2(p-1)/p of the buffer at the link rate, divided by the measured time. The raw TCP
+  baseline sends that many bytes to one neighbour while receiving as many from the other, without MPI.
+- The links' token buckets are drained before each sample. Refill is what they regain before the sample starts, as a
+  fraction of the bytes that a link must carry. It inflates utilization by that much: at 1 Gbit/s, up to 1 MiB.
+- CPU load is the fraction of the machine's cores that was busy during the samples. Waiting MPI ranks busy-poll, but
+  raw TCP does not. If raw TCP itself keeps the cores busy, the CPUs are the bottleneck.
 """
 OF_ADDRESSES = f"""\
-Ours over the best library at the same address, which is the offset of the buffer in its page [bytes]: both in the jobs
-of that library, paired sample by sample, though ours may be faster on another MPI. In brackets the 95 % confidence
-bounds of the median over rounds, each one-sided, by order statistics. **Bold**: the upper one is above
-{cells.NEAR_BEST}, or {cells.NEAR_BEST_SMALL} below {format_bytes(cells.SMALL)}.
-Worst / best: the slowest address of ours over the fastest; **bold**: the median is above {cells.APART}.
+Each column is a buffer offset within a page, in bytes. Cells show hpcdist's time over the fastest library's at that
+offset. Both run in that library's jobs and are paired by sample, although hpcdist may be faster on another MPI library.
+Brackets give the one-sided 95 % confidence bounds of the median over rounds, from order statistics. **Bold** marks an
+upper bound above {cells.NEAR_BEST}, or above {cells.NEAR_BEST_SMALL} for sizes below {format_bytes(cells.SMALL)}.
+"worst / best" is hpcdist's time at its slowest offset over its fastest, in **bold** if the median exceeds
+{cells.APART}.
 """
 OF_COMMITS = f"""\
-New over old, in jobs that take turns; in brackets the 95 % confidence bounds of the median over rounds, one-sided, by
-order statistics. **Bold**: the lower one is above {SLOWER}. Such sizes were measured once more, which counts.
+Cells show the new commit's time over the old commit's, from interleaved jobs. Brackets give the one-sided 95 %
+confidence bounds of the median over rounds, from order statistics. **Bold** marks a lower bound above {SLOWER}. Such
+sizes are measured again, and the repeated measurement counts.
 """
-TABLES_OF_THE_NETWORK = "- Tables for `auto` were made by sweeps on Open MPI, the same for all MPIs.\n"
+TABLES_OF_THE_NETWORK = "- The selection tables for `auto` were tuned on Open MPI and used with all MPI libraries.\n"
 
 
 def text(report: Report, figures: Mapping[str, str] | None = None) -> str:
-    """The whole report; `figures` are the files to show, by the name of their group."""
+    """Render the complete report as Markdown. `figures` maps group names to the image files to embed."""
     judgements = [part.judgement for part in report.parts.values() if part.judgement]
     versions = {peer: words for part in report.parts.values() for peer, words in part.peers.items()}
     body = [f"- {peer}: {words}" for peer, words in versions.items()]
-    body += ["", EXPLANATION, *_groups(report.rows, figures or {}), *_judged(judgements)]
+    body += ["", EXPLANATION, *_groups(report.rows, figures or {}), *_tuning_accuracy(judgements)]
     return page.page(
-        "All-reduce beside MPI libraries and Gloo", report, body, RIGHT, lambda name: _tables(report.parts[name])
+        "All-reduce compared with MPI libraries and Gloo",
+        report,
+        body,
+        RIGHT,
+        lambda name: _selection_note(report.parts[name]),
     )
 
 
 def _groups(rows: Sequence[Row], figures: Mapping[str, str]) -> Iterator[str]:
-    """The tables of all parts, one after the other."""
+    """Yield the tables of all benchmarks in report order."""
     again = {(group.place, group.ranks, p.nbytes): p for group in groups(rows, AGAIN) for p in group.points}
     tables = TABLES_OF_THE_NETWORK if any(row.tuned for row in rows if row.part == NETWORK) else ""
     algorithms = [*groups(rows, ALGORITHMS)]
     on_hosts = [group for group in algorithms if group.place != HERE]
-    yield from _told(groups(rows, "node"), _node, figures=figures)
-    yield from _told([group for group in algorithms if group.place == HERE], _algorithms)
-    yield from _told(groups(rows, "halves"), _halves)
-    yield from _told(groups(rows, "addresses"), _addresses)
-    yield from _told(groups(rows, NETWORK), _network, ("# Virtual hosts", "", OF_THE_NETWORK + tables), figures)
+    yield from _sections(groups(rows, "node"), _node, figures=figures)
+    yield from _sections([group for group in algorithms if group.place == HERE], _algorithms)
+    yield from _sections(groups(rows, "halves"), _halves)
+    yield from _sections(groups(rows, "addresses"), _addresses)
+    yield from _sections(groups(rows, NETWORK), _network, ("# Virtual hosts", "", OF_THE_NETWORK + tables), figures)
     title = "# Each algorithm on virtual hosts"
-    yield from _told(on_hosts, by_algorithm.tables, (title, "", by_algorithm.EXPLANATION), figures)
-    yield from _told(groups(rows, COMMITS), partial(_commits, again), ("# Two commits", "", OF_COMMITS), {})
+    yield from _sections(on_hosts, by_algorithm.tables, (title, "", by_algorithm.EXPLANATION), figures)
+    yield from _sections(
+        groups(rows, COMMITS), partial(_commits, again), ("# Comparison of two commits", "", OF_COMMITS), {}
+    )
 
 
-def _told(
+def _sections(
     found: Iterable[Group],
     tables: Callable[[Group], Iterator[str]],
     head: Sequence[str] = (),
     figures: Mapping[str, str] | None = None,
 ) -> Iterator[str]:
-    """The tables of each group, behind a head if there are any; with figures, each has a title."""
+    """Yield `head` before the first group, then each group's tables, under a heading if `figures` is given."""
     for number, group in enumerate(found):
         yield from head if number == 0 else ()
         yield from () if figures is None else _picture(group, figures)
         yield from tables(group)
 
 
-def _tables(part: Part) -> str:
-    """By what "auto" chose, as the rows of a part say; nothing if it had nothing to choose."""
+def _selection_note(part: Part) -> str:
+    """Describe how "auto" chose its algorithms in `part`; return "" if no case used "auto"."""
     rows = [row for row in part.rows if not CHOOSING.isdisjoint(row.us)]
     without = dict.fromkeys(f"{row.ranks} ranks of {row.peer}" for row in rows if not row.tuned)
     if any(row.predicted for row in rows):
-        return f"; `auto` by prices fitted in the first job: {prices(part.model)}"
+        return f"; `auto` used a cost model fitted in the first job: {prices(part.model)}"
     if not any(row.tuned for row in rows):
-        return "; `auto` by default prices" if rows else ""
-    return "; `auto` by tables tuned before the rounds" + (
-        f", but by default prices on {', '.join(without)}" if without else ""
+        return "; `auto` used the default cost model" if rows else ""
+    return "; `auto` used pre-tuned selection tables" + (
+        f", but the default cost model on {', '.join(without)}" if without else ""
     )
 
 
 def _picture(group: Group, figures: Mapping[str, str]) -> Iterator[str]:
-    where = "one machine" if group.place == HERE else f"hosts behind links of {group.place}"
+    where = place_label(group.place)
     yield from [f"## {group.ranks} ranks, {where}", ""]
     yield from page.picture(f"{group.ranks} ranks, {where}", figures.get(group.name))
 
@@ -133,59 +144,61 @@ def _picture(group: Group, figures: Mapping[str, str]) -> Iterator[str]:
 
 
 def _node(group: Group) -> Iterator[str]:
-    yield from _verdict(group, AUTO, "ours")
+    yield from _verdict(group, AUTO, "hpcdist")
     yield from _verdict(group, REGISTERED, "registered")
     yield ""
     columns: Sequence[Column] = (
-        ("ours / best", lambda p: cells.ratio(p.beside_best(AUTO))),
-        ("ours on", lambda p: cells.peer(p.home(AUTO))),
-        ("best", lambda p: cells.peer(p.rival)),
+        ("hpcdist / best", lambda p: cells.ratio(p.beside_best(AUTO))),
+        ("hpcdist ran on", lambda p: cells.peer(p.home(AUTO))),
+        ("best library", lambda p: cells.peer(p.rival)),
         ("registered / best", lambda p: cells.ratio(p.beside_best(REGISTERED))),
         ("registered / memcpy", lambda p: cells.ratio(p.at_home(REGISTERED, COPY), None)),
         ("registered / ordinary", lambda p: cells.ratio(p.at_home(REGISTERED, AUTO), None)),
-        ("one line / bound", lambda p: cells.ratio(p.at_home(CALL, AUTO), None)),
+        ("blocking call / plan", lambda p: cells.ratio(p.at_home(CALL, AUTO), None)),
         ("rounds", lambda p: str(p.rounds)),
     )
     yield from cells.table(group, columns)
-    yield from _beside_each(group)
+    yield from _per_library(group)
 
 
-def _beside_each(group: Group) -> Iterator[str]:
-    """Ours over the library that it runs on, and what all of them took."""
-    yield from ["Ours over the library in the same jobs; what the library took [us].", ""]
+def _per_library(group: Group) -> Iterator[str]:
+    """Yield a table of hpcdist's time relative to each MPI library that it ran on, and the libraries' times."""
+    yield from ["hpcdist's time relative to the MPI library it ran on, and each library's absolute time:", ""]
     columns: list[Column] = []
     for name in group.mpis:
-        columns += [(f"ours / {name}", cells.over_own(name, AUTO)), (f"took on {name}", cells.chosen(name))]
+        columns += [(f"hpcdist / {name}", cells.over_own(name, AUTO)), (f"algorithm on {name}", cells.chosen(name))]
     columns += [(f"{name} [us]", cells.took(name)) for name in group.libraries]
     yield from cells.table(group, columns)
 
 
 def _verdict(group: Group, case: str, name: str) -> Iterator[str]:
-    """At how many of all sizes ours is fast enough; sizes without a ratio are not."""
+    """Yield a line that counts the sizes at which `case` beats or ties the fastest library."""
     found = [point.beside_best(case) for point in group.points]
     medians = [each.median for each in found if each and each is not WRONG]
     kept, faster = sum(median <= TIE for median in medians), sum(median < 1 / TIE for median in medians)
-    told = [f"faster at {faster}", f"a tie at {kept - faster}"]
-    told += [f"{what} at {found.count(each)}" for each, what in ((WRONG, "WRONG"), (None, "no ratio")) if each in found]
+    summary = [f"faster at {faster}", f"a tie at {kept - faster}"]
+    summary += [
+        f"{what} at {found.count(each)}" for each, what in ((WRONG, "WRONG"), (None, "no ratio")) if each in found
+    ]
     between = f", from {min(medians):.2f} to {max(medians):.2f}" if medians else ""
-    yield f"- {name} / best: at most {TIE} at {kept} of {len(found)} sizes ({', '.join(told)}){between}."
+    yield f"- {name} / best: at most {TIE} at {kept} of {len(found)} sizes ({', '.join(summary)}){between}."
 
 
 def _algorithms(group: Group) -> Iterator[str]:
-    """A table for each MPI: each algorithm of ours over its own all-reduce."""
+    """Yield one table per MPI library, with each hpcdist algorithm's time over that of `MPI_Allreduce`."""
     for peer in group.mpis:
-        yield from [f"## Each algorithm over {peer} in the same jobs, {group.ranks} ranks, one machine", ""]
+        yield from [f"## Time of each algorithm relative to {peer}, {group.ranks} ranks, one machine", ""]
         yield from cells.table(group, [(name, cells.over_own(peer, name)) for name in NAMES])
 
 
-# --- half types ---
+# --- half precision ---
 
 
 def _halves(group: Group) -> Iterator[str]:
     yield from [
-        f"## Half types, {group.ranks} ranks, one machine",
+        f"## Half precision, {group.ranks} ranks, one machine",
         "",
-        "Elements per second over those of float32: above 1, half types are faster. Sizes are those of float32.",
+        "Elements per second relative to float32; above 1, half precision is faster. Sizes are for float32.",
         "",
     ]
     columns = [
@@ -201,12 +214,12 @@ def _halves(group: Group) -> Iterator[str]:
 
 
 def _addresses(group: Group) -> Iterator[str]:
-    yield from [f"## Addresses, {group.ranks} ranks, one machine", "", OF_ADDRESSES]
-    for where, in_place in (("In place", True), ("Out of place: offset of the buffer, and of the result", False)):
+    yield from [f"## Buffer alignment, {group.ranks} ranks, one machine", "", OF_ADDRESSES]
+    for where, in_place in (("In place", True), ("Out of place (input offset to output offset)", False)):
         names = [name for name, (_, target) in ADDRESSES.items() if (target is None) == in_place]
         columns: list[Column] = [(name, cells.at_address(name)) for name in names]
         columns += [("worst / best", cells.worst_over_best(names)), ("rounds", lambda p: str(p.rounds))]
-        yield from [f"{where}.", ""]
+        yield from [f"{where}:", ""]
         yield from cells.table(group, columns)
 
 
@@ -214,38 +227,38 @@ def _addresses(group: Group) -> Iterator[str]:
 
 
 def _network(group: Group) -> Iterator[str]:
-    yield from _verdict(group, AUTO, "ours")
+    yield from _verdict(group, AUTO, "hpcdist")
     yield ""
     columns: list[Column] = [
-        ("ours / best", lambda p: cells.ratio(p.beside_best(AUTO))),
-        ("ours on", lambda p: cells.peer(p.home(AUTO))),
-        ("took", lambda p: p.chosen(home.peer) if (home := p.home(AUTO)) else "-"),
-        ("best", lambda p: cells.peer(p.rival)),
-        ("ours / limit", lambda p: cells.share(p.share_at_home(AUTO))),
-        ("raw TCP / limit", lambda p: cells.share(p.share(LIMIT))),
+        ("hpcdist / best", lambda p: cells.ratio(p.beside_best(AUTO))),
+        ("hpcdist ran on", lambda p: cells.peer(p.home(AUTO))),
+        ("algorithm", lambda p: p.chosen(home.peer) if (home := p.home(AUTO)) else "-"),
+        ("best library", lambda p: cells.peer(p.rival)),
+        ("utilization, hpcdist", lambda p: cells.share(p.share_at_home(AUTO))),
+        ("utilization, raw TCP", lambda p: cells.share(p.share(LIMIT))),
     ]
-    columns += [(f"{name} / limit", cells.share_of(name)) for name in group.libraries]
+    columns += [(f"utilization, {name}", cells.share_of(name)) for name in group.libraries]
     columns += [
-        ("cores, raw TCP", lambda p: cells.percent(p.cores(LIMIT))),
-        ("cores, ours", lambda p: cells.percent(p.cores(p.home(AUTO)))),
-        ("cores, best", lambda p: cells.percent(p.cores(p.rival))),
-        ("refill, ours", lambda p: cells.percent(p.refill(p.home(AUTO)))),
+        ("CPU load, raw TCP", lambda p: cells.percent(p.cores(LIMIT))),
+        ("CPU load, hpcdist", lambda p: cells.percent(p.cores(p.home(AUTO)))),
+        ("CPU load, best", lambda p: cells.percent(p.cores(p.rival))),
+        ("refill, hpcdist", lambda p: cells.percent(p.refill(p.home(AUTO)))),
         ("refill, best", lambda p: cells.percent(p.refill(p.rival))),
         ("rounds", lambda p: str(p.rounds)),
     ]
     yield from cells.table(group, columns)
-    yield from _which_limits(group)
+    yield from _bottleneck(group)
 
 
-def _which_limits(group: Group) -> Iterator[str]:
-    """At the largest size: the links or the cores, by what raw TCP does."""
+def _bottleneck(group: Group) -> Iterator[str]:
+    """Yield a sentence on whether the links or the CPUs limit raw TCP at the largest size."""
     share, cores = group.points[-1].share(LIMIT), group.points[-1].cores(LIMIT)
     if share is None or cores is None:
         return
-    what = "the links" if share.median > 0.9 else "the cores" if cores > 0.9 else "neither links nor cores alone"
+    what = "link-bound" if share.median > 0.9 else "CPU-bound" if cores > 0.9 else "neither link-bound nor CPU-bound"
     size = format_bytes(group.points[-1].nbytes)
-    used = f"{share.median:.0%} of the links and {cores:.0%} of the cores"
-    yield f"At {size} raw TCP makes use of {used}: {what} limit it."
+    used = f"{share.median:.0%} of the link rate and {cores:.0%} of the CPU cores"
+    yield f"At {size}, raw TCP uses {used}, so it is {what}."
     yield ""
 
 
@@ -256,25 +269,26 @@ def _commits(again: Mapping[tuple[str, int, int], Point], group: Group) -> Itera
     columns: list[Column] = []
     for case in group.points[0].rows[0].us:
         new_over_old = cells.new_over_old(case)
-        columns += [(case, new_over_old), (f"{case}, once more", _once_more(group, again, new_over_old))]
-    columns += [(f"took, {name}", cells.chosen(name)) for name in (OLD, NEW)]
+        columns += [(case, new_over_old), (f"{case}, repeated", _repeated(group, again, new_over_old))]
+    columns += [(f"algorithm, {name}", cells.chosen(name)) for name in (OLD, NEW)]
     yield from cells.table(group, [*columns, ("rounds", lambda p: str(p.rounds))])
 
 
-def _once_more(group: Group, again: Mapping[tuple[str, int, int], Point], cell: Cell) -> Cell:
-    """The same cell of the second measurement, where there is one."""
+def _repeated(group: Group, again: Mapping[tuple[str, int, int], Point], cell: Cell) -> Cell:
+    """Return a cell function that applies `cell` to the repeated measurement of a size, if there is one."""
     return lambda p: cell(found) if (found := again.get((group.place, group.ranks, p.nbytes))) else "-"
 
 
-def _judged(judgements: Sequence[Judgement]) -> Iterator[str]:
+def _tuning_accuracy(judgements: Sequence[Judgement]) -> Iterator[str]:
     if not judgements:
         return
     yield from [
-        "## Prices and tables",
+        "## Accuracy of the cost model and the selection tables",
         "",
-        f"Model: the median of |predicted - measured| / measured, at most {ERROR:.0%}. Table: what `auto` takes was "
-        f"within 5 % of the best of ours in a later sweep, at {NEAR:.0%} of the sizes of all clusters or more. Where "
-        "it was not, the two were measured once more by themselves, which counts.",
+        f"Model error is the median of |predicted - measured| / measured; the target is at most {ERROR:.0%}. The next "
+        "column is the fraction of sizes at which the table's choice was within 5 % of the fastest hpcdist algorithm "
+        f"in a later sweep; the target is {NEAR:.0%} over all clusters. Where the choice trailed, the two algorithms "
+        "were measured again on their own, and that result counts.",
         "",
     ]
     rows = [
@@ -288,6 +302,6 @@ def _judged(judgements: Sequence[Judgement]) -> Iterator[str]:
     ]
     overall = near(judgements)
     if overall is not None:
-        told = cells.bold(f"{overall:.0%}", overall < NEAR)
-        rows.append([f"all {sum(each.sizes for each in judgements)} sizes", "", told, ""])
-    yield from page.rows(["cluster", "model", "table", "over the best elsewhere"], rows)
+        summary = cells.bold(f"{overall:.0%}", overall < NEAR)
+        rows.append([f"all {sum(each.sizes for each in judgements)} sizes", "", summary, ""])
+    yield from page.rows(["cluster", "model error", "sizes within 5 %", "other sizes: choice / fastest"], rows)

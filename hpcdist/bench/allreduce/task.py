@@ -1,4 +1,4 @@
-"""What a job is told, in a file that its ranks read, and the names of the cases."""
+"""The task file that describes one all-reduce benchmark job, and the names of the benchmark cases."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from hpcdist.algorithms import ALLREDUCE, SHARED
 from hpcdist.util import atomic_files, typed_json
 
 LIBRARY = "library"  # the library's own all-reduce, in place
-AUTO = "auto"  # ours, a bound plan on the same ordinary array
-CALL = "one line"  # ours, `hpcdist.allreduce` of the same array
-NAMES = (*ALLREDUCE, SHARED)  # ours, each algorithm
-REGISTERED = "registered"  # ours, a bound plan on an array of `hpcdist.empty`
+AUTO = "auto"  # hpcdist: a plan bound to the same ordinary array
+CALL = "one line"  # hpcdist: the blocking call `hpcdist.allreduce` on the same array
+NAMES = (*ALLREDUCE, SHARED)  # hpcdist: one case per algorithm
+REGISTERED = "registered"  # hpcdist: a plan bound to an array from `hpcdist.empty`
 COPY = "memcpy"  # a copy of the buffer, by all ranks at the same time
-RAW = "raw TCP"  # two-way between neighbours, as many bytes as an all-reduce must send
+RAW = "raw TCP"  # a ring exchange of as many bytes as an all-reduce must send
 
 ORDINARY = "ordinary"
 HALVES = ("float16", "bfloat16")
@@ -24,8 +24,8 @@ KINDS = {  # case -> (type, kind of array)
     f"{dtype}, {kind}": (dtype, kind) for kind in (ORDINARY, REGISTERED) for dtype in ("float32", *HALVES)
 }
 
-OFFSETS = (0, 16, 20, 64, 1056, 4080)  # bytes; that of numpy.empty is 16 from 128 KiB up, that of its [1:] 20
-ADDRESSES: dict[str, tuple[int, int | None]] = {  # name -> (offset of the buffer, that of the result if not in place)
+OFFSETS = (0, 16, 20, 64, 1056, 4080)  # bytes; from 128 KiB up, numpy.empty gives 16 and its [1:] slice 20
+ADDRESSES: dict[str, tuple[int, int | None]] = {  # name -> (input offset, output offset or None if in place)
     **{f"{offset}": (offset, None) for offset in OFFSETS},
     **{f"{offset} to {offset}": (offset, offset) for offset in OFFSETS},
     "16 to 1056": (16, 1056),
@@ -33,7 +33,7 @@ ADDRESSES: dict[str, tuple[int, int | None]] = {  # name -> (offset of the buffe
 
 
 def addressed(case: str, name: str) -> str:
-    """The case `LIBRARY` or `AUTO` at an address."""
+    """Return the name of the case `LIBRARY` or `AUTO` at the buffer offset `name`, a key of `ADDRESSES`."""
     return f"{case}, {name}"
 
 
@@ -41,19 +41,24 @@ ADDRESSED = {  # case -> (case without address, offsets)
     addressed(case, name): (case, offsets) for name, offsets in ADDRESSES.items() for case in (LIBRARY, AUTO)
 }
 
-CHOOSING = frozenset((AUTO, CALL, REGISTERED, *KINDS, *ADDRESSED))  # cases in which "auto" chooses
+CHOOSING = frozenset((AUTO, CALL, REGISTERED, *KINDS, *ADDRESSED))  # cases that use the "auto" algorithm
+
+
+def case_label(case: str) -> str:
+    """Return the display label of a stored case name, for the tables and figures of an MPI library's jobs."""
+    return "MPI_Allreduce" if case == LIBRARY else case
 
 
 @dataclass(frozen=True)
 class Link:
-    """The rate [bit/s] of the hosts' links, and how deep their token buckets are [bytes]: as `plan.shape` says."""
+    """A virtual host's link: its rate in bit/s and its token-bucket depth in bytes, matching `plan.shape`."""
 
     rate: int
     bucket: int = 256 * 1024
 
 
 class Samples(NamedTuple):
-    """How many there are of a case: at least, at most, of how many calls at most, and calls that warm up before."""
+    """Sampling limits per case: minimum and maximum samples, maximum calls per sample, and warm-up calls."""
 
     least: int
     most: int
@@ -63,22 +68,22 @@ class Samples(NamedTuple):
 
 @dataclass(frozen=True)
 class Task:
-    """What one job measures.
+    """The measurements that one benchmark job performs.
 
     Attributes:
-        sizes: Bytes of a buffer of float32; half types have as many elements.
-        cases: See above.
-        out: Where rank 0 writes, anew after each size.
-        seconds: About so long for a case at a size.
-        least: Samples, however long they take.
-        most: Samples, however short they are.
-        iterations: Calls in a row in a sample, at most.
-        warmup: Calls before, beside the one that is checked.
-        turn: Of the round, which rotates the order of the cases.
-        link: Whose token buckets are emptied before each sample; None on one machine.
-        priced: Whether "auto" goes by the price model, and what it foresees of each case is told.
-        model: Its prices, from a job before; none if this one is to fit them.
-        racks: That of each rank, taken for its node; none where racks are no slower to reach than hosts.
+        sizes: Sizes of the float32 buffers in bytes. Half-precision cases use the same element counts.
+        cases: Names of the cases, as defined in this module.
+        out: JSON file that rank 0 rewrites after each size.
+        seconds: Approximate time budget per case and size.
+        least: Minimum number of samples.
+        most: Maximum number of samples.
+        iterations: Maximum back-to-back calls per sample.
+        warmup: Number of warm-up calls, in addition to the verification call.
+        turn: Round number, which rotates the order of the cases.
+        link: Link whose token buckets are drained before each sample, or None on one machine.
+        priced: Whether "auto" uses a fitted cost model, whose predictions are then recorded for each case.
+        model: Cost model parameters from an earlier job, or None to fit them in this job.
+        racks: Rack of each rank, used in place of its node. Empty if there is only one rack.
     """
 
     sizes: tuple[int, ...]
@@ -96,10 +101,10 @@ class Task:
     racks: tuple[int, ...] = ()
 
     def write(self, path: Path) -> None:
-        """For `read`, and for other programs that read JSON."""
+        """Write the task to `path` as plain JSON, which the standalone programs can also read."""
         atomic_files.write_text(path, json.dumps(asdict(self)) + "\n")
 
     @classmethod
     def read(cls, path: Path) -> Task:
-        """What `write` wrote."""
+        """Load a task from a file that `write` created."""
         return typed_json.decode(path.read_bytes(), cls, str(path))

@@ -1,4 +1,4 @@
-"""Tables for "auto": made by `hpcdist sweep --tune` where they are used, and judged by a later sweep there."""
+"""Tune selection tables for "auto" with `hpcdist sweep --tune`, and validate them with a second sweep."""
 
 from __future__ import annotations
 
@@ -18,21 +18,24 @@ from hpcdist.sweep.record import Record, read_json
 from hpcdist.sweep.tune import MARGIN, Case, times_of
 from hpcdist.tuning.table import Selection
 
-LONGEST = 3600.0  # seconds after which a sweep is ended
-NEAR = MARGIN  # times the best: what "auto" takes is as good
+LONGEST = 3600.0  # timeout of a sweep in seconds
+NEAR = MARGIN  # a choice within this factor of the fastest counts as equally good
 DUEL_SECONDS, DUEL_SAMPLES = 2.0, 100
 
 
 @dataclass(frozen=True)
 class Sweep:
-    """What a sweep measures: each power of two from 8 B to `most` bytes, each algorithm for so long, in segments."""
+    """Settings for a sweep of all algorithms at each power of two from 8 B to `most` bytes.
+
+    `seconds` is the time limit per case, and `segments` lists the segment sizes to try.
+    """
 
     most: int
     seconds: float
     segments: str = ""
 
     def flags(self) -> list[str]:
-        """As the command line says it; few samples, since some algorithms are slow on purpose."""
+        """Return the `hpcdist sweep` arguments. They allow few samples, because some algorithms are slow by design."""
         flags = ["--no-library", "--min-bytes", "8", "--max-bytes", str(self.most)]
         flags += ["--time-limit", str(self.seconds), "--warmup", "1"]
         return [*flags, "--segment-bytes", self.segments] if self.segments else flags
@@ -40,13 +43,13 @@ class Sweep:
 
 @dataclass(frozen=True)
 class Duel:
-    """A sweep of two cases at one size, for longer than in a sweep of all."""
+    """Settings for a head-to-head sweep of two cases at one size, with a longer time limit than a full sweep."""
 
     nbytes: int
     cases: tuple[Case, Case]
 
     def flags(self) -> list[str]:
-        """As the command line says it."""
+        """Return the `hpcdist sweep` arguments for this comparison."""
         algorithms = ",".join(dict.fromkeys(algorithm for algorithm, _ in self.cases))
         segments = ",".join(dict.fromkeys(str(segment or 0) for _, segment in self.cases))
         flags = ["--no-library", "--min-bytes", str(self.nbytes), "--max-bytes", str(self.nbytes)]
@@ -55,12 +58,12 @@ class Duel:
 
 
 def tune(place: Place, peer: Peer, ranks: int, sweep: Sweep, table: Path) -> tuple[list[Record], str]:
-    """Sweep on the ranks of a library, and write its table; returns (what was measured, what went wrong)."""
+    """Run a sweep on `peer` and write a selection table to `table`; return the records and an error message or ""."""
     return _sweep(place, peer, ranks, sweep, table.with_suffix(".sweep.json"), ["--tune", str(table)])
 
 
 def again(place: Place, peer: Peer, ranks: int, sweep: Sweep | Duel, json: Path) -> tuple[list[Record], str]:
-    """A later sweep, without a new table."""
+    """Run a validation sweep that writes no table; return the records and an error message or ""."""
     return _sweep(place, peer, ranks, sweep, json, [])
 
 
@@ -73,25 +76,26 @@ def _sweep(
 
 
 def judge(place: str, ranks: int, table: Path, records: Sequence[Record]) -> Judgement:
-    """How well the model that was fitted by the sweep of a table foretold what it measured."""
+    """Compute the error of the cost model stored in `table` against the `records` of the sweep that fitted it."""
     model = Selection.load(table).model
     return Judgement(place, ranks, model.as_dict() if model else {}, error(records))
 
 
 def error(records: Sequence[Record]) -> float:
-    """The median of |predicted - measured| / measured over all algorithms, sizes and segments."""
+    """Return the median of |predicted - measured| / measured over all algorithms, sizes and segment sizes."""
     return float(np.median([abs(r.predicted_us / r.time_us_p50 - 1) for r in records if r.predicted_us]))
 
 
 def judge_again(
     judgement: Judgement, table: Path, records: Sequence[Record], meet: Callable[[Duel], Sequence[Record]]
 ) -> Judgement:
-    """How what a table says did in a later sweep.
+    """Return `judgement` updated with how the table's choices performed in the validation sweep `records`.
 
-    The best of many noisy medians looks better than it is. So where what the table says is behind in the sweep, it and
-    the best there `meet` once more by themselves, and that counts.
+    The minimum of many noisy medians is biased low. Where the table's choice trails the fastest case, `meet` therefore
+    measures those two again, and that result counts.
 
-    Raises: RuntimeError if they did not.
+    Raises:
+        RuntimeError: If the repeated measurement lacks one of the two cases.
     """
     selection = Selection.load(table)
     behind = {nbytes: _behind(selection, nbytes, found, meet) for nbytes, found in _by_size(records).items()}
@@ -109,7 +113,7 @@ def _by_size(records: Sequence[Record]) -> dict[int, list[Record]]:
 def _behind(
     selection: Selection, nbytes: int, records: Sequence[Record], meet: Callable[[Duel], Sequence[Record]]
 ) -> float:
-    """Time of what the table says over that of the best."""
+    """Return the time of the table's choice divided by the fastest time; infinity if the choice was not measured."""
     some = records[0]
     choice = selection.choose(some.ranks, some.nodes, some.dtype, nbytes)
     times = times_of(records)
@@ -122,8 +126,8 @@ def _behind(
 
 
 def _ratio(records: Sequence[Record], taken: Case, best: Case) -> float:
-    """Of the times of two cases, as the table counts them."""
+    """Return the time of `taken` divided by the time of `best`, using the same statistic as the tuner."""
     times = times_of(records)
     if lacking := {taken, best} - times.keys():
-        raise RuntimeError(f"a sweep of {taken} and {best} measured no {lacking}")
+        raise RuntimeError(f"the sweep that compares {taken} with {best} has no result for {lacking}")
     return times[taken] / times[best]

@@ -1,4 +1,4 @@
-"""A report in the making: its files, the part at hand, and a command that writes both whatever comes."""
+"""Incremental report writing, so that results survive a failed or interrupted benchmark."""
 
 from __future__ import annotations
 
@@ -25,15 +25,16 @@ P = TypeVar("P", bound=Part)
 
 @dataclass(frozen=True)
 class Kind(Generic[P]):
-    """A kind of report.
+    """Describes a type of benchmark report: its file names, its schema and how it is rendered.
 
     Attributes:
-        name: Of its files: NAME.json, NAME.md.
-        folder: Below results/, where it goes unless another is named.
-        part: What its parts are.
-        text: It as Markdown, with the figures that there are, file by name.
-        draw: Draws its figures into a folder, and returns their files; matplotlib takes long to import.
-        failed: Whether a command that has measured exits with 1 though nothing is wrong.
+        name: Stem of the report's files, NAME.json and NAME.md.
+        folder: Default output directory, relative to results/.
+        part: Class of the report's parts.
+        text: Renders the report as Markdown, given a mapping from figure names to existing image files.
+        draw: Draws the figures into a directory and returns their paths. It is separate from `text` because matplotlib
+            is slow to import.
+        failed: Returns True if the command must exit with status 1 even though no result is incorrect.
     """
 
     name: str
@@ -45,14 +46,16 @@ class Kind(Generic[P]):
 
 
 class Draft(Generic[P]):
-    """A report that is written anew whenever there is more of it.
+    """A report in progress, whose files are rewritten as results arrive. Existing results are loaded first.
 
     Args:
-        kind: Which.
-        out: Folder of its files.
-        json: Of its numbers, if not NAME.json there.
+        kind: Type of the report.
+        out: Directory for the report's files.
+        json: Path of the JSON results. Default: NAME.json in `out`.
 
-    Raises: OSError or ValueError if there are numbers that are no such report.
+    Raises:
+        OSError: If the JSON file exists but cannot be read.
+        ValueError: If the JSON file is not a report of this type.
     """
 
     def __init__(self, kind: Kind[P], out: Path, json: Path | None = None) -> None:
@@ -63,18 +66,21 @@ class Draft(Generic[P]):
         self.failed = False
 
     def asked(self, config: dict[str, Any]) -> Draft[P]:
-        """The same, whose next parts are told with these options."""
+        """Set the options to record in the parts that are started from now on, and return this draft."""
         self.config = config
         return self
 
     def start(self, name: str) -> P:
-        """Start a part anew."""
+        """Start an empty part called `name`, replacing any earlier part of that name."""
         self.part = self.report.parts[name] = self.kind.part(["hpcdist", *sys.argv[1:]], now(), self.config)
         return self.part
 
     def start_here(self, name: str) -> P:
-        """Start a part anew that tells of this machine, and not of ranks that say where they are."""
-        from mpi4py import MPI  # which --help must not start
+        """Start a part like `start`, and record the local machine's description in it.
+
+        Use this for parts that have no MPI job to report the machine.
+        """
+        from mpi4py import MPI  # imported here so that --help does not initialize MPI
 
         from hpcdist.mpi import machine
 
@@ -83,7 +89,10 @@ class Draft(Generic[P]):
         return part
 
     def on_hosts(self, part: P, network: Network, name: str, measure: Callable[[Hosts], None]) -> None:
-        """Measure on a virtual cluster, which is ended; where there can be none, the part says why."""
+        """Create a virtual cluster, call `measure` with it, and tear it down.
+
+        If the cluster cannot be created or used, the reason is recorded in `part` as a missing measurement.
+        """
         try:
             with cluster(name, network) as hosts:
                 measure(hosts)
@@ -92,18 +101,18 @@ class Draft(Generic[P]):
             self.write()
 
     def miss(self, part: P, what: str) -> None:
-        """Note what failed, for which the command exits with 1."""
+        """Record a failed measurement in `part`, and make the command exit with status 1."""
         part.miss(what)
         self.failed = True
 
     def write(self) -> None:
-        """The numbers and the text."""
+        """Write the JSON results and the Markdown report."""
         self.report.write(self.json)
-        there = {path.stem: path.name for path in sorted(self.out.glob("*.png"))}
-        atomic_files.write_text(self.out / f"{self.kind.name}.md", self.kind.text(self.report, there))
+        figures = {path.stem: path.name for path in sorted(self.out.glob("*.png"))}
+        atomic_files.write_text(self.out / f"{self.kind.name}.md", self.kind.text(self.report, figures))
 
     def draw(self) -> None:
-        """The figures, and the text that shows them."""
+        """Draw the figures, then write the JSON results and the Markdown report that embeds them."""
         for file in self.kind.draw(self.out, self.report):
             click.echo(f"wrote {file}", err=True)
         self.write()
@@ -111,16 +120,19 @@ class Draft(Generic[P]):
 
 
 def measured(draft: Draft, measure: Callable[[], None]) -> None:
-    """Measure, write the report, also if we are told to end, and exit."""
+    """Call `measure`, write the report even after Ctrl-C or a termination signal, and exit the process.
+
+    The exit status is 1 if a measurement failed or was interrupted, or if a result is incorrect.
+    """
     try:
         with endings_as_exceptions():
             measure()
     except KeyboardInterrupt:
         if draft.part is not None:
-            draft.miss(draft.part, "interrupted: what comes after was not measured")
+            draft.miss(draft.part, "interrupted: the remaining measurements were skipped")
         draft.failed = True
     draft.draw()
     sys.exit(int(bool(draft.failed or draft.report.wrong or draft.kind.failed(draft.report))))
 
 
-drafted = reported(OSError, ValueError)(Draft)  # for commands
+drafted = reported(OSError, ValueError)(Draft)  # Draft, with errors reported as command-line errors

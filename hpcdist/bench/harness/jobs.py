@@ -1,4 +1,4 @@
-"""Jobs of this environment's ranks: what they find becomes a part of a report, also if they fail or are interrupted."""
+"""Run benchmark modules as MPI jobs and add their results to a report, even if a job fails or is interrupted."""
 
 from __future__ import annotations
 
@@ -40,19 +40,21 @@ def everywhere(
     peer: Peer = OURS,
     **network: Any,
 ) -> None:
-    """A job, and a part, for each number of ranks of this machine, then of virtual hosts; under a launcher just one.
+    """Run one job per local rank count and one per virtual host count. Each job becomes a part of the report.
+
+    If this process is already one of several ranks under `srun` or `mpirun`, run a single job on those ranks instead.
 
     Args:
-        draft: Of the report.
-        module: What each rank runs; see `findings.main`.
-        asked: What it is asked to do.
-        ranks: Numbers of them; 0 for none.
-        hosts: Numbers of them, with a rank on each; 0 for none.
-        rate: Of their links [bit/s].
-        name: Of the cluster.
-        scratch: Folder for what jobs write; by default where temporary files belong.
-        peer: Whose Python the ranks run, if we start them.
-        network: More of what `plan.network` wants to know.
+        draft: Report that receives the results.
+        module: Name of the module that each rank runs; see `rank_results.main`.
+        asked: Options passed to the module.
+        ranks: Rank counts to run on this machine. Zeros are skipped.
+        hosts: Virtual host counts to run on, with one rank per host. Zeros are skipped.
+        rate: Link rate of the virtual hosts in bit/s.
+        name: Name of the virtual cluster.
+        scratch: Directory for the jobs' files. Default: the system's temporary directory.
+        peer: Environment whose Python interpreter runs the ranks that this function launches.
+        network: Further keyword arguments for `plan.network`.
     """
     launcher = started(os.environ)
     if launcher and launcher.processes > 1:
@@ -70,7 +72,7 @@ def everywhere(
 
 
 def verb(kind: Kind, module: str, words: str, *given: Callable) -> click.Command:
-    """A command that does no more than to start such jobs, on ranks of a module, with what it was given."""
+    """Build a subcommand that runs `module` through `everywhere`, with help text `words` and click options `given`."""
 
     def measure(
         draft: Draft,
@@ -102,7 +104,7 @@ def _job(
         given = {**asked, "out": out} | ({"scratch": folder} if scratch else {})
         task.write_text(typed_json.text(builtins(given)))
         try:
-            why = _apart(place, peer, count, module, task) if place else _within(module, task)
+            why = _launch_ranks(place, peer, count, module, task) if place else _run_in_process(module, task)
         finally:
             if out.exists():
                 part.take(typed_json.decode(out.read_bytes(), draft.kind.part, module))
@@ -113,19 +115,19 @@ def _job(
     draft.write()
 
 
-def _apart(place: Place, peer: Peer, count: int, module: str, task: Path) -> str:
-    """Start ranks; returns what went wrong, or nothing."""
+def _launch_ranks(place: Place, peer: Peer, count: int, module: str, task: Path) -> str:
+    """Launch `count` ranks of `module`; return an error message, or "" on success."""
     click.echo(f"{module}: {count} ranks, {place.name} ...", err=True)
     return call(place.ranks(peer, count, ["-m", module, str(task)]), math.inf)
 
 
-def _within(module: str, task: Path) -> str:
-    """Be one of the ranks that a launcher has started; only rank 0 returns."""
+def _run_in_process(module: str, task: Path) -> str:
+    """Run `module` in this process, as one rank of an already launched job. Only rank 0 returns."""
     before, sys.argv = sys.argv, [module, str(task)]
     try:
         runpy.run_module(module, run_name="__main__")
     except SystemExit as ended:
-        from mpi4py import MPI  # which the module has started
+        from mpi4py import MPI  # already initialized by the module
 
         if MPI.COMM_WORLD.rank or ended.code:
             raise

@@ -1,4 +1,4 @@
-"""Starting a job of a library, on this machine or on virtual hosts: its processes, and what became of them."""
+"""Launch benchmark jobs for an MPI library or Gloo, on the local machine or on virtual hosts."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ HERE = "here"  # the place name of ranks on this machine
 GLOO_PROGRAM = Path(__file__).parents[1] / "standalone" / "gloo.py"
 COMMIT_PROGRAM = Path(__file__).parents[1] / "standalone" / "commit_job.py"
 
-# Who waits for a message is to leave the core to others, where there are more ranks than cores. For Open MPI and MPICH
-# `hpcdist run` and `hpcdist cluster run` say so.
+# With more ranks than cores, a rank that waits for a message must yield its core. `hpcdist run` and
+# `hpcdist cluster run` already configure this for Open MPI and MPICH.
 CROWDED = {INTEL: {"I_MPI_THREAD_YIELD": "2", "I_MPI_PIN": "0"}, MPICH: {"MPIR_CVAR_POLLS_BEFORE_YIELD": "1"}}
-# Between hosts there is TCP and nothing else.
+# Restrict the libraries to TCP between virtual hosts.
 TCP = {
     MPICH: {"UCX_TLS": "tcp,self", "UCX_NET_DEVICES": "eth0", "FI_PROVIDER": "tcp"},
     INTEL: {"I_MPI_FABRICS": "ofi", "FI_PROVIDER": "tcp", "FI_TCP_IFACE": "eth0"},
 }
-# hydra's options for what it runs instead of ssh
+# Hydra's options for replacing ssh with another program.
 AGENT_OPTIONS = {MPICH: ("-launcher", "-launcher-exec"), INTEL: ("-bootstrap", "-bootstrap-exec")}
-# Hydra puts options of ssh before the host.
+# Hydra passes ssh options before the host name; this wrapper drops them.
 AGENT = """#!/bin/sh
 while case $1 in -*) true ;; *) false ;; esac; do shift; done
 exec sh {agent} "$@"
@@ -41,30 +41,30 @@ exec sh {agent} "$@"
 
 
 class Place(Protocol):
-    """Where jobs run."""
+    """A place to run benchmark jobs: the local machine or a virtual cluster."""
 
     name: str
 
     def ranks(self, peer: Peer, count: int, program: Sequence[str]) -> list[Process]:
-        """Processes that start so many ranks of a program of an MPI's Python."""
+        """Return the commands that launch `count` MPI ranks, each running `peer`'s Python with `program`."""
 
     def gloo(self, peer: Peer, count: int, program: Sequence[str]) -> list[Process]:
-        """Processes that are so many ranks of a program of torch's Python."""
+        """Return one command per Gloo rank, each running `peer`'s Python with `program`."""
 
 
 class Here:
-    """This machine."""
+    """Runs benchmark jobs on the local machine."""
 
     name = HERE
 
     def ranks(self, peer: Peer, count: int, program: Sequence[str]) -> list[Process]:
-        """By `hpcdist run` of that Python, which knows what its MPI wants."""
+        """Return an `hpcdist run` command in `peer`'s environment, which picks the options that its MPI needs."""
         crowded = count > len(os.sched_getaffinity(0))
         start = [str(peer.python), *CLI, "run", "-n", str(count), "--", str(peer.python), *program]
         return [Process(start, CROWDED.get(peer.name, {}) if crowded else {})]
 
     def gloo(self, peer: Peer, count: int, program: Sequence[str]) -> list[Process]:
-        """Over the loopback, all that Gloo has inside a machine."""
+        """Return one command per Gloo rank. Ranks connect over loopback TCP, Gloo's only intra-node transport."""
         port = free_port()
         return [
             Process([str(peer.python), *program], rank_of(rank, count, "127.0.0.1", port, "lo"))
@@ -73,13 +73,16 @@ class Here:
 
 
 class Hosts:
-    """A virtual cluster that is up, one rank on each of its first hosts; `agent` enters them for hydra."""
+    """Runs benchmark jobs on a running virtual cluster, with one rank on each of its first hosts.
+
+    `agent` is the script that Hydra calls instead of ssh to enter a host.
+    """
 
     def __init__(self, cluster: str, network: Network, name: str, agent: Path) -> None:
         self.cluster, self.network, self.name, self.agent = cluster, network, name, agent
 
     def ranks(self, peer: Peer, count: int, program: Sequence[str]) -> list[Process]:
-        """By Open MPI's mpirun or by hydra, on the head."""
+        """Return a command that launches the ranks from the head node, with Open MPI's mpirun or with Hydra."""
         command = [str(peer.python), *program]
         cluster = [str(peer.python), *CLI, "cluster"]
         if peer.name not in AGENT_OPTIONS:
@@ -92,7 +95,7 @@ class Hosts:
         return [Process([*cluster, "exec", "--name", self.cluster, "--", *placed, *command], variables)]
 
     def gloo(self, peer: Peer, count: int, program: Sequence[str]) -> list[Process]:
-        """A process entered into each host."""
+        """Return one command per Gloo rank, each of which enters its own virtual host."""
         used = self.network.hosts[:count]
         port = free_port()
         enter = [sys.executable, *CLI, "cluster", "exec", "--name", self.cluster, "--host"]
@@ -106,7 +109,7 @@ class Hosts:
 
 
 def rank_of(rank: int, size: int, address: str, port: int, interface: str) -> dict[str, str]:
-    """Who a process is, in torch's words."""
+    """Return the environment variables that torch.distributed needs to initialize one rank."""
     return {
         "RANK": str(rank),
         "WORLD_SIZE": str(size),
@@ -118,7 +121,7 @@ def rank_of(rank: int, size: int, address: str, port: int, interface: str) -> di
 
 
 def place_of(network: Network) -> str:
-    """What reports call a cluster: the rate of its links, its racks if there are several, and hosts that are slower."""
+    """Return a cluster's name in reports: its link rate, followed by any racks, slow hosts and lossless mode."""
     fastest = max(host.rate for host in network.hosts)
     racks = [f"{network.racks} racks, {format_rate(network.rack_rate)} to each"] if network.rack_rate else []
     slow = [f"{host.name} {format_rate(host.rate)}" for host in network.hosts if host.rate < fastest]
@@ -126,7 +129,7 @@ def place_of(network: Network) -> str:
 
 
 def free_port() -> int:
-    """A port that nobody listens at now."""
+    """Return a TCP port that is currently unused."""
     with socket.socket() as probe:
         probe.bind(("", 0))
         return probe.getsockname()[1]
@@ -134,9 +137,11 @@ def free_port() -> int:
 
 @contextmanager
 def cluster(name: str, network: Network) -> Iterator[Hosts]:
-    """A virtual cluster that is taken down whatever comes.
+    """Create a virtual cluster, and tear it down when the context exits for any reason.
 
-    Raises: StateError if there is one of that name; NamespaceError if the machine does not allow it.
+    Raises:
+        StateError: If a cluster of that name already exists.
+        NamespaceError: If this machine does not allow creating the namespaces.
     """
     made = hosts.up(name, network)
     try:
@@ -150,15 +155,15 @@ def cluster(name: str, network: Network) -> Iterator[Hosts]:
 
 
 def start(place: Place, peer: Peer, count: int, task: Path, table: Path | None, seconds: float) -> str:
-    """Run a job; returns what went wrong, or nothing.
+    """Run one all-reduce benchmark job to completion; return an error message, or "" on success.
 
     Args:
-        place: Where.
-        peer: Whose library.
-        count: Ranks.
-        task: The file that says what to measure.
-        table: What "auto" is to read.
-        seconds: After which it is ended.
+        place: Local machine or virtual cluster to run on.
+        peer: Library to run with.
+        count: Number of ranks.
+        task: JSON file that describes the measurements.
+        table: Selection table for the "auto" algorithm, or None.
+        seconds: Timeout after which the job is killed.
     """
     if peer.name == GLOO:
         return call(place.gloo(peer, count, ["-W", "ignore", str(GLOO_PROGRAM), str(task)]), seconds)

@@ -1,4 +1,4 @@
-"""Commands that measure: the options that they have in common, each with one meaning."""
+"""Command-line options and the command builder that all benchmark subcommands share."""
 
 from __future__ import annotations
 
@@ -16,82 +16,89 @@ from hpcdist.util.sizes import parse_bytes
 
 
 def files(kind: Kind) -> Callable:
-    """Where a report goes."""
+    """Return the `--out` and `--json` options, which set the output paths of a report."""
     return options(
         click.option(
             "--out",
             type=click.Path(file_okay=False, path_type=Path),
             default=f"results/{kind.folder}",
             show_default=True,
-            help=f"Folder for {kind.name}.json, {kind.name}.md and figures.",
+            help=f"Output directory for {kind.name}.json, {kind.name}.md and figures.",
         ),
         click.option(
             "--json",
             type=click.Path(dir_okay=False, path_type=Path),
-            help=f"File for the numbers, instead of {kind.name}.json in that folder.",
+            help=f"Write the JSON results to this file instead of {kind.name}.json in the --out directory.",
         ),
     )
 
 
 def verb(kind: Kind, name: str, words: str, measure: Callable[..., None], *given: Callable) -> click.Command:
-    """A command that calls `measure` with a draft and what it was given, and writes the report."""
+    """Build a benchmark subcommand that calls `measure(draft, **options)` and writes the report.
+
+    `words` is the help text, and `given` are the subcommand's own click options.
+    """
 
     def run(out: Path, json: Path | None, **asked: Any) -> None:
         draft = drafted(kind, out, json)
         measured(draft, lambda: measure(draft.asked(asked), **asked))
 
-    words += "\n\nParts are kept: one that is measured again replaces what the report had of it. Ctrl-C keeps what was "
-    words += "measured. Exits with 1 if anything went wrong or a job failed."
+    words += (
+        "\n\nResults are merged into an existing report: repeating a measurement replaces only that part. Ctrl-C keeps "
+        "the results so far. The exit status is 1 if a result is incorrect or a job failed."
+    )
     return click.command(name, help=words)(options(*given, files(kind))(run))
 
 
 def float32s(text: str) -> int:
-    """Bytes of whole float32 elements; ValueError if the text says another size."""
+    """Parse a size into bytes; raise ValueError unless it is a positive multiple of 4, the size of a float32."""
     nbytes = parse_bytes(text)
     if nbytes < 4 or nbytes % 4:
-        raise ValueError(f"{text!r} is no whole number of float32, which take 4 bytes each")
+        raise ValueError(f"size must be a positive multiple of 4 bytes (one float32), got {text!r}")
     return nbytes
 
 
-def sizes(default: str, read: Callable[[str], int] = float32s, words: str = "Sizes of buffers.") -> Callable:
-    """Which sizes to measure."""
+def sizes(
+    default: str, read: Callable[[str], int] = float32s, words: str = "Comma-separated buffer sizes."
+) -> Callable:
+    """Return the `--sizes` option, a comma-separated list whose items are parsed by `read`."""
     return click.option("--sizes", type=Listed("sizes", read), default=default, show_default=True, help=words)
 
 
 def numbers(name: str, default: str, words: str, least: int = 2, none: bool = False) -> Callable:
-    """Numbers of ranks, or of hosts, each from `least` on; 0 where there may be none of them."""
+    """Return an option for a list of rank or host counts, each at least `least`; with `none`, 0 is also allowed."""
 
     def read(text: str) -> int:
         if none and text == "0":
             return 0
         if not text.isdecimal() or not least <= int(text) <= plan.MOST_HOSTS:
-            raise ValueError(f"{text!r} is no number of ranks from {least} to {plan.MOST_HOSTS}")
+            raise ValueError(f"rank or host count must be an integer from {least} to {plan.MOST_HOSTS}, got {text!r}")
         return int(text)
 
     return click.option(name, type=Listed("numbers", read), default=default, show_default=True, help=words)
 
 
-def rounds(default: int, words: str = "At most, of each size.", least: int = 1) -> Callable:
-    """How many rounds."""
+def rounds(default: int, words: str = "Maximum number of rounds per size.", least: int = 1) -> Callable:
+    """Return the `--rounds` option, with `words` as its help text."""
     allowed = click.IntRange(min=least, max=1000)
     return click.option("--rounds", type=allowed, default=default, show_default=True, help=words)
 
 
-def seconds(default: float, words: str = "About so long, in seconds.") -> Callable:
-    """How much time."""
+def seconds(default: float, words: str = "Approximate time budget in seconds.") -> Callable:
+    """Return the `--seconds` option, the benchmark's time budget."""
     allowed = click.FloatRange(min=0, max=10 * 86400)
     return click.option("--seconds", type=allowed, default=default, show_default=True, help=words)
 
 
 def rate(default: str) -> Callable:
-    """Of all links."""
-    return click.option(
-        "--rate", type=RATE, default=default, show_default=True, help="Rate of the virtual hosts' links."
-    )
+    """Return the `--rate` option, the link rate of all virtual hosts."""
+    return click.option("--rate", type=RATE, default=default, show_default=True, help="Link rate of each virtual host.")
 
 
-def scratch(words: str = "A folder on the file system to be measured; what is written there is removed.") -> Callable:
-    """Where temporary files go."""
+def scratch(
+    words: str = "Directory on the file system to benchmark. Temporary files are removed afterwards.",
+) -> Callable:
+    """Return the `--scratch` option, the directory for temporary files."""
     place = click.Path(file_okay=False, exists=True, path_type=Path)
     return click.option("--scratch", type=place, default=".", show_default=True, help=words)
 
@@ -101,18 +108,33 @@ TORCH = click.option(
     type=click.Path(path_type=Path),
     default=".venv-torch/bin/python",
     show_default=True,
-    help="A Python that has torch.",
+    help="Path of a Python interpreter that has PyTorch installed.",
 )
 RACKS = options(
-    click.option("--racks", type=click.IntRange(min=1), default=1, show_default=True, help="Spread hosts over racks."),
-    click.option("--rack-rate", type=RATE, help="Of the link from each rack, where there are several."),
+    click.option(
+        "--racks",
+        type=click.IntRange(min=1),
+        default=1,
+        show_default=True,
+        help="Number of racks to distribute the virtual hosts over.",
+    ),
+    click.option("--rack-rate", type=RATE, help="Uplink rate of each rack. Required with more than one rack."),
 )
 NAME = click.option(
-    "--name", default="bench", show_default=True, help="Name of the virtual cluster, which is made and ended."
+    "--name",
+    default="bench",
+    show_default=True,
+    help="Name of the temporary virtual cluster that the benchmark creates.",
 )
 
 
 def rates(default: str) -> Callable:
-    """Of all links, one after the other."""
+    """Return the `--rates` option, a list of link rates that are measured one after another."""
     read = Listed("rates", plan.parse_rate)
-    return click.option("--rates", type=read, default=default, show_default=True, help="Rates of the hosts' links.")
+    return click.option(
+        "--rates",
+        type=read,
+        default=default,
+        show_default=True,
+        help="Comma-separated link rates of the virtual hosts, measured one after another.",
+    )

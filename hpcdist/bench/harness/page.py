@@ -1,4 +1,4 @@
-"""Reports as Markdown: a head that says how all parts came about, tables, and a foot with what is missing or wrong."""
+"""Markdown rendering of benchmark reports: a provenance header, tables, and a footer that lists failures."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ def page(
     right: str,
     notes: Callable[[str], str] = lambda part: "",
 ) -> str:
-    """A whole report.
+    """Render a complete report as Markdown.
 
     Args:
-        title: Of all.
-        report: Whose parts the head and the foot tell of.
-        body: The lines between them.
-        right: What is said at the end if nothing is wrong.
-        notes: What the head says of a part beside how it came about.
+        title: Top-level heading.
+        report: Report whose parts are described in the header and the footer.
+        body: Markdown lines between the header and the footer.
+        right: Closing sentence, printed if the report has results and none is incorrect.
+        notes: Maps a part name to extra text for that part's line in the header.
     """
     return "\n".join([*_head(title, report, notes), *body, *foot(report, right)]) + "\n"
 
@@ -33,13 +33,13 @@ def page(
 def by_part(
     title: str, explanation: str, section: Callable[[str, Any], Iterable[str]], right: str = ""
 ) -> Callable[[Report, Mapping[str, str]], str]:
-    """What writes a report that explains itself, and then tells of each part that has rows.
+    """Return a function that renders a report with one section per non-empty part.
 
     Args:
-        title: Of all.
-        explanation: What stands before the parts.
-        section: Name and part -> lines.
-        right: What is said at the end if nothing is wrong.
+        title: Top-level heading.
+        explanation: Text that precedes the sections.
+        section: Maps a part's name and the part to the Markdown lines of its section.
+        right: Closing sentence, printed if the report has results and none is incorrect.
     """
 
     def text(report: Report, figures: Mapping[str, str]) -> str:
@@ -52,16 +52,16 @@ def by_part(
 def _head(title: str, report: Report, notes: Callable[[str], str]) -> Iterator[str]:
     yield from [f"# {title}", ""]
     for command, parts in groupby(report.parts.items(), key=lambda item: shlex.join(item[1].command)):
-        yield from [f"    {command}", "", *(f"- {name}: {_how(part)}{notes(name)}." for name, part in parts), ""]
+        yield from [f"    {command}", "", *(f"- {name}: {_provenance(part)}{notes(name)}." for name, part in parts), ""]
 
 
-def _how(part: Part) -> str:
-    took = f"{part.seconds / 60:.0f} minutes" if part.seconds else ""
+def _provenance(part: Part) -> str:
+    took = f"{part.seconds / 60:.0f} min" if part.seconds else ""
     return ", ".join(filter(None, [part.start_time, took, *_machine(part.machine), *part.software()]))
 
 
 def _machine(machine: Mapping[str, Any]) -> Iterator[str]:
-    """What is known of it, in words."""
+    """Yield short descriptions of the machine's GPUs, CPU, file system and CUDA MPS status, where recorded."""
     devices = machine.get("devices", {})
     yield from (f"{number} x {name}" for name, number in devices.get("names", {}).items())
     yield from (f"{name} {number}" for name, number in devices.get("versions", {}).items())
@@ -74,7 +74,7 @@ def _machine(machine: Mapping[str, Any]) -> Iterator[str]:
 
 
 def foot(report: Report, right: str) -> Iterator[str]:
-    """What is missing, and what is wrong, or that nothing is."""
+    """Yield the footer: missing measurements, then either the incorrect results or the closing sentence `right`."""
     if report.missing:
         yield from ["## Missing", "", *(f"- {what}" for what in report.missing), ""]
     if report.wrong:
@@ -84,7 +84,7 @@ def foot(report: Report, right: str) -> Iterator[str]:
 
 
 def rows(head: Sequence[str], lines: Iterable[Sequence[str]]) -> Iterator[str]:
-    """A table, and an empty line."""
+    """Yield the lines of a Markdown table with the column titles `head`, followed by a blank line."""
     yield f"| {' | '.join(head)} |"
     yield "|---" * len(head) + "|"
     yield from (f"| {' | '.join(line)} |" for line in lines)
@@ -92,16 +92,16 @@ def rows(head: Sequence[str], lines: Iterable[Sequence[str]]) -> Iterator[str]:
 
 
 def picture(title: str, file: str | None) -> list[str]:
-    """A figure, if there is one."""
+    """Return the Markdown lines that embed an image, or no lines if `file` is None."""
     return [f"![{title}]({file})", ""] if file else []
 
 
 def percent(share: Spread, decimals: int = 0) -> str:
-    """Median and range of a part of a whole."""
+    """Format a fraction as a percentage with its range, such as "93 % (80 to 98)"."""
     median, low, high = (f"{100 * value:.{decimals}f}" for value in (share.median, share.low, share.high))
     return f"{median} % ({low} to {high})"
 
 
 def milliseconds(seconds: Spread) -> str:
-    """Median and range."""
+    """Format a time given in seconds as "median (low-high)" in milliseconds."""
     return f"{digits(1e3 * seconds.median)} ({digits(1e3 * seconds.low)}-{digits(1e3 * seconds.high)})"

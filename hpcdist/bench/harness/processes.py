@@ -1,4 +1,4 @@
-"""The processes of a job: started together, waited for, ended together; what went wrong, in words."""
+"""Start the processes of a benchmark job, wait for them with a timeout, and terminate them together."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from time import monotonic, sleep
 
-PATIENCE = 20.0  # seconds for processes to end when they are told to
-LOOK = 0.2  # seconds between looks at processes; more often would disturb them
-LAST_WORDS = 300  # characters of an error
+PATIENCE = 20.0  # seconds to wait for processes to exit after each signal
+LOOK = 0.2  # polling interval in seconds; polling more often would disturb the measurement
+LAST_WORDS = 300  # characters of a failed job's output to quote
 
 
 @dataclass(frozen=True)
 class Process:
-    """One to start: what, and which variables to set."""
+    """A command to run, with the environment variables to add for it."""
 
     argv: Sequence[str]
     variables: dict[str, str] = field(default_factory=dict)
 
 
 def call(processes: Sequence[Process], seconds: float, variables: dict[str, str] | None = None) -> str:
-    """Start all, and wait until the last has ended, or one has failed; returns what went wrong, or nothing."""
+    """Run the processes until all exit, one fails or `seconds` elapse; return an error message, or "" on success."""
     with tempfile.TemporaryFile("w+", errors="replace") as log:
         started = [
             _start(each, {**os.environ, **each.variables, **(variables or {})}, log.fileno()) for each in processes
@@ -32,7 +32,7 @@ def call(processes: Sequence[Process], seconds: float, variables: dict[str, str]
         try:
             why = _wait(started, monotonic() + seconds)
         finally:
-            _end(started)
+            _terminate(started)
         log.seek(0)
         return f"{why}: {last_words(log.read())}" if why else ""
 
@@ -57,12 +57,12 @@ def _wait(started: Sequence[subprocess.Popen[bytes]], end: float) -> str:
         if None not in codes:
             return ""
         if monotonic() > end:
-            return "the job took too long, and was ended"
+            return "the job timed out and was terminated"
         sleep(LOOK)
 
 
-def _end(started: Sequence[subprocess.Popen[bytes]]) -> None:
-    """End those that still run, and all that they have started."""
+def _terminate(started: Sequence[subprocess.Popen[bytes]]) -> None:
+    """Send SIGTERM, then SIGKILL, to the process group of each process that is still running."""
     for number in (signal.SIGTERM, signal.SIGKILL):
         running = [each for each in started if each.poll() is None]
         for each in running:
@@ -73,5 +73,5 @@ def _end(started: Sequence[subprocess.Popen[bytes]]) -> None:
 
 
 def last_words(text: str) -> str:
-    """The end of what a program said, in one line."""
+    """Return the last `LAST_WORDS` characters of a program's output, collapsed into one line."""
     return " ".join(text.split())[-LAST_WORDS:]

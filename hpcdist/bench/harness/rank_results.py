@@ -1,4 +1,4 @@
-"""What the ranks of a job find: rank 0 writes it anew after each size, as a part of a report."""
+"""Result collection inside a benchmark job: rank 0 rewrites the job's report part after each size."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ P = TypeVar("P", bound=Part)
 
 
 class Findings(Generic[P]):
-    """A part in the making; all methods are collective.
+    """Collects the results of a benchmark job in a report part. All methods are collective over `comm`.
 
     Args:
-        comm: The ranks.
-        out: Where rank 0 writes; nowhere if None.
-        part: To which results are added.
+        comm: Communicator of the job.
+        out: JSON file that rank 0 writes, or None to write nothing.
+        part: Report part that receives the results.
         accelerator: This rank's device, if it has one.
     """
 
@@ -37,32 +37,35 @@ class Findings(Generic[P]):
         part.machine.update(machine.describe(comm, self.topology, accelerator))
 
     def sizes(self, sizes: Sequence[int], measure: Callable[[int, int], Iterable[Any]]) -> None:
-        """Add the rows that `measure` makes of each size in bytes, told how many sizes are left, and write them."""
+        """Call `measure(nbytes, sizes_remaining)` for each size, append its rows, and write the part.
+
+        A size at which all ranks raise `AgreedError` is recorded as missing.
+        """
         for number, nbytes in enumerate(sizes):
             try:
                 self.part.rows += measure(nbytes, len(sizes) - number)
-            except AgreedError as error:  # such as no room
+            except AgreedError as error:  # for example, out of memory
                 self.miss(nbytes, f"left out: {error}")
             self.write()
 
     def miss(self, nbytes: int, what: str) -> None:
-        """Note what was left out of a size."""
+        """Record that a measurement at size `nbytes` was skipped, with the explanation `what`."""
         self.part.missing.append(f"{format_bytes(nbytes)} {what}")
 
     def write(self) -> None:
-        """Write all of it."""
+        """Write the part to the output file atomically, on rank 0."""
         if self.comm.rank == 0 and self.out:
             atomic_files.write_text(self.out, typed_json.text(builtins(self.part), None))
 
 
 def main(work: Callable[..., None], part: type[Part], accelerator: Any = None, no_device: str | None = None) -> None:
-    """What every rank runs, as `python -m MODULE TASK`: the work that the file says, with what it says.
+    """Run a benchmark on this rank, as `python -m MODULE TASK`, where TASK is a JSON file of options.
 
     Args:
-        work: Called with the findings and what was asked for.
-        part: Of which kind they are.
+        work: Called with a `Findings` object and the options as keyword arguments.
+        part: Class of the report part that holds the results.
         accelerator: This rank's device, if it has one.
-        no_device: Why it has none, if it should.
+        no_device: Reason why a required device is unavailable on this rank. If set, all ranks fail.
     """
     asked = json.loads(Path(sys.argv[1]).read_text())
     out = Path(asked.pop("out"))

@@ -1,4 +1,4 @@
-"""Samples on all ranks at once: cases take turns, in rounds; a sample is that of the slowest rank."""
+"""Timing helpers for MPI benchmarks: cases are interleaved in rounds, and a sample is the slowest rank's time."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ R = TypeVar("R")
 
 
 def rounds(cases: Mapping[str, Callable[[], R]], numbers: Iterable[int]) -> dict[str, list[R]]:
-    """Case -> what its calls have returned, one in each round, in an order that is rotated and reversed."""
+    """Call each case once per round, in a rotated and reversed order; return the results by case name."""
     found: dict[str, list[R]] = {name: [] for name in cases}
     for number in numbers:
         for name in order(list(cases), number):
@@ -26,7 +26,10 @@ def rounds(cases: Mapping[str, Callable[[], R]], numbers: Iterable[int]) -> dict
 
 
 def until(comm: MPI.Intracomm, least: int, most: int, seconds: float) -> Iterator[int]:
-    """Numbers of rounds, for about so many seconds by rank 0's clock; `least` always. Collective."""
+    """Yield between `least` and `most` round numbers, stopping once `seconds` have elapsed on rank 0.
+
+    Collective over `comm`.
+    """
     end = monotonic() + seconds
     for number in range(most):
         yield number
@@ -35,7 +38,10 @@ def until(comm: MPI.Intracomm, least: int, most: int, seconds: float) -> Iterato
 
 
 def slowest(comm: MPI.Intracomm, *seconds: float) -> list[float]:
-    """Times of the slowest rank; the others leave it their cores. Collective."""
+    """Return the maximum of each time over all ranks. Collective over `comm`.
+
+    Ranks that arrive early sleep, so that they do not take CPU time from the slowest rank.
+    """
     sleeping_barrier(comm)
     times = np.array(seconds)
     comm.Allreduce(MPI.IN_PLACE, times, MPI.MAX)
@@ -43,7 +49,7 @@ def slowest(comm: MPI.Intracomm, *seconds: float) -> list[float]:
 
 
 def timed(call: Callable[[], object]) -> float:
-    """Seconds of a call on this rank."""
+    """Return the duration of `call` on this rank in seconds, with garbage collection paused."""
     with collector_paused():
         began = perf_counter()
         call()
@@ -51,6 +57,6 @@ def timed(call: Callable[[], object]) -> float:
 
 
 def together(comm: MPI.Intracomm, call: Callable[[], object]) -> float:
-    """Seconds of a call that all ranks begin together, on the slowest. Collective."""
+    """Time `call` after a barrier and return the slowest rank's seconds. Collective over `comm`."""
     comm.Barrier()
     return comm.allreduce(timed(call), MPI.MAX)

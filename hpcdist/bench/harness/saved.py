@@ -1,4 +1,4 @@
-"""Reports that are kept as JSON and read back with a check of all their fields: parts, each with its rows."""
+"""The JSON schema of benchmark reports, validated on load: a report has named parts, and a part has rows."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from hpcdist.util import atomic_files, typed_json
 
 
 class Row(msgspec.Struct, forbid_unknown_fields=True):
-    """One result."""
+    """Base class for one result in a benchmark report."""
 
     def problems(self) -> list[str]:
-        """What must not be, in words."""
+        """Return a message for each correctness check that this result failed."""
         return []
 
 
@@ -25,16 +25,16 @@ R = TypeVar("R", bound=Row)
 
 
 class Part(msgspec.Struct, Generic[R], forbid_unknown_fields=True):
-    """How a part of a report came about, and what it came to, in rows of one kind.
+    """One part of a benchmark report: its result rows and how they were produced.
 
     Attributes:
-        command: As it was typed.
-        start_time: With its zone.
-        config: The options.
-        seconds: That it took.
-        machine: See `mpi.machine.describe`, and what a kind of report adds.
-        missing: What failed or was left out, in words.
-        wrong: What must not be and is told by no row, in words.
+        command: Command line that produced the part.
+        start_time: Start time, including the time zone.
+        config: Values of the command's options.
+        seconds: Duration of the measurement in seconds.
+        machine: Output of `mpi.machine.describe`, plus any entries that the benchmark adds.
+        missing: Messages about measurements that failed or were skipped.
+        wrong: Messages about failed correctness checks that belong to no row.
         rows: The results.
     """
 
@@ -48,21 +48,21 @@ class Part(msgspec.Struct, Generic[R], forbid_unknown_fields=True):
     rows: list[R] = field(default_factory=list)
 
     def miss(self, what: str) -> None:
-        """Note what failed or was left out, and say so."""
+        """Record a failed or skipped measurement, and print the message to stderr."""
         self.missing.append(what)
         click.echo(f"Missing: {what}", err=True)
 
     def take(self, found: Part) -> None:
-        """Take over what a job has found."""
+        """Copy a job's results into this part, keeping this part's command, start time, options and duration."""
         for name in set(self.__struct_fields__) - {"command", "start_time", "config", "seconds"}:
             setattr(self, name, getattr(found, name))
 
     def problems(self) -> list[str]:
-        """Whatever must not be."""
+        """Return the messages of all failed correctness checks in this part and its rows."""
         return [*(problem for row in self.rows for problem in row.problems()), *self.wrong]
 
     def software(self) -> list[str]:
-        """What its results depend on, with versions."""
+        """Return the names and versions of the MPI library and the packages that were used."""
         found = self.machine.get("versions", {}).items()
         return [self.machine[name] for name in ("mpi",) if name in self.machine] + [" ".join(each) for each in found]
 
@@ -71,40 +71,42 @@ P = TypeVar("P", bound=Part)
 
 
 class Report(msgspec.Struct, Generic[P], forbid_unknown_fields=True, tag_field="version", tag=2):
-    """All parts by name, growing as they come; a part that is measured again replaces what there was of it."""
+    """A benchmark report, made of named parts. Measuring a part again replaces its earlier results."""
 
     parts: dict[str, P]
 
     @property
     def rows(self) -> list[Any]:
-        """Those of all parts."""
+        """The rows of all parts."""
         return [row for part in self.parts.values() for row in part.rows]
 
     @property
     def missing(self) -> list[str]:
-        """What failed or was left out anywhere."""
+        """Messages about failed or skipped measurements, each prefixed with the name of its part."""
         return [f"{name}: {what}" for name, part in self.parts.items() for what in part.missing]
 
     @property
     def wrong(self) -> list[str]:
-        """Whatever must not be."""
+        """Messages about failed correctness checks, each prefixed with the name of its part."""
         return [f"{name}: {what}" for name, part in self.parts.items() for what in part.problems()]
 
     def write(self, path: Path) -> None:
-        """Write all of it, a row a line; the file is whole or absent."""
+        """Write the report to `path` atomically, as JSON with one row per line."""
         atomic_files.write_text(path, typed_json.lines(builtins(self), 4))
 
 
 def read(path: Path, part: type[P]) -> Report[P]:
-    """What `Report.write` wrote, with parts of this kind.
+    """Load a report that `Report.write` wrote, validating its parts against the class `part`.
 
-    Raises: OSError if it cannot be read; ValueError if it is something else.
+    Raises:
+        OSError: If the file cannot be read.
+        ValueError: If the file does not match the schema.
     """
     return typed_json.decode(path.read_bytes(), Report[part], str(path))  # type: ignore[valid-type]
 
 
 def builtins(found: Any) -> Any:
-    """What JSON is made of; numbers of NumPy and paths become plain."""
+    """Convert an object to JSON-compatible types: NumPy scalars become numbers, and paths become strings."""
     return msgspec.to_builtins(
         found, enc_hook=lambda value: value.item() if isinstance(value, np.generic) else str(value)
     )

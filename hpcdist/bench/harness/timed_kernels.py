@@ -1,4 +1,4 @@
-"""Timed kernels: work of a given length that leaves the cores alone, as a GPU's does, so ranks may exceed cores."""
+"""Emulated GPU kernels that sleep instead of using the CPU, so that a benchmark can run more ranks than cores."""
 
 from __future__ import annotations
 
@@ -7,28 +7,28 @@ from time import perf_counter, sleep
 
 
 class Device:
-    """Runs one kernel at a time, for any threads.
+    """An emulated GPU that runs one fixed-duration kernel at a time. Thread-safe.
 
-    A thread that sleeps wakes up late, by 0.05 to 0.5 ms on a virtual machine. Its next sleep is that much shorter, so
-    that all of them together take as long as was asked. What the thread does between them counts in full.
+    A sleeping thread wakes up late, by 0.05 to 0.5 ms on a virtual machine. Its next sleep is shortened by that amount,
+    so the sleeps total the requested time. Work that the thread does between sleeps counts in full.
     """
 
     def __init__(self) -> None:
-        self._free = 0.0  # when the last kernel ends
+        self._free = 0.0  # time at which the last submitted kernel ends
         self._lock, self._thread = threading.Lock(), threading.local()
 
     def compute(self, seconds: float) -> None:
-        """Block until a kernel of this length has run, after those that were there before it."""
+        """Block until a kernel of `seconds` has run, after all kernels that were submitted earlier."""
         with self._lock:
             end = self._free = max(self._free, self._now()) + max(0.0, seconds)
         self._sleep_until(end)
 
     def wait(self, seconds: float) -> None:
-        """Block for so long, while other threads may compute."""
+        """Block for `seconds` without occupying the device, so that other threads can compute."""
         self._sleep_until(self._now() + seconds)
 
     def _now(self) -> float:
-        """What time it would be had this thread woken up on time."""
+        """Return the current time minus this thread's last wake-up delay."""
         return perf_counter() - getattr(self._thread, "late", 0.0)
 
     def _sleep_until(self, end: float) -> None:

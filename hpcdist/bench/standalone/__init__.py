@@ -1,4 +1,4 @@
-"""Jobs of Pythons that do not have this package, or another commit of it; `harness` is what they and ours share.
+"""Benchmark programs for Python environments that have no hpcdist, or a different commit of it.
 
-A program in this folder is started by its path, and imports `harness` from beside it.
+Each program is started by its file path and imports the shared timing code, `harness`, from the same directory.
 """

@@ -1,6 +1,7 @@
-"""Computations in a second by others: `python clients.py ray|dask|monarch HOSTS SECONDS ROUNDS`, with just that one.
+"""Measure the dispatch rate of Ray, Dask or Monarch: `python clients.py ray|dask|monarch HOSTS SECONDS ROUNDS`.
 
-Each host is an actor, or a worker. The client waits only after a row of calls, and sends no numbers back and forth.
+Only the named library must be installed. Each host is an actor that holds a counter. The client waits only after a
+batch of calls and does not pass the counter back and forth.
 """
 
 from __future__ import annotations
@@ -12,29 +13,29 @@ from collections.abc import Callable
 from typing import Any
 
 LONG, ROW = 128, 16
-Calls = Callable[[int, int], list[float]]  # (calls in a row, additions in each) -> what the hosts have afterwards
+Calls = Callable[[int, int], list[float]]  # (calls per batch, increments per call) -> each host's counter
 
 
 def add(x: float, count: int) -> float:
-    """So many more."""
+    """Increment `x` by one, `count` times, and return the result."""
     for _ in range(count):
         x = x + 1
     return x
 
 
 class Host:
-    """Keeps a number."""
+    """An actor that holds a counter."""
 
     x = 0.0
 
     def add(self, count: int) -> float:
-        """So many more."""
+        """Increment the counter `count` times and return its value."""
         self.x = add(self.x, count)
         return self.x
 
 
 def by_ray(hosts: int) -> Calls:
-    """Actors, which take a client's calls in order."""
+    """Start one Ray actor per host and return a function that calls them. Ray runs a client's calls in order."""
     import ray
 
     ray.init(include_dashboard=False, log_to_driver=False, num_cpus=hosts)
@@ -43,7 +44,7 @@ def by_ray(hosts: int) -> Calls:
 
 
 def by_dask(hosts: int) -> Calls:
-    """Actors, which it reaches without its scheduler."""
+    """Start one Dask actor per host and return a function that calls them, bypassing the Dask scheduler."""
     from distributed import Client
 
     client = Client(n_workers=hosts, threads_per_worker=1, dashboard_address=None)
@@ -57,7 +58,10 @@ def by_dask(hosts: int) -> Calls:
 
 
 def by_monarch(hosts: int) -> Calls:
-    """A mesh of actors. A call has a future; in a long row all but the last are broadcasts, which have none."""
+    """Start a Monarch actor mesh and return a function that calls it.
+
+    Each call returns a future. In a batch of `LONG` calls, all but the last are broadcasts, which return none.
+    """
     from monarch.actor import Actor, endpoint, this_host
 
     class Member(Actor):
@@ -79,17 +83,17 @@ def by_monarch(hosts: int) -> Calls:
 
 
 def rate(run: Calls, calls: int, count: int, seconds: float) -> float:
-    """Computations in a second."""
+    """Return increments per second, running batches of `calls` calls of `count` increments each for `seconds`."""
     before, done, began = run(1, 0), 0, time.perf_counter()
     while not done or time.perf_counter() - began < seconds:
         after, done = run(calls, count), done + calls * count
     if after != [each + done for each in before]:
-        sys.exit(f"{done} additions have made {after} of {before}")
+        sys.exit(f"incorrect result: {done} increments changed the counters from {before} to {after}")
     return done / (time.perf_counter() - began)
 
 
 def main(name: str, hosts: int, seconds: float, rounds: int) -> None:
-    """Measure, and print for each round: a call for each computation, a long row, and many inside of a function."""
+    """Print, as JSON, three rates per round: one call per increment, long batches, and many increments per call."""
     run = {"ray": by_ray, "dask": by_dask, "monarch": by_monarch}[name](hosts)
     rate(run, ROW, 1, 0.5)
     print(json.dumps([[rate(run, *way, seconds) for way in ((ROW, 1), (LONG, 1), (ROW, LONG))] for _ in range(rounds)]))

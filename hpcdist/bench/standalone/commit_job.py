@@ -1,6 +1,7 @@
-"""What the ranks of a commit do, with nothing of hpcdist but `plan`: `commit_job.py FOLDER TASK`.
+"""Rank program that benchmarks one commit of hpcdist: `commit_job.py FOLDER TASK`.
 
-FOLDER holds the package of that commit. See `cases`, which does the same with all libraries.
+FOLDER contains that commit's package, of which only `hpcdist.plan` is used. `allreduce.cases` is the equivalent program
+for the current code.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ comm = MPI.COMM_WORLD
 
 
 def measure(plan: Callable[..., Any], nbytes: int, task: Any) -> dict[str, Any]:
-    """One size, checked and timed; a case is an algorithm."""
+    """Verify and time each algorithm in `task.cases` at one buffer size. Collective over `COMM_WORLD`."""
     turns, numbers = Turns(OfMpi(comm), nbytes, task), float32s(comm.rank, comm.size)
     buffer = np.empty(nbytes // 4, np.float32)
     plans = {name: plan(comm, buffer, algorithm=name) for name in task.cases}
@@ -32,14 +33,14 @@ def measure(plan: Callable[..., Any], nbytes: int, task: Any) -> dict[str, Any]:
 
 
 def main(folder: str, path: str) -> None:
-    """Measure all sizes."""
+    """Import hpcdist from `folder` and measure every size in the task file `path`."""
     sys.path.insert(0, folder)
     import hpcdist
 
     assert Path(hpcdist.__file__).is_relative_to(folder)
     task = task_of(path)
     once = SimpleNamespace(**{**vars(task), "most": 1, "least": 1})
-    measure(hpcdist.plan, 8, once)  # compiles what is not compiled yet
+    measure(hpcdist.plan, 8, once)  # trigger JIT compilation before timing
     write(task, comm.rank, (measure(hpcdist.plan, nbytes, task) for nbytes in task.sizes))
 
 

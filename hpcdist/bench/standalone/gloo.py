@@ -1,6 +1,6 @@
-"""torch.distributed's all-reduce through Gloo, for a Python that has torch and not this package: `gloo.py TASK`.
+"""Rank program that benchmarks torch.distributed's Gloo all-reduce without importing hpcdist: `gloo.py TASK`.
 
-RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT say who we are. See `cases`, which does the same with MPI.
+The variables RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT must be set. `allreduce.cases` is the MPI equivalent.
 """
 
 from __future__ import annotations
@@ -19,20 +19,20 @@ PATIENCE = timedelta(minutes=10)
 
 
 class Gloo:
-    """All ranks; see `harness.Ranks`."""
+    """Implements the `harness.Ranks` protocol with torch.distributed's default process group."""
 
     barrier = staticmethod(dist.barrier)
 
     @staticmethod
     def gather(values: Any) -> list[Any]:
-        """What all ranks have."""
+        """All-gather a Python object and return the values in rank order."""
         found: list[Any] = [None] * dist.get_world_size()
         dist.all_gather_object(found, values)
         return found
 
     @staticmethod
     def exchange(nbytes: int) -> None:
-        """To the right neighbour, from the left one."""
+        """Send `nbytes` bytes to the next rank in the ring while receiving as many from the previous rank."""
         rank, size = dist.get_rank(), dist.get_world_size()
         out, into = torch.ones(nbytes, dtype=torch.uint8), torch.empty(nbytes, dtype=torch.uint8)
         for pending in (dist.isend(out, (rank + 1) % size), dist.irecv(into, (rank - 1) % size)):
@@ -41,7 +41,7 @@ class Gloo:
 
 
 def measure(nbytes: int, task: Any) -> dict[str, Any]:
-    """One size, checked and timed."""
+    """Verify and time the task's cases at one buffer size. Collective over the default process group."""
     turns = Turns(Gloo(), nbytes, task)
     numbers = float32s(dist.get_rank(), dist.get_world_size())
     buffer = np.ones(max(1, nbytes // 4), np.float32)
@@ -57,7 +57,7 @@ def measure(nbytes: int, task: Any) -> dict[str, Any]:
 
 
 def main(path: str) -> None:
-    """Measure all sizes."""
+    """Initialize Gloo and measure every size in the task file `path`."""
     task = task_of(path)
     torch.set_num_threads(1)
     dist.init_process_group("gloo", timeout=PATIENCE)

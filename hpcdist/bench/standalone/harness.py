@@ -1,4 +1,4 @@
-"""The cases of one size on all ranks, checked and timed in turn, with nothing but NumPy."""
+"""Verify and time interleaved all-reduce cases at one buffer size. Depends only on NumPy."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from typing import Any, NamedTuple, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-TILE = 65521  # elements, a prime number: a chunk that comes to a wrong place does not look right there
-SMALL, LARGEST = -100, 127  # powers of 2: of the float32 that are timed, times those to check with, and of the largest
-SUM_BITS = 24  # of sums that are exact
+TILE = 65521  # elements per tile; prime, so that a misplaced chunk fails verification
+SMALL, LARGEST = -100, 127  # base-2 exponents: the scale of the timed values, and the float32 maximum
+SUM_BITS = 24  # float32 represents integers of up to 24 bits exactly
 
 
 class Numbers(NamedTuple):
-    """A rank's numbers of one type; buffers hold them again and again.
+    """One rank's test data for one dtype, as tiles that are repeated to fill a buffer.
 
     Attributes:
-        own: Integers to check with.
-        sum: Of all ranks' integers.
-        small: Numbers to time with, neither zero nor ever infinite.
-        calls: How many sums in place they bear.
+        own: This rank's integer values, used for verification.
+        sum: Element-wise sum of all ranks' `own` values.
+        small: Values used for timing, scaled so that they are nonzero and do not overflow.
+        calls: Number of consecutive in-place all-reduces that `small` allows without overflow.
     """
 
     own: NDArray
@@ -38,49 +38,49 @@ class Numbers(NamedTuple):
 
 
 def float32s(rank: int, size: int) -> Numbers:
-    """Those of float32."""
+    """Return the float32 test data of `rank` in a job of `size` ranks."""
     every = [np.random.default_rng(each).integers(1, (1 << SUM_BITS) // size, TILE) for each in range(size)]
     own, total = (numbers.astype(np.float32) for numbers in (every[rank], np.sum(every, axis=0)))
     return Numbers(own, total, np.ldexp(own, SMALL), sums_in_place(size, LARGEST - SMALL - SUM_BITS))
 
 
 def sums_in_place(size: int, powers: int) -> int:
-    """How many numbers bear that may become 2**powers times as large; each makes them `size` times as large."""
+    """Return how many in-place all-reduces on `size` ranks grow the values by at most a factor of 2**powers."""
     return int(powers / math.log2(size)) if size > 1 else 1 << 20
 
 
 def fill(buffer: NDArray, tile: NDArray) -> None:
-    """Write the tile into the buffer, again and again."""
+    """Fill `buffer` with repeated copies of `tile`."""
     whole = buffer.size // tile.size * tile.size
     buffer[:whole].reshape(-1, tile.size)[:] = tile
     buffer[whole:] = tile[: buffer.size - whole]
 
 
 def wrong(buffer: NDArray, tile: NDArray) -> int:
-    """Elements of the buffer that are not those which `fill` would have written."""
+    """Count the elements of `buffer` that differ from repeated copies of `tile`."""
     whole = buffer.size // tile.size * tile.size
     head = np.count_nonzero(buffer[:whole].reshape(-1, tile.size) != tile)
     return int(head + np.count_nonzero(buffer[whole:] != tile[: buffer.size - whole]))
 
 
 class Ranks(Protocol):
-    """All ranks; every method is collective."""
+    """The communication operations that the timing code needs. All of them are collective."""
 
     @property
     def barrier(self) -> Callable[[], object]:
-        """Wait for all."""
+        """A function that blocks until all ranks have called it."""
 
     @property
     def gather(self) -> Callable[[Any], list[Any]]:
-        """What all ranks have."""
+        """A function that all-gathers a Python object and returns the values in rank order."""
 
     @property
     def exchange(self) -> Callable[[int], None]:
-        """Send so many bytes to the right neighbour while as many come from the left one."""
+        """A function that sends a given number of bytes to the next rank and receives as many from the previous."""
 
 
 class OfMpi:
-    """Those of a communicator of mpi4py; messages to neighbours go by MPI, unless another way is given."""
+    """Implements `Ranks` on an mpi4py communicator. The ring exchange uses MPI unless `exchange` is given."""
 
     def __init__(self, comm: Any, exchange: Callable[[int], None] | None = None) -> None:
         self.comm, self.barrier, self.gather = comm, comm.Barrier, comm.allgather
@@ -92,7 +92,7 @@ class OfMpi:
 
 
 class Cores:
-    """How busy the cores of this machine were while in the context, all times together."""
+    """Context manager that accumulates the machine's total and idle CPU ticks over all its uses."""
 
     def __init__(self) -> None:
         self.total = self.waiting = 0
@@ -103,39 +103,39 @@ class Cores:
     def __exit__(self, *exception: object) -> None:
         spent = [after - before for after, before in zip(self._ticks(), self.before, strict=True)]
         self.total += sum(spent)
-        self.waiting += spent[3] + spent[4]  # idle, and idle while a disk works
+        self.waiting += spent[3] + spent[4]  # idle and iowait
 
     @staticmethod
     def _ticks() -> list[int]:
         with open("/proc/stat") as file:
-            return [int(word) for word in file.readline().split()[1:9]]  # what follows is counted in them already
+            return [int(word) for word in file.readline().split()[1:9]]  # these already include the guest fields
 
 
 @dataclass
 class Case:
-    """Something to call, the buffer that it works on, and where which result appears; raw TCP has neither."""
+    """One operation to time, with its input buffer, its result buffer and its samples. Raw TCP has no buffers."""
 
     name: str
     call: Callable[[], object]
     numbers: Numbers
     buffer: NDArray | None = None
     result: NDArray | None = None
-    copies: bool = False  # the buffer, instead of the sum
+    copies: bool = False  # the expected result is a copy of the input, not the sum
     plan: Any = None
     wrong: int = 0
-    seconds: float = 0.0  # of one call
+    seconds: float = 0.0  # duration of the verification call
     times: list[float] = field(default_factory=list)
-    idle: list[float] = field(default_factory=list)  # seconds that links had before each sample
+    idle: list[float] = field(default_factory=list)  # seconds between draining the links and each sample
     cores: Cores = field(default_factory=Cores)
 
 
 class Turns:
-    """The cases of one size. All methods are collective.
+    """Verifies and times the interleaved cases of one buffer size. All methods are collective.
 
     Args:
-        ranks: All.
-        nbytes: Of a buffer.
-        task: See `task.Task`.
+        ranks: Communication operations over all ranks.
+        nbytes: Buffer size in bytes.
+        task: Sampling settings; see `allreduce.task.Task`.
     """
 
     def __init__(self, ranks: Ranks, nbytes: int, task: Any) -> None:
@@ -144,7 +144,7 @@ class Turns:
         self.began, self.iterations = time.monotonic(), 1
 
     def check(self) -> None:
-        """Call every case once on numbers whose sum is exact, and count the wrong elements of all ranks."""
+        """Run every case once on inputs with an exact sum, and count the incorrect elements over all ranks."""
         for case in self.cases:
             if case.buffer is not None:
                 fill(case.buffer, case.numbers.own)
@@ -157,8 +157,8 @@ class Turns:
             case.wrong = sum(self.ranks.gather(found))
 
     def measure(self) -> int:
-        """Take the samples; returns how many there are of each case."""
-        samples = self._share_out()
+        """Time all cases and return the number of samples per case."""
+        samples = self._calibrate()
         for number in range(self.task.turn, self.task.turn + samples):
             with collector_paused():
                 for case in order(self.cases, number):
@@ -167,10 +167,11 @@ class Turns:
             case.times = self.largest(case.times)
         return samples
 
-    def _share_out(self) -> int:
-        """Warm up, and choose how many samples of how many calls there is time for, the same for all.
+    def _calibrate(self) -> int:
+        """Warm up, set the calls per sample, and return the number of samples that fit the time budget.
 
-        With more calls a sample has less of the barrier before, which would make a difference in ratios.
+        All cases use the same counts, because more calls per sample dilute the cost of the preceding barrier and would
+        bias the ratios.
         """
         task, numbers, counts = self.task, [], []
         for case in self.cases:
@@ -184,7 +185,7 @@ class Turns:
         return max(task.least, min(numbers))
 
     def _sample(self, case: Case) -> None:
-        """Add a sample, on small numbers, through links that are not idle."""
+        """Take one sample of `case`. On virtual links, drain the token buckets first."""
         self._fill(case)
         if self.task.link is None:
             case.times.append(self.sample(case, self.iterations))
@@ -197,7 +198,7 @@ class Turns:
         case.times.append(seconds)
 
     def sample(self, case: Case, iterations: int) -> float:
-        """Seconds per call on this rank, for calls back to back after a barrier."""
+        """Return this rank's seconds per call for `iterations` back-to-back calls after a barrier."""
         self.ranks.barrier()
         began = time.perf_counter()
         for _ in range(iterations):
@@ -209,24 +210,27 @@ class Turns:
             fill(case.buffer, case.numbers.small)
 
     def drain(self) -> None:
-        """Wait until all token buckets are full, then empty them all at the same time."""
+        """Wait until the token buckets of all links are full, then empty them simultaneously."""
         link = self.task.link
-        self.ranks.barrier()  # nobody is still busy with the sample before
+        self.ranks.barrier()  # all ranks have finished the previous sample
         time.sleep(link.bucket * 8 / link.rate)
         self.ranks.barrier()
         self.ranks.exchange(2 * link.bucket)
 
     def refill(self, idle: list[float]) -> float:
-        """Bytes that a bucket holds again so many seconds later, the median: that of the first to be empty."""
+        """Return the bytes that a token bucket regains between draining and the start of a sample.
+
+        `idle` holds this rank's delay in seconds for each sample. The result uses the median of the longest delays.
+        """
         link = self.task.link
         return min(float(np.median(self.largest(idle))) * link.rate / 8, link.bucket)
 
     def largest(self, values: list[float]) -> list[float]:
-        """Of all ranks, one by one."""
+        """Return the element-wise maximum of `values` over all ranks."""
         return np.max(self.ranks.gather(values), axis=0).tolist()
 
     def found(self, samples: int, **more: Any) -> dict[str, Any]:
-        """The results, as JSON holds them."""
+        """Return the results for this size as a JSON-compatible dict, with the extra entries in `more`."""
         on_links = [case for case in self.cases if self.task.link]
         return {
             "nbytes": self.nbytes,
@@ -243,7 +247,7 @@ class Turns:
 
 
 def order(items: list[Any], number: int) -> list[Any]:
-    """As `hpcdist.util.sampling.order`."""
+    """Return `items` in the order for round `number`. A copy of `hpcdist.util.sampling.order`."""
     first = number // 2 % len(items)
     rotated = items[first:] + items[:first]
     return rotated[::-1] if number % 2 else rotated
@@ -251,7 +255,7 @@ def order(items: list[Any], number: int) -> list[Any]:
 
 @contextmanager
 def collector_paused() -> Iterator[None]:
-    """Keep Python's garbage collector out of the samples."""
+    """Disable Python's garbage collector within the context, so that it does not disturb samples."""
     enabled = gc.isenabled()
     gc.disable()
     try:
@@ -262,13 +266,13 @@ def collector_paused() -> Iterator[None]:
 
 
 def task_of(path: str) -> Any:
-    """What the file says that `task.Task.write` wrote."""
+    """Load a task file written by `Task.write` as nested namespace objects."""
     with open(path) as file:
         return json.load(file, object_hook=lambda fields: SimpleNamespace(**fields))
 
 
 def write(task: Any, rank: int, found: Iterable[dict[str, Any]]) -> None:
-    """Rank 0 writes what is found anew after each size."""
+    """Consume the per-size results in `found`; after each, rank 0 atomically rewrites the task's output file."""
     rows: list[dict[str, Any]] = []
     for each in found:
         rows.append(each)

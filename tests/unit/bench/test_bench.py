@@ -1,4 +1,4 @@
-"""Ours beside other libraries: ratios, rounds, files, tables, figures, and what is missing."""
+"""All-reduce benchmarks against other libraries: ratios, rounds, files, tables, figures and missing results."""
 
 import json
 import sys
@@ -303,7 +303,7 @@ def test_a_library_that_fails_twice_is_left_out_and_named():
     assert place.started.count(OPEN_MPI) == 4
     first, _, last = report.missing
     assert first.startswith("2 ranks: MPICH, round 1: the job exited with 1: no such luck")
-    assert "MPICH: left out of the rounds after 2" in last
+    assert "MPICH: dropped after round 2" in last
 
 
 def test_a_size_without_room_is_named_and_costs_no_other():
@@ -328,7 +328,7 @@ def test_a_case_has_its_part_of_the_time_and_never_none():
 
 def test_a_job_that_takes_too_long_is_ended():
     why = processes.call([processes.Process([sys.executable, "-c", "import time; time.sleep(100)"])], 0.2)
-    assert why.startswith("the job took too long")
+    assert why.startswith("the job timed out")
 
 
 def test_one_process_that_fails_ends_the_others():
@@ -340,7 +340,7 @@ def test_one_process_that_fails_ends_the_others():
 def test_sizes_that_do_not_fit_into_memory_are_left_out_and_named():
     part = Part()
     assert node.fitting(part, (8, 1 << 40), 2) == (8,)
-    assert part.missing[0].startswith("2 ranks: 1 TiB left out: it takes about 12 TiB")
+    assert part.missing[0].startswith("2 ranks: 1 TiB left out: needs about 12 TiB")
 
 
 def test_registered_arrays_must_fit_into_shared_memory(monkeypatch):
@@ -348,7 +348,7 @@ def test_registered_arrays_must_fit_into_shared_memory(monkeypatch):
     part = Part()
     assert node.fitting(part, (1 << 20,), 2) == ()
     assert part.missing == [
-        "2 ranks: 1 MiB left out: its registered arrays take 2 MiB, and /proc has 0 B free",
+        "2 ranks: 1 MiB left out: registered arrays need 2 MiB, but /proc has 0 B free",
     ]
 
 
@@ -427,15 +427,18 @@ def test_a_library_that_is_not_there_is_missing_with_the_reason(tmp_path):
     found, missing = peers.find((OPEN_MPI, MPICH, GLOO), tmp_path, tmp_path / "python")
     assert found == []
     assert [words.partition(":")[0] for words in missing] == [OPEN_MPI, MPICH, GLOO]
-    assert "`make bench` makes it" in missing[0]
-    assert missing[1].endswith("its installation said: ERROR: no matching distribution")
+    assert "run `make bench-peers` to create it" in missing[0]
+    assert missing[1].endswith("the installation log ends with: ERROR: no matching distribution")
 
 
 def test_a_python_that_cannot_use_it_is_missing_with_its_last_words(tmp_path):
     python = tmp_path / "python"
     python.write_text("#!/bin/sh\necho no module named torch >&2\nexit 1\n")
     python.chmod(0o755)
-    assert peers.find((GLOO,), tmp_path, python) == ([], [f"Gloo: {python} cannot use it: no module named torch"])
+    assert peers.find((GLOO,), tmp_path, python) == (
+        [],
+        [f"Gloo: {python} cannot load the library: no module named torch"],
+    )
 
 
 # --- numbers in buffers ---
@@ -552,16 +555,16 @@ def lines_with(words, text):
 def test_the_text_has_all_parts_and_bold_is_what_was_missed():
     text = table.text(report(), {"node-2": "node-2.png"})
     assert "![2 ranks, one machine](node-2.png)" in text
-    assert "- ours / best: at most 1.05 at 3 of 3 sizes (faster at 3, a tie at 0), from 0.90 to 0.90." in text
+    assert "- hpcdist / best: at most 1.05 at 3 of 3 sizes (faster at 3, a tie at 0), from 0.90 to 0.90." in text
     assert "| 0.90 (0.90-0.90, n=3) |" in text
     for peer in MPIS:
-        assert f"## Each algorithm over {peer} in the same jobs" in text
+        assert f"## Time of each algorithm relative to {peer}" in text
     (judged,) = lines_with("| 200mbit, 5 ranks |", text)
     assert judged == "| 200mbit, 5 ranks | **20.0%** | 90% | 4 KiB: 1.20 |"
     assert lines_with("| all 10 sizes |", text) == ["| all 10 sizes |  | **90%** |  |"]
     assert "1.50 (1.50-1.50, n=3)" in text
     assert "## Missing" not in text
-    assert "was right." in text
+    assert "were correct in every element." in text
 
 
 def test_a_ratio_above_a_tie_is_bold():
@@ -569,13 +572,13 @@ def test_a_ratio_above_a_tie_is_bold():
     text = table.text(of(rows))
     assert "**1.06 (1.06-1.06, n=1)**" in text
     assert "| 1.04 (1.04-1.04, n=1)" in text
-    assert "ours / best: at most 1.05 at 0 of 1 sizes (faster at 0, a tie at 0)" in text
+    assert "hpcdist / best: at most 1.05 at 0 of 1 sizes (faster at 0, a tie at 0)" in text
     assert "registered / best: at most 1.05 at 1 of 1 sizes (faster at 0, a tie at 1)" in text
 
 
 @pytest.mark.parametrize(("us", "told"), [(9.4, "faster at 1, a tie at 0"), (9.6, "faster at 0, a tie at 1")])
 def test_a_little_faster_is_a_tie_too(us, told):
-    assert f"- ours / best: at most 1.05 at 1 of 1 sizes ({told})" in table.text(
+    assert f"- hpcdist / best: at most 1.05 at 1 of 1 sizes ({told})" in table.text(
         of([timed(OPEN_MPI, 0, library=10.0, auto=us)])
     )
 
@@ -591,7 +594,7 @@ def test_a_wrong_result_of_ours_stands_in_the_place_of_its_ratio():
     rows = [timed(peer, i, library=10.0, auto=5.0) for peer in (OPEN_MPI, MPICH) for i in range(3)]
     rows[1] = row(OPEN_MPI, round=1, us=rows[1].us, wrong={AUTO: 1})
     text = table.text(of(rows))
-    assert "- ours / best: at most 1.05 at 0 of 1 sizes (faster at 0, a tie at 0, WRONG at 1)." in text
+    assert "- hpcdist / best: at most 1.05 at 0 of 1 sizes (faster at 0, a tie at 0, WRONG at 1)." in text
     assert lines_with("| 8 B | **WRONG** |", text)
     assert "| 8 B | **WRONG** | ring/4MiB | 0.50 (0.50-0.50, n=3) | ring/4MiB | 10 | 10 |" in text
 
@@ -599,9 +602,9 @@ def test_a_wrong_result_of_ours_stands_in_the_place_of_its_ratio():
 @pytest.mark.parametrize(
     ("tuned", "said"),
     [
-        ({OPEN_MPI, MPICH}, "; `auto` by tables tuned before the rounds."),
-        ({OPEN_MPI}, "; `auto` by tables tuned before the rounds, but by default prices on 2 ranks of MPICH."),
-        ((), "; `auto` by default prices."),
+        ({OPEN_MPI, MPICH}, "; `auto` used pre-tuned selection tables."),
+        ({OPEN_MPI}, "; `auto` used pre-tuned selection tables, but the default cost model on 2 ranks of MPICH."),
+        ((), "; `auto` used the default cost model."),
     ],
 )
 def test_the_text_says_by_which_tables_auto_went(tuned, said):
@@ -614,8 +617,8 @@ def test_parts_without_tables_do_not_speak_of_them():
     made = report()
     assert table.TABLES_OF_THE_NETWORK in table.text(made)
     text = table.text(report(["algorithms", "halves"]))
-    assert lines_with("- algorithms: 2026-01-01, 1 minutes, 2 cores of a processor", text)
-    assert lines_with("- halves: 2026-01-01, 1 minutes, 2 cores of a processor; `auto` by default prices.", text)
+    assert lines_with("- algorithms: 2026-01-01, 1 min, 2 cores of a processor", text)
+    assert lines_with("- halves: 2026-01-01, 1 min, 2 cores of a processor; `auto` used the default cost model.", text)
     assert table.TABLES_OF_THE_NETWORK not in table.text(of([row(part="network", place=CLUSTER)]))
 
 
@@ -642,9 +645,9 @@ def test_what_is_missing_or_wrong_is_in_the_text():
     made.parts["node"].rows.append(row(wrong={AUTO: 3}))
     text = table.text(made)
     assert "- node: Gloo: there is none" in text
-    assert "- node: here, 2 ranks, Open MPI, auto, 8 B, round 1: 3 elements" in text
+    assert "- node: here, 2 ranks, Open MPI, auto, 8 B, round 1: 3 incorrect elements" in text
     assert "**WRONG**" in text
-    assert "was right." not in text
+    assert "were correct in every element." not in text
 
 
 def test_a_library_without_results_leaves_no_hole_in_silence():
@@ -721,25 +724,25 @@ def test_text_and_figures_are_made_anew_from_the_numbers(tmp_path):
 
 
 def test_without_numbers_there_is_no_text(tmp_path):
-    assert "measure a part first" in called(tmp_path, "table").output
+    assert "run a benchmark first" in called(tmp_path, "table").output
 
 
 def test_without_any_library_the_report_says_so_and_the_command_fails(tmp_path):
     done = called(tmp_path, "node", "--torch", str(tmp_path / "none"), "--no-tune")
     assert done.exit_code == 1
     text = (tmp_path / "bench.md").read_text()
-    assert all(f"- node: {name}: there is no " in text for name in NAMES)
+    assert all(" does not exist; " in lines_with(f"- node: {name}: ", text)[0] for name in NAMES)
 
 
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (["node", "--sizes", "6"], "no whole number of float32"),
-        (["node", "--ranks", "1"], "no number of ranks"),
+        (["node", "--sizes", "6"], "must be a positive multiple of 4 bytes"),
+        (["node", "--ranks", "1"], "rank or host count must be"),
         (["node", "--peers", "NCCL"], "no library 'NCCL'"),
         (["network", "--rates", "fast"], "no rate"),
         (["commits"], "Missing option '--old'"),
-        (["commits", "--old", "HEAD", "--hosts", "1"], "no number of ranks"),
+        (["commits", "--old", "HEAD", "--hosts", "1"], "rank or host count must be"),
     ],
 )
 def test_what_cannot_be_measured_is_refused(tmp_path, words, said):

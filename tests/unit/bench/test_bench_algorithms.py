@@ -1,4 +1,4 @@
-"""Each algorithm on virtual hosts, as the report tells of it: who wins, what prices foresaw, what auto was worth."""
+"""The per-algorithm report for virtual hosts: verdicts, cost model predictions and the choice of auto."""
 
 from types import SimpleNamespace
 
@@ -56,7 +56,9 @@ def test_a_small_difference_is_none(ours, verdict):
 def test_binary_blocks_may_win_against_the_classics_and_lose_against_all_of_ours():
     _, cells = told(row())
     verdicts = [
-        cells[f"binary_blocks, {among}, {kind}"] for among in ("classics", "all") for kind in ("measured", "foreseen")
+        cells[f"binary_blocks vs {among}, {kind}"]
+        for among in ("classics", "all")
+        for kind in ("measured", "predicted")
     ]
     assert verdicts == ["wins", "even", "loses", "even"]
 
@@ -64,22 +66,22 @@ def test_binary_blocks_may_win_against_the_classics_and_lose_against_all_of_ours
 def test_the_library_raw_tcp_and_auto_are_none_of_the_others():
     fast = {RAW: 1.0, LIBRARY: 1.0, AUTO: 1.0}
     _, cells = told(row(**fast))
-    assert cells["binary_blocks, all, measured"] == "loses"  # against circulant, not against these
+    assert cells["binary_blocks vs all, measured"] == "loses"  # against circulant, not against these
     _, cells = told(row(circulant=5000.0, **fast))
-    assert cells["binary_blocks, all, measured"] == "wins"
+    assert cells["binary_blocks vs all, measured"] == "wins"
 
 
 def test_the_choice_of_auto_is_beside_the_fastest_and_the_library():
     _, cells = told(row())
-    assert cells["auto took"] == "ring/whole"
-    assert cells["auto / fastest of ours"] == "1.50 of circulant"
+    assert cells["auto's choice"] == "ring/whole"
+    assert cells["auto / fastest algorithm"] == "1.50 (circulant)"
     assert cells[f"auto / {OPEN_MPI}"].startswith("0.75 ")
 
 
 def test_times_stand_beside_what_was_foreseen():
     text, _ = told(row())
     assert "| 1 MiB | 500 | 1600 | 1000 x1.00 | 2000 x2.00 | 900 x0.90 | 3000 x3.00 | 800 x0.80 | 1200 x1.20 |" in text
-    assert "`auto` by prices fitted in the first job: alpha 50 us/message, beta 40 ns/B" in text
+    assert "`auto` used a cost model fitted in the first job: alpha 50 us/message, beta 40 ns/B" in text
 
 
 def test_the_error_is_the_median_of_what_is_off_either_way():
@@ -87,7 +89,7 @@ def test_the_error_is_the_median_of_what_is_off_either_way():
     assert by_algorithm.error(points, ["ring"]) == pytest.approx(0.5)
     assert by_algorithm.error(points, [LIBRARY]) is None
     text, _ = told(row())
-    assert "Median of |time / foreseen - 1|: 20%; ring 0%, halving_doubling 100%, binary_blocks 10%" in text
+    assert "median of |measured / predicted - 1|: 20%; ring 0%, halving_doubling 100%, binary_blocks 10%" in text
 
 
 def test_shares_are_those_of_the_links_rate_also_in_racks():
@@ -99,18 +101,17 @@ def test_shares_are_those_of_the_links_rate_also_in_racks():
 
 def test_a_wrong_result_is_said_and_does_not_count():
     text, cells = told(row(wrong={"circulant": 3}))
-    assert (
-        f"- algorithms, 200mbit, 6 ranks: 200mbit, 6 ranks, {OPEN_MPI}, circulant, 1 MiB, round 1: 3 elements" in text
-    )
+    where = f"200mbit, 6 ranks, {OPEN_MPI}, circulant, 1 MiB, round 1"
+    assert f"- algorithms, 200mbit, 6 ranks: {where}: 3 incorrect elements" in text
     assert text.count("**WRONG**") == 2  # its share and its time
-    assert cells["auto / fastest of ours"] == "1.33 of binary_blocks"
+    assert cells["auto / fastest algorithm"] == "1.33 (binary_blocks)"
 
 
 def test_each_cluster_is_a_part_by_itself_and_has_a_figure(tmp_path):
     found = report(row(), row(place=RACKS))
     assert list(found.parts) == ["algorithms, 200mbit, 6 ranks", f"algorithms, {RACKS}, 6 ranks"]
     text = table.text(found, {"algorithms-200mbit-2-racks-100mbit-to-each-6": "racks.png"})
-    assert f"## 6 ranks, hosts behind links of {RACKS}" in text
+    assert "## 6 ranks, virtual hosts, 200mbit links, 2 racks, 100mbit uplinks" in text
     assert text.count("# Each algorithm on virtual hosts") == 1
     assert "(racks.png)" in text
     files = figure.write(tmp_path, found)
@@ -124,7 +125,7 @@ def test_each_cluster_is_a_part_by_itself_and_has_a_figure(tmp_path):
 def test_a_figure_has_a_line_for_each_case_and_raw_tcp_is_dashed_in_black():
     (axes,) = figure.algorithms(next(groups([row(), row(8 * MIB)], ALGORITHMS))).axes
     lines = {line.get_label(): line for line in axes.get_lines()}
-    assert {RAW, LIBRARY, *OURS, AUTO} <= set(lines)
+    assert {RAW, "MPI_Allreduce", *OURS, AUTO} <= set(lines)
     assert (lines[RAW].get_color(), lines[RAW].get_linestyle()) == ("black", "--")
 
 
@@ -139,7 +140,7 @@ def test_the_place_says_the_racks():
         (["--algorithms", "ring,rings"], "no all-reduce algorithm called 'rings'"),
         (["--hosts", "3", "--racks", "4", "--rack-rate", "1mbit"], "3 hosts cannot be spread over 4 racks"),
         (["--hosts", "3", "--racks", "2"], "several racks need a rate"),
-        (["--hosts", "1"], "no number of ranks"),
+        (["--hosts", "1"], "rank or host count must be"),
     ],
 )
 def test_what_makes_no_measurement_is_refused(tmp_path, words, said):

@@ -32,4 +32,4 @@ def test_without_a_gpu_nothing_is_measured(tmp_path):
     assert said.exit_code == 1
     assert "nothing was measured: " in said.output
     said = CliRunner().invoke(kernels.command, ["--out", str(tmp_path), "--kernel", "nonsense"])
-    assert "no kernel has nonsense in its name" in said.output
+    assert "--kernel nonsense matches no kernel name" in said.output
