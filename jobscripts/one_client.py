@@ -1,4 +1,4 @@
-"""The program of the Pathways paper: three functions, each on devices of its own, called by one client.
+"""The example from the Pathways paper: one client runs three sharded functions, each on its own slice of devices.
 
 hpcdist run -n 5 -- python jobscripts/one_client.py
 """
@@ -10,24 +10,24 @@ from hpcdist import controller
 
 @controller.sharded
 def double(x):
-    """Twice as much."""
+    """Multiply each element by 2."""
     return x * 2
 
 
 @controller.sharded
 def increment(x):
-    """One more."""
+    """Add 1 to each element."""
     return x + 1
 
 
 @controller.sharded
 def halve(x):
-    """Half as much."""
+    """Divide each element by 2."""
     return x / 2
 
 
 def main(client):
-    """What rank 0 does; the others are its hosts."""
+    """Run the client on rank 0. All other ranks serve as its hosts."""
     a, b, c = (function.on(client.allocate(2)) for function in (double, increment, halve))
 
     @client.program
@@ -35,7 +35,7 @@ def main(client):
         x = a(v)
         return b(x), a(c(x))
 
-    y, z = f(client.scatter(np.array([1.0, 2.0]), a.devices))  # runs while we go on
+    y, z = f(client.scatter(np.array([1.0, 2.0]), a.devices))  # returns futures immediately
     print(y.get(), z.get())
 
 

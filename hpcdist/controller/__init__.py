@@ -1,10 +1,17 @@
-"""One client, many islands of devices: programs of sharded functions, after Pathways.
+"""Single-controller runtime modelled on Pathways (experimental): one client runs sharded functions on many ranks.
 
-To read it: `client` is what users see, and `start` how it comes to its hosts. `trace` makes a graph of a program,
-`scheduler` says in which order islands run what all clients want, `dispatch` starts runs and waits for them, `orders`
-tells hosts, and `host` and `part` are what these do. `resources` has the devices, `members` the hosts that come and go,
-`runs` what is known of runs, and `messages` what is said. `memory` admits what there is room for. `sums`, `pipelines`
-and `batching` are programs that clients can use.
+Rank 0 is the controller and runs the user's client code. Every other rank is a host, and hosts are grouped into
+islands. The client allocates slices of virtual devices, places arrays on them, and dispatches programs asynchronously.
+
+- `client` is the user API, and `start` assigns the controller and host roles.
+- `trace` turns a Python function into a dataflow graph.
+- `scheduler` orders the computations of all clients on each island (gang scheduling).
+- `dispatch` submits runs and waits for them, and `slot_queue` sends the run commands to the hosts.
+- `host` and `host_program` execute the programs on a host.
+- `resources` maps devices to ranks, `members` handles host joins and failures, and `memory` does admission control.
+- `runs` holds the controller's bookkeeping records, and `messages` defines the control protocol.
+- `attach`, `admin_server` and `command` let separate MPI jobs join as islands.
+- `collectives`, `pipelines` and `batching` are ready-made programs for clients.
 """
 
 from __future__ import annotations
@@ -22,4 +29,4 @@ if TYPE_CHECKING:
     from hpcdist.controller.start import run
 
 __all__ = ["Batched", "Client", "Pipeline", "ShardedArray", "Stage", "allreduce", "run", "sharded"]
-__getattr__ = lazy(__name__, batching=["Batched"], client=["Client", "ShardedArray"], start=["run"])  # they start MPI
+__getattr__ = lazy(__name__, batching=["Batched"], client=["Client", "ShardedArray"], start=["run"])  # these init MPI

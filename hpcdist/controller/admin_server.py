@@ -1,4 +1,4 @@
-"""What a controller says to who asks: jobs that want to attach themselves, and `hpcdist controller`."""
+"""The controller's handler for requests from attaching jobs and from the `hpcdist controller` subcommands."""
 
 from __future__ import annotations
 
@@ -12,38 +12,38 @@ from hpcdist.util.listener import Question
 
 
 class AdminServer:
-    """Of a dispatcher. It is asked in threads, while the client goes on."""
+    """Handler for join, leave, status and drain requests. Listener threads call it while the client keeps running."""
 
     def __init__(self, dispatcher: Dispatcher) -> None:
         self._dispatcher = dispatcher
-        self._next = dispatcher.links.job.stop  # rank of the next host that comes
+        self._next = dispatcher.links.job.stop  # global rank of the next host that attaches
 
     def answer(self, question: Question) -> Any:
-        """To one of the questions that `attach` has."""
+        """Handle one JOIN, LEAVE, STATUS or DRAIN request (see `attach`) and return the JSON-serializable reply."""
         answers: dict[str, Callable[..., Any]] = {
-            JOIN: self._number,
+            JOIN: self._assign_ranks,
             LEAVE: lambda rank: self._drain(self._dispatcher.resources.island_of[rank]),
-            STATUS: self._tell,
+            STATUS: self._status,
             DRAIN: self._drain,
         }
         return answers[question.pop("question")](**question)
 
-    def _number(self, ranks: int) -> int:
-        """The first rank of a job that comes."""
+    def _assign_ranks(self, ranks: int) -> int:
+        """Reserve `ranks` consecutive global ranks for an attaching job and return the first one."""
         with self._dispatcher.lock:
             first, self._next = self._next, self._next + ranks
         return first
 
     def _drain(self, island: int) -> str:
-        """Why an island cannot go, once it has gone otherwise."""
+        """Drain an island and return "" when it has left, or return the reason why it cannot be drained."""
         try:
             self._dispatcher.members.drain(island)
         except ArgumentError as error:
             return str(error)
         return ""
 
-    def _tell(self) -> dict[str, Any]:
-        """Islands and programs as they are now."""
+    def _status(self) -> dict[str, Any]:
+        """Return the current islands, unfinished runs, lost ranks and placement epoch for a status request."""
         dispatcher = self._dispatcher
         with dispatcher.lock:
             dispatcher.listen()

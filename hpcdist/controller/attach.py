@@ -1,7 +1,7 @@
-"""Where a controller can be found by jobs that attach themselves: a file that only its user can read.
+"""The rendezvous file (`controller.json`) through which separate MPI jobs find a running controller.
 
-It has the secret that both sides show each other, and the command that the client was started with. Hosts run the same
-program, in which they find the client's functions.
+The file holds the controller's address, the shared secret for mutual authentication, and the client's command line.
+Attached hosts run the same command so that they can import the client's sharded functions. Only the owner may read it.
 """
 
 from __future__ import annotations
@@ -19,20 +19,21 @@ from hpcdist.errors import LaunchError
 from hpcdist.util import atomic_files
 from hpcdist.util.listener import LIMIT, Contact, ask
 
-OPENED, ATTACHED = "HPCDIST_CONTROLLER", "HPCDIST_ATTACH"  # the file that a client writes, or that hosts go by
-JOIN, LEAVE, STATUS, DRAIN = "join", "leave", "status", "drain"  # what a controller is asked
-OWN = 0o600  # nobody else may read it
-PAUSE = 0.2  # seconds between two looks whether a controller is there
+# Environment variables with the path of the rendezvous file: the client writes the file, attaching hosts read it.
+OPENED, ATTACHED = "HPCDIST_CONTROLLER", "HPCDIST_ATTACH"
+JOIN, LEAVE, STATUS, DRAIN = "join", "leave", "status", "drain"  # request types
+OWN = 0o600  # file mode: owner only, because the file contains the secret
+PAUSE = 0.2  # seconds between attempts to reach the controller
 
 
 class Address(NamedTuple):
-    """What the file says.
+    """Contents of the rendezvous file.
 
     Attributes:
-        contact: Where the controller listens.
-        secret: In hexadecimal digits.
-        folder: In which the client was started.
-        command: What was started there, by Python.
+        contact: Host name, addresses and port on which the controller listens.
+        secret: Shared secret, hex-encoded.
+        folder: Working directory of the client.
+        command: Arguments with which the client's Python interpreter was started.
     """
 
     contact: Contact
@@ -41,13 +42,13 @@ class Address(NamedTuple):
     command: tuple[str, ...]
 
     def ask(self, question: str, limit: float | None = LIMIT, **about: Any) -> Any:
-        """What the controller answers; see `listener.ask`."""
+        """Send a request to the controller and return the reply, waiting up to `limit` seconds (None: no timeout)."""
         return ask(self.contact, bytes.fromhex(self.secret), {"question": question, **about}, answers=limit)
 
 
 @contextmanager
 def announced(file: Path, contact: Contact, secret: bytes) -> Iterator[None]:
-    """Let jobs find a controller as long as the block runs."""
+    """Write the rendezvous file on entering the `with` block, so that jobs can attach, and remove it on exit."""
     address = Address(contact, secret.hex(), os.getcwd(), tuple(sys.orig_argv[1:]))
     text = json.dumps(address._asdict()).encode()
     with (
@@ -58,21 +59,25 @@ def announced(file: Path, contact: Contact, secret: bytes) -> Iterator[None]:
     try:
         yield
     finally:
-        if file.exists() and file.read_bytes() == text:  # else another controller has taken its place
+        if file.exists() and file.read_bytes() == text:  # otherwise a newer controller owns the file
             file.unlink()
 
 
 def look_up(file: Path) -> Address:
-    """What a file says.
+    """Read and validate a rendezvous file.
 
     Raises:
-        LaunchError: it is no such file, or others can read it or have written it.
-        FileNotFoundError: there is none.
+        LaunchError: The file is malformed, is owned by another user, or grants permissions to other users.
+        FileNotFoundError: The file does not exist.
     """
     with atomic_files.opened(file) as descriptor:
         found = os.fstat(descriptor)
         if found.st_uid != os.geteuid() or found.st_mode & 0o077:
-            raise LaunchError(f"{file} must be yours, and readable by nobody else: it says what is run in your name.")
+            raise LaunchError(
+                f"{file} must be owned by you and inaccessible to other users, because it names a command that runs "
+                f"under your account; got owner uid {found.st_uid} and mode {found.st_mode & 0o777:o}. "
+                "Start the controller again to write a new file."
+            )
         text = os.read(descriptor, found.st_size)
     try:
         said = json.loads(text)
@@ -80,20 +85,23 @@ def look_up(file: Path) -> Address:
         contact = Contact(host, tuple(addresses), port)
         return Address(contact, said["secret"], said["folder"], tuple(said["command"]))
     except (ValueError, KeyError, TypeError) as error:
-        raise LaunchError(f"{file} is not what a controller writes: {error!r}") from None
+        raise LaunchError(f"{file} is not a valid controller file: {error!r}") from None
 
 
 def reach(file: Path, question: str, patience: float, **about: Any) -> tuple[Address, Any]:
-    """(where the controller of a file is, what it answers), once it is there.
+    """Send a request to the controller named in a rendezvous file, retrying until the controller is up.
 
     Args:
-        file: Which it writes.
-        question: To be asked.
-        patience: Seconds to wait for it.
-        about: Goes with the question; `limit` are the seconds for the answer.
+        file: Path of the rendezvous file.
+        question: Request type: JOIN, LEAVE, STATUS or DRAIN.
+        patience: Seconds to keep retrying while the file is missing or the controller is unreachable.
+        about: Parameters of the request. The key `limit` instead sets the reply timeout in seconds.
+
+    Returns:
+        The contents of the file, and the controller's reply.
 
     Raises:
-        LaunchError: it does not come.
+        LaunchError: No controller replied within `patience` seconds, or the file is invalid.
     """
     deadline = time.monotonic() + patience
     while True:
@@ -102,5 +110,7 @@ def reach(file: Path, question: str, patience: float, **about: Any) -> tuple[Add
             return address, address.ask(question, **about)
         except OSError as error:
             if time.monotonic() > deadline:
-                raise LaunchError(f"no controller answers that has written {file}: {error}") from None
+                raise LaunchError(
+                    f"cannot reach a controller through {file}: {error}. Check --file and that the client is running."
+                ) from None
         time.sleep(PAUSE)

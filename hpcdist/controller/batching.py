@@ -1,4 +1,4 @@
-"""One frozen model for several clients: examples that they bring at about the same time go through it in one run."""
+"""Dynamic batching: concurrent calls from several clients to one frozen model are combined into a single run."""
 
 from __future__ import annotations
 
@@ -16,28 +16,41 @@ from hpcdist.errors import ArgumentError
 
 
 class Batched:
-    """A function that clients call from their threads; who comes first waits for others, and starts the run for all.
+    """A frozen model that several client threads can call, with concurrent calls combined into one batch.
+
+    The first caller waits up to `window` seconds for more calls and then starts one run for the whole batch. Only
+    inputs with the same row shape, dtype and placement type (scattered or replicated) share a batch.
 
     Args:
-        client: Whose runs they are, and whose share of the island they take.
-        function: On its devices: (weights, x [rows, ...]) -> y [rows, ...], where rows do not depend on each other.
-        weights: Of which hosts have one copy for all clients.
-        most: Calls in a batch.
-        window: Seconds for which the first call of a batch waits for it to fill.
+        client: Client that submits the batched runs. They count against this client's scheduling share.
+        function: Sharded function bound to a slice, `(weights, x[rows, ...]) -> y[rows, ...]`. Each output row must
+            depend only on the corresponding input row.
+        weights: Model weights, already on devices. The hosts keep one copy for all callers.
+        most: Maximum number of calls in a batch.
+        window: Maximum time in seconds that the first call waits for the batch to fill.
+
+    Raises:
+        ArgumentError: `most` is less than 1 or `window` is negative.
     """
 
     def __init__(self, client: Client, function: Placed, weights: Any, most: int = 8, window: float = 0.002) -> None:
         if most < 1 or not window >= 0:
-            raise ArgumentError(f"a batch has 1 call or more and waits for 0 s or more, not {most} and {window} s.")
+            raise ArgumentError(f"Batched needs most >= 1 and window >= 0 s, got most={most} and window={window} s.")
         self._client, self._function, self._weights, self._most, self._window = client, function, weights, most, window
         self._full = Condition()
-        self._open: dict[Hashable, list[tuple[ShardedArray, Future[ShardedArray]]]] = {}  # by the kind of rows
+        self._open: dict[Hashable, list[tuple[ShardedArray, Future[ShardedArray]]]] = {}  # keyed by input type
 
     def __call__(self, x: ShardedArray) -> ShardedArray:
-        """What the function makes of these rows; it belongs to their client. Blocks until the run has been started.
+        """Apply the model to `x`, blocking until `x` is computed and the batched run has been submitted.
+
+        Args:
+            x: Input rows.
+
+        Returns:
+            The output rows for `x`, owned by the same client as `x`.
 
         Raises:
-            HostError: a function failed that `x` depends on; the others of the batch do not suffer from it.
+            HostError: A function that `x` depends on failed. Other calls in the batch are not affected.
         """
         x.wait()
         kind, result = (x.shape[1:], x.dtype, x.spec.replicated), Future[ShardedArray]()
@@ -55,7 +68,7 @@ class Batched:
         return result.result()
 
     def _start(self, batch: list[tuple[ShardedArray, Future[ShardedArray]]]) -> None:
-        batch.sort(key=lambda call: id(call[0].spec))  # one program, in whichever order the calls came
+        batch.sort(key=lambda call: id(call[0].spec))  # reuse one traced program for any arrival order
         try:
             results = self._client.call(self.batch, (self._weights, [x for x, _ in batch]))
         except BaseException as error:
@@ -67,7 +80,7 @@ class Batched:
             result.set_result(y)
 
     def batch(self, weights: Any, parts: list[Any]) -> list[Any]:
-        """The program: each device puts its rows of all parts together."""
+        """Define the batched program: on each device, concatenate the inputs, apply the model and split the output."""
         devices = self._function.devices
         return _split.on(devices)(self._function(weights, _concatenate.on(devices)(parts)), parts)
 
@@ -81,5 +94,5 @@ def _concatenate(parts: Sequence[NDArray]) -> NDArray:
 def _split(y: NDArray, parts: Sequence[NDArray]) -> list[NDArray]:
     *cuts, rows = np.cumsum([len(each) for each in parts])
     if len(y) != rows:
-        raise ValueError(f"a batched function must return a row for each of its {rows}, and not {len(y)}")
+        raise ValueError(f"a batched function must return one row per input row ({rows}), got {len(y)}")
     return np.split(y, cuts)

@@ -1,4 +1,4 @@
-"""A client: has devices and arrays on them, and calls programs, which run while it goes on."""
+"""The user API of the controller: allocate devices, place arrays on them, and dispatch programs asynchronously."""
 
 from __future__ import annotations
 
@@ -30,12 +30,14 @@ FETCHES = count()
 
 
 class ShardedArray:
-    """An array whose parts lie on hosts, or will: what a program returns is there before it has run.
+    """Handle to an array that is stored on hosts, either sharded by rows or replicated.
 
-    Hosts keep it for as long as anybody refers to it, and its client is not closed.
+    The handle is a future: a program returns it before the values are computed. Hosts keep the data until the last
+    reference to the handle is dropped or its client is closed. Create one with `Client.scatter` or `Client.replicate`,
+    or by calling a sharded function or a program.
     """
 
-    reserved: Reservation | None = None  # its memory, where that has a limit
+    reserved: Reservation | None = None  # set only if host memory is limited
 
     def __init__(self, client: Client, spec: Spec, held: Held, sized: bool = True) -> None:
         self.client, self.held, self._spec, self._sized = client, held, spec, sized
@@ -43,7 +45,7 @@ class ShardedArray:
 
     @property
     def spec(self) -> Spec:
-        """Who has which rows; blocks until that is known, if only the data say how many there are."""
+        """The array's layout, row shape and dtype. For a `sized=False` result, blocks until the array is computed."""
         if not self._sized:
             self.wait()
             form, (run, number, _) = self._spec.form, self.held
@@ -58,39 +60,42 @@ class ShardedArray:
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """Of the whole array."""
+        """The global shape of the array."""
         return (self.spec.form.layout.length, *self.spec.form.row)
 
     @property
     def dtype(self) -> np.dtype:
-        """Of its elements."""
+        """The element type of the array."""
         return self.spec.form.dtype
 
     def call(self, function: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
-        """Run a function as a program of its own."""
+        """Run `function(*arguments)` as a standalone program on this array's client; see `Client.call`."""
         return self.client.call(function, arguments)
 
     def get(self) -> NDArray:
-        """The whole array, once it is there.
+        """Wait until the array is computed and fetch it from the hosts.
+
+        Returns:
+            The whole array as a NumPy array.
 
         Raises:
-            HostError: a function failed that it depends on.
+            HostError: A function that the array depends on failed, or a shard was lost with its host.
         """
         return self.client.get(self)
 
     def wait(self) -> None:
-        """Block until it is there.
+        """Block until the array is computed, without fetching it.
 
         Raises:
-            HostError: as `get`.
+            HostError: A function that the array depends on failed.
         """
         self.client.wait(self)
 
     def bring(self) -> None:
-        """See that it lies where its devices are, if these have moved.
+        """Migrate the array's data to the current hosts of its devices, if the devices were remapped.
 
         Raises:
-            HostError: a part of it was lost with a host.
+            HostError: A shard was lost with its host.
         """
         self.client.bring(self)
 
@@ -103,25 +108,47 @@ class ShardedArray:
 
 
 class Client:
-    """Who calls programs; `controller.run` makes the first."""
+    """A user's connection to the controller, used to allocate devices, place arrays and run programs.
+
+    `controller.run` creates the first client, and `new_client` creates more for other threads. A client is a context
+    manager that calls `close` on exit.
+
+    Args:
+        dispatcher: Controller state shared by all clients.
+        weight: Scheduling weight; see `new_client`.
+    """
 
     def __init__(self, dispatcher: Dispatcher, weight: float = 1.0) -> None:
         self.dispatcher = dispatcher
         self._account = dispatcher.orders.scheduler.account(weight)
         self._programs: dict[Any, Registered] = {}
-        self._footprints: dict[Registered, Footprint] = {}  # of what has still to be reserved for a run
-        self._reserved: list[Reservation] = []  # for its programs
+        self._footprints: dict[Registered, Footprint] = {}  # memory that each further run must reserve
+        self._reserved: list[Reservation] = []  # persistent buffers of this client's programs
         self._slices: list[Slice] = []
         self._closed = False
 
     def new_client(self, weight: float = 1.0) -> Client:
-        """A client with a share of its own, for another thread; at the end of a `with` block it is closed."""
+        """Create another client on the same hosts, typically for use in another thread.
+
+        Args:
+            weight: The client's relative share of each island's time under the "share" policy, or its priority (higher
+                runs first) under the "priority" policy.
+
+        Returns:
+            The new client. Use it in a `with` block to release its resources automatically.
+
+        Raises:
+            ArgumentError: `weight` is not positive.
+        """
         return Client(self.dispatcher, weight)
 
     another = Renamed("new_client")
 
     def close(self) -> None:
-        """Give back its arrays, programs and devices, whoever still refers to them; blocks for runs under way."""
+        """Wait for the runs in flight, then free this client's arrays, programs and slices.
+
+        The client's arrays become invalid even if references to them remain.
+        """
         with self.dispatcher.lock:
             self._closed = True
             known = [each() for each in [*self.dispatcher.members.arrays.values()]]
@@ -141,58 +168,110 @@ class Client:
 
     def _check_open(self) -> None:
         if self._closed:
-            raise ArgumentError("a client was closed, and its arrays are gone: get() before that what is to last.")
+            raise ArgumentError("the client is closed and its arrays were freed; call get() before closing it.")
 
     def timeline(self) -> list[Event]:
-        """Which functions hosts have called when, for all clients; `simulate.timeline` and `draw_timeline` show it."""
+        """Collect the recent function calls of all clients from all hosts (the last 1000 per program and host).
+
+        Returns:
+            One event per call, with times in seconds since the earliest call. Render the events with
+                `simulate.timeline.write_chrome_trace` or `simulate.draw_timeline.draw`.
+        """
         return self.dispatcher.timeline()
 
     def run(self, program: Callable[[Client], T]) -> T:
-        """Call a program with this client; errors show the stack from there on."""
+        """Return `program(self)`. The client-side stack shown in a `HostError` starts at this call."""
         return program(self)
 
     # --- islands ---
 
     def islands(self) -> list[Island]:
-        """Those that there are."""
+        """Return the islands that currently have at least one host."""
         with self.dispatcher.lock:
             self.dispatcher.listen()
             return self.dispatcher.resources.list_islands()
 
     def drain(self, island: int) -> None:
-        """Do without an island, while programs run: its job ends, or its hosts if they are of this one.
+        """Remove an island gracefully while programs keep running.
 
-        Blocks until what is under way there has ended, and its arrays were carried to where its slices are from now on.
+        Blocks until the island's runs in flight have finished and its slices and arrays have migrated to other islands.
+        The island's hosts then stop serving; if they are an attached job, that job ends.
+
+        Args:
+            island: Number of the island, as listed by `islands`.
 
         Raises:
-            ArgumentError: there is no such island, or no other has room for its slices.
+            ArgumentError: The island does not exist, or no other island has enough hosts for its largest slice.
         """
         self.dispatcher.members.drain(island)
 
     # --- devices and arrays ---
 
     def allocate(self, shape: int | Sequence[int], island: int | None = None) -> Slice:
-        """Get devices; see `Resources.allocate`."""
+        """Allocate a slice of virtual devices on the least loaded hosts of one island, one device per host.
+
+        Args:
+            shape: Number of devices, or the shape of a device mesh with 1 to 3 axes.
+            island: Number of the island to use. Default: the island whose hosts have the fewest devices.
+
+        Returns:
+            The new slice. Its hosts may also carry devices of other slices.
+
+        Raises:
+            ArgumentError: `shape` or `island` is invalid, or no eligible island has enough hosts.
+        """
         with self.dispatcher.lock:
-            self.dispatcher.listen()  # to who has come
+            self.dispatcher.listen()  # register newly attached hosts
             self._slices.append(self.dispatcher.resources.allocate(shape, island))
             return self._slices[-1]
 
     def release(self, devices: Slice) -> None:
-        """Give back a slice, as this client has allocated it."""
+        """Release a slice, so that its devices stop counting towards the load of their hosts.
+
+        Args:
+            devices: A whole slice returned by this client's `allocate`.
+
+        Raises:
+            ArgumentError: This client did not allocate the slice, or has already released it.
+        """
         if devices not in self._slices:
-            raise ArgumentError(f"devices {devices.devices} are no slice of this client's, or were released before.")
+            raise ArgumentError(
+                f"cannot release devices {devices.devices}: this client did not allocate them as one slice, "
+                "or has already released them."
+            )
         self._slices.remove(devices)
         with self.dispatcher.lock:
             self.dispatcher.resources.release(devices)
 
     def scatter(self, array: ArrayLike, devices: Slice) -> ShardedArray:
-        """Put an array on devices: to each the next part of its rows."""
+        """Shard an array along its first axis, giving each device a contiguous block of rows.
+
+        Args:
+            array: Data to send. A scalar is treated as an array of one element.
+            devices: Slice that receives the shards.
+
+        Returns:
+            A handle to the sharded array.
+
+        Raises:
+            MemoryError: The array does not fit within the `memory` limit of `controller.run`.
+        """
         whole = np.atleast_1d(array)
         return self._put(whole, Layout.sharded(len(whole), devices.devices), replicated=False)
 
     def replicate(self, array: ArrayLike, devices: Slice) -> ShardedArray:
-        """Put an array on devices: to each all of it."""
+        """Copy an array to every device of a slice.
+
+        Args:
+            array: Data to send. A scalar is treated as an array of one element.
+            devices: Slice that receives the copies.
+
+        Returns:
+            A handle to the replicated array.
+
+        Raises:
+            MemoryError: The array does not fit within the `memory` limit of `controller.run`.
+        """
         whole = np.atleast_1d(array)
         return self._put(whole, Layout.replicated(len(whole), devices.devices), replicated=True)
 
@@ -215,58 +294,58 @@ class Client:
         return ShardedArray(self, spec, held)
 
     def bring(self, array: ShardedArray) -> None:
-        """See `ShardedArray.bring`."""
+        """Migrate an array's data to the current hosts of its devices; see `ShardedArray.bring`."""
         members = self.dispatcher.members
-        while self._has_to_move(array):
+        while self._needs_migration(array):
             if members.can_leave(array.held.run):
-                self.wait(array)  # which fails if a function has that should have made it
-                self._carry(array)
+                self.wait(array)  # raises if the function that produces the array failed
+                self._migrate(array)
             elif members.beginning:
                 return
 
-    def _has_to_move(self, array: ShardedArray) -> bool:
-        """Whether an array lies elsewhere than its devices, if these are anywhere."""
+    def _needs_migration(self, array: ShardedArray) -> bool:
+        """Return whether all of the array's devices are mapped to ranks that differ from those storing its data."""
         if id(array) not in self.dispatcher.members.arrays:  # its client was closed
             return False
-        wanted = self._wanted_at(array)
+        wanted = self._target_ranks(array)
         return NOWHERE not in wanted and wanted != [*array.held.ranks]
 
-    def _carry(self, array: ShardedArray) -> None:
-        """Let hosts send an array to where its devices are, unless one of them dies."""
+    def _migrate(self, array: ShardedArray) -> None:
+        """Have the hosts copy an array to its devices' current ranks. If a host fails, the handle stays unchanged."""
         dispatcher, members = self.dispatcher, self.dispatcher.members
         with dispatcher.lock:
-            if not self._has_to_move(array):  # any more
+            if not self._needs_migration(array):  # another thread may have migrated it
                 return
             here, sources = array.held, self._sources(array)
-            there = members.carry(here, sources, self._wanted_at(array))
+            there = members.carry(here, sources, self._target_ranks(array))
         if members.has_come(there, sources):
             with dispatcher.lock:
-                if array.held is here and there.ranks == self._wanted_at(array):  # neither has moved meanwhile
+                if array.held is here and there.ranks == self._target_ranks(array):  # no concurrent move
                     there, array.held = here, there
         dispatcher.orders.unneeded.append(there)
 
-    def _wanted_at(self, array: ShardedArray) -> list[int]:
-        """The ranks that its devices have now."""
+    def _target_ranks(self, array: ShardedArray) -> list[int]:
+        """Return the rank to which each of the array's devices is currently mapped."""
         if array.held.run.gone:
             raise array.held.run.gone.error()
         rank_of = self.dispatcher.resources.rank_of
         return [rank_of[device] for device in array.spec.form.layout.ranks]
 
     def wait(self, array: ShardedArray) -> None:
-        """See `ShardedArray.wait`."""
+        """Block until an array is computed; see `ShardedArray.wait`."""
         run = array.held.run
         self.dispatcher.wait(lambda: self.dispatcher.is_settled(run))
         if run.cause:
             raise run.cause.error()
 
     def get(self, array: ShardedArray) -> NDArray:
-        """See `ShardedArray.get`."""
-        while (whole := self._gathered(array)) is None:
+        """Fetch an array from the hosts as a NumPy array; see `ShardedArray.get`."""
+        while (whole := self._try_gather(array)) is None:
             pass
         return whole
 
-    def _gathered(self, array: ShardedArray) -> NDArray | None:
-        """The whole array; None if a host was lost or let go before its piece came."""
+    def _try_gather(self, array: ShardedArray) -> NDArray | None:
+        """Try once to fetch the whole array. Return None if a host failed or left before all shards arrived."""
         dispatcher, members, mail = self.dispatcher, self.dispatcher.members, self.dispatcher.links.mail
         with dispatcher.when(lambda: array.held.run.placed):
             if array.held.run.gone:
@@ -283,14 +362,14 @@ class Client:
         whole = np.empty(array.shape, array.dtype)
         for number, piece in pieces.items():
             whole[piece.start : piece.stop] = mail.take(number)
-        self.wait(array)  # as it is known only then whether it is right
+        self.wait(array)  # the values are valid only if the run finished without a failure
         return whole
 
     def _fetch(self, array: ShardedArray) -> dict[int, Piece]:
-        """Let hosts send an array; returns under which number which piece of it will come.
+        """Request an array's shards from the hosts, and return the expected shard for each mailbox ID.
 
         Raises:
-            HostError: a piece is lost.
+            HostError: A shard was lost with its host.
         """
         self._check_open()
         layout = array.spec.form.layout
@@ -302,22 +381,33 @@ class Client:
         return pieces
 
     def _sources(self, array: ShardedArray) -> list[int]:
-        """For each device of an array a rank that has its part.
+        """Return, for each of the array's devices, a live rank that stores the device's shard.
 
         Raises:
-            HostError: a part is lost.
+            HostError: A shard was lost with its host.
         """
         hosts, ranks = self.dispatcher.members.hosts, array.held.ranks
         left = [rank for rank in ranks if rank in hosts]
         if not left or (len(left) < len(ranks) and not array.spec.replicated):
             gone = naming([rank for rank in ranks if rank not in hosts])
-            raise HostError(f"a part of an array of shape {array.shape} is lost with {gone}; put it on devices again.")
+            raise HostError(
+                f"a shard of an array of shape {array.shape} was lost with {gone}; scatter or replicate the data again."
+            )
         return [rank if rank in hosts else left[0] for rank in ranks]
 
     # --- programs ---
 
     def program(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        """Let all sharded functions that a function calls be one program: `@client.program`."""
+        """Wrap a function so that all its sharded function calls are dispatched as one program.
+
+        Use it as a decorator, `@client.program`. See `call` for the tracing rules.
+
+        Args:
+            function: Function that passes its array arguments through sharded functions and returns arrays.
+
+        Returns:
+            A callable that takes positional arguments, submits a run and returns `ShardedArray` futures.
+        """
 
         @wraps(function)
         def call(*arguments: Any) -> Any:
@@ -326,13 +416,23 @@ class Client:
         return call
 
     def call(self, function: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
-        """Run a function as a program; it is traced once for each kind of arguments.
+        """Submit one run of a function as a program, without waiting for the results.
+
+        The function is traced once for each combination of array layouts, dtypes and non-array argument values. The
+        call blocks if the client has too many queued runs, if an argument is still being computed for another client or
+        must migrate, or if memory must be freed first.
+
+        Args:
+            function: Function that calls sharded functions, or a single sharded function bound to a slice.
+            arguments: `ShardedArray`s and hashable constants, optionally nested in tuples, lists and dicts.
 
         Returns:
-            What the function returns: at once, unless hosts have to make room for it.
+            The function's return value, with a `ShardedArray` future in place of each array.
 
         Raises:
-            MemoryError: they cannot.
+            ArgumentError: The function cannot be traced or pickled, or the client is closed.
+            HostError: A shard of an argument was lost with its host.
+            MemoryError: The run exceeds the `memory` limit of `controller.run`, and no run in flight can free any.
         """
         self._check_open()
         key = function, _key(arguments)
@@ -348,7 +448,7 @@ class Client:
         return mapped(lambda _: next(results), registered.program.returned)
 
     def _start(self, registered: Registered, arrays: list[ShardedArray]) -> tuple[Run, list[ShardedArray]]:
-        """A run, and its results."""
+        """Submit a run and return it together with the handles to its results."""
         program, called = registered.program, stack(until=Client.run)
         with self.dispatcher.lock:
             for each in arrays:
@@ -360,7 +460,7 @@ class Client:
             ]
 
     def _admit(self, registered: Registered, arrays: list[ShardedArray]) -> list[ShardedArray]:
-        """The results of a run that is started when there is room for all that it needs."""
+        """Wait until memory can be reserved for a run, then submit the run and return the handles to its results."""
         program = registered.program
         footprint = self._footprints.get(registered) or Footprint.of(program.graph)
         wanted = [*footprint, *(bytes_of(spec.form) for spec in program.specs)]
@@ -376,11 +476,11 @@ class Client:
 
 
 def _key(value: Any) -> Any:
-    """What tells kinds of arguments apart."""
+    """Return the trace-cache key for arguments: their nesting, the specs of arrays and the values of constants."""
     if isinstance(value, dict):
         return dict, tuple((name, _key(each)) for name, each in value.items())
     if isinstance(value, (tuple, list)):
         return type(value), *map(_key, value)
     if isinstance(value, np.ndarray):
-        raise ArgumentError("an array has to be put on devices before functions are called: scatter or replicate it.")
+        raise ArgumentError("a NumPy array cannot be an argument; pass it to client.scatter or client.replicate first.")
     return value.spec if is_array(value) else value

@@ -1,7 +1,7 @@
-"""An all-reduce over several slices in two levels: scatter inside each, exchange between them, gather inside.
+"""Hierarchical all-reduce across slices: reduce-scatter within each, all-reduce between them, all-gather within each.
 
-Each of K slices sends 2 (K - 1) / K times the array to the others, however many devices it has, and all its devices
-share that work. Source: P. Barham et al., "Pathways", MLSys 2022, section 5.3.
+With K slices, each slice sends 2 (K - 1) / K times the array size to the others, independent of its number of devices,
+and all its devices share that traffic. Source: P. Barham et al., "Pathways", MLSys 2022, section 5.3.
 """
 
 from __future__ import annotations
@@ -21,21 +21,24 @@ from hpcdist.errors import ArgumentError
 
 
 def allreduce(summands: Sequence[Any]) -> list[Any]:
-    """Add up what all devices of several slices have, which may lie on different islands.
+    """Sum arrays over all devices of several slices, which may be on different islands.
+
+    Can be called inside a program, or directly, in which case it runs as a program of its own.
 
     Args:
-        summands: For each slice an array, or tuples, lists and dictionaries of arrays of one dtype, of which each
-            device has a summand: what a sharded function returns that is not `summed`.
+        summands: One entry per slice: an array, or nested tuples, lists and dicts of arrays of one dtype. Each device's
+            shard is one term of the sum, as returned by a sharded function without `summed=True`.
 
     Returns:
-        For each slice the sums, replicated there. All devices have the same bits.
+        One entry per slice, with the same nesting: the sums, replicated on that slice and bitwise identical on all
+            devices.
 
     Raises:
-        ArgumentError: summands differ in shape or dtype, or those of one slice lie on several.
+        ArgumentError: The shards differ in shape or dtype, or one entry contains arrays from different slices.
     """
     arrays = [[*leaves(each)] for each in summands]
     if not arrays or not all(each and all(map(is_array, each)) for each in arrays):
-        raise ArgumentError("allreduce needs arrays that lie on devices, for each of one or more slices.")
+        raise ArgumentError("allreduce needs one entry per slice, at least one, each containing only sharded arrays.")
     if not isinstance(first := arrays[0][0], Traced):
         return first.call(allreduce, (summands,))
     trace, shapes, slices = first.trace, _shapes(summands), [_slice_of(each) for each in arrays]
@@ -47,7 +50,7 @@ def allreduce(summands: Sequence[Any]) -> list[Any]:
         found = iter(_join.on(where)([trace.move(each, where, replicated=True) for each in sums], shapes))
         return mapped(lambda _: next(found), summands[0])
 
-    # Phase by phase for all slices, so that links between them are used both ways at once.
+    # Issue each phase for all slices before the next, so that inter-slice links carry both directions at once.
     chunks = [*map(scattered, slices, arrays)]
     owned = [[trace.move(each[number], owner) for each in chunks] for number, owner in enumerate(slices)]
     sums = [add.on(owner)(*each) for owner, each in zip(slices, owned, strict=True)]
@@ -57,12 +60,14 @@ def allreduce(summands: Sequence[Any]) -> list[Any]:
 def _slice_of(arrays: Sequence[Traced]) -> Slice:
     devices, *others = {each.spec.form.layout.ranks for each in arrays}
     if others:
-        raise ArgumentError(f"allreduce was given arrays of one slice, on devices {devices} and {others[0]}.")
+        raise ArgumentError(
+            f"all arrays in one allreduce entry must be on the same slice, got devices {devices} and {others[0]}."
+        )
     return Slice((len(devices),), devices)
 
 
 def _shapes(summands: Sequence[Any]) -> list[tuple[int, ...]]:
-    """Of the arrays that a device has, which must be the same on all."""
+    """Return the per-device shape of each array, after checking that shapes and dtypes agree on all devices."""
 
     def held(array: Traced) -> set[tuple[int, ...]]:
         layout, row, _ = array.spec.form
@@ -70,26 +75,28 @@ def _shapes(summands: Sequence[Any]) -> list[tuple[int, ...]]:
 
     found, dtypes = mapped(held, summands), {str(each.spec.form.dtype) for each in leaves(summands)}
     if len({*map(str, found)}) > 1 or any(len(each) > 1 for each in leaves(found)) or len(dtypes) > 1:
-        raise ArgumentError(f"allreduce needs summands that are alike, not of shapes {found}, dtypes {sorted(dtypes)}.")
+        raise ArgumentError(
+            f"allreduce needs the same shapes and dtype on all devices, got shapes {found} and dtypes {sorted(dtypes)}."
+        )
     return [shape for (shape,) in leaves(found[0])]
 
 
 @sharded(summed=True)
 def _cut(arrays: Sequence[NDArray], count: int) -> list[NDArray]:
-    """Arrays in a row, as so many chunks of one length."""
+    """Flatten and concatenate the arrays, pad with zeros, and split the result into `count` equal chunks."""
     flat = np.concatenate([each.ravel() for each in arrays])
     return np.split(np.pad(flat, (0, -flat.size % count)), count)
 
 
 @sharded
 def _join(chunks: Sequence[NDArray], shapes: Sequence[tuple[int, ...]]) -> list[NDArray]:
-    """The inverse of `_cut`."""
+    """Concatenate the chunks, drop the padding and restore arrays of the given shapes (the inverse of `_cut`)."""
     *parts, _ = np.split(np.concatenate(chunks), [*accumulate(map(math.prod, shapes))])
     return [part.reshape(shape) for part, shape in zip(parts, shapes, strict=True)]
 
 
 @sharded
 def add(*summands: Any) -> Any:
-    """The sum of arrays, or of equal tuples, lists and dictionaries of them; each device adds up its own."""
+    """Add arrays, or identically nested containers of arrays, element-wise on each device without communication."""
     sums = (reduce(np.add, each) for each in zip(*map(leaves, summands), strict=True))
     return mapped(lambda _: next(sums), summands[0])

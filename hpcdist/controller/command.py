@@ -1,4 +1,4 @@
-"""`hpcdist controller`: a client whose islands are jobs of their own."""
+"""The `hpcdist controller` subcommands: start a client, attach MPI jobs as islands, show the status, drain islands."""
 
 from __future__ import annotations
 
@@ -19,53 +19,62 @@ FILE = click.option(
     type=click.Path(dir_okay=False, path_type=Path),
     default="controller.json",
     show_default=True,
-    help="Where the controller says how it is reached; all jobs must see it, and nobody else can read it.",
+    help="Rendezvous file with the controller's address and secret. Must be on a file system shared by all jobs.",
 )
 
 
 @click.group(context_settings=CONTEXT)
 def controller() -> None:
-    """One client, whose islands are jobs of their own that come and go."""
+    """Run a single-controller program on MPI jobs that can attach and leave (experimental)."""
 
 
 @controller.command(context_settings={"allow_interspersed_args": False})
 @FILE
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, required=True)
 def start(file: Path, command: tuple[str, ...]) -> None:
-    """Start a program that calls `hpcdist.controller.run`, and let jobs attach themselves.
+    """Run COMMAND as the client, and let other jobs attach to it as islands.
+
+    COMMAND must be a Python program that calls `hpcdist.controller.run`:
 
         hpcdist controller start -- python one_client.py
 
-    It is the client; with mpirun or srun before it, ranks 1 and up are hosts of its own.
+    Under mpirun or srun, rank 0 is the client and the other ranks of the job are hosts.
     """
-    _become(command, {OPENED: str(file.absolute())})
+    _exec(command, {OPENED: str(file.absolute())})
 
 
 @controller.command()
 @FILE
-@click.option("--wait", type=click.FloatRange(0), default=60.0, show_default=True, help="Seconds for a controller.")
+@click.option(
+    "--wait",
+    type=click.FloatRange(0),
+    default=60.0,
+    show_default=True,
+    help="Seconds to wait for the controller to start.",
+)
 def attach(file: Path, wait: float) -> None:
-    """Be an island, with all ranks of this job, until the client ends or lets it go.
+    """Attach all ranks of this job to a running client as one island.
 
         hpcdist run -n 4 -- hpcdist controller attach
 
-    On a cluster use mpirun or srun. It runs the client's program, as hosts need its functions.
+    On a cluster, launch it with mpirun or srun. Each rank runs the client's script to load its sharded functions, and
+    serves until the client ends or the island is drained.
     """
     address, _ = _ask(file, STATUS, wait)
     try:
         os.chdir(address.folder)
     except OSError as error:
-        raise click.ClickException(f"the client's folder cannot be reached from here: {error}") from None
-    _become([sys.executable, *address.command], {ATTACHED: str(file.absolute())})
+        raise click.ClickException(f"cannot enter the client's working directory on this node: {error}") from None
+    _exec([sys.executable, *address.command], {ATTACHED: str(file.absolute())})
 
 
 @controller.command()
 @FILE
 def status(file: Path) -> None:
-    """Say which islands there are, and what they do."""
+    """Show the islands, the runs in flight and the lost ranks of a running client."""
     address, found = _ask(file, STATUS)
     click.echo(f"python {' '.join(address.command)}, on {address.contact.host}")
-    for line in _lines(found):
+    for line in _status_lines(found):
         click.echo(line)
 
 
@@ -73,7 +82,7 @@ def status(file: Path) -> None:
 @FILE
 @click.argument("island", type=int)
 def drain(file: Path, island: int) -> None:
-    """Let an ISLAND go, by its number, when others have taken over what it has."""
+    """Move the slices and arrays of island number ISLAND to other islands, then remove it."""
     if why := _ask(file, DRAIN, limit=None, island=island)[1]:
         raise click.ClickException(why)
 
@@ -85,24 +94,24 @@ def _ask(file: Path, question: str, wait: float = 0.0, **about: Any) -> Any:
         raise click.ClickException(str(error)) from None
 
 
-def _become(command: tuple[str, ...] | list[str], variables: dict[str, str]) -> None:
-    """Go on as another program."""
+def _exec(command: tuple[str, ...] | list[str], variables: dict[str, str]) -> None:
+    """Replace this process with `command`, adding `variables` to its environment."""
     if not (path := shutil.which(command[0])):
-        raise click.ClickException(f"there is no program {command[0]}")
+        raise click.ClickException(f"command not found: {command[0]}")
     sys.stdout.flush()
     os.execve(path, [*command], {**os.environ, **variables})
 
 
-def _lines(found: dict[str, Any]) -> list[str]:
-    """What a controller said, for people."""
+def _status_lines(found: dict[str, Any]) -> list[str]:
+    """Format the controller's reply to a status request as lines of text."""
     lines = []
     for island in found["islands"]:
         ranks, (passed, given) = len(island["ranks"]), island["slots"]
         hosts = f"{ranks} host{'s' * (ranks > 1)} on {', '.join(island['hosts'])}"
-        lines.append(f"island {island['number']}: {hosts}, devices: {island['devices']}, at slot {passed} of {given}")
+        lines.append(f"island {island['number']}: {hosts}, devices: {island['devices']}, slots done: {passed}/{given}")
     for program in found["programs"]:
         where = ", ".join(map(str, program["islands"]))
-        lines.append(f"run {program['run']} of {program['name']} is under way on islands {where}")
+        lines.append(f"run {program['run']} of {program['name']} is in flight on islands {where}")
     if found["lost"]:
         lines.append(f"lost ranks: {', '.join(map(str, found['lost']))}")
-    return [*lines, f"epoch {found['epoch']}, which counts how often slices had to move"]
+    return [*lines, f"placement epoch: {found['epoch']} (number of times slices were remapped)"]

@@ -1,7 +1,7 @@
-"""The controller's side of programs: hosts get them once; runs are started, and waited for.
+"""Program dispatch on the controller: send each program to its hosts once, submit runs, and track their completion.
 
-To run a program takes one short message to each host, whatever it consists of, sent to all at the same time: they find
-out by themselves when data are there.
+Starting a run takes one short message per host, regardless of the size of the program. The messages go to all hosts in
+parallel, and each host detects by itself when its inputs have arrived.
 """
 
 from __future__ import annotations
@@ -30,22 +30,27 @@ from hpcdist.transport.keyed import Key
 from hpcdist.util import watchdog
 from hpcdist.util.backoff import Backoff
 
-UNHEARD = 16  # programs that are started before the controller looks for messages
-LOOK = 5e-4  # seconds between two looks at messages, at most, ...
-TURN = 2.5e-4  # ... and on average where several threads wait
-WAITING = 256  # programs of a client that wait for slots, before it has to wait itself
+UNHEARD = 16  # runs submitted between two polls for host messages
+LOOK = 5e-4  # maximum polling interval in seconds
+TURN = 2.5e-4  # average polling interval in seconds, over all threads, when several threads wait
+WAITING = 256  # queued runs per client at which further submissions block
 
 
 class Dispatcher:
-    """What all clients share. Several threads may use it.
+    """Controller state shared by all clients and their threads.
+
+    Args:
+        links: Connections to the hosts.
+        orders: Queue of runs that wait for slots.
+        memory: Memory limit per host in bytes, or None for no limit.
 
     Attributes:
-        lock: Held by who uses it.
-        members: Hosts that come and go.
-        ledger: What they keep in memory, if that has a limit.
-        causes: Failures that have no earlier cause.
-        programs: All that hosts were ever sent.
-        open: Runs that are not settled, by number, in order.
+        lock: Guards all of the dispatcher's state.
+        members: Host membership and failure recovery.
+        ledger: Memory accounting, or None if there is no memory limit.
+        causes: Root-cause failures, that is, failures not caused by an earlier one.
+        programs: All programs ever sent to hosts, indexed by program number.
+        open: Runs that have not settled, by run number, in submission order.
     """
 
     def __init__(self, links: Links, orders: SlotQueue, memory: int | None = None) -> None:
@@ -57,20 +62,22 @@ class Dispatcher:
         self.members = Members(self)
         self.ledger = Ledger(self.resources, memory) if memory else None
         self._runs = 0
-        self._waiters: list[None] = []  # one for each, as `append` and `pop` need no lock
+        self._waiters: list[None] = []  # one entry per waiting thread; `append` and `pop` need no lock
         self._calls: dict[int, list[tuple[str, int, int, float, float]]] = {}  # by rank, for the timeline
 
-    # --- what clients ask for ---
+    # --- client requests ---
 
     def register(self, program: Program) -> Registered:
-        """Send a program to its hosts.
+        """Send a traced program to the hosts of its devices and return its registration.
 
         Raises:
-            ArgumentError: it cannot be sent, or its devices are gone.
+            ArgumentError: The program has too many results, cannot be pickled, or uses a device that has no host.
         """
         graph, where = program.graph, self.resources
         if len(program.results) > MOST:
-            raise ArgumentError(f"{graph.name} returns {len(program.results)} arrays; {MOST} are the most.")
+            raise ArgumentError(
+                f"a program may return at most {MOST} arrays; {graph.name} returns {len(program.results)}."
+            )
         functions = [node for node in graph.nodes if isinstance(node, Compute)]
         with self.lock:
             ranks = sorted({*where.ranks_of(graph.devices)})
@@ -86,21 +93,25 @@ class Dispatcher:
             try:
                 content = pickle.dumps((made.number, program, where.rank_of, self.members.contacts_of(ranks)))
             except (pickle.PicklingError, AttributeError, TypeError) as error:
-                raise ArgumentError(f"{graph.name} cannot be sent to hosts: {error}") from error
+                raise ArgumentError(f"{graph.name} cannot be pickled for sending to the hosts: {error}") from error
             self.programs.append(made)
             for rank in ranks:
                 self.links.send(rank, Kind.PROGRAM, content)
         return made
 
     def current(self, program: Registered) -> Registered:
-        """A program on the hosts that there are."""
+        """Return the program's registration for the current placement, registering it again if its devices moved."""
         while program.outdated:
             program.next = program.next or self.register(program.program)
             program = program.next
         return program
 
     def prepare(self, account: Account, arguments: Sequence[Kept]) -> None:
-        """Wait until a client has not too many programs that wait for slots, and arrays lie where they are needed."""
+        """Block until the client may submit another run with these arguments.
+
+        Waits for space in the client's queue and for arguments that other clients are still computing, then migrates
+        arguments whose devices were remapped.
+        """
         if self.orders.waiting[account] >= WAITING:
             self.wait(lambda: self.orders.waiting[account] < WAITING)
         for run in (each.held.run for each in arguments):
@@ -110,24 +121,25 @@ class Dispatcher:
 
     @contextmanager
     def admitted(self, what: str, wanted: Sequence[Bytes]) -> Iterator[list[Reservation]]:
-        """Reserve memory, all or none, and hold the lock; blocks while runs are under way whose end may make room.
+        """Reserve all of `wanted` atomically, and yield the reservations with the lock held.
 
-        A run has its memory before its ticket, so none waits for room while others wait for it.
+        Blocks while memory is short and runs in flight may still free some. A run reserves its memory before it gets a
+        scheduling ticket, so it never waits for memory while other runs wait for it.
 
         Raises:
-            MemoryError: there is none, and nothing is under way.
+            MemoryError: Memory is short and no run is in flight. The message names the request as `what`.
         """
         ledger = self.ledger
         assert ledger
         with self.when(lambda: not (self.open and ledger.lack(wanted))):
             if lack := ledger.lack(wanted):
-                raise MemoryError(f"{what} needs {lack}: let go of arrays, close clients, or take more devices.")
+                raise MemoryError(f"{what} needs {lack}: delete arrays, close clients, or use more devices.")
             yield [*map(ledger.reserve, wanted)]
 
     def submit(self, account: Account, program: Registered, arguments: Sequence[Kept], call: Sequence[Line]) -> Run:
-        """Start a program as soon as its turn comes."""
+        """Queue a run of a program with the scheduler and return the run, without waiting for it to execute."""
         with self.lock:
-            if self._runs % UNHEARD == 0:  # each look at messages may cost a time slice where ranks share cores
+            if self._runs % UNHEARD == 0:  # poll rarely: a poll can cost a time slice when ranks share cores
                 self.listen()
             self.members.begin_again()
             self.members.bring(arguments)
@@ -143,7 +155,7 @@ class Dispatcher:
         return Run(self._runs - 1, *what)  # type: ignore[arg-type]
 
     def send(self, parts: Mapping[int, NDArray]) -> Held:
-        """Send an array: to each rank its part."""
+        """Send each rank its shard of a new array, and return the array's record."""
         with self.lock:
             self.orders.drop()
             held = self.hold([*parts])
@@ -153,13 +165,13 @@ class Dispatcher:
         return held
 
     def hold(self, ranks: Sequence[int]) -> Held:
-        """An array that these will have, and that is no result of a program."""
+        """Create the record and ID of an array that will be sent to `ranks` instead of being computed by a program."""
         run = self._new()
         run.settle()
         return Held(run, run.number << BITS, ranks)
 
     def wait(self, test: Callable[[], object]) -> None:
-        """Block until something is so, while others go on."""
+        """Poll for host messages and dispatch queued runs until `test()` is true. Unlocks between polls."""
         patience = Backoff(longest=LOOK)
         self._waiters.append(None)
         try:
@@ -171,7 +183,7 @@ class Dispatcher:
                         self.orders.give()
                         if test():
                             return
-                    if len(self._waiters) > 1:  # each looks on behalf of all
+                    if len(self._waiters) > 1:  # every thread polls on behalf of all, so each can poll less often
                         time.sleep(TURN * len(self._waiters))
                     elif heard:
                         patience.renew()
@@ -182,7 +194,10 @@ class Dispatcher:
 
     @contextmanager
     def when(self, test: Callable[[], object]) -> Iterator[None]:
-        """Hold the lock once something is so. After `wait` alone, another thread may have changed that already."""
+        """Wait until `test()` is true and enter the `with` block with the lock still held.
+
+        Unlike after `wait`, no other thread can invalidate the condition before the block runs.
+        """
         while True:
             with self.lock:
                 if test():
@@ -191,7 +206,7 @@ class Dispatcher:
             self.wait(test)
 
     def close(self, programs: Container[Program], arrays: Iterable[Kept]) -> None:
-        """Let hosts forget programs and arrays, once the runs are over that may use them."""
+        """Wait for all runs currently in flight, then tell the hosts to free the given programs and arrays."""
         with self.lock:
             runs = [*self.open.values()]
         self.wait(lambda: all(map(self.is_settled, runs)))
@@ -205,7 +220,7 @@ class Dispatcher:
             self.orders.drop()
 
     def is_settled(self, run: Run) -> bool:
-        """Whether a run is over, and all that it needs."""
+        """Return whether a run and all runs it depends on have finished, marking the finished ones as settled."""
         waiting = [run]
         while waiting:
             last = waiting[-1]
@@ -226,7 +241,7 @@ class Dispatcher:
             self.causes.append(run.cause)
 
     def timeline(self) -> list[Event]:
-        """The last calls of functions on all hosts; in seconds from the first on."""
+        """Collect the recent function calls from all hosts, with times in seconds since the earliest call."""
         with self.lock:
             self._calls.clear()
             hosts = {*self.members.hosts}
@@ -241,15 +256,15 @@ class Dispatcher:
         ]
 
     def end(self) -> None:
-        """Wait until all is done, and let hosts go; what they say is heard to the end, or others would find it."""
+        """Wait for all runs, then shut down the hosts and consume their remaining messages."""
         self.wait(lambda: not self.open)
-        while self.members.hosts:  # some may come meanwhile
+        while self.members.hosts:  # more hosts may attach during shutdown
             self.members.let_go({*self.members.hosts})
 
-    # --- what hosts are told, and say ---
+    # --- messages from hosts ---
 
     def listen(self) -> bool:
-        """Take in what hosts say; whether there was anything."""
+        """Process all pending messages from hosts, and return whether there were any."""
         heard = False
         while found := self.links.receive():
             rank, kind, content = found
@@ -275,7 +290,7 @@ class Dispatcher:
             self._calls[rank] = content
         elif kind == Kind.TOOK:
             self.programs[content[0]].seconds = content[1]
-        elif run := self.open.get(content[0]):  # else it was begun again, and is over without this host
+        elif run := self.open.get(content[0]):  # otherwise the run was restarted and finished without this host
             if kind == Kind.ROWS:
                 run.rows[rank] = content[1]
             else:

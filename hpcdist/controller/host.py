@@ -1,7 +1,7 @@
-"""A host: keeps its shards of arrays, and runs its part of programs, function after function, as it is told to.
+"""The host side of the controller runtime: store array shards and execute programs in the order the controller sets.
 
-It hears of a run before its data are there, so that it can prepare: it takes messages that other hosts send, while its
-own functions wait for their turn.
+A host learns of a run before the run's inputs exist. It can therefore receive data from other hosts while its own
+functions still wait for their slots.
 """
 
 from __future__ import annotations
@@ -20,75 +20,75 @@ from hpcdist.mpi.failures import is_failure
 from hpcdist.util.backoff import Backoff
 from hpcdist.util.watchdog import WATCHDOG
 
-QUIET = 5e-4  # seconds for which a host goes on with what it has, without a word and without looking for messages
-BUSY = 2e-2  # the same while more than half of its turns are left
+QUIET = 5e-4  # seconds for which a working host neither reports progress nor polls for control messages
+BUSY = 2e-2  # replaces QUIET while more than half of the turns queued at the last poll remain
 
 
 class Host:
-    """What a rank does that is told by the controller what to do."""
+    """Event loop and state of a host, a rank that executes commands from the controller."""
 
     def __init__(self, links: Links) -> None:
         self.links = links
         self.shards: dict[int, Shard] = {}
         self.order: deque[Turn] = deque()
-        self._parts: dict[int, HostProgram] = {}  # by program
-        self._busy: dict[HostProgram, None] = {}  # those that have runs, in the order in which they got them
+        self._programs: dict[int, HostProgram] = {}  # by program number
+        self._busy: dict[HostProgram, None] = {}  # programs with pending runs, as an ordered set
         self._expected: dict[int, Shard] = {}
-        self._carried: set[int] = set()  # of these, the ones that another host sends
-        self._wanted: list[tuple[Shard, int, int]] = []  # with what number, and by whom
-        self._slot = 0  # that this host was given
-        self._told = 0, 0  # how far it has told to be
+        self._carried: set[int] = set()  # IDs of the expected arrays that are migrating from another host
+        self._wanted: list[tuple[Shard, int, int]] = []  # shards to send: (shard, mailbox ID, destination rank)
+        self._slot = 0  # slot after the last one granted to this host
+        self._reported = 0, 0  # last progress reported to the controller
         self._over = False
-        self._reactions: dict[int, Callable[[bytes], None]] = {
+        self._handlers: dict[int, Callable[[bytes], None]] = {
             Kind.RUN: self._run,
-            Kind.PROGRAM: self._keep,
+            Kind.PROGRAM: self._register,
             Kind.EXPECT: self._expect,
             Kind.FETCH: self._fetch,
             Kind.CARRY: self._carry,
             Kind.DROP: lambda content: self._drop([*numbers(content)]),
             Kind.GIVE_UP: self._give_up,
-            Kind.CALLS: self._tell_calls,
+            Kind.CALLS: self._report_calls,
             Kind.END: self._end,
         }
         WATCHDOG.watch(self)
 
     def serve(self) -> None:
-        """Do what the controller says until it says that this is the end, and nothing is under way any more."""
+        """Execute the controller's commands until END has arrived and all pending work is complete."""
         patience, looked, backlog = Backoff(longest=QUIET), 0.0, 0
         while self._busy or self._wanted or not self._over:
-            if moved := self._go_on():
+            if moved := self._advance():
                 patience.renew()
                 if time.perf_counter() - looked < (BUSY if 2 * len(self.order) > backlog else QUIET):
-                    continue  # each look at messages may cost a time slice where ranks share cores
-            self._tell_progress()
+                    continue  # poll rarely: a poll can cost a time slice when ranks share cores
+            self._report_progress()
             if self._listen():
                 patience.renew()
             elif not moved:
                 patience.rest()
             looked, backlog = time.perf_counter(), len(self.order)
-        for part in self._parts.values():
+        for part in self._programs.values():
             part.bound.free()
         self.links.send(CONTROLLER, Kind.END)
 
     def _listen(self) -> bool:
-        """React to all messages; whether there were any."""
+        """Handle all pending control messages, and return whether there were any."""
         heard = False
         while found := self.links.receive():
             rank, kind, content = found
             if kind == Kind.LOST:
-                self._miss(rank)
+                self._on_rank_lost(rank)
             else:
-                self._reactions[kind](content)
+                self._handlers[kind](content)
             heard = True
         return heard
 
-    def _miss(self, rank: int) -> None:
-        """Go on without another host, as the controller will say how."""
+    def _on_rank_lost(self, rank: int) -> None:
+        """Raise if the lost rank is the controller. Ignore a lost host, because the controller drives that recovery."""
         if rank == CONTROLLER and not self._over:
-            raise ConnectionResetError(f"the controller is gone, and rank {self.links.rank} has nobody to work for.")
+            raise ConnectionResetError(f"rank {self.links.rank} lost its connection to the controller and is stopping.")
 
-    def _go_on(self) -> bool:
-        """Whether anything has moved."""
+    def _advance(self) -> bool:
+        """Advance all active programs and array transfers, and return whether any program made progress."""
         moved = False
         for part in [*self._busy]:
             try:
@@ -99,33 +99,33 @@ class Host:
             if not part.runs:
                 del self._busy[part]
         if self._expected:
-            self._take_mail()
+            self._receive_arrays()
         if self._wanted:
-            self._answer()
+            self._send_requested()
         return moved
 
-    def _tell_progress(self) -> None:
-        """How far it is, if that is news."""
+    def _report_progress(self) -> None:
+        """Report this host's slot progress to the controller if it changed since the last report."""
         passed = self.order[0].slot if self.order else self._slot
         over = min([passed, *(part.ends[0] for part in self._busy if part.ends)])
-        if (passed, over) != self._told:
-            self._told = passed, over
+        if (passed, over) != self._reported:
+            self._reported = passed, over
             self.links.send(CONTROLLER, Kind.DONE, PASSED.pack(passed, over))
 
     # --- messages ---
 
-    def _keep(self, content: bytes) -> None:
+    def _register(self, content: bytes) -> None:
         number, program, placement, contacts = pickle.loads(content)
         if self.links.others:
             self.links.others.meet(contacts)
-        self._parts[number] = HostProgram(number, program, placement, self.links.transport, self.order, self._tell)
+        self._programs[number] = HostProgram(number, program, placement, self.links.transport, self.order, self._report)
 
-    def _tell(self, kind: Kind, content: Any) -> None:
+    def _report(self, kind: Kind, content: Any) -> None:
         self.links.send(CONTROLLER, kind, pickle.dumps(content))
 
     def _run(self, content: bytes) -> None:
         number, stop, run, slot = HEAD.unpack_from(content)
-        part, arrays = self._parts[number], [*numbers(content[HEAD.size :])]
+        part, arrays = self._programs[number], [*numbers(content[HEAD.size :])]
         program = part.program
         if run != part.newest:
             results = [(name, Shard()) for name in program.results]
@@ -142,8 +142,8 @@ class Host:
         self._drop(arrays)
 
     def _give_up(self, content: bytes) -> None:
-        """Forget a program, and the runs that are under way, with what they would have returned."""
-        part = self._parts.pop(*SLOT.unpack(content))
+        """Discard a program, its unfinished runs and the placeholders for their results."""
+        part = self._programs.pop(*SLOT.unpack(content))
         never = {shard for run in part.runs for _, shard in run.results}
         self.shards = {number: shard for number, shard in self.shards.items() if shard not in never}
         self._wanted = [each for each in self._wanted if each[0] not in never]
@@ -153,16 +153,16 @@ class Host:
         self.order.extend(left)
         part.bound.free()
 
-    def _tell_calls(self, _: bytes) -> None:
+    def _report_calls(self, _: bytes) -> None:
         zero = time.time() - time.perf_counter()
         found = []
-        for part in self._parts.values():
+        for part in self._programs.values():
             graph = part.program.graph
             found += [
                 (f"{graph.nodes[node].name} of {graph.name}", run, node, zero + began, zero + ended)
                 for run, node, began, ended in part.calls
             ]
-        self._tell(Kind.CALLS, found)
+        self._report(Kind.CALLS, found)
 
     def _end(self, _: bytes) -> None:
         self._over = True
@@ -177,11 +177,11 @@ class Host:
 
     def _fetch(self, content: bytes) -> None:
         number, name = FETCHED.unpack(content)
-        if number in self.shards:  # or a run was given up that was to make it
+        if number in self.shards:  # missing if the run that would produce it was discarded
             self._wanted.append((self.shards[number], name, CONTROLLER))
 
     def _carry(self, content: bytes) -> None:
-        """Send a part of an array to another host, or expect one from there."""
+        """Handle a migration command: queue the shard for sending on the source, and expect it on the target."""
         number, name, source, target, contacts = pickle.loads(content)
         if self.links.others:
             self.links.others.meet(contacts)
@@ -192,7 +192,7 @@ class Host:
             self.shards[name] = self._expected[name] = Shard()
             self._carried.add(name)
 
-    def _take_mail(self) -> None:
+    def _receive_arrays(self) -> None:
         self.links.mail.look()
         for number in [number for number in self._expected if self.links.mail.has(number)]:
             array = self.links.mail.take(number)
@@ -202,7 +202,7 @@ class Host:
                 self._carried.remove(number)
                 self.links.send(CONTROLLER, Kind.CAME, SLOT.pack(number))
 
-    def _answer(self) -> None:
+    def _send_requested(self) -> None:
         for shard, name, rank in self._wanted:
             if shard.array is not None:
                 self.links.post(shard.array, rank, name)
@@ -211,15 +211,15 @@ class Host:
     # --- for the watchdog ---
 
     def progress(self) -> Hashable | None:
-        """How far it is; None if it has nothing to do."""
-        return (self._slot, self._told, self.order[0].part.called) if self.order else None
+        """Return a value that changes whenever this host makes progress, or None if it is idle."""
+        return (self._slot, self._reported, self.order[0].part.called) if self.order else None
 
     def describe(self) -> str:
-        """What it waits for."""
+        """Describe the slot, function and transfers that this host is waiting for, for the watchdog's report."""
         if not self.order:
             return "nothing"
         part, _, slot = self.order[0]
         graph, run = part.program.graph, next(iter(part.runs), None)
         function = graph.nodes[part.functions[part.called % len(part.functions)]].name
-        where = f"rank {self.links.rank} is at slot {slot}, for {function} of {graph.name}"
+        where = f"rank {self.links.rank} is at slot {slot}, waiting to run {function} of {graph.name}"
         return f"{where} (run {run and run.number}): {part.bound.describe()}"

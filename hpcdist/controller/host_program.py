@@ -1,7 +1,7 @@
-"""A host's part of a program: bound once, then run any number of times, one after the other.
+"""One host's portion of a program: lowered and bound once, then executed any number of times in sequence.
 
-What functions return is handed on as it is: to the functions after them, and to whoever keeps a result. Only what moves
-between hosts has a fixed place in memory.
+Function results are passed by reference to later functions and to result shards. Only arrays that are transferred
+between hosts use preallocated buffers.
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ from hpcdist.graph.graph import Compute, Move
 from hpcdist.graph.lower import lower
 from hpcdist.transport.keyed import KeyedTransport
 
-KEPT = 1000  # calls of functions, for timelines
+KEPT = 1000  # number of recent function calls that each program keeps for timelines
 
 
 class Shard:
-    """A host's part of an array, once it is there."""
+    """A host's shard of an array. `array` is None until the data has been computed or received."""
 
     def __init__(self, array: NDArray | None = None) -> None:
         self.array = array
 
 
 class Run(NamedTuple):
-    """A run that waits on this host, or is under way: its number, and shards by the names of buffers."""
+    """A queued or executing run on this host: its number, and its argument and result shards by buffer name."""
 
     number: int
     arguments: dict[str, Shard]
@@ -46,7 +46,7 @@ class Run(NamedTuple):
 
 
 class Turn(NamedTuple):
-    """A part may call functions until it has called so many in all. They follow a slot of the island."""
+    """A grant of execution: from island slot `slot`, `part` may call functions until its call count reaches `until`."""
 
     part: HostProgram
     until: int
@@ -54,24 +54,24 @@ class Turn(NamedTuple):
 
 
 class HostProgram:
-    """One host's part.
+    """The portion of a program that one host executes, with its queue of runs.
 
     Args:
-        number: Of the program.
-        program: Of all hosts.
-        placement: The rank of each device.
-        transport: Of this rank.
-        order: Whose turn it is, on this host; the first.
-        tell: Lets the controller know something.
+        number: Program number assigned by the controller.
+        program: The whole traced program, for all hosts.
+        placement: Rank of each virtual device.
+        transport: This rank's transport for array transfers.
+        order: The host's queue of turns, shared by all its programs. Only the program at the head may execute.
+        tell: Callback that sends a message to the controller.
 
     Attributes:
-        holds: Names of the buffers of which this host has a part.
-        functions: The nodes of its functions, in the order in which it calls them.
-        called: How many it has called, in all runs.
-        runs: The first is under way, or is next.
-        newest: The number of the last that was added.
-        ends: Of the runs under way that have all their turns, the slots before the last ones.
-        calls: Of the last functions: run, node, begin and end by `perf_counter`.
+        holds: Names of the buffers of which this host stores a shard.
+        functions: Graph nodes of this host's functions, in call order.
+        called: Number of function calls made so far, over all runs.
+        runs: Pending runs. The first one is executing or is next.
+        newest: Number of the most recently added run.
+        ends: For each pending run that has all its turns, the slot at which its last turn starts.
+        calls: Recent function calls as (run, node, start, end), timed with `perf_counter`.
     """
 
     def __init__(
@@ -92,10 +92,10 @@ class HostProgram:
         self.calls: deque[tuple[int, int, float, float]] = deque(maxlen=KEPT)
         self.newest = -1
         self.ends: deque[int] = deque()
-        self._order, self._tell = order, tell
-        self._seconds = 0.0  # that functions of this run took
-        self._least = inf  # that those of any took, about, as the controller knows
-        self._made: dict[str, NDArray] = {}  # what functions of this run returned, and its arguments
+        self._order, self._report = order, tell
+        self._seconds = 0.0  # total function time of the current run
+        self._least = inf  # total function time of a run, as last reported to the controller
+        self._made: dict[str, NDArray] = {}  # the current run's arguments and function results
         self._moves = {buffer.name for node in graph.nodes if isinstance(node, Move) for buffer in node.reads}
         calls = {
             node.number: node for node in graph.nodes if isinstance(node, Compute) and node.number in self.functions
@@ -111,16 +111,16 @@ class HostProgram:
         self.bound = BoundGraph(replace(lowered, operations=operations), transport, tag=number + 1, turn=self._has_turn)
         self._memory = {name: array for (name, _), array in self.bound.arrays.items()}
 
-    # --- what it is told ---
+    # --- commands from the controller ---
 
     def add(self, run: Run) -> None:
-        """Take in a run, which comes after the others."""
+        """Append a run to this program's queue."""
         self._before += len(self.functions) if self.newest >= 0 else 0
         self.newest = run.number
         self.runs.append(run)
 
     def allow(self, stop: int, slot: int) -> None:
-        """Let the newest run go on as far as the node `stop`, in the slots of the island that follow `slot`."""
+        """Allow the newest run to execute the nodes before `stop`, in the island's slots starting at `slot`."""
         allowed = self._before + bisect_left(self.functions, stop)
         if allowed > self.allowed:
             self._order.append(Turn(self, allowed, slot))
@@ -128,13 +128,13 @@ class HostProgram:
         if stop == len(self.program.graph.nodes) and self.runs and self.runs[-1].number == self.newest:
             self.ends.append(slot)
 
-    # --- what it does ---
+    # --- execution ---
 
     def go_on(self) -> bool:
-        """Go on as far as possible without waiting; whether functions were called, or a run has ended."""
+        """Advance the current run without blocking, and return whether a function was called or the run finished."""
         before = self.called
         if self.bound.failed:
-            return False  # a host is lost, and the controller will say what becomes of the program
+            return False  # a peer failed; wait for the controller to discard the program
         if self.bound.running:
             self.bound.test()
         elif all(shard.array is not None for shard in self.runs[0].arguments.values()):
@@ -161,16 +161,19 @@ class HostProgram:
             made = self._made.get(name)
             shard.array = self._memory[name].copy() if made is None else made
         self._made.clear()
-        if self.functions and self._seconds < self._least / 2:  # whatever else the cores do only adds to it
+        if self.functions and self._seconds < self._least / 2:  # track the minimum: other load only adds time
             self._least = self._seconds
-            self._tell(Kind.TOOK, (self.number, self._least / len(self.functions)))
+            self._report(Kind.TOOK, (self.number, self._least / len(self.functions)))
         self._seconds = 0.0
 
     def _has_turn(self) -> bool:
         return bool(self._order) and self._order[0].part is self
 
     def _call(self, node: Compute, *memory: NDArray) -> None:
-        """Call a function. One that fails leaves what was there, so that nobody waits; the controller hears of it."""
+        """Call a node's sharded function and store its results.
+
+        An exception is reported to the controller and the run continues with stale buffers, so that no peer hangs.
+        """
         made, kernel, began = self._made, node.function, perf_counter()
         assert isinstance(kernel, Kernel)
         reads = [made.get(buffer.name, array) for buffer, array in zip(node.reads, memory, strict=False)]
@@ -179,14 +182,14 @@ class HostProgram:
             for buffer, result, fill in zip(node.fills, kernel.results(reads, fills), fills, strict=True):
                 if buffer.name in self._moves:
                     fill[...] = result
-                # A view may keep much more alive, or lie where the next message will be received.
+                # Copy views: they can keep a much larger array alive or alias a receive buffer.
                 is_view = result.base is not None and all(result is not made.get(read.name) for read in node.reads)
                 made[buffer.name] = result.copy() if is_view else result
                 made[buffer.name].setflags(write=False)
             if not self.program.sized:
-                self._tell(Kind.ROWS, (self.runs[0].number, [len(made[buffer.name]) for buffer in node.fills]))
+                self._report(Kind.ROWS, (self.runs[0].number, [len(made[buffer.name]) for buffer in node.fills]))
         except Exception as error:
-            self._tell(Kind.FAILED, (self.runs[0].number, node.number, _told(error)))
+            self._report(Kind.FAILED, (self.runs[0].number, node.number, _format_error(error)))
         for name in self._last_used[node.number]:
             made.pop(name, None)
         self.calls.append((self.runs[0].number, node.number, began, perf_counter()))
@@ -196,8 +199,8 @@ class HostProgram:
             self._order.popleft()
 
 
-def _told(error: Exception) -> str:
-    """An error with the stack below us."""
+def _format_error(error: Exception) -> str:
+    """Format an exception with its traceback, omitting the leading frames inside the controller package."""
     trace = error.__traceback__
     while trace and trace.tb_next and Path(trace.tb_frame.f_code.co_filename).parent == Path(__file__).parent:
         trace = trace.tb_next

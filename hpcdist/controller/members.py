@@ -1,7 +1,7 @@
-"""Hosts that come and go while programs run, and what becomes of the programs and arrays that they had.
+"""Host membership: attaching and draining islands, and recovering from host failures while programs run.
 
-An island that leaves ends what is under way there; what comes after that runs elsewhere, where its arrays are carried.
-When a host dies, what was under way there begins again elsewhere, if its arrays are left.
+A drained island finishes its runs in flight; its arrays migrate, and later runs execute on the new hosts. When a host
+fails, its unfinished runs are restarted on other hosts if their arguments survived.
 """
 
 from __future__ import annotations
@@ -21,38 +21,40 @@ from hpcdist.util.listener import Contact
 
 
 class Runs(Protocol):
-    """What is asked of the dispatcher, which says what these are."""
+    """The subset of the `Dispatcher` interface that `Members` uses."""
 
     links: Links
     orders: SlotQueue
     resources: Resources
-    lock: Any  # held by who uses the rest
+    lock: Any  # guards the other attributes
     programs: list[Registered]
     open: dict[int, Run]
 
     def wait(self, test: Callable[[], object]) -> None:
-        """Block until something is so."""
+        """Process host messages until `test()` is true."""
 
     def is_settled(self, run: Run) -> bool:
-        """Whether a run is over."""
+        """Return whether a run and all runs it depends on have finished."""
 
     def current(self, program: Registered) -> Registered:
-        """A program on the hosts that there are."""
+        """Return the program's registration for the current device placement."""
 
     def hold(self, ranks: Sequence[int]) -> Held:
-        """An array that these will have."""
+        """Create the record and ID of an array that will be sent to `ranks`."""
 
 
 class Members:
-    """The hosts of a dispatcher, whose lock is held by who uses this, but for what waits.
+    """The set of live hosts, and the logic for attaching, draining and failure recovery.
+
+    Callers must hold the dispatcher's lock, except when calling methods that block.
 
     Attributes:
-        hosts: Ranks that serve.
-        lost: Ranks that have died.
-        arrays: All that clients refer to, by their ids.
-        contacts: By rank, where those of other jobs find it.
-        came: Arrays that have come from other hosts: (rank, number).
-        beginning: Whether runs are beginning again, after which it is looked anew where all lies.
+        hosts: Ranks that are currently serving.
+        lost: Ranks that have failed.
+        arrays: Weak references to all live array handles of all clients, by `id`.
+        contacts: TCP contact of each rank, for connections from other jobs.
+        came: Migrated shards whose arrival was confirmed, as (rank, array ID).
+        beginning: Whether runs are being restarted. Array placement is checked again afterwards.
     """
 
     def __init__(self, dispatcher: Runs) -> None:
@@ -61,35 +63,35 @@ class Members:
         self.lost: set[int] = set()
         self.arrays: dict[int, ref[Kept]] = {}
         self.contacts: dict[int, Contact] = {}
-        self._coming: dict[range, set[int]] = {}  # by the ranks of a job, those that are here
-        self._tied: dict[int, range] = {}  # ranks that die with this one
-        self._again: dict[int, Run] = {}  # runs that were under way where a host was lost, and have to begin again
+        self._attaching: dict[range, set[int]] = {}  # ranks of an attaching job -> those registered so far
+        self._tied: dict[int, range] = {}  # rank -> all ranks that are lost if it fails
+        self._to_restart: dict[int, Run] = {}  # runs interrupted by a host failure and awaiting a restart
         self.came: set[tuple[int, int]] = set()
         self.beginning = False
 
-    # --- who comes ---
+    # --- attaching ---
 
     def welcome(self, rank: int, job: range, contact: Contact, may_lose: bool) -> None:
-        """Take in a host of a job that attaches itself; once all are here, they are an island."""
+        """Register a host of an attaching job. When all the job's hosts have registered, add them as a new island."""
         self.hosts.add(rank)
         self.contacts[rank] = contact
         self._tied[rank] = range(rank, rank + 1) if may_lose else job
-        here = self._coming.setdefault(job, set())
+        here = self._attaching.setdefault(job, set())
         here.add(rank)
         if len(here) == len(job):
             self._resources.add([each for each in job if each in self.hosts])
 
     def contacts_of(self, ranks: Iterable[int]) -> dict[int, Contact]:
-        """Where these can be found, if any may be of another job."""
+        """Return the TCP contacts of the given ranks. The result is empty if no job can attach."""
         return {rank: self.contacts[rank] for rank in ranks if rank in self.contacts}
 
-    # --- who leaves ---
+    # --- draining ---
 
     def drain(self, island: int) -> None:
-        """Let an island go when nothing is left there; see `Client.drain`."""
+        """Finish an island's runs, migrate its arrays and shut down its hosts; see `Client.drain`."""
         dispatcher = self._dispatcher
         with dispatcher.lock:
-            leaving = self._check_room(island)
+            leaving = self._check_drainable(island)
             moved = self._resources.remove(leaving)
             old = {each for each in dispatcher.programs if moved.intersection(each.program.graph.devices)}
             for program in old:
@@ -97,21 +99,22 @@ class Members:
         dispatcher.wait(lambda: all(dispatcher.is_settled(run) for run in self._runs_of(old)))
         for each in [*self.arrays.values()]:
             if (array := each()) and not leaving.isdisjoint(array.held.ranks):
-                with suppress(HostError):  # which is told to who asks for it
+                with suppress(HostError):  # raised again when a client uses the array
                     array.bring()
         self.let_go(leaving)
 
-    def _check_room(self, island: int) -> set[int]:
-        """The ranks of an island, if others can do without it."""
+    def _check_drainable(self, island: int) -> set[int]:
+        """Return an island's ranks, after checking that it exists and that another island can take its slices."""
         islands = self._resources.islands
         if not 0 <= island < len(islands) or not islands[island]:
             there = [number for number, ranks in enumerate(islands) if ranks]
-            raise ArgumentError(f"there is no island {island} to drain; there are {there}.")
+            raise ArgumentError(f"cannot drain island {island}: the active islands are {there}.")
         most = max((len(ranks) for number, ranks in enumerate(islands) if number != island), default=0)
         longest = max((len(each.devices) for each in self._resources.slices_on(islands[island])), default=0)
         if longest > most:
             raise ArgumentError(
-                f"island {island} has a slice of {longest} devices, and others have {most} at most: attach one first."
+                f"cannot drain island {island}: it has a slice of {longest} devices, but the largest other island has "
+                f"{most} hosts. Attach a large enough island first."
             )
         return {*islands[island]}
 
@@ -119,19 +122,22 @@ class Members:
         return [run for run in self._dispatcher.open.values() if run.program in programs]
 
     def let_go(self, hosts: set[int]) -> None:
-        """End hosts; what they say is heard to the end, or others would find it."""
+        """Send END to the hosts and wait for their END, so that no unread message is left for a later receiver."""
         with self._dispatcher.lock:
             for rank in hosts & self.hosts:
                 self._links.send(rank, Kind.END)
         self._dispatcher.wait(lambda: hosts.isdisjoint(self.hosts))
 
-    # --- who dies ---
+    # --- failure recovery ---
 
     def lose(self, rank: int) -> None:
-        """Give up the programs that need a lost host, or arrays of such, and note which runs have to begin again."""
+        """Handle a host failure: remap its slices, discard the affected programs, and mark their runs for restart.
+
+        Runs that depend on the results of an affected run are restarted too.
+        """
         gone = self.hosts.intersection(self._tied.get(rank, (rank,)))
         if not gone:
-            return  # it had ended
+            return  # the host had already shut down
         self.hosts -= gone
         self.lost |= gone
         if self._links.others:
@@ -146,27 +152,27 @@ class Members:
             for run in self._dispatcher.open.values():
                 if run.program in programs or any(each.number in again for each in run.needs):
                     again[run.number] = run
-                    programs.add(run.program)  # type: ignore[arg-type]  # an open run has one
+                    programs.add(run.program)  # type: ignore[arg-type]  # never None for an open run
         for program in programs:
             self.give_up(program)
         self._dispatcher.orders.withdraw(again)
         for run in again.values():
             run.ends, run.failures = {}, []
-        self._again |= again
+        self._to_restart |= again
 
     def give_up(self, program: Registered) -> None:
-        """Let hosts forget a program, and what is under way of it."""
+        """Tell the hosts to discard a program and its unfinished runs."""
         program.outdated = program.given_up = True
         for there in self.hosts & {each for ranks in program.ranks.values() for each in ranks}:
             self._links.send(there, Kind.GIVE_UP, SLOT.pack(program.number))
 
     def begin_again(self) -> None:
-        """Start these runs anew, in their order, where their arguments are still there."""
-        if self.beginning or not self._again:
+        """Restart the runs interrupted by a host failure, in submission order. Fail runs whose arguments were lost."""
+        if self.beginning or not self._to_restart:
             return
         self.beginning = True
-        while self._again:
-            run, lost = self._again[min(self._again)], len(self.lost)
+        while self._to_restart:
+            run, lost = self._to_restart[min(self._to_restart)], len(self.lost)
             assert run.program
             try:
                 self.bring(run.arguments)
@@ -174,8 +180,8 @@ class Members:
             except (HostError, ArgumentError) as error:
                 run.failures = [Failure(run, NO_NODE, max(self.lost), str(error))]
                 run.ends = dict.fromkeys(run.program.ranks, 0)
-            if len(self.lost) == lost:  # else a host was lost meanwhile, and it has to begin again again
-                del self._again[run.number]
+            if len(self.lost) == lost:  # otherwise another host failed meanwhile, so retry this run
+                del self._to_restart[run.number]
                 if not run.failures:
                     self._dispatcher.orders.line_up(run)
         self.beginning = False
@@ -183,7 +189,7 @@ class Members:
     # --- arrays ---
 
     def bring(self, arrays: Sequence[Kept]) -> None:
-        """See that arrays lie where their devices are, once any have moved."""
+        """Migrate the arrays to the current hosts of their devices, repeating if devices are remapped meanwhile."""
         epoch = 0
         while epoch < self._resources.epoch and (not self.beginning or not epoch):
             epoch = self._resources.epoch
@@ -191,17 +197,19 @@ class Members:
                 each.bring()
 
     def can_leave(self, run: Run) -> bool:
-        """Wait until results of a run can be carried elsewhere; False if a host was lost meanwhile."""
+        """Wait until a run's results can be migrated. Return False if a host fails or the run must restart first."""
         lost = len(self.lost)
 
         def has_to_begin() -> bool:
-            return len(self.lost) > lost or (self.beginning and run.number in self._again)
+            return len(self.lost) > lost or (self.beginning and run.number in self._to_restart)
 
-        self._dispatcher.wait(lambda: has_to_begin() or (self._dispatcher.is_settled(run) and self._all_know()))
+        self._dispatcher.wait(
+            lambda: has_to_begin() or (self._dispatcher.is_settled(run) and self._outdated_runs_dispatched())
+        )
         return not has_to_begin()
 
     def carry(self, held: Held, sources: Sequence[int], targets: Sequence[int]) -> Held:
-        """Let hosts send an array to others, each source its part to the target beside it; returns what it is there."""
+        """Start migrating an array, shard i from `sources[i]` to `targets[i]`, and return the record of the copy."""
         made = self._dispatcher.hold(targets)
         for source, target in zip(sources, targets, strict=True):
             content = pickle.dumps((held.number, made.number, source, target, self.contacts_of((source, target))))
@@ -210,23 +218,23 @@ class Members:
         return made
 
     def has_come(self, held: Held, sources: Sequence[int]) -> bool:
-        """Wait for an array that hosts send each other; False if one of them is gone."""
+        """Wait for an array migration to complete. Return False if a source or target host is lost first."""
         due, hosts = {(rank, held.number) for rank in held.ranks}, {*sources, *held.ranks}
         self._dispatcher.wait(lambda: self.came >= due or not self.hosts >= hosts)
         has_come = self.came >= due
         self.came -= due
         return has_come
 
-    def _all_know(self) -> bool:
-        """Whether hosts know of all runs that get their arguments where these were before."""
+    def _outdated_runs_dispatched(self) -> bool:
+        """Return whether every run that uses an outdated placement has been sent to its hosts or awaits a restart."""
         return all(
-            run.placed or run.number in self._again
+            run.placed or run.number in self._to_restart
             for run in self._dispatcher.open.values()
             if run.program and run.program.outdated
         )
 
 
 def _needs(program: Registered, moved: set[int], gone: set[int]) -> bool:
-    """Whether a program cannot go on without some ranks, from which these devices have moved."""
+    """Return whether a program uses any of the failed ranks `gone` or any of the remapped devices `moved`."""
     has_moved = not program.outdated and not moved.isdisjoint(program.program.graph.devices)
     return has_moved or any(not gone.isdisjoint(ranks) for ranks in program.ranks.values())

@@ -1,7 +1,7 @@
-"""What hosts keep in memory, as the controller counts it: nothing is admitted for which there is no room.
+"""Memory accounting on the controller, used to admit arrays and runs only if they fit on their hosts.
 
-Bytes are reserved on virtual devices, so that they follow slices that move. A reservation lasts as long as something
-refers to it: an array, a program, or a run that is not over. What functions allocate for themselves is not counted.
+Bytes are reserved per virtual device, so reservations follow a slice when it is remapped. A reservation lasts as long
+as an array, a program or an unfinished run refers to it. Memory that functions allocate internally is not counted.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ Bytes = Counter[int]  # by virtual device
 
 
 def bytes_of(form: Form) -> Bytes:
-    """What an array takes."""
+    """Return the number of bytes that an array of this form occupies on each virtual device."""
     row = form.row_elements * form.dtype.itemsize
     return Counter({device: form.layout.rows(device) * row for device in form.layout.ranks})
 
 
 class Footprint(NamedTuple):
-    """What a program takes beside its arguments and results.
+    """Memory that a program needs on each virtual device in addition to its arguments and results.
 
     Attributes:
-        lasting: For what moves between hosts, as long as they have the program.
-        running: For what its functions hand on to each other, during a run.
+        lasting: Bytes of transfer buffers, held for as long as the hosts keep the program.
+        running: Bytes of intermediate results, held only during a run.
     """
 
     lasting: Bytes
@@ -38,7 +38,7 @@ class Footprint(NamedTuple):
 
     @classmethod
     def of(cls, graph: Graph) -> Footprint:
-        """By the memory plans of its devices."""
+        """Compute a graph's footprint from the memory plan of each of its devices."""
         moved = {each.name for node in graph.nodes if isinstance(node, Move) for each in (*node.reads, *node.fills)}
         made = {each.name for node in graph.nodes if isinstance(node, Compute) for each in node.fills}
         staying, found = graph.buffers.keys() - moved, cls(Counter(), Counter())
@@ -52,7 +52,7 @@ class Footprint(NamedTuple):
 
 
 class Reservation:
-    """Bytes that are free again when nothing refers to this any more, in whichever thread that happens."""
+    """Reserved bytes that return to the ledger when this object is garbage-collected, in any thread."""
 
     def __init__(self, nbytes: Bytes, freed: deque[Bytes]) -> None:
         self._nbytes, self._freed = nbytes, freed
@@ -62,7 +62,7 @@ class Reservation:
 
 
 class Ledger:
-    """The reservations on all hosts, of which each has `capacity` bytes."""
+    """Record of the memory reserved on all hosts, each of which has a limit of `capacity` bytes."""
 
     def __init__(self, resources: Resources, capacity: int) -> None:
         self._resources, self._capacity = resources, capacity
@@ -70,19 +70,19 @@ class Ledger:
         self._freed: deque[Bytes] = deque()
 
     def reserve(self, nbytes: Bytes) -> Reservation:
-        """Count bytes, whether there is room or not."""
+        """Reserve bytes without checking the limit. Call `lack` first to check it."""
         self._reserved += nbytes
         return Reservation(nbytes, self._freed)
 
     def lack(self, wanted: Iterable[Bytes]) -> str:
-        """Where there is no room for so much more, in words; nothing if there is."""
+        """Describe the first host on which `wanted` would exceed the limit, or return "" if it fits on all hosts."""
         while self._freed:
             self._reserved -= self._freed.popleft()
         used = self._by_rank([self._reserved])
         for rank, nbytes in self._by_rank(wanted).items():
             if nbytes and rank != NOWHERE and used[rank] + nbytes > self._capacity:
                 more, taken, whole = map(format_bytes, (nbytes, used[rank], self._capacity))
-                return f"{more} on rank {rank}, where {taken} of {whole} are taken"
+                return f"{more} on rank {rank}, where {taken} of {whole} are in use"
         return ""
 
     def _by_rank(self, amounts: Iterable[Bytes]) -> Counter[int]:

@@ -1,4 +1,8 @@
-"""What the controller and its hosts tell each other: short messages, in order between any two ranks; arrays by mail."""
+"""The control protocol between the controller and its hosts.
+
+Control messages are short and are delivered in order between any two ranks. Array data is sent through a `Mailbox`. An
+array ID is `run number << BITS | result index`; lists of IDs are run-length encoded by `words`.
+"""
 
 from __future__ import annotations
 
@@ -20,46 +24,43 @@ from hpcdist.transport.mpi import transport_of
 from hpcdist.transport.tcp import JointTransport, TcpTransport
 from hpcdist.util.backoff import wait_until
 
-BITS = 12  # of an array's place among the results of its run, and of how many a word stands for
+BITS = 12  # width of the result index in an array ID, and of the count in a run-length encoded word
 MOST = (1 << BITS) - 1
 
 
 class Kind(IntEnum):
-    """What a message is, as its tag."""
+    """Type of a control message, used as its tag. The comment on each member describes the payload."""
 
-    PROGRAM = 1  # to keep; pickled: its number, the program, the rank of each device
-    RUN = 2  # how far a program may go: HEAD, and words for arrays
-    EXPECT = 3  # a word: these arrays will come by mail
-    FETCH = 4  # FETCHED: this array is wanted by mail, under this number
-    DROP = 5  # words: nobody needs these arrays any more
-    END = 6  # nothing comes after it, from either side
-    GIVE_UP = 7  # SLOT: the number of a program of which a host is lost
-    DONE = 8  # PASSED: how far this host is
-    FAILED = 9  # pickled: a run, a node, and what went wrong
-    ROWS = 10  # pickled: a run, and how many rows this host has of each result
-    TOOK = 11  # pickled: a program, and how long each of its functions takes here, about [s]
-    CALLS = 12  # asks what a host has called when; pickled: names, runs, nodes, begins and ends [s since 1970]
-    LOST = 13  # which no host sends: it is dead
-    HERE = (
-        14  # pickled: the ranks of a job that attaches itself, where this one is to be found, whether it may lose any
-    )
-    MAIL = 15  # an array, between jobs
-    CARRY = 16  # pickled: an array, its number where it goes, from which rank to which, and where these are to be found
-    CAME = 17  # SLOT: the number of an array that has come from another host
+    PROGRAM = 1  # register a program; pickled: program number, program, rank of each device, host contacts
+    RUN = 2  # let a run execute up to a node; HEAD, then encoded IDs of arguments and of arrays to free
+    EXPECT = 3  # arrays will arrive in the mailbox; encoded IDs
+    FETCH = 4  # send an array to the controller; FETCHED (array ID, mailbox ID)
+    DROP = 5  # free arrays; encoded IDs
+    END = 6  # last message in either direction; no payload
+    GIVE_UP = 7  # discard a program after a host failure or when its client closes; SLOT (program number)
+    DONE = 8  # a host's progress report; PASSED
+    FAILED = 9  # a function raised; pickled: run, node, traceback text
+    ROWS = 10  # data-dependent result sizes; pickled: run, this host's row count for each result
+    TOOK = 11  # timing estimate; pickled: program number, mean seconds per function on this host
+    CALLS = 12  # timeline request or reply; the reply is a pickled list of (name, run, node, Unix start and end time)
+    LOST = 13  # generated locally when a rank has failed; never sent
+    HERE = 14  # a host attaches; pickled: its job's ranks, its contact, whether its job tolerates rank failures
+    MAIL = 15  # array data sent between jobs
+    CARRY = 16  # migrate a shard; pickled: old ID, new ID, source rank, target rank, their contacts
+    CAME = 17  # a migrated shard has arrived; SLOT (array ID)
 
 
-# Number of the program; the first of its nodes that has to wait; number of the run; the slot after the last it has.
+# RUN header: program number, first node that may not execute yet, run number, slot after the last one granted.
 HEAD = Struct("<IIQQ")
 FETCHED = Struct("<QQ")
 SLOT = Struct("<Q")
-PASSED = Struct(
-    "<QQ"
-)  # the slot that it has come to; the one up to which all that the functions returned is in its place
-CONTROLLER = 0  # its rank
+# DONE payload: the slot that the host has reached, and the slot up to which all results and transfers are complete.
+PASSED = Struct("<QQ")
+CONTROLLER = 0  # global rank of the controller
 
 
 def words(numbers: Iterable[int]) -> bytes:
-    """Numbers of arrays in as few words as there are rows of results of one run."""
+    """Run-length encode array IDs: each range of consecutive IDs becomes one 64-bit word, `first << BITS | count`."""
     found = array("Q")
     for number in numbers:
         if found and number == (found[-1] >> BITS) + (found[-1] & MOST) and found[-1] & MOST < MOST:
@@ -70,23 +71,25 @@ def words(numbers: Iterable[int]) -> bytes:
 
 
 def numbers(content: bytes) -> Iterator[int]:
-    """The numbers that words stand for."""
+    """Decode the array IDs from a payload produced by `words`."""
     for word in array("Q", content):
         yield from range(word >> BITS, (word >> BITS) + (word & MOST))
 
 
 class Links:
-    """Between the controller and hosts: by MPI within a job, and by TCP between jobs. Collective.
+    """Message channels between the controller and the hosts: MPI within a job, TCP between jobs.
+
+    Construction is collective over `comm`.
 
     Args:
-        comm: Of this job's ranks. In the controller's own job that is the first.
-        others: Reaches those of other jobs, if any may come.
-        first: Of all ranks, this job's first.
+        comm: Communicator of this job. In the controller's job, rank 0 is the controller.
+        others: TCP transport to the ranks of other jobs, or None if no job can attach.
+        first: Global rank of this job's rank 0.
 
     Attributes:
-        rank: Of all, this one.
-        job: The ranks of this job.
-        may_lose: Whether others go on when a host is lost.
+        rank: Global rank of this process, unique across all jobs.
+        job: Global ranks of this job.
+        may_lose: Whether the surviving ranks can continue after a host fails.
     """
 
     def __init__(self, comm: MPI.Intracomm, others: TcpTransport | None = None, first: int = 0) -> None:
@@ -94,17 +97,17 @@ class Links:
         self._comm, self._status = comm.Dup(), MPI.Status()
         self._sent: deque[tuple[MPI.Request, bytes]] = deque()
         self._source = CONTROLLER if comm.rank else MPI.ANY_SOURCE
-        self._known: frozenset[int] = frozenset()  # ranks of this job that are lost
-        self._lost: list[int] = []  # those of which the controller was not told
+        self._known: frozenset[int] = frozenset()  # ranks of this job known to have failed
+        self._lost: list[int] = []  # failed ranks that `receive` has not reported yet
         self._closed = False
         self.survives = survives()
         self.may_lose = self.survives or others is not None
         self.mail = Mailbox(comm.Dup())
         own = transport_of(self._comm)
-        self.transport: KeyedTransport = JointTransport(own, others, first) if others else own  # for programs
+        self.transport: KeyedTransport = JointTransport(own, others, first) if others else own  # for graphs
 
     def send(self, rank: int, kind: int, content: bytes = b"") -> None:
-        """Send a message, without waiting."""
+        """Send a control message to a global rank without blocking."""
         if rank not in self.job:
             assert self.others
             self.others.send(rank, kind, content)
@@ -116,19 +119,22 @@ class Links:
             self._sent.popleft()
 
     def post(self, array: NDArray, rank: int, number: int) -> None:
-        """Send an array by mail; see `Mailbox.send`."""
+        """Send an array to the mailbox of a global rank under the ID `number`; see `Mailbox.send`."""
         if rank in self.job:
             self.mail.send(array, rank - self.job.start, number)
         else:
             self.send(rank, Kind.MAIL, packed(array, number))  # type: ignore[arg-type]
 
     def expect_from(self, rank: int) -> None:
-        """Be ready for arrays from another host."""
+        """Prepare to receive arrays from another host. Does nothing if that host is in the same job."""
         if self.others and rank not in self.job:
             self.others.expect_from(rank)
 
     def receive(self) -> tuple[int, int, bytes] | None:
-        """(sender, kind, content) of the next message, if there is one, or LOST for a rank that is."""
+        """Return the next message as (sender, kind, payload), or None if none is pending.
+
+        A failed rank is reported as a LOST message from that rank.
+        """
         if self.others and (found := self._from_others(self.others)):
             return found
         return None if self.job.start or self._closed else self._from_own()
@@ -161,14 +167,17 @@ class Links:
         return [*self._known - known]
 
     def close(self) -> None:
-        """Wait until all has arrived. Collective, unless ranks may be lost: then communicators stay until the end."""
+        """Wait for all pending sends to complete and close the channels.
+
+        Collective over this job, unless MPI runs in fault-tolerant mode: then the communicators are not freed.
+        """
         self.mail.settle()
         wait_until(lambda: all(has_ended(request) for request, _ in self._sent))
         if self.others:
             self.others.close()
         if self.survives:
             return
-        self._closed = True  # for threads that still look
-        sleeping_barrier(self._comm)  # some hosts are let go long before the others
+        self._closed = True  # stops threads that are still polling from using the freed communicator
+        sleeping_barrier(self._comm)  # drained hosts arrive long before the others, so do not spin
         self.mail.comm.Free()
         self._comm.Free()

@@ -1,7 +1,7 @@
-"""Pipelines over islands: a schedule of `parallel.pipeline` as a client's program, with a slice for each of its ranks.
+"""Pipeline parallelism across islands: run a `parallel.pipeline` schedule as a program, one slice per pipeline rank.
 
-Devices run functions in the order in which the client called them. So to call the actions in the order in which they
-start in virtual time is all there is to it; what moves between stages follows from the trace.
+Devices execute functions in the order in which the client called them. It is therefore enough to call the schedule's
+actions in the order of their simulated start times; tracing inserts the transfers between stages.
 """
 
 from __future__ import annotations
@@ -19,12 +19,14 @@ from hpcdist.parallel.pipeline.simulation import simulate
 
 
 class Stage(NamedTuple):
-    """A part of a model, as sharded functions that are not `summed`. Each device has some rows of a micro-batch.
+    """One pipeline stage, given as three sharded functions without `summed=True`.
+
+    Each device of the stage's slice processes a subset of the rows of a micro-batch.
 
     Attributes:
-        forward: (weights, x) -> (y, what the other two need of this pass).
-        by_input: (weights, that, gradient by y) -> gradient by x. The first stage's is not called.
-        by_weights: (weights, that, gradient by y) -> gradients by the weights, for the rows of this device.
+        forward: Forward pass, `(weights, x) -> (y, saved)`, where `saved` is passed to both backward functions.
+        by_input: Input gradient, `(weights, saved, dy) -> dx`. Not called for the first stage.
+        by_weights: Weight gradients for this device's rows, `(weights, saved, dy) -> dweights`.
     """
 
     forward: Sharded
@@ -33,13 +35,14 @@ class Stage(NamedTuple):
 
 
 class Pipeline:
-    """Forward and backward passes of micro-batches through stages; to be called within a program.
+    """Pipelined forward and backward passes over micro-batches. Wrap it in `client.program`, or call it inside one.
 
     Args:
-        stages: As many as there are slices; a multiple of that for schedules that put several on each.
-        loss: (y of the last stage, target) -> (loss, gradient by y).
-        slices: Of any sizes, on any islands.
-        schedule: Its name, one of those that `hpcdist pipeline` shows.
+        stages: The model's stages in order: one per slice, or a multiple of that for schedules that place several
+            stages on each slice.
+        loss: Sharded function `(y, target) -> (loss, dy)`, applied to the output of the last stage.
+        slices: One slice per pipeline rank. They may differ in size and be on different islands.
+        schedule: Name of a pipeline schedule, as listed by `hpcdist pipeline`.
     """
 
     def __init__(self, stages: Sequence[Stage], loss: Sharded, slices: Sequence[Slice], schedule: str = "1f1b") -> None:
@@ -49,19 +52,24 @@ class Pipeline:
         return f"pipeline {self._schedule}"
 
     def __call__(self, weights: Sequence[Any], inputs: Sequence[Any], targets: Sequence[Any]) -> tuple[list, list]:
-        """(the losses of each micro-batch; each stage's gradients, summed over all rows and replicated on its slice).
+        """Run the forward and backward passes of all micro-batches.
 
         Args:
-            weights: Of each stage, replicated; best on its slice, or they move there in each run.
-            inputs: Of each micro-batch, scattered.
-            targets: Likewise.
+            weights: Replicated weights of each stage. Place them on the stage's slice, or every run transfers them.
+            inputs: Scattered input of each micro-batch.
+            targets: Scattered target of each micro-batch.
+
+        Returns:
+            A pair of lists: the losses of each micro-batch, and the weight gradients of each stage. Gradients are
+                summed over all rows and micro-batches, and replicated on the stage's slice.
 
         Raises:
-            ArgumentError: the schedule is not for so many stages and micro-batches, or inputs are replicated.
+            ArgumentError: The schedule is unknown or does not fit the number of stages and micro-batches, or an input
+                or target is replicated.
         """
         order = self._order(weights, inputs, targets)
         depth, losses = order.depth, [None] * len(inputs)
-        x = {(0, batch): each for batch, each in enumerate(inputs)}  # this and the next two by stage and micro-batch
+        x = {(0, batch): each for batch, each in enumerate(inputs)}  # x, kept, dy: by (stage, micro-batch)
         kept, dy, sums = dict[tuple[int, int], Any](), dict[tuple[int, int], Any](), dict[int, Any]()
         for copy, kind, batch in (action for span in simulate(order).spans for action in span.cell):
             at, devices = copy % depth, self._slices[order.rank_of[copy]]
@@ -84,9 +92,13 @@ class Pipeline:
             raise ArgumentError(str(error)) from None
         if not order.depth == len(self._stages) == len(weights) or len(inputs) != len(targets):
             raise ArgumentError(
-                f"{order.name} on {len(self._slices)} slices needs {order.depth} stages with their weights, and "
-                f"{len(inputs)} targets; there are {len(self._stages)}, {len(weights)} and {len(targets)}."
+                f"{order.name} on {len(self._slices)} slices needs {order.depth} stages, {order.depth} sets of weights "
+                f"and {len(inputs)} targets, got {len(self._stages)} stages, {len(weights)} sets of weights "
+                f"and {len(targets)} targets."
             )
         if any(each.spec.replicated for each in leaves([inputs, targets])):
-            raise ArgumentError("a pipeline needs scattered micro-batches: replicated rows would count on each device.")
+            raise ArgumentError(
+                "a pipeline needs scattered inputs and targets, because replicated rows would be counted once per "
+                "device; use client.scatter."
+            )
         return order

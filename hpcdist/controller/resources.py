@@ -1,6 +1,7 @@
-"""Which devices there are and who uses them: islands of ranks, and slices of devices that programs are written for.
+"""The resource manager: islands of ranks, slices of virtual devices, and the mapping from devices to ranks.
 
-A program names virtual devices only. On which rank each lies is known here alone, so that it may change.
+Programs refer only to virtual devices. This module alone decides their ranks, so slices can be remapped when hosts
+leave or fail.
 """
 
 from __future__ import annotations
@@ -13,19 +14,20 @@ from typing import NamedTuple
 
 from hpcdist.errors import ArgumentError
 
-AXES = 3  # that a slice has at most
-NOWHERE = -1
+AXES = 3  # maximum number of axes of a slice
+NOWHERE = -1  # rank of a device that has no host
 
 
 @dataclass(frozen=True)
 class Slice:
-    """Virtual devices of one island, each on a rank of its own.
+    """A group of virtual devices on one island, each mapped to a different rank. Returned by `Client.allocate`.
 
-    A slice with several axes is a sequence of slices: of `allocate((2, 4))`, `mesh[0]` has the first 4 devices.
+    Indexing selects a sub-slice along the first axis: for `mesh = client.allocate((2, 4))`, `mesh[0]` has the first 4
+    devices.
 
     Attributes:
-        shape: How they are arranged.
-        devices: Their numbers, in row-major order.
+        shape: Shape of the device mesh.
+        devices: Virtual device numbers in row-major order.
     """
 
     shape: tuple[int, ...]
@@ -36,18 +38,18 @@ class Slice:
 
     def __getitem__(self, place: int) -> Slice:
         if not 0 <= place < len(self):
-            raise IndexError(f"there is no part {place} of a slice of shape {self.shape}")
+            raise IndexError(f"index {place} is out of range for a slice of shape {self.shape}")
         each = len(self.devices) // len(self)
         return Slice(self.shape[1:] or (1,), self.devices[place * each : (place + 1) * each])
 
 
 class Island(NamedTuple):
-    """An island as it is now.
+    """Snapshot of an island, a group of hosts with a fast interconnect. Returned by `Client.islands`.
 
     Attributes:
-        number: From 0 on; that of one which is gone is not used again.
-        ranks: Of its hosts.
-        devices: Of slices that lie there.
+        number: Island number, starting at 0. The number of a removed island is never reused.
+        ranks: Global ranks of the island's hosts.
+        devices: Number of virtual devices currently allocated on the island.
     """
 
     number: int
@@ -56,17 +58,17 @@ class Island(NamedTuple):
 
 
 class Resources:
-    """All islands.
+    """Allocator that maps slices of virtual devices to the ranks of islands.
 
     Args:
-        islands: The ranks of each.
+        islands: Ranks of each initial island.
 
     Attributes:
-        islands: Likewise, without those that are gone; one that has none keeps its number.
-        island_of: Of each rank that there ever was.
-        rank_of: The rank of each virtual device; NOWHERE if there is none for it now.
-        load: How many devices each rank has.
-        epoch: Counts how often slices had to move.
+        islands: Live ranks of each island. An island without ranks stays in the list, so that numbers are stable.
+        island_of: Island number of every rank that has ever joined.
+        rank_of: Rank of each virtual device, or NOWHERE if the device currently has no host.
+        load: Number of devices on each rank.
+        epoch: Number of times that slices have been remapped.
     """
 
     def __init__(self, islands: Sequence[Sequence[int]]) -> None:
@@ -78,54 +80,55 @@ class Resources:
         self.load = Counter(dict.fromkeys(self.island_of, 0))  # devices on each rank
 
     def allocate(self, shape: int | Sequence[int], island: int | None = None) -> Slice:
-        """Get a slice, or none of it: on the ranks that have the fewest devices so far.
+        """Allocate a slice on the ranks of one island that have the fewest devices. Allocation is all or nothing.
 
         Args:
-            shape: How many devices, or how they are arranged, along 1 to 3 axes.
-            island: On which; by default where the load is least.
+            shape: Number of devices, or the shape of a device mesh with 1 to 3 axes.
+            island: Number of the island to use. Default: the least loaded island that is large enough.
 
         Raises:
-            ArgumentError: no island has so many ranks.
+            ArgumentError: `shape` or `island` is invalid, or no eligible island has enough ranks.
         """
         axes = (shape,) if isinstance(shape, int) else tuple(shape)
         if not 1 <= len(axes) <= AXES or min(axes) < 1:
-            raise ArgumentError(f"a slice has 1 to {AXES} axes of at least 1 device, not {shape}.")
+            raise ArgumentError(f"shape must have 1 to {AXES} axes of at least 1 device, got {shape}.")
         if island is not None and not 0 <= island < len(self.islands):
-            raise ArgumentError(f"there is no island {island}; they are numbered from 0 to {len(self.islands) - 1}.")
+            raise ArgumentError(f"island must be between 0 and {len(self.islands) - 1}, got {island}.")
         first, count = len(self.rank_of), math.prod(axes)
         self.rank_of += self._take(count, range(len(self.islands)) if island is None else [island])
         self._slices.append(Slice(axes, tuple(range(first, first + count))))
         return self._slices[-1]
 
     def _take(self, count: int, islands: Iterable[int]) -> list[int]:
-        """So many ranks of one of these islands, which have a device more from now on."""
+        """Choose `count` ranks from the least loaded of the given islands, and add one device to each rank's load."""
         offers = [self._least_loaded(island, count) for island in islands]
         if not (fitting := [ranks for ranks in offers if len(ranks) == count]):
             most = max(map(len, offers), default=0)
             raise ArgumentError(
-                f"no island has {count} devices; the most there are is {most}, and a slice lies on one."
+                f"cannot allocate {count} devices: the largest eligible island has {most} hosts. "
+                "A slice needs one host per device, all on the same island."
             )
         chosen = min(fitting, key=lambda ranks: sum(self.load[rank] for rank in ranks))
         self.load.update(chosen)
         return chosen
 
     def _least_loaded(self, island: int, count: int) -> list[int]:
-        """So many of its ranks, or all; ascending, so that neighbours stay neighbours."""
+        """Return up to `count` of an island's least loaded ranks, sorted so that adjacent devices stay close."""
         return sorted(sorted(self.islands[island], key=lambda rank: (self.load[rank], rank))[:count])
 
     def release(self, devices: Slice) -> None:
-        """Count the devices of a slice, as it was allocated, no more."""
+        """Remove a whole slice, as returned by `allocate`, from the load of its ranks."""
         self._slices.remove(devices)
         self.load.subtract(self.rank_of[device] for device in devices.devices)
 
     def add(self, ranks: Iterable[int]) -> set[int]:
-        """Have an island more. Slices for which there was no room get some; returns their devices."""
+        """Add an island, try to place the slices that have no hosts, and return the devices of those slices."""
         self.islands.append(tuple(ranks))
         self.island_of |= dict.fromkeys(self.islands[-1], len(self.islands) - 1)
         return self._move([each for each in self._slices if self.rank_of[each.devices[0]] == NOWHERE])
 
     def remove(self, gone: Container[int]) -> set[int]:
-        """Do without some ranks: slices with a device there get others, if there are enough; returns their devices."""
+        """Remove ranks, remap their slices to other ranks where possible, and return all affected devices."""
         self.islands = [tuple(each for each in ranks if each not in gone) for ranks in self.islands]
         moved = self._move(self.slices_on(gone))
         released = [device for device, rank in enumerate(self.rank_of) if rank in gone]
@@ -134,11 +137,11 @@ class Resources:
         return moved.union(released)
 
     def slices_on(self, ranks: Container[int]) -> list[Slice]:
-        """Those with a device on one of these ranks."""
+        """Return the allocated slices that have a device on any of the given ranks."""
         return [each for each in self._slices if any(self.rank_of[device] in ranks for device in each.devices)]
 
     def _move(self, slices: Iterable[Slice]) -> set[int]:
-        """Find other ranks for slices, as far as there are any."""
+        """Remap each slice to new ranks, or to NOWHERE if no island is large enough, and return their devices."""
         moved: set[int] = set()
         for each in slices:
             self.load.subtract(self.rank_of[device] for device in each.devices)
@@ -152,7 +155,7 @@ class Resources:
         return moved
 
     def list_islands(self) -> list[Island]:
-        """Those that have hosts."""
+        """Return the islands that have at least one host."""
         return [
             Island(number, ranks, sum(self.load[rank] for rank in ranks))
             for number, ranks in enumerate(self.islands)
@@ -160,19 +163,19 @@ class Resources:
         ]
 
     def ranks_of(self, devices: Iterable[int]) -> list[int]:
-        """Where devices are.
+        """Return the rank of each virtual device.
 
         Raises:
-            ArgumentError: one is nowhere.
+            ArgumentError: A device currently has no host.
         """
         ranks = [self.rank_of[device] for device in devices]
         if NOWHERE in ranks:
             raise ArgumentError(
-                "no island has room for a slice any more, as hosts are gone: another one has to attach itself. Or the "
-                "slice was released."
+                "a slice has no hosts: its hosts were lost or drained, and either no remaining island is large enough "
+                "or the slice was released. Attach another island, or allocate a new slice."
             )
         return ranks
 
     def islands_with(self, devices: Iterable[int]) -> list[int]:
-        """Those on which any of the devices lies; ascending."""
+        """Return the sorted numbers of the islands that host any of the given devices."""
         return sorted({self.island_of[self.rank_of[device]] for device in devices})

@@ -1,4 +1,4 @@
-"""What the controller knows of programs that hosts have, of their runs, and of the arrays that come of these."""
+"""The controller's bookkeeping records for registered programs, their runs, failures and result arrays."""
 
 from __future__ import annotations
 
@@ -16,26 +16,26 @@ from hpcdist.controller.scheduler import Account
 from hpcdist.controller.trace import Program
 from hpcdist.errors import HostError
 
-LINES = 8  # of a stack that are kept
-NO_NODE = -1  # where it is not a function that has failed
+LINES = 8  # maximum number of client stack frames kept for error messages
+NO_NODE = -1  # node of a failure caused by a host loss instead of a function
 OURS = str(Path(__file__).parent)
-Line = tuple[CodeType, int]  # of a program: in which function, and its number
+Line = tuple[CodeType, int]  # a stack frame: code object and line number
 
 
 @dataclass(eq=False)
 class Registered:
-    """A program that hosts have.
+    """A program that has been sent to its hosts, for one placement of its devices.
 
     Attributes:
-        number: By which they know it.
-        program: What it does.
-        ranks: By island, those that have a part in it.
-        nodes: By island, the functions that run there.
-        holders: Of each result, the ranks that have a part.
-        seconds: That a function takes, as far as known.
-        outdated: Whether its devices have moved to other hosts, so that it runs no more here.
-        given_up: Whether hosts have it no more, as one of them is lost or its client closed.
-        next: The same program where its devices are since.
+        number: ID by which the hosts know the program.
+        program: The traced program.
+        ranks: For each island, the ranks that take part in the program.
+        nodes: For each island, the graph nodes of the functions that execute there.
+        holders: For each result, the ranks that store a shard.
+        seconds: Estimated time per function in seconds; 0 until a host reports it.
+        outdated: Whether the devices were remapped, so that new runs need a new registration.
+        given_up: Whether the hosts have discarded the program, because a host failed or the client closed.
+        next: The registration that replaces this one after remapping.
     """
 
     number: int
@@ -51,7 +51,7 @@ class Registered:
 
 @dataclass(eq=False)
 class Failure:
-    """What went wrong in a run: at which node, on which rank; `told` is whether the client knows."""
+    """A failure of a run at a graph node on a rank. `told` records whether it has been raised to a client."""
 
     run: Run
     node: int
@@ -61,16 +61,16 @@ class Failure:
 
     @property
     def place(self) -> tuple[int, int, int]:
-        """What comes first is the cause of others."""
+        """Sort key (run, node, rank). The failure with the smallest key is treated as the root cause."""
         return self.run.number, self.node, self.rank
 
     def error(self) -> HostError:
-        """What the client gets to see: what failed, the stack above its call, and the one below it on the host."""
+        """Build the `HostError` with the client's call stack and the host's traceback, and mark it as reported."""
         self.told = True
         assert self.run.program
         graph = self.run.program.program.graph
         if self.node == NO_NODE:
-            what = f"{graph.name} was under way when rank {self.rank} was lost, and could not begin again."
+            what = f"{graph.name} was in flight when rank {self.rank} was lost, and could not be restarted."
         else:
             what = f"{graph.nodes[self.node].name} of {graph.name} failed on rank {self.rank}."
         above = [
@@ -78,28 +78,29 @@ class Failure:
             f"    {linecache.getline(code.co_filename, line).strip()}\n"
             for code, line in self.run.call
         ]
-        below = "Because:" if self.node == NO_NODE else f"On rank {self.rank}:"
+        below = "Reason:" if self.node == NO_NODE else f"On rank {self.rank}:"
         return HostError(f"{what}\nThe client called it here:\n{''.join(above)}{below}\n{self.text.rstrip()}")
 
 
 @dataclass(eq=False)
 class Run:
-    """A program that was started, or an array that was sent.
+    """One execution of a program, or a placeholder for an array that was sent instead of computed.
 
     Attributes:
-        number: From 0 on.
-        program: None for an array.
-        account: Whose it is.
-        arguments: Kept until all hosts know of the run; or until it is over, if it may have to begin again.
-        call: Where the client called it.
-        needs: Runs that make its arguments.
-        ends: By island, the slot after its last, once it has that.
-        unneeded: Results that nobody needs, for when all hosts know of the run, or know of it again.
-        failures: Of its functions.
-        rows: By rank, how many it has of each result, if only the data know.
-        cause: The first failure because of which its results are not to be used.
-        settled: Whether it is over and this is known.
-        reserved: Memory that it needs until then.
+        number: Sequence number, starting at 0.
+        program: The program to execute; None for a sent array.
+        account: Scheduling account of the submitting client.
+        arguments: Argument arrays, kept alive until all hosts know of the run, or until the run finishes if a host
+            failure could force a restart.
+        call: The client's call stack at submission.
+        needs: Runs that produce the arguments.
+        ends: For each island that has granted all the run's slots, the slot after the last one.
+        unneeded: Results that the client has dropped, to be freed once all hosts know of the run or its restart.
+        failures: Failures reported for this run.
+        rows: For each rank, the row count of each result, if the counts depend on the data.
+        cause: The root-cause failure that invalidates the results, if any.
+        settled: Whether the controller has recorded that the run is finished.
+        reserved: Memory reservations held until the run settles.
     """
 
     number: int
@@ -118,28 +119,28 @@ class Run:
 
     @property
     def placed(self) -> bool:
-        """Whether it has all its slots, so that all hosts know of it."""
+        """Whether the run has been granted all its slots, which means that it was sent to all its hosts."""
         return self.program is None or len(self.ends) == len(self.program.ranks)
 
     @property
     def gone(self) -> Failure | None:
-        """Why it could not begin again after a loss, so that hosts know nothing of its results."""
+        """The failure that prevented a restart after a host loss, or None. If set, no host has the run's results."""
         return next((each for each in (self.cause, *self.failures) if each and each.node == NO_NODE), None)
 
     def settle(self) -> None:
-        """Note what came of it."""
+        """Mark the run as finished, record its root-cause failure if any, and release its arguments and memory."""
         causes = [run.cause for run in self.needs if run.cause] or self.failures
         self.cause = min(causes, key=lambda failure: failure.place, default=None)
         self.needs, self.arguments, self.reserved, self.unneeded, self.settled = (), (), (), [], True
 
 
 class Held(NamedTuple):
-    """An array that lies on hosts.
+    """The controller's record of an array that is stored on hosts.
 
     Attributes:
-        run: Which makes it.
-        number: By which hosts know it.
-        sent_to: Its ranks, if it is no result of a program.
+        run: The run that produces the array.
+        number: ID by which the hosts know the array.
+        sent_to: Ranks that store the array, if it was sent instead of computed by a program.
     """
 
     run: Run
@@ -148,25 +149,28 @@ class Held(NamedTuple):
 
     @property
     def ranks(self) -> Sequence[int]:
-        """Those that have a part, in the order of its devices."""
+        """The ranks that store the array's shards, in device order."""
         return self.run.program.holders[self.number & MOST] if self.run.program else self.sent_to
 
 
 class Kept(Protocol):
-    """What keeps an array on hosts for as long as there is a reference to it."""
+    """An array handle that keeps its data alive on the hosts while it is referenced, such as `ShardedArray`."""
 
     held: Held
 
     def bring(self) -> None:
-        """See that it lies where its devices are, if these have moved.
+        """Migrate the array's data to the current hosts of its devices, if the devices were remapped.
 
         Raises:
-            HostError: it is lost.
+            HostError: A shard was lost with its host.
         """
 
 
 def stack(until: Callable[..., object]) -> list[Line]:
-    """The lines of the user's that are being run, the innermost last, from the call of a function on."""
+    """Return the user's current call stack below the function `until`, innermost frame last.
+
+    Frames inside the controller package are skipped, and only the innermost `LINES` frames are kept.
+    """
     found: list[Line] = []
     frame: FrameType | None = sys._getframe(1)
     while frame and len(found) < LINES and frame.f_code is not until.__code__:

@@ -1,20 +1,20 @@
-"""In which order each island runs the computations of all programs: gang scheduling that cannot deadlock.
+"""Deadlock-free gang scheduling: the order in which each island executes the computations of all programs.
 
-Devices run what they are told one after the other, and wait where data are late. So all devices of an island are told
-the same order (a place in it is a slot), and four rules keep islands from waiting for each other in a circle:
+A device executes its computations one at a time and blocks when an input is late. All devices of an island therefore
+follow the same order; a position in that order is a slot. Four rules prevent circular waits between islands:
 
-1. A computation gets its slot on all devices of its island at once, and a device never goes back or overtakes.
-2. A client's programs, and the computations of each, get their slots in order.
-3. Messages travel beside the computations, and take no slot.
-4. Programs that run on several islands have a ticket, and each island goes through these in the order of tickets.
+1. A computation gets its slot on all devices of its island at once, and each device executes its slots in order.
+2. A client's programs, and the computations within each program, get their slots in submission order.
+3. Transfers proceed concurrently with computations and occupy no slot.
+4. A program that spans several islands gets a ticket, and every island schedules such programs in ticket order.
 
-Why that is enough: a circle of waiting would have to leave an island and come back. It can leave only along data of a
-program with a ticket, and from there on each slot it meets has that ticket or a later one, or is a later computation of
-the same program. So it never comes back to where it began. Programs on one island may overtake each other as the policy
-likes.
+These rules are sufficient because a wait cycle would have to leave an island and return to it. It can leave only along
+a data dependency of a ticketed program. From there on, every slot in the chain has that ticket or a later one, or is a
+later computation of the same program, so the chain never returns to its start. Programs confined to one island may be
+reordered freely by the policy.
 
-Source: P. Barham et al., "Pathways: Asynchronous distributed dataflow for ML", MLSys 2022, section 4.4; shares by
-stride scheduling (C. A. Waldspurger, W. E. Weihl, 1995).
+Sources: P. Barham et al., "Pathways: Asynchronous distributed dataflow for ML", MLSys 2022, section 4.4. Proportional
+sharing uses stride scheduling (C. A. Waldspurger, W. E. Weihl, 1995).
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ from hpcdist.errors import ArgumentError
 
 
 class Account:
-    """What a client may claim.
+    """A client's scheduling weight and accumulated usage.
 
     Attributes:
-        number: From 0 on.
-        weight: Its share by the policy "share"; by "priority", who has more comes first.
-        had: By island, the seconds that it has had there, over its weight.
+        number: Sequence number of the client, starting at 0.
+        weight: Relative share under the "share" policy; priority (higher runs first) under the "priority" policy.
+        had: For each island, the seconds used there divided by the weight (the pass value of stride scheduling).
     """
 
     def __init__(self, number: int, weight: float) -> None:
@@ -43,13 +43,13 @@ class Account:
 
 @dataclass(eq=False)
 class Job:
-    """A program that is to run once.
+    """One run of a program, as seen by the scheduler.
 
     Attributes:
-        number: From 0 on, as they were submitted.
-        account: Whose it is.
-        seconds: By island, how long each of its computations there takes, in their order.
-        placed: By island, how many of them have their slots.
+        number: Submission order, starting at 0.
+        account: Account of the submitting client.
+        seconds: For each island, the estimated duration in seconds of each computation there, in order.
+        placed: For each island, the number of computations that have been granted slots.
     """
 
     number: int
@@ -59,19 +59,19 @@ class Job:
 
     @property
     def has_ticket(self) -> bool:
-        """Whether it runs on several islands."""
+        """Whether the job spans several islands and must therefore be scheduled in ticket order."""
         return len(self.seconds) > 1
 
 
 class Slots(NamedTuple):
-    """The next slots of an island are for computations `first` .. `stop` - 1 of a job there."""
+    """A grant of an island's next slots to a job's computations `first` to `stop - 1` on that island."""
 
     job: Job
     first: int
     stop: int
 
 
-Policy = Callable[[Job, int], tuple]  # job, island -> what is lowest for the one that is next
+Policy = Callable[[Job, int], tuple]  # (job, island) -> sort key; the job with the smallest key runs next
 POLICIES: dict[str, Policy] = {
     "fifo": lambda job, island: (job.number,),
     "share": lambda job, island: (job.account.had[island], job.account.number),
@@ -80,36 +80,37 @@ POLICIES: dict[str, Policy] = {
 
 
 class GangScheduler:
-    """The order of each island, slot by slot.
+    """Scheduler that assigns each island's slots to the jobs of all clients.
 
     Args:
-        policy: Who is next, of those that may be: one of POLICIES.
-        tickets: Whether to keep rule 4. Without it islands may wait for each other for ever, as tests show.
+        policy: How to choose among eligible jobs: "fifo", "share" or "priority".
+        tickets: Whether to schedule multi-island jobs in the same order on all islands. Turning this off can deadlock,
+            and is meant only for tests.
     """
 
     def __init__(self, policy: str = "fifo", tickets: bool = True) -> None:
         if policy not in POLICIES:
-            raise ArgumentError(f"there is no policy {policy!r}; choose from {', '.join(POLICIES)}.")
+            raise ArgumentError(f"policy must be one of {', '.join(POLICIES)}, got {policy!r}.")
         self._policy, self._keeps_tickets = POLICIES[policy], tickets
         self._accounts = self._jobs = 0
         self._queues: dict[int, dict[Account, deque[Job]]] = defaultdict(lambda: defaultdict(deque))
         self._tickets: dict[int, deque[Job]] = defaultdict(deque)
-        self._now: dict[int, float] = defaultdict(float)  # by island, what the last one had had who was chosen
+        self._now: dict[int, float] = defaultdict(float)  # by island: pass value of the last scheduled client
 
     def account(self, weight: float = 1.0) -> Account:
-        """Take in a client."""
+        """Create the scheduling account for a new client with the given positive weight."""
         if not weight > 0:
-            raise ArgumentError(f"a client's weight is more than 0, not {weight}.")
+            raise ArgumentError(f"a client's weight must be greater than 0, got {weight}.")
         self._accounts += 1
         return Account(self._accounts - 1, weight)
 
     def submit(self, account: Account, seconds: Mapping[int, Sequence[float]]) -> Job:
-        """Take in a program that is to run; see `Job`."""
+        """Queue a job, given the estimated duration in seconds of each of its computations on each island."""
         job = Job(self._jobs, account, seconds, dict.fromkeys(seconds, 0))
         self._jobs += 1
         for island in seconds:
             queue, now = self._queues[island][account], self._now[island]
-            if not queue:  # who was away has saved up nothing
+            if not queue:  # an idle client does not accumulate credit
                 first = now + seconds[island][0] / account.weight
                 account.had[island] = max(account.had.get(island, first), now)
             queue.append(job)
@@ -118,14 +119,14 @@ class GangScheduler:
         return job
 
     def forget(self, job: Job) -> None:
-        """Give no more slots to a program."""
+        """Remove a job from all queues, so that it gets no further slots."""
         for island in job.seconds:
             for jobs in (self._queues[island][job.account], self._tickets[island]):
                 if job in jobs:
                     jobs.remove(job)
 
     def place(self, island: int, most: int = 1) -> Slots | None:
-        """Give out the next slots of an island: one, or up to `most` where nobody else waits for any."""
+        """Grant an island's next slot, or up to `most` slots if only one job is eligible. Return None if none is."""
         heads = [queue[0] for queue in self._queues[island].values() if queue and self._may_go(queue[0], island)]
         if not heads:
             return None

@@ -1,7 +1,7 @@
-"""What hosts are told to run: slots of their islands, given out as far as these are ready for more.
+"""Flow control between the gang scheduler and the hosts: grant slots as islands become ready, and send RUN messages.
 
-Where nobody else wants an island, a program gets all its slots there in one message to each host. Else, or if there is
-enough to do for now, it gets them bit by bit.
+On an uncontended island, a run gets all its slots in one message per host. If clients compete, or the island's
+look-ahead window is full, the run gets its slots incrementally.
 """
 
 from __future__ import annotations
@@ -14,24 +14,24 @@ from hpcdist.controller.resources import Resources
 from hpcdist.controller.runs import Held, Run
 from hpcdist.controller.scheduler import Account, GangScheduler, Job, Slots
 
-LONGEST = 64  # bytes of a message, unless a run has arguments from many others
-SHORTEST = 2**-13  # seconds that a function counts for shares, at least; sums of it are exact, so that ties stay ties
+LONGEST = 64  # maximum bytes of a RUN message, unless the run's arguments come from many different runs
+SHORTEST = 2**-13  # minimum seconds charged per function; a power of two, so that sums are exact and ties stay ties
 
 
 class SlotQueue:
-    """Of all islands.
+    """Queue of the runs that wait for slots, with the slot progress of every island.
 
     Args:
-        links: To hosts.
-        resources: Which of them there are.
-        scheduler: Says whose turn it is.
-        ahead: How many slots an island is given before it has passed the earlier ones.
+        links: Connections to the hosts.
+        resources: The islands and their ranks.
+        scheduler: Chooses the run that gets the next slot.
+        ahead: Maximum number of granted but unfinished slots per island.
 
     Attributes:
-        waiting: By client, its programs that wait for slots.
-        passed: By rank, the slot that it has come to.
-        over: By rank, the slot up to which runs are over, with all that they move.
-        unneeded: Arrays that clients have forgotten, at any moment.
+        waiting: For each client, the number of its runs that wait for slots.
+        passed: For each rank, the slot that it has reached.
+        over: For each rank, the slot up to which its runs are complete, including their transfers.
+        unneeded: Arrays that clients have dropped. Finalizers may append to it at any time, from any thread.
     """
 
     def __init__(self, links: Links, resources: Resources, scheduler: GangScheduler, ahead: int) -> None:
@@ -41,12 +41,12 @@ class SlotQueue:
         self.over: Counter[int] = Counter()
         self.unneeded: deque[Held] = deque()
         self._jobs: dict[Job, Run] = {}
-        self._slots: Counter[int] = Counter()  # by island, that were given out
-        self._given: Counter[int] = Counter()  # by rank, the slot after its last
-        self._drops: dict[int, list[int]] = defaultdict(list)  # by rank, numbers of arrays that it may forget
+        self._slots: Counter[int] = Counter()  # by island: number of slots granted
+        self._given: Counter[int] = Counter()  # by rank: slot after the last one granted
+        self._drops: dict[int, list[int]] = defaultdict(list)  # by rank: IDs of the arrays that it may free
 
     def line_up(self, run: Run) -> None:
-        """Let a run wait for its slots."""
+        """Submit a run to the scheduler, where it waits for slots."""
         assert run.program
         assert run.account
         each = max(SHORTEST, run.program.seconds)
@@ -55,7 +55,7 @@ class SlotQueue:
         self.waiting[run.account] += 1
 
     def withdraw(self, runs: Container[int]) -> None:
-        """Let these runs wait no more, by their numbers."""
+        """Remove the runs with the given numbers from the scheduler."""
         for job in [job for job, run in self._jobs.items() if run.number in runs]:
             self.scheduler.forget(job)
             self._end_waiting(job)
@@ -65,33 +65,33 @@ class SlotQueue:
         self.waiting[job.account] -= 1
 
     def give(self) -> None:
-        """Give out slots, as far as islands are ready for more."""
+        """Grant slots to waiting runs until each island's look-ahead window is full or no run is eligible."""
         for island in range(len(self.resources.islands)):
             while self._jobs and (room := self.ahead - self._slots[island] + self._passed_by_all(island)) > 0:
                 slots = self.scheduler.place(island, room)
                 if slots is None:
                     break
-                self._tell(island, slots)
+                self._send_run(island, slots)
 
     def are_over(self, run: Run) -> bool:
-        """Whether a run is over on all its hosts."""
+        """Return whether a run has completed on all its hosts."""
         assert run.program
         return run.placed and all(
             self.over[rank] >= run.ends[island] for island, ranks in run.program.ranks.items() for rank in ranks
         )
 
     def slots(self, island: int) -> tuple[int, int]:
-        """(how many an island has passed, how many it was given)."""
+        """Return an island's number of completed slots and number of granted slots."""
         return self._passed_by_all(island), self._slots[island]
 
     def _passed_by_all(self, island: int) -> int:
-        """The slots of an island that are over on all its ranks."""
+        """Return the number of slots that all ranks of an island have completed."""
         ranks = self.resources.islands[island]
         late = (self.passed[rank] for rank in ranks if self.passed[rank] < self._given[rank])
         return min(late, default=self._slots[island])
 
-    def _tell(self, island: int, slots: Slots) -> None:
-        """Let the hosts of an island go on with a program; at first, tell them of its arguments."""
+    def _send_run(self, island: int, slots: Slots) -> None:
+        """Send a RUN message for the granted slots to the run's hosts on an island; the first lists the arguments."""
         run = self._jobs[slots.job]
         program = run.program
         assert program
@@ -115,13 +115,13 @@ class SlotQueue:
                 run.arguments = ()
 
     def drop(self) -> None:
-        """Let hosts forget arrays now, and not with their next run."""
+        """Tell the hosts to free dropped arrays immediately, instead of with their next RUN message."""
         self._sort_unneeded()
         for rank in self._drops.keys() & {rank for ranks in self.resources.islands for rank in ranks}:
             self._dropped(rank, room=0)
 
     def _sort_unneeded(self) -> None:
-        """Note for each host what it may forget; what it will hear of only later waits."""
+        """Add dropped arrays to each host's list to free, deferring results of runs not yet sent to all hosts."""
         while self.unneeded:
             held = self.unneeded.popleft()
             if held.run.placed:
@@ -131,7 +131,7 @@ class SlotQueue:
                 held.run.unneeded.append(held)
 
     def _dropped(self, rank: int, room: int) -> bytes:
-        """Words for the arrays that a host may forget, if there is room; else they go by themselves."""
+        """Return the encoded IDs that a host may free if they fit in `room` bytes; otherwise send them as a DROP."""
         if not (numbers := self._drops.pop(rank, [])):
             return b""
         found = words(numbers)
@@ -141,11 +141,11 @@ class SlotQueue:
         return b""
 
     def describe(self) -> str:
-        """For the watchdog: how far islands are."""
+        """Describe each busy island's slot progress and slowest ranks, for the watchdog's report."""
         at = []
         for island, ranks in enumerate(self.resources.islands):
             slot = self._passed_by_all(island)
             if slot < self._slots[island]:
                 late = [rank for rank in ranks if self.passed[rank] == slot < self._given[rank]]
-                at.append(f"island {island} is at slot {slot} of {self._slots[island]}, where ranks {late} are late")
-        return f"the controller waits for hosts: {'; '.join(at) or 'all have done what they were told'}"
+                at.append(f"island {island} is at slot {slot} of {self._slots[island]}, waiting for ranks {late}")
+        return f"the controller is waiting for hosts: {'; '.join(at) or 'all granted slots are complete'}"

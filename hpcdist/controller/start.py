@@ -1,7 +1,8 @@
-"""How a run begins: rank 0 is its client, all others are hosts, and so are jobs that attach themselves."""
+"""Start-up of the controller runtime: rank 0 becomes the client; other ranks and attached jobs become its hosts."""
 
 from __future__ import annotations
 
+import logging
 import os
 import pickle
 import secrets
@@ -32,9 +33,11 @@ from hpcdist.schedule.layout import near_equal
 from hpcdist.transport.tcp import TcpTransport
 from hpcdist.util.signals import handled
 
+logger = logging.getLogger(__name__)
+
 T = TypeVar("T")
-AHEAD, SHORTLY_AHEAD = 1024, 16  # slots that an island is given before it has passed the earlier ones
-PATIENCE = 60.0  # seconds for which a job that attaches itself waits for the controller
+AHEAD, SHORTLY_AHEAD = 1024, 16  # default look-ahead window in slots: for "fifo", and for the other policies
+PATIENCE = 60.0  # seconds that an attaching job waits for the controller
 
 
 def run(
@@ -47,26 +50,28 @@ def run(
     comm: MPI.Intracomm | None = None,
     file: Path | None = None,
 ) -> T | None:
-    """Collective: let rank 0 run a program as a client of all others, which are its hosts.
+    """Run `program(client)` on rank 0, with all other ranks serving as its hosts. Collective over `comm`.
 
-    In a job that `hpcdist controller attach` has started, all ranks are hosts of the client that is running elsewhere.
+    In a job started by `hpcdist controller attach`, all ranks become hosts of a client that runs in another job.
 
     Args:
-        program: Called on rank 0.
-        islands: Into how many groups of near-equal size the hosts are parted, neighbours together; without any in this
-            job, how many have to attach themselves before the program begins.
-        policy: Who is next where several clients want an island: "fifo", "share" or "priority".
-        ahead: How many slots an island is given before it has passed the earlier ones. With fewer, who comes later has
-            the first slot sooner; by default many for "fifo", and few for the others.
-        memory: Bytes that each host may fill with arrays; clients wait for room. None for no limit.
-        comm: Of all ranks; MPI.COMM_WORLD if None.
-        file: Written for jobs that attach themselves; None for that of `hpcdist controller start`, or no such jobs.
+        program: Function that is called on rank 0 with a `Client`.
+        islands: Number of islands. This job's hosts are split into that many contiguous groups of near-equal size. If
+            this job has no hosts, the program starts once that many jobs have attached.
+        policy: Scheduling policy when several clients compete for an island: "fifo", "share" or "priority".
+        ahead: Maximum number of granted but unfinished slots per island. A smaller value lets a newly submitted run
+            start sooner. Default: 1024 for "fifo", 16 for the other policies.
+        memory: Limit in bytes for the arrays on each host. Clients block until their request fits. Default: no limit.
+        comm: Communicator of the controller and its hosts. Default: `MPI.COMM_WORLD`.
+        file: Rendezvous file to write so that other jobs can attach. Default: the file given to `hpcdist controller
+            start`; without that command, no job can attach.
 
     Returns:
-        What the program returns, on rank 0; None on hosts, when it has ended.
+        The return value of `program` on rank 0. Hosts return None when the program has ended or they are drained.
 
     Raises:
-        ArgumentError: on all ranks alike, if there are too few.
+        ArgumentError: On all ranks, if there are fewer hosts than islands or another argument is invalid.
+        HostError: On rank 0, if a sharded function failed and the program never observed the failure.
     """
     comm = comm or world()
     if ATTACHED in os.environ:
@@ -78,11 +83,11 @@ def run(
     file = file or (Path(os.environ[OPENED]) if OPENED in os.environ else None)
     agree_on(comm, {"islands": islands, "policy": policy, "memory": memory, "file": file})
     if memory is not None and not (isinstance(memory, int) and memory > 0):
-        raise ArgumentError(f"memory is a number of bytes above 0, or None for no limit; not {memory!r}.")
+        raise ArgumentError(f"memory must be a positive integer (bytes) or None for no limit, got {memory!r}.")
     if islands < 1 or islands >= comm.size > (1 if file else 0):
         raise ArgumentError(
-            f"{comm.size} ranks are a controller and {comm.size - 1} hosts, which cannot be {islands} islands; "
-            "start more: hpcdist run -n 5 -- python ..."
+            f"islands must be between 1 and the number of hosts ({comm.size - 1}; rank 0 is the controller), "
+            f"got {islands}. To start more ranks: hpcdist run -n 5 -- python ..."
         )
     scheduler, secret = GangScheduler(policy), comm.bcast(secrets.token_bytes())
     others = TcpTransport(comm.rank, secret) if file else None
@@ -97,19 +102,19 @@ def run(
     ahead = ahead or (AHEAD if policy == "fifo" else SHORTLY_AHEAD)
     dispatcher = Dispatcher(links, SlotQueue(links, resources, scheduler, ahead), memory)
     dispatcher.members.contacts = contacts
-    return _serve(program, dispatcher, _found_by_others(file, dispatcher, secret, islands) if file else nullcontext())
+    return _serve(program, dispatcher, _accepting_jobs(file, dispatcher, secret, islands) if file else nullcontext())
 
 
 def _serve(program: Callable[[Client], T], dispatcher: Dispatcher, while_it_runs: AbstractContextManager[None]) -> T:
-    """Run a program, and let all hosts go.
+    """Run the client's program and then shut down all hosts.
 
     Raises:
-        HostError: a function has failed, of which the program was not told.
+        HostError: A sharded function failed and the program never observed the failure.
     """
     try:
         with while_it_runs:
             result = Client(dispatcher).run(program)
-    finally:  # also if it has failed, as its caller may go on
+    finally:  # release the hosts after an exception too, because the caller may catch it and continue
         dispatcher.end()
         dispatcher.links.close()
     unknown = [failure for failure in dispatcher.causes if not failure.told]
@@ -119,24 +124,30 @@ def _serve(program: Callable[[Client], T], dispatcher: Dispatcher, while_it_runs
 
 
 @contextmanager
-def _found_by_others(file: Path, dispatcher: Dispatcher, secret: bytes, islands: int) -> Iterator[None]:
-    """Let jobs attach themselves as long as the block runs, which begins when there are so many islands."""
+def _accepting_jobs(file: Path, dispatcher: Dispatcher, secret: bytes, islands: int) -> Iterator[None]:
+    """Accept attaching jobs during the `with` block, which is entered once at least `islands` islands exist."""
     others, there = dispatcher.links.others, dispatcher.resources.list_islands
     assert others
     others.answer = AdminServer(dispatcher).answer
     with announced(file, others.contact, secret):
         if len(there()) < islands:
-            print(f"hpcdist: waits for {islands} islands: hpcdist controller attach --file {file}", file=sys.stderr)
+            logger.warning(
+                "hpcdist: waiting for %d islands; start each with: hpcdist controller attach --file %s", islands, file
+            )
             dispatcher.wait(lambda: len(there()) >= islands)
         yield
 
 
 def attach(file: Path, comm: MPI.Intracomm) -> None:
-    """Collective: be an island of the controller that has written a file, until it needs this no more.
+    """Serve as one island of a running controller until it ends or drains the island. Collective over `comm`.
+
+    Args:
+        file: The controller's rendezvous file.
+        comm: The ranks that form the island.
 
     Raises:
-        LaunchError: on all ranks alike, if there is none.
-        ConnectionResetError: it has died.
+        LaunchError: On all ranks, if the controller cannot be reached.
+        ConnectionResetError: The controller failed.
     """
     found: tuple[Address, int] | LaunchError | None = None
     if comm.rank == 0:
@@ -146,7 +157,7 @@ def attach(file: Path, comm: MPI.Intracomm) -> None:
             found = error
     found = comm.bcast(found)
     if not isinstance(found, tuple):
-        raise found or LaunchError(f"rank 0 has not read {file}.")
+        raise found or LaunchError(f"rank 0 could not read {file}.")
     address, first = found
     others = TcpTransport(first + comm.rank, bytes.fromhex(address.secret))
     others.meet({CONTROLLER: address.contact})
@@ -154,28 +165,28 @@ def attach(file: Path, comm: MPI.Intracomm) -> None:
     links = Links(comm, others, first)
     links.send(CONTROLLER, Kind.HERE, pickle.dumps((links.job, others.contact, links.survives)))
     try:
-        with _let_go_by_signal(address, links):
+        with _drain_on_signal(address, links):
             Host(links).serve()
     except BaseException:
-        others.end()  # so that nobody waits for this rank
+        others.end()  # close the connections so that no peer waits for this rank
         raise
     links.close()
 
 
 @contextmanager
-def _let_go_by_signal(address: Address, links: Links) -> Iterator[None]:
-    """While the block runs, SIGUSR1 lets this island go; batch systems can send it before a job's time is up."""
+def _drain_on_signal(address: Address, links: Links) -> Iterator[None]:
+    """Drain this island on SIGUSR1 during the `with` block. Batch systems can send it before a job's time limit."""
 
     def ask() -> None:
         with suppress(OSError):  # the client has ended
             if why := address.ask(LEAVE, None, rank=links.rank):
-                print(f"hpcdist: this island cannot go yet: {why}", file=sys.stderr)
+                logger.warning("hpcdist: this island received SIGUSR1 but keeps serving: %s", why)
 
     def leave(*_: object) -> None:
         if links.rank == links.job.start:
             threading.Thread(target=ask, daemon=True).start()
 
-    if threading.current_thread() is not threading.main_thread():  # which alone gets signals
+    if threading.current_thread() is not threading.main_thread():  # only the main thread can handle signals
         yield
         return
     with handled([signal.SIGUSR1], leave):

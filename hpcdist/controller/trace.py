@@ -1,7 +1,7 @@
-"""From Python to a graph: a client's program is called once with arrays that have no numbers yet, and written down.
+"""Tracing: call a client's function once with placeholder arrays and record it as a dataflow graph.
 
-The graph names virtual devices only. It has one node for each sharded function that was called, and one for each array
-that had to move, however many devices there are.
+The graph refers only to virtual devices. It has one node per sharded function call and one per array transfer,
+independent of the number of devices.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ from hpcdist.errors import ArgumentError
 from hpcdist.graph.graph import Buffer, Form, Graph
 from hpcdist.schedule.layout import Layout
 
-SHORT = 1 << 16  # bytes of a sum that takes as long as its messages, not as its bytes
-ARRAY = ...  # stands where an array is given
+SHORT = 1 << 16  # all-reduces of up to this many bytes are latency-bound and use recursive doubling
+ARRAY = ...  # placeholder for an array in recorded arguments and return values
 
-# --- what there is before there are numbers ---
+# --- array specs and nested containers ---
 
 
 @dataclass(frozen=True, eq=False)
 class Spec:
-    """What is known of an array before it is there; made by `spec_of`, so that equal ones are the same.
+    """Static description of a sharded array. Create it with `spec_of`, so that equal specs are the same object.
 
     Attributes:
-        form: Who holds which rows, and their type.
-        replicated: Whether each device holds all, as then will those of any slice that it moves to.
+        form: The rows that each device holds, the row shape and the dtype.
+        replicated: Whether every device holds the whole array. The array stays replicated when moved to another slice.
     """
 
     form: Form
@@ -41,12 +41,12 @@ class Spec:
 
 @cache
 def spec_of(form: Form, replicated: bool) -> Spec:
-    """The one spec with these."""
+    """Return the interned `Spec` for a form and replication flag."""
     return Spec(form, replicated)
 
 
 def with_rows(form: Form, replicated: bool, rows: Mapping[int, int]) -> Form:
-    """The form of an array that has so many rows on each device."""
+    """Return `form` with a layout in which each device holds `rows[device]` rows."""
     starts = [0, *accumulate(rows.values())]
     if replicated:
         return form._replace(layout=Layout.replicated(max(rows.values()), [*rows]))
@@ -54,23 +54,23 @@ def with_rows(form: Form, replicated: bool, rows: Mapping[int, int]) -> Form:
 
 
 class Array(Protocol):
-    """What sharded functions are called with: a `Traced` within a program, or a `ShardedArray` of a client."""
+    """An array argument of a sharded function: a `Traced` inside a program, or a `ShardedArray` outside of one."""
 
     @property
     def spec(self) -> Spec:
-        """What it is."""
+        """The array's layout, row shape and dtype."""
 
     def call(self, function: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
-        """Call a function with arguments of which this array is one."""
+        """Trace or dispatch `function(*arguments)`, where this array is one of the arguments."""
 
 
 def is_array(value: Any) -> bool:
-    """Whether it is such an array."""
+    """Return whether a value is a `Traced` or a `ShardedArray`."""
     return isinstance(getattr(value, "spec", None), Spec)
 
 
 def leaves(value: Any) -> Iterator[Any]:
-    """What lies in tuples, lists and dictionaries; nothing in None."""
+    """Yield the leaves of nested tuples, lists and dicts in order, skipping None."""
     if isinstance(value, (tuple, list, dict)):
         for each in value.values() if isinstance(value, dict) else value:
             yield from leaves(each)
@@ -79,7 +79,7 @@ def leaves(value: Any) -> Iterator[Any]:
 
 
 def mapped(change: Callable[[Any], Any], value: Any) -> Any:
-    """The same tuples, lists and dictionaries, with what lies in them changed."""
+    """Apply `change` to every leaf of nested tuples, lists and dicts, preserving the structure and any None."""
     if isinstance(value, dict):
         return {key: mapped(change, each) for key, each in value.items()}
     if isinstance(value, (tuple, list)):
@@ -91,17 +91,9 @@ def mapped(change: Callable[[Any], Any], value: Any) -> Any:
 
 
 class Sharded:
-    """A function that each device of a slice calls with its part of some arrays, and that returns its part of others.
+    """An SPMD function: each device of a slice calls it on its shards of the inputs and returns its output shards.
 
-    Args:
-        function: From arrays to arrays, either of them also in tuples, lists and dictionaries. Their first axis is what
-            devices share out. It must not change what it is given.
-        summed: Whether what devices return are summands, of which each device gets the sum; each counts, also where all
-            have the same.
-        like: Called by the client with zeros, to see what the function returns: the function itself, unless that takes
-            long or makes nothing of zeros.
-        sized: Whether that tells how many rows there will be. If only the data do, as after a filter, the function is
-            called by itself, not in programs, and who uses its results waits for them.
+    Create one with the `sharded` decorator, which documents the arguments, and bind it to a slice with `on`.
     """
 
     def __init__(
@@ -113,31 +105,59 @@ class Sharded:
     ) -> None:
         if "<" in function.__qualname__:
             raise ArgumentError(
-                f"{function.__qualname__} must stand at the top level of a module, where hosts find it."
+                f"{function.__qualname__} must be defined at module level, so that hosts can look it up by name."
             )
         if summed and not sized:
-            raise ArgumentError(f"{function.__qualname__} returns summands, which must be of the same size everywhere.")
+            raise ArgumentError(
+                f"{function.__qualname__} cannot combine summed=True with sized=False: an all-reduce needs the same "
+                "size on all devices."
+            )
         self.function, self.summed, self.sized, self.like = function, summed, sized, like or function
         self.name = function.__qualname__
         self.__module__, self.__doc__ = function.__module__, function.__doc__
 
     def on(self, devices: Slice) -> Placed:
-        """The function on a slice, to be called with arrays."""
+        """Bind the function to a slice.
+
+        Args:
+            devices: Slice whose devices execute the function.
+
+        Returns:
+            A callable that takes sharded arrays and returns sharded arrays.
+        """
         return Placed(self, devices)
 
     def __reduce__(self) -> str:
-        """Hosts find it by its name, in the same module."""
+        """Pickle the function by name, so that hosts look it up in their own copy of the module."""
         return self.name
 
 
 def sharded(function: Callable[..., Any] | None = None, **how: Any) -> Any:
-    """Let many devices call a function, which stands at the top level of a module: `@sharded`; see `Sharded`."""
+    """Turn a module-level function into a sharded function, which every device of a slice runs on its own rows.
+
+    Use it as `@sharded` or with options, as in `@sharded(summed=True)`, and call it as `function.on(devices)(x)`.
+
+    Args:
+        function: Function from NumPy arrays to NumPy arrays, both optionally nested in tuples, lists and dicts. Arrays
+            are sharded along their first axis. The function must not modify its arguments.
+        **how: Any of the options `summed`, `like` and `sized`. With `summed=True`, the outputs are all-reduced over the
+            slice; every device contributes, even if the inputs are replicated. `like` is the function that the client
+            calls on zeros to infer output shapes and dtypes; it defaults to `function`, so set it if that is slow or
+            fails on zeros. `sized=False` declares that the number of output rows depends on the data, as in a filter;
+            such a function cannot be called inside a program, and using its results blocks until they exist.
+
+    Returns:
+        A `Sharded` function, or a decorator that creates one if `function` is omitted.
+
+    Raises:
+        ArgumentError: The function is not defined at module level, or `summed=True` is combined with `sized=False`.
+    """
     return Sharded(function, **how) if function else partial(Sharded, **how)
 
 
 @dataclass(frozen=True)
 class Placed:
-    """A sharded function on a slice."""
+    """A sharded function bound to a slice. Returned by `Sharded.on`."""
 
     function: Sharded
     devices: Slice
@@ -146,19 +166,30 @@ class Placed:
         return self.function.name
 
     def __call__(self, *arguments: Any) -> Any:
-        """Call it with arrays, at least one; anything else is the same for all devices, and part of the program."""
+        """Call the function on its slice: record the call inside a program, or dispatch it asynchronously otherwise.
+
+        Args:
+            *arguments: At least one sharded array. Arrays on other slices are transferred automatically. Any other
+                value is a constant that is the same on all devices and becomes part of the traced program.
+
+        Returns:
+            The function's outputs as sharded arrays, with the same nesting.
+
+        Raises:
+            ArgumentError: No argument is a sharded array.
+        """
         array = next(filter(is_array, leaves(arguments)), None)
         if array is None:
-            raise ArgumentError(f"{self} needs an array that lies on devices; see client.scatter.")
+            raise ArgumentError(f"{self} needs at least one sharded array as an argument; see client.scatter.")
         return array.call(self, arguments)
 
 
 class Kernel:
-    """A sharded function as a node of a graph calls it: with arrays to read, then arrays to fill.
+    """Adapter that lets a graph node call a sharded function with flat lists of input and output arrays.
 
     Args:
-        function: Which.
-        arguments: As it was called, with ARRAY for each array.
+        function: The sharded function.
+        arguments: The arguments of the traced call, with ARRAY in place of each array.
     """
 
     def __init__(self, function: Sharded, arguments: tuple[Any, ...]) -> None:
@@ -166,17 +197,17 @@ class Kernel:
         self._nested = any(isinstance(each, (tuple, list, dict)) for each in arguments)
 
     def call(self, function: Callable[..., Any], arrays: Sequence[NDArray]) -> Any:
-        """What a function returns for some arrays and the constants."""
+        """Call `function` with the recorded arguments, substituting `arrays` for the ARRAY placeholders."""
         given = iter(arrays)
         if self._nested:
             return function(*mapped(lambda each: next(given) if each is ARRAY else each, self.arguments))
         return function(*[next(given) if each is ARRAY else each for each in self.arguments])
 
     def results(self, reads: Sequence[NDArray], fills: Sequence[NDArray]) -> list[NDArray]:
-        """What its own function returns, compared with where it could be put.
+        """Call the sharded function on `reads` and return its flattened outputs, validated against `fills`.
 
         Raises:
-            ValueError: it is something else than it was for zeros.
+            ValueError: The outputs differ in number, shape or dtype from those inferred during tracing.
         """
         returned = self.call(self.function.function, reads)
         is_one = type(returned) is np.ndarray and returned.ndim
@@ -185,11 +216,11 @@ class Kernel:
         for result, fill in zip(made, fills, strict=True):
             if result.shape[known] != fill.shape[known] or result.dtype != fill.dtype:
                 found, traced = (f"{each.dtype}{list(each.shape)}" for each in (result, fill))
-                raise ValueError(f"it returned {found}, and {traced} for zeros")
+                raise ValueError(f"the function returned {found}, but tracing it on zeros gave {traced}")
         return made
 
     def __call__(self, *arrays: NDArray) -> None:
-        """Fill the last arrays."""
+        """Call the function on the leading input arrays and write its outputs into the remaining arrays."""
         reads = sum(each is ARRAY for each in leaves(self.arguments))
         for result, fill in zip(self.results(arrays[:reads], arrays[reads:]), arrays[reads:], strict=True):
             fill[...] = result
@@ -200,15 +231,15 @@ class Kernel:
 
 @dataclass(frozen=True, eq=False)
 class Program:
-    """A function of a client's, traced.
+    """The result of tracing a client's function.
 
     Attributes:
-        graph: What is done.
-        inputs: Names of its buffers, in order.
-        results: Likewise.
-        specs: Of the results.
-        returned: What the function returns, with ARRAY for each result.
-        sized: Whether it is known how many rows results have; if not, `specs` have none.
+        graph: Dataflow graph of the function calls and transfers.
+        inputs: Names of the graph's input buffers, in argument order.
+        results: Names of the graph's result buffers, in return order.
+        specs: Spec of each result.
+        returned: The function's return value, with ARRAY in place of each result.
+        sized: Whether the row counts of the results are known statically. If not, `specs` have zero rows.
     """
 
     graph: Graph
@@ -220,14 +251,14 @@ class Program:
 
 
 def trace(function: Callable[..., Any], arguments: tuple[Any, ...]) -> Program:
-    """Write down what a function does.
+    """Call a function with placeholder arrays and return the recorded program.
 
     Args:
-        function: Of arrays, on which it calls sharded functions, and nothing else.
-        arguments: With a `Spec` for each array.
+        function: Function that uses its array arguments only by passing them to sharded functions.
+        arguments: The function's arguments, with a `Spec` in place of each array.
 
     Raises:
-        ArgumentError: it uses, or returns, what is no array of its own.
+        ArgumentError: The function uses an array that is not derived from its arguments, or returns a non-array.
     """
     sized = function.function.sized if isinstance(function, Placed) else True
     made = Trace(getattr(function, "__name__", str(function)), sized)
@@ -245,51 +276,54 @@ def trace(function: Callable[..., Any], arguments: tuple[Any, ...]) -> Program:
 
 
 class Traced:
-    """An array of a program that is being traced."""
+    """A placeholder for an array during tracing. It has a spec but no values."""
 
     def __init__(self, trace: Trace, buffer: Buffer, replicated: bool) -> None:
         self.trace, self.buffer, self.spec = trace, buffer, spec_of(buffer.form, replicated)
 
     def call(self, function: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
-        """Write down a call of a sharded function."""
+        """Record a call of a sharded function in this array's trace, and return the traced outputs."""
         assert isinstance(function, Placed)
         return self.trace.call(function, arguments)
 
     def __array__(self, *_: Any, **__: Any) -> NDArray:
         raise ArgumentError(
-            f"{self.buffer.name} has no numbers yet: a program can only call sharded functions with it."
+            f"{self.buffer.name} has no values during tracing: a program can only pass it to sharded functions."
         )
 
 
 class Trace:
-    """A graph in the making; `sized` is whether the sizes of all its arrays are known."""
+    """Builder for the graph of a program being traced. `sized` is whether all row counts are known statically."""
 
     def __init__(self, name: str, sized: bool) -> None:
         self.graph, self.sized = Graph(name), sized
         self._moved: dict[tuple[str, tuple[int, ...], bool], Buffer] = {}
 
     def input(self, spec: Spec) -> Traced:
-        """An array that is given for each run."""
+        """Add a program input with the given spec and return its placeholder."""
         return Traced(self, self.graph.input(f"input{len(self.graph.buffers)}", spec.form), spec.replicated)
 
     def own(self, value: Any) -> Traced:
-        """An array of this program, as it is."""
+        """Return `value` if it is a placeholder of this trace, and raise `ArgumentError` otherwise."""
         if not isinstance(value, Traced) or value.trace is not self:
             what = f"{type(value).__name__} of another program" if is_array(value) else type(value).__name__
-            raise ArgumentError(f"{self.graph.name} uses or returns a {what}: give arrays that it needs as arguments.")
+            raise ArgumentError(
+                f"{self.graph.name} uses or returns a value of type {what}: a program may use and return only arrays "
+                "that are its arguments or are computed from them."
+            )
         return value
 
     def call(self, function: Placed, arguments: tuple[Any, ...]) -> Any:
-        """Add a node, after those that move what it reads; returns what the function returns, traced."""
+        """Record a function call, its input transfers and, if `summed`, its all-reduce; return the traced outputs."""
         returned = self.compute(function, arguments)
         return mapped(self._sum, returned) if function.function.summed else returned
 
     def compute(self, function: Placed, arguments: tuple[Any, ...]) -> Any:
-        """The same, but summands stay where they are until they are moved."""
+        """Record a function call and its input transfers. Outputs of a `summed` function stay unreduced until moved."""
         devices, summed = function.devices.devices, function.function.summed
         if self.sized > function.function.sized:
             raise ArgumentError(
-                f"{function} returns as many rows as the data say: call it by itself, not in a program."
+                f"{function} has a data-dependent row count (sized=False): call it directly, not in a program."
             )
         arrays = [self.own(each) for each in leaves(arguments) if is_array(each)]
         reads = [self._on(array, function.devices) for array in arrays]
@@ -303,7 +337,10 @@ class Trace:
         return mapped(lambda _: Traced(self, next(results), replicated), returned)
 
     def move(self, array: Traced, devices: Slice, replicated: bool = False) -> Traced:
-        """An array, or the sum of summands, scattered or replicated on a slice; it moves there once."""
+        """Record a transfer that shards or replicates an array on a slice, reducing it if it holds partial sums.
+
+        Repeating the same transfer reuses the first one.
+        """
         lay = Layout.replicated if replicated else Layout.sharded
         key = array.buffer.name, devices.devices, replicated
         if key not in self._moved:
@@ -311,7 +348,7 @@ class Trace:
         return Traced(self, self._moved[key], replicated)
 
     def _on(self, array: Traced, devices: Slice) -> Buffer:
-        """The array where it is wanted."""
+        """Return the array's buffer on the given slice, recording a transfer if the array is on other devices."""
         there = array.spec.form.layout.ranks == devices.devices
         return (array if there else self.move(array, devices, array.spec.replicated)).buffer
 
@@ -326,7 +363,11 @@ class Trace:
 def _results(
     kernel: Kernel, reads: Sequence[Form], devices: Sequence[int], replicated: bool
 ) -> tuple[Any, Iterator[Form]]:
-    """(what a function returns, the forms of that), by calling it with zeros, once for each shape that a device has."""
+    """Infer a function's outputs by calling it on zeros, once for each distinct set of per-device input shapes.
+
+    Returns:
+        The return value for the first device, and the global form of each output.
+    """
 
     def called(shapes: tuple[tuple[int, ...], ...]) -> Any:
         try:
@@ -336,8 +377,8 @@ def _results(
         except Exception as error:
             given = ", ".join(f"{dtype}{list(shape)}" for shape, dtype in zip(shapes, dtypes, strict=True))
             raise ArgumentError(
-                f"{function.name} is called with zeros to see what it returns, and fails for {given}: {error!r}. "
-                "Give it another one for that: @sharded(like=...)."
+                f"{function.name} was called with zeros to infer its output shapes, and failed for {given}: {error!r}. "
+                "Supply a function for shape inference with @sharded(like=...)."
             ) from error
 
     function, dtypes = kernel.function, [form.dtype for form in reads]
@@ -349,11 +390,11 @@ def _results(
 
 
 def _form(kernel: Kernel, parts: Sequence[NDArray], devices: Sequence[int], replicated: bool) -> Form:
-    """Of a result, from the part of each device."""
+    """Return the global form of one output from its per-device shards, checking that the shards are compatible."""
     summed = kernel.function.summed
     if len({(part.shape[0 if replicated or summed else 1 :], part.dtype) for part in parts}) > 1:
         shapes = ", ".join(dict.fromkeys(f"{part.dtype}{list(part.shape)}" for part in parts))
-        raise ArgumentError(f"{kernel.function.name} returns arrays on its devices that do not fit together: {shapes}.")
+        raise ArgumentError(f"{kernel.function.name} returns shards with incompatible shapes or dtypes: {shapes}.")
     first = parts[0]
     form = Form(Layout.summands(len(first), devices), first.shape[1:], first.dtype)
     rows = {device: len(part) for device, part in zip(devices, parts, strict=True)}

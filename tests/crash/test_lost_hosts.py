@@ -73,4 +73,4 @@ def test_a_client_goes_on_without_a_host(tmp_path, seed):
     command = [sys.executable, "-m", "hpcdist", "run", "-n", "5", "--survive", "--", "python", "program.py", str(seed)]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=100, check=False)
     assert done.returncode == 0, done.stderr
-    assert done.stdout.startswith(("all is there", "a part of an array of shape (4,) is lost with rank"))
+    assert done.stdout.startswith(("all is there", "a shard of an array of shape (4,) was lost with rank"))

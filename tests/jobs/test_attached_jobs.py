@@ -86,17 +86,17 @@ def test_islands_are_jobs_that_may_die_and_leave(tmp_path):
             client.stdin.write("\n")
             client.stdin.flush()
             assert client.stdout.readline().startswith("right ")
-            assert "a part of an array of shape (4,) is lost with ranks " in client.stdout.readline()
+            assert "a shard of an array of shape (4,) was lost with ranks " in client.stdout.readline()
             islands.append(start("run", "-n", "2", "--", *HPCDIST, "controller", "attach"))
             assert client.stdout.readline() == "another\n"
-            assert "there is no island 1 to drain; there are [0, 2]" in ask("drain", "1").stderr
+            assert "cannot drain island 1: the active islands are [0, 2]" in ask("drain", "1").stderr
             left = next(island for island in islands if island.poll() is None)
             os.kill(left.pid, signal.SIGUSR1)  # as if its time were nearly up
             assert client.stdout.readline() == "True\n"
             client.stdin.close()
             assert client.wait() == 0
             assert sorted(island.wait() != 0 for island in islands) == [False, False, True]
-            assert "no controller answers" in ask("status").stderr
+            assert "cannot reach a controller" in ask("status").stderr
         except BaseException:
             for job in (client, *islands):
                 os.killpg(job.pid, signal.SIGKILL)

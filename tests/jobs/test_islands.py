@@ -61,7 +61,10 @@ def test_tickets_keep_islands_from_waiting_for_each_other(tmp_path):
 
 
 def test_without_tickets_they_hang_and_say_where(tmp_path):
-    wanted = {"rank 1 is at slot 1, for go#2 of back (run 4)", "rank 2 is at slot 0, for go#2 of there (run 3)"}
+    wanted = {
+        "rank 1 is at slot 1, waiting to run go#2 of back (run 4)",
+        "rank 2 is at slot 0, waiting to run go#2 of there (run 3)",
+    }
     with start(tmp_path, "none", env={**os.environ, "HPCDIST_TIMEOUT": "1"}) as job:
         for line in job.stderr:
             wanted = {where for where in wanted if where not in line}

@@ -65,7 +65,7 @@ def served(comm, program, **how):
 @pytest.mark.every_size
 def test_without_hosts_it_says_how_to_start(comm):
     islands = comm.size
-    with pytest.raises(ArgumentError, match=f"cannot be {islands} islands; start more: hpcdist run"):
+    with pytest.raises(ArgumentError, match=f"islands must be .* got {islands}. To start more ranks: hpcdist run"):
         controller.run(lambda client: None, islands, comm=comm)
 
 
@@ -354,7 +354,7 @@ def test_only_the_data_know_how_many_rows_are_left(comm):
             assert some.shape == wanted.shape
             np.testing.assert_array_equal(double.on(mesh)(some), 2 * wanted)
             assert positive.on(mesh)(some).shape == wanted.shape
-        with pytest.raises(ArgumentError, match="call it by itself, not in a program"):
+        with pytest.raises(ArgumentError, match="call it directly, not in a program"):
             client.program(lambda x: positive.on(mesh)(x))(x)
         return True
 

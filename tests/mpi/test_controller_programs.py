@@ -202,7 +202,7 @@ def inventory(x):
     """How many arrays and programs the host has."""
     gc.collect()  # those of other tests
     (host,) = (each for each in gc.get_objects() if type(each) is Host)
-    return np.array([len(host.shards), len(host._parts)])
+    return np.array([len(host.shards), len(host._programs)])
 
 
 def test_what_a_client_had_is_collected_when_it_dies(comm):
@@ -223,7 +223,7 @@ def test_what_a_client_had_is_collected_when_it_dies(comm):
                 doomed()
         assert (inventory.on(devices)(x).get().tolist(), client.islands()) == before
         for use in (np.asarray, slow.on(devices), client.program(lambda x: same.on(devices)(x))):
-            with pytest.raises(ArgumentError, match="a client was closed, and its arrays are gone"):
+            with pytest.raises(ArgumentError, match="the client is closed and its arrays were freed"):
                 use(left[1])
 
     serve(comm, program, memory=4 * MIB + 1000)
@@ -260,7 +260,7 @@ def test_what_can_never_fit_is_refused_and_nothing_is_lost(comm):
     def program(client):
         devices = client.allocate(1)
         x, other = (client.scatter(np.zeros(MIB // 8), devices) for _ in range(2))
-        with pytest.raises(MemoryError, match="slow needs 1 MiB on rank 1, where 2 MiB of 2 MiB are taken: let go"):
+        with pytest.raises(MemoryError, match="slow needs 1 MiB on rank 1, where 2 MiB of 2 MiB are in use: delete"):
             slow.on(devices)(x)
         with pytest.raises(MemoryError, match=r"an array of shape \(1,\) needs 8 B on rank 1"):
             client.scatter([0.0], devices)
@@ -270,5 +270,5 @@ def test_what_can_never_fit_is_refused_and_nothing_is_lost(comm):
         assert (x.get() == 4).all()
 
     serve(comm, program, memory=2 * MIB)
-    with pytest.raises(ArgumentError, match="memory is a number of bytes above 0"):
+    with pytest.raises(ArgumentError, match="memory must be a positive integer"):
         serve(comm, program, memory="1GiB")

@@ -157,7 +157,7 @@ def test_a_program_on_two_islands_gives_what_one_rank_gives(islands):
 def test_an_island_that_comes_takes_part_from_then_on(islands):
     def main(client):
         x = client.scatter(np.zeros(1), client.allocate(1))
-        with pytest.raises(ArgumentError, match="no island 1"):
+        with pytest.raises(ArgumentError, match="island must be between 0 and 0, got 1"):
             client.allocate(1, 1)
         islands.attach()
         while len(client.islands()) < 2:
@@ -193,7 +193,7 @@ def test_an_array_of_a_closed_client_does_not_follow_its_devices(islands):
         with client.new_client() as own:
             gone = own.scatter(np.ones(1), devices)
         client.drain(0)
-        with pytest.raises(ArgumentError, match="a client was closed"):
+        with pytest.raises(ArgumentError, match="the client is closed"):
             add.on(devices)(client.scatter(np.ones(1), devices), gone)
 
     islands.run(main)
@@ -202,11 +202,13 @@ def test_an_array_of_a_closed_client_does_not_follow_its_devices(islands):
 def test_the_last_island_with_room_stays(islands):
     def main(client):
         client.allocate(1, 0)
-        with pytest.raises(ArgumentError, match="island 0 has a slice of 1 devices, and others have 0 at most"):
+        with pytest.raises(
+            ArgumentError, match="island 0: it has a slice of 1 devices, but the largest other island has 0 hosts"
+        ):
             client.drain(0)
-        with pytest.raises(ArgumentError, match=r"there is no island 3 to drain; there are \[0\]"):
+        with pytest.raises(ArgumentError, match=r"cannot drain island 3: the active islands are \[0\]"):
             client.drain(3)
-        assert "there is no island 3" in reach(islands.file, DRAIN, 0, island=3)[1]
+        assert "cannot drain island 3: the active islands" in reach(islands.file, DRAIN, 0, island=3)[1]
         return numbers(client)
 
     assert islands.run(main, 1) == [0]
@@ -231,9 +233,9 @@ def test_what_only_a_dead_island_had_fails_with_the_reason_and_others_go_on(isla
         x, y = client.scatter(np.arange(4.0), one), client.scatter(np.arange(4.0), other)
         rank = kill(client, 1)
         lost = double.on(other)(y)
-        with pytest.raises(HostError, match=f"a part of an array of shape .* is lost with rank {rank}"):
+        with pytest.raises(HostError, match=f"a shard of an array of shape .* was lost with rank {rank}"):
             lost.get()
-        with pytest.raises(HostError, match=f"is lost with rank {rank}"):
+        with pytest.raises(HostError, match=f"was lost with rank {rank}"):
             double.on(other)(y)
         return double.on(other)(x).get().tolist()
 
@@ -253,7 +255,7 @@ def test_an_array_fails_whenever_its_loss_is_noticed_while_it_is_fetched(islands
                 dispatcher.wait(lambda: dispatcher.members.lost)
 
         dispatcher.lock = Preempted(dispatcher.lock, meanwhile)
-        with pytest.raises(HostError, match="could not begin again"):
+        with pytest.raises(HostError, match="could not be restarted"):
             x.get()
 
     islands.run(main)
@@ -305,7 +307,7 @@ def test_hosts_say_so_when_the_controller_dies(islands, monkeypatch):
     monkeypatch.setattr(threading, "excepthook", lambda found: said.append(str(found.exc_value)))
     with pytest.raises(Killed):
         islands.run(main)
-    assert sorted(said) == [f"the controller is gone, and rank {rank} has nobody to work for." for rank in (1, 2)]
+    assert sorted(said) == [f"rank {rank} lost its connection to the controller and is stopping." for rank in (1, 2)]
 
 
 @pytest.mark.parametrize("seed", [*range(2), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 34))])

@@ -32,11 +32,11 @@ def test_a_slice_has_parts():
 @pytest.mark.parametrize(
     ("shape", "island", "said"),
     [
-        (4, None, "no island has 4 devices; the most there are is 3"),
-        (3, 1, "no island has 3 devices; the most there are is 2"),
-        (0, None, "at least 1 device, not 0"),
+        (4, None, "cannot allocate 4 devices: the largest eligible island has 3 hosts"),
+        (3, 1, "cannot allocate 3 devices: the largest eligible island has 2 hosts"),
+        (0, None, "at least 1 device, got 0"),
         ((1, 1, 1, 1), None, "1 to 3 axes"),
-        (1, 2, "there is no island 2; they are numbered from 0 to 1"),
+        (1, 2, "island must be between 0 and 1, got 2"),
     ],
 )
 def test_what_cannot_be_had_is_refused_whole(shape, island, said):
@@ -125,9 +125,9 @@ def test_a_program_alone_gets_all_its_slots_at_once():
 
 
 def test_what_is_no_policy_or_weight_is_refused():
-    with pytest.raises(ArgumentError, match="no policy 'fair'; choose from fifo, share, priority"):
+    with pytest.raises(ArgumentError, match="policy must be one of fifo, share, priority, got 'fair'"):
         GangScheduler("fair")
-    with pytest.raises(ArgumentError, match="more than 0, not 0"):
+    with pytest.raises(ArgumentError, match="greater than 0, got 0"):
         GangScheduler().account(0)
 
 

@@ -158,11 +158,11 @@ def test_rows_may_become_fewer():
     ("function", "said"),
     [
         (lambda mesh: lambda x: x + 1, "unsupported operand"),
-        (lambda mesh: lambda x: np.sum(x), "input0 has no numbers yet"),
-        (lambda mesh: lambda x: 3, "uses or returns a int: give arrays"),
-        (lambda mesh: lambda x: double.on(mesh)(3), "double needs an array that lies on devices"),
-        (lambda mesh: uneven.on(mesh), r"uneven returns arrays .* fit together: float64\[1, 3\], float64\[1, 4\]"),
-        (lambda mesh: inverse.on(mesh), r"inverse is called with zeros .* fails for float64\[3\]: LinAlgError"),
+        (lambda mesh: lambda x: np.sum(x), "input0 has no values during tracing"),
+        (lambda mesh: lambda x: 3, "uses or returns a value of type int: a program may use"),
+        (lambda mesh: lambda x: double.on(mesh)(3), "double needs at least one sharded array"),
+        (lambda mesh: uneven.on(mesh), r"uneven returns shards with incompatible .*: float64\[1, 3\], float64\[1, 4\]"),
+        (lambda mesh: inverse.on(mesh), r"inverse was called with zeros .* failed for float64\[3\]: LinAlgError"),
     ],
     ids=["operator", "numpy", "constant", "no array", "uneven", "fails"],
 )
@@ -176,7 +176,7 @@ def test_an_array_of_another_program_is_refused():
     mesh = Resources([range(3)]).allocate(3)
     kept = []
     trace(lambda x: kept.append(x) or double.on(mesh)(x), (scattered(np.zeros(10), mesh),))
-    with pytest.raises(ArgumentError, match="uses or returns a Traced of another program"):
+    with pytest.raises(ArgumentError, match="uses or returns a value of type Traced of another program"):
         trace(lambda x: double.on(mesh)(kept[0]), (scattered(np.zeros(10), mesh),))
 
 
@@ -196,7 +196,7 @@ def test_a_sum_over_slices_sends_the_least_between_them(sizes):
 @pytest.mark.parametrize("other", [np.zeros(6), np.zeros(5), np.zeros((4, 1)), np.zeros(4, np.float32)])
 def test_summands_that_differ_are_refused(other):
     devices = Resources([range(2)]).allocate(2)
-    with pytest.raises(ArgumentError, match="needs summands that are alike"):
+    with pytest.raises(ArgumentError, match="needs the same shapes and dtype on all devices"):
         trace(allreduce, ([scattered(np.zeros(4), devices), scattered(other, devices)],))
 
 
