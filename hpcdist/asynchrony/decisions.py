@@ -1,6 +1,6 @@
-"""Who is there, who is awaited, and so what is merged and answered next: for each part of the parameters.
+"""Per-partition decisions of a parameter server: which updates to merge next, and which workers to reply to.
 
-`MergePolicy` goes by the rules, and `log.Replay` by what was decided in another run.
+`MergePolicy` decides from the synchronization rules. `log.Replay` repeats the decisions of a recorded run.
 """
 
 from __future__ import annotations
@@ -12,18 +12,18 @@ from typing import Protocol
 
 from hpcdist.asynchrony.merge import Arrival, Known, Merge
 
-TIMES = 32  # of the last updates, from which deadlines come
+TIMES = 32  # number of recent update durations from which deadlines are computed
 
-Name = tuple[int, int]  # of an update: its worker and number
+Name = tuple[int, int]  # identifies an update: (worker, update number)
 
 
 @dataclass(frozen=True)
 class Decision:
-    """What happens to a part next.
+    """A server's next action for one parameter partition.
 
     Attributes:
-        merged: The updates that make the next version, with their weights; none for no new version.
-        answered: Updates whose workers hear of the newest version then.
+        merged: Weight of each update to merge into the next version. Empty if no new version is created.
+        answered: Updates whose workers are sent the newest version after the merge.
     """
 
     merged: dict[Name, float] = field(default_factory=dict)
@@ -31,56 +31,56 @@ class Decision:
 
 
 class Deciding(Protocol):
-    """What a server asks about a part."""
+    """Interface through which a server decides when to merge and reply, for one parameter partition."""
 
     def come(self, update: Arrival, now: float) -> None:
-        """An update has come."""
+        """Record that an update arrived at time `now`, in seconds."""
 
     def lose(self, worker: int) -> None:
-        """A worker is lost."""
+        """Record that a worker has failed."""
 
     def next(self, version: int, now: float) -> Decision | None:
-        """What to do now, if anything, with a part of this version."""
+        """Return the next action for the partition, which is at `version`, or None if the server must wait."""
 
 
 class MergePolicy:
-    """Decides by the rules.
+    """Tracks workers and pending updates for one parameter partition, and applies the merge rules to them.
 
     Args:
-        merge: The rules.
-        workers: Those who are expected.
-        now: The time [s].
+        merge: The merge rules.
+        workers: Numbers of the workers expected at the start.
+        now: Current time in seconds.
     """
 
     def __init__(self, merge: Merge, workers: list[int], now: float) -> None:
         self._merge = merge
-        self._living = dict.fromkeys(workers, now)  # since when each is at work
+        self._living = dict.fromkeys(workers, now)  # live worker -> start time of its current update
         self._clocks = dict.fromkeys(workers, 0)
         self._times: deque[float] = deque(maxlen=TIMES)
         self._arrived: list[Arrival] = []
-        self._settled: list[Arrival] = []  # merged, or too old; not answered yet
+        self._settled: list[Arrival] = []  # merged or dropped as stale, but not yet replied to
 
     def come(self, update: Arrival, now: float) -> None:
-        """See `Deciding`."""
+        """Record an update that arrived at time `now`. Update number 0 registers a worker and only needs a reply."""
         worker = update.worker
         if update.number == 0:
             others = [clock for other, clock in self._clocks.items() if other != worker]
-            self._clocks[worker] = min(others, default=0)  # a newcomer holds nobody up
+            self._clocks[worker] = min(others, default=0)  # start a new worker level with the slowest one
             self._living[worker] = now
             self._settled.append(update)
             return
         self._times.append(now - self._living.get(worker, now))
-        if worker in self._clocks:  # and not lost since it sent this
+        if worker in self._clocks:  # the worker may have failed after sending this update
             self._clocks[worker] += 1
         self._arrived.append(update)
 
     def lose(self, worker: int) -> None:
-        """See `Deciding`. What it has sent still counts."""
+        """Stop waiting for a failed worker. Updates that it has already sent can still be merged."""
         self._living.pop(worker, None)
         self._clocks.pop(worker, None)
 
     def next(self, version: int, now: float) -> Decision | None:
-        """See `Deciding`."""
+        """Return the updates to merge and to reply to at time `now`, or None if there are none."""
         weights = self._merge.decide(Known(self._arrived, self._living, version, self._times), now)
         merged = weights if isinstance(weights, dict) else {}
         old = [each for each in self._arrived if not self._merge.counts(each, version)]
@@ -92,7 +92,7 @@ class MergePolicy:
         return Decision({each[:2]: weight for each, weight in merged.items()}, tuple(each[:2] for each in answered))
 
     def _released(self, now: float) -> list[Arrival]:
-        """Those whose workers need not wait for slower ones."""
+        """Remove and return the processed updates whose workers are not too far ahead of the slowest worker."""
         there = {each.worker for each in (*self._arrived, *self._settled)}
         limit = self._merge.limit(self._times)
         clocks = {

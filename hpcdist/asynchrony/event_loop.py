@@ -1,4 +1,4 @@
-"""What runs a server or a crew over a network: messages come, time passes, ranks are lost."""
+"""The event loop that drives a server or a worker pool with incoming messages, rank failures and the current time."""
 
 from __future__ import annotations
 
@@ -9,36 +9,36 @@ from typing import Any, Protocol
 from hpcdist.transport import Messenger
 from hpcdist.util.watchdog import waiting
 
-LONGEST = 0.01  # seconds between two looks at what has come
+LONGEST = 0.01  # maximum polling interval in seconds
 
 
 class Role(Protocol):
-    """What a rank is: `server.Server` or `crew.Crew`."""
+    """The non-blocking state machine that a rank runs: a `server.Server` or a `worker_pool.WorkerPool`."""
 
     @property
     def ended(self) -> bool:
-        """Whether it has nothing more to do."""
+        """Whether the role has finished, so that the event loop can exit."""
 
     def hear(self, source: int, message: Any, now: float) -> None:
-        """Take a message."""
+        """Handle a message from rank `source`, received at time `now` in seconds."""
 
     def lose(self, ranks: Iterable[int]) -> None:
-        """These ranks are lost."""
+        """Handle the failure of the given ranks. May be called repeatedly with the same ranks."""
 
     def act(self, now: float) -> bool:
-        """Do something, if there is anything to do."""
+        """Perform any work that is due at time `now`, and return whether there was any."""
 
 
 def live(role: Role, messenger: Messenger, look: Callable[[], object] = lambda: None) -> None:
-    """Run until the role has ended.
+    """Poll for messages and drive a role until it has ended.
 
     Args:
-        role: Of this rank.
-        messenger: Leads to the others.
-        look: Called again and again.
+        role: This rank's server or worker pool.
+        messenger: Connection to the other ranks.
+        look: Callback invoked once per iteration, for example to check for a stop request.
     """
     since, moves = time.monotonic(), 0
-    with waiting(lambda: f"rank {messenger.rank} has heard or done {moves} things, and waits for the next"):
+    with waiting(lambda: f"rank {messenger.rank} is waiting for a message after {moves} active iterations"):
         while not role.ended:
             look()
             heard = messenger.receive()
@@ -48,4 +48,4 @@ def live(role: Role, messenger: Messenger, look: Callable[[], object] = lambda: 
             if role.act(time.monotonic()) or heard:
                 since, moves = time.monotonic(), moves + 1
             else:
-                time.sleep(min(LONGEST, (time.monotonic() - since) / 10))  # who has waited long can wait a little more
+                time.sleep(min(LONGEST, (time.monotonic() - since) / 10))  # back off in proportion to idle time

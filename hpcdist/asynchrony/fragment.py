@@ -1,4 +1,4 @@
-"""What a worker knows of a part of the parameters, and what it has learnt of it and not said yet."""
+"""A worker's state for one parameter partition: the last server version, and local progress not yet sent."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from hpcdist.asynchrony.wire import Floats, Wire
 
 
 class Learnt(NamedTuple):
-    """What steps were about: samples, the sum of their losses, and how many were classified right."""
+    """Training statistics of one or more steps: sample count, summed loss, and number of correct predictions."""
 
     samples: int = 0
     loss: float = 0.0
@@ -21,23 +21,23 @@ class Learnt(NamedTuple):
 
 
 class Fragment:
-    """One part.
+    """A worker's view of one parameter partition. It builds updates for the server and applies the server's replies.
 
     Args:
-        number: Of the part.
-        server: The rank that owns it.
-        own: The worker's own values, which it goes on changing.
-        gradient: Of these, by its last step.
-        wire: Packs what it sends.
+        number: Index of the partition.
+        server: Rank of the server that owns the partition.
+        own: View of the worker's local parameters for this partition, which local steps modify in place.
+        gradient: View of the worker's latest gradient for this partition.
+        wire: Encoder and decoder for messages.
 
     Attributes:
-        version: The last one that was taken up; -1 for none.
-        sent: Updates so far.
-        at: The worker's step after which the last of them was sent.
-        taken: The worker's step after which the last version was taken up.
-        awaited: Whether the last update was not answered, or the answer not taken up.
-        answer: That waits to be taken up.
-        complete: Whether no more is learnt of it.
+        version: Last server version applied, or -1 before the first.
+        sent: Number of updates sent.
+        at: Worker step after which the last update was sent.
+        taken: Worker step after which the last version was applied.
+        awaited: Whether the reply to the last update has yet to arrive or to be applied.
+        answer: A reply that has arrived and has not been applied yet.
+        complete: Whether the server has finished training this partition.
     """
 
     def __init__(self, number: int, server: int, own: Floats, gradient: Floats, wire: Wire) -> None:
@@ -46,19 +46,24 @@ class Fragment:
         self.awaited, self.complete = True, False
         self.answer: Answer | None = None
         self._own, self._gradient = own, gradient
-        self._base = own.copy()  # the last version that was taken up
-        self._before = own.copy()  # own values when the last update was sent
-        self._owed = np.zeros_like(own)  # what messages have lost so far
+        self._base = own.copy()  # last server version applied
+        self._before = own.copy()  # local parameters when the last update was sent
+        self._residual = np.zeros_like(own)  # error-feedback residual
         self._steps, self._learnt = 0, Learnt()  # since the last update
 
     def learn(self, learnt: Learnt) -> None:
-        """Count a step."""
+        """Add one local step's statistics to those that the next update reports."""
         self._steps += 1
         samples, loss, correct = self._learnt
         self._learnt = Learnt(samples + learnt.samples, loss + learnt.loss, correct + learnt.correct)
 
     def take_up(self, step: int, rules: Rules) -> Answer:
-        """Go on from the version that has come, with some of what was learnt since the last update."""
+        """Apply the server's pending reply to the local parameters, and return that reply.
+
+        If the worker ran more than `rules.overlap` steps past its last update, its progress since that update is kept
+        on top of the new version. Otherwise the fraction `rules.mix` of the local parameters is kept. When sending
+        gradients, and for the first reply, the local parameters are simply overwritten.
+        """
         answer, self.answer = self.answer, None
         assert answer
         if answer.since < 0:
@@ -67,7 +72,7 @@ class Fragment:
             self._base += self.wire.unpack(message)
         if rules.sends == GRADIENTS or not self.sent:
             self._own[...] = self._base
-        elif step > self.at + rules.overlap:  # it has not waited, and keeps all of it on top of the new version
+        elif step > self.at + rules.overlap:  # the worker did not wait: keep its progress on top of the new version
             self._own += self._base - self._before
         else:
             self._own += (self._base - self._own) * np.float32(1 - rules.mix)
@@ -75,7 +80,7 @@ class Fragment:
         return answer
 
     def update(self, worker: int, step: int, rules: Rules, took: tuple[Took, ...]) -> Update:
-        """What to send after so many steps of the worker."""
+        """Build the update to send after `step` local steps: the gradient, or the last version minus local values."""
         message = self._packed(self._gradient if rules.sends == GRADIENTS else self._base - self._own)
         if rules.sends != GRADIENTS:
             self._before[...] = self._own
@@ -85,10 +90,10 @@ class Fragment:
         return Update(worker, self.sent, self.number, self.version, *about, took, message)
 
     def _packed(self, change: Floats) -> NDArray[Any]:
-        """The message for a change, with error feedback where messages lose some of it."""
+        """Encode a gradient or parameter delta, with error feedback if the codec is lossy."""
         if self.wire.exact:
             return self.wire.pack(change)
-        self._owed += change
-        message = self.wire.pack(self._owed)
-        self._owed -= self.wire.unpack(message)
+        self._residual += change
+        message = self.wire.pack(self._residual)
+        self._residual -= self.wire.unpack(message)
         return message

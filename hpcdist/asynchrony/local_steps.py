@@ -1,4 +1,4 @@
-"""The steps that a worker takes by itself: a model, samples, and an optimizer of its own."""
+"""A worker's local training step: read a batch, compute the gradient, and optionally apply the local optimizer."""
 
 from __future__ import annotations
 
@@ -15,25 +15,25 @@ from hpcdist.optim.policy import Policy
 
 
 class Delays:
-    """What workers wait for besides, where one that is slow or late is to be tried; here nothing."""
+    """Hooks that tests and benchmarks override to simulate slow or late workers. The defaults do nothing."""
 
     def step(self, seconds: float) -> None:
-        """After each step, which has taken so long."""
+        """Optionally delay the worker after a local step that took `seconds`."""
 
     def join(self) -> None:
-        """Before a rank that was spared takes the place of a lost one."""
+        """Optionally delay a spare rank before it replaces a failed worker."""
 
 
 class LocalSteps:
-    """See `worker.Learner`.
+    """The `worker.Learner` implementation that trains a model on a data set with a worker-local optimizer.
 
     Args:
-        model: What learns.
-        data: Of which it learns.
-        samples: Who takes which.
-        optimizer: Of this worker's parameters.
-        policy: How fast to learn, after so many samples of all workers.
-        delays: See there.
+        model: Model that computes the loss and gradient.
+        data: Training data.
+        samples: Assignment of sample indices to each worker and step.
+        optimizer: Optimizer that holds this worker's copy of the parameters.
+        policy: Learning-rate schedule, indexed by the number of samples processed by all workers.
+        delays: Hooks that inject delays. Default: no delays.
     """
 
     def __init__(
@@ -51,13 +51,13 @@ class LocalSteps:
         self._optimizer, self._policy, self._delays = optimizer, policy, delays or Delays()
 
     def learn(self, worker: int, step: int, seen: int, moves: bool) -> Learnt:
-        """See `worker.Learner`."""
+        """Compute the mean gradient of a worker's batch, and apply it locally if `moves`; see `worker.Learner`."""
         began = time.perf_counter()
         mine = self._samples.of(worker, step)
         if not len(mine):
             self.gradient[...] = 0
             return Learnt(0, 0.0, 0.0)
-        with np.errstate(all="ignore"):  # what comes of it is looked at by servers
+        with np.errstate(all="ignore"):  # divergence is detected on the server
             loss, correct = self._model.loss_and_gradient(self.parameters, *self._data.read(mine), self.gradient)
             self.gradient /= len(mine)
             if moves:

@@ -1,8 +1,9 @@
-"""The log of decisions: a file of JSON lines, from which a run can be repeated bit for bit.
+"""The decision log, a JSON Lines file from which an asynchronous run can be replayed bit for bit.
 
-The first line has the settings and the ranks. Then come, as they happen, what is merged into each version of a part and
-who is answered, and which versions workers have taken up before which of their steps. Nothing else depends on time: the
-samples of a worker, and all arithmetic, follow from these. A killed run leaves a log that can be read up to its end.
+The first line holds the settings and each worker's rank. Later lines record, in order, the updates merged into each
+version of a partition, the workers replied to, and the versions that each worker applied before each step. Nothing else
+depends on timing: samples and all arithmetic follow from these records. The log of a killed run is readable up to its
+last complete line.
 """
 
 from __future__ import annotations
@@ -19,43 +20,43 @@ from hpcdist.asynchrony.messages import Update
 
 
 def line_of(part: int, version: int, decision: Decision) -> str:
-    """A decision about a part, which has this version then."""
+    """Return the log line for a decision about partition `part`, which is at `version` after the decision."""
     merged = [[*name, weight] for name, weight in decision.merged.items()]
     return json.dumps({"part": part, "version": version, "merged": merged, "answered": decision.answered})
 
 
 def line_of_steps(update: Update) -> str:
-    """What a worker has taken up before the steps that led to an update."""
+    """Return the log line that lists the versions a worker applied before the steps that produced `update`."""
     return json.dumps({"worker": update.worker, "step": update.step, "took": update.took})
 
 
 def line_of_rank(worker: int, rank: int) -> str:
-    """Which rank a worker is."""
+    """Return the log line that records the rank on which a worker runs."""
     return json.dumps({"ranks": {worker: rank}})
 
 
 class Record:
-    """A log that was read.
+    """A parsed decision log.
 
     Args:
-        lines: Of the file; what follows a torn one is left out.
+        lines: Lines of the log. Parsing stops at the first line that is not valid JSON, such as a truncated one.
 
     Raises:
-        ValueError: it is no such log.
+        ValueError: The first line is not the header of a decision log.
 
     Attributes:
-        heads: The lines with which its starts begin.
-        decisions: Of each part, in their order.
-        versions: Worker -> its step -> the parts that it took up before that, and their versions.
-        last: Worker -> its steps before its last update that came.
+        heads: Header lines, one for the initial start and one for each resume.
+        decisions: For each partition, its decisions in order.
+        versions: Worker -> step -> partition -> version that the worker applied before that step.
+        last: Worker -> its step count at the last update that a server received.
         ranks: Worker -> its rank.
-        digest: Of the parameters at the end; nothing if the log has no end.
+        digest: Digest of the final parameters, or "" if the log does not end with one.
     """
 
     def __init__(self, lines: Iterable[str]) -> None:
         found = _read(lines)
         if not found or "rules" not in found[0]:
-            raise ValueError("this is no log of decisions: its first line has no rules")
+            raise ValueError("not a decision log: the first line must be a JSON object with a 'rules' key")
         self.heads = [line for line in found if "rules" in line]
         self.decisions: dict[int, list[Decision]] = {}
         self.versions: dict[int, dict[int, dict[int, int]]] = {}
@@ -81,7 +82,7 @@ class Record:
 
 
 def behind(decisions: Iterable[Decision]) -> Counter[int]:
-    """How many updates of a part were merged that were so many versions behind."""
+    """Return a histogram of the staleness, in versions, of the merged updates of one partition."""
     version, began, found = 0, dict[Name, int](), Counter[int]()
     for decision in decisions:
         found.update(version - began[worker, number - 1] for worker, number in decision.merged)
@@ -91,11 +92,11 @@ def behind(decisions: Iterable[Decision]) -> Counter[int]:
 
 
 def read(path: Path) -> Record:
-    """A log.
+    """Read and parse a decision log.
 
     Raises:
-        ValueError: it is none.
-        OSError: it cannot be read.
+        ValueError: The file is not a decision log.
+        OSError: The file cannot be read.
     """
     try:
         return Record(path.read_text(encoding="utf-8").splitlines())
@@ -104,7 +105,7 @@ def read(path: Path) -> Record:
 
 
 def _read(lines: Iterable[str]) -> list[dict[str, Any]]:
-    """All lines up to one that was torn."""
+    """Parse JSON lines, stopping at the first invalid or truncated one."""
     found = []
     for line in lines:
         try:
@@ -115,21 +116,21 @@ def _read(lines: Iterable[str]) -> list[dict[str, Any]]:
 
 
 class Replay:
-    """Decides about a part as was decided before; see `decisions.Deciding`."""
+    """A `decisions.Deciding` implementation that repeats the recorded decisions of one parameter partition."""
 
     def __init__(self, decisions: Sequence[Decision]) -> None:
         self._left = deque(decisions)
         self._there: set[Name] = set()
 
     def come(self, update: Arrival, now: float) -> None:
-        """See `Deciding`."""
+        """Record that an update has arrived. The arrival time is ignored."""
         self._there.add(update[:2])
 
     def lose(self, worker: int) -> None:
-        """See `Deciding`."""
+        """Ignore a worker failure, because the recorded decisions alone determine the merges."""
 
     def next(self, version: int, now: float) -> Decision | None:
-        """See `Deciding`: the next decision, once all is there that it is about."""
+        """Return the next recorded decision once all updates it refers to have arrived, and None until then."""
         if self._left and {*self._left[0].merged, *self._left[0].answered} <= self._there:
             return self._left.popleft()
         return None

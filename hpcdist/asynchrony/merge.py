@@ -1,9 +1,9 @@
-"""Who counts, and by how much: one pure function, of which all ways to train together are settings.
+"""The merge rule: one pure function that decides which worker updates a server merges, and with which weights.
 
-Workers send updates of a part of the parameters to the server that owns it. `Merge.decide` is told which have come,
-who lives, and what time it is, and says which of them are merged into the next version, or until when to wait. The
-deadline that adapts, the median of the last times and some median absolute deviations, is what users of hivemind asked
-for (github.com/learning-at-home/hivemind/issues/676).
+Every synchronization preset is a configuration of `Merge.decide`. Given the pending updates, the live workers and the
+time, it returns the updates to merge into the next version, or a deadline until which to wait. The adaptive deadline
+(median update time plus a multiple of the median absolute deviation) follows a request by hivemind users
+(github.com/learning-at-home/hivemind/issues/676).
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ from typing import NamedTuple
 
 PRESENT, LIVING = "present", "living"
 SAMPLES, TEMPO = "samples", "tempo"
-USUAL = 10  # times the median time of an update, that a worker has in any case before it is taken for lost
+USUAL = 10  # a worker times out no earlier than this multiple of the median update time
 
 
 class Arrival(NamedTuple):
-    """An update that has come and waits to be merged.
+    """Metadata of a worker's update that has reached the server and waits to be merged.
 
     Attributes:
-        worker: Who sent it.
-        number: Counts the updates that this worker has sent of this part, from 1 on.
-        samples: That it has learnt from since its last one.
-        steps: In which it did.
-        version: Of the part, with which it began.
+        worker: Number of the worker that sent the update.
+        number: Sequence number among this worker's updates of this partition, starting at 1.
+        samples: Samples that the worker processed since its previous update.
+        steps: Local steps that the worker took since its previous update.
+        version: Version of the partition from which the worker started.
     """
 
     worker: int
@@ -39,13 +39,13 @@ class Arrival(NamedTuple):
 
 @dataclass(frozen=True)
 class Known:
-    """All that a decision depends on.
+    """The server state on which a merge decision depends.
 
     Attributes:
-        arrived: Updates, in the order in which they came.
-        living: Worker -> since when it has been at work on its next update [s].
-        version: The last one of the part.
-        times: How long the last updates of all workers took [s].
+        arrived: Pending updates in arrival order.
+        living: For each live worker, the time in seconds at which it started on its next update.
+        version: Current version of the partition.
+        times: Durations in seconds of the most recent updates of all workers.
     """
 
     arrived: Sequence[Arrival]
@@ -56,18 +56,21 @@ class Known:
 
 @dataclass(frozen=True)
 class Merge:
-    """When updates are merged, and how much each counts.
+    """Rules that determine when a server merges worker updates and how it weights them.
 
     Attributes:
-        quorum: Part of the living workers whose updates must have come; 0 for any single one.
-        grace: Once there is a quorum, others have the usual time of an update and so much more [s]; 0 for none.
-        deviations: Instead of that, or besides: so many times the median absolute deviation of the last times.
-        patience: Without a quorum, after so long a worker is taken for lost until it comes again [s].
-        staleness: Versions that an update may be behind; one that is older does not count. -1 for any.
-        ahead: Updates that a worker may be ahead of the slowest one, before it must wait for that; -1 for any.
-        by: Weights are as the `samples` of an update, or as its `tempo`, which is samples times samples per step.
-        of: The weights of all who are `present` add up to 1; or those of all `living` would, if all had come.
-        fade: Whether an update counts at most in inverse proportion to the versions that it is behind.
+        quorum: Fraction of the live workers whose updates are needed for a merge. 0 merges any single update.
+        grace: Once the quorum is reached, stragglers get the median update time plus this many seconds. If both `grace`
+            and `deviations` are 0, the merge does not wait for stragglers.
+        deviations: Extends the stragglers' time by this multiple of the median absolute deviation of update times.
+        patience: Seconds after which the server stops waiting for a silent worker, even without a quorum; at least 10
+            times the median update time is allowed. The worker may rejoin later.
+        staleness: Maximum number of versions that an update may lag behind; older ones are dropped. -1 for no limit.
+        ahead: Maximum number of updates by which a worker may lead the slowest before it must wait. -1 for no limit.
+        by: Weight updates by "samples" (sample count), or by "tempo" (sample count times samples per step).
+        of: Normalize weights to sum to 1 over the merged updates ("present"), or as if all live workers had contributed
+            ("living").
+        fade: Whether to limit an update's weight in inverse proportion to its staleness in versions.
     """
 
     quorum: float = 1.0
@@ -81,7 +84,7 @@ class Merge:
     fade: bool = False
 
     def decide(self, known: Known, now: float) -> dict[Arrival, float] | float:
-        """The updates that are merged now, with their weights; or until when to wait for more [s]."""
+        """Return the weight of each update to merge now, or else the time in seconds until which to wait for more."""
         fresh = [each for each in known.arrived if self.counts(each, known.version)]
         if not fresh:
             return math.inf
@@ -92,26 +95,26 @@ class Merge:
         return due if now < due else self._weights(fresh, known)
 
     def counts(self, update: Arrival, version: int) -> bool:
-        """Whether an update is not too old for a part of this version."""
+        """Return whether an update is within the staleness limit for a partition at `version`."""
         return self.staleness < 0 or version - update.version <= self.staleness
 
     def goes_on(self, clock: int, clocks: Mapping[int, int]) -> bool:
-        """Whether a worker that has sent so many updates may go on, or must wait for the slowest.
+        """Return whether a worker may continue under the stale-synchronous bound `ahead`, or must wait.
 
         Q. Ho et al., "More Effective Distributed ML via a Stale Synchronous Parallel Parameter Server", NIPS 2013.
 
         Args:
-            clock: Its updates.
-            clocks: Those of all workers that live and are not taken for lost.
+            clock: Number of updates that the worker has sent.
+            clocks: Number of updates sent by each live worker that has not timed out.
         """
         return self.ahead < 0 or clock - min(clocks.values(), default=clock) <= self.ahead
 
     def limit(self, times: Sequence[float]) -> float:
-        """After how long a worker is taken for lost, given the last times of updates [s]."""
+        """Return the seconds after which a silent worker times out, given the durations of recent updates."""
         return max(self.patience, USUAL * median(times or [0.0]))
 
     def _window(self, times: Sequence[float]) -> float:
-        """How long a worker has for an update, once there is a quorum [s]."""
+        """Return the seconds that a straggler is allowed for its update once the quorum is reached."""
         if not (self.grace or self.deviations):
             return -math.inf
         if not times:
@@ -120,10 +123,10 @@ class Merge:
         return usual + self.grace + self.deviations * median(abs(each - usual) for each in times)
 
     def _weights(self, fresh: Sequence[Arrival], known: Known) -> dict[Arrival, float]:
-        """How much each counts."""
+        """Return the merge weight of each update according to `by`, `of` and `fade`."""
         sizes = [each.samples * (each.samples / each.steps if self.by == TEMPO else 1.0) for each in fresh]
         whole = sum(sizes)
-        # as if the others had come, and were like these
+        # Scale as if the missing workers had sent updates of the same average size.
         least = max(1.0, len(known.living) / len(fresh)) if self.of == LIVING else 1.0
         divisors = [max(least, known.version - each.version) if self.fade else least for each in fresh]
         return {each: size / whole / by for each, size, by in zip(fresh, sizes, divisors, strict=True)}

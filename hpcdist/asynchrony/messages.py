@@ -1,4 +1,4 @@
-"""What workers and servers say to each other."""
+"""Message types exchanged between workers and parameter servers."""
 
 from __future__ import annotations
 
@@ -6,24 +6,25 @@ from typing import Any, NamedTuple
 
 from numpy.typing import NDArray
 
-Took = tuple[int, int, int]  # a worker's own step, a part, and the version that it took up before it
+Took = tuple[int, int, int]  # (worker step, partition, version that the worker applied before that step)
 
 
 class Update(NamedTuple):
-    """From a worker to the server of a part: what it has learnt since its last one.
+    """A worker's gradient or parameter delta for one partition, sent to the server that owns the partition.
 
     Attributes:
-        worker: Who.
-        number: Counts its updates of this part from 1 on; 0 asks for the newest version, and brings nothing.
-        part: Of the parameters.
-        version: Of the part, with which it began.
-        step: Its own steps so far.
-        steps: Since its last update.
-        samples: Likewise.
-        loss: Sum over these samples.
-        correct: How many of them were classified right.
-        took: The versions that it has taken up since it last wrote to this server.
-        change: Of the parameters, or their gradient: float32, or the message of a codec.
+        worker: Number of the sending worker.
+        number: Sequence number of this worker's updates of this partition, starting at 1. Number 0 carries no data and
+            only requests the newest version.
+        part: Index of the parameter partition.
+        version: Version of the partition from which the worker started.
+        step: Total number of local steps that the worker has taken.
+        steps: Local steps since the previous update.
+        samples: Samples processed since the previous update.
+        loss: Loss summed over those samples.
+        correct: Number of those samples that were classified correctly.
+        took: Versions that the worker has applied since its last message to this server.
+        change: The gradient or parameter delta, as float32 values or encoded by a codec.
     """
 
     worker: int
@@ -40,15 +41,15 @@ class Update(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """From a server to a worker: a version of a part.
+    """A server's reply to an update, carrying the newest version of a parameter partition.
 
     Attributes:
-        worker: Whose update is answered.
-        part: Of the parameters.
-        version: Counts the merges.
-        seen: Samples that these were about.
-        since: The version from which `contents` lead to this one; -1 if they are the values themselves.
-        contents: Messages of a codec, one for each version; or the values.
+        worker: Number of the worker that receives the reply.
+        part: Index of the parameter partition.
+        version: Version of the partition, which is the number of merges so far.
+        seen: Total number of samples in those merges.
+        since: Version to which the deltas in `contents` apply, or -1 if `contents` holds the full values.
+        contents: One encoded delta per version after `since`, or a single array of the full values.
     """
 
     worker: int
@@ -60,40 +61,40 @@ class Answer(NamedTuple):
 
 
 class Complete(NamedTuple):
-    """From a server to all others: no more is learnt of a part."""
+    """Notice from a server to all worker and spare ranks that training of a partition has finished."""
 
     part: int
 
 
 class Leave(NamedTuple):
-    """From a rank to all servers: it needs them no more."""
+    """Notice from a worker or spare rank to all servers that the rank has finished."""
 
 
 class Stop(NamedTuple):
-    """From any rank to all servers: end, and keep what there is."""
+    """Request from any rank to all servers to stop training early and save the current state."""
 
 
 class Join(NamedTuple):
-    """From the first server to a rank that was spared: have this worker from now on."""
+    """Request from the first server to a spare rank to start running the worker with this number."""
 
     worker: int
 
 
 class Line(NamedTuple):
-    """From a server to the first one, which keeps the log of decisions."""
+    """A line for the decision log, sent by any server to the first server, which writes the log."""
 
     text: str
 
 
 class Snapshot(NamedTuple):
-    """From a server to the first one: a part as it was when so many samples had been merged.
+    """A copy of a partition's state, sent to the first server for evaluation and checkpointing.
 
     Attributes:
-        part: Of the parameters.
-        seen: Samples.
-        version: Of the part.
-        last: Whether no more will be learnt of it.
-        arrays: Its values by the name `parameters`, what its optimizer keeps, and what workers `known` of it.
+        part: Index of the parameter partition.
+        seen: Number of samples merged when the snapshot was taken.
+        version: Version of the partition.
+        last: Whether this is the partition's final state.
+        arrays: The values (key "parameters"), the optimizer state and, with a codec, the workers' copy (key "known").
     """
 
     part: int

@@ -1,4 +1,4 @@
-"""The ways to train together by name: each is a record of settings, and nothing else."""
+"""Named synchronization presets for `hpcdist train --preset`. Each preset is only a set of `Rules` values."""
 
 from __future__ import annotations
 
@@ -14,21 +14,22 @@ OUTER = ("sgd", "momentum", "nesterov")
 
 @dataclass(frozen=True)
 class Rules(Merge):
-    """Who waits for whom, and what they send each other; the first settings are those of `Merge`.
+    """All settings of a synchronization scheme: the merge rules inherited from `Merge`, plus the following.
 
     Attributes:
-        sends: `gradients`, along which servers step; or `changes` of the parameters after steps of the worker's own.
-        steps: Of a worker, between two updates of a part.
-        inner: Learning rate of these steps, as a part of the run's.
-        outer: Optimizer that steps along merged changes.
-        rate: Its learning rate.
-        momentum: What it keeps of its velocity.
-        fragments: In which the parameters travel, one after the other.
-        overlap: Steps that a worker takes before it wants the answer to its update; -1: it never waits for one.
-        mix: What stays of a worker's own parameters when it takes up a new version.
-        clients: Owners of the data, each with a part of its own; 0 for all data on all workers.
-        round: Clients that all workers together play at a time.
-        skew: Dirichlet parameter of the classes that clients have: the smaller, the less alike they are.
+        sends: What workers send: "gradients", which the servers' optimizer applies, or "changes", the parameter deltas
+            after local steps.
+        steps: Local steps between two updates of a partition.
+        inner: Learning rate of local steps, as a multiple of the run's learning rate.
+        outer: Server optimizer that applies merged deltas: "sgd", "momentum" or "nesterov".
+        rate: Learning rate of the outer optimizer.
+        momentum: Momentum of the outer optimizer.
+        fragments: Number of parameter fragments, which are synchronized at staggered steps.
+        overlap: Local steps that a worker takes after sending an update before it waits for the reply. -1 never waits.
+        mix: Fraction of its local parameters that a worker keeps when it applies a new version.
+        clients: Number of federated clients, each with its own share of the data. 0 gives all workers all data.
+        round: Number of clients sampled per round. Each is simulated by one worker, with at least one worker per rank.
+        skew: Dirichlet concentration of the clients' class distributions. Smaller values make clients less alike.
     """
 
     sends: str = GRADIENTS
@@ -45,30 +46,39 @@ class Rules(Merge):
     skew: float = 0.3
 
     def __str__(self) -> str:
-        return ", ".join(f"{name}={_text(value)}" for name, value in _said(self))
+        return ", ".join(f"{name}={_text(value)}" for name, value in _active_rules(self))
 
     def problems(self) -> list[str]:
-        """What cannot be, in words."""
+        """Return an error message for each invalid setting, or an empty list if all are valid."""
         least: dict[str, float] = {"grace": 0, "deviations": 0, "patience": 0.001, "staleness": -1, "ahead": -1}
         least |= {"quorum": 0, "steps": 1, "rate": 0, "momentum": 0, "fragments": 1, "overlap": -1, "mix": 0}
         least |= {"clients": 0, "round": 0, "skew": 0.001, "inner": 0}
         most = {"quorum": 1, "momentum": 0.999999, "mix": 0.999999, "overlap": self.steps, "fragments": self.steps}
         most["round"] = self.clients
         chosen = {"sends": (GRADIENTS, CHANGES), "by": (SAMPLES, TEMPO), "of": (PRESENT, LIVING), "outer": OUTER}
-        found = [f"{name} must be at least {low:g}" for name, low in least.items() if not getattr(self, name) >= low]
-        found += [f"{name} must be at most {high:g}" for name, high in most.items() if not getattr(self, name) <= high]
+        values = asdict(self)
+        found = [
+            f"{name} must be at least {low:g}, got {values[name]}"
+            for name, low in least.items()
+            if not values[name] >= low
+        ]
         found += [
-            f"{name} must be one of {', '.join(some)}"
+            f"{name} must be at most {high:g}, got {values[name]}"
+            for name, high in most.items()
+            if not values[name] <= high
+        ]
+        found += [
+            f"{name} must be one of {', '.join(some)}, got {values[name]!r}"
             for name, some in chosen.items()
-            if getattr(self, name) not in some
+            if values[name] not in some
         ]
         if self.sends == GRADIENTS and self.steps > 1:
-            found.append(f"steps must be 1 where sends is {GRADIENTS}")
+            found.append(f"steps must be 1 with sends={GRADIENTS}, got {self.steps}")
         return found
 
 
-# A. Douillard et al., "DiLoCo", 2023, have a momentum of 0.9 for hundreds of merges; 0.8 suits shorter runs, too. It
-# makes steps five times as long, so workers take short ones: at the full rate they drift apart, which cost 4 points.
+# A. Douillard et al., "DiLoCo", 2023, use outer momentum 0.9 for hundreds of merges; 0.8 also suits shorter runs.
+# It amplifies steps fivefold, so `inner` is reduced: at the full rate workers drift apart and lose 4 accuracy points.
 DILOCO = Rules(sends=CHANGES, steps=12, inner=0.3, outer="nesterov", rate=0.9, momentum=0.8)
 PRESETS = {
     "synchronous": Rules(),
@@ -85,48 +95,49 @@ PRESETS = {
 
 
 def rules_of(preset: str, changes: str = "") -> Rules:
-    """The settings of a preset, some of them changed.
+    """Return a preset's rules with optional overrides applied.
 
     Args:
-        preset: One of `PRESETS`.
-        changes: Such as "steps=50,quorum=0.5".
+        preset: Name of a preset in `PRESETS`.
+        changes: Comma-separated overrides, such as "steps=50,quorum=0.5".
 
     Raises:
-        ValueError: there is no such preset or setting, or it cannot have that value.
+        ValueError: The preset or a rule name is unknown, or a value is invalid.
     """
     if preset not in PRESETS:
-        raise ValueError(f"there is no preset {preset!r}; choose from {', '.join(PRESETS)}")
-    given = dict(_change(each) for each in changes.split(",") if each)
+        raise ValueError(f"unknown preset {preset!r}; choose from {', '.join(PRESETS)}")
+    given = dict(_parse_override(each) for each in changes.split(",") if each)
     rules = replace(PRESETS[preset], **given)
     if problems := rules.problems():
         raise ValueError("; ".join(problems))
     return rules
 
 
-def _change(text: str) -> tuple[str, Any]:
-    """A name, and its value as the type of that setting."""
+def _parse_override(text: str) -> tuple[str, Any]:
+    """Parse one "name=value" override into the rule's name and a value of the rule's type."""
     name, _, value = (each.strip() for each in text.partition("="))
     types: dict[str, type] = {item.name: type(item.default) for item in fields(Rules)}
     if name not in types:
         near = difflib.get_close_matches(name, types, n=1)
-        raise ValueError(f"there is no rule {name!r}; {f'did you mean {near[0]}?' if near else ', '.join(types)}")
+        hint = f"did you mean {near[0]}?" if near else f"choose from {', '.join(types)}"
+        raise ValueError(f"unknown rule {name!r}; {hint}")
     if types[name] is bool:
         if value not in ("true", "false"):
-            raise ValueError(f"{name} must be true or false, not {value!r}")
+            raise ValueError(f"{name} must be true or false, got {value!r}")
         return name, value == "true"
     try:
         return name, types[name](value)
     except ValueError:
-        raise ValueError(f"{name} must be of type {types[name].__name__}, not {value!r}") from None
+        raise ValueError(f"{name} must be of type {types[name].__name__}, got {value!r}") from None
 
 
 def _text(value: Any) -> str:
-    """A value as `_change` reads it."""
+    """Format a rule's value in the syntax that `--rules` accepts."""
     return f"{value:g}" if isinstance(value, float) else str(value).lower()
 
 
-def _said(rules: Rules) -> list[tuple[str, Any]]:
-    """The settings that have an effect."""
+def _active_rules(rules: Rules) -> list[tuple[str, Any]]:
+    """Return (name, value) for the rules that apply in this configuration, omitting the unused ones."""
     without = {name for name in ("clients", "round", "skew") if not rules.clients}
     without |= {"inner", "outer", "rate", "momentum", "mix"} if rules.sends == GRADIENTS else set()
     return [(name, value) for name, value in asdict(rules).items() if name not in without]

@@ -1,4 +1,4 @@
-"""Which samples a worker takes in a step: a function of these two, and of nothing that depends on time."""
+"""Assignment of training samples to workers. It depends only on the worker and step, never on timing."""
 
 from __future__ import annotations
 
@@ -12,26 +12,27 @@ from numpy.typing import NDArray
 from hpcdist.data.sampler import Sampler, part, permutation
 
 Indices = NDArray[np.int64]
-APART = 1_000_003  # between the seeds of two orders
+APART = 1_000_003  # seed offset between successive generations of replacement workers
 
 
 class Samples(Protocol):
-    """Samples of the training set."""
+    """A deterministic assignment of training-set indices to each worker and step."""
 
     def of(self, worker: int, step: int) -> Indices:
-        """Those of a worker's step; there may be none."""
+        """Return the sample indices of a worker's batch at a local step. The batch may be empty."""
 
 
 @dataclass(frozen=True)
 class Everything:
-    """Workers share out each batch of one order, as ranks that step together do: an epoch has no sample twice.
+    """Sampling from the whole data set: workers split each global batch of one shuffled order, as in synchronous SGD.
 
-    Newcomers count their steps from 0, and have another order than those whose places they take.
+    No sample repeats within an epoch. A replacement worker counts its steps from 0 and uses a different shuffle than
+    the worker that it replaces.
 
     Attributes:
-        sampler: Of the training set.
-        batch: Samples of a step of all workers together.
-        workers: How many share it out.
+        sampler: Shuffled order of the training set.
+        batch: Global batch size, summed over all workers.
+        workers: Number of workers that split each batch.
     """
 
     sampler: Sampler
@@ -39,7 +40,7 @@ class Everything:
     workers: int
 
     def of(self, worker: int, step: int) -> Indices:
-        """See `Samples`."""
+        """Return the sample indices of a worker's share of the global batch at a local step."""
         generation, place = divmod(worker, self.workers)
         order = replace(self.sampler, seed=self.sampler.seed + APART * generation)
         mine = part(self.batch, place, self.workers)
@@ -48,17 +49,18 @@ class Everything:
 
 @dataclass(frozen=True)
 class Clients:
-    """Each client has samples of its own; in each round other clients are drawn, and a worker has the part of one.
+    """Federated sampling: each round draws a set of clients, and each worker trains on the data of one of them.
 
-    A client that has gone through its samples is done with the round. So changes count by the samples that clients
-    have, as in B. McMahan et al., "Communication-Efficient Learning of Deep Networks from Decentralized Data", 2017.
+    A client that runs out of samples gets empty batches for the rest of the round. Updates are therefore weighted by
+    the clients' sample counts, as in B. McMahan et al., "Communication-Efficient Learning of Deep Networks from
+    Decentralized Data", 2017.
 
     Attributes:
-        owned: The samples of each client.
-        batch: Samples of a step of all workers together.
-        workers: Clients of a round.
-        steps: Of a round.
-        seed: Of who is drawn, and of the order of samples.
+        owned: Sample indices of each client.
+        batch: Global batch size, summed over all workers.
+        workers: Number of clients per round.
+        steps: Local steps per round.
+        seed: Seed for client selection and sample order.
     """
 
     owned: tuple[Indices, ...]
@@ -68,7 +70,7 @@ class Clients:
     seed: int
 
     def of(self, worker: int, step: int) -> Indices:
-        """See `Samples`."""
+        """Return the sample indices for a worker's local step, taken from the client it simulates in that round."""
         number, place = divmod(step, self.steps)
         client = int(permutation(len(self.owned), self.seed, number, 1)[worker % self.workers])
         mine, size = self.owned[client], share(self.batch, self.workers, worker)
@@ -76,21 +78,24 @@ class Clients:
 
 
 def share(batch: int, workers: int, worker: int) -> int:
-    """How many samples of a step a worker takes; newcomers have the shares of those whose places they take."""
+    """Return the number of samples that a worker takes from each global batch of `batch` samples."""
     mine = part(batch, worker % workers, workers)
     return mine.stop - mine.start
 
 
 def deal(labels: NDArray, clients: int, skew: float, seed: int) -> tuple[Indices, ...]:
-    """Share out samples so that clients have unequal numbers of them, in other classes; each has one at least.
+    """Partition samples among clients with unequal sizes and class distributions (non-IID), at least one sample each.
 
     T. Hsu et al., "Measuring the Effects of Non-Identical Data Distribution for Federated Visual Classification", 2019.
 
     Args:
-        labels: Of all samples [n].
-        clients: How many, at most n.
-        skew: Dirichlet parameter of how each class is shared out; the smaller, the less alike clients are.
-        seed: Of all that is drawn.
+        labels: Class label of each sample, shape [n].
+        clients: Number of clients, at most n.
+        skew: Dirichlet concentration for splitting each class. Smaller values make clients less alike.
+        seed: Random seed.
+
+    Returns:
+        The sample indices of each client.
     """
     draw = np.random.default_rng([seed, clients])
     found: list[list[Indices]] = [[] for _ in range(clients)]

@@ -1,7 +1,7 @@
-"""A rank that owns parts of the parameters: it takes updates, merges them as is decided, and answers.
+"""The parameter server: it receives updates for its partitions, merges them, and replies with new versions.
 
-It does not wait, knows no clock and no network: `hear` and `act` are called with the time, and it speaks by `send`. So
-any order of messages, and any death, can be played in tests.
+The server never blocks and has no clock or network of its own: `hear` and `act` receive the time, and messages leave
+through a `send` callback. Tests can therefore simulate any message order and any failure.
 """
 
 from __future__ import annotations
@@ -20,34 +20,34 @@ Pace = Callable[[int], tuple[float, float | None]]  # samples merged -> learning
 
 
 class Recorder(Protocol):
-    """What the first server does for all: it keeps the log, and the state of all parts at times."""
+    """Sink for the decision log, partition snapshots and training statistics. The first server stores them."""
 
     @property
     def complete(self) -> bool:
-        """Whether it has all that it waits for."""
+        """Whether the recorder has received everything that it is waiting for."""
 
     def take(self, message: Line | Snapshot) -> None:
-        """Something to keep."""
+        """Record a line of the decision log or a snapshot of a partition."""
 
     def learnt(self, part: int, updates: Sequence[Update]) -> None:
-        """What went into a merge."""
+        """Record the training statistics of the updates that were just merged into partition `part`."""
 
 
 class Server:
-    """One of them.
+    """Non-blocking state machine of one parameter-server rank.
 
     Args:
-        shards: The parts that it owns, each with who decides about it.
-        workers: Worker -> rank, of those who are expected.
-        others: All ranks that are no servers.
-        spares: Those of them that wait to take the places of lost workers; only the first server calls them.
-        send: Sends a message to a rank.
-        keeper: See `Recorder`.
-        pace: How fast to learn, after so many samples.
-        marks: Numbers of merged samples at which a part is handed to the keeper, ascending; the last is the end.
+        shards: The partitions that this server owns, each paired with the policy that decides its merges.
+        workers: Rank of each worker expected at the start.
+        others: All ranks that are not servers.
+        spares: Ranks among `others` that wait to replace failed workers. Empty except on the first server.
+        send: Callback `send(rank, message)`.
+        keeper: Recorder for log lines, snapshots and statistics.
+        pace: Function from the number of merged samples to (learning rate, momentum).
+        marks: Ascending counts of merged samples at which a partition is snapshotted. The last one ends training.
 
     Attributes:
-        trouble: Why the run cannot go on, if it cannot.
+        trouble: Error message if the run cannot continue, otherwise "".
     """
 
     def __init__(
@@ -61,33 +61,33 @@ class Server:
         pace: Pace,
         marks: Sequence[int],
     ) -> None:
-        self.shards = {shard.number: (shard, judge) for shard, judge in shards}
+        self.shards = {shard.number: (shard, decider) for shard, decider in shards}
         self._ranks, self._others, self._spares = {**workers}, {*others}, [*spares]
         self._send, self._keeper, self._pace, self._marks = send, keeper, pace, marks
         self._waiting: dict[int, dict[Name, Update]] = {number: {} for number in self.shards}
-        self._next = max(workers, default=-1) + 1  # number of the next newcomer
-        self._learning = frozenset(others)  # as it was at the beginning
+        self._next = max(workers, default=-1) + 1  # number of the next replacement worker
+        self._worker_ranks = frozenset(others)  # all non-server ranks at the start
         self._lost: set[int] = set()
-        self._stopped: set[int] = set()  # parts that learn no more before their time
-        self._told: set[int] = set()  # parts of which all know that they are complete
-        self._cut_off = False  # whether another server is lost, without which there is no whole
+        self._stopped: set[int] = set()  # partitions that were stopped early
+        self._announced: set[int] = set()  # partitions whose completion has been announced
+        self._cut_off = False  # whether another server failed, leaving the model incomplete
         self.trouble = ""
 
     @property
     def complete(self) -> bool:
-        """Whether no part learns any more."""
+        """Whether training has finished for all of this server's partitions."""
         return all(self._is_complete(shard) for shard, _ in self.shards.values())
 
     @property
     def ended(self) -> bool:
-        """Whether nobody needs this server any more."""
+        """Whether the server can exit: training is finished and recorded and all workers left, or a server failed."""
         return self._cut_off or (self.complete and not self._others and self._keeper.complete)
 
     def _is_complete(self, shard: Shard) -> bool:
         return shard.seen >= self._marks[-1] or shard.number in self._stopped
 
     def hear(self, source: int, message: Any, now: float) -> None:
-        """Take a message."""
+        """Handle a message from rank `source`, received at time `now` in seconds."""
         if isinstance(message, Leave):
             self._others.discard(source)
         elif isinstance(message, Line | Snapshot):
@@ -98,7 +98,7 @@ class Server:
             self._take(source, message, now)
 
     def _take(self, rank: int, update: Update, now: float) -> None:
-        shard, judge = self.shards[update.part]
+        shard, decider = self.shards[update.part]
         if rank not in self._lost:
             self._ranks[update.worker] = rank
         elif not update.number:
@@ -108,29 +108,29 @@ class Server:
             return
         self._keeper.take(Line(line_of_steps(update) if update.number else line_of_rank(update.worker, rank)))
         self._waiting[shard.number][update[:2]] = update
-        judge.come(Arrival(update.worker, update.number, update.samples, update.steps, update.version), now)
+        decider.come(Arrival(update.worker, update.number, update.samples, update.steps, update.version), now)
 
     def lose(self, ranks: Iterable[int]) -> None:
-        """Some ranks are lost; others take their places, if there are any."""
+        """Handle failed ranks: replace their workers with spares if available, or end the run if a server failed."""
         news = {*ranks} - self._lost
         if not news:
             return
         self._lost |= news
-        if (servers := news - self._learning) and not (self.complete and self._keeper.complete):
+        if (servers := news - self._worker_ranks) and not (self.complete and self._keeper.complete):
             self.trouble, self._cut_off = without(servers), True
         self._others -= news
         self._spares = [rank for rank in self._spares if rank not in news]
         for rank in sorted(news):
             self._replace([worker for worker, its in self._ranks.items() if its == rank])
         if not (self._others or self.complete):
-            self.trouble = "all workers are lost; go on with --resume auto"
+            self.trouble = "all workers were lost; restart with --resume auto"
 
     def _replace(self, workers: Sequence[int]) -> None:
-        """Do without some workers, and let a rank that was spared have as many new ones."""
+        """Remove failed workers and, if a spare rank is available, start the same number of new workers on it."""
         for worker in workers:
             del self._ranks[worker]
-            for _, judge in self.shards.values():
-                judge.lose(worker)
+            for _, decider in self.shards.values():
+                decider.lose(worker)
         if workers and self._spares and not self.complete:
             rank = self._spares.pop(0)
             for _ in workers:
@@ -139,25 +139,25 @@ class Server:
                 self._next += 1
 
     def act(self, now: float) -> bool:
-        """Do what is due, and say whether there was anything."""
+        """Perform all merges and replies that are due at time `now`, and return whether there were any."""
         done = False
-        for shard, judge in self.shards.values():
-            while not self._is_complete(shard) and (decision := judge.next(shard.version, now)):
+        for shard, decider in self.shards.values():
+            while not self._is_complete(shard) and (decision := decider.next(shard.version, now)):
                 self._carry_out(shard, decision)
                 done = True
-            if self._is_complete(shard) and shard.number not in self._told:
+            if self._is_complete(shard) and shard.number not in self._announced:
                 self._end(shard)
-        if not (self._others or self.complete):  # all are lost, or have done what a log said
+        if not (self._others or self.complete):  # all workers failed, or finished replaying a log
             self.stop()
         return done
 
     def stop(self) -> None:
-        """Learn no more, and keep what there is."""
+        """Stop training all partitions early. The next `act` records their current state as final."""
         self._stopped |= {*self.shards}
 
     def _end(self, shard: Shard) -> None:
-        """Let all know that a part is complete."""
-        self._told.add(shard.number)
+        """Record a partition's final snapshot and notify all worker and spare ranks that it is complete."""
+        self._announced.add(shard.number)
         self._keeper.take(shard.snapshot(last=True))
         for rank in sorted(self._others):
             self._send(rank, Complete(shard.number))
@@ -180,6 +180,6 @@ class Server:
 
 
 def without(servers: Iterable[int]) -> str:
-    """That servers are lost, in words."""
+    """Return the error message for the failure of the given server ranks."""
     names = ", ".join(map(str, sorted(servers)))
-    return f"rank {names}, which served parameters that no other rank has, is lost; go on with --resume auto"
+    return f"parameter server rank {names} was lost and its parameters have no replica; restart with --resume auto"

@@ -1,7 +1,7 @@
-"""A part of the parameters at the server that owns it: its values, how they change, and how workers come to know them.
+"""A server's state for one parameter partition: its values, its optimizer, and the replies that update workers.
 
-With a codec all workers follow a copy of the values that changes by messages of few bytes. What these lose, the copy
-still lacks, and the next message makes up for it.
+With a codec, all workers track a copy of the values that advances by compressed deltas. Each delta is computed against
+that copy, so the compression error of one version is corrected by the next (error feedback).
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ PARAMETERS, KNOWN = "parameters", "known"
 
 
 class Shard:
-    """One part.
+    """The authoritative copy of one parameter partition, held by its server.
 
     Args:
-        number: Of the part.
-        ends: Where it is in the parameters.
-        optimizer: Steps along merged updates; it changes this part only.
-        codec: By which numbers travel, if any.
+        number: Index of the partition.
+        ends: Range of the partition in the flat parameter vector.
+        optimizer: Optimizer that applies merged updates. It must modify only this partition.
+        codec: Name of the compression codec for messages, or "" for none.
 
     Attributes:
-        version: Counts the merges.
-        seen: Samples that these were about.
+        version: Number of merges so far.
+        seen: Total number of samples in those merges.
     """
 
     def __init__(self, number: int, ends: slice, optimizer: Optimizer, codec: str = "") -> None:
@@ -40,12 +40,12 @@ class Shard:
         self.values: Floats = optimizer.parameters[ends]
         self._change = np.zeros_like(optimizer.parameters)
         self._wire = Wire(codec, self.values.size, number)
-        self._known = self.values.copy() if codec else self.values  # what all workers have that are up to date
-        self._messages: deque[NDArray[Any]] | None = deque() if codec else None  # that led to the last versions
-        self._fresh = True  # whether workers know the values by themselves
+        self._known = self.values.copy() if codec else self.values  # the copy that up-to-date workers hold
+        self._messages: deque[NDArray[Any]] | None = deque() if codec else None  # deltas of recent versions
+        self._fresh = True  # whether version 0 is the seeded initialization, which workers compute themselves
 
     def merge(self, updates: Mapping[int, tuple[Update, float]], rate: float, momentum: float | None) -> None:
-        """Take one step along some updates, with their weights; in the order of workers, so that bits do not vary."""
+        """Take one optimizer step on the weighted sum of updates, summed in worker order for reproducibility."""
         total = self._change[self.ends]
         total[...] = 0
         for _, (update, weight) in sorted(updates.items()):
@@ -58,7 +58,10 @@ class Shard:
             self._publish(self._messages)
 
     def _publish(self, messages: deque[NDArray[Any]]) -> None:
-        """Tell the copy that workers have how the values changed; what it still lacks is in the difference."""
+        """Encode the difference between the values and the workers' copy, apply it to that copy, and store it.
+
+        Old deltas are dropped once the stored ones are together larger than the full values.
+        """
         message = self._wire.pack(self.values - self._known)
         self._known += self._wire.unpack(message)
         messages.append(message)
@@ -66,9 +69,9 @@ class Shard:
             messages.popleft()
 
     def answer(self, worker: int, version: int) -> Answer:
-        """The newest version for a worker that has another one, or none at all (-1)."""
+        """Build the reply that brings a worker from `version` (-1 if it has none) to the newest version."""
         contents: tuple[NDArray[Any], ...] = ()
-        if version < 0 and self.version == 0 and self._fresh:  # it has the same from the seed
+        if version < 0 and self.version == 0 and self._fresh:  # the worker has the same initial values
             version = 0
         if self._messages is not None and 0 <= self.version - version <= len(self._messages) and version >= 0:
             contents = tuple(self._messages)[len(self._messages) - (self.version - version) :]
@@ -76,18 +79,18 @@ class Shard:
             version, contents = -1, (self._known.copy(),)
         return Answer(worker, self.number, self.version, self.seen, version, contents)
 
-    # --- its state ---
+    # --- checkpointing ---
 
     def snapshot(self, last: bool) -> Snapshot:
-        """All that must be kept of it, as copies; `last` if it learns no more."""
+        """Return a copy of the partition's state. `last` marks it as the final state."""
         arrays = {name: values.copy() for name, values in self.state().items()}
         return Snapshot(self.number, self.seen, self.version, last, arrays)
 
     def state(self) -> dict[str, NDArray[Any]]:
-        """The arrays that make it up, by name."""
+        """Return the partition's state arrays by name. They are not copies, so a checkpoint can load into them."""
         known = {KNOWN: self._known} if self._messages is not None else {}
         return {PARAMETERS: self.values, **self.optimizer.state(), **known}
 
     def go_on(self, version: int, seen: int) -> None:
-        """Go on with what was read into `state`, after so many merges of so many samples."""
+        """Set the merge and sample counters after a checkpoint has been loaded into the arrays from `state`."""
         self.version, self.seen, self._fresh = version, seen, False

@@ -1,4 +1,4 @@
-"""Numbers on their way between workers and servers, as they are or in fewer bytes."""
+"""Encoding of float32 vectors, with optional compression, for messages between workers and servers."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ Floats = NDArray[np.float32]
 
 
 class Wire:
-    """What writes so many numbers to a message.
+    """Encoder and decoder for float32 vectors of a fixed length.
 
     Args:
-        codec: Its name; nothing to send numbers as they are.
-        count: Of the numbers.
-        seed: Of codecs that round by chance.
+        codec: Name of the compression codec, or "" to send values uncompressed.
+        count: Number of elements in each vector.
+        seed: Seed for codecs that use stochastic rounding.
     """
 
     def __init__(self, codec: str, count: int, *seed: int) -> None:
@@ -28,11 +28,11 @@ class Wire:
 
     @property
     def exact(self) -> bool:
-        """Whether numbers arrive as they were."""
+        """Whether values are sent uncompressed and therefore arrive unchanged."""
         return self._codec is None
 
     def pack(self, values: Floats) -> NDArray[Any]:
-        """The message for some values, which are the caller's again at once."""
+        """Encode values into a new message. The caller may modify `values` as soon as this returns."""
         if not self._codec:
             return values.copy()
         message = np.empty(self._codec.nbytes(self._count), np.uint8)
@@ -40,7 +40,7 @@ class Wire:
         return message
 
     def unpack(self, message: NDArray[Any]) -> Floats:
-        """What a message says."""
+        """Decode a message into float32 values. Without a codec, return the message itself."""
         if not self._codec:
             return message
         values = np.empty(self._count, np.float32)
@@ -49,5 +49,5 @@ class Wire:
 
 
 def makes_up(codec: str) -> bool:
-    """Whether there is a codec of this name whose later messages can make up for what earlier ones lost."""
+    """Return whether `codec` names a known codec that supports error feedback."""
     return codec.partition(":")[0] in CODECS and codec_of(codec).feedback

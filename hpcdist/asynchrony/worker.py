@@ -1,6 +1,6 @@
-"""Who learns: it takes steps of its own, sends what has changed, and takes up what others have made of it.
+"""The training worker: it takes local steps, sends updates to the servers, and applies the versions they return.
 
-Like a server it never blocks: `act` takes a step if it may, and says whether it did.
+Like the server, a worker never blocks: `act` takes one step if the rules allow it and returns whether it did.
 """
 
 from __future__ import annotations
@@ -17,43 +17,43 @@ from hpcdist.asynchrony.wire import Floats, Wire
 
 
 class Learner(Protocol):
-    """A model with data.
+    """A model and its training data, as used by a `Worker`.
 
     Attributes:
-        parameters: float32 [n].
-        gradient: float32 [n], the mean over the samples of the last step.
+        parameters: The worker's local parameters, float32 [n].
+        gradient: Mean gradient over the samples of the last step, float32 [n].
     """
 
     parameters: Floats
     gradient: Floats
 
     def learn(self, worker: int, step: int, seen: int, moves: bool) -> Learnt:
-        """Compute the gradient of a step, whose samples depend on nothing but its arguments.
+        """Compute one step's gradient and return its statistics. The batch must depend only on the arguments.
 
         Args:
-            worker: Who learns.
-            step: Its steps before.
-            seen: Samples that all workers have seen, as far as this one knows.
-            moves: Whether to change the parameters along it, too.
+            worker: Number of the worker.
+            step: Number of local steps that the worker has already taken.
+            seen: The worker's estimate of the samples processed by all workers, for the learning-rate schedule.
+            moves: Whether to also apply the gradient to the local parameters.
         """
 
 
 class Worker:
-    """One of them.
+    """Non-blocking state machine of one training worker. Construction requests every partition from its server.
 
     Args:
-        number: Of the worker.
-        learner: What it learns with.
-        rules: Who waits for whom.
-        parts: Where each part of the parameters is, and the rank of its server.
-        send: Sends a message to a rank.
-        batch: Samples that all workers together take in a step.
-        codec: By which numbers travel, if any.
-        record: A log whose run is to be repeated, if any.
+        number: Number of the worker.
+        learner: Computes gradients and holds the local parameters.
+        rules: Synchronization rules.
+        parts: For each partition, its range in the parameter vector and the rank of its server.
+        send: Callback `send(rank, message)`.
+        batch: Global batch size, summed over all workers.
+        codec: Name of the compression codec for messages, or "" for none.
+        record: Decision log to replay, or None for a normal run.
 
     Attributes:
-        step: Its steps so far.
-        newcomer: Whether it has joined others that were at work already.
+        step: Number of local steps taken.
+        newcomer: Whether the worker joined a run that was already in progress.
     """
 
     def __init__(
@@ -76,25 +76,25 @@ class Worker:
             Fragment(part, server, own[ends], gradient[ends], Wire(codec, ends.stop - ends.start, number, part))
             for part, (ends, server) in enumerate(parts)
         ]
-        self._took: dict[int, list[Took]] = {server: [] for _, server in parts}  # that each has not been told of
+        self._took: dict[int, list[Took]] = {server: [] for _, server in parts}  # not yet reported, by server
         for each in self._parts:
             send(each.server, Update(number, 0, each.number))
 
     @property
     def done(self) -> bool:
-        """Whether no more of what it does will count."""
+        """Whether the worker has finished: all partitions are complete, or it has replayed all its recorded steps."""
         done = self._record and self.step >= self._record.last.get(self.number, 0)
         return bool(done) or all(each.complete for each in self._parts)
 
     def hear(self, message: Answer | Complete) -> None:
-        """Take a message."""
+        """Store a server's reply for a later `act`, or mark a partition as complete."""
         if isinstance(message, Answer):
             self._parts[message.part].answer = message
         else:
             self._parts[message.part].complete = True
 
     def act(self) -> bool:
-        """Take up what is due, and then a step; whether it could."""
+        """Apply due replies, take one local step and send due updates. Return False if finished or waiting."""
         if self.done or (due := self._due()) is None:
             return False
         for each in due:
@@ -110,8 +110,8 @@ class Worker:
         return True
 
     def _due(self) -> list[Fragment] | None:
-        """The parts to take up before the next step; None if it must wait for one."""
-        if self._record:  # as it was in that run
+        """Return the partitions whose replies must be applied before the next step, or None if one has not arrived."""
+        if self._record:  # apply replies at the same steps as in the recorded run
             wanted = [self._parts[part] for part in self._record.versions[self.number].get(self.step, {})]
             return wanted if all(each.answer for each in wanted) else None
         due, overlap = [], self.rules.overlap
@@ -125,24 +125,25 @@ class Worker:
         return due
 
     def _owes_others(self, part: Fragment) -> bool:
-        """Whether it must send the other fragments before it may wait for the answer to this one.
+        """Return whether a replacement worker must send its other fragments before waiting for this one's reply.
 
-        A newcomer begins with the first fragment while the others may be at any, where they wait for it.
+        It starts at the first fragment, while the other workers may be waiting for it at any fragment.
         """
         return self.newcomer and self.rules.fragments > 1 and self.step + 1 < part.at + self.rules.steps
 
     def _take_up(self, part: Fragment) -> None:
         answer = part.take_up(self.step, self.rules)
-        # Its own count takes all others to be as fast: beside slow or dead ones the learning rate would fall too soon.
+        # Use the server's sample count. The local estimate assumes equally fast workers, so with slow or failed ones
+        # the learning rate would decay too early.
         self._seen = answer.seen + (self.step - part.at) * self._batch
         for told in self._took.values():
             told.append((self.step, part.number, answer.version))
 
     def _sends(self, part: Fragment) -> bool:
-        """Whether an update of a part is due after this step; fragments take turns.
+        """Return whether a partition's update is due after this step. Fragments are sent at staggered steps.
 
-        Workers that never wait count from the last merge, which keeps them in phase. By their own counts they drift,
-        until the updates of some are a whole round old when they are merged.
+        Workers that never wait count steps from the last applied merge, which keeps them in phase. With their own step
+        counts they would drift until some updates were a whole round old when merged.
         """
         steps, fragments = self.rules.steps, self.rules.fragments
         if self.rules.overlap < 0 and part.sent:

@@ -1,4 +1,4 @@
-"""A rank that is no server: its workers, which take turns, and those that it is called to be when others are lost."""
+"""The role of a non-server rank: run its workers in turn, and start replacement workers when a server requests them."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from hpcdist.asynchrony.worker import Worker
 
 
 class WorkerPool:
-    """The workers of a rank.
+    """Non-blocking state machine for all workers that run on one rank.
 
     Args:
-        make: Makes the worker of a number.
-        numbers: Of its workers; none for a rank that is spared until it is needed.
-        owners: The rank of the server of each part.
-        send: Sends a message to a rank.
-        repeats: Whether the workers do what they did in another run, after which this rank is not needed any more.
+        make: Factory that creates the worker with a given number.
+        numbers: Numbers of the initial workers. Empty for a spare rank.
+        owners: Server rank of each parameter partition.
+        send: Callback `send(rank, message)`.
+        repeats: Whether this is a replay, in which the rank leaves once its workers have repeated their steps.
 
     Attributes:
-        ended: Whether it needs no server any more.
-        trouble: Why the run cannot go on, if it cannot.
+        ended: Whether this rank has finished.
+        trouble: Error message if the run cannot continue, otherwise "".
     """
 
     def __init__(
@@ -36,11 +36,11 @@ class WorkerPool:
         self.workers = {number: make(number) for number in numbers}
         self.ended, self.trouble = False, ""
         self._make, self._send, self._repeats = make, send, repeats
-        self._owners = dict(enumerate(owners))  # of the parts that are not complete
+        self._owners = dict(enumerate(owners))  # unfinished partition -> server rank
         self._servers = sorted({*self._owners.values()})
 
     def hear(self, source: int, message: Any, now: float) -> None:
-        """Take a message."""
+        """Handle a server's message: start a new worker, deliver a reply, or mark a partition as complete."""
         if isinstance(message, Join):
             self.workers[message.worker] = self._make(message.worker)
             self.workers[message.worker].newcomer = True
@@ -52,12 +52,12 @@ class WorkerPool:
                 worker.hear(message)
 
     def lose(self, ranks: Iterable[int]) -> None:
-        """Some ranks are lost; without a server there is no going on."""
+        """End with an error if any of the failed ranks serves a partition that is still being trained."""
         if lost := {*self._owners.values()}.intersection(ranks):
             self.trouble, self.ended = without(lost), True
 
     def act(self, now: float) -> bool:
-        """Let each worker take a step that may; whether any did."""
+        """Let each ready worker take one step and return whether any did. When training is over, notify the servers."""
         if self.ended:
             return False
         if not self._owners or (self._repeats and all(worker.done for worker in self.workers.values())):
@@ -65,4 +65,4 @@ class WorkerPool:
             for server in self._servers:
                 self._send(server, Leave())
             return False
-        return sum(worker.act() for worker in self.workers.values()) > 0  # each has its turn
+        return sum(worker.act() for worker in self.workers.values()) > 0  # any() would skip later workers

@@ -20,7 +20,7 @@ def test_the_death_of_the_only_server_ends_all_with_one_message_and_the_run_goes
     options = ["--preset", "server", "--epochs", "4", "--checkpoint-every", "20"]
     code, said, _ = trained(tmp_path, 4, {0: 400}, *options)
     assert code != 0
-    assert said.count("rank 0, which served parameters that no other rank has, is lost") == 1, said
+    assert said.count("parameter server rank 0 was lost and its parameters have no replica") == 1, said
     code, said, _ = trained(tmp_path, 4, {}, *options, "--resume", "auto")
     assert "complete after" in said
     assert "resumed from" in said
@@ -31,7 +31,7 @@ def test_when_all_workers_are_killed_what_they_learnt_is_kept(tmp_path):
     options = ["--preset", "local-sgd", "--epochs", "4"]
     code, said, _ = trained(tmp_path, 3, {1: 30, 2: 31}, *options)
     assert code != 0
-    assert "all workers are lost; go on with --resume auto" in said
+    assert "all workers were lost; restart with --resume auto" in said
     code, said, _ = trained(tmp_path, 3, {}, *options, "--resume", "auto")
     assert "complete after" in said
     assert "resumed from" in said

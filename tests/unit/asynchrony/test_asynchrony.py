@@ -81,7 +81,7 @@ def test_the_death_of_a_server_ends_the_others_with_a_reason(time, servers):
     network.run()
     said = {role.trouble for rank, role in network.roles.items() if rank != servers - 1}
     assert said == {
-        f"rank {servers - 1}, which served parameters that no other rank has, is lost; go on with --resume auto"
+        f"parameter server rank {servers - 1} was lost and its parameters have no replica; restart with --resume auto"
     }
 
 
@@ -98,7 +98,7 @@ def test_when_all_workers_are_dead_the_server_ends_and_keeps_what_they_learnt():
     network.kill(1, 30.0)
     network.kill(2, 31.0)
     network.run()
-    assert network.roles[0].trouble == "all workers are lost; go on with --resume auto"
+    assert network.roles[0].trouble == "all workers were lost; restart with --resume auto"
     assert kept.merges
     assert len(kept.result) == SIZE
 
@@ -143,7 +143,7 @@ def test_a_log_that_was_torn_is_repeated_as_far_as_it_goes():
 
 
 def test_a_file_that_is_no_log_is_refused():
-    with pytest.raises(ValueError, match="this is no log of decisions"):
+    with pytest.raises(ValueError, match="not a decision log"):
         Record(['{"part": 0}'])
 
 

@@ -108,14 +108,14 @@ def test_presets_say_all_their_rules_and_take_them_back():
 @pytest.mark.parametrize(
     ("changes", "said"),
     [
-        ("stepps=3", "there is no rule 'stepps'; did you mean steps?"),
-        ("steps=many", "steps must be of type int, not 'many'"),
+        ("stepps=3", "unknown rule 'stepps'; did you mean steps?"),
+        ("steps=many", "steps must be of type int, got 'many'"),
         ("steps=0", "steps must be at least 1"),
         ("quorum=1.5", "quorum must be at most 1"),
         ("quorum=nan", "quorum must be at least 0"),
         ("outer=adam", "outer must be one of sgd, momentum, nesterov"),
-        ("fade=1", "fade must be true or false, not '1'"),
-        ("sends=gradients", "steps must be 1 where sends is gradients"),
+        ("fade=1", "fade must be true or false, got '1'"),
+        ("sends=gradients", "steps must be 1 with sends=gradients, got 12"),
         ("fragments=13", "fragments must be at most 12"),
     ],
 )
@@ -125,5 +125,5 @@ def test_rules_that_cannot_be_are_refused_in_words(changes, said):
 
 
 def test_presets_that_are_none_are_refused():
-    with pytest.raises(ValueError, match="there is no preset 'dilocco'; choose from synchronous, "):
+    with pytest.raises(ValueError, match="unknown preset 'dilocco'; choose from synchronous, "):
         rules_of("dilocco")
