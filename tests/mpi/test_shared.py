@@ -619,7 +619,7 @@ def test_memory_that_mpi_cannot_make_on_one_rank_is_an_error_on_all(comm, monkey
 
 def test_room_taken_by_others_at_the_same_moment_is_an_error_and_no_crash(comm, monkeypatch):
     monkeypatch.setattr(shared_memory, "_populate", lambda memory: RANK != LAST)
-    with pytest.raises(AgreedError, match=f"rank {LAST}: the room for an array of 8 KiB was taken"):
+    with pytest.raises(AgreedError, match=f"rank {LAST}: another process took the shared memory for an array of 8 KiB"):
         hpcdist.empty(1024, "float64", comm)
     monkeypatch.undo()
     assert left(comm) == 0
