@@ -1,4 +1,4 @@
-"""Ranks that ask who is in the world, though one of those that keep the answer dies.
+"""Example: track the job's membership while a rank that hosts a quorum server is killed.
 
 hpcdist run -n 5 --survive -- python jobscripts/quorum.py
 """

@@ -1,4 +1,4 @@
-"""A sum that takes no notice of ranks that die, as others have what they have.
+"""Example: a replicated all-reduce keeps its full result when one rank of each group is killed.
 
 hpcdist run -n 6 --survive -- python jobscripts/replicas.py
 """
@@ -15,9 +15,9 @@ world = hpcdist.Replicated(MPI.COMM_WORLD, replicas=3)
 x = np.empty(1000)
 total = world.plan(x, algorithm="binary_blocks")
 for step in range(5):
-    if step == 3 and MPI.COMM_WORLD.rank in (0, 3):  # one of each group
+    if step == 3 and MPI.COMM_WORLD.rank in (0, 3):  # one rank of each group
         os.kill(os.getpid(), signal.SIGKILL)
-    x[:] = 10**world.group  # what this group contributes
+    x[:] = 10**world.group  # this group's input
     total()
     if MPI.COMM_WORLD.rank == 4:
-        print(f"step {step}: {x[0]:g} by groups {world.groups}")
+        print(f"step {step}: sum {x[0]:g} over groups {world.groups}")

@@ -1,4 +1,4 @@
-"""A sum that goes on without a rank that dies.
+"""Example: an all-reduce continues on the surviving ranks after one rank is killed.
 
 hpcdist run -n 4 --survive -- python jobscripts/survivors.py
 """
@@ -17,7 +17,7 @@ total = world.plan(x, algorithm="ring")
 for step in range(5):
     if step == 3 and MPI.COMM_WORLD.rank == 2:
         os.kill(os.getpid(), signal.SIGKILL)
-    x[:] = MPI.COMM_WORLD.rank  # what this rank contributes
+    x[:] = MPI.COMM_WORLD.rank  # this rank's input
     total()
     if MPI.COMM_WORLD.rank == world.ranks[0]:
-        print(f"step {step}: {x[0]:g} by ranks {world.ranks}")
+        print(f"step {step}: sum {x[0]:g} over ranks {world.ranks}")

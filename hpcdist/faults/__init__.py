@@ -1,1 +1,1 @@
-"""What happens when ranks die: sums that go on without them, and a way to try it."""
+"""Fault tolerance: all-reduces that tolerate rank failures, membership tracking and fault injection."""

@@ -1,4 +1,4 @@
-"""Who is in the world, asked over a network of datagrams, beside whatever else ranks do and without MPI."""
+"""Membership tracking over UDP. It runs in a background thread and does not depend on MPI."""
 
 from __future__ import annotations
 
@@ -20,24 +20,25 @@ from hpcdist.mpi import supervisor
 from hpcdist.util.interfaces import addresses
 
 Address = tuple[str, int]
-LARGEST = 1 << 16  # bytes of a datagram
-SIGNATURE = 32  # bytes before each message
+LARGEST = 1 << 16  # maximum datagram size in bytes
+SIGNATURE = 32  # bytes of the HMAC that precedes each message
 
 
 class Membership:
-    """A rank's part in who is in the world. A thread says that the rank is alive; keepers keep the quorum in theirs.
+    """One rank's client of the quorum servers, which decide which ranks are in the job.
 
-    Messages may get lost, as all is said again. Only those that are signed with the secret are read.
+    A background thread sends heartbeats and, on the ranks that host one, runs a `QuorumServer`. Datagrams may be lost,
+    because every message is repeated. A datagram is unpickled only if its HMAC signature matches `secret`.
 
     Args:
-        rank: This one.
-        listening: A datagram socket that is bound already.
-        keepers: Ranks that can keep the quorum, and the addresses where each may be. The first of them do; if who was
-            left out stays out, others take their places.
-        secret: The same on all ranks, and known to nobody else.
-        rules: When ranks make a quorum.
-        expected: Ranks that are taken for alive at first.
-        many: How many keep it, three or another odd number.
+        rank: This process's rank.
+        listening: A bound UDP socket.
+        keepers: The ranks that can host a quorum server, in order of preference, each with its candidate addresses. If
+            `rules.closed` is set, the next rank in this order replaces an excluded server.
+        secret: HMAC key. It must be the same on all ranks and private to the job.
+        rules: Conditions and timeouts for forming a quorum.
+        expected: Ranks that are assumed to be alive at the start.
+        many: Number of quorum servers; an odd number.
     """
 
     def __init__(
@@ -54,45 +55,49 @@ class Membership:
         self._socket, self._secret = listening, secret
         self._addresses: dict[int, Sequence[Address]] = {**keepers}
         self._order, self._many = tuple(keepers), many
-        self._keepers = self._first(self._order)
+        self._keepers = self._choose_servers(self._order)
         self._keeper = QuorumServer(rank, self._keepers, rules, expected) if rank in self._keepers else None
-        self._changes: dict[int, Quorum] = {}  # by their numbers, those from which on others have kept it
-        self._since = 0  # the number of the last of these
+        self._changes: dict[int, Quorum] = {}  # by quorum number: the quorums at which the servers changed
+        self._since = 0  # number of the quorum at which the servers last changed
         self._last, self._asks, self._agrees, self._hopeless = Quorum(), False, True, -1
         self._changed, self._ended = threading.Condition(), False
-        self._leave_will()
-        self._thread = threading.Thread(target=self._live, name="hpcdist membership", daemon=True)
+        self._register_death_notice()
+        self._thread = threading.Thread(target=self._run, name="hpcdist membership", daemon=True)
         self._thread.start()
 
     @property
     def hopeless(self) -> bool:
-        """Whether nobody need wait for what ranks have done together since the last quorum."""
+        """Whether the work since the last quorum was aborted, so that this rank should stop waiting for its peers."""
         return self._hopeless == self._last.number
 
     def next(self, seconds: float | None = None, agrees: bool = True) -> Quorum:
-        """Ask for the next quorum, and wait for it.
+        """Request the next quorum and block until it is formed.
 
         Args:
-            seconds: To wait at most.
-            agrees: What this rank says; whether all have agreed is in the quorum.
+            seconds: Timeout in seconds, or None to wait indefinitely.
+            agrees: This rank's vote. `Quorum.agreed` is True only if all members voted True.
 
-        Raises: TimeoutError if there is none after so many seconds.
+        Returns:
+            The new quorum.
+
+        Raises:
+            TimeoutError: No quorum was formed within `seconds`.
         """
         with self._changed:
             before, self._asks, self._agrees = self._last.number, True, agrees
-            self._say_alive()
+            self._send_heartbeat()
             if not self._changed.wait_for(lambda: self._last.number > before, seconds):
-                raise TimeoutError(f"rank {self.rank} has asked for {seconds:g} s who is in the world")
+                raise TimeoutError(f"rank {self.rank} timed out after {seconds:g} s waiting for a quorum")
             return self._last
 
     def close(self) -> None:
-        """Be alive no more."""
+        """Stop the heartbeat thread and close the socket."""
         self._ended = True
         self._thread.join()
         self._socket.close()
 
-    def _live(self) -> None:
-        """What the thread does: listen, and look at the clock."""
+    def _run(self) -> None:
+        """Run the background thread: receive messages, send heartbeats and drive this rank's quorum server, if any."""
         self._socket.settimeout(self.rules.heartbeat / 10)
         began, due = time.monotonic(), 0.0
         while not self._ended:
@@ -107,49 +112,53 @@ class Membership:
                     self._hopeless = message.after
                 if now >= due:
                     due = now + self.rules.heartbeat
-                    self._say_alive()
+                    self._send_heartbeat()
             if isinstance(message, Heartbeat) and message.after is not None and message.after + 1 in self._changes:
                 self._send(message.rank, self._changes[message.after + 1])
             elif self._keeper:
                 for rank, each in self._keeper.hear(now, None if isinstance(message, Quorum | AbortRound) else message):
                     self._send(rank, each)
 
-    def _first(self, ranks: Sequence[int]) -> tuple[int, ...]:
-        """Those of some ranks that keep the quorum: an odd number, unless there are two."""
+    def _choose_servers(self, ranks: Sequence[int]) -> tuple[int, ...]:
+        """Choose the quorum servers from the front of `ranks`: an odd number, unless there are only two ranks."""
         return tuple(ranks[: min(self._many, len(ranks) - (len(ranks) > 2 and len(ranks) % 2 == 0))])
 
     def _replace_keepers(self, now: float) -> None:
-        """If one is out for good, others take over; whoever still asks the old ones is told since when."""
+        """Choose a new set of quorum servers if one of them has been excluded permanently.
+
+        The quorum that caused the change is recorded, so that it can be sent to ranks that still contact the old
+        servers.
+        """
         if not self.rules.closed or {*self._keepers} <= {*self._last.ranks}:
             return
         self._changes[self._last.number], self._since = self._last, self._last.number
-        self._keepers = self._first([rank for rank in self._order if rank in self._last.ranks])
+        self._keepers = self._choose_servers([rank for rank in self._order if rank in self._last.ranks])
         self._keeper = None
         if self.rank in self._keepers:
             self._keeper = QuorumServer(self.rank, self._keepers, self.rules, self._last.ranks, now, self._last)
-        self._leave_will()
+        self._register_death_notice()
 
-    def _leave_will(self) -> None:
-        """If this rank is killed, its stand-in tells the keepers."""
+    def _register_death_notice(self) -> None:
+        """Give this rank's supervisor process a `Dead` message to send to the quorum servers if the rank is killed."""
         if supervisor.is_supervised():
             addresses = [address for keeper in self._keepers for address in self._addresses[keeper]]
             supervisor.leave(self._packed(Dead(self.rank)), addresses)
 
-    def _say_alive(self) -> None:
+    def _send_heartbeat(self) -> None:
         for keeper in self._keepers:
             self._send(keeper, Heartbeat(self.rank, self._last.number if self._asks else None, self._agrees))
 
     def _received(self) -> Any:
-        """A message, if one comes soon; notes where its sender is."""
+        """Return the next authenticated message and record its sender's address, or None after a short timeout."""
         try:
             packed, address = self._socket.recvfrom(LARGEST)
-        except (TimeoutError, ConnectionError):  # nothing came, or who was sent something is gone
+        except (TimeoutError, ConnectionError):  # no datagram arrived, or an earlier send hit a dead peer
             return None
         signature, body = packed[:SIGNATURE], packed[SIGNATURE:]
         if not hmac.compare_digest(signature, hmac.digest(self._secret, body, "sha256")):
             return None
         src, since, message = pickle.loads(body)
-        if not isinstance(message, Dead):  # which comes from the stand-in
+        if not isinstance(message, Dead):  # `Dead` is sent from the supervisor's address, not the rank's
             self._addresses[src] = [address]
         return None if isinstance(message, Message) and since != self._since else message
 
@@ -160,29 +169,32 @@ class Membership:
     def _send(self, rank: int, message: Any) -> None:
         packed = self._packed(message)
         for address in self._addresses.get(rank, ()):
-            with suppress(OSError):  # no way leads there now
+            with suppress(OSError):  # the address is currently unreachable
                 self._socket.sendto(packed, address)
 
 
 def join(comm: Any, rules: Rules, keepers: int = 3) -> Membership:
-    """Collective: the part of each rank of a communicator. The ranks that keep the quorum are on different hosts.
+    """Start membership tracking on all ranks of a communicator. Collective over `comm`.
 
     Args:
-        comm: All ranks, which are needed for no more than this.
-        rules: When ranks make a quorum.
-        keepers: How many keep it, three or another odd number; on as many hosts, if there are so many.
+        comm: The ranks to track. The communicator is used only during this call, to exchange addresses and a key.
+        rules: Conditions and timeouts for forming a quorum.
+        keepers: Number of quorum servers; an odd number. They are placed on different hosts where possible.
+
+    Returns:
+        This rank's `Membership`.
     """
     listening = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     listening.bind(("", 0))
     here, port, secret = socket.gethostname(), listening.getsockname()[1], comm.bcast(secrets.token_bytes())
-    told = comm.allgather((here, port, addresses()))
+    endpoints = comm.allgather((here, port, addresses()))
     before: Counter[str] = Counter()
-    turns = []  # how many ranks of its host come before each rank
-    for host, _, _ in told:
-        turns.append(before[host])
+    local_ranks = []  # each rank's local index on its host
+    for host, _, _ in endpoints:
+        local_ranks.append(before[host])
         before[host] += 1
     ends = {}
-    for rank in sorted(range(comm.size), key=lambda rank: (turns[rank], rank)):
-        host, port, there = told[rank]
+    for rank in sorted(range(comm.size), key=lambda rank: (local_ranks[rank], rank)):
+        host, port, there = endpoints[rank]
         ends[rank] = [(address, port) for address in (["127.0.0.1"] if host == here else there)]
     return Membership(comm.rank, listening, ends, secret, rules, range(comm.size), keepers)

@@ -1,7 +1,7 @@
-"""Who is in the world: one function decides it, from who is alive and who asks.
+"""The quorum decision: a pure function that derives the job's membership from heartbeats and quorum requests.
 
-The rules are those of the lighthouse of torchft (github.com/pytorch/torchft), which keeps them in one process. Here
-three keep them, see `keeper`.
+The rules are those of torchft's lighthouse (github.com/pytorch/torchft). The lighthouse is a single process; here
+several ranks replicate the decision (see `quorum_server`).
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from typing import NamedTuple
 
 @dataclass(frozen=True)
 class Rules:
-    """When ranks make a quorum.
+    """Conditions and timeouts for forming a quorum.
 
     Attributes:
-        least: It has so many, at least.
-        heartbeat: Ranks say so often that they are alive [s].
-        healthy: Who has not said so for this long is not taken for alive [s].
-        join: So long enough ranks wait for those that are alive and have not asked yet [s].
-        closed: Whether who was left out once stays out.
+        least: Minimum number of ranks in a quorum.
+        heartbeat: Interval between heartbeats, in seconds.
+        healthy: A rank is considered dead after this many seconds without a heartbeat.
+        join: Seconds to wait for live ranks that have not yet requested the quorum, once enough ranks have.
+        closed: If True, a rank that was excluded from a quorum can never rejoin.
     """
 
     least: int = 1
@@ -31,13 +31,13 @@ class Rules:
 
 
 class Quorum(NamedTuple):
-    """Who is in the world.
+    """The agreed membership of the job for one round.
 
     Attributes:
-        number: Counts all quorums.
-        epoch: Counts how often it was settled anew who takes part, as in `transport.keyed.Key`.
-        ranks: Those who are, ascending.
-        agreed: Whether none of them has asked with a no.
+        number: Sequence number; increases with every quorum.
+        epoch: Increases whenever the set of ranks changes, like the epoch of `transport.keyed.Key`.
+        ranks: The member ranks, in ascending order.
+        agreed: True if no member requested this quorum with `agrees=False`.
     """
 
     number: int = 0
@@ -49,24 +49,24 @@ class Quorum(NamedTuple):
 def decide(
     last: Quorum, heard: Mapping[int, float], asked: Mapping[int, float], now: float, rules: Rules
 ) -> Quorum | str:
-    """The next quorum, or why it is too early for one.
+    """Return the next quorum, or a string that explains why none can be formed yet.
 
     Args:
-        last: The one before.
-        heard: When ranks last said that they are alive [s].
-        asked: Since when ranks have wanted to know who is in the world [s].
-        now: The time [s].
-        rules: When ranks make a quorum.
+        last: The previous quorum.
+        heard: Time of each rank's last heartbeat, in seconds.
+        asked: Time at which each waiting rank requested the next quorum, in seconds.
+        now: Current time in seconds.
+        rules: Conditions and timeouts for forming a quorum.
     """
     alive = {rank for rank, time in heard.items() if now - time < rules.healthy}
     if rules.closed and last.ranks:
         alive.intersection_update(last.ranks)
     ready = tuple(sorted(alive.intersection(asked)))
-    if not last.ranks or not set(last.ranks).issubset(ready):  # or nobody was lost, and nobody need be waited for
+    if not last.ranks or not set(last.ranks).issubset(ready):  # otherwise no rank was lost: no need to wait
         if len(ready) < rules.least:
-            return f"{len(ready)} ranks ask, and at least {rules.least} are wanted"
+            return f"{len(ready)} ranks requested a quorum, but at least {rules.least} are required"
         if 2 * len(ready) <= len(alive):
-            return f"{len(ready)} ranks ask, no majority of the {len(alive)} that are alive"
+            return f"{len(ready)} ranks requested a quorum, which is not a majority of the {len(alive)} live ranks"
         if len(ready) < len(alive) and now - min(asked[rank] for rank in ready) < rules.join:
-            return f"ranks {sorted(alive.difference(ready))} are alive and may ask yet"
+            return f"waiting for live ranks {sorted(alive.difference(ready))} to request a quorum"
     return Quorum(last.number + 1, last.epoch + (ready != last.ranks), ready)

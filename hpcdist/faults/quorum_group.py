@@ -1,14 +1,17 @@
-"""Sums that go on without ranks that die, by any MPI whose launcher lets the others live.
+"""Fault-tolerant all-reduce for MPI libraries without ULFM, provided that the launcher keeps the other ranks alive.
 
-Without ULFM the library tells nobody that a rank is dead: who waits for it waits for ever. So ranks say to those that
-keep the quorum that they are alive, look while they wait whether there is any use in that, and are told after each sum
-who is in the world and whether the sum has come to its end everywhere. No communicator is made anew, as that would
-need all ranks that it had: messages go by the old one, under tags that nobody has used.
+Without ULFM, MPI does not report a dead rank, and a wait for it never returns. Ranks therefore send heartbeats to the
+quorum servers and poll for an abort notice while they wait. After each all-reduce, a quorum tells them the current
+membership and whether the operation completed on all ranks.
+
+No new communicator is created, because that would need the dead ranks to take part. The surviving ranks keep using the
+old communicator, with fresh tags.
 """
 
 from __future__ import annotations
 
 import atexit
+import logging
 import os
 import sys
 import time
@@ -36,79 +39,85 @@ from hpcdist.tuning.auto import loaded
 from hpcdist.util import watchdog
 from hpcdist.util.backoff import wait_until
 
+logger = logging.getLogger(__name__)
+
 RULES = Rules(join=float("inf"), closed=True)
-BOUND = 4096  # plans that are bound between two losses, at most
-LOOK = 0.01  # seconds
+BOUND = 4096  # maximum number of plans bound between two failures
+LOOK = 0.01  # polling interval in seconds
 
 
 class Lost(Exception):
-    """A rank that this one has waited for is dead, or has given up."""
+    """Raised inside a wait when a peer has died or has abandoned the current attempt."""
 
 
 class QuorumGroup(Group):
-    """Ranks of which some may die, see `Resilient`: as long as two are left, and of few one at once, or two of five.
+    """The implementation of `Resilient` for MPI libraries without ULFM.
 
-    After a loss the program ends without MPI_Finalize, which would wait for the dead, and with 0 as its exit code.
+    At least two ranks must survive. With five or more ranks, two may fail at the same time; with fewer, only one.
+
+    After a failure, the program exits with code 0 and without MPI_Finalize, which would wait for the dead ranks.
 
     Args:
-        comm: All ranks. Three keep the quorum, or five if there are so many, on different hosts if they can.
-        rules: How soon a silent rank is taken for dead.
+        comm: All ranks. Five of them host quorum servers (three if there are fewer than five ranks), on different hosts
+            where possible.
+        rules: Quorum rules, including the heartbeat timeout after which a rank is considered dead.
     """
 
     def __init__(self, comm: MPI.Intracomm, rules: Rules = RULES) -> None:
         self._comm, self._me, self.ranks = comm.Dup(), comm.rank, list(range(comm.size))
         self._all = transport_of(self._comm)
         self._table = on_root(self._comm, lambda: loaded(None))
-        self._patience = 2 * rules.healthy
+        self._timeout = 2 * rules.healthy
         self._membership = join(self._comm, rules, keepers=5 if comm.size >= 5 else 3)
         self._quorum = Quorum(ranks=tuple(self.ranks))
         self._losses = self._bound = self._code = 0
         atexit.register(self._leave)
 
     def agree(self, done: bool) -> bool:
-        """Whether it is done everywhere, and nobody was lost."""
-        with watchdog.waiting(f"rank {self._me} waits for ranks {self.ranks} to say whether a sum has come to its end"):
+        """Return True if `done` is True on all ranks and no rank has failed. Exit if this rank was excluded."""
+        with watchdog.waiting(f"rank {self._me} waits for ranks {self.ranks} to agree that an all-reduce completed"):
             before, self._quorum = self._quorum, self._membership.next(agrees=done)
         if self._me not in self._quorum.ranks:
             self._code = 1
-            sys.exit(f"hpcdist: rank {self._me} was silent for so long that the others went on without it; it ends")
+            logger.error("hpcdist: rank %d exits: its heartbeats timed out and it was excluded from the job", self._me)
+            sys.exit(1)
         return self._quorum.agreed and before.ranks == self._quorum.ranks
 
     def shrink(self) -> None:
-        """Go on with those that are left."""
+        """Reduce the group to the ranks of the latest quorum."""
         self.ranks = [*self._quorum.ranks]
         self._losses, self._bound = self._losses + 1, 0
 
     def interrupt(self) -> None:
-        """The others hear of it when this rank says that it is not done."""
+        """Do nothing: the other ranks are interrupted when this rank calls `agree(False)`."""
 
     def is_loss(self, error: Exception) -> bool:
-        """Whether an error came of the loss of a rank; one of MPI's own did, if there soon is no hope."""
-        deadline = time.monotonic() + self._patience
+        """Return whether a rank failure caused `error`. For an MPI error, wait a limited time for an abort notice."""
+        deadline = time.monotonic() + self._timeout
         while isinstance(error, MPI.Exception) and not self._membership.hopeless and time.monotonic() < deadline:
             time.sleep(LOOK)
         return isinstance(error, Lost) or self._membership.hopeless
 
-    def bind(self, buffer: NDArray, op: str, algorithm: str) -> _Apart:
-        """An all-reduce in place, among those that are left; by this rank alone."""
+    def bind(self, buffer: NDArray, op: str, algorithm: str) -> _IsolatedAllReduce:
+        """Plan an in-place all-reduce over the surviving ranks. This call does not communicate."""
         self._bound += 1
-        transport = _Among(self._all, self.ranks, self._losses * BOUND + self._bound, self._look)
+        transport = _SubsetTransport(self._all, self.ranks, self._losses * BOUND + self._bound, self._check_aborted)
         memory = np.empty_like(buffer)
         signature = signature_of("allreduce", memory, op, algorithm)
         if problem := problem_of(signature, transport, memory, None):
             raise ArgumentError(problem)
         facts = Facts(signature, transport.topology, transport.topology, None, False, OUTLIVED, OUTLIVED)
-        return _Apart(Plan(Collective(transport, decide(facts, self._table)), memory, None), memory, buffer)
+        return _IsolatedAllReduce(Plan(Collective(transport, decide(facts, self._table)), memory, None), memory, buffer)
 
-    def _look(self) -> None:
-        """Called while this rank waits."""
+    def _check_aborted(self) -> None:
+        """Raise `Lost` if the current round was aborted. Polled during every wait."""
         if self._membership.hopeless:
             raise Lost
 
     def _leave(self) -> None:
-        """At the end of the program, let all others come to theirs; without ULFM, MPI would wait for the dead, too."""
+        """At exit, wait for the other ranks to finish, then skip MPI_Finalize if it would wait for dead ranks."""
         with suppress(TimeoutError):
-            self._membership.next(self._patience)
+            self._membership.next(self._timeout)
         self._membership.close()
         if len(self._quorum.ranks) < self._all.size and not survives():
             atexit.unregister(self._leave)
@@ -118,8 +127,8 @@ class QuorumGroup(Group):
             os._exit(self._code)
 
 
-class _Apart:
-    """A sum in memory of its own, to which messages of a run that was given up may come late."""
+class _IsolatedAllReduce:
+    """An all-reduce that runs in a private buffer, so that late messages of an aborted run cannot corrupt user data."""
 
     def __init__(self, plan: Plan, memory: NDArray, buffer: NDArray) -> None:
         self.plan, self._memory, self._buffer = plan, memory, buffer
@@ -130,42 +139,41 @@ class _Apart:
         np.copyto(self._buffer, self._memory)
 
     def free(self) -> None:
-        """Give up what it is bound to."""
+        """Release the plan."""
         self.plan.free()
 
 
-class _Among(MpiTransport):
-    """Some of the ranks of a transport, for one plan, whose messages have a tag of their own."""
+class _SubsetTransport(MpiTransport):
+    """A view of a transport that is restricted to a subset of its ranks and to one plan's tag."""
 
     def __init__(self, whole: MpiTransport, ranks: Sequence[int], tag: int, look: Callable[[], None]) -> None:
-        vars(self).update(
-            vars(whole)
-        )  # what is known of all holds for some, and the dead can be asked for nothing more
+        # Copy the parent's state: the base constructor is collective and would wait for the dead ranks.
+        vars(self).update(vars(whole))
         self.rank, self.size = ranks.index(whole.rank), len(ranks)
         self.topology = numbered([whole.topology[rank] for rank in ranks])
-        self._ranks, self._tag, self._look = ranks, 1 + tag % (self._last_tag - 1), look
+        self._ranks, self._tag, self._check_aborted = ranks, 1 + tag % (self._last_tag - 1), look
 
     def take_tag(self) -> int:
-        """That of the plan."""
+        """Return the fixed tag of this transport's plan."""
         return self._tag
 
-    def send(self, memory: NDArray, peer: int, tag: int) -> _Watched:
-        """Bind a send."""
-        return _Watched(super().send(memory, self._ranks[peer], tag), self._look)
+    def send(self, memory: NDArray, peer: int, tag: int) -> _AbortableRequest:
+        """Create a persistent send whose wait can be aborted."""
+        return _AbortableRequest(super().send(memory, self._ranks[peer], tag), self._check_aborted)
 
-    def receive(self, memory: NDArray, peer: int, tag: int) -> _Watched:
-        """Bind a receive."""
-        return _Watched(super().receive(memory, self._ranks[peer], tag), self._look)
+    def receive(self, memory: NDArray, peer: int, tag: int) -> _AbortableRequest:
+        """Create a persistent receive whose wait can be aborted."""
+        return _AbortableRequest(super().receive(memory, self._ranks[peer], tag), self._check_aborted)
 
 
-class _Watched:
-    """A message; who waits for it looks whether there is any use in that."""
+class _AbortableRequest:
+    """A request whose `wait` also polls for an abort notice."""
 
     native = None
 
     def __init__(self, request: Request, look: Callable[[], None]) -> None:
-        self.start, self.test, self.free, self._look = request.start, request.test, request.free, look
+        self.start, self.test, self.free, self._check_aborted = request.start, request.test, request.free, look
 
     def wait(self) -> None:
-        """Block until complete."""
-        wait_until(lambda: self.test() or self._look())
+        """Block until the request completes; raise `Lost` if the round is aborted."""
+        wait_until(lambda: self.test() or self._check_aborted())

@@ -1,8 +1,8 @@
-"""The ranks that keep the quorum: three, of which any one may be lost, by the log of Raft.
+"""Quorum servers: a few ranks that replicate the job's membership with Raft and tolerate the loss of a minority.
 
-All ranks say to all keepers that they are alive, and if they want to know who is in the world. The leader of the
-keepers decides, and its verdict holds when a majority of them has it in the log; then every keeper tells it. Whoever
-leads next knows who is alive and asks, as it was told as well.
+Every rank sends its heartbeats and quorum requests to all servers. The Raft leader decides the next quorum. Once a
+majority of the servers has logged the decision, every server announces it. A new leader can take over immediately,
+because it has received the same heartbeats and requests.
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ from hpcdist.faults.quorum import Quorum, Rules, decide
 from hpcdist.faults.raft.core import Group, Role, State, appointed, step
 from hpcdist.faults.raft.messages import Compact, Event, Message, Propose, Tick
 
-MOST = 100  # entries of a log before it is compacted
-BATCH = 8  # entries in a message, so that it fits into a datagram also if each names thousands of ranks
+MOST = 100  # log length above which the log is compacted
+BATCH = 8  # entries per message; must fit in a datagram even if each entry lists thousands of ranks
 
 
 class Heartbeat(NamedTuple):
-    """A rank is alive.
+    """A message that reports a rank as alive and optionally requests the next quorum.
 
     Attributes:
-        rank: Which.
-        after: The number of the last quorum it knows, if it asks for the next; else None.
-        agrees: Whether all is well with it, if it asks.
+        rank: The sender.
+        after: Number of the last quorum that the sender knows if it requests the next one; otherwise None.
+        agrees: The sender's vote for `Quorum.agreed`. Used only in a request.
     """
 
     rank: int
@@ -33,34 +33,34 @@ class Heartbeat(NamedTuple):
 
 
 class Dead(NamedTuple):
-    """A rank is dead, which nobody need wait to find out."""
+    """A notice that a rank was killed, which saves the quorum servers from waiting for the heartbeat timeout."""
 
     rank: int
 
 
 class AbortRound(NamedTuple):
-    """Nobody need wait for what ranks have done together since a quorum: one is silent, or all is not well with it.
+    """A notice to stop waiting for peers in the current round, because a rank is silent or has reported a failure.
 
     Attributes:
-        after: The number of the quorum.
+        after: Number of the quorum that started the round.
     """
 
     after: int
 
 
 class QuorumServer:
-    """One of the keepers; it knows no network and no clock.
+    """The state machine of one quorum server. The caller provides the network and the clock.
 
     Args:
-        rank: This one.
-        keepers: All of them, an odd number.
-        rules: When ranks make a quorum.
-        expected: Ranks that are taken for alive at first, so that the others wait for them.
-        now: By the clock of this rank [s].
-        last: The last quorum, if these keepers have taken over from others; then the first of them leads.
+        rank: The rank that hosts this server.
+        keepers: The ranks of all servers; an odd number.
+        rules: Conditions and timeouts for forming a quorum.
+        expected: Ranks that are assumed to be alive at the start, so that the first quorum waits for them.
+        now: Current time on this rank's clock, in seconds.
+        last: The last quorum, if these servers replace an earlier set. The first of `keepers` then starts as leader.
 
     Attributes:
-        last: The last quorum that holds.
+        last: The last committed quorum.
     """
 
     def __init__(
@@ -79,18 +79,19 @@ class QuorumServer:
             self.raft = appointed(self.raft, keepers[0])
         self._heard = dict.fromkeys(expected, now)
         self._asked: dict[int, float] = {}
-        self._against: set[int] = set()  # of those who have asked
-        self._warned = -1.0  # when ranks were last told that there is no hope
+        self._against: set[int] = set()  # ranks that requested the quorum with agrees=False
+        self._warned = -1.0  # time of the last AbortRound
         self._applied = 0
 
     def hear(self, now: float, message: Message | Heartbeat | Dead | None = None) -> list[tuple[int, Any]]:
-        """Notice what time it is, and take a message if there is one.
+        """Advance the clock and process one message, if given.
 
         Args:
-            now: By the clock of this rank [s].
-            message: Of another keeper, or of any rank.
+            now: Current time on this rank's clock, in seconds.
+            message: A Raft message from another server, or a `Heartbeat` or `Dead` message for any rank.
 
-        Returns: (rank, message) of all that is to be sent: to keepers, or a `Quorum` to a rank in it.
+        Returns:
+            The (destination rank, message) pairs to send: Raft messages, `Quorum` and `AbortRound`.
         """
         sent = self._step(Tick(now))
         if isinstance(message, Message):
@@ -113,11 +114,11 @@ class QuorumServer:
 
     @property
     def _replaced(self) -> bool:
-        """Whether others decide from now on, as a keeper is out for good."""
+        """Whether a new set of servers has taken over because one of this set was excluded permanently."""
         return self.rules.closed and bool(self.last.ranks) and not {*self.keepers} <= {*self.last.ranks}
 
     def _warn(self, now: float) -> list[tuple[int, Any]]:
-        """Once per heartbeat, tell ranks that wait for each other if there is no use in that."""
+        """Return `AbortRound` messages, at most once per heartbeat, if a member is silent or has reported a failure."""
         silent = any(now - self._heard.get(rank, 0) >= self.rules.healthy for rank in self.last.ranks)
         if not (silent or self._against) or 0 <= self._warned > now - self.rules.heartbeat:
             return []
@@ -125,7 +126,7 @@ class QuorumServer:
         return [(rank, AbortRound(self.last.number)) for rank in self.last.ranks]
 
     def _answer(self, rank: int, after: int, now: float) -> list[tuple[int, Any]]:
-        """Tell a rank that has missed the last quorum, if it is in it, or out for good; else it wants the next."""
+        """Resend the last quorum to a member or excluded rank that missed it; otherwise record the rank's request."""
         if after < self.last.number and (rank in self.last.ranks or self.rules.closed):
             return [(rank, self.last)]
         self._asked.setdefault(rank, now)
@@ -136,8 +137,8 @@ class QuorumServer:
         return [*((message.dst, message) for message in messages), *self._apply()]
 
     def _apply(self) -> list[tuple[int, Any]]:
-        """Let what is committed hold: of several with a number, the first."""
-        log, told = self.raft.log, []
+        """Apply newly committed quorums and return their announcements. The first entry with a given number wins."""
+        log, announcements = self.raft.log, []
         if log.start > self._applied:
             self._applied, self.last = log.start, log.snapshot
         for entry in log.between(self._applied, self.raft.commit):
@@ -146,8 +147,8 @@ class QuorumServer:
                 self._asked = {rank: since for rank, since in self._asked.items() if rank not in self.last.ranks}
                 self._against &= self._asked.keys()
                 self._warned = -1.0
-                told += [(rank, self.last) for rank in self.last.ranks]
+                announcements += [(rank, self.last) for rank in self.last.ranks]
         self._applied = self.raft.commit
         if len(log.entries) > MOST:
             self.raft, _ = step(self.raft, Compact(self._applied, self.last))
-        return told
+        return announcements

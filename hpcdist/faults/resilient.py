@@ -1,8 +1,8 @@
-"""Sums that go on without ranks that die, by the User-Level Failure Mitigation (ULFM) of MPI, or by a quorum.
+"""Fault-tolerant all-reduce, based on MPI's User-Level Failure Mitigation (ULFM) or, without ULFM, on a quorum.
 
-A rank that hears of a loss revokes the communicator, and all that were made from it; after an agreement, those that are
-left make one of their own, take their inputs back from copies, and add again. So all survivors have the same sum, and
-never a mixture.
+A rank that detects a failure revokes the communicator and all communicators derived from it. After an agreement, the
+surviving ranks shrink the communicator, restore their inputs from copies and repeat the all-reduce. All survivors
+therefore get the same result, never a mixture of two attempts.
 
 W. Bland et al., "Post-failure recovery of MPI communication capability", IJHPCA 27(3), 2013.
 """
@@ -23,27 +23,36 @@ from hpcdist.mpi.supervisor import is_supervised
 
 
 class Resilient(Group):
-    """Ranks of which some may die. All methods are collective among those that are left.
+    """A group of ranks whose all-reduces continue on the surviving ranks after a rank fails.
 
-    Where the MPI has no ULFM, what is made is a `QuorumGroup`, which has no communicator.
+    The constructor is collective over `comm`, and the methods are collective over the surviving ranks. Start the job
+    with `hpcdist run --survive`. If the MPI library lacks ULFM, the constructor returns a `QuorumGroup`, which has the
+    same methods but no `comm` attribute.
+
+    Example:
+        world = hpcdist.Resilient(MPI.COMM_WORLD)
+        allreduce = world.plan(x, algorithm="ring")
+        allreduce()  # x is now the sum over world.ranks
 
     Args:
-        comm: All ranks.
+        comm: All ranks of the group.
 
     Raises:
-        ArgumentError: this job would end with the first rank that dies.
+        ArgumentError: The job was started in a way that aborts it when a rank fails.
 
     Attributes:
-        comm: Of those that are left.
+        comm: Communicator of the surviving ranks.
+        ranks: The surviving ranks, by their numbers in the original communicator.
     """
 
     def __new__(cls, comm: MPI.Intracomm) -> Self:
-        """What this MPI allows."""
+        """Return a ULFM-based group if ULFM is enabled, and a `QuorumGroup` otherwise."""
         if survives():
             return super().__new__(cls)
         if not is_supervised():
             raise ArgumentError(
-                "this MPI ends a job that loses a rank; start it with: hpcdist run --survive, or mpirun --with-ft ulfm"
+                "Resilient needs a job that survives rank failures, but this job would abort on the first one; "
+                "start it with hpcdist run --survive or mpirun --with-ft ulfm"
             )
         return QuorumGroup(comm)  # type: ignore[return-value]
 
@@ -53,11 +62,11 @@ class Resilient(Group):
         self.ranks = list(range(comm.size))
 
     def bind(self, buffer: NDArray, op: str, algorithm: str) -> calls.Plan:
-        """An all-reduce in place, among those that are left."""
+        """Plan an in-place all-reduce over the surviving ranks, without retry."""
         return calls.plan(self.comm, buffer, op=op, algorithm=algorithm)
 
     def agree(self, done: bool) -> bool:
-        """Whether it is done everywhere, and nobody was lost."""
+        """Return True if `done` is True on all ranks and no rank has failed."""
         try:
             return bool(self.comm.Agree(int(done)))
         except MPI.Exception as error:
@@ -66,20 +75,21 @@ class Resilient(Group):
             return False
 
     def interrupt(self) -> None:
-        """Let all that is under way fail, on all ranks."""
+        """Revoke the communicator, which makes pending operations fail on all ranks."""
         revoke(self.comm)
 
     def is_loss(self, error: Exception) -> bool:
-        """Whether an error came of the loss of a rank.
+        """Return whether a rank failure caused `error`.
 
-        Collectives of Open MPI 5.0.11 may return rubbish then, so that it may be any error.
+        After a failure, collectives in Open MPI 5.0.11 may return undefined data, which can cause an exception of any
+        type.
         """
         return is_failure(error) or has_lost(self.comm)
 
     def shrink(self) -> None:
-        """Go on with those that are left."""
+        """Replace `comm` with a communicator of the surviving ranks, and update `ranks`."""
         revoke(self.comm)
         before, self.comm = self.comm, MPI.Intracomm(self.comm.Shrink())
         self.comm.Set_errhandler(MPI.ERRORS_RETURN)
-        left = MPI.Group.Translate_ranks(self.comm.group, list(range(self.comm.size)), before.group)
-        self.ranks = [self.ranks[rank] for rank in left]
+        survivors = MPI.Group.Translate_ranks(self.comm.group, list(range(self.comm.size)), before.group)
+        self.ranks = [self.ranks[rank] for rank in survivors]

@@ -1,7 +1,7 @@
-"""What ranks do together is done again by those that are left, until nobody was lost meanwhile.
+"""Retry a collective operation on the surviving ranks until an attempt completes without a rank failure.
 
-Whoever hears of a loss interrupts the others, so that nobody waits for the dead one any more. After each attempt all
-agree whether it came to its end everywhere. If not, those that are left go on as a group of their own, and try again.
+A rank that detects a failure interrupts the others, so that no rank keeps waiting for the dead one. After each attempt,
+the ranks agree on whether it completed everywhere. If not, the survivors form a smaller group and try again.
 """
 
 from __future__ import annotations
@@ -21,72 +21,75 @@ class Sum(Protocol):
     """An all-reduce that is bound to its buffer."""
 
     def __call__(self) -> object:
-        """Run it."""
+        """Run the all-reduce and block until it completes."""
 
     def free(self) -> None:
-        """Give up what it is bound to."""
+        """Release the resources of the all-reduce."""
 
 
 class Group(ABC):
-    """Ranks of which some may die. All methods are collective among those that are left.
+    """Base class for groups of ranks that tolerate rank failures. Methods are collective over the surviving ranks.
 
     Attributes:
-        ranks: Those that are left, as they were numbered at the beginning.
-        recovery_s: How long the last loss held them up, from the moment when this rank heard of it [s].
+        ranks: The surviving ranks, by their original numbers.
+        recovery_s: Duration of the last recovery in seconds, measured from when this rank learned of the failure.
     """
 
     ranks: list[int]
     recovery_s = 0.0
 
     def plan(self, buffer: NDArray, op: str = "sum", algorithm: str = "auto") -> ResilientPlan:
-        """Bind an all-reduce in place, which is bound anew after a loss.
+        """Create an in-place all-reduce that is retried on the surviving ranks after a failure.
 
         Args:
-            buffer: What this rank contributes, and then the result.
-            op: See `hpcdist.plan`.
-            algorithm: Any that sends messages: in shared memory nobody hears of a loss.
+            buffer: Holds this rank's input before each call and the result afterwards.
+            op: Reduction operation; see `hpcdist.plan`.
+            algorithm: Any message-based algorithm. Shared-memory algorithms cannot detect a failure.
+
+        Returns:
+            The plan. Call it to run the all-reduce.
         """
         return ResilientPlan(self, buffer, op, algorithm)
 
     @abstractmethod
     def agree(self, done: bool) -> bool:
-        """Whether it is done everywhere, and nobody was lost."""
+        """Return True if `done` is True on all ranks and no rank has failed."""
 
     @abstractmethod
     def shrink(self) -> None:
-        """Go on with those that are left; `ranks` is a new list, also if it says the same."""
+        """Reduce the group to the surviving ranks. `ranks` becomes a new list object even if no rank was lost."""
 
     @abstractmethod
     def interrupt(self) -> None:
-        """Let all that is under way fail, on all ranks."""
+        """Make pending operations fail on all ranks."""
 
     @abstractmethod
     def is_loss(self, error: Exception) -> bool:
-        """Whether an error came of the loss of a rank."""
+        """Return whether a rank failure caused `error`."""
 
     @abstractmethod
     def bind(self, buffer: NDArray, op: str, algorithm: str) -> Sum:
-        """An all-reduce in place, among those that are left."""
+        """Plan an in-place all-reduce over the surviving ranks, without retry."""
 
     def run_with_retry(self, attempt: Callable[[], object], again: Callable[[], object] = lambda: None) -> None:
-        """Do something together, and again with those that are left until nobody was lost meanwhile.
+        """Run a collective operation, and repeat it on the surviving ranks until it completes without a failure.
 
         Args:
-            attempt: What to do.
-            again: Called before each further attempt.
+            attempt: The operation. Exceptions that were not caused by a rank failure propagate to the caller.
+            again: Called before each retry, for example to restore the inputs.
         """
-        heard = None
-        while not self.agree(self._ends(attempt)):
-            heard = heard or time.perf_counter()
+        detected_at = None
+        while not self.agree(self._try_once(attempt)):
+            detected_at = detected_at or time.perf_counter()
             self.shrink()
             again()
-        if heard:
-            self.recovery_s = time.perf_counter() - heard
+        if detected_at:
+            self.recovery_s = time.perf_counter() - detected_at
 
     outlive = Renamed("run_with_retry")
 
-    def _ends(self, attempt: Callable[[], object]) -> bool:
-        """Whether an attempt came to its end here."""
+    def _try_once(self, attempt: Callable[[], object]) -> bool:
+        """Run `attempt` and return whether it completed on this rank. After a rank failure, interrupt the others."""
         try:
             attempt()
         except Exception as error:
@@ -98,32 +101,32 @@ class Group(ABC):
 
 
 class ResilientPlan:
-    """An all-reduce that comes to its end as long as anybody is left; `Resilient.plan` makes them.
+    """An all-reduce that is retried on the surviving ranks after a rank failure. Create it with `Resilient.plan`.
 
     Attributes:
-        bound: What runs it among those that are left; None before the first run.
+        bound: The underlying all-reduce over the current ranks; None before the first run.
     """
 
     def __init__(self, group: Group, buffer: NDArray, op: str = "sum", algorithm: str = "auto") -> None:
         self.bound: Sum | None = None
         self._group, self._buffer, self._how = group, buffer, (op, algorithm)
         self._input = np.empty_like(buffer)
-        self._ranks: list[int] = []  # for which it was bound
+        self._ranks: list[int] = []  # the `ranks` list for which `bound` was created
 
     def __call__(self) -> None:
-        """Run, again if ranks were lost, and block until all that are left have the result."""
+        """Run the all-reduce, retrying after failures, and block until all surviving ranks have the result."""
         np.copyto(self._input, self._buffer)
         self._group.run_with_retry(self._run, lambda: np.copyto(self._buffer, self._input))
 
     def _run(self) -> None:
-        if self._ranks is not self._group.ranks:  # others, or the same after a failure
+        if self._ranks is not self._group.ranks:  # compare by identity: every recovery needs a new plan
             self.close()
             self._ranks = self._group.ranks
         self.bound = self.bound or self._group.bind(self._buffer, *self._how)
         self.bound()
 
     def close(self) -> None:
-        """Give up what it is bound to."""
+        """Release the underlying all-reduce."""
         if self.bound:
             self.bound.free()
             self.bound = None

@@ -50,12 +50,12 @@ def test_what_cannot_be_is_refused_on_all_ranks():
     for text, words in zip(
         first,
         [
-            "3 ranks do not make groups of 5",
-            "groups are of 3 or 5 replicas",
+            "divide the number of ranks (3), got 5",
+            "replicas must be 3 or 5",
             "replicas must be the same on all ranks",
-            "no operation 'rong'",
+            "unknown operation 'rong'",
             "no all-reduce algorithm called 'rong'",
-            "choose ring or another",
+            "needs a message-based algorithm such as ring",
             "buffer",
         ],
         strict=True,

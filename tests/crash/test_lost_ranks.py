@@ -99,14 +99,14 @@ def test_a_program_of_ones_own_is_hit():
 @pytest.mark.parametrize(
     ("arguments", "why"),
     [
-        ("--kill 1", "no rank and when"),
-        ("--kill 1@1s", "give seconds"),
-        ("--kill 1@1 true", "give seconds"),
-        ("--slow 1", "no rank with how many times"),
-        ("--slow 5:2", "cannot be"),
-        ("--kill 7@1", "cannot be killed"),
-        ("--kill 1@1 --kill 1@2", "cannot be killed"),
-        ("--kill 0@1 --kill 1@1 --kill 2@1", "cannot be killed"),
+        ("--kill 1", "expected RANK@WHEN, got '1'"),
+        ("--kill 1@1s", "must be a time such as 1.5s with a COMMAND"),
+        ("--kill 1@1 true", "must be a time such as 1.5s with a COMMAND"),
+        ("--slow 1", "expected RANK:FACTOR"),
+        ("--slow 5:2", "leave one rank unaffected; got ranks 5"),
+        ("--kill 7@1", "must name ranks from 0 to 2, kill or stop each rank at most once"),
+        ("--kill 1@1 --kill 1@2", "must name ranks from 0 to 2, kill or stop each rank at most once"),
+        ("--kill 0@1 --kill 1@1 --kill 2@1", "must name ranks from 0 to 2, kill or stop each rank at most once"),
         ("--algorithm rong", "no all-reduce algorithm called 'rong'"),
     ],
 )

@@ -1,4 +1,4 @@
-"""Ranks of a running job are killed, or stopped, from outside."""
+"""Kill or stop the ranks of a running job from outside, with signals."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from hpcdist.mpi.launcher import RANK_VARIABLES
 
 KILL, STOP = "kill", "stop"
 SIGNALS = {KILL: signal.SIGKILL, STOP: signal.SIGSTOP}
-LOOK = 0.01  # seconds
+LOOK = 0.01  # polling interval in seconds
 
 
 class Injector(NamedTuple):
-    """What happens to which rank, and how many seconds after all of them are there."""
+    """A scheduled fault: apply `how` ("kill" or "stop") to `rank`, `after` seconds after all ranks have started."""
 
     rank: int
     how: str
@@ -27,21 +27,24 @@ class Injector(NamedTuple):
 
 
 def ranks_of(job: int) -> dict[int, psutil.Process]:
-    """The ranks that a launcher has started on this machine, by their numbers; where one is not there, its stand-in."""
+    """Map each rank number to its local process under the launcher with PID `job`.
+
+    If a rank's own process does not exist, its supervisor process is returned instead.
+    """
     found: dict[int, psutil.Process] = {}
-    standing_in: dict[int, psutil.Process] = {}
+    supervisors: dict[int, psutil.Process] = {}
     for process in psutil.Process(job).children(recursive=True):
-        with suppress(psutil.Error):  # it has ended
+        with suppress(psutil.Error):  # the process has exited
             environment = process.environ()
             number = next((environment[name] for name in RANK_VARIABLES if name in environment), "")
             if number.isdecimal():
-                kind = standing_in if supervisor.__file__ in process.cmdline() else found
-                kind.setdefault(int(number), process)  # and not a child of its own
-    return standing_in | found
+                kind = supervisors if supervisor.__file__ in process.cmdline() else found
+                kind.setdefault(int(number), process)  # keep the rank itself, not its child processes
+    return supervisors | found
 
 
 def strike(job: int, strikes: Iterable[Injector], ranks: int) -> None:
-    """Wait until a job has all its ranks, and let things happen to them, as long as they run."""
+    """Wait until the launcher with PID `job` has started all ranks, then inject each fault at its scheduled time."""
     with suppress(psutil.NoSuchProcess):
         while len(ranks_of(job)) < ranks:
             time.sleep(LOOK)

@@ -1,4 +1,4 @@
-"""What the ranks of `hpcdist faults run` do: add up numbers that all know, while some of them are hit."""
+"""The per-rank program of `hpcdist faults run`: all-reduces with known results, while faults are injected."""
 
 from __future__ import annotations
 
@@ -22,45 +22,45 @@ from hpcdist.faults.resilient import Resilient
 from hpcdist.faults.retry import Group, ResilientPlan
 from hpcdist.util import atomic_files
 
-RECOVERY = -1  # in place of a step: while the others recover from the first loss
-TIMES = 20  # sums that are timed
+RECOVERY = -1  # special step number: during the recovery from the first failure
+TIMES = 20  # number of timed all-reduces
 
 
 def numbers(rank: int, call: int, count: int) -> NDArray[np.int64]:
-    """What a rank contributes: each element of each rank and call is another."""
+    """Return a rank's test input, whose values depend on the rank, the call number and the element index."""
     return (np.arange(count) * 1009 + rank * 65537 + call * 101).astype(np.int64)
 
 
-def _hit(world: Group, plan: ResilientPlan, how: str, step: int) -> None:
-    """Let this rank be hit in its next run, in a step of the schedule, or when others recover."""
-    happen = partial(os.kill, os.getpid(), SIGNALS[how])
+def _arm_fault(world: Group, plan: ResilientPlan, how: str, step: int) -> None:
+    """Make this rank kill or stop itself at `step` of the plan's next run, or during recovery if `step` is -1."""
+    inject = partial(os.kill, os.getpid(), SIGNALS[how])
     if step == RECOVERY:
-        world.shrink = happen  # type: ignore[method-assign]
+        world.shrink = inject  # type: ignore[method-assign]
     else:
-        _insert(plan, step, happen)
+        _insert(plan, step, inject)
 
 
 def _insert(plan: ResilientPlan, step: int, function: Callable[[], object]) -> None:
-    """Call a function before a step of a plan."""
+    """Insert a call to `function` before a step of the plan."""
     if bound := _program(plan):
         bound.insert(step, function)
 
 
 def _program(plan: ResilientPlan) -> BoundProgram | None:
-    """What a plan runs; None if that has no steps."""
+    """Return the program that the plan executes, or None if the plan has no schedule steps."""
     bound = getattr(plan.bound, "plan", plan.bound)
     return bound.bound if isinstance(bound, Plan) and isinstance(bound.bound, BoundProgram) else None
 
 
-def _together(world: Group, values: Sequence[float], op: str) -> list[float]:
-    """Numbers of all ranks that are left, combined."""
+def _allreduce(world: Group, values: Sequence[float], op: str) -> list[float]:
+    """Reduce `values` element-wise over the surviving ranks."""
     combined = np.array(values, float)
     world.plan(combined, op)()
     return combined.tolist()
 
 
 def main(path: str) -> None:
-    """Add, lose ranks, and go on; the lowest rank that is left writes what came of it."""
+    """Run the all-reduces in the task file at `path`. The lowest surviving rank writes the result file."""
     task = json.loads(Path(path).read_text())
     world, count = Resilient(MPI.COMM_WORLD), max(1, task["nbytes"] // 8)
     mine, wrong, recoveries = MPI.COMM_WORLD.rank, 0, []
@@ -68,9 +68,9 @@ def main(path: str) -> None:
     for number, call in enumerate(task["calls"]):
         plan = world.plan(buffer, algorithm=call["algorithm"])
         buffer[:] = 0
-        plan()  # which binds it
+        plan()  # the first run binds the plan
         if str(mine) in call["events"]:
-            _hit(world, plan, *call["events"][str(mine)])
+            _arm_fault(world, plan, *call["events"][str(mine)])
         buffer[:] = numbers(mine, number, count)
         before = len(world.ranks)
         plan()
@@ -78,8 +78,8 @@ def main(path: str) -> None:
         recoveries += [world.recovery_s] * (len(world.ranks) < before)
         plan.close()
     times = _slowed(world, buffer, task["calls"][-1]["algorithm"], *task["slow"]) if task["slow"] else (0.0, 0.0)
-    (total,) = _together(world, [wrong], "sum")
-    slowest = _together(world, recoveries, "max") if recoveries else []
+    (total,) = _allreduce(world, [wrong], "sum")
+    slowest = _allreduce(world, recoveries, "max") if recoveries else []
     if mine == world.ranks[0]:
         result = {"wrong": int(total), "survivors": world.ranks, "recovery_s": slowest}
         result |= {"usual_s": times[0], "slow_s": times[1]}
@@ -87,7 +87,7 @@ def main(path: str) -> None:
 
 
 def _slowed(world: Group, buffer: NDArray, algorithm: str, rank: int, factor: float) -> tuple[float, float]:
-    """Seconds of a sum, and of one in which a rank takes `factor` times as long for each step."""
+    """Return the all-reduce time in seconds, without and with `rank` taking `factor` times as long per step."""
     plan = world.plan(buffer, algorithm=algorithm)
     usual = _seconds(plan)
     if MPI.COMM_WORLD.rank == rank and (bound := _program(plan)):
@@ -98,7 +98,7 @@ def _slowed(world: Group, buffer: NDArray, algorithm: str, rank: int, factor: fl
 
 
 def _seconds(plan: ResilientPlan) -> float:
-    """Of a run: the median of some."""
+    """Return the median time of one run of the plan, in seconds."""
     taken = []
     for _ in range(TIMES):
         began = time.perf_counter()

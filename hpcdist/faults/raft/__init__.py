@@ -1,1 +1,1 @@
-"""Raft, by which some ranks keep one log although some of them fail: pure functions, to be read beside the paper."""
+"""The Raft consensus algorithm, written as pure functions that follow the structure of the paper."""

@@ -1,12 +1,12 @@
-"""Raft as a pure function: `step(state, event)` is the next state of a server, and the messages that it sends.
+"""Raft as a pure function: `step(state, event)` returns a server's next state and the messages to send.
 
-Nothing here knows a network, a disk or a clock. That time has passed is an event, and what chance decides follows from
-the state, so that the same events always give the same run.
+This module uses no network, disk or clock. Time advances through `Tick` events and random timeouts are seeded from the
+state, so the same events always produce the same run.
 
-D. Ongaro and J. Ousterhout, "In Search of an Understandable Consensus Algorithm", USENIX ATC 2014, is the paper whose
-sections are named by §; "thesis" is D. Ongaro, "Consensus: Bridging Theory and Practice", Stanford 2014. As there, a
-leader that hears from no majority steps down, and nobody begins a term who could not win it. One thing is simpler: a
-leader sends a follower nothing new before it has answered; then, all that has gathered meanwhile.
+Section numbers (§) refer to D. Ongaro and J. Ousterhout, "In Search of an Understandable Consensus Algorithm", USENIX
+ATC 2014. "Thesis" is D. Ongaro, "Consensus: Bridging Theory and Practice", Stanford 2014. As in the thesis, a leader
+steps down when it loses contact with a majority, and elections start with a pre-vote. As a simplification, appends are
+not pipelined: a leader waits for a follower's reply and then sends all new entries as one batch.
 """
 
 from __future__ import annotations
@@ -36,24 +36,24 @@ from hpcdist.faults.raft.messages import (
 
 
 class Role(Enum):
-    """What a server is in its term."""
+    """A server's role in the current term."""
 
     FOLLOWER = "follower"
-    TRIAL = "pre-candidate"  # which asks whether it would win
+    TRIAL = "pre-candidate"  # runs a pre-vote to check that it could win
     CANDIDATE = "candidate"
     LEADER = "leader"
 
 
 @dataclass(frozen=True)
 class Group:
-    """The servers that keep a log, and their patience.
+    """The members and timing parameters of a Raft group.
 
     Attributes:
-        members: All of them. Half of them may fail, but for one.
-        witnesses: Those that vote and count but store no commands, and so never lead.
-        heartbeat: A leader is heard from at least so often [s].
-        patience: Who has not heard from one for so long, up to twice as long by chance, wants to lead [s].
-        batch: So many entries are sent in a message, at most.
+        members: IDs of all servers. The group makes progress while a majority of them is alive.
+        witnesses: Members that vote and count towards a majority, but store no commands and never become leader.
+        heartbeat: Maximum interval between a leader's messages, in seconds.
+        patience: Minimum election timeout in seconds. The actual timeout is random, between one and two times this.
+        batch: Maximum number of entries per message.
     """
 
     members: tuple[int, ...]
@@ -64,27 +64,30 @@ class Group:
 
     @property
     def pairs_suffice(self) -> bool:
-        """Whether a leader and one follower are a majority, so that who stores a leader's entry knows it committed."""
+        """Whether the leader and one follower form a majority, so that a follower can commit an entry on receipt."""
         return len(self.members) <= 3
 
 
 @dataclass
 class State:
-    """A server (§5, figure 2). Its term, vote and log must outlive it, if it is to come back, before messages leave.
+    """The state of one Raft server (§5, figure 2).
+
+    If the server may restart, the caller must persist `term`, `voted_for` and `log` before sending any message.
 
     Attributes:
-        leader: Of the term, if it is known.
-        commit: All entries up to this one are committed.
-        now: The time of the last `Tick` [s].
-        heard: When it last heard from a leader, gave its vote or asked for others; of a leader, from a majority [s].
-        timeout: How long after that it wants to lead [s].
-        votes: Of a candidate, who is for it.
-        next: Of a leader, by follower, the entry to be sent next.
-        match: Of a leader, up to which entry a follower's log is known to be its own.
-        told: Of a leader, up to which entry a follower knows what is committed.
-        answered: Of a leader, when it last heard from a follower [s].
-        awaited: Of a leader, the followers that have yet to answer.
-        beat: Of a leader, when it last sent to all [s].
+        leader: Leader of the current term, if known.
+        commit: Index of the last committed entry.
+        now: Time of the last `Tick`, in seconds.
+        heard: Time at which the election timer was last reset: by a leader's message, a granted vote or the start of a
+            campaign. On a leader, the time of the last contact with a majority.
+        timeout: Current election timeout in seconds, counted from `heard`.
+        votes: Candidate only: the servers that granted their vote.
+        next: Leader only: for each follower, the index of the next entry to send.
+        match: Leader only: for each follower, the last index known to match the leader's log.
+        told: Leader only: for each follower, the commit index that the follower knows.
+        answered: Leader only: for each follower, the time of its last reply.
+        awaited: Leader only: the followers with an outstanding request.
+        beat: Leader only: the time of the last heartbeat.
     """
 
     id: int
@@ -110,49 +113,49 @@ class State:
         self.timeout = self.timeout or patience(self)
 
     def __copy__(self) -> State:
-        new = object.__new__(State)  # in a quarter of the time that `copy` takes by itself
+        new = object.__new__(State)  # four times as fast as the default `copy`
         new.__dict__.update(self.__dict__)
         return new
 
     def restarted(self) -> State:
-        """After a crash: what was on stable storage, and a follower again."""
+        """Return the state after a crash and restart: a follower that has only the persistent fields."""
         return State(self.id, self.group, self.term, self.voted_for, self.log, commit=self.log.start, now=self.now)
 
     @property
     def others(self) -> list[int]:
-        """The group without this server."""
+        """IDs of the other servers in the group."""
         return [member for member in self.group.members if member != self.id]
 
 
 def step(state: State, event: Event) -> tuple[State, list[Message]]:
-    """What becomes of a server that hears of something.
+    """Apply one event to a Raft server.
 
     Args:
-        state: Which stays as it is.
-        event: What it hears of.
+        state: The server's current state. It is not modified.
+        event: A message from another server, or a local event such as `Tick` or `Propose`.
 
     Returns:
-        The next state, and messages, which may get lost, arrive late, twice and in any order.
+        The next state and the messages to send. The network may drop, delay, duplicate or reorder them.
     """
-    s = copy(state)  # whose collections are replaced and never changed
+    s = copy(state)  # a shallow copy suffices: collections are replaced, never mutated
     if not isinstance(event, Message):
-        return s, _OWN[type(event)](s, event)
+        return s, _EVENT_HANDLERS[type(event)](s, event)
     if isinstance(event.body, RequestVote) and stands_by_leader(s, event.body):
         return s, []
     if event.term > s.term:
         follow(s, event.term)
     if event.term < s.term:
         return s, [to(s, event.src, Outdated())]
-    return s, _OTHERS[type(event.body)](s, event.src, event.body)
+    return s, _MESSAGE_HANDLERS[type(event.body)](s, event.src, event.body)
 
 
 def to(s: State, member: int, body: Any) -> Message:
-    """A message."""
+    """Build a message from this server to `member` in the current term."""
     return Message(s.id, member, s.term, body)
 
 
 def follow(s: State, term: int, leader: int | None = None) -> None:
-    """Be a follower, in this term or a later one, which is one without a vote so far (§5.1)."""
+    """Become a follower in `term`. Entering a later term clears the vote (§5.1)."""
     if term > s.term:
         s.term, s.voted_for = term, None
     s.role, s.leader = Role.FOLLOWER, leader
@@ -162,27 +165,27 @@ def follow(s: State, term: int, leader: int | None = None) -> None:
 
 
 def patience(s: State) -> float:
-    """A time-out by chance, so that candidates seldom meet."""
+    """Return a randomized election timeout in seconds, which makes split votes rare."""
     return s.group.patience * (1 + Random(hash((s.id, s.term, s.now))).random())
 
 
 def stands_by_leader(s: State, request: RequestVote) -> bool:
-    """Whether it has heard from a leader lately: then it takes no part in an election (thesis, 4.2.3)."""
+    """Return whether to ignore a vote request because a leader was heard from recently (thesis, 4.2.3)."""
     return s.leader is not None and not request.vacant and s.now - s.heard < s.group.patience
 
 
 def tick(s: State, event: Tick) -> list[Message]:
-    """Let time pass: a leader is heard from, and others lose patience with one that is not."""
+    """Advance the clock: a leader sends heartbeats, and other servers start a pre-vote after the election timeout."""
     s.now = event.now
     if s.role is Role.LEADER:
-        return _lead_on(s)
+        return _leader_tick(s)
     if s.now - s.heard < s.timeout or s.id in s.group.witnesses:
         return []
     return campaign(s, trial=True)
 
 
 def campaign(s: State, trial: bool = False, vacant: bool = False) -> list[Message]:
-    """Ask all others for their votes; on trial, in the old term."""
+    """Request votes from all other servers. With `trial`, run a pre-vote, which does not increment the term."""
     if not trial:
         s.term, s.voted_for = s.term + 1, s.id
     s.role, s.leader = Role.TRIAL if trial else Role.CANDIDATE, None
@@ -192,7 +195,7 @@ def campaign(s: State, trial: bool = False, vacant: bool = False) -> list[Messag
 
 
 def appointed(state: State, leader: int) -> State:
-    """A new server of a group in which all have voted for one in the first term, by being told who that is."""
+    """Return a new server's state as if `leader` had won the first term unanimously, which skips the election."""
     s = copy(state)
     s.term, s.voted_for = 1, leader
     if s.id == leader:
@@ -202,7 +205,7 @@ def appointed(state: State, leader: int) -> State:
 
 
 def requested(s: State, src: int, request: RequestVote) -> list[Message]:
-    """Give a vote, or not."""
+    """Handle a `RequestVote`: grant or deny the vote."""
     granted = up_to_date(s, request) and (request.trial or may_vote(s, src))
     if granted and not request.trial:
         s.voted_for, s.heard = src, s.now
@@ -210,17 +213,17 @@ def requested(s: State, src: int, request: RequestVote) -> list[Message]:
 
 
 def may_vote(s: State, src: int) -> bool:
-    """One vote per term, first come, first served (§5.2)."""
+    """Return whether this server may vote for `src`: one vote per term, first come, first served (§5.2)."""
     return s.voted_for in (None, src)
 
 
 def up_to_date(s: State, request: RequestVote) -> bool:
-    """Whether a candidate's log has all that this one may have helped to commit (§5.4.1)."""
+    """Return whether the candidate's log is at least as up to date as this server's (§5.4.1)."""
     return (request.last_term, request.last) >= (s.log.last_term, s.log.last)
 
 
 def voted(s: State, src: int, vote: Vote) -> list[Message]:
-    """Count a vote."""
+    """Handle a `Vote`: count it if it was granted for the current campaign."""
     if s.role is not (Role.TRIAL if vote.trial else Role.CANDIDATE) or not vote.granted:
         return []
     s.votes |= {src}
@@ -228,7 +231,7 @@ def voted(s: State, src: int, vote: Vote) -> list[Message]:
 
 
 def elected(s: State) -> list[Message]:
-    """What follows from the votes of a majority; nothing without it."""
+    """If a majority has voted, advance from pre-candidate to candidate, or from candidate to leader."""
     if 2 * len(s.votes) <= len(s.group.members):
         return []
     if s.role is Role.TRIAL:
@@ -236,15 +239,15 @@ def elected(s: State) -> list[Message]:
     s.role, s.leader, s.awaited = Role.LEADER, s.id, frozenset()
     s.next, s.match = dict.fromkeys(s.others, s.log.last + 1), dict.fromkeys(s.others, 0)
     s.told, s.answered = dict.fromkeys(s.others, 0), dict.fromkeys(s.others, s.now)
-    s.log = s.log.appended(Entry(s.term))  # with which it can commit what others have left (§5.4.2, §8)
+    s.log = s.log.appended(Entry(s.term))  # a no-op entry, needed to commit entries of earlier terms (§5.4.2, §8)
     return replicate(s)
 
 
 # --- the log (§5.3, §5.4.2) ---
 
 
-def _lead_on(s: State) -> list[Message]:
-    """A leader's heartbeat, which also repeats what may be lost; without a majority it leads no more (thesis, 6.2)."""
+def _leader_tick(s: State) -> list[Message]:
+    """Send heartbeats, which also resend lost entries, or step down if a majority is unreachable (thesis, 6.2)."""
     s.heard = sorted([s.now, *s.answered.values()])[-(len(s.group.members) // 2 + 1)]
     if s.now - s.heard >= s.group.patience:
         s.heard = s.now
@@ -256,7 +259,7 @@ def _lead_on(s: State) -> list[Message]:
 
 
 def propose(s: State, event: Propose) -> list[Message]:
-    """Take a command into the log, if this is the leader."""
+    """Append a command to the log and replicate it. Do nothing if this server is not the leader."""
     if s.role is not Role.LEADER:
         return []
     s.log = s.log.appended(Entry(s.term, event.command))
@@ -264,20 +267,20 @@ def propose(s: State, event: Propose) -> list[Message]:
 
 
 def replicate(s: State) -> list[Message]:
-    """Commit what a majority has; send each follower what it lacks, unless it has yet to answer."""
+    """Advance the commit index, and send updates to each lagging follower that has no outstanding request."""
     s.commit = committed(s)
     lacking = [m for m in s.others if s.next[m] <= s.log.last or s.told[m] < s.commit]
     return [append(s, member) for member in lacking if member not in s.awaited]
 
 
 def committed(s: State) -> int:
-    """The last entry that a majority has, if it is of this term: those before it are committed with it (§5.4.2)."""
+    """Return the leader's new commit index: the last entry on a majority, if it is from the current term (§5.4.2)."""
     last = sorted([s.log.last, *s.match.values()])[-(len(s.group.members) // 2 + 1)]
     return last if last > s.commit and s.log.term(last) == s.term else s.commit
 
 
 def append(s: State, member: int) -> Message:
-    """What a follower lacks, as far as is known; a snapshot, if the log does not go back so far."""
+    """Build the next `AppendEntries` for a follower, or an `InstallSnapshot` if those entries were compacted."""
     previous = s.next[member] - 1
     s.awaited, s.told = s.awaited | {member}, {**s.told, member: s.commit}
     term, is_witness = s.log.term(previous), member in s.group.witnesses
@@ -291,7 +294,7 @@ def append(s: State, member: int) -> Message:
 
 
 def appending(s: State, src: int, request: AppendEntries) -> list[Message]:
-    """Take a leader's entries, if they fit to the log; if not, what is committed is where it can begin."""
+    """Handle an `AppendEntries`. On a log mismatch, reply with the commit index so that the leader resumes there."""
     follow(s, s.term, src)
     s.heard = s.now
     if not fits(s.log, request):
@@ -304,23 +307,23 @@ def appending(s: State, src: int, request: AppendEntries) -> list[Message]:
 
 
 def fits(log: Log, request: AppendEntries) -> bool:
-    """Whether the log has the entry before; if so, all before that are the leader's, too (§5.3)."""
+    """Run the consistency check: return whether the log matches the leader's up to `request.previous` (§5.3)."""
     return request.previous < log.start or log.term(request.previous) == request.previous_term
 
 
 def installing(s: State, src: int, request: InstallSnapshot) -> list[Message]:
-    """Take a leader's snapshot, and of the log what goes on from there (§7)."""
+    """Handle an `InstallSnapshot`, keeping any log entries that follow the snapshot (§7)."""
     follow(s, s.term, src)
     s.heard = s.now
     if request.last > s.commit:
-        goes_on = s.log.term(request.last) == request.last_term
-        entries = s.log.between(request.last, s.log.last) if goes_on else ()
+        matches = s.log.term(request.last) == request.last_term
+        entries = s.log.between(request.last, s.log.last) if matches else ()
         s.log, s.commit = Log(entries, request.last, request.last_term, request.snapshot), request.last
     return [to(s, src, Appended(request.last))]
 
 
 def appended(s: State, src: int, answer: Appended) -> list[Message]:
-    """Note how far a follower is."""
+    """Handle an `Appended` reply: record the follower's progress and continue replicating."""
     if s.role is not Role.LEADER:
         return []
     match = max(answer.last, s.match[src])
@@ -332,19 +335,19 @@ def appended(s: State, src: int, answer: Appended) -> list[Message]:
 
 
 def compact(s: State, event: Compact) -> list[Message]:
-    """Put a snapshot in place of committed entries."""
+    """Replace the committed entries up to `event.last` with a snapshot."""
     if s.log.start < event.last <= s.commit:
         s.log = s.log.compacted(event.last, event.snapshot)
     return []
 
 
-_OWN: Mapping[type, Any] = {
+_EVENT_HANDLERS: Mapping[type, Any] = {
     Tick: tick,
     Propose: propose,
     Campaign: lambda s, event: campaign(s, vacant=True),
     Compact: compact,
 }
-_OTHERS: Mapping[type, Any] = {
+_MESSAGE_HANDLERS: Mapping[type, Any] = {
     RequestVote: requested,
     Vote: voted,
     AppendEntries: appending,

@@ -1,4 +1,4 @@
-"""The log of a server: entries with the terms of the leaders that wrote them, the oldest replaced by a snapshot."""
+"""The immutable log of a Raft server, with a snapshot in place of its oldest entries."""
 
 from __future__ import annotations
 
@@ -6,20 +6,20 @@ from typing import Any, NamedTuple
 
 
 class Entry(NamedTuple):
-    """What a client wants done, and the term in which a leader took it; None is what a new leader begins with."""
+    """A command and the term in which a leader appended it. A command of None is a new leader's no-op entry."""
 
     term: int
     command: Any = None
 
 
 class Log(NamedTuple):
-    """Entries are numbered from 1 on. A log is never changed: its methods give another one.
+    """An immutable Raft log. Indices start at 1, and methods that modify the log return a new one.
 
     Attributes:
-        entries: Those after the snapshot.
-        start: The last entry that the snapshot stands for; 0 if there is none.
-        start_term: Its term.
-        snapshot: What the entries up to there have come to, for who keeps the log.
+        entries: The entries after the snapshot.
+        start: Index of the last entry that the snapshot covers; 0 if there is no snapshot.
+        start_term: Term of the entry at `start`.
+        snapshot: The application's state after the entries up to `start`.
     """
 
     entries: tuple[Entry, ...] = ()
@@ -29,7 +29,7 @@ class Log(NamedTuple):
 
     @property
     def last(self) -> int:
-        """The number of the last entry."""
+        """The index of the last entry."""
         return self.start + len(self.entries)
 
     @property
@@ -38,24 +38,24 @@ class Log(NamedTuple):
         return self.entries[-1].term if self.entries else self.start_term
 
     def term(self, index: int) -> int | None:
-        """The term of an entry; None if it is not there, or not there any more."""
+        """Return the term of the entry at `index`, or None if the entry does not exist or was compacted."""
         if index == self.start:
             return self.start_term
         return self.entries[index - self.start - 1].term if self.start < index <= self.last else None
 
     def between(self, after: int, until: int) -> tuple[Entry, ...]:
-        """The entries after one up to another, of which the snapshot stands for none."""
+        """Return the entries with `after < index <= until`. `after` must be at least `start`."""
         return self.entries[after - self.start : until - self.start]
 
     def appended(self, *entries: Entry) -> Log:
-        """With new entries at the end."""
+        """Return a log with `entries` added at the end."""
         return self._replace(entries=self.entries + entries)
 
     def merged(self, previous: int, entries: tuple[Entry, ...]) -> Log:
-        """With a leader's entries after `previous`. What is there already stays, unless it is in conflict with them.
+        """Return a log with a leader's `entries` placed after index `previous`.
 
-        An entry of another term under the same number goes, and all that follow it (§5.3). Nothing else is cut off:
-        an older message of the leader's may come late.
+        An existing entry with the same index but a different term is removed, together with all later entries (§5.3).
+        Nothing else is truncated, because the message may be an old one that arrived late.
         """
         for offset, entry in enumerate(entries):
             index = previous + 1 + offset
@@ -64,7 +64,7 @@ class Log(NamedTuple):
         return self
 
     def compacted(self, index: int, snapshot: Any) -> Log:
-        """With a snapshot in place of the entries up to one that is in the log (§7)."""
+        """Return a log in which `snapshot` replaces the entries up to `index`, which must be in the log (§7)."""
         term = self.term(index)
         assert term is not None
         return Log(self.entries[index - self.start :], index, term, snapshot)

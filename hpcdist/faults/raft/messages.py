@@ -1,4 +1,4 @@
-"""What a server of Raft hears of: messages of other servers, and events of its own. The paper's RPCs have its names."""
+"""The inputs of a Raft server: messages from other servers and local events. RPCs are named as in the paper."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from hpcdist.faults.raft.log import Entry
 
 
 class RequestVote(NamedTuple):
-    """A candidate asks for a vote (§5.2).
+    """A candidate's request for a vote (§5.2).
 
     Attributes:
-        last: The number of the last entry in its log.
-        last_term: The term of that.
-        trial: Whether it only asks if it would get the vote, before it begins a new term (thesis, 9.6).
-        vacant: Whether it is known that there is no leader, so that nobody stands by the last one (thesis, 4.2.3).
+        last: Index of the last entry in the candidate's log.
+        last_term: Term of that entry.
+        trial: Whether this is a pre-vote, sent before the candidate starts a new term (thesis, 9.6).
+        vacant: Whether the leader is known to be gone, so that voters need not wait for a timeout (thesis, 4.2.3).
     """
 
     last: int
@@ -24,14 +24,14 @@ class RequestVote(NamedTuple):
 
 
 class Vote(NamedTuple):
-    """The answer."""
+    """The reply to a `RequestVote`. `trial` is True for a pre-vote."""
 
     granted: bool
     trial: bool = False
 
 
 class AppendEntries(NamedTuple):
-    """A leader sends what comes after the entry `previous`, which may be nothing, and how far the log is committed."""
+    """A leader's entries after index `previous` (none for a heartbeat), and its commit index."""
 
     previous: int
     previous_term: int
@@ -40,7 +40,7 @@ class AppendEntries(NamedTuple):
 
 
 class InstallSnapshot(NamedTuple):
-    """A leader sends its snapshot, as it has no longer what comes next (§7); `last` is the last entry in it."""
+    """A leader's snapshot up to index `last`, sent when the entries that a follower needs were compacted (§7)."""
 
     last: int
     last_term: int
@@ -48,17 +48,17 @@ class InstallSnapshot(NamedTuple):
 
 
 class Appended(NamedTuple):
-    """The answer to both: up to which entry the log is the leader's for certain."""
+    """The reply to `AppendEntries` and `InstallSnapshot`: the last index known to match the leader's log."""
 
     last: int
 
 
 class Outdated(NamedTuple):
-    """The answer to a message of an earlier term, whose sender learns of the new one from it."""
+    """The reply to a message from an earlier term. It informs the sender of the current term."""
 
 
 class Message(NamedTuple):
-    """From one server to another; `term` is its sender's."""
+    """The envelope of a message between two servers. `term` is the sender's term."""
 
     src: int
     dst: int
@@ -67,23 +67,23 @@ class Message(NamedTuple):
 
 
 class Tick(NamedTuple):
-    """Time has passed: it is `now` [s] on a clock of this server's."""
+    """A local event that advances the server's clock to `now`, in seconds."""
 
     now: float
 
 
 class Propose(NamedTuple):
-    """A client wants a command in the log. Only a leader takes it; others do nothing."""
+    """A client's request to append a command to the log. Servers other than the leader ignore it."""
 
     command: Any
 
 
 class Campaign(NamedTuple):
-    """It is known that there is no leader, and this server shall ask for votes without waiting (thesis, 3.10)."""
+    """A local event that starts an election immediately, because there is known to be no leader (thesis, 3.10)."""
 
 
 class Compact(NamedTuple):
-    """A snapshot has been made that stands for all committed entries up to `last`."""
+    """A local event that replaces the committed entries up to index `last` with `snapshot`."""
 
     last: int
     snapshot: Any = None

@@ -1,6 +1,7 @@
-"""The log that a group of ranks keeps by Raft, and who leads it, as one of them sees it.
+"""One replica's view of the Raft log that its group shares.
 
-Whether a rank is alive the network knows better than a clock does: only while there is no leader, time passes.
+The messenger reports dead ranks more reliably than a timeout would, so Raft's clock advances only while the group has
+no leader.
 """
 
 from __future__ import annotations
@@ -14,21 +15,21 @@ from hpcdist.faults.raft.messages import Campaign, Compact, Event, Message, Prop
 from hpcdist.transport import Messenger
 from hpcdist.transport.keyed import Key
 
-PATIENCE = 0.2  # seconds until a rank wants to lead, if the one whose turn it was has not won
+PATIENCE = 0.2  # election timeout in seconds, in case the first surviving member does not win
 
 
 class GroupLog:
-    """Keys with what is known of each, in an order that all ranks of the group agree on.
+    """A key-value log that the replicas of one group keep consistent with Raft.
 
     Args:
-        members: The ranks of the group. The first of them leads as long as it lives.
-        messenger: Of this rank.
-        clock: Tells the time [s].
+        members: The ranks of the group. The first one is the leader until it fails.
+        messenger: This rank's messenger.
+        clock: Returns the current time in seconds.
 
     Attributes:
-        settled: What a majority has in its log, by key; of several entries with a key the first counts.
-        present: Of a leader, the keys in its log.
-        raft: The state of this rank's server.
+        settled: The committed values by key. If a key was logged more than once, the first entry wins.
+        present: Leader only: the keys in its log, committed or not.
+        raft: The state of this rank's Raft server.
     """
 
     def __init__(
@@ -38,24 +39,24 @@ class GroupLog:
         self.present: set[Key] = set()
         self.raft = State(messenger.rank, Group(members, heartbeat=PATIENCE, patience=PATIENCE))
         self._messenger, self._clock, self._members = messenger, clock, members
-        self._applied = 0  # the last entry that is among the settled
-        self._vacant, self._looked = 0.0, clock()  # how long there was no leader [s], and when it looked last
+        self._applied = 0  # index of the last entry applied to `settled`
+        self._vacant, self._last_poll = 0.0, clock()  # seconds without a leader; time of the last poll
         if messenger.rank == members[0]:
             self._step(Campaign())
 
     @property
     def is_led_here(self) -> bool:
-        """Whether this rank leads."""
+        """Whether this rank is the group's leader."""
         return self.raft.role is Role.LEADER
 
     def put(self, key: Key, value: Any) -> None:
-        """Put what is known of a key into the log, if this rank leads and it is not there."""
+        """Append a key and its value, if this rank is the leader and the key is not yet in the log."""
         if self.is_led_here and key not in self.present:
             self.present.add(key)
             self._step(Propose((key, value)))
 
     def hear(self, message: Message) -> bool:
-        """Take a message of another rank; whether this one leads since then."""
+        """Process a Raft message, and return True if it made this rank the leader."""
         led = self.is_led_here
         self._step(message)
         if led or not self.is_led_here:
@@ -64,9 +65,9 @@ class GroupLog:
         return True
 
     def look(self) -> None:
-        """If the leader is lost, the first rank that is left wants to be the next; then, who loses patience first."""
+        """Poll for a failed leader. The first surviving member campaigns at once; timeouts are the fallback."""
         now, lost = self._clock(), self._messenger.lost
-        passed, self._looked = now - self._looked, now
+        passed, self._last_poll = now - self._last_poll, now
         leader = self.raft.leader if self.raft.term else self._members[0]
         if leader is not None and leader not in lost:
             return
@@ -77,7 +78,7 @@ class GroupLog:
             self._step(Tick(self._vacant))
 
     def forget(self, run: int) -> None:
-        """Forget all up to a run, of which no rank that is alive wants to know any more."""
+        """Discard the entries of all runs up to and including `run`. No live rank may still need them."""
         self.present = {key for key in self.present if key.run > run}
         self.settled = {key: value for key, value in self.settled.items() if key.run > run}
         old = self.raft.log.start
@@ -88,7 +89,7 @@ class GroupLog:
         self._step(Compact(old))
 
     def _step(self, event: Event) -> None:
-        """Let the server take a step, and note what is committed."""
+        """Apply an event to the Raft server, send its messages and add newly committed entries to `settled`."""
         self.raft, messages = step(self.raft, event)
         for message in messages:
             self._messenger.send(message.dst, message)

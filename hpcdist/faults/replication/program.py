@@ -1,4 +1,4 @@
-"""An all-reduce between groups of replicas: the programs of the executor, with groups in place of ranks."""
+"""Run an all-reduce schedule on the ordinary executor, with a replica group in place of each rank."""
 
 from __future__ import annotations
 
@@ -19,23 +19,23 @@ from hpcdist.schedule.program import Kind, Program
 from hpcdist.transport.keyed import Key
 from hpcdist.util.backoff import wait_until
 
-SEGMENT = 1 << 20  # bytes; each is an entry of the log
+SEGMENT = 1 << 20  # segment size in bytes; each segment is one log entry
 MESSAGES = "messages"
 
 
 class GroupTransport:
-    """Groups exchange the messages of a program, which are bound in its order."""
+    """A transport whose peers are replica groups. Sends and receives must be created in program order."""
 
     def __init__(self, replica: Replica, program: Program) -> None:
         self.replica, self.rank, self.size = replica, replica.group, len(replica.groups)
         self._keys = (op.key for op in program.operations if op.kind in (Kind.SEND, Kind.RECV))
 
     def send(self, memory: NDArray, peer: int, tag: int) -> _Send:
-        """Bind a send to a group."""
+        """Create a persistent send to the group `peer`."""
         return _Send(self.replica, Key(0, 0, *next(self._keys), self.rank), _bytes_of(memory), peer)
 
     def receive(self, memory: NDArray, peer: int, tag: int) -> _Receive:
-        """Bind a receive from a group."""
+        """Create a persistent receive from the group `peer`."""
         return _Receive(self.replica, Key(0, 0, *next(self._keys), peer), _bytes_of(memory))
 
 
@@ -52,11 +52,11 @@ class _Message:
         return True
 
     def free(self) -> None:
-        """Nothing to give up."""
+        """Do nothing: the request holds no resources."""
 
 
 class _Send(_Message):
-    """Complete at once: what is sent is a copy, which another replica may ask for."""
+    """A send that completes immediately. It sends a copy, which is kept in case another replica requests it."""
 
     def start(self) -> None:
         key = self.key._replace(run=self.replica.run)
@@ -65,7 +65,7 @@ class _Send(_Message):
 
 class _Receive(_Message):
     def start(self) -> None:
-        """It comes without being asked for."""
+        """Do nothing: chunks arrive without a posted receive."""
 
     def test(self) -> bool:
         return self.replica.taken(self.key._replace(run=self.replica.run), self.memory)
@@ -76,18 +76,18 @@ def _bytes_of(memory: NDArray) -> Bytes:
 
 
 class ReplicatedProgram(Bound):
-    """An all-reduce in place, in which each group of replicas contributes once."""
+    """An in-place all-reduce to which each replica group contributes once. Create it with `Replicated.plan`."""
 
     executor = "python"
 
     def __init__(self, replica: Replica, schedule: Schedule, buffer: NDArray, op: str = "sum") -> None:
-        """Bind.
+        """Bind a schedule to a buffer.
 
         Args:
-            replica: This rank's part in its group.
-            schedule: An all-reduce of as many ranks as there are groups.
-            buffer: What the group contributes, and then the result; C-contiguous, in host memory.
-            op: How reductions combine.
+            replica: This rank's replica state.
+            schedule: An all-reduce schedule with one rank per group.
+            buffer: Holds the group's input before each run and the result afterwards. C-contiguous, in host memory.
+            op: Reduction operation.
         """
         self.replica, self._buffer = replica, _bytes_of(buffer)
         self.name = f"{schedule.name} of {buffer.size} {buffer.dtype} ({op})"
@@ -103,44 +103,44 @@ class ReplicatedProgram(Bound):
         else:
             array = np.empty(room.each * buffer.size, room.dtype)
             self.inner = Averaged(bind(array), array, buffer, buffer, schedule.size, None)
-        self._hears_from = {op.peer for op in program.operations if op.kind is Kind.RECV}
-        self._tells = {op.peer for op in program.operations if op.kind is Kind.SEND}
+        self._source_groups = {op.peer for op in program.operations if op.kind is Kind.RECV}
+        self._target_groups = {op.peer for op in program.operations if op.kind is Kind.SEND}
         self._rest: Iterator[str] = iter(())
         self._waits_for = ""
         self.requests, self.payload = [], self.inner.payload
         super().__init__()
 
     def __call__(self) -> object:
-        """Run and block until the result is there."""
-        self._see_turn()
+        """Run the all-reduce and block until it completes."""
+        self._check_no_other_run()
         return super().__call__()
 
     def start(self) -> None:
-        """Begin a run; goes as far as it can without waiting."""
-        self._see_turn()
+        """Start the all-reduce and make as much progress as possible without blocking."""
+        self._check_no_other_run()
         super().start()
 
-    def _see_turn(self) -> None:
-        """Refuse to run beside another sum, which does neither any harm."""
+    def _check_no_other_run(self) -> None:
+        """Raise RuntimeError if another all-reduce of these groups is running. Both remain usable."""
         if self._state == IDLE and not self.replica.is_free():
-            raise RuntimeError("another sum of these groups is still running; they are run one after the other")
+            raise RuntimeError("another all-reduce of these groups is still running; wait for it to finish first")
 
     def _phases(self) -> Iterator[str]:
-        """A run, which says what it waits for."""
+        """Execute one run as a generator that yields a description of each condition it waits for."""
         replica = self.replica
-        replica.begin(self.name, self._hears_from, self._tells)
+        replica.begin(self.name, self._source_groups, self._target_groups)
         given = replica.contribute(self._buffer.copy() if replica.by_data else self._buffer)
         while not replica.taken(given, self._buffer):
-            yield "a majority of its group to have what it contributes"
+            yield "a majority of its group to commit the input"
         self.inner.start()
         while not self.inner.test():
             yield MESSAGES
-        replica.tell_done(self._hears_from)
+        replica.tell_done(self._source_groups)
         while not replica.is_agreed():
-            yield "a majority of its group to have the same"
+            yield "a majority of its group to commit matching checksums"
         replica.tell_done([replica.group])
         while not replica.is_free():
-            yield "others to have the result"
+            yield "the other replicas to finish the run"
 
     def _begin(self) -> None:
         self._rest, self._waits_for = self._phases(), ""
@@ -163,7 +163,7 @@ class ReplicatedProgram(Bound):
         return self.replica.run, self._waits_for, self.replica.log.raft.commit
 
     def describe(self) -> str:
-        """What it waits for."""
+        """Describe what this rank is waiting for, for watchdog reports."""
         replica = self.replica
         where = f"rank {replica.rank} (replica {replica.number} of group {replica.group}, run {replica.run})"
         if self._waits_for == MESSAGES:

@@ -1,15 +1,16 @@
-"""One of several ranks that together take the part of one rank in a schedule, which so outlives a minority of them.
+"""The replication protocol: a group of ranks acts as one rank of a schedule and tolerates the loss of a minority.
 
-The ranks of such a *group* are its *replicas*. What the group is sent counts when a majority of them has it in the log
-that they keep by Raft. There are two ways:
+The ranks of a group are its *replicas*. Data sent to a group is committed once a majority of the replicas has it in
+their Raft log. There are two modes:
 
-- By checksums: all replicas contribute the same, are sent the same, each by a replica of the other group, or by another
-  one if that is lost, and compute the same. The log has the checksums of all that. They go on without waiting for
-  it, but nobody has a result before a majority has the checksums of all that went into it, and they are right.
-- By data: what the group contributes and is sent is in the log itself, and replicas need not contribute the same.
-  What the leader has counts. Only it is sent data, and the others go on with what is committed.
+- Checksum mode: all replicas contribute the same input, receive the same data and compute the same result. Each one
+  receives from its counterpart in the sending group, or from another replica if the counterpart fails. The log holds
+  only checksums. Replicas compute without waiting for the log, but return a result only after the checksums of all its
+  inputs are committed and match.
+- Data mode: the log holds the group's input and all received data, so replicas may contribute different inputs; the
+  leader's input is used. Only the leader receives data, and the followers compute on committed entries.
 
-What was sent is kept until nobody can ask for it again, and what comes twice is dropped.
+Sent data is kept until no replica can request it again. Duplicates are dropped.
 """
 
 from __future__ import annotations
@@ -29,14 +30,14 @@ from hpcdist.faults.replication.group_log import GroupLog
 from hpcdist.transport import Messenger
 from hpcdist.transport.keyed import Key
 
-INPUT = -1  # in place of a step: what a group contributes
-END = sys.maxsize  # a run after which there is none
+INPUT = -1  # special step number that marks a group's own input
+END = sys.maxsize  # run number of the shutdown
 
 Bytes = NDArray[np.uint8]
 
 
 class Chunk(NamedTuple):
-    """What a group sends to another; `plan` says in words what it runs, which must be the same everywhere."""
+    """Data sent from one group to another. `plan` describes the sender's operation and must match the receiver's."""
 
     key: Key
     data: Bytes
@@ -44,7 +45,7 @@ class Chunk(NamedTuple):
 
 
 class Subscribe(NamedTuple):
-    """Send me what your group sends to `group`, from this run on, but for what I `have`."""
+    """A request to receive all chunks addressed to `group` from run `run` onwards, except the keys in `have`."""
 
     group: int
     run: int
@@ -52,26 +53,26 @@ class Subscribe(NamedTuple):
 
 
 class Done(NamedTuple):
-    """In this run I do not need you any more."""
+    """A notice that the sender needs nothing more from the receiver in run `run`."""
 
     run: int
 
 
 class Trouble(NamedTuple):
-    """Nobody can go on; says why."""
+    """A fatal error, sent to all ranks so that each one raises it."""
 
     text: str
 
 
 class Replica:
-    """A rank's part in its group, and in what that exchanges with others.
+    """One rank's protocol state as a member of a replica group.
 
     Attributes:
-        groups: The ranks of each group; their places are their numbers as replicas.
-        group: The one of this rank.
-        number: Of this rank among its replicas.
-        run: How many runs have begun.
-        log: What the group agrees on.
+        groups: The ranks of each group. A rank's position in its group is its replica index.
+        group: Index of this rank's group.
+        number: This rank's replica index.
+        run: Number of runs started so far.
+        log: The group's Raft log.
     """
 
     def __init__(
@@ -86,51 +87,52 @@ class Replica:
         self.group = next(number for number, ranks in enumerate(groups) if self.rank in ranks)
         self.number, self.run = groups[self.group].index(self.rank), 0
         self.log = GroupLog(tuple(groups[self.group]), messenger, clock)
-        self._arrived: dict[Key, tuple[Bytes, Any]] = {}  # what was sent here: the data, and what the log has of it
+        self._arrived: dict[Key, tuple[Bytes, Any]] = {}  # received chunks: (data, value for the log)
         self._sent: list[tuple[int, Chunk]] = []
-        self._early: list[tuple[int, Chunk]] = []  # of the next run, and who has sent them
-        self._done = {rank: 0 for ranks in groups for rank in ranks}  # the last run in which it needs this one no more
+        self._early: list[tuple[int, Chunk]] = []  # (sender, chunk) pairs that belong to the next run
+        self._done = {rank: 0 for ranks in groups for rank in ranks}  # by rank: the last run for which it sent Done
         self._plan = ""
-        self._hears_from: Collection[int] = ()
-        self._tells: Collection[int] = ()
-        first = not by_data or self.number == 0  # replicas with the same number send to each other, unless one is lost
+        self._source_groups: Collection[int] = ()
+        self._target_groups: Collection[int] = ()
+        first = not by_data or self.number == 0  # replicas with the same index pair up until one fails
         self._sources = {group: ranks[self.number] for group, ranks in enumerate(groups) if first}
         self._readers = {group: {ranks[self.number]} if first else set() for group, ranks in enumerate(groups)}
-        self._losses, self._trouble = 0, ""
+        self._losses, self._error = 0, ""
 
     # --- a run ---
 
     def begin(self, plan: str, hears_from: Collection[int], tells: Collection[int]) -> None:
-        """Begin a run of a plan, in which the group hears from some groups, and tells some.
+        """Start a run of `plan` that receives from the groups in `hears_from` and sends to the groups in `tells`.
 
-        Raises: AgreedError if a rank was in trouble before, or after `leave`.
+        Raises:
+            AgreedError: A rank reported a fatal error earlier, or `leave` was called.
         """
-        if self._trouble:
-            raise AgreedError(self._trouble)
+        if self._error:
+            raise AgreedError(self._error)
         self._sent.clear()
         self._arrived.clear()
         self.log.forget(self.run)
         self.run += 1
-        self._plan, self._hears_from, self._tells = plan, hears_from, tells
+        self._plan, self._source_groups, self._target_groups = plan, hears_from, tells
         early, self._early = self._early, []
         for src, chunk in early:
-            self._hear(src, chunk)
+            self._handle(src, chunk)
 
     def contribute(self, data: Bytes) -> Key:
-        """Offer what the group may contribute; the key by which it is taken."""
+        """Submit this replica's input for the current run, and return the key to pass to `taken`."""
         key = Key(0, self.run, 0, INPUT, 0, 0, self.group)
         self._arrive(key, data)
         return key
 
     def send(self, group: int, key: Key, data: Bytes) -> None:
-        """Send to all replicas of a group that hear from this one; the data must not change any more."""
+        """Send a chunk to the replicas of `group` that subscribe to this one. Do not modify `data` afterwards."""
         chunk = Chunk(key, data, self._plan)
         self._sent.append((group, chunk))
         for rank in self._readers[group]:
             self.messenger.send(rank, chunk)
 
     def taken(self, key: Key, memory: Bytes) -> bool:
-        """Whether what was sent to the group is there to go on with; then it is in the memory."""
+        """Copy the chunk with `key` into `memory` if it is available, and return whether it was."""
         if key not in (self.log.settled if self.by_data else self._arrived):
             return False
         data = self.log.settled[key] if self.by_data else self._arrived[key][0]
@@ -139,9 +141,10 @@ class Replica:
         return True
 
     def is_agreed(self) -> bool:
-        """Whether a majority of the group has in its log all that this replica went on with.
+        """Return whether all data that this replica used in the current run is committed.
 
-        Raises: AgreedError if this replica was sent, or contributes, something else than the leader.
+        Raises:
+            AgreedError: This replica's input or received data differs from the leader's.
         """
         if self.by_data:
             return True
@@ -149,63 +152,69 @@ class Replica:
             if key not in self.log.settled:
                 return False
             if checksum != self.log.settled[key]:
-                what = "contributes other bits" if key.step == INPUT else f"was sent other bits ({key})"
+                what = "contributed" if key.step == INPUT else "received"
                 self.give_up(
-                    f"rank {self.rank} {what} than its leader. All replicas of a group must contribute the same, bit "
-                    "for bit, unless the log keeps the data."
+                    f"rank {self.rank} {what} data that differs from its leader's ({key}). All replicas of a group "
+                    "must contribute bitwise identical inputs, unless Replicated is created with by_data=True."
                 )
         return True
 
     def tell_done(self, groups: Collection[int]) -> None:
-        """Say to all replicas of some groups that this one does not need them in this run any more."""
+        """Notify all replicas of `groups` that this replica needs nothing more from them in the current run."""
         for rank in self._ranks_of(groups):
             self.messenger.send(rank, Done(self.run))
 
     def is_free(self) -> bool:
-        """Whether nobody who is alive may still need this replica in this run."""
+        """Return whether every live rank that could request data from this replica is done with the current run."""
         lost = self.messenger.lost
-        return all(self._done[rank] >= self.run or rank in lost for rank in self._ranks_of({self.group, *self._tells}))
+        return all(
+            self._done[rank] >= self.run or rank in lost for rank in self._ranks_of({self.group, *self._target_groups})
+        )
 
     def _ranks_of(self, groups: Collection[int]) -> set[int]:
-        """The ranks of some groups, without this one."""
+        """Return the ranks of `groups`, excluding this rank."""
         return {rank for group in groups for rank in self.groups[group]} - {self.rank}
 
     def leave(self) -> None:
-        """Begin a last run, in which there is nothing to do but to hear that it is the last one of all."""
-        self.run, self._tells, self._trouble = END, range(len(self.groups)), "these groups were closed"
-        self.tell_done(self._tells)
+        """Start the shutdown: a final, empty run that completes when all live ranks have called `leave`."""
+        self.run, self._target_groups, self._error = END, range(len(self.groups)), "the replica groups are closed"
+        self.tell_done(self._target_groups)
 
-    # --- what others say ---
+    # --- incoming messages ---
 
     def look(self) -> bool:
-        """Take what has come, and see that there is a leader, and somebody who sends; does not wait.
+        """Process incoming messages and replace a failed leader or sender, without blocking.
 
-        Returns: whether there was anything new.
+        Returns:
+            Whether a message arrived or a new failure was detected.
 
-        Raises: AgreedError if a group has lost its majority, or a rank is in trouble.
+        Raises:
+            AgreedError: A group has lost its majority, or a rank reported a fatal error.
         """
-        came, are_lost = self.messenger.receive(), len(self.messenger.lost) > self._losses
-        for src, message in came:
-            self._hear(src, message)
-        if are_lost:
+        incoming, new_failures = self.messenger.receive(), len(self.messenger.lost) > self._losses
+        for src, message in incoming:
+            self._handle(src, message)
+        if new_failures:
             self._count_losses()
         self.log.look()
         if self.log.is_led_here or not self.by_data:
-            for group in self._hears_from:
+            for group in self._source_groups:
                 if self._sources.get(group, -1) in self.messenger.lost or group not in self._sources:
                     self._subscribe(group)
-        return bool(came) or are_lost
+        return bool(incoming) or new_failures
 
     def _count_losses(self) -> None:
-        """See that each group has a majority left."""
-        lost = {rank for rank in self.messenger.lost if self._done[rank] < END}  # the others have ended as they should
+        """Raise AgreedError if any group has lost its majority."""
+        lost = {rank for rank in self.messenger.lost if self._done[rank] < END}  # ignore ranks that shut down cleanly
         for group, ranks in enumerate(self.groups):
             if 2 * len(lost.intersection(ranks)) >= len(ranks):
                 gone = ", ".join(str(rank) for rank in ranks if rank in lost)
-                raise AgreedError(f"group {group} has lost ranks {gone}, of {len(ranks)}: its log needs a majority")
+                raise AgreedError(
+                    f"group {group} has lost ranks {gone} of its {len(ranks)} replicas; a majority must survive"
+                )
         self._losses = len(self.messenger.lost)
 
-    def _hear(self, src: int, message: Any) -> None:
+    def _handle(self, src: int, message: Any) -> None:
         match message:
             case Message():
                 if self.log.hear(message):
@@ -215,7 +224,10 @@ class Replica:
                 if key.run > self.run:
                     self._early.append((src, message))
                 elif key.run == self.run and plan != self._plan:
-                    self.give_up(f"rank {src} runs {plan} where rank {self.rank} runs {self._plan}")
+                    self.give_up(
+                        f"rank {src} runs {plan} but rank {self.rank} runs {self._plan}. "
+                        "Run the same plans in the same order on all ranks."
+                    )
                 elif key.run == self.run:
                     self._arrive(key, data)
             case Subscribe(group, run, have):
@@ -226,27 +238,27 @@ class Replica:
             case Done(run):
                 self._done[src] = run
             case Trouble(text):
-                self._trouble = text
+                self._error = text
                 raise AgreedError(text)
 
     def _arrive(self, key: Key, data: Bytes) -> None:
-        """Keep what is new; a leader puts it into the log."""
+        """Store a chunk unless it is a duplicate. The leader also appends the chunk or its checksum to the log."""
         if key not in self._arrived:
             value = data if self.by_data else xxhash.xxh3_64_intdigest(data.data)
             self._arrived[key] = data, value
             self.log.put(key, value)
 
     def _subscribe(self, group: int) -> None:
-        """Ask a replica that is left to send what another one has sent, or nobody so far."""
-        left = [rank for rank in self.groups[group] if rank not in self.messenger.lost]
-        source = self._sources[group] = left[self.number % len(left)]
+        """Subscribe to a surviving replica of `group`, because this rank has no sender there or its sender failed."""
+        survivors = [rank for rank in self.groups[group] if rank not in self.messenger.lost]
+        source = self._sources[group] = survivors[self.number % len(survivors)]
         have = {key for key in {*self._arrived, *self.log.present} if key.sender == group}
         self.messenger.send(source, Subscribe(self.group, self.run, frozenset(have)))
 
     def give_up(self, text: str) -> None:
-        """Raise on all ranks."""
+        """Raise AgreedError with the message `text` on all ranks."""
         for rank in self._done:
             if rank != self.rank:
                 self.messenger.send(rank, Trouble(text))
-        self._trouble = text
+        self._error = text
         raise AgreedError(text)

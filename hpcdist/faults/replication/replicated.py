@@ -1,4 +1,4 @@
-"""Sums that are not begun again when ranks die: each part of the schedule is taken by a group of replicas."""
+"""Replicated all-reduce: a group of replicas takes the place of each rank, so that a failure needs no retry."""
 
 from __future__ import annotations
 
@@ -25,33 +25,37 @@ from hpcdist.util.backoff import wait_until
 
 
 class Replicated:
-    """Ranks in groups, each of which contributes once to a sum, as long as a majority of it lives. Collective to make.
+    """All-reduce over groups of replicas, which tolerates the failure of a minority of each group (experimental).
+
+    Each group contributes once to the result. The constructor is collective over `comm`.
 
     Args:
-        comm: All ranks.
-        replicas: Ranks of a group: 3, of which one may die, or 5, of which two may.
-        by_data: Whether a group's log has all that the group contributes and is sent, and not its checksums only. Then
-            ranks of a group may contribute different numbers, of which those of its leader count.
+        comm: All ranks. Its size must be a multiple of `replicas`.
+        replicas: Ranks per group: 3 (tolerates one failure per group) or 5 (tolerates two).
+        by_data: If True, each group logs its input and all received data instead of checksums. The ranks of a group may
+            then contribute different inputs, and the leader's input is used.
 
     Raises:
-        ArgumentError: this MPI has no ULFM, or was started without; or the ranks do not make such groups.
+        ArgumentError: ULFM is unavailable or disabled, the arguments differ between ranks, or the ranks cannot be
+            divided into groups of `replicas`.
 
     Attributes:
-        group: That of this rank, as which it counts: the first group has the part of rank 0.
-        size: How many groups there are.
-        groups: The ranks of each.
-        apart: Whether no host has two ranks of a group, so that all ranks of a host may die. It is so unless a host has
-            more ranks than there are groups.
+        group: Index of this rank's group. Group g takes the place of rank g in the schedule.
+        size: Number of groups.
+        groups: The ranks of each group.
+        apart: Whether the replicas of every group are on different hosts, so that all ranks of one host may fail. True
+            unless a host has more ranks than there are groups.
     """
 
     def __init__(self, comm: MPI.Intracomm, replicas: int = 3, *, by_data: bool = False) -> None:
         agree_on(comm, {"replicas": replicas, "by_data": by_data}, ArgumentError)
         if not survives():
             raise ArgumentError(
-                "this MPI ends a job that loses a rank; start it with: hpcdist run --survive, or mpirun --with-ft ulfm"
+                "Replicated needs an MPI library with ULFM enabled, such as Open MPI 5; "
+                "start the job with hpcdist run --survive or mpirun --with-ft ulfm"
             )
         if replicas not in (3, 5) or comm.size % replicas:
-            raise ArgumentError(f"{comm.size} ranks do not make groups of {replicas}; groups are of 3 or 5 replicas")
+            raise ArgumentError(f"replicas must be 3 or 5 and divide the number of ranks ({comm.size}), got {replicas}")
         abort_on_error()
         hosts = topology_of(comm)
         self.groups = spread(hosts, replicas)
@@ -62,17 +66,21 @@ class Replicated:
         atexit.register(self.close)
 
     def plan(self, buffer: NDArray, op: str = "sum", algorithm: str = "binary_blocks") -> ReplicatedProgram:
-        """Bind an all-reduce in place. `plan()` runs it; `plan.start()`, `plan.test()` and `plan.wait()` do not block.
+        """Create an in-place all-reduce across the groups.
 
-        All ranks must run the same plans in the same order, one after the other.
+        All ranks must run the same plans in the same order, one at a time.
 
         Args:
-            buffer: What the group contributes, the same on its ranks, and then the result, the same on all ranks.
-            op: See `hpcdist.plan`.
-            algorithm: Any that sends messages.
+            buffer: Host array that holds the group's input before each run and the result afterwards. Unless `by_data`
+                is set, the input must be bitwise identical on all ranks of the group.
+            op: Reduction operation; see `hpcdist.plan`.
+            algorithm: Any message-based algorithm.
+
+        Returns:
+            The plan. Call it for a blocking run, or use `start()`, `test()` and `wait()`.
 
         Raises:
-            ArgumentError: an argument cannot be used.
+            ArgumentError: The buffer, operation or algorithm is not supported.
         """
         if problem := problem_of_buffers("allreduce", buffer, None) or self._problem(buffer, op, algorithm):
             raise ArgumentError(problem)
@@ -83,32 +91,35 @@ class Replicated:
         return ReplicatedProgram(self._replica, schedule, buffer, op)
 
     def close(self) -> None:
-        """Wait until nobody who is alive needs this rank; done at the end of the program if not before. Collective."""
+        """Block until no live rank needs this one, then shut down. Collective; called automatically at exit."""
         atexit.unregister(self.close)
         replica = self._replica
         replica.leave()
-        with suppress(AgreedError):  # of which all have heard
+        with suppress(AgreedError):  # the error has already been reported to all ranks
             wait_until(lambda: (replica.look(), replica.is_free())[1])
 
     def _problem(self, buffer: NDArray, op: str, algorithm: str) -> str | None:
         if accelerator_of(buffer):
-            return "buffer is in device memory; logs and copies are in host memory, so copy it there first"
+            return "buffer is in device memory, but Replicated supports only host memory; copy it to the host first"
         if op not in OPS:
-            return f"there is no operation {op!r}; choose from {', '.join(OPS)}"
+            return f"unknown operation {op!r}; choose from {', '.join(OPS)}"
         if algorithm.partition(":")[0] in ("auto", SHARED, "hierarchical", "one_shot", "two_shot"):
-            return f"{algorithm} does not say which messages to send; choose ring or another"
+            return f"Replicated needs a message-based algorithm such as ring, got {algorithm!r}"
         return None
 
 
 def spread(hosts: Sequence[int], replicas: int) -> list[list[int]]:
-    """The ranks of each group, on different hosts if that can be.
+    """Assign ranks to replica groups, with the replicas of a group on different hosts where possible.
 
-    In the order of hosts every group gets a rank before any gets its second one. So two ranks of a group are on one
-    host only if that has more ranks than there are groups, when some group must have two there.
+    Ranks are sorted by host and dealt out round-robin. Two replicas of a group therefore share a host only if that host
+    has more ranks than there are groups, in which case it is unavoidable.
 
     Args:
         hosts: The host of each rank.
-        replicas: Ranks of a group.
+        replicas: Ranks per group.
+
+    Returns:
+        The ranks of each group.
     """
     ranks = sorted(range(len(hosts)), key=lambda rank: (hosts[rank], rank))
     size = len(ranks) // replicas

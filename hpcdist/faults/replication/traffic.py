@@ -1,4 +1,4 @@
-"""What groups of replicas send each other, as a schedule: to count its bytes and to predict its time."""
+"""Model the traffic of a replicated all-reduce as a schedule, for byte counts and the cost model."""
 
 from __future__ import annotations
 
@@ -11,14 +11,17 @@ from hpcdist.schedule.ir import NO_ROWS, Rows, Schedule, Step
 
 
 def traffic(schedule: Schedule, replicas: int, by_data: bool = False) -> Schedule:
-    """The messages of a sum in which nobody dies; those of the log that carry no data count as messages of 0 bytes.
+    """Build a schedule of the messages that a replicated all-reduce sends when no rank fails.
+
+    Raft messages that carry no payload are counted as 0 bytes.
 
     Args:
-        schedule: What groups do, in place of ranks.
-        replicas: Of each group; that of number k of group g is rank g + k * groups.
-        by_data: See `hpcdist.Replicated`.
+        schedule: The all-reduce schedule, with one rank per group.
+        replicas: Replicas per group. Replica k of group g is rank `g + k * schedule.size`.
+        by_data: Whether the log holds the data instead of checksums; see `hpcdist.Replicated`.
 
-    Returns: steps to be counted and priced. They keep no contract.
+    Returns:
+        A schedule for `cost.count` and `cost.predict`. It does not implement a collective and cannot be verified.
     """
     size, leaders = schedule.size, range(schedule.size)
     planes = [[group + size * number for group in leaders] for number in range(replicas)]
@@ -28,16 +31,16 @@ def traffic(schedule: Schedule, replicas: int, by_data: bool = False) -> Schedul
         for step in on_groups(schedule, planes[:1], size * replicas):
             steps += [step, *_logged(step.rows(), size, replicas)]
     else:
-        everybody = Rows.of(leaders, leaders, 0, count=0, reduce=False)
-        steps = [*on_groups(schedule, planes, size * replicas), *_logged(everybody, size, replicas)]
+        control_rows = Rows.of(leaders, leaders, 0, count=0, reduce=False)
+        steps = [*on_groups(schedule, planes, size * replicas), *_logged(control_rows, size, replicas)]
     name = f"{schedule.name}, {replicas} replicas, logs of {'data' if by_data else 'checksums'}"
     return Schedule(name, size * replicas, schedule.chunks, tuple(steps))
 
 
-def _logged(came: Rows, size: int, replicas: int) -> Iterator[Step]:
-    """Leaders send their followers what came to them; these answer, and hear from them that it is committed."""
+def _logged(received: Rows, size: int, replicas: int) -> Iterator[Step]:
+    """Yield the steps that log the rows a leader received: append, acknowledgement and commit notice."""
     followers = np.arange(size, size * replicas)
-    each = [came.select(came.dst == follower % size) for follower in followers]
+    each = [received.select(received.dst == follower % size) for follower in followers]
     copies = [
         Rows.of(rows.dst, follower, rows.dst_chunk, count=rows.count, reduce=False)
         for rows, follower in zip(each, followers, strict=True)
@@ -47,5 +50,5 @@ def _logged(came: Rows, size: int, replicas: int) -> Iterator[Step]:
     leader_of = sent.dst % size
     yield Step.of(sent)
     yield Step.of(Rows.of(sent.dst, leader_of, 0, count=0, reduce=False))
-    if replicas > 3:  # or followers know it already
+    if replicas > 3:  # in a group of 3, followers commit on receipt
         yield Step.of(Rows.of(leader_of, sent.dst, 0, count=0, reduce=False))

@@ -22,10 +22,10 @@ LAST = Quorum(7, 3, (0, 1, 2, 3))
         ((0, 1, 2, 3, 4), (0, 1, 2, 3), 0, Quorum(8, 3, (0, 1, 2, 3))),  # nobody waits for who is new
         ((0, 1, 2, 3, 4), (0, 1, 2, 3, 4), 0, Quorum(8, 4, (0, 1, 2, 3, 4))),
         ((0, 1, 2), (0, 1, 2, 3), 0, Quorum(8, 4, (0, 1, 2))),
-        ((0, 1, 2, 3), (0, 1, 2), 59, "ranks [3] are alive and may ask yet"),
+        ((0, 1, 2, 3), (0, 1, 2), 59, "waiting for live ranks [3] to request a quorum"),
         ((0, 1, 2, 3), (0, 1, 2), 60, Quorum(8, 4, (0, 1, 2))),
-        ((0, 1, 2, 3), (0, 1), 99, "2 ranks ask, no majority of the 4 that are alive"),
-        ((0,), (0, 1, 2, 3), 99, "1 ranks ask, and at least 2 are wanted"),
+        ((0, 1, 2, 3), (0, 1), 99, "2 ranks requested a quorum, which is not a majority of the 4 live ranks"),
+        ((0,), (0, 1, 2, 3), 99, "1 ranks requested a quorum, but at least 2 are required"),
     ],
 )
 def test_the_rules(alive, asked, since, found):

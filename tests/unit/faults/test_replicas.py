@@ -82,12 +82,12 @@ def test_with_logs_of_data_each_group_contributes_what_one_of_its_replicas_has()
 def test_with_logs_of_checksums_replicas_that_contribute_other_numbers_are_named():
     values = contributions(GROUPS)
     values[3, 7] += 1e-9
-    with pytest.raises(AgreedError, match=r"rank [1-5] (contributes|was sent) other bits"):
+    with pytest.raises(AgreedError, match=r"rank [1-5] (contributed|received) data that differs"):
         SeededWorld(0, GROUPS).run(RING, values)
 
 
 def test_a_group_without_its_majority_is_named():
-    with pytest.raises(AgreedError, match=r"group 1 has lost ranks 1, 5, of 3"):
+    with pytest.raises(AgreedError, match=r"group 1 has lost ranks 1, 5 of its 3 replicas"):
         SeededWorld(0, GROUPS, dies={1: 4, 5: 9}).run(RING, contributions(GROUPS))
 
 
@@ -129,7 +129,7 @@ def test_sums_take_turns():
     world = SeededWorld(0, GROUPS)
     one, other = (ReplicatedProgram(world.replicas[0], RING, np.ones(3)) for _ in range(2))
     one.start()
-    with pytest.raises(RuntimeError, match="another sum of these groups is still running"):
+    with pytest.raises(RuntimeError, match="another all-reduce of these groups is still running"):
         other.start()
     assert not other.running
     assert "replica 0 of group 0, run 1" in one.describe()
@@ -148,7 +148,7 @@ def test_ranks_that_run_different_plans_are_named():
         for program in programs * 50:
             program.test() if program.running else program.start()
 
-    with pytest.raises(AgreedError, match=r"rank \d runs ring of [34] float64 \(sum\) where rank \d runs ring of"):
+    with pytest.raises(AgreedError, match=r"rank \d runs ring of [34] float64 \(sum\) but rank \d runs ring of"):
         in_turns()
 
 
