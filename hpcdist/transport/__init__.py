@@ -1,4 +1,4 @@
-"""How a transfer moves: what the executor asks of MPI, of threads, and of every transport to come."""
+"""Transport interfaces: the point-to-point operations that the executor needs from MPI, TCP, CUDA IPC or threads."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 @dataclass(frozen=True, slots=True)
 class Library:
-    """The message-passing library itself, for compiled code: addresses of C functions, and what they want to be told.
+    """Function addresses and constants that compiled code needs in order to call the MPI library directly.
 
     The functions are MPI_Isend, MPI_Start, MPI_Test and MPI_Get_count.
     """
@@ -20,22 +20,22 @@ class Library:
     start: int
     test: int
     get_count: int
-    byte: int  # the handle of the datatype
+    byte: int  # the MPI_BYTE handle
     status_nbytes: int
-    yields: bool  # whether a rank that waits gives its core away at each look
-    error: Callable[[int], Exception]  # what to raise for an error code of these functions
+    yields: bool  # whether a waiting rank yields its core after each poll
+    error: Callable[[int], Exception]  # builds the exception for an MPI error code
 
 
 @dataclass(frozen=True, slots=True)
 class Native:
-    """A request as compiled code sees it.
+    """The raw MPI form of a request, for use by compiled code.
 
     Attributes:
-        library: which it belongs to.
-        address: of the handle.
-        due: bytes that a receive must bring; -1 for a send.
-        message: of a send, the arguments of MPI_Isend before the handle.
-        owner: keeps the handle.
+        library: The MPI library that owns the request.
+        address: Address of the MPI_Request handle.
+        due: Expected size of a receive in bytes; -1 for a send.
+        message: For a send, the arguments of MPI_Isend that precede the request handle.
+        owner: The Python object that keeps the handle alive.
     """
 
     library: Library
@@ -46,78 +46,78 @@ class Native:
 
 
 class Request(Protocol):
-    """A message that is bound to its memory once and then sent (or received) any number of times.
+    """A persistent send or receive: bound to its buffer once, then started any number of times.
 
-    `start` begins: the memory belongs to the transport until `wait` returns or `test` says True. A receive raises
-    TransferError there unless exactly the bytes expected came. `free` gives the binding up.
+    After `start`, the buffer belongs to the transport until `wait` returns or `test` returns True. For a receive, both
+    raise TransferError if the message does not have exactly the expected size.
 
-    `native`, if not None, is for compiled code, which then does without the others.
+    If `native` is not None, compiled code uses it instead of the methods.
     """
 
     @property
     def native(self) -> Native | None:
-        """The library's own handle."""
+        """The raw MPI request for compiled code, or None if there is none."""
 
     @property
     def start(self) -> Callable[[], None]:
-        """Begin."""
+        """A callable that starts the transfer."""
 
     @property
     def wait(self) -> Callable[[], object]:
-        """Block until complete."""
+        """A callable that blocks until the transfer completes."""
 
     @property
     def test(self) -> Callable[[], bool]:
-        """Whether it is complete."""
+        """A callable that returns whether the transfer has completed, without blocking."""
 
     @property
     def free(self) -> Callable[[], None]:
-        """Give up the binding."""
+        """A callable that releases the request."""
 
 
 class Transport(Protocol):
-    """A group of ranks that exchange messages; those of a pair with one tag arrive in the order they were started."""
+    """Point-to-point messaging within a group of ranks. Messages between two ranks with one tag stay in order."""
 
     rank: int
     size: int
 
     def send(self, memory: NDArray, peer: int, tag: int) -> Request:
-        """Bind a send of contiguous `memory` to rank `peer`."""
+        """Create a persistent send of the contiguous array `memory` to rank `peer`."""
 
     def receive(self, memory: NDArray, peer: int, tag: int) -> Request:
-        """Bind a receive into contiguous `memory` from rank `peer`."""
+        """Create a persistent receive into the contiguous array `memory` from rank `peer`."""
 
 
 class Messenger(Protocol):
-    """Messages of any kind, which nobody expects, between ranks of which some may die.
+    """Non-blocking exchange of Python objects, without posted receives, between ranks that may fail.
 
     Attributes:
-        rank: This one.
-        lost: Ranks that are known to be dead, as of the last call of `receive`.
+        rank: This process's rank.
+        lost: Ranks known to be dead as of the last call to `receive`.
     """
 
     rank: int
     lost: frozenset[int]
 
     def send(self, rank: int, message: Any) -> None:
-        """Send, without waiting, what will not change any more; to a rank that is dead, nothing."""
+        """Send `message` without blocking; do not modify it afterwards. A message to a dead rank is dropped."""
 
     def receive(self) -> list[tuple[int, Any]]:
-        """All that has come, with its senders; does not wait."""
+        """Return the (sender, message) pairs that have arrived, without blocking."""
 
 
 class TransferError(RuntimeError):
-    """A message of another length came than the schedule says."""
+    """A message's size or key does not match the schedule."""
 
     @classmethod
     def of(cls, got: int, expected: int, peer: int) -> TransferError:
-        """The error for `got` bytes where `expected` were due."""
-        return cls(f"rank {peer} sent {got} bytes where {expected} were due: {_OTHER_PLANS}")
+        """Build the receiver's error for a message of `got` bytes instead of `expected`."""
+        return cls(f"rank {peer} sent {got} bytes but {expected} were expected: {_OTHER_PLANS}")
 
     @classmethod
     def refused(cls, sent: int, expected: int, peer: int) -> TransferError:
-        """The error for `sent` bytes to a rank where `expected` are due."""
-        return cls(f"rank {peer} does not take {sent} bytes where {expected} are due: {_OTHER_PLANS}")
+        """Build the sender's error for a message of `sent` bytes that `peer` rejected."""
+        return cls(f"rank {peer} rejected {sent} bytes because it expects {expected}: {_OTHER_PLANS}")
 
 
-_OTHER_PLANS = "the ranks run different plans under one tag. Call plans in the same order on all ranks."
+_OTHER_PLANS = "the ranks are running different plans with the same tag. Call plans in the same order on all ranks."

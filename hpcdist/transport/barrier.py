@@ -1,6 +1,6 @@
-"""Barriers of a node, over messages or flags: all its ranks are here, and each sees what the others have written.
+"""Intra-node barriers, over messages or shared-memory flags, that also make each rank's writes visible to the others.
 
-A barrier is a `Request`: it is started, and later found complete.
+A barrier is a `Request`: start it, then test or wait for completion.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from hpcdist.transport import Request, Transport, barrier_flags
 
 
 class Barrier(Request, Protocol):
-    """A request of some ranks together."""
+    """A non-blocking barrier with the interface of a `Request`."""
 
     def waits_for(self) -> str:
-        """Who must have done what before it is complete, in words."""
+        """Describe the rank and the event that the barrier is waiting for, for watchdog reports."""
 
 
 class MessageBarrier:
-    """Rounds of empty messages, to and from ranks 1, 2, 4, ... places away; MPI's own way to order memory.
+    """A dissemination barrier (Hensgen, Finkel and Manber), with MPI_Win_sync for memory ordering.
 
-    Source: the dissemination barrier of Hensgen, Finkel and Manber.
+    In round k, each rank sends an empty message to the rank 2**k places ahead and receives one from 2**k places behind.
     """
 
     native = None
@@ -33,25 +33,27 @@ class MessageBarrier:
     def __init__(
         self, transport: Transport, ranks: Sequence[int], tag: int, syncs: Sequence[Callable[[], None]], what: str
     ) -> None:
-        """Bind.
+        """Create the persistent requests of all rounds.
 
         Args:
-            transport: how messages move.
-            ranks: of the barrier.
-            tag: of the messages.
-            syncs: the windows' Win.Sync, to be called on both sides of a message.
-            what: what a rank has done that is here.
+            transport: Carries the messages.
+            ranks: The ranks that take part.
+            tag: Tag of the messages.
+            syncs: `Win.Sync` of each shared window; called before and after the message rounds.
+            what: Completes the phrase "waits for rank N to have ..." in watchdog reports.
         """
         me, nothing = ranks.index(transport.rank), np.empty(0, np.uint8)
-        away = [1 << i for i in range((len(ranks) - 1).bit_length())]
-        self._peers = [ranks[(me - far) % len(ranks)] for far in away]
+        distances = [1 << i for i in range((len(ranks) - 1).bit_length())]
+        self._peers = [ranks[(me - distance) % len(ranks)] for distance in distances]
         self._receives: list[Request] = [transport.receive(nothing, peer, tag) for peer in self._peers]
-        self._sends: list[Request] = [transport.send(nothing, ranks[(me + far) % len(ranks)], tag) for far in away]
+        self._sends: list[Request] = [
+            transport.send(nothing, ranks[(me + distance) % len(ranks)], tag) for distance in distances
+        ]
         self._syncs, self._what = syncs, what
         self._round = 0
 
     def start(self) -> None:
-        """Say that all this rank wrote is there."""
+        """Publish this rank's writes and enter the barrier."""
         for sync in self._syncs:
             sync()
         self._round = 0
@@ -63,7 +65,7 @@ class MessageBarrier:
             self._sends[self._round].start()
 
     def test(self) -> bool:
-        """Go through the rounds as far as possible without waiting."""
+        """Advance through the rounds without blocking, and return whether the barrier is complete."""
         while self._round < len(self._peers):
             if not (self._receives[self._round].test() and self._sends[self._round].test()):
                 return False
@@ -74,29 +76,33 @@ class MessageBarrier:
         return True
 
     def wait(self) -> None:
-        """Go through the rounds."""
+        """Block until all rounds are complete."""
         while not self.test():
             self._receives[self._round].wait()
             self._sends[self._round].wait()
 
     def waits_for(self) -> str:
-        """The rank whose message is due, and perhaps another that it waits for."""
+        """Describe the rank whose message is outstanding. That rank may itself be waiting for another."""
         at = min(self._round, len(self._peers) - 1)
-        return f"rank {self._peers[at]} (or one behind it) to have {self._what}" if self._peers else "nobody"
+        return (
+            f"rank {self._peers[at]} (or a rank that it waits for) to have {self._what}"
+            if self._peers
+            else "no other rank"
+        )
 
     def free(self) -> None:
-        """Give up the messages."""
+        """Release the persistent requests."""
         for bound in (self._receives, self._sends):
             for request in bound:
                 request.free()
 
 
 class FlagBarrier:
-    """Every rank raises its own flag and looks at the others'; only where there is Numba.
+    """A barrier in which each rank increments its own shared-memory flag and polls the others. Requires Numba.
 
     Attributes:
-        job: for compiled code, which does without the methods.
-        meanwhile: to be called now and then by who waits, since others may wait for a message of this rank's.
+        job: The barrier's state array, which compiled code uses instead of the methods.
+        meanwhile: Called periodically during a wait, because other ranks may need this rank to progress a message.
     """
 
     native = None
@@ -104,27 +110,27 @@ class FlagBarrier:
     def __init__(
         self, job: NDArray[np.int64], ranks: Sequence[int], what: str, meanwhile: Callable[[], object]
     ) -> None:
-        """`job` as made by `barrier_flags.job`; `what` says what a rank has done whose flag is up."""
+        """Wrap a state array from `barrier_flags.job`. `what` completes the phrase "waits for rank N to have ..."."""
         self.job, self.meanwhile = job, meanwhile
         self._address, self._ranks, self._what = job.ctypes.data, ranks, what
         self._begin, self._is_over = (code_of("transport.barrier_loops", name).call for name in ("begin", "is_over"))
 
     def start(self) -> None:
-        """Raise the own flag."""
+        """Enter the barrier by incrementing this rank's flag."""
         self._begin(self._address)
 
     def test(self) -> bool:
-        """Look at the others'."""
+        """Poll the flags once and return whether all ranks have arrived."""
         return bool(self._is_over(self._address, 1))
 
     def wait(self) -> None:
-        """Look until they are raised."""
+        """Poll the flags until all ranks have arrived."""
         while not self._is_over(self._address, barrier_flags.MANY_LOOKS):
             self.meanwhile()
 
     def waits_for(self) -> str:
-        """The first rank whose flag was not seen raised."""
+        """Describe the first rank that has not been seen to arrive."""
         return f"rank {barrier_flags.late(self.job, self._ranks)} to have {self._what}"
 
     def free(self) -> None:
-        """Nothing to give up."""
+        """Do nothing: the barrier holds no resources."""

@@ -1,7 +1,7 @@
-"""Barriers over flags in shared memory, for compiled code.
+"""The state layout of shared-memory flag barriers, shared between Python and compiled code.
 
-A flag is a number in a cache line of its own that one rank raises and others read. All that looks at flags takes a
-*job*: a row of 64-bit integers with the fields below, then the addresses of the flags.
+A flag is a counter in its own cache line, incremented by one rank and read by the others. Each function that polls
+flags takes a *job*: an int64 array with the fields below, followed by the addresses of the flags.
 """
 
 from __future__ import annotations
@@ -11,24 +11,31 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-# fields of a job
-GOAL = 0  # what all flags must reach next
-AT = 1  # the first rank that is not known to be there
+# Field indices of a job
+GOAL = 0  # value that all flags must reach
+AT = 1  # index of the first rank not yet seen to arrive
 ME = 2
-SIZE = 3  # how many flags
-BEFORE_YIELD = 4  # looks before the core is offered to others between two looks
-STAGE = 5  # how far the run is, for those who give the job more to do
-REDUCE = 6  # the address of a function of `kernels.in_order`
-ROW = 7  # the address of its row
-OWN = 8  # from here on, fields of other modules
-FLAGS = 32  # the addresses of the flags begin here
+SIZE = 3  # number of flags
+BEFORE_YIELD = 4  # number of polls before the rank starts to yield its core between polls
+STAGE = 5  # progress of the run, for callers that extend the job
+REDUCE = 6  # address of a reduction function in `kernels.in_order`
+ROW = 7  # address of that function's argument row
+OWN = 8  # first field that other modules may use
+FLAGS = 32  # index of the first flag address
 
-MANY_LOOKS = 3000  # at a flag; then Python and MPI get their turn
-LOOKS_BEFORE_YIELD = 2000  # some microseconds; what is late by more is late by a time slice
+MANY_LOOKS = 3000  # polls before control returns to Python, so that MPI can make progress
+LOOKS_BEFORE_YIELD = 2000  # a few microseconds; a rank that is later than this has probably been descheduled
 
 
 def job(me: int, flags: Sequence[int], crowded: bool = False, more: Sequence[int] = ()) -> NDArray[np.int64]:
-    """A job of rank `me` of as many as there are flags, whose addresses these are; `more` is put behind them."""
+    """Build the barrier state array for rank index `me`.
+
+    Args:
+        me: Index of this rank's flag in `flags`.
+        flags: Address of each rank's flag.
+        crowded: Whether ranks share cores. If so, the rank yields its core after every unsuccessful poll.
+        more: Extra words to store after the flag addresses.
+    """
     fields = np.zeros(FLAGS + len(flags) + len(more), np.int64)
     fields[[ME, SIZE]] = me, len(flags)
     fields[BEFORE_YIELD] = 0 if crowded else LOOKS_BEFORE_YIELD
@@ -37,5 +44,5 @@ def job(me: int, flags: Sequence[int], crowded: bool = False, more: Sequence[int
 
 
 def late(job: NDArray[np.int64], ranks: Sequence[int]) -> int:
-    """The first of the ranks of a job that is not known to be there."""
+    """Return the first of `ranks` that has not been seen to arrive at the barrier."""
     return ranks[min(int(job[AT]), len(ranks) - 1)]

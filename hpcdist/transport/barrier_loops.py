@@ -1,7 +1,7 @@
-"""Compiled by Numba: barriers over flags, see `barrier_flags`.
+"""Numba-compiled loops of the shared-memory flag barrier; see `barrier_flags` for the state layout.
 
-A flag is stored with release and loaded with acquire order, so that who has seen it sees all that was written before
-it, on Arm and POWER as well.
+Flags are stored with release ordering and loaded with acquire ordering. A rank that sees a flag therefore also sees all
+earlier writes of its owner, even on weakly ordered CPUs such as Arm and POWER.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from hpcdist.transport.barrier_flags import AT, BEFORE_YIELD, FLAGS, GOAL, ME, S
 
 @inner
 def job_at(address: int) -> NDArray[np.int64]:
-    """The job at an address, as far as its flags."""
+    """Return a view of the barrier state array at `address`, up to and including the flag addresses."""
     size = carray(words_at(address), FLAGS)[SIZE]
     return carray(words_at(address), FLAGS + size)
 
 
 @intrinsic
 def _load(typing: Any, address: Any) -> Any:
-    """The 64-bit integer at an address, with acquire order."""
+    """Load the int64 at `address` with acquire ordering."""
 
     def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         pointer = builder.inttoptr(arguments[0], ir.IntType(64).as_pointer())
@@ -37,7 +37,7 @@ def _load(typing: Any, address: Any) -> Any:
 
 @intrinsic
 def _store(typing: Any, address: Any, value: Any) -> Any:
-    """Put a 64-bit integer at an address, with release order."""
+    """Store an int64 at `address` with release ordering."""
 
     def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         pointer = builder.inttoptr(arguments[0], ir.IntType(64).as_pointer())
@@ -52,13 +52,13 @@ _yield = types.ExternalFunction("sched_yield", types.int32())
 
 @inner
 def set_goal(job: NDArray) -> None:
-    """Let the next barrier be the goal: that to which the own flag will be raised next."""
+    """Set the goal to the next value of this rank's flag, without incrementing the flag."""
     job[GOAL] = _load(job[FLAGS + job[ME]]) + 1
 
 
 @inner
 def raise_flag(job: NDArray) -> None:
-    """Raise the own flag by one; what it is then is what the others' must reach, too."""
+    """Increment this rank's flag, and make its new value the goal for all other flags."""
     set_goal(job)
     job[AT] = 0
     _store(job[FLAGS + job[ME]], job[GOAL])
@@ -66,27 +66,27 @@ def raise_flag(job: NDArray) -> None:
 
 @inner
 def all_there(job: NDArray, looks: int) -> bool:
-    """Whether all flags are raised to the goal, after at most so many looks at one that is not."""
-    at, looked = job[AT], 0
+    """Return whether all flags have reached the goal, giving up after `looks` unsuccessful polls."""
+    at, polls = job[AT], 0
     while at < job[SIZE]:
         if _load(job[FLAGS + at]) >= job[GOAL]:
             at += 1
             continue
-        looked += 1
-        if looked >= looks:
+        polls += 1
+        if polls >= looks:
             job[AT] = at
             return False
-        if looked > job[BEFORE_YIELD]:
+        if polls > job[BEFORE_YIELD]:
             _yield()
     job[AT] = at
     return True
 
 
 def begin(address: int) -> None:
-    """Raise the own flag of the job at an address."""
+    """Enter the barrier whose state array is at `address`."""
     raise_flag(job_at(address))
 
 
 def is_over(address: int, looks: int) -> int:
-    """`all_there` for the job at an address."""
+    """Poll the barrier whose state array is at `address` up to `looks` times, and return whether it is complete."""
     return all_there(job_at(address), looks)

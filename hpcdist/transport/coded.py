@@ -1,11 +1,11 @@
-"""Messages that a codec makes smaller, at every hop of any schedule.
+"""A transport wrapper that compresses messages with a codec at every hop of a schedule.
 
-A send writes what it has encoded back to where it came from, as the receiver will see it, so that all ranks go on with
-the same numbers. What was lost is kept, and added when the same numbers are sent first in the next run: what was given
-is what was sent and what was kept (error feedback; F. Seide et al., Interspeech 2014).
+A send overwrites its source with the decoded message, so that sender and receiver continue with identical values. The
+compression error is stored and added to the first send of the same elements in the next run (error feedback; F. Seide
+et al., Interspeech 2014).
 
-Each chunk of the schedule is encoded by itself, in whatever company it travels. A result that a rank has received is
-passed on as it came.
+Each chunk of the schedule is encoded separately, even if a message carries several chunks. A final result that a rank
+has received is forwarded without being encoded again.
 """
 
 from __future__ import annotations
@@ -21,59 +21,59 @@ from hpcdist.transport import Request, Transport
 
 
 class CodedTransport:
-    """Another transport, for the float32 of one buffer, in whole chunks.
+    """A transport that compresses the messages of one float32 buffer. Messages must consist of whole chunks.
 
     Args:
-        transport: Which moves the bytes.
-        codec: Of this plan only.
-        starts: Of all chunks, and the end of the buffer.
+        transport: The underlying transport.
+        codec: A codec instance that no other plan uses.
+        starts: Start offset of each chunk in elements, followed by the length of the buffer.
 
     Attributes:
-        kept: [n], what messages of this rank have lost so far, where they lost it.
-        payload: Bytes of all messages that this rank sends in a run.
+        kept: This rank's error-feedback residual, with one value per buffer element.
+        payload: Total compressed bytes that this rank sends per run.
     """
 
     def __init__(self, transport: Transport, codec: Codec, starts: Sequence[int]) -> None:
         self.rank, self.size = transport.rank, transport.size
         self.transport, self.codec, self.starts = transport, codec, np.unique(starts)
         self.kept = np.zeros(starts[-1], np.float32)
-        self.sent = np.zeros(starts[-1], bool)  # by a message that was bound before
+        self.sent = np.zeros(starts[-1], bool)  # elements covered by an earlier send
         self.payload = 0
-        self.results: dict[tuple[int, int], NDArray[np.uint8]] = {}  # (first element, elements) -> as they came
-        codec.begin(self.rank)  # so that ranks do not round alike
+        self.results: dict[tuple[int, int], NDArray[np.uint8]] = {}  # (offset, length) -> encoded bytes as received
+        codec.begin(self.rank)  # a different seed per rank, for independent stochastic rounding
 
     def at(self, start: int, result: bool = False) -> Placed:
-        """For elements from there on.
+        """Return a view of this transport for messages that begin at element `start` of the buffer.
 
         Args:
-            start: The first.
-            result: Whether what is received goes straight into the buffer, where nothing is added to it.
+            start: Offset of the message's first element.
+            result: Whether received data is a final result, which is written to the buffer without a reduction.
         """
         return Placed(self, start, result)
 
     def changes(self, start: int, stop: int) -> None:
-        """What comes next in a run changes these elements, so that they are no result yet."""
+        """Record that the next operation modifies elements `start:stop`, so a later send must encode them again."""
         for place in [place for place in self.results if place[0] < stop and start < sum(place)]:
             del self.results[place]
 
     def send(self, memory: NDArray, peer: int, tag: int) -> Request:
-        """See `at`."""
+        """Create a compressed send that begins at element 0; see `at`."""
         return self.at(0).send(memory, peer, tag)
 
     def receive(self, memory: NDArray, peer: int, tag: int) -> Request:
-        """See `at`."""
+        """Create a compressed receive that begins at element 0; see `at`."""
         return self.at(0).receive(memory, peer, tag)
 
 
 class Placed:
-    """A coded transport for messages that begin somewhere in the buffer."""
+    """A view of a `CodedTransport` for messages that begin at a given offset in the buffer."""
 
     def __init__(self, coded: CodedTransport, start: int, result: bool) -> None:
         self.coded, self.start, self.rank, self.size = coded, start, coded.rank, coded.size
         self._result = result
 
     def _pieces(self, memory: NDArray) -> tuple[NDArray[np.uint8], list[tuple[NDArray, NDArray[np.uint8]]]]:
-        """A message, and for each chunk its part of the memory and of that."""
+        """Allocate the message buffer, and return it with a (values, encoded bytes) pair of views for each chunk."""
         codec, end = self.coded.codec, self.start + memory.size
         inside = self.coded.starts[(self.coded.starts > self.start) & (self.coded.starts < end)]
         cuts = [0, *(inside - self.start).tolist(), memory.size]
@@ -83,18 +83,18 @@ class Placed:
         return message, [(memory[slice(*here)], message[slice(*there)]) for here, there in parts]
 
     def _places(self, pieces: Sequence[tuple[NDArray, NDArray[np.uint8]]]) -> list[tuple[int, int]]:
-        """Of the pieces in the buffer: (first element, elements)."""
+        """Return the (offset, length) of each piece in the buffer, in elements."""
         sizes = [values.size for values, _ in pieces]
         return [*zip(accumulate(sizes, initial=self.start), sizes, strict=False)]
 
     def send(self, memory: NDArray, peer: int, tag: int) -> Request:
-        """Bind a send of a part of the buffer."""
+        """Create a persistent send that encodes `memory` each time it starts."""
         coded, codec, place = self.coded, self.coded.codec, slice(self.start, self.start + memory.size)
         message, pieces = self._pieces(memory)
         coded.payload += message.nbytes
-        came = [coded.results[place] for place in self._places(pieces) if place in coded.results]
+        received = [coded.results[place] for place in self._places(pieces) if place in coded.results]
         kept, fresh = coded.kept[place], ~coded.sent[place]
-        again = not fresh.all()  # whether any of it is sent a second time in a run
+        again = not fresh.all()  # whether some elements were already sent earlier in the run
 
         def encode() -> None:
             for values, part in pieces:
@@ -110,20 +110,20 @@ class Placed:
                 np.add(memory, kept, out=memory)
                 np.copyto(kept, memory)
             encode()
-            np.subtract(kept, memory, out=kept)  # what was given, and is not in the message
+            np.subtract(kept, memory, out=kept)  # residual = input - decoded message
 
-        def pass_on() -> None:
-            for (_, part), as_it_came in zip(pieces, came, strict=True):
-                part[...] = as_it_came
+        def forward() -> None:
+            for (_, part), encoded in zip(pieces, received, strict=True):
+                part[...] = encoded
 
-        if len(came) == len(pieces):
-            return _Coded(coded.transport.send(message, peer, tag), before=pass_on)
+        if len(received) == len(pieces):
+            return _Coded(coded.transport.send(message, peer, tag), before=forward)
         coded.sent[place] = True
         before = encode_with_feedback if codec.feedback else encode
         return _Coded(coded.transport.send(message, peer, tag), before=before)
 
     def receive(self, memory: NDArray, peer: int, tag: int) -> Request:
-        """Bind a receive."""
+        """Create a persistent receive that decodes into `memory` on completion."""
         message, pieces = self._pieces(memory)
         if self._result:
             parts = (part for _, part in pieces)
@@ -137,7 +137,7 @@ class Placed:
 
 
 class _Coded:
-    """A request with something to do before it starts, or when it is complete."""
+    """A request with hooks that run before it starts and after it completes."""
 
     native = None
 
@@ -148,18 +148,15 @@ class _Coded:
         self.free = request.free
 
     def start(self) -> None:
-        """See `Request`."""
         self._before()
         self._running = True
         self._request.start()
 
     def wait(self) -> None:
-        """See `Request`."""
         self._request.wait()
         self._end()
 
     def test(self) -> bool:
-        """See `Request`."""
         done = self._request.test()
         if done:
             self._end()

@@ -1,7 +1,7 @@
-"""Messages between ranks of one node that can open each other's device memory: they say where the data lies.
+"""CUDA IPC transport for ranks on one node: messages carry memory handles, and the receiver copies the data.
 
-A send brings the receiver a token, which names the sender's memory. The receiver copies from there, on a stream of its
-own, and answers when the copy is done; the send is complete when that answer has come.
+A send passes the receiver a token that identifies the sender's device memory. The receiver copies from that memory on
+its own stream and then acknowledges. The send completes when the acknowledgement arrives.
 """
 
 from __future__ import annotations
@@ -19,36 +19,36 @@ from hpcdist.device.accelerator import Accelerator, DeviceArray, Event, Share, S
 from hpcdist.transport import Request, TransferError
 from hpcdist.transport.mpi import MpiTransport
 
-TOKEN = 512  # bytes of a packed share
-_HEAD = struct.Struct("<QQH")  # offset, nbytes, bytes of the allocation's name
+TOKEN = 512  # size of a serialized `Share` in bytes
+_HEAD = struct.Struct("<QQH")  # offset, nbytes, length of the allocation handle
 
 
 def packed(share: Share) -> NDArray[np.uint8]:
-    """A share as a token, uint8[TOKEN]; ValueError if the name of its allocation is too long."""
+    """Serialize a `Share` into a token of `TOKEN` bytes. Raise ValueError if its allocation handle is too long."""
     if len(share.allocation) > TOKEN - _HEAD.size:
-        raise ValueError(f"an allocation has a name of {len(share.allocation)} bytes; {TOKEN - _HEAD.size} is the most")
+        raise ValueError(f"an IPC handle must be at most {TOKEN - _HEAD.size} bytes long, got {len(share.allocation)}")
     data = _HEAD.pack(share.offset, share.nbytes, len(share.allocation)) + share.allocation
     return np.frombuffer(data.ljust(TOKEN, b"\0"), np.uint8)
 
 
 def unpacked(token: NDArray[np.uint8]) -> Share:
-    """The share in a token."""
+    """Deserialize a token into a `Share`."""
     offset, nbytes, length = _HEAD.unpack_from(token.data)
     return Share(token[_HEAD.size : _HEAD.size + length].tobytes(), offset, nbytes)
 
 
 class PeerMemory:
-    """Memory of another rank under the token that came last; the same one again costs no more than a comparison."""
+    """A mapping of another rank's device memory that is reopened only when the token changes."""
 
     def __init__(self, accelerator: Accelerator, rank: int, like: DeviceArray) -> None:
-        """`like`: an array of this rank, which has the dtype and the size that the other's must have."""
+        """Expect memory from `rank` that has the same dtype and size as the local array `like`."""
         self._accelerator, self._rank = accelerator, rank
         self._dtype, self._nbytes = like.dtype, like.nbytes
         self._token = b""
         self._memory: DeviceArray = None
 
     def at(self, token: NDArray[np.uint8]) -> DeviceArray:
-        """What a token names, flat; TransferError if it is of another size."""
+        """Return the memory that `token` identifies, as a flat array. Raise TransferError if its size is wrong."""
         if token.tobytes() != self._token:
             share = unpacked(token)
             if share.nbytes != self._nbytes:
@@ -58,22 +58,22 @@ class PeerMemory:
 
 
 class IpcTransport:
-    """The ranks of a node. Making one is no collective call."""
+    """A transport for device buffers between the ranks of one node. The constructor is not collective."""
 
     def __init__(self, transport: MpiTransport, accelerator: Accelerator) -> None:
-        """`transport`: of tokens and answers; `accelerator`: where all memory of this rank is."""
+        """Use `transport` for tokens and acknowledgements. All local buffers must be on `accelerator`."""
         self.rank, self.size = transport.rank, transport.size
         self._transport, self._accelerator = transport, accelerator
         self._stream = accelerator.stream()
         self._pairs: defaultdict[tuple[int, int], _Pair] = defaultdict(_Pair)
 
     def send(self, memory: DeviceArray, peer: int, tag: int) -> _Send:
-        """Bind a send."""
+        """Create a persistent send of the device array `memory` to rank `peer`."""
         token = packed(self._accelerator.share(memory))
         return _Send(self._transport, token, memory, peer, tag)
 
     def receive(self, memory: DeviceArray, peer: int, tag: int) -> _Receive:
-        """Bind a receive."""
+        """Create a persistent receive into the device array `memory` from rank `peer`."""
         source = PeerMemory(self._accelerator, peer, memory)
         return _Receive(self._transport, self._stream, self._pairs[peer, tag], source, memory, peer, tag)
 
@@ -83,13 +83,13 @@ class _Request:
     test: Callable[[], bool]
 
     def wait(self) -> None:
-        """Test until complete."""
+        """Poll until the request completes, yielding the core between polls."""
         while not self.test():
             os.sched_yield()
 
 
 class _Send(_Request):
-    """An answer without bytes says that the memory was copied; one with bytes, how many were due instead."""
+    """An IPC send. An empty reply confirms the copy; a non-empty reply rejects it and holds the expected size."""
 
     def __init__(
         self, transport: MpiTransport, token: NDArray[np.uint8], memory: DeviceArray, peer: int, tag: int
@@ -101,13 +101,13 @@ class _Send(_Request):
         self._answered = True
 
     def start(self) -> None:
-        """Offer the memory."""
+        """Send the token and post the receive for the reply."""
         self._answered = False
         self._answer.Start()
         self._token.Start()
 
     def test(self) -> bool:
-        """Whether it was copied; TransferError if it was refused."""
+        """Return whether the receiver has copied the data. Raise TransferError if it rejected the size."""
         if not self._answered:
             if not self._answer.Test(self._status):
                 return False
@@ -117,13 +117,13 @@ class _Send(_Request):
         return self._token.Test()
 
     def free(self) -> None:
-        """Give up the binding."""
+        """Release the MPI requests."""
         self._token.Free()
         self._answer.Free()
 
 
 class _Receive(_Request):
-    """A copy out of the sender's memory; goes its way with the others of its pair."""
+    """An IPC receive: a device copy from the sender's memory, progressed in order by its `_Pair`."""
 
     def __init__(
         self,
@@ -143,23 +143,23 @@ class _Receive(_Request):
         self._complete = True
 
     def start(self) -> None:
-        """Wait for the token, behind those started before."""
+        """Post the receive for the token and queue this request behind earlier ones."""
         self._complete = False
         self._token.Start()
         self._pair.expected.append(self)
 
     def test(self) -> bool:
-        """Whether the data is here; TransferError if other data was offered."""
+        """Return whether the data has been copied. Raise TransferError if the sender's buffer has the wrong size."""
         if not self._complete:
             self._pair.advance()
         return self._complete
 
     def offered(self) -> bool:
-        """Whether the token has come."""
+        """Return whether the token has arrived."""
         return self._token.Test()
 
     def copy(self) -> None:
-        """Copy what it names."""
+        """Enqueue the device copy from the memory that the token identifies."""
         try:
             source = self._source.at(self._bytes)
         except TransferError:
@@ -169,28 +169,28 @@ class _Receive(_Request):
         self._event = self._stream.record()
 
     def copied(self) -> bool:
-        """Whether the device has."""
+        """Return whether the device copy has finished."""
         return self._event.done()
 
     def answer(self) -> None:
-        """Give the memory back to the sender."""
+        """Acknowledge the copy, so that the sender can reuse its buffer."""
         self._comm.Isend([self._due, 0, MPI.BYTE], *self._to).Free()
         self._complete = True
 
     def free(self) -> None:
-        """Give up the binding."""
+        """Release the MPI request."""
         self._token.Free()
 
 
 class _Pair:
-    """The messages from one rank under one tag: tokens come and copies are answered in the order of the starts."""
+    """The pending receives for one (sender, tag) pair, which are copied and acknowledged in start order."""
 
     def __init__(self) -> None:
         self.expected: deque[_Receive] = deque()
         self.copying: deque[_Receive] = deque()
 
     def advance(self) -> None:
-        """Go on as far as possible without waiting."""
+        """Start copies whose tokens have arrived and acknowledge finished copies, without blocking."""
         while self.expected and self.expected[0].offered():
             receive = self.expected.popleft()
             receive.copy()
@@ -200,16 +200,16 @@ class _Pair:
 
 
 class TokenBarrier:
-    """Every rank tells every other where its memory lies, which says that the memory is ready, too: a Barrier.
+    """A barrier in which all ranks exchange memory tokens. Sending a token also signals that the memory is ready.
 
     Attributes:
-        tokens: what each other rank has told, uint8 as this rank's own.
+        tokens: The token received from each other rank.
     """
 
     def __init__(
         self, transport: MpiTransport, ranks: Sequence[int], tag: int, token: NDArray[np.uint8], what: str
     ) -> None:
-        """Bind; `what` says what a rank has done that is here."""
+        """Create the requests. `what` completes the phrase "waits for rank N to have ..." in watchdog reports."""
         self._peers = [rank for rank in ranks if rank != transport.rank]
         self._what = what
         self.tokens = {rank: np.empty_like(token) for rank in self._peers}
@@ -220,28 +220,30 @@ class TokenBarrier:
     native = None
 
     def start(self) -> None:
-        """Tell them, and listen."""
+        """Post the receives and send this rank's token to all other ranks."""
         self._at = 0
         for request in self._requests:
             request.start()
 
     def test(self) -> bool:
-        """Hear them, as far as possible without waiting; whether all were heard."""
+        """Return whether all tokens have been exchanged, without blocking."""
         while self._at < len(self._requests) and self._requests[self._at].test():
             self._at += 1
         return self._at == len(self._requests)
 
     def wait(self) -> None:
-        """Hear them all."""
+        """Block until all tokens have been exchanged."""
         for request in self._requests[self._at :]:
             request.wait()
         self._at = len(self._requests)
 
     def waits_for(self) -> str:
-        """The first rank that was not heard."""
-        return f"rank {self._peers[self._at % len(self._peers)]} to have {self._what}" if self._peers else "nobody"
+        """Describe the first rank whose exchange is incomplete."""
+        return (
+            f"rank {self._peers[self._at % len(self._peers)]} to have {self._what}" if self._peers else "no other rank"
+        )
 
     def free(self) -> None:
-        """Give up the messages."""
+        """Release the persistent requests."""
         for request in self._requests:
             request.free()

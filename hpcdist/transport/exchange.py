@@ -1,4 +1,4 @@
-"""Messages from many ranks to many at once, of any lengths."""
+"""Many-to-many exchange of variable-length messages."""
 
 from __future__ import annotations
 
@@ -18,13 +18,15 @@ from hpcdist.util.backoff import wait_until
 def exchanging(
     transport: Transport, sends: Mapping[int, NDArray], receives: Mapping[int, NDArray], tag: int
 ) -> Iterator[None]:
-    """Send and receive while the block runs, and wait for the end after it.
+    """Start sends and receives on entering the block, and wait for them on leaving it.
+
+    Empty arrays and entries for this rank itself are skipped.
 
     Args:
-        transport: How messages move.
-        sends: By receiver, arrays without gaps. What is empty, or for this rank itself, is left out.
-        receives: By sender, where to put what comes.
-        tag: Of all.
+        transport: Carries the messages.
+        sends: Contiguous arrays to send, by destination rank.
+        receives: Contiguous arrays to receive into, by source rank.
+        tag: Tag of all messages.
     """
     requests: list[Request] = []
     for bind, memories in ((transport.receive, receives), (transport.send, sends)):
@@ -33,11 +35,11 @@ def exchanging(
     for request in requests:
         request.start()
     yield
-    left = [*requests]
+    pending = [*requests]
 
     def complete() -> bool:
-        left[:] = [request for request in left if not request.test()]
-        return not left
+        pending[:] = [request for request in pending if not request.test()]
+        return not pending
 
     with watchdog.waiting(f"rank {transport.rank} of {transport.size} waits for messages from {[*receives]}"):
         wait_until(complete)
@@ -46,19 +48,19 @@ def exchanging(
 
 
 def exchange_sparsely(comm: MPI.Intracomm, messages: Mapping[int, NDArray], tag: int) -> dict[int, NDArray[np.uint8]]:
-    """Send some ranks a message each, where nobody knows who will hear from whom, nor how much. Collective.
+    """Exchange messages when receivers know neither their senders nor the sizes. Collective over `comm`.
 
-    Synchronous sends are complete when they are received, and a barrier that does not block tells when all are (T.
-    Hoefler, C. Siebert and A. Lumsdaine, "Scalable communication protocols for dynamic sparse data exchange", PPoPP
-    2010). All ranks must have left it before any calls it again.
+    Uses synchronous sends followed by a non-blocking barrier (T. Hoefler, C. Siebert and A. Lumsdaine, "Scalable
+    communication protocols for dynamic sparse data exchange", PPoPP 2010). All ranks must have returned from one call
+    before any rank starts the next.
 
     Args:
-        comm: The ranks.
-        messages: By receiver, arrays without gaps.
-        tag: Which nobody else uses meanwhile.
+        comm: The communicator.
+        messages: Contiguous arrays to send, by destination rank.
+        tag: A tag that nothing else uses during the call.
 
     Returns:
-        By sender, ascending, the bytes that came.
+        The received bytes by source rank, in ascending rank order.
     """
     sends = [comm.Issend([each, each.nbytes, MPI.BYTE], peer, tag) for peer, each in messages.items()]
     found: dict[int, NDArray[np.uint8]] = {}
@@ -73,6 +75,6 @@ def exchange_sparsely(comm: MPI.Intracomm, messages: Mapping[int, NDArray], tag:
             barriers.append(comm.Ibarrier())
         return bool(barriers) and barriers[0].Test()
 
-    with watchdog.waiting(f"rank {comm.rank} of {comm.size} waits for all ranks to take what they were sent"):
+    with watchdog.waiting(f"rank {comm.rank} of {comm.size} waits for all ranks to finish a sparse exchange"):
         wait_until(complete)
     return dict(sorted(found.items()))

@@ -1,4 +1,7 @@
-"""What is on its way on one connection: messages by themselves, and those of programs, each when it is wanted."""
+"""Framing and flow control for one TCP connection.
+
+A standalone message is sent immediately. A tagged message of a program is sent only after the receiver requests it.
+"""
 
 from __future__ import annotations
 
@@ -13,31 +16,31 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-MESSAGE, WANTED, CONTENT = range(3)  # a message by itself; who wants the next one of a tag; that one
-HEAD = Struct("<IIQ")  # which of these, a kind or a tag, and bytes that follow
-TOGETHER = 64  # pieces that are written at once
+MESSAGE, WANTED, CONTENT = range(3)  # frame types: standalone message, request for a tag, reply to that request
+HEAD = Struct("<IIQ")  # frame type, message kind or tag, payload bytes
+TOGETHER = 64  # maximum number of buffers per sendmsg call
 
 
 class Bound(Protocol):
-    """A message of a program."""
+    """A tagged send or receive that is bound to its key and payload buffers."""
 
     parts: tuple[NDArray, NDArray]
     nbytes: int
 
     def end(self, wrong: int | None = None) -> None:
-        """It has left, or come; `wrong` are its bytes if they are not as many as were due."""
+        """Mark the transfer as complete. `wrong` is the received size in bytes if it was not the expected size."""
 
 
 class Peer:
-    """A rank of another job, with what is on its way to it and from it.
+    """The connection to a rank of another job, with its queues of pending sends and receives.
 
     Attributes:
-        connection: None until there is one.
-        lost: Whether it has ended.
-        out: Pieces that were not written yet, each with the send that ends with it.
-        asked: By tag, how many messages the other side waits for that we have not begun to send.
-        sends: By tag, those that it does not wait for yet.
-        receives: By tag, those that it was asked for.
+        connection: The socket, or None until it is connected.
+        lost: Whether the connection has ended.
+        out: Buffers not yet written, each paired with the send that it completes, if any.
+        asked: By tag, the number of messages that the peer has requested but this rank has not started.
+        sends: By tag, started sends that the peer has not requested yet.
+        receives: By tag, receives that this rank has requested from the peer.
     """
 
     def __init__(self, rank: int, take: Callable[[int, bytearray], None]) -> None:
@@ -49,11 +52,11 @@ class Peer:
         self.sends: dict[int, deque[Bound]] = defaultdict(deque)
         self.receives: dict[int, deque[Bound]] = defaultdict(deque)
         self._head = bytearray(HEAD.size)
-        self._into = deque([memoryview(self._head)])  # what comes next belongs there
+        self._into = deque([memoryview(self._head)])  # destinations of the next incoming bytes
         self._then: Callable[[], None] = self._begin
 
     def put(self, what: int, tag: int, parts: Iterable[Any], send: Bound | None = None) -> None:
-        """Let something leave, after all that was put before."""
+        """Queue a frame of type `what` with the payload `parts`. `send` completes when the frame has been written."""
         if self.lost:
             if send:
                 send.end()
@@ -64,7 +67,7 @@ class Peer:
         self.out.append((views[-1], send))
 
     def write(self) -> None:
-        """Write what can be written without waiting."""
+        """Write as much queued data as the socket accepts without blocking."""
         while self.out and self.connection:
             try:
                 count = self.connection.sendmsg([view for view, _ in islice(self.out, TOGETHER)])
@@ -80,10 +83,10 @@ class Peer:
                 self.out[0] = view[count:], send
 
     def read(self) -> None:
-        """Read what is there.
+        """Read and dispatch all available data without blocking.
 
         Raises:
-            OSError: the connection has ended.
+            OSError: The connection has ended.
         """
         assert self.connection
         while True:
@@ -100,7 +103,7 @@ class Peer:
             self._then()
 
     def _begin(self) -> None:
-        """React to a head: find a place for what follows."""
+        """Parse a frame header and choose the destination of its payload."""
         what, tag, nbytes = HEAD.unpack(self._head)
         if what == WANTED:
             self._give(tag)
@@ -118,7 +121,7 @@ class Peer:
             self._then = partial(self._end, partial(receive.end, nbytes))
         elif what == MESSAGE:
             self._then = partial(self._end, partial(self._take_message, tag, content))
-        else:  # nobody waits for it any more
+        else:  # the receive was freed: discard the payload
             self._then = self._end
 
     def _end(self, react: Callable[[], None] | None = None) -> None:
@@ -135,7 +138,7 @@ class Peer:
             self.asked[tag] += 1
 
     def lose(self) -> None:
-        """End all that was to be sent, as nobody will take it."""
+        """Mark the peer as lost, close the connection and complete all pending sends without sending them."""
         self.lost = True
         if self.connection:
             self.connection.close()
@@ -147,6 +150,6 @@ class Peer:
 
 
 def _bytes_of(part: Any) -> memoryview:
-    """Of an array, which may have any dtype and shape but no gaps, or of bytes."""
+    """Return a byte view of a contiguous array of any dtype and shape, or of a bytes-like object."""
     flat: Any = part.reshape(-1).view(np.uint8) if isinstance(part, np.ndarray) else part
     return memoryview(flat)

@@ -1,4 +1,4 @@
-"""Messages that say what they are: each carries its key, and one of an earlier epoch is dropped where it arrives."""
+"""Keyed messages: each message carries a header that identifies it, and receivers drop messages of earlier epochs."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ from numpy.typing import NDArray
 
 from hpcdist.transport import Request, TransferError
 
-NOTHING = np.iinfo(np.int64).max  # an epoch that never comes: the key of a message is not there
+NOTHING = np.iinfo(np.int64).max  # sentinel epoch: no key has been received yet
 
 
 class Key(NamedTuple):
-    """What a message is.
+    """The header that identifies a message.
 
     Attributes:
-        epoch: Counts how often it was settled anew who takes part.
-        run: Of the program, from 1 on.
-        node: Of the graph.
-        step: Of the schedule.
-        row: The first chunk that it writes.
-        segment: Its place among the pieces of the row.
-        sender: A rank.
+        epoch: Membership epoch; increases whenever the set of participating ranks changes.
+        run: Run number of the program, starting at 1.
+        node: Node of the graph.
+        step: Step of the schedule.
+        row: First chunk that the message writes.
+        segment: Index of the segment within the row.
+        sender: The sending rank.
     """
 
     epoch: int
@@ -39,22 +39,22 @@ class Key(NamedTuple):
 
 
 class KeyedTransport(Protocol):
-    """A group of ranks that exchange messages with keys."""
+    """A transport whose messages consist of a `Key` followed by a payload."""
 
     rank: int
     size: int
 
     def send_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> Request:
-        """Bind a send of a key and of memory behind it."""
+        """Create a persistent send of `key` followed by `memory`."""
 
     def receive_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> Request:
-        """Bind a receive of a key and of memory behind it."""
+        """Create a persistent receive of a key into `key` and of the payload into `memory`."""
 
 
 class KeyedReceive:
-    """A receive that takes the message with the expected key and no other.
+    """A receive that accepts only the expected key and drops messages of earlier epochs.
 
-    Raises, where it completes: TransferError for a message of this epoch, or a later one, with another key.
+    `wait` and `test` raise TransferError if a message of the current or a later epoch has a different key.
     """
 
     native = None
@@ -65,27 +65,27 @@ class KeyedReceive:
         self.free: Callable[[], None] = self._request.free
 
     def start(self) -> None:
-        """Begin to wait for it."""
+        """Post the receive."""
         self._got[0] = NOTHING
         self._request.start()
 
     def wait(self) -> None:
-        """Block until the message is there."""
+        """Block until the expected message has arrived."""
         self._finish(self._request.wait)
-        while not self._is_it():
+        while not self._is_expected():
             self.start()
             self._finish(self._request.wait)
 
     def test(self) -> bool:
-        """Whether the message is there."""
+        """Return whether the expected message has arrived."""
         while self._finish(self._request.test):
-            if self._is_it():
+            if self._is_expected():
                 return True
             self.start()
         return False
 
     def _finish(self, finish: Callable[[], object]) -> object:
-        """Wait or test; that a message has another length is no error if it is an old one."""
+        """Call the request's `wait` or `test`, ignoring errors such as a size mismatch if the message is stale."""
         try:
             return finish()
         except Exception:
@@ -93,25 +93,25 @@ class KeyedReceive:
                 return True
             raise
 
-    def _is_it(self) -> bool:
+    def _is_expected(self) -> bool:
         if self._got.tobytes() == self._expected.tobytes():
             return True
         if self._got[0] < self._expected[0]:
             return False
         got, expected = (Key(*each.tolist()) for each in (self._got, self._expected))
         raise TransferError(
-            f"a message came ({got}) where another was due ({expected}): the ranks run different programs."
+            f"received message ({got}) but expected ({expected}): the ranks are running different programs."
         )
 
 
 class CountedRequest:
-    """A message that is as long as a number in memory says when it starts.
+    """A send or receive whose length is read from `count` each time it starts.
 
     Args:
-        bind: Binds a message of part of the memory.
-        memory: The most there can be.
-        count: One number.
-        each: Elements for each that it counts.
+        bind: Creates the request for a prefix of `memory`.
+        memory: Buffer for the longest possible message.
+        count: One-element array with the number of items to transfer.
+        each: Elements of `memory` per item.
     """
 
     native = None
@@ -121,25 +121,25 @@ class CountedRequest:
         self._request: Request | None = None
 
     def start(self) -> None:
-        """Begin."""
-        count = max(0, int(self._count[0]))  # who checks it tells of one that cannot be, after the run
+        """Read the count, then create and start a request of that length."""
+        count = max(0, int(self._count[0]))  # an invalid count is reported by a check after the run
         self._request = self._bind(self._memory[: count * self._each])
         self._request.start()
 
     def wait(self) -> None:
-        """Block until complete."""
+        """Block until the transfer completes."""
         if self._request:
             self._request.wait()
             self.free()
 
     def test(self) -> bool:
-        """Whether it is complete."""
+        """Return whether the transfer has completed."""
         if self._request and self._request.test():
             self.free()
         return self._request is None
 
     def free(self) -> None:
-        """Give up the binding of a message that has started."""
+        """Release the current request, if any."""
         if self._request:
             self._request.free()
             self._request = None

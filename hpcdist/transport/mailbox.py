@@ -1,4 +1,4 @@
-"""Arrays whose shapes only their senders know, each with a number, taken in whatever order they are wanted."""
+"""Exchange of numbered arrays over MPI. Receivers need not know the shapes and can take the arrays in any order."""
 
 from __future__ import annotations
 
@@ -12,33 +12,34 @@ from hpcdist.kernels.reduce import DTYPES
 from hpcdist.mpi.failures import has_ended, is_failure, unless_lost
 from hpcdist.util.backoff import wait_until
 
-HEAD = 16  # int64 before the elements: the number, place of the dtype, how many axes, their lengths
+HEAD = 16  # header length in int64 words: ID, dtype index, number of dimensions, shape
 _TYPES = [*DTYPES.values(), *map(np.dtype, "?bBhHILFD")]
 
 
 class Mailbox:
-    """Arrays that this rank has sent, and was sent, over a communicator that nobody else uses.
+    """Sends and receives numbered arrays over a dedicated communicator.
 
-    Several threads may send; one looks.
+    Several threads may call `send`, but only one may call `look`.
     """
 
     def __init__(self, comm: MPI.Intracomm) -> None:
         self.comm = comm
-        self._there: dict[int, NDArray] = {}
-        self._coming: list[tuple[MPI.Request, NDArray[np.uint8]]] = []
+        self._arrived: dict[int, NDArray] = {}
+        self._incoming: list[tuple[MPI.Request, NDArray[np.uint8]]] = []
         self._sent: list[tuple[MPI.Request, NDArray[np.uint8]]] = []
         self._sending = Lock()
 
     def send(self, array: NDArray, rank: int, number: int) -> None:
-        """Send an array, which is the caller's again at once. This rank itself finds it, too.
+        """Send a copy of an array without blocking, so that the caller can reuse the array immediately.
 
         Args:
-            array: Of plain numbers, with 13 axes at most.
-            rank: To whom.
-            number: By which it is asked for. It is no tag, of which MPI may have few.
+            array: A numeric array with at most 13 dimensions.
+            rank: Destination rank; may be this rank.
+            number: ID under which the receiver takes the array. It is not an MPI tag, so MPI's tag limit does not
+                apply.
         """
         if rank == self.comm.rank:
-            self._there[number] = array.copy()
+            self._arrived[number] = array.copy()
             return
         message = packed(array, number)
         with self._sending:
@@ -46,26 +47,26 @@ class Mailbox:
             self._sent.append((self.comm.Isend([message, MPI.BYTE], rank), message))
 
     def look(self) -> None:
-        """Take what has come, without waiting. An array whose sender dies half-way never comes."""
+        """Poll for incoming arrays without blocking. An array whose sender dies during the transfer is dropped."""
         status = MPI.Status()
         while found := self._next(status):
             message = np.empty(status.Get_count(MPI.BYTE), np.uint8)
             if request := unless_lost(found.Irecv, [message, MPI.BYTE]):
-                self._coming.append((request, message))
-        on_their_way, self._coming = self._coming, []
-        for request, message in on_their_way:
-            if there := unless_lost(request.Test):
+                self._incoming.append((request, message))
+        pending, self._incoming = self._incoming, []
+        for request, message in pending:
+            if done := unless_lost(request.Test):
                 self.put(message)
-            elif there is not None:
-                self._coming.append((request, message))
+            elif done is not None:
+                self._incoming.append((request, message))
 
     def put(self, message: NDArray[np.uint8]) -> None:
-        """Take what somebody has packed who is not in the communicator."""
-        number, array = _open(message)
-        self._there[number] = array
+        """Store a message built by `packed`, for example one from a sender outside the communicator."""
+        number, array = _unpack(message)
+        self._arrived[number] = array
 
     def _next(self, status: MPI.Status) -> MPI.Message | None:
-        """The next message, if there is one; that a rank is lost which sends no more is nothing to us."""
+        """Probe for the next message, acknowledging and ignoring rank failures. Return None if there is none."""
         try:
             return self.comm.Improbe(status=status)
         except MPI.Exception as error:
@@ -75,21 +76,21 @@ class Mailbox:
             return self.comm.Improbe(status=status)
 
     def has(self, number: int) -> bool:
-        """Whether an array is there."""
-        return number in self._there
+        """Return whether the array with ID `number` has arrived."""
+        return number in self._arrived
 
     def take(self, number: int) -> NDArray:
-        """An array that is there."""
-        return self._there.pop(number)
+        """Remove and return the array with ID `number`, which must have arrived."""
+        return self._arrived.pop(number)
 
     def settle(self) -> None:
-        """Block until all that was sent has left."""
+        """Block until all sends have completed."""
         wait_until(lambda: all(has_ended(request) for request, _ in self._sent))
         self._sent.clear()
 
 
 def packed(array: NDArray, number: int) -> NDArray[np.uint8]:
-    """An array as a message."""
+    """Serialize an array and its ID into a message."""
     message = np.empty(HEAD * 8 + array.nbytes, np.uint8)
     head = number, _TYPES.index(array.dtype), array.ndim, *array.shape
     message[: HEAD * 8].view(np.int64)[: len(head)] = head
@@ -97,7 +98,7 @@ def packed(array: NDArray, number: int) -> NDArray[np.uint8]:
     return message
 
 
-def _open(message: NDArray[np.uint8]) -> tuple[int, NDArray]:
-    """Its number, and the array."""
+def _unpack(message: NDArray[np.uint8]) -> tuple[int, NDArray]:
+    """Deserialize a message into its ID and array."""
     number, place, axes, *lengths = message[: HEAD * 8].view(np.int64).tolist()
     return number, message[HEAD * 8 :].view(_TYPES[place]).reshape(lengths[:axes])

@@ -1,4 +1,4 @@
-"""Messages of any kind by MPI, between ranks of which some may die, where the library has ULFM."""
+"""A `Messenger` over MPI: exchanges Python objects and detects dead ranks. Requires ULFM."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from hpcdist.mpi.failures import acknowledged, has_ended, unless_lost
 from hpcdist.mpi.quirks import eager_limit, own_limit
 
 Bytes = NDArray[np.uint8]
-Piece = tuple[MPI.Request | None, Bytes]  # without a request if its sender died before it was there
-LARGEST = 1 << 30  # bytes of a piece
+Piece = tuple[MPI.Request | None, Bytes]  # the request is None if the sender died during the transfer
+LARGEST = 1 << 30  # maximum piece size in bytes
 
 
 class MpiMessenger:
-    """The ranks of a communicator, see `transport.Messenger`. Collective to make.
+    """A `transport.Messenger` for the ranks of a communicator. The constructor is collective over `comm`.
 
-    Arrays travel as they are, without being pickled. Over TCP a message goes in pieces that are sent at once, as
-    `quirks.eager_limit` explains.
+    Messages are pickled, with array data sent out of band as raw bytes. Over TCP, a message is split into pieces below
+    MPI's eager limit; see `quirks.eager_limit`.
 
     Attributes:
-        nbytes: That were sent.
+        nbytes: Total bytes sent.
     """
 
     def __init__(self, comm: MPI.Intracomm) -> None:
@@ -36,11 +36,11 @@ class MpiMessenger:
         self.rank, self.lost, self.nbytes = comm.rank, frozenset[int](), 0
         self._piece = eager_limit([own_limit()]) or LARGEST
         self._sent: list[tuple[MPI.Request, Bytes]] = []
-        self._coming: dict[int, deque[Piece]] = defaultdict(deque)  # by sender
-        self._begun: dict[int, list[Bytes]] = defaultdict(list)  # by sender, those of a message that is not complete
+        self._incoming: dict[int, deque[Piece]] = defaultdict(deque)  # by sender
+        self._begun: dict[int, list[Bytes]] = defaultdict(list)  # by sender: pieces of an incomplete message
 
     def send(self, rank: int, message: Any) -> None:
-        """Send, without waiting."""
+        """Send `message` without blocking. A message to a dead rank is dropped."""
         if rank in self.lost:
             return
         packed = pack(message)
@@ -51,31 +51,31 @@ class MpiMessenger:
                 self._sent.append((request, piece))
 
     def receive(self) -> list[tuple[int, Any]]:
-        """All that has come. Of who is lost nothing comes any more."""
+        """Return the (sender, message) pairs that have arrived completely, and update `lost`."""
         self._sent = [each for each in self._sent if not has_ended(each[0])]
         status = MPI.Status()
         while message := unless_lost(self._comm.Improbe, status=status):
             memory = np.empty(status.Get_count(MPI.BYTE), np.uint8)
-            self._coming[status.source].append((unless_lost(message.Irecv, [memory, MPI.BYTE]), memory))
-        found = [(src, message) for src in self._coming for message in self._complete(src)]
-        self._see_losses()
+            self._incoming[status.source].append((unless_lost(message.Irecv, [memory, MPI.BYTE]), memory))
+        found = [(src, message) for src in self._incoming for message in self._complete(src)]
+        self._update_lost()
         return found
 
     def _complete(self, src: int) -> Iterator[Any]:
-        """The messages of a rank whose last pieces have come."""
-        pieces, begun = self._coming[src], self._begun[src]
+        """Yield the messages from `src` whose pieces have all arrived."""
+        pieces, begun = self._incoming[src], self._begun[src]
         while pieces and (request := pieces[0][0]) is not None:
-            if (there := unless_lost(request.Test)) is None:
-                pieces[0] = None, pieces[0][1]  # asked again, MPI would call it complete, whatever the memory holds
-            if not there:
+            if (done := unless_lost(request.Test)) is None:
+                pieces[0] = None, pieces[0][1]  # a second Test would report success despite undefined contents
+            if not done:
                 return
             begun.append(pieces.popleft()[1])
             if sum(each.size for each in begun) == length_of(begun[0]):
                 yield unpack(begun[0] if len(begun) == 1 else np.concatenate(begun))
                 begun.clear()
 
-    def _see_losses(self) -> None:
-        """Ask the library whether more have failed."""
+    def _update_lost(self) -> None:
+        """Query MPI for newly failed ranks and update `lost`."""
         failed = self._comm.Get_failed()
         if failed.size > len(self.lost):
             self.lost = acknowledged(self._comm)
@@ -83,7 +83,7 @@ class MpiMessenger:
 
 
 def pack(message: Any) -> Bytes:
-    """A message as bytes: its length, the number of its parts, where each ends; then a pickle, and the arrays in it."""
+    """Serialize a message: total length, number of parts and part offsets, then the pickle and its array buffers."""
     buffers: list[pickle.PickleBuffer] = []
     head = pickle.dumps(message, 5, buffer_callback=buffers.append)
     parts = [np.frombuffer(head, np.uint8), *(np.frombuffer(buffer.raw(), np.uint8) for buffer in buffers)]
@@ -92,12 +92,12 @@ def pack(message: Any) -> Bytes:
 
 
 def length_of(packed: Bytes) -> int:
-    """Of a message whose first bytes are there."""
+    """Return a packed message's total length in bytes, given at least its first 8 bytes."""
     return int(packed[:8].view(np.int64)[0])
 
 
 def unpack(packed: Bytes) -> Any:
-    """The inverse of `pack`; arrays are views."""
+    """Deserialize the output of `pack`. Arrays in the result are views of `packed`."""
     count = int(packed[8:16].view(np.int64)[0])
     ends = packed[16 : 8 * (count + 3)].view(np.int64).tolist()
     head, *buffers = (packed[start:end] for start, end in pairwise(ends))

@@ -1,4 +1,4 @@
-"""Messages by MPI: persistent point-to-point requests on a private duplicate of the user's communicator."""
+"""The MPI transport: persistent point-to-point requests on a private duplicate of the user's communicator."""
 
 from __future__ import annotations
 
@@ -21,16 +21,19 @@ from hpcdist.mpi.world import abort_on_error, leader_of, node_of, numbered
 from hpcdist.transport import Library, Native, Request, TransferError
 from hpcdist.util import watchdog
 
-LARGEST_COUNT = 2**31 - 1  # a C int, which counts are in the calls of compiled code
+LARGEST_COUNT = 2**31 - 1  # compiled code passes counts as C ints
 
 watchdog.WATCHDOG.abort = lambda: MPI.COMM_WORLD.Abort(70)
 
 
-give_mpi_a_turn: Callable[[], object] = MPI.COMM_SELF.Iprobe  # others may wait for a message of this rank's
+give_mpi_a_turn: Callable[[], object] = MPI.COMM_SELF.Iprobe  # drives MPI progress for pending messages
 
 
 class MpiTransport:
-    """The ranks of one communicator. Set-up talk is pickled and collective; data moves as raw bytes."""
+    """The transport of one communicator, with its topology, tag allocator and plan caches.
+
+    Set-up metadata is exchanged with pickle-based collectives. Payloads are sent as raw bytes.
+    """
 
     def __init__(self, comm: MPI.Intracomm) -> None:
         abort_on_error()
@@ -38,29 +41,29 @@ class MpiTransport:
         self.rank, self.size = comm.rank, comm.size
         self.node = node_of(self.comm)
         limit = own_limit() if self.node.size < self.size else 0
-        self.compiled: bool | None = None  # whether all ranks have compiled code, once they were asked
+        self.compiled: bool | None = None  # whether all ranks have compiled code; None until agreed
         me = leader_of(self.comm, self.node), os.sched_getaffinity(0), limit, OUT_OF_BAND.peer(MPI.COMM_WORLD.rank)
-        leaders, cores, limits, peers = zip(*self.exchange(me, "say where they are"), strict=True)
+        leaders, cores, limits, peers = zip(*self.exchange(me, "exchange their topology"), strict=True)
         OUT_OF_BAND.meet(peers)
         self.topology = numbered(leaders)
         self.sent_at_once = eager_limit(limits) if self.node.size < self.size else None
         here = [core for core, leader in zip(cores, leaders, strict=True) if leader == leaders[self.rank]]
         self.crowded = self.node.size > len(set().union(*here)) or told_to_yield()  # ranks of this node share cores
-        # of one-line calls: the check before each, what all ranks agreed on, and this rank's plans at a glance
+        # State of blocking calls: the per-call consistency check, agreed decisions and a fast plan lookup.
         self.same_call: Any = None
         self.cache: dict[Any, Any] = {}
         self.seen: dict[Any, Any] = {}
-        self.calls = 0  # so far
-        self.plans: weakref.WeakSet[Any] = weakref.WeakSet()  # of this rank, that were not closed
-        self.home: Any = None  # the memory that ranks of a node share, once it is asked for
+        self.calls = 0  # number of calls so far
+        self.plans: weakref.WeakSet[Any] = weakref.WeakSet()  # this rank's open plans
+        self.home: Any = None  # the SharedMemoryPool, created on first use
         self.free_tags: list[int] = []
-        self.dropped: set[int] = set()  # tags of plans that nobody refers to any more on this rank
+        self.dropped: set[int] = set()  # tags of plans that were garbage-collected on this rank
         self._next_tag = 0
-        highest = int(MPI.COMM_WORLD.Get_attr(MPI.TAG_UB) or 32767)  # Open MPI knows it there only
-        self._last_tag = highest // 2  # those above are for answers
+        highest = int(MPI.COMM_WORLD.Get_attr(MPI.TAG_UB) or 32767)  # Open MPI sets this on COMM_WORLD only
+        self._last_tag = highest // 2  # higher tags are reserved for acknowledgements
 
     def send(self, memory: NDArray, peer: int, tag: int) -> Request:
-        """Bind a send; of device memory, where MPI can read that."""
+        """Create a persistent send. `memory` may be a device array if MPI is CUDA-aware."""
         native = None
         if isinstance(memory, np.ndarray):
             message = (address_of(memory), memory.nbytes, MPI.BYTE, peer, tag, self.comm)
@@ -68,25 +71,25 @@ class MpiTransport:
         return _Send(self.comm.Send_init(_bytes_of(memory), peer, tag), native)
 
     def receive(self, memory: NDArray, peer: int, tag: int) -> Request:
-        """Bind a receive."""
+        """Create a persistent receive that checks the size of the message."""
         return _Receive(self.comm.Recv_init(_bytes_of(memory), peer, tag), memory.nbytes, peer)
 
     def send_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> _Send:
-        """Bind a send of a key and of host memory behind it, in one message."""
+        """Create a persistent send of `key` followed by the host array `memory`, as one message."""
         return _Send(_joined(self.comm.Send_init, key, memory, peer, tag), None, (key, memory))
 
     def receive_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> _Receive:
-        """Bind a receive of such a message."""
+        """Create a persistent receive that matches `send_keyed`."""
         request = _joined(self.comm.Recv_init, key, memory, peer, tag)
         return _Receive(request, key.nbytes + memory.nbytes, peer, (key, memory))
 
     def exchange(self, item: Any, what: str) -> list[Any]:
-        """Collective: everybody's item, by rank; `what` tells the watchdog what is waited for."""
+        """All-gather a Python object. Collective. `what` completes the watchdog's "waits for all ranks to ..."."""
         with watchdog.waiting(f"rank {self.rank} of {self.size} waits for all ranks to {what}"):
             return self.comm.allgather(item)
 
     def from_rank_0(self, item: Any, what: str) -> Any:
-        """Collective: what rank 0 has."""
+        """Broadcast a Python object from rank 0. Collective. `what` completes the watchdog's "waits to ..."."""
         with watchdog.waiting(f"rank {self.rank} of {self.size} waits to {what}"):
             return self.comm.bcast(item)
 
@@ -96,44 +99,48 @@ class MpiTransport:
         return self.comm == MPI.COMM_NULL
 
     def take_tag(self) -> int:
-        """Collective by being called in the same order everywhere: a tag that no open plan uses.
+        """Allocate a tag that no open plan uses. All ranks must call this in the same order.
 
-        Raises: RuntimeError when the MPI library has no more.
+        Raises:
+            RuntimeError: The MPI library's tags are exhausted.
         """
         if self.free_tags:
             return self.free_tags.pop()
         self._next_tag += 1
         if self._next_tag > self._last_tag:
             raise RuntimeError(
-                f"{self._last_tag} plans are open on one communicator, all this MPI has tags for. Close some with "
-                "plan.close()."
+                f"{self._last_tag} plans are open on one communicator, which exhausts this MPI library's tags. "
+                "Close unused plans with plan.close()."
             )
         return self._next_tag
 
     @property
     def coming_tag(self) -> int:
-        """The tag that will be taken next."""
+        """The tag that the next `take_tag` call will return."""
         return self.free_tags[-1] if self.free_tags else self._next_tag + 1
 
     def return_tag(self, tag: int) -> None:
-        """Give a tag back, after all ranks have closed the plan."""
+        """Release a tag for reuse, after all ranks have closed its plan."""
         self.free_tags.append(tag)
 
     def take_back(self, dropped: Sequence[Collection[int]]) -> None:
-        """Collective by being told the same everywhere: the tags of plans that each rank has dropped."""
+        """Reclaim the tags of plans that every rank has garbage-collected.
+
+        `dropped` holds each rank's dropped tags. All ranks must call this with the same argument.
+        """
         by_all = set(self.dropped).intersection(*dropped)
         self.dropped -= by_all
-        self.free_tags[:0] = sorted(by_all)  # not the next to be taken, which may be promised already
+        self.free_tags[:0] = sorted(by_all)  # insert at the front: `coming_tag` may already be reserved
         if self.home is not None:
             self.home.forget_bounce_buffers(by_all)
 
     def answering(self, tag: int) -> int:
-        """The tag of answers to the messages of a plan."""
+        """Return the tag for acknowledgements of the messages with `tag`."""
         return self._last_tag + tag
 
 
 def _joined(bind: Callable[..., MPI.Prequest], key: NDArray, memory: NDArray, peer: int, tag: int) -> MPI.Prequest:
-    """A persistent request for two arrays as one message, without copying them together."""
+    """Create a persistent request that transfers two arrays as one message, without copying them."""
     places = [address_of(key), address_of(memory)]
     both = MPI.Datatype.Create_struct([key.nbytes, memory.nbytes], places, [MPI.BYTE, MPI.BYTE]).Commit()
     request = bind([MPI.BOTTOM, 1, both], peer, tag)
@@ -142,10 +149,10 @@ def _joined(bind: Callable[..., MPI.Prequest], key: NDArray, memory: NDArray, pe
 
 
 class _Send:
-    """A persistent send; its methods are the request's own, to save a call.
+    """A persistent send that exposes the MPI request's bound methods directly, to save a Python call.
 
-    Compiled code sends anew each time: Open MPI completes a short persistent send only when the receiver has
-    answered, 0.1 to 0.5 us later.
+    Compiled code uses MPI_Isend instead: Open MPI completes a short persistent send only after the receiver's
+    acknowledgement, 0.1 to 0.5 us later.
     """
 
     def __init__(self, request: MPI.Prequest, native: Native | None, keep: object = None) -> None:
@@ -157,7 +164,7 @@ class _Send:
 
 
 class _Receive:
-    """A persistent receive that compares what came with what was due; too long a message is an error of MPI's own."""
+    """A persistent receive that raises TransferError for a short message. MPI itself reports one that is too long."""
 
     def __init__(self, request: MPI.Prequest, nbytes: int, peer: int, keep: object = None) -> None:
         self.native, self.keep = _native(request, nbytes), keep
@@ -187,15 +194,15 @@ class _Receive:
 
 @cache
 def _library() -> Library | None:
-    """The library that mpi4py has loaded; None if its functions cannot be reached by name, or are another's."""
-    loaded = ctypes.CDLL(MPI.__file__)  # names are looked for in what it was linked with
-    said, length = ctypes.create_string_buffer(MPI.MAX_LIBRARY_VERSION_STRING), ctypes.c_int()
+    """Locate the C functions of mpi4py's MPI library; return None if they are missing or belong to another MPI."""
+    loaded = ctypes.CDLL(MPI.__file__)  # symbol lookup includes the libraries that mpi4py links to
+    version, length = ctypes.create_string_buffer(MPI.MAX_LIBRARY_VERSION_STRING), ctypes.c_int()
     try:
-        loaded.MPI_Get_library_version(said, ctypes.byref(length))
+        loaded.MPI_Get_library_version(version, ctypes.byref(length))
         functions = (loaded.MPI_Isend, loaded.MPI_Start, loaded.MPI_Test, loaded.MPI_Get_count)
     except AttributeError:
         return None
-    if said.value.decode() != MPI.Get_library_version().rstrip("\0"):
+    if version.value.decode() != MPI.Get_library_version().rstrip("\0"):
         return None
     isend, start, test, get_count = (ctypes.cast(function, ctypes.c_void_p).value or 0 for function in functions)
     numbers = _handle(MPI.BYTE), MPI._sizeof(MPI.Status)
@@ -211,7 +218,7 @@ def _native(request: MPI.Request, nbytes: int, message: tuple[Any, ...] = ()) ->
 
 
 def _handle(thing: Any) -> int:
-    """The handle as a signed word; MPICH's are ints, and some of them negative."""
+    """Return an MPI object's handle as a signed word. MPICH's handles are C ints and can be negative."""
     return ctypes.c_ssize_t(MPI._handleof(thing)).value
 
 
@@ -220,13 +227,13 @@ def _bytes_of(memory: NDArray) -> list[Any]:
 
 
 def _free_transport(comm: MPI.Comm, keyval: int, transport: MpiTransport) -> None:
-    """Called by MPI when the user frees the communicator."""
+    """Release the transport. MPI calls this attribute destructor when the user frees the communicator."""
     _BY_HANDLE.pop(_handleof(comm), None)
     if MPI.Is_finalized():
         return
     if transport.same_call is not None:
         transport.same_call.free()
-    if comm != MPI.COMM_WORLD:  # which is freed by the end of MPI, each rank for itself
+    if comm != MPI.COMM_WORLD:  # MPI_Finalize frees COMM_WORLD, and not collectively
         _forget_plans(transport)
         if transport.home is not None:
             transport.home.free()
@@ -235,30 +242,30 @@ def _free_transport(comm: MPI.Comm, keyval: int, transport: MpiTransport) -> Non
 
 
 def _forget_plans(transport: MpiTransport) -> None:
-    """Free all plans, which keep arrays alive and could not run any more."""
+    """Free all plans of the transport. They can no longer run and would keep their arrays alive."""
     for plan in list(transport.plans):
         plan.free()
-        plan.collective.plans.clear()  # or the two would refer to each other until the next collection of garbage
+        plan.collective.plans.clear()  # break the reference cycle between plan and collective
         plan.collective.forget_bounce_buffer()
     transport.cache.clear()
     transport.seen.clear()
 
 
 _handleof: Callable[[Any], int] = MPI._handleof
-_BY_HANDLE: dict[int, MpiTransport] = {}  # which is found in a third of the time that an attribute takes
+_BY_HANDLE: dict[int, MpiTransport] = {}  # three times as fast as an MPI attribute lookup
 _KEYVAL = MPI.Comm.Create_keyval(delete_fn=_free_transport)
 
 
 def transport_of(comm: MPI.Intracomm) -> MpiTransport:
-    """Collective the first time: the transport of a communicator, made once and kept with it."""
+    """Return the cached transport of a communicator. The first call is collective over `comm`."""
     try:
         return _BY_HANDLE[_handleof(comm)]
     except (KeyError, TypeError):
-        return _made_for(comm)
+        return _create_transport(comm)
 
 
-def _made_for(comm: Any) -> MpiTransport:
-    """Collective: the transport of a communicator that has none yet."""
+def _create_transport(comm: Any) -> MpiTransport:
+    """Create and cache the transport of a communicator. Collective over `comm`."""
     if isinstance(comm, MPI.Comm) and comm == MPI.COMM_NULL:
         raise ValueError("comm is MPI.COMM_NULL: this rank is not in the group and must not make the call.")
     if not isinstance(comm, MPI.Intracomm):
@@ -267,6 +274,6 @@ def _made_for(comm: Any) -> MpiTransport:
         f"rank {comm.rank} of {comm.size} waits for all ranks to use a communicator for the first time"
     ):
         transport = MpiTransport(comm)
-    comm.Set_attr(_KEYVAL, transport)  # so that it goes with the communicator
+    comm.Set_attr(_KEYVAL, transport)  # frees the transport together with the communicator
     _BY_HANDLE[_handleof(comm)] = transport
     return transport

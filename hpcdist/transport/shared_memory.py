@@ -1,8 +1,8 @@
-"""Arrays in memory that the ranks of a node share: MPI's shared windows, and who refers to them.
+"""Arrays in node-local shared memory, backed by MPI shared windows, and the lifetime of those windows.
 
-To free a window is collective, while an array dies on each rank when its time has come. So a window outlives its array:
-it is freed when next its communicator allocates, releases or is freed, once no rank refers to it. Whatever is still
-referred to when the communicator is freed stays until the process ends.
+Freeing a window is collective, but each rank garbage-collects its arrays at a different time. An unreferenced window is
+therefore freed later, when its communicator next allocates or releases shared memory, or is freed itself. A window that
+is still referenced when the communicator is freed remains until the process exits.
 """
 
 from __future__ import annotations
@@ -29,49 +29,49 @@ from hpcdist.util.cgroups import available_memory
 from hpcdist.util.sizes import format_bytes
 
 BACKING = "OMPI_MCA_osc_sm_backing_directory"
-LINE = 128  # bytes of a flag: two cache lines, since processors fetch pairs of them
-SLOTS = 512  # flags of a page
-ADDED = 128  # bytes for each rank that Open MPI adds to a window at most, up to 800 ranks on a node
-NOBODY = "no rank's result lies in an array of hpcdist.empty"
-_POPULATE_WRITE = 23  # Linux 5.14: give the pages now, and say so if there are none, instead of SIGBUS at first use
+LINE = 128  # bytes per flag: two cache lines, because CPUs prefetch them in pairs
+SLOTS = 512  # flags per page
+ADDED = 128  # upper bound on Open MPI's overhead in bytes per rank, for up to 800 ranks per node
+NOBODY = "no rank's result buffer was allocated with hpcdist.empty"
+_POPULATE_WRITE = 23  # madvise flag (Linux 5.14+): pre-fault pages, and return an error instead of a later SIGBUS
 
 
 class Place(NamedTuple):
-    """Where in which allocation an array begins: the same on all ranks if they mean the same."""
+    """The location of a shared array: allocation ID and byte offset. Corresponding arrays have equal locations."""
 
     token: int
     offset: int  # bytes
 
 
 class Window:
-    """One collective allocation: a part of the same size for each rank of the node."""
+    """One collectively allocated shared window, with an equally sized segment for each rank of the node."""
 
     def __init__(self, home: SharedMemoryPool, nbytes: int) -> None:
         self.home, self.nbytes, self.token = home, nbytes, -1
         with without_ucx_complaint():
             self.window = MPI.Win.Allocate_shared(nbytes, 1, comm=home.node)
-        self.window.Lock_all(MPI.MODE_NOCHECK)  # an epoch, without which Sync would be an error
+        self.window.Lock_all(MPI.MODE_NOCHECK)  # Sync requires an open access epoch
         self.sync = self.window.Sync
         self.user: weakref.ref[Memory] | None = None
 
     def part(self, index: int) -> NDArray[np.uint8]:
-        """The bytes of the node's rank `index`. Keeps nothing alive: who uses it must hold the array."""
+        """Return the segment of node-local rank `index`. The view does not keep the window alive."""
         memory: Any = self.window.Shared_query(index)[0]
         return np.frombuffer(memory, np.uint8)
 
     @property
     def used(self) -> bool:
-        """Whether anything on this rank refers to its part."""
+        """Whether any array on this rank still references the window."""
         return self.user is not None and self.user() is not None
 
     def free(self) -> None:
-        """Collective on the node."""
+        """Free the MPI window. Collective over the node."""
         self.window.Unlock_all()
         self.window.Free()
 
 
 class Memory:
-    """This rank's part of a window, to which all its arrays lead back by their `base`."""
+    """This rank's segment of a window. Every array in the segment references this object through its `base`."""
 
     def __init__(self, window: Window) -> None:
         self.window = window
@@ -84,17 +84,17 @@ class Memory:
 
 
 class SharedMemoryPool:
-    """The shared memory of a communicator."""
+    """The shared windows, barrier flags and bounce buffers of one communicator."""
 
     def __init__(self, transport: MpiTransport) -> None:
         self.transport, self.node = transport, transport.node
         self.group = transport.comm.Get_group()
         self.windows: list[Window] = []
-        self._pages: list[NDArray[np.uint8]] = []  # of flags; each plan has one at its tag
-        self._bounce_buffers: dict[int, NDArray[np.uint8]] = {}  # by their numbers
+        self._pages: list[NDArray[np.uint8]] = []  # pages of flags, indexed by plan tag
+        self._bounce_buffers: dict[int, NDArray[np.uint8]] = {}  # by buffer ID
 
     def flag(self, tag: int) -> NDArray[np.uint8]:
-        """Collective if no tag as high was asked for before: the cache line that holds this rank's flag of a plan."""
+        """Return the cache line with this rank's flag for the plan `tag`. Collective if a new flag page is needed."""
         page, slot = divmod(tag, SLOTS)
         while len(self._pages) <= page:
             fresh = self.allocate(SLOTS * LINE, f"a page of {SLOTS} flags")
@@ -104,9 +104,9 @@ class SharedMemoryPool:
         return self._pages[page][slot * LINE : (slot + 1) * LINE]
 
     def bounce_buffers(self, wanted: Mapping[int, int]) -> list[NDArray[np.uint8]]:
-        """This rank's bounce buffers of these numbers, of at least so many bytes; collective unless they are there.
+        """Return this rank's bounce buffers, given a mapping from buffer ID to minimum size in bytes.
 
-        Each begins with zeros.
+        Collective if any buffer must be allocated. New buffers are zero-filled.
         """
         missing = {number: nbytes for number, nbytes in wanted.items() if not self._has(number, nbytes)}
         if missing:
@@ -121,60 +121,64 @@ class SharedMemoryPool:
         return number in self._bounce_buffers and self._bounce_buffers[number].nbytes >= nbytes
 
     def forget_bounce_buffers(self, numbers: Iterable[int]) -> None:
-        """Refer no longer to these, which nobody uses."""
+        """Drop the references to unused bounce buffers, so that their windows can be freed."""
         for number in numbers:
             self._bounce_buffers.pop(number, None)
 
     def no_bounce_buffers(self, wanted: Mapping[int, int]) -> str | None:
-        """What this node lacks for bounce buffers of these numbers and sizes; its first rank says so, others None."""
+        """Return an error message if the `wanted` bounce buffers do not fit on this node, and None otherwise.
+
+        Only the node's first rank checks; the other ranks always return None.
+        """
         missing = sum(_whole_pages(nbytes) for number, nbytes in wanted.items() if not self._has(number, nbytes))
         return self._shortage(missing, "a bounce buffer") if missing else None
 
     def allocate(self, nbytes: int, what: str, has_room: bool = False) -> NDArray[np.uint8]:
-        """Collective: `nbytes` zeros on every rank, the same number on all; `what` says for whom, in errors.
+        """Allocate zero-filled shared memory on every rank. Collective over the communicator.
 
         Args:
-            nbytes: on every rank.
-            what: for whom, in errors.
-            has_room: whether all ranks know already that there is room.
+            nbytes: Bytes per rank; must be the same on all ranks.
+            what: Description of the allocation, for error messages.
+            has_room: Skip the free-space check, because all ranks know that it has already passed.
 
-        Raises: AgreedError, on all ranks alike, if a node has no room.
+        Raises:
+            AgreedError: On all ranks, if a node does not have enough shared memory.
         """
         if self.windows:
             self.collect()
-        part = _whole_pages(nbytes)  # no page has two owners
+        part = _whole_pages(nbytes)  # so that no page is shared between two segments
         if not has_room:
-            raise_together(self.transport.exchange(self._shortage(part, what), "look for room in shared memory"))
+            raise_together(self.transport.exchange(self._shortage(part, what), "check free shared memory"))
         window, memory = self._window(part, what)
         self.windows.append(window)
         return np.asarray(memory)[:nbytes]
 
     def _shortage(self, nbytes: int, what: str) -> str | None:
-        """What is lacking for `nbytes` of every rank of the node; the first one looks."""
+        """On the node's first rank, return an error message if `nbytes` per rank do not fit; otherwise None."""
         return shortage(nbytes, self.node.size, directory(), what) if self.node.rank == 0 else None
 
     def _window(self, part: int, what: str) -> tuple[Window, Memory]:
-        """Collective: a window of `part` bytes on each rank, or AgreedError on all."""
-        window = memory = lacking = None
+        """Allocate a window of `part` bytes per rank, or raise AgreedError on all ranks. Collective."""
+        window = memory = failure = None
         try:
             window = Window(self, part)
             memory = Memory(window)
             if not _populate(memory):
-                lacking = f"the room for {what} was taken by others at the same moment"
+                failure = f"another process took the shared memory for {what} during the allocation"
             else:
                 np.asarray(memory)[: mmap.PAGESIZE].fill(0)
         except (MPI.Exception, OSError, MemoryError) as error:
-            lacking = f"MPI made no shared memory for {what}: {type(error).__name__}: {error}"
-        answers = self.transport.exchange((lacking, secrets.randbits(62)), "have their memory")
+            failure = f"MPI could not allocate shared memory for {what}: {type(error).__name__}: {error}"
+        answers = self.transport.exchange((failure, secrets.randbits(62)), "allocate shared memory")
         problems = [answer[0] for answer in answers]
         if any(problems) and self.node.allreduce(window is not None, MPI.LAND) and window:
             window.free()
         raise_together(problems)
-        window.token = answers[0][1]  # type: ignore[union-attr]  # it is None only where there is a problem
+        window.token = answers[0][1]  # type: ignore[union-attr]  # None only after an error
         return window, memory  # type: ignore[return-value]
 
     def collect(self) -> int:
-        """Collective on the node: free the windows that no rank refers to; returns how many bytes of this rank's."""
+        """Free the windows that no rank references, and return the bytes freed per rank. Collective over the node."""
         used = np.array([window.used for window in self.windows], np.int8)
         self.node.Allreduce(MPI.IN_PLACE, used, MPI.MAX)
         gone = [window for window, by_any in zip(self.windows, used, strict=True) if not by_any]
@@ -182,18 +186,18 @@ class SharedMemoryPool:
         for window in gone:
             window.free()
         if gone:
-            self.node.Barrier()  # there is room again only when the last rank has let go
+            self.node.Barrier()  # the memory is released only after every rank has freed the window
         return sum(window.nbytes for window in gone)
 
     def free(self) -> None:
-        """Collective on the node, as the communicator is freed."""
+        """Release the pool when its communicator is freed. Collective over the node."""
         self._pages.clear()
         self._bounce_buffers.clear()
         self.collect()
         self.group.Free()
 
     def position(self, transport: MpiTransport) -> list[tuple[int, int]] | None:
-        """(node, index in the node) of every rank of another transport; None if one has no part of this memory."""
+        """Return (node, node-local index) for each rank of `transport`, or None if a rank is not in this pool."""
         group = transport.comm.Get_group()
         ranks = group.Translate_ranks(list(range(transport.size)), self.group)
         group.Free()
@@ -204,21 +208,21 @@ class SharedMemoryPool:
 
 
 def home_of(transport: MpiTransport) -> SharedMemoryPool:
-    """Collective the first time: the shared memory of a communicator."""
+    """Return the shared-memory pool of a transport, creating it on first use. The first call is collective."""
     if transport.home is None:
         transport.home = SharedMemoryPool(transport)
     return transport.home
 
 
 def memory_of(array: Any) -> Memory | None:
-    """The shared memory in which an array lies, or None."""
+    """Return the shared segment that backs `array`, or None if the array is not in shared memory."""
     while isinstance(array, np.ndarray):
         array = array.base
     return array if isinstance(array, Memory) else None
 
 
 def place_of(array: Any) -> Place | None:
-    """Where in which allocation an array begins, or None if it lies elsewhere."""
+    """Return the allocation and offset at which `array` starts, or None if it is not in shared memory."""
     memory = memory_of(array)
     if memory is None:
         return None
@@ -226,9 +230,12 @@ def place_of(array: Any) -> Place | None:
 
 
 def views(transport: MpiTransport, array: NDArray, ranks: Sequence[int]) -> list[NDArray]:
-    """The arrays of some ranks of this node that lie where `array` lies on this rank, flat; they keep nothing alive.
+    """Return flat views of the arrays that correspond to `array` on the given ranks of this node.
 
-    Raises: ValueError if it lies in no shared memory, or not all ranks have a part of it.
+    The views do not keep the window alive.
+
+    Raises:
+        ValueError: `array` is not in shared memory, or a rank of `transport` is not part of the allocation.
     """
     memory, place = memory_of(array), place_of(array)
     positions = memory.window.home.position(transport) if memory else None
@@ -241,40 +248,42 @@ def views(transport: MpiTransport, array: NDArray, ranks: Sequence[int]) -> list
 def obstacle(
     transport: MpiTransport, array: NDArray, places: Sequence[Place | None], topology: Sequence[int]
 ) -> str | None:
-    """Why the ranks cannot work in each other's arrays, or None if they can; the same on all ranks.
+    """Return the reason why the ranks cannot access each other's arrays directly, or None if they can.
+
+    The result is the same on all ranks.
 
     Args:
-        transport: the ranks.
-        array: this rank's array.
-        places: where each rank's begins.
-        topology: the node of each rank, as the algorithm takes it.
+        transport: The ranks of the collective.
+        array: This rank's array.
+        places: Location of each rank's array; None for an array that is not in shared memory.
+        topology: The node of each rank, as assumed by the algorithm.
     """
     without = [rank for rank, place in enumerate(places) if place is None]
     if len(without) == len(places):
         return NOBODY
     if without:
-        return f"the result of {naming(without)} does not lie in an array of hpcdist.empty, as those of others do"
+        return f"the result buffer of {naming(without)} was not allocated with hpcdist.empty, unlike the others"
     if len({place.token for place in places if place}) > 1:
-        return "the ranks' results lie in arrays of different calls of hpcdist.empty"
+        return "the ranks' result buffers come from different hpcdist.empty calls"
     offsets = {place.offset: rank for rank, place in reversed(list(enumerate(places))) if place}
     if len(offsets) > 1:
-        said = ", ".join(
+        listing = ", ".join(
             f"rank {rank} at byte {offset}" for offset, rank in sorted(offsets.items(), key=lambda o: o[1])
         )
-        return f"the ranks' results begin at different bytes of their arrays ({said})"
+        return f"the ranks' result buffers start at different offsets in their shared arrays ({listing})"
     memory = memory_of(array)
     positions = memory.window.home.position(transport) if memory else None
     if positions is None:
-        return "some ranks of the communicator have no part of the array"
+        return "some ranks of the communicator did not take part in allocating the shared array"
     hosts: dict[int, set[int]] = {}
     for node, (host, _) in zip(topology, positions, strict=True):
         hosts.setdefault(node, set()).add(host)
     if any(len(found) > 1 for found in hosts.values()):
-        return "the topology puts ranks on one node that share no memory"
+        return "the topology assigns ranks that do not share memory to the same node"
     return None
 
 
-# --- how much there is ---
+# --- free space ---
 
 
 def _whole_pages(nbytes: int) -> int:
@@ -282,13 +291,13 @@ def _whole_pages(nbytes: int) -> int:
 
 
 def directory() -> Path:
-    """The file system where the MPI library keeps shared windows: Open MPI can be told, MPICH takes /dev/shm."""
+    """Return the file system that backs shared windows: /dev/shm, unless Open MPI is configured to use another."""
     folder = Path(os.environ.get(BACKING, "/dev/shm"))
     return next((each for each in (folder, *folder.parents) if each.is_mount()), folder) if folder.is_dir() else folder
 
 
 def free_memory(where: Path) -> tuple[int, int]:
-    """(bytes free in a folder, bytes of memory available on this host); a folder that is missing limits nothing."""
+    """Return (free bytes in `where`, available bytes of host memory). A missing directory imposes no limit."""
     available = available_memory()
     if not where.is_dir():
         return available, available
@@ -297,36 +306,40 @@ def free_memory(where: Path) -> tuple[int, int]:
 
 
 def needed_for(part: int, ranks: int) -> int:
-    """Bytes that must be free for `ranks` parts of `part` bytes.
+    """Return the free bytes needed for a window of `ranks` segments of `part` bytes each.
 
-    Open MPI adds a page and some bytes for each rank, and refuses unless a twentieth more is free. It tells only the
-    node's first rank, while the others wait for ever: so it must not come to that.
+    Open MPI adds one page plus a few bytes per rank, and requires a further 5% to be free. It reports a shortage only
+    to the node's first rank while the other ranks hang, so the space must be checked in advance.
     """
     asked = (part + ADDED) * ranks + mmap.PAGESIZE
     return asked + -(-asked // 20) + mmap.PAGESIZE
 
 
 def shortage(part: int, ranks: int, where: Path, what: str) -> str | None:
-    """What is lacking for `ranks` parts of `part` bytes, in words; who writes where there is no room gets SIGBUS."""
+    """Return an error message if `ranks` segments of `part` bytes do not fit in `where`, and None otherwise.
+
+    Without this check, writing to an overcommitted window would raise SIGBUS.
+    """
     free, available = free_memory(where)
     needed = needed_for(part, ranks)
     if needed <= min(free, available):
         return None
     found = f"{where} has {format_bytes(free)} free" if free <= available else f"{format_bytes(available)} is available"
     return (
-        f"{what} takes {format_bytes(part)} for each of {ranks} ranks on {socket.gethostname()}, together and with "
-        f"what MPI adds {format_bytes(needed)} of shared memory, but {found}. Start fewer ranks per node, make room "
-        f"(mount -o remount,size=90% {where}; in a container: docker run --shm-size=8g), or do without shared memory"
+        f"{what} takes {format_bytes(part)} for each of {ranks} ranks on {socket.gethostname()}. With MPI's overhead "
+        f"this needs {format_bytes(needed)} of shared memory, but {found}. Start fewer ranks per node, enlarge the "
+        f"file system (mount -o remount,size=90% {where}; in a container: docker run --shm-size=8g), or do not use "
+        "shared memory"
     )
 
 
 def _populate(memory: Memory) -> bool:
-    """Have the pages of this rank's part made now, near its core; whether there was room."""
+    """Pre-fault this rank's segment, which places its pages on the local NUMA node. Return whether that succeeded."""
     libc = ctypes.CDLL(None, use_errno=True)
     address, length = ctypes.c_void_p(memory.address), ctypes.c_size_t(memory.window.nbytes)
     if libc.madvise(address, length, _POPULATE_WRITE) == 0:
         return True
-    if ctypes.get_errno() != 22:  # EINVAL: an older kernel, which leaves us the check made before
+    if ctypes.get_errno() != 22:  # EINVAL means an older kernel: rely on the earlier free-space check
         return False
     np.asarray(memory).fill(0)
     return True

@@ -1,7 +1,7 @@
-"""Messages between ranks of different MPI jobs, over TCP. A job that dies takes nobody along.
+"""TCP transport between the ranks of separate MPI jobs, so that the failure of one job does not abort the others.
 
-A message of a program leaves when its receiver has begun to wait for it, and goes to where that wants it: so a slow
-receiver is never filled with what it cannot use yet, and nothing is copied.
+Tagged messages use a rendezvous protocol: data is sent only after the receive is posted, and is read directly into the
+receive buffer. A slow receiver therefore never buffers unexpected data, and no copies are made.
 """
 
 from __future__ import annotations
@@ -22,23 +22,23 @@ from hpcdist.transport.frames import CONTENT, MESSAGE, WANTED, Peer
 from hpcdist.util.backoff import wait_until
 from hpcdist.util.listener import Contact, Listener, Question, connect, write
 
-ALIVE = {"TCP_KEEPIDLE": 5, "TCP_KEEPINTVL": 2, "TCP_KEEPCNT": 3}  # a silent host is asked after 5 s, and lost after 11
+ALIVE = {"TCP_KEEPIDLE": 5, "TCP_KEEPINTVL": 2, "TCP_KEEPCNT": 3}  # probe after 5 s idle; declare lost after 11 s
 
 
 class TcpTransport:
-    """This rank's messages to and from ranks of other jobs. One thread may use it.
+    """This rank's TCP connections to the ranks of other jobs. Only one thread may use an instance.
 
-    Of two that have something to say to each other the higher one connects; what the lower one has to say waits.
+    In each pair, the higher rank opens the connection. The lower rank queues its messages until then.
 
     Args:
-        rank: Among those of all jobs.
-        secret: That they share.
+        rank: This process's global rank across all jobs.
+        secret: Authentication key shared by all jobs.
 
     Attributes:
-        contact: Where others find it.
-        answer: What to say to those who ask something, in a thread of its own.
-        came: Messages by themselves: (sender, kind, content).
-        lost: Ranks whose connection has ended, or never came to be, as they were found.
+        contact: The address at which other ranks can connect.
+        answer: Callback that replies to one-off requests. It runs in a separate thread.
+        came: Received standalone messages, as (sender, kind, content).
+        lost: Ranks whose connection ended or could not be opened, in order of detection.
     """
 
     def __init__(self, rank: int, secret: bytes) -> None:
@@ -48,21 +48,21 @@ class TcpTransport:
         self.lost: deque[int] = deque()
         self._contacts: dict[int, Contact] = {}
         self._peers: dict[int, Peer] = {}
-        self._arrived: deque[tuple[int, bool, socket.socket | None]] = deque()  # connections, as threads make them
+        self._arrived: deque[tuple[int, bool, socket.socket | None]] = deque()  # new connections from other threads
         self._silent: list[socket.socket] = []
         self._ended = False
         self._reading = select.epoll()
-        self._react: dict[int, Callable[[], None]] = {}  # by the number of a connection, to what has come
-        self._listener = Listener(secret, self._greet)
+        self._handlers: dict[int, Callable[[], None]] = {}  # read handlers by file descriptor
+        self._listener = Listener(secret, self._on_accept)
         self.contact = self._listener.contact
 
     # --- connections ---
 
     def meet(self, contacts: Mapping[int, Contact]) -> None:
-        """Note where ranks can be found."""
+        """Register the addresses of other ranks."""
         self._contacts |= contacts
 
-    def _greet(self, question: Question, connection: socket.socket) -> None:
+    def _on_accept(self, question: Question, connection: socket.socket) -> None:
         if "peer" in question:
             self._arrive(int(question["peer"]), bool(question["silent"]), connection)
             return
@@ -77,13 +77,14 @@ class TcpTransport:
         return self._peers[rank]
 
     def expect_from(self, rank: int) -> None:
-        """See that there is a connection to a rank that has something to say."""
+        """Prepare to receive from `rank`, connecting to it if it is the lower rank."""
         self._peer(rank)
 
     def watch(self, rank: int) -> None:
-        """Let a lower rank and this one hear of it when the other's host is cut off or has lost its power.
+        """Open an idle connection to a lower rank, so that both sides detect a network partition or power loss.
 
-        That takes a connection on which nothing is said: on others the system tries again for a quarter of an hour.
+        TCP keepalive works only on an idle connection. With unacknowledged data, the kernel retries for about 15
+        minutes.
         """
         threading.Thread(target=self._connect, args=(rank, True), daemon=True).start()
 
@@ -95,13 +96,13 @@ class TcpTransport:
             self._arrive(rank, silent, connection)
 
     def _arrive(self, *found: Any) -> None:
-        """Note a connection, in the thread that has made it."""
+        """Queue a new connection for `look`. Called from the thread that opened or accepted it."""
         self._arrived.append(found)
         if self._ended:
             self._refuse()
 
     def _refuse(self) -> None:
-        """Close connections that come too late."""
+        """Close connections that were established after `end`."""
         with suppress(IndexError):
             while True:
                 *_, connection = self._arrived.popleft()
@@ -124,12 +125,12 @@ class TcpTransport:
             self._silent.append(connection)
         else:
             peer.connection = connection
-        react = partial(self._feel, peer, connection) if silent else partial(self._hear, peer)
-        self._react[connection.fileno()] = react
+        react = partial(self._on_keepalive_end, peer, connection) if silent else partial(self._on_readable, peer)
+        self._handlers[connection.fileno()] = react
         self._reading.register(connection, select.EPOLLIN)
 
-    def _feel(self, peer: Peer, connection: socket.socket) -> None:
-        """React to the end of a silent connection: an error says that the host is gone."""
+    def _on_keepalive_end(self, peer: Peer, connection: socket.socket) -> None:
+        """Handle the end of a keepalive connection. A socket error means that the peer's host is unreachable."""
         try:
             connection.recv(1)
         except OSError:
@@ -138,11 +139,11 @@ class TcpTransport:
 
     def _forget(self, connection: socket.socket) -> None:
         self._reading.unregister(connection)
-        del self._react[connection.fileno()]
+        del self._handlers[connection.fileno()]
         connection.close()
 
     def drop(self, rank: int) -> None:
-        """Have nothing to do with a rank any more."""
+        """Disconnect from `rank` permanently and add it to `lost`."""
         peer = self._peer(rank)
         if peer.lost:
             return
@@ -154,20 +155,20 @@ class TcpTransport:
     # --- messages ---
 
     def send(self, rank: int, kind: int, content: Any) -> None:
-        """Send a message by itself, which will not change any more, without waiting."""
+        """Send a standalone message without blocking. Do not modify `content` afterwards."""
         self._peer(rank).put(MESSAGE, kind, [content])
         self._write(self._peer(rank))
 
     def send_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> _Send:
-        """Bind a send of a key and of memory behind it."""
+        """Create a persistent send of `key` followed by `memory`."""
         return _Send(self, self._peer(peer), tag, (key, memory))
 
     def receive_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> _Receive:
-        """Bind a receive of a key and of memory behind it."""
+        """Create a persistent receive of a key into `key` and of the payload into `memory`."""
         return _Receive(self, self._peer(peer), tag, (key, memory))
 
     def look(self) -> None:
-        """Move what can be moved without waiting; nothing after the end."""
+        """Make progress on all connections without blocking. Do nothing after `end`."""
         if self._ended:
             return
         while self._arrived:
@@ -175,12 +176,12 @@ class TcpTransport:
         for peer in [peer for peer in self._peers.values() if peer.out]:
             self._write(peer)
         for number, _ in self._reading.poll(0):
-            if number in self._react:  # else it was closed a moment ago
-                self._react[number]()
+            if number in self._handlers:  # an earlier handler may have closed it
+                self._handlers[number]()
 
-    def _hear(self, peer: Peer) -> None:
+    def _on_readable(self, peer: Peer) -> None:
         self._read(peer)
-        self._write(peer)  # what it wants now
+        self._write(peer)  # send any data that the peer has just requested
 
     def _read(self, peer: Peer) -> None:
         try:
@@ -192,19 +193,19 @@ class TcpTransport:
         try:
             peer.write()
         except OSError:
-            self._read(peer)  # its last words
+            self._read(peer)  # read the peer's final messages before dropping it
             self.drop(peer.rank)
 
     def _take(self, rank: int, kind: int, content: bytearray) -> None:
         self.came.append((rank, kind, content))
 
     def close(self) -> None:
-        """Wait until all has left for those that are there, and end all connections."""
+        """Flush the queued data to all connected peers, then close all connections."""
         wait_until(self._has_written)
         self.end()
 
     def end(self) -> None:
-        """End all connections, as the death of this rank would."""
+        """Close all connections without flushing, as if this rank had died."""
         self._listener.close()
         self._ended = True
         self._refuse()
@@ -220,7 +221,7 @@ class TcpTransport:
 
 
 class _Message:
-    """One that is bound to its memory."""
+    """Base class of persistent TCP sends and receives."""
 
     native = None
 
@@ -230,23 +231,23 @@ class _Message:
         self.complete = True
 
     def end(self, wrong: int | None = None) -> None:
-        """It has left, or come."""
+        """Mark the transfer as complete."""
         self.complete = True
 
     def test(self) -> bool:
-        """Whether it is complete."""
+        """Make progress and return whether the transfer has completed."""
         if not self.complete:
             self.transport.look()
         return self.complete
 
     def wait(self) -> None:
-        """Block until it is complete."""
+        """Block until the transfer completes."""
         wait_until(self.test)
 
 
 class _Send(_Message):
     def start(self) -> None:
-        """Send it as soon as the receiver wants it."""
+        """Send the message if the receiver has requested it; otherwise queue it until then."""
         self.complete, peer = False, self.peer
         if peer.asked[self.tag] or peer.lost:
             peer.asked[self.tag] -= 1
@@ -256,45 +257,45 @@ class _Send(_Message):
             peer.sends[self.tag].append(self)
 
     def free(self) -> None:
-        """Forget it, unless it is on its way."""
+        """Cancel the send, unless it is already being written."""
         with suppress(ValueError):
             self.peer.sends[self.tag].remove(self)
 
 
 class _Receive(_Message):
-    wrong: int | None = None  # bytes that came, if they are not as many as were due
+    wrong: int | None = None  # received size in bytes, if it was not the expected size
 
     def start(self) -> None:
-        """Let the sender know that it can come."""
+        """Post the receive and request the message from the sender."""
         self.complete, self.wrong = False, None
         self.peer.receives[self.tag].append(self)
         self.peer.put(WANTED, self.tag, [])
         self.transport._write(self.peer)
 
     def end(self, wrong: int | None = None) -> None:
-        """It has come, with so many bytes if they are not as many as were due."""
+        """Mark the receive as complete. `wrong` is the received size in bytes if it was not the expected size."""
         self.complete, self.wrong = True, wrong
 
     def test(self) -> bool:
-        """Whether it is complete."""
+        """Return whether the message has arrived. Raise TransferError if its size was wrong."""
         done = super().test()
         if self.wrong is not None:
             raise TransferError.of(self.wrong, self.nbytes, self.peer.rank)
         return done
 
     def free(self) -> None:
-        """Forget it; what comes all the same goes nowhere."""
+        """Cancel the receive. If the message still arrives, it is discarded."""
         with suppress(ValueError):
             self.peer.receives[self.tag].remove(self)
 
 
 class JointTransport:
-    """Ranks of several jobs: those of this one have a transport of their own, others are reached over TCP.
+    """A keyed transport that spans several jobs: local ranks use the job's own transport, and remote ranks use TCP.
 
     Args:
-        own: Of this job's ranks.
-        others: Of the others'.
-        first: This job's first rank.
+        own: Transport for the ranks of this job.
+        others: Transport for the ranks of other jobs.
+        first: Global rank of this job's first rank.
     """
 
     def __init__(self, own: Any, others: TcpTransport, first: int) -> None:
@@ -302,16 +303,16 @@ class JointTransport:
         self.rank, self.size = first + own.rank, first + own.size
 
     def send_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> Any:
-        """Bind a send of a key and of memory behind it."""
-        way, peer = self._way(peer)
-        return way.send_keyed(key, memory, peer, tag)
+        """Create a persistent send of `key` followed by `memory` to the global rank `peer`."""
+        route, peer = self._route(peer)
+        return route.send_keyed(key, memory, peer, tag)
 
     def receive_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> Any:
-        """Bind a receive of a key and of memory behind it."""
-        way, peer = self._way(peer)
-        return way.receive_keyed(key, memory, peer, tag)
+        """Create a persistent receive of a key and a payload from the global rank `peer`."""
+        route, peer = self._route(peer)
+        return route.receive_keyed(key, memory, peer, tag)
 
-    def _way(self, peer: int) -> tuple[Any, int]:
-        """(which transport, the peer's rank there)."""
+    def _route(self, peer: int) -> tuple[Any, int]:
+        """Return the transport that reaches the global rank `peer`, and the peer's rank in that transport."""
         here = self._first <= peer < self.size
         return (self._own, peer - self._first) if here else (self._others, peer)

@@ -1,4 +1,4 @@
-"""Ranks as threads of one process: the executor without MPI, for tests and for reading."""
+"""An in-process transport with one thread per rank, for running the executor without MPI in tests and examples."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from hpcdist.transport import TransferError
 
 
 class ThreadWorld:
-    """A world of `size` ranks that live in threads.
+    """A group of `size` ranks that run as threads.
 
-    Messages of at most `eager` bytes are buffered at once, as an MPI would; a larger send is complete only when its
-    receiver has taken it, so that a schedule which counts on buffering hangs here too.
+    Messages of at most `eager` bytes are buffered, as in MPI's eager protocol. A larger send completes only when it is
+    received, so a schedule that relies on buffering deadlocks here too. A wait times out after `patience` seconds.
     """
 
     def __init__(self, size: int, eager: int = 0, patience: float = 20.0) -> None:
@@ -28,40 +28,40 @@ class ThreadWorld:
         self.wanted: dict[tuple[int, int, int], deque[_Receive]] = defaultdict(deque)
 
     def run(self, rank_main: Callable[[ThreadTransport], Any]) -> list[Any]:
-        """Call `rank_main` on every rank at once; returns what each returned, or raises what the first one raised."""
+        """Run `rank_main` on all ranks concurrently. Return the results by rank, or raise the lowest rank's error."""
         with ThreadPoolExecutor(self.size) as pool:
             return list(pool.map(rank_main, [ThreadTransport(self, rank) for rank in range(self.size)]))
 
     def look(self) -> None:
-        """Called while a rank waits; raises if there is no use in that."""
+        """Do nothing. Waiting ranks call this hook, and a subclass can raise from it to abort the wait."""
 
     def match(self, key: tuple[int, int, int]) -> None:
-        """Deliver what can be delivered between a pair; called with `changed` held."""
+        """Match pending sends and receives for a (source, destination, tag) key. The caller must hold `changed`."""
         while self.sent[key] and self.wanted[key]:
             self.wanted[key].popleft().take(*self.sent[key].popleft())
         self.changed.notify_all()
 
 
 class ThreadTransport:
-    """One rank of a ThreadWorld."""
+    """The transport of one rank in a `ThreadWorld`."""
 
     def __init__(self, world: ThreadWorld, rank: int) -> None:
         self.world, self.rank, self.size = world, rank, world.size
 
     def send(self, memory: NDArray, peer: int, tag: int) -> _Send:
-        """Bind a send."""
+        """Create a persistent send of `memory` to rank `peer`."""
         return _Send(self.world, (self.rank, peer, tag), memory.reshape(-1).view(np.uint8))
 
     def receive(self, memory: NDArray, peer: int, tag: int) -> _Receive:
-        """Bind a receive."""
+        """Create a persistent receive into `memory` from rank `peer`."""
         return _Receive(self.world, (peer, self.rank, tag), memory.reshape(-1).view(np.uint8))
 
     def send_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> _Send:
-        """Bind a send of a key and of memory behind it, in one message."""
+        """Create a persistent send of `key` followed by `memory`, as one message."""
         return _Send(self.world, (self.rank, peer, tag), memory.reshape(-1).view(np.uint8), key.view(np.uint8))
 
     def receive_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> _Receive:
-        """Bind a receive of such a message."""
+        """Create a persistent receive that matches `send_keyed`."""
         return _Receive(self.world, (peer, self.rank, tag), memory.reshape(-1).view(np.uint8), key.view(np.uint8))
 
 
@@ -89,7 +89,7 @@ class _Message:
         return self.complete
 
     def free(self) -> None:
-        """Nothing to give up."""
+        """Do nothing: the request holds no resources."""
 
 
 class _Send(_Message):
@@ -133,30 +133,30 @@ class _Receive(_Message):
 
 
 class ThreadMessengers:
-    """Messengers of ranks as threads, of which some may die."""
+    """The shared message queues of ranks that run as threads. Add a rank to `lost` to simulate its failure."""
 
     def __init__(self, size: int) -> None:
         self.mail: list[deque[tuple[int, Any]]] = [deque() for _ in range(size)]
         self.lost: set[int] = set()
 
     def of(self, rank: int) -> ThreadMessenger:
-        """That of a rank."""
+        """Return the messenger of `rank`."""
         return ThreadMessenger(self, rank)
 
 
 class ThreadMessenger:
-    """One of them."""
+    """The `Messenger` of one rank in a `ThreadMessengers` group."""
 
     def __init__(self, all_of_them: ThreadMessengers, rank: int) -> None:
         self.rank, self._all = rank, all_of_them
         self.lost: frozenset[int] = frozenset()
 
     def send(self, rank: int, message: Any) -> None:
-        """Put a message into a rank's mail."""
+        """Append a message to the queue of `rank`."""
         self._all.mail[rank].append((self.rank, message))
 
     def receive(self) -> list[tuple[int, Any]]:
-        """All that has come. What a rank has sent before it died comes before it is known to be lost."""
+        """Return the queued (sender, message) pairs. A rank's last messages are delivered no later than its failure."""
         self.lost = frozenset(self._all.lost)
         mail = self._all.mail[self.rank]
         return [mail.popleft() for _ in range(len(mail))]

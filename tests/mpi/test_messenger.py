@@ -56,8 +56,8 @@ class Torn:
 def test_a_message_whose_sender_dies_half_way_never_comes(comm):
     """Its memory, fresh from the allocator, may well hold an earlier message."""
     messenger, mailbox = MpiMessenger(comm), Mailbox(comm)
-    messenger._coming[0].extend([(Torn(), pack("earlier")), (MPI.REQUEST_NULL, pack("its second half"))])
-    mailbox._coming.append((Torn(), packed(np.zeros(1), 7)))
+    messenger._incoming[0].extend([(Torn(), pack("earlier")), (MPI.REQUEST_NULL, pack("its second half"))])
+    mailbox._incoming.append((Torn(), packed(np.zeros(1), 7)))
     for _ in range(3):
         mailbox.look()
         assert messenger.receive() == []

@@ -193,7 +193,7 @@ def test_a_message_of_another_length_is_an_error(ranks):
     receive = ranks[1].receive_keyed(KEY.copy(), np.zeros(4), 0, 5)
     send.start()
     receive.start()
-    with pytest.raises(TransferError, match="rank 0 sent 80 bytes where 88 were due"):
+    with pytest.raises(TransferError, match="rank 0 sent 80 bytes but 88 were expected"):
         until(receive.test, ranks)
 
 
