@@ -1,7 +1,7 @@
-"""Codecs by name: how numbers look in messages that take fewer bytes than they do in memory.
+"""Compression codecs for float32 messages, and their lookup by name.
 
-A codec works at every hop of any schedule: what a rank receives is decoded and added, and the sum is encoded anew. See
-`hpcdist.transport.coded`.
+A codec is applied at every hop of a schedule: a rank decodes what it receives, reduces it and encodes the partial sum
+again. See `hpcdist.transport.coded`.
 """
 
 from __future__ import annotations
@@ -15,31 +15,37 @@ from hpcdist.codecs.sparse import TopK
 from hpcdist.codecs.votes import Votes
 
 CODECS: dict[str, tuple[Callable[[float], Codec], float, str]] = {
-    "blockwise8": (lambda block: Levels(256, int(block)), 256, "numbers with one scale"),
+    "blockwise8": (lambda block: Levels(256, int(block)), 256, "the block size"),
     "levels": (lambda base: Levels(int(base), 256), 4, "the number of levels"),
-    "multihop": (lambda block: Levels(56, int(block)), 88, "numbers with one scale"),
+    "multihop": (lambda block: Levels(56, int(block)), 88, "the block size"),
     "onebit": (lambda _: OneBit(), 0, ""),
     "qsgd": (lambda levels: Levels(int(levels), 512, random=True), 15, "the number of levels"),
-    "terngrad": (lambda block: Levels(3, int(block), random=True), 80, "numbers with one scale"),
-    "topk": (TopK, 0.01, "the part of the numbers that is sent"),
-    "votes": (lambda most: Votes(int(most)), 127, "the largest whole number"),
+    "terngrad": (lambda block: Levels(3, int(block), random=True), 80, "the block size"),
+    "topk": (TopK, 0.01, "the fraction of values to send"),
+    "votes": (lambda most: Votes(int(most)), 127, "the largest integer magnitude"),
 }
 
 
 def codec_of(name: str) -> Codec:
-    """A codec with its state: NAME, or NAME:ARGUMENT, such as "topk:0.001".
+    """Create a codec from its name.
+
+    Args:
+        name: NAME or NAME:ARGUMENT, such as "topk:0.001". `CODECS` lists the names and their default arguments.
+
+    Returns:
+        A new codec instance with its own state.
 
     Raises:
-        ValueError: there is none, or its argument cannot be used.
+        ValueError: The name is unknown or the argument is invalid.
     """
     family, _, given = name.partition(":")
     if family not in CODECS:
-        raise ValueError(f"there is no codec {name!r}; choose from {', '.join(CODECS)}")
-    make, usual, what = CODECS[family]
+        raise ValueError(f"unknown codec {name!r}; choose from {', '.join(CODECS)}")
+    make, default, what = CODECS[family]
     try:
-        return make(float(given) if given else usual)
+        return make(float(given) if given else default)
     except (ValueError, ZeroDivisionError, OverflowError) as error:
-        raise ValueError(f"{name}: the argument must be {what or 'left out'}: {error}") from error
+        raise ValueError(f"{name}: the argument must be {what or 'omitted'}: {error}") from error
 
 
 __all__ = ["CODECS", "Codec", "codec_of"]

@@ -1,4 +1,4 @@
-"""What all codecs share: numbers become the bytes of a message, and these become numbers again."""
+"""The base class of compression codecs."""
 
 from __future__ import annotations
 
@@ -12,28 +12,28 @@ Message = NDArray[np.uint8]
 
 
 class Codec(ABC):
-    """A way to write float32 in fewer bytes, at a loss.
+    """A lossy encoding of float32 arrays.
 
-    What was decoded once is encoded without any further loss. So all ranks end with the same bits, however often a
-    result is passed on.
+    Encoding values that were already decoded must lose no further information. This keeps results bitwise identical on
+    all ranks, however often they are forwarded.
 
     Attributes:
-        feedback: Whether the loss of one run is made up for in the next.
+        feedback: Whether to use error feedback, which adds one run's compression error to the next run's input.
     """
 
     feedback = True
 
     def begin(self, *seed: int) -> None:  # noqa: B027
-        """Draw the numbers of chance, if there are any, from here on as this seed says."""
+        """Seed the random number generator for stochastic rounding. Deterministic codecs ignore this."""
 
     @abstractmethod
     def nbytes(self, count: int) -> int:
-        """Bytes of a message of so many numbers, whatever these are."""
+        """Return the encoded size of `count` values in bytes. The size does not depend on the values."""
 
     @abstractmethod
     def encode(self, values: Floats, message: Message) -> None:
-        """Write `values` [n] to `message` [nbytes(n)]."""
+        """Encode `values` into `message`, which has `nbytes(len(values))` bytes."""
 
     @abstractmethod
     def decode(self, message: Message, values: Floats) -> None:
-        """Write what `message` [nbytes(n)] stands for to `values` [n]."""
+        """Decode `message`, which has `nbytes(len(values))` bytes, into `values`."""

@@ -1,9 +1,11 @@
-"""Numbers in steps: one scale for each block, and a small integer for each number.
+"""Block-wise linear quantization: one scale per block and one small integer per value.
 
-D. Alistarh et al., "QSGD", NeurIPS 2017, with the largest number of a block in place of its norm; W. Wen et al.,
-"TernGrad", NeurIPS 2017, which has one step; T. Dettmers et al., "8-bit Optimizers via Block-wise Quantization", ICLR
-2022. A scale has so few significant bits that its multiples are exact, and so many that the largest number of a block
-is the last of them: what was decoded once is encoded as it was.
+This covers D. Alistarh et al., "QSGD", NeurIPS 2017 (scaled by the block's largest magnitude instead of its norm); W.
+Wen et al., "TernGrad", NeurIPS 2017 (three levels); and T. Dettmers et al., "8-bit Optimizers via Block-wise
+Quantization", ICLR 2022.
+
+Scales have few enough significant bits that their multiples are exact, and enough that the block's largest value maps
+to the outermost level. Decoded values therefore encode to the same message again.
 """
 
 from __future__ import annotations
@@ -18,49 +20,50 @@ from hpcdist.codecs.words import WORD, codes_for, compiled, digits_in, pack, row
 
 
 class Levels(Codec):
-    """Integers around 0, packed as digits of 64-bit words.
+    """Quantize values to `base` evenly spaced levels around 0, packed as digits of 64-bit words.
 
     Args:
-        base: How many integers: from -base // 2 on, which the largest number of a block becomes, whatever its sign.
-        block: Numbers with one scale.
-        random: Whether numbers are rounded up or down by chance, so that they are right in the mean.
+        base: Number of levels, from 3 to 256. The value of largest magnitude in a block maps to the level `-(base //
+            2)`; the scale carries its sign.
+        block: Values per scale, rounded up to a whole number of words.
+        random: Use unbiased stochastic rounding instead of error feedback. Requires an odd `base`.
     """
 
     def __init__(self, base: int, block: int, random: bool = False) -> None:
         if not 3 <= base <= 256 or block < 1:
-            raise ValueError(f"from 3 to 256 levels, in blocks of 1 or more, not {base} and {block}")
+            raise ValueError(f"expected 3 to 256 levels and a block size of at least 1, got {base} and {block}")
         if random and not base % 2:
-            raise ValueError(f"an odd number of levels, as many on each side of 0, not {base}")
+            raise ValueError(f"stochastic rounding needs an odd number of levels, got {base}")
         self.base, self.most, self.feedback = base, base // 2, not random
-        self.digits = digits_in(base)  # of a word
+        self.digits = digits_in(base)  # values per word
         self.block = math.ceil(block / self.digits) * self.digits
-        self.scale = np.dtype(np.uint16 if base <= 128 else np.uint32)  # as many bits as a scale needs
-        self._shift = 16 if base <= 128 else 8  # bits that it has less than a float32
+        self.scale = np.dtype(np.uint16 if base <= 128 else np.uint32)  # storage type of a scale
+        self._shift = 16 if base <= 128 else 8  # low float32 bits dropped from a scale
         self._random = np.random.default_rng(0) if random else None
 
     def begin(self, *seed: int) -> None:
-        """See `Codec`."""
+        """Reseed the generator for stochastic rounding, if it is enabled."""
         if self._random:
             self._random = np.random.default_rng(seed)
 
     @property
     def _words(self) -> int:
-        """Of a block."""
+        """Number of 64-bit words per block."""
         return self.block // self.digits
 
     def nbytes(self, count: int) -> int:
-        """Whole blocks, and whole words."""
+        """Return the encoded size of `count` values in bytes, padded to whole blocks and words."""
         nbytes = -(-count // self.block) * (self._words * WORD + self.scale.itemsize)
         return -(-nbytes // WORD) * WORD
 
     def _parts(self, message: Message) -> tuple[NDArray[np.uint64], NDArray]:
-        """The words, and the scales behind them."""
+        """Split a message into views of its packed words and its scales."""
         blocks = len(message) // (self._words * WORD + self.scale.itemsize)
         cut = blocks * self._words * WORD
         return message[:cut].view(np.uint64), message[cut : cut + blocks * self.scale.itemsize].view(self.scale)
 
     def encode(self, values: Floats, message: Message) -> None:
-        """A block that holds an infinity or NaN becomes NaN, so that the trouble is seen by all."""
+        """Quantize `values` into `message`. A block with an infinity or NaN becomes NaN, so all ranks see it."""
         words, scales = self._parts(message)
         count, codes = len(values), codes_for(len(values), words, self.base)
         with np.errstate(all="ignore"):
@@ -72,40 +75,40 @@ class Levels(Codec):
         pack(codes, self.base, words)
 
     def decode(self, message: Message, values: Floats) -> None:
-        """Integers times scales."""
+        """Decode `message` into `values` by multiplying each level by its block's scale."""
         words, scales = self._parts(message)
         steps, codes = self._wide(scales), unpack(words, self.base)
         if not compiled("from_levels", values, len(values), self.block, steps, codes, self.base):
-            rows = (codes.reshape(-1, self.block) - self.most) * steps + np.float32(0)  # and not -0
+            rows = (codes.reshape(-1, self.block) - self.most) * steps + np.float32(0)  # adding 0 turns -0 into +0
             values[...] = rows.reshape(-1)[: len(values)]
 
     def _largest(self, values: Floats) -> Floats:
-        """The number of the largest magnitude in each block; NaN is the largest, and -x comes before x."""
+        """Return the value of largest magnitude in each block. NaN counts as largest, and -x wins a tie with x."""
         found = np.empty(-(-len(values) // self.block), np.float32)
         if compiled("largest", values, len(values), self.block, found):
             return found
         rows = rows_of(values, self.block).view(np.uint32)
-        most = (rows << 1 | rows >> 31).max(axis=1)  # the sign as the lowest bit
+        most = (rows << 1 | rows >> 31).max(axis=1)  # rotate the sign into the lowest bit
         return (most >> 1 | most << 31).view(np.float32)
 
     def _drawn(self, count: int) -> NDArray[np.uint16] | None:
-        """Random numbers to round by, if any; four come of each draw, which would else take most of the time."""
+        """Return 16 random bits per value, or None without stochastic rounding. Each draw yields four, for speed."""
         return self._random.bit_generator.random_raw(-(-count // 4)).view(np.uint16)[:count] if self._random else None
 
     def _codes(self, values: Floats, steps: Floats, drawn: NDArray[np.uint16] | None) -> Floats:
-        """Each number as a multiple of its block's step, counted from the lowest."""
+        """Return the level index of each value, from 0 to `base - 1`."""
         exact = (rows_of(values, self.block) / np.where(steps != 0, steps, np.inf)).reshape(-1)[: len(values)]
         near = np.rint(exact)
         if drawn is not None:
-            last = exact < (2.0**-7 - 1) * self.most  # of which the next scale is made
+            last = exact < (2.0**-7 - 1) * self.most  # the largest value sets the next hop's scale: round it to nearest
             near = np.where((exact == near) | last, near, np.floor(exact + drawn * np.float32(2.0**-16)))
         return np.fmin(np.fmax(near + self.most, 0), self.base - 1)
 
     def _narrow(self, numbers: Floats) -> NDArray:
-        """The upper bits of numbers, rounded."""
+        """Round float32 scales to their upper 16 or 24 bits."""
         bits = numbers.view(np.uint32).astype(np.uint64) + (1 << (self._shift - 1))
         return np.where(np.isfinite(numbers), bits >> self._shift, 0x7FC00000 >> self._shift).astype(self.scale)
 
     def _wide(self, scales: NDArray) -> Floats:
-        """As float32, one for each row."""
+        """Convert stored scales back to float32, as a column with one row per block."""
         return (scales.astype(np.uint32) << self._shift).view(np.float32)[:, np.newaxis]

@@ -1,8 +1,8 @@
-"""One sign for each number, and two means for each block.
+"""1-bit SGD quantization: one sign per value and two means per block.
 
 F. Seide et al., "1-Bit Stochastic Gradient Descent and its Application to Data-Parallel Distributed Training of Speech
-DNNs", Interspeech 2014; a block stands for a column there. Besides, zeros stay zeros, for which a number takes 1.6
-bits: parameters that are never used, such as rows of an embedding, must not move.
+DNNs", Interspeech 2014, with blocks in place of the paper's columns. Unlike the paper, zeros are preserved, so that
+unused parameters such as embedding rows do not drift. A sign therefore takes 1.6 bits.
 """
 
 from __future__ import annotations
@@ -13,15 +13,15 @@ from numpy.typing import NDArray
 from hpcdist.codecs.codec import Codec, Floats, Message
 from hpcdist.codecs.words import WORD, codes_for, compiled, digits_in, pack, rows_of, unpack
 
-WORDS = 3  # of a block
-BLOCK = WORDS * digits_in(3)  # numbers
+WORDS = 3  # 64-bit words per block
+BLOCK = WORDS * digits_in(3)  # values per block
 
 
 class OneBit(Codec):
-    """Each number becomes the mean of those of its sign in its block."""
+    """Replace each non-zero value with the mean of the values that have the same sign in its block."""
 
     def nbytes(self, count: int) -> int:
-        """Signs, and two float32."""
+        """Return the encoded size of `count` values in bytes: packed signs and two float32 means per block."""
         return -(-count // BLOCK) * (WORDS * WORD + 8)
 
     def _parts(self, message: Message) -> tuple[NDArray[np.uint64], Floats]:
@@ -30,7 +30,10 @@ class OneBit(Codec):
         return message[:cut].view(np.uint64), message[cut:].view(np.float32).reshape(blocks, 2)
 
     def encode(self, values: Floats, message: Message) -> None:
-        """Sums are float64, in which the mean of equal numbers is that number. A NaN makes a mean one."""
+        """Encode the signs and block means of `values`. A NaN in a block makes a mean NaN.
+
+        Means are accumulated in float64, so that the mean of equal values is exactly that value.
+        """
         words, means = self._parts(message)
         codes = codes_for(len(values), words, 3)
         if not compiled("to_signs", values, len(values), BLOCK, means, codes):
@@ -39,12 +42,12 @@ class OneBit(Codec):
             codes[...] = (signs[0] + 2 * signs[1].view(np.uint8)).reshape(-1)
             with np.errstate(all="ignore"):
                 for place, chosen in enumerate(signs):
-                    sums = np.cumsum(rows * chosen, axis=1, dtype=np.float64)[:, -1] + 0.0  # in order, and not -0
+                    sums = np.cumsum(rows * chosen, axis=1, dtype=np.float64)[:, -1] + 0.0  # sequential sum; avoid -0
                     means[:, place] = sums / np.maximum(1, chosen.sum(axis=1))
         pack(codes, 3, words)
 
     def decode(self, message: Message, values: Floats) -> None:
-        """Zero, or one of two means."""
+        """Decode each value as zero, the block's positive mean or its negative mean."""
         words, means = self._parts(message)
         codes = unpack(words, 3).reshape(len(means), BLOCK)
         if not compiled("from_signs", values, len(values), BLOCK, means, codes):

@@ -1,4 +1,4 @@
-"""Small whole numbers, exactly: votes, and how many there are of each sign."""
+"""Exact encoding of small integers, such as the vote counts of signSGD."""
 
 from __future__ import annotations
 
@@ -9,24 +9,24 @@ from hpcdist.codecs.words import WORD, codes_for, digits_in, pack, unpack
 
 
 class Votes(Codec):
-    """Each number is rounded and sent as it is, up to a size; infinities and NaN become NaN.
+    """Round values to integers and pack them exactly, up to a maximum magnitude. Infinities and NaN become NaN.
 
     Args:
-        most: The largest magnitude, such as the number of ranks that vote.
+        most: Largest magnitude to represent, such as the number of voting ranks.
     """
 
     def __init__(self, most: int) -> None:
         if not 1 <= most < 1 << 23:
-            raise ValueError(f"a largest number from 1 to {(1 << 23) - 1}, not {most}")
-        self.most, self.base = most, 2 * most + 2  # the last digit stands for NaN
+            raise ValueError(f"expected a magnitude from 1 to {(1 << 23) - 1}, got {most}")
+        self.most, self.base = most, 2 * most + 2  # the highest code represents NaN
         self.digits = digits_in(self.base)
 
     def nbytes(self, count: int) -> int:
-        """Whole words."""
+        """Return the encoded size of `count` values in bytes, padded to whole 64-bit words."""
         return -(-count // self.digits) * WORD
 
     def encode(self, values: Floats, message: Message) -> None:
-        """Larger numbers become the largest."""
+        """Round `values`, clamp them to [-most, most] and pack them into `message`."""
         words = message.view(np.uint64)
         codes = codes_for(len(values), words, self.base)
         whole = np.rint(values, out=codes[: len(values)])
@@ -36,7 +36,7 @@ class Votes(Codec):
         pack(codes, self.base, words)
 
     def decode(self, message: Message, values: Floats) -> None:
-        """The same numbers."""
+        """Unpack the integers in `message` into `values`."""
         codes = unpack(message.view(np.uint64), self.base)[: len(values)]
         np.subtract(codes, self.most, out=values)
         values[codes == self.base - 1] = np.nan

@@ -1,6 +1,6 @@
-"""Small whole numbers as digits of 64-bit words, so that they take hardly more bits than they have.
+"""Pack small integers as digits of 64-bit words in an arbitrary base, using close to log2(base) bits each.
 
-Neighbouring numbers go into neighbouring words, so that a processor packs many words at once.
+Consecutive values go into consecutive words, so that packing vectorizes.
 """
 
 from __future__ import annotations
@@ -15,22 +15,25 @@ from numpy.typing import NDArray
 from hpcdist.kernels.jit import compiled_function
 
 WORD = 8  # bytes
-TILE = 1024  # words that compiled code works on at a time, which stay in the first-level cache
+TILE = 1024  # words per tile in the compiled loops; sized for the L1 cache
 
 
 @cache
 def loop(name: str) -> Callable[..., int] | None:
-    """Compiled code that makes the same bits several times as fast, from `kernels.level_loops`; None to do without."""
+    """Return the compiled function `name` from `kernels.level_loops`, or None if compiled code is unavailable.
+
+    The compiled functions give the same bits as the NumPy fallbacks and are several times as fast.
+    """
     return compiled_function("kernels.level_loops", name)
 
 
 def digits_in(base: int) -> int:
-    """Digits that a word has room for."""
+    """Return the number of base-`base` digits that fit in a 64-bit word."""
     return int(64 / math.log2(base))
 
 
 def compiled(name: str, *arguments: NDArray | int) -> bool:
-    """Run a loop on whole numbers and arrays, if there is compiled code that can take these; whether there is."""
+    """Run the compiled loop `name` if available and if all arrays are aligned and contiguous; return whether it ran."""
     arrays = (each for each in arguments if isinstance(each, np.ndarray))
     if not (call := loop(name)) or not all(each.flags.aligned and each.flags.c_contiguous for each in arrays):
         return False
@@ -39,21 +42,25 @@ def compiled(name: str, *arguments: NDArray | int) -> bool:
 
 
 def codes_for(count: int, words: NDArray[np.uint64], base: int) -> NDArray[np.float32]:
-    """Memory for all digits of some words: the first `count` are the caller's to write, the others 0."""
+    """Allocate an array for all digits of `words`. The caller fills the first `count`; the padding is zero."""
     codes = np.empty(len(words) * digits_in(base), np.float32)
     codes[count:] = 0
     return codes
 
 
 def rows_of(values: NDArray, block: int) -> NDArray[np.float32]:
-    """A copy of numbers as rows of `block`, the last one filled up with zeros."""
+    """Return a copy of `values` as rows of length `block`, with the last row zero-padded."""
     rows = np.zeros((-(-len(values) // block), block), np.float32)
     rows.reshape(-1)[: len(values)] = values
     return rows
 
 
 def pack(codes: NDArray[np.float32], base: int, words: NDArray[np.uint64]) -> None:
-    """Write `codes` [digits x words], from 0 to base - 1: first the highest digits of all words, then the next."""
+    """Pack `codes`, each from 0 to `base - 1`, into `words`.
+
+    The first `len(words)` codes become the most significant digits of the words, the next ones the second digits, and
+    so on.
+    """
     if not compiled("pack", codes, words, len(words), digits_in(base), base, TILE):
         words[...] = 0
         for digit in codes.reshape(digits_in(base), len(words)):
@@ -62,7 +69,7 @@ def pack(codes: NDArray[np.float32], base: int, words: NDArray[np.uint64]) -> No
 
 
 def unpack(words: NDArray[np.uint64], base: int) -> NDArray[np.float32]:
-    """What `pack` was given."""
+    """Return the codes that `pack` stored in `words`."""
     codes = np.empty((digits_in(base), len(words)), np.float32)
     if not compiled("unpack", codes, words, len(words), len(codes), base, TILE, np.empty((2, TILE))):
         left, by = words, np.uint64(base)

@@ -1,1 +1,1 @@
-"""Gradients on their way: fused into buckets, added up while the backward pass goes on."""
+"""Gradient reduction: bucketing, compression, and overlap of communication with the backward pass."""

@@ -1,4 +1,4 @@
-"""Whether gradients in fewer bytes take less time: what a codec costs the cores, beside what it saves a link."""
+"""Break-even model for gradient compression: a codec's CPU time against the link time that it saves."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from typing import NamedTuple
 
 
 class Cost(NamedTuple):
-    """What it takes to add up gradients.
+    """The measured cost of one gradient all-reduce.
 
     Attributes:
-        payload: Bytes that a rank sends.
-        cores: Seconds where messages take none, or hardly any.
-        buckets: How many, of which one can be encoded while another is on its way.
-        own: Cores for each rank, at most 1.
+        payload: Bytes sent per rank.
+        cores: Duration in seconds when network time is negligible.
+        buckets: Number of buckets. Encoding one bucket overlaps with sending another.
+        own: CPU cores per rank, at most 1.
     """
 
     payload: float
@@ -22,16 +22,19 @@ class Cost(NamedTuple):
     own: float = 1.0
 
     def took(self, rate: float) -> float:
-        """Seconds over links of `rate` [bit/s].
+        """Predict the duration in seconds on links of `rate` bit/s.
 
-        While a rank waits for its link, those that share its cores go on. So all take as long as their cores are busy,
-        or as long as one of them would alone.
+        Ranks that share a core compute while others wait for the link. The result is therefore the larger of the total
+        CPU time and the pipelined time of one rank on its own core.
         """
         link, alone = 8 * self.payload / rate, self.cores * self.own
         return max(self.cores, max(link, alone) + min(link, alone) / self.buckets)
 
     def even(self, plain: Cost) -> float:
-        """The rate [bit/s] of links on which it takes as long as `plain`; 0 if it never takes less, or infinity."""
+        """Return the link rate in bit/s below which this method is faster than the uncompressed `plain`.
+
+        The result is 0 if the method is never faster, and infinity if it always is.
+        """
         if self.took(1) >= plain.took(1):
             return 0.0
         if self.cores <= plain.cores:

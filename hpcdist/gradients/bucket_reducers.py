@@ -1,7 +1,7 @@
-"""Sums of gradients over all ranks: of a bucket as it is, or of what stands for it in fewer bytes.
+"""Per-bucket gradient reducers, uncompressed and compressed.
 
-A sum runs like a plan. It is one all-reduce, or several with work before, between and after them: `Sum.steps` reads
-like the algorithm in its paper.
+A bucket reducer has the non-blocking interface of a plan. It runs one or more all-reduces with local work between them.
+Subclasses write that sequence as the generator `Sum.steps`, which follows the pseudocode of the method's paper.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from hpcdist.optim.layers import Layer
 from hpcdist.optim.optimizer import clip
 
 Floats = NDArray[np.float32]
-Planned = Callable[..., Plan]  # an all-reduce of an array, with a codec if it is named
+Planned = Callable[..., Plan]  # plans an all-reduce of an array, optionally with a codec
 
 
 @dataclass(frozen=True)
 class Task:
-    """What is to be added up.
+    """The inputs from which a bucket reducer is built.
 
     Attributes:
-        comm: Over which ranks.
-        values: [n], the bucket; where each rank's numbers are, and then their sum.
-        layers: Of the bucket.
-        plan: Makes plans, as `hpcdist.plan` does, by the algorithm that was chosen. Collective.
+        comm: The ranks to reduce over.
+        values: The flat bucket. It holds the local gradients before a run and their sum afterwards.
+        layers: The layers in the bucket.
+        plan: Creates a plan for an array, like `hpcdist.plan` with the chosen algorithm. Collective.
     """
 
     comm: MPI.Intracomm
@@ -40,20 +40,20 @@ class Task:
     plan: Planned
 
     def views(self) -> list[Floats]:
-        """The part of each layer, with its shape."""
+        """Return a view of `values` for each layer, in the layer's shape."""
         first = self.layers[0].start
         return [self.values[each.start - first : each.stop - first].reshape(each.shape) for each in self.layers]
 
 
 class Sum:
-    """The sum of a bucket by one all-reduce.
+    """Reduce one bucket with a single all-reduce. Also the base class of the compressed reducers.
 
     Attributes:
-        plan: By which most bytes travel.
-        corrects: Whether what it sums up has momentum, and is clipped, already.
-        norms: Of the gradients of all layers, where what comes out has others.
-        plain: Steps in which gradients travel as they are, before `steps` begins: the first are the largest, and what
-            codecs lose of them would come when it is no longer of use.
+        plan: The plan that carries most of the data.
+        corrects: Whether the result already includes momentum and clipping, so that the optimizer must skip both.
+        norms: Per-layer gradient norms, if they cannot be computed from the result; otherwise None.
+        plain: Number of initial steps without compression. Early gradients are the largest, and error feedback would
+            apply their residuals too late to be useful.
     """
 
     corrects = False
@@ -63,167 +63,167 @@ class Sum:
     def __init__(self, task: Task, plan: Plan) -> None:
         self.task, self.values, self.plan = task, task.values, plan
         self._steps: Iterator[Plan] = iter(())
-        self._current: Plan | None = None  # which runs
-        self._early: Plan | None = None  # of gradients as they are
+        self._current: Plan | None = None  # the all-reduce in progress
+        self._plain_plan: Plan | None = None  # uncompressed plan for the first `plain` steps
         self._progress = AUTO
-        self._before: list[Floats] | None = None  # what was kept before this run, if that may have to be put back
+        self._before: list[Floats] | None = None  # state before the last run; None unless rollback is enabled
 
-    # --- what each kind does in its own way ---
+    # --- hooks for subclasses ---
 
     def steps(self) -> Iterator[Plan]:
-        """Each all-reduce when its numbers are there; when the next is asked for, it is complete."""
+        """Yield each all-reduce once its input is ready. The generator resumes when that all-reduce has completed."""
         yield self.plan
 
     def prepare(self, step: int, momentum: float) -> None:
-        """Collective: hear how many steps are done, and what the optimizer keeps of its velocity."""
-        if step < self.plain and not self._early:
-            self._early = self.beside(self.values)
-        elif step >= self.plain and self._early:
-            self._early.close()
-            self._early = None
+        """Prepare for the next step, given the number of completed steps and the optimizer's momentum. Collective."""
+        if step < self.plain and not self._plain_plan:
+            self._plain_plan = self.beside(self.values)
+        elif step >= self.plain and self._plain_plan:
+            self._plain_plan.close()
+            self._plain_plan = None
 
     @property
     def apart(self) -> dict[str, Floats]:
-        """Arrays [n] of which each rank keeps its own, for later runs. Their sums over all ranks are what matters."""
+        """Per-rank state by name, each array the size of the bucket. Only its sum over all ranks matters."""
         return {}
 
     @property
     def alike(self) -> dict[str, Floats]:
-        """Arrays that are kept for later runs, and are the same on all ranks."""
+        """Replicated state by name: arrays that persist between runs and are identical on all ranks."""
         return {}
 
-    # --- what is common to all: see `Plan` ---
+    # --- the interface of `Plan` ---
 
     def beside(self, values: Floats) -> Plan:
-        """Another all-reduce, by the same algorithm, which a checkpoint names. Collective."""
+        """Plan an auxiliary all-reduce with the main plan's algorithm, which checkpoints record. Collective."""
         return self.task.plan(values, algorithm=self.plan.algorithm)
 
     def start(self) -> None:
-        """Begin."""
+        """Start reducing the bucket without blocking."""
         if self._before is not None:
             self._before = [kept.copy() for kept in self._kept]
-        self._steps, self._progress = iter([self._early]) if self._early else self.steps(), AUTO
-        self._go_on()
+        self._steps, self._progress = iter([self._plain_plan]) if self._plain_plan else self.steps(), AUTO
+        self._advance()
 
-    def _go_on(self) -> None:
+    def _advance(self) -> None:
         self._current = next(self._steps, None)
         if self._current:
             self._current.start(self._progress)
 
     def test(self) -> bool:
-        """Go on as far as possible without waiting; whether the sum is there."""
+        """Make progress without blocking, and return whether the reduction has completed."""
         while self._current and self._current.test():
-            self._go_on()
+            self._advance()
         return self._current is None
 
     @property
     def in_background(self) -> bool:
-        """Whether a thread goes on with it."""
+        """Whether the progress thread is driving the current all-reduce."""
         return bool(self._current and self._current.in_background)
 
     def detach_progress(self) -> None:
-        """Leave it to no thread any more."""
+        """Detach this reduction from the progress thread; the caller must then poll `test()`."""
         self._progress = CALLS
         if self._current:
             self._current.detach_progress()
 
     def describe(self) -> str:
-        """For whom it waits."""
+        """Describe what the current all-reduce is waiting for, for watchdog reports."""
         return (self._current or self.plan).describe()
 
     @property
     def plans(self) -> list[Plan]:
-        """All that run in `steps`."""
+        """All plans that `steps` runs."""
         return [self.plan]
 
     @property
     def payload(self) -> int:
-        """Bytes of the messages that this rank sends."""
-        return sum(plan.payload for plan in ([self._early] if self._early else self.plans))
+        """Bytes that this rank sends per step."""
+        return sum(plan.payload for plan in ([self._plain_plan] if self._plain_plan else self.plans))
 
     def close(self) -> None:
-        """Collective."""
-        for plan in [*self.plans, *([self._early] if self._early else [])]:
+        """Close all plans. Collective."""
+        for plan in [*self.plans, *([self._plain_plan] if self._plain_plan else [])]:
             plan.close()
 
-    # --- runs that do not count ---
+    # --- rollback ---
 
     @property
     def _kept(self) -> list[Floats]:
         return [*self.apart.values(), *self.alike.values()]
 
     def remember(self) -> None:
-        """From now on, be able to `forget`."""
+        """Save a copy of the compression state before every future run, so that `forget` can roll the run back."""
         self._before = []
 
     def forget(self) -> None:
-        """Keep what was kept before the last run, as if that had not been."""
+        """Restore the compression state from before the last run. Requires an earlier call to `remember`."""
         for kept, before in zip(self._kept, self._before or [], strict=True):
             kept[...] = before
 
 
 def whole(task: Task) -> Sum:
-    """The sum of gradients as they are."""
+    """Create a bucket reducer without compression."""
     return Sum(task, task.plan(task.values))
 
 
 class Coded(Sum):
-    """A codec at every hop; what messages lose is made up for later on."""
+    """A bucket reducer that applies a codec at every hop, with error feedback if the codec uses it."""
 
     def __init__(self, task: Task, codec: str) -> None:
         super().__init__(task, task.plan(task.values, codec=codec))
 
     @property
     def apart(self) -> dict[str, Floats]:
-        """What messages of this rank have lost."""
+        """This rank's error-feedback residual."""
         return {"lost": self.plan.coded.kept} if self.plan.coded else {}
 
 
 class DeepCompression(Coded):
-    """The largest numbers of each rank's velocity; the others wait, and grow, until they are sent.
+    """Deep Gradient Compression: send the largest entries of each rank's velocity and accumulate the rest.
 
-    Y. Lin et al., "Deep Gradient Compression", ICLR 2018. The velocity is kept here and not by the optimizer, which
-    would give what comes late the momentum of now ("momentum correction"); what was sent starts from 0 ("factor
-    masking"). Gradients are clipped by each rank, bucket by bucket. In the first steps more is sent.
+    Y. Lin et al., "Deep Gradient Compression", ICLR 2018. Momentum is applied here instead of in the optimizer, which
+    would treat delayed entries as new ("momentum correction"). The velocity of entries that were sent is reset to 0
+    ("momentum factor masking"). Each rank clips its own gradients, bucket by bucket.
 
     Args:
-        task: The bucket.
-        part: Of the numbers that is sent, in the end.
-        warmup: Steps in which it is more.
-        clip: Largest norm of the gradient over all ranks; 0 for any.
+        task: The bucket to reduce.
+        part: Fraction of values to send after the warm-up.
+        warmup: Number of initial steps in which a larger fraction is sent.
+        clip: Maximum norm of the global gradient, or 0 for no clipping.
     """
 
     corrects = True
-    WARMUP = (0.25, 0.0625, 0.015625, 0.004)  # parts
+    WARMUP = (0.25, 0.0625, 0.015625, 0.004)  # fraction sent in each quarter of the warm-up
 
     def __init__(self, task: Task, part: float, warmup: int = 0, clip: float = 0.0) -> None:
         super().__init__(task, f"topk:{part}")
-        self.part, self._now, self._warmup, self._clip = part, part, warmup, clip
+        self.part, self._current_part, self._warmup, self._clip = part, part, warmup, clip
         self.velocity, self.momentum = np.zeros_like(task.values), 0.0
         self._layers = task.views()
         self.norms = norms = np.zeros(len(self._layers), np.float32)
-        self._norms, self._adds = norms, self.beside(norms)
+        self._norms, self._stats_plan = norms, self.beside(norms)
 
     def prepare(self, step: int, momentum: float) -> None:
-        """Take the part of this step: messages of another length want another plan."""
+        """Set the momentum and the fraction for this step. A new fraction needs a new plan for its message sizes."""
         self.momentum = momentum
         part, stage = self.part, len(self.WARMUP) * step // max(1, self._warmup)
         if step < self._warmup:
             part = max(part, self.WARMUP[stage])
-        if part != self._now:
-            before, self.plan, self._now = self.plan, self.task.plan(self.values, codec=f"topk:{part}"), part
+        if part != self._current_part:
+            before, self.plan, self._current_part = self.plan, self.task.plan(self.values, codec=f"topk:{part}"), part
             if self.plan.coded and before.coded:
                 self.plan.coded.kept[:] = before.coded.kept
             before.close()
 
     def steps(self) -> Iterator[Plan]:
-        """One step of algorithm 4 there."""
+        """Run one iteration of algorithm 4 in the paper."""
         if self._clip:
             norm = math.sqrt(np.vdot(self.values, self.values))
             clip(self.values, norm, self._clip / math.sqrt(self.task.comm.size))
         self._norms[:] = [np.vdot(layer, layer) for layer in self._layers]
-        yield self._adds
-        np.sqrt(self._norms, out=self._norms)  # as if ranks had nothing but noise
+        yield self._stats_plan
+        np.sqrt(self._norms, out=self._norms)  # treats the ranks' gradients as independent noise
         self.velocity *= self.momentum
         self.velocity += self.values
         self.values[...] = self.velocity
@@ -233,38 +233,39 @@ class DeepCompression(Coded):
 
     @property
     def plans(self) -> list[Plan]:
-        """Of velocities, and of norms."""
-        return [self.plan, self._adds]
+        """The plans for the velocities and for the layer norms."""
+        return [self.plan, self._stats_plan]
 
     @property
     def apart(self) -> dict[str, Floats]:
-        """Beside what was not sent, the velocity."""
+        """This rank's error-feedback residual and velocity."""
         return {**super().apart, "velocity": self.velocity}
 
 
 class Majority(Sum):
-    """The sign that most ranks see, times a magnitude for each layer.
+    """signSGD with majority vote: each element becomes the majority sign times a per-layer magnitude.
 
-    J. Bernstein et al., "signSGD with Majority Vote", ICLR 2019. The magnitude makes it suit all optimizers with their
-    usual rates: the root of the sum of squares of the ranks' mean magnitudes, as if they had nothing but noise.
+    J. Bernstein et al., "signSGD with Majority Vote", ICLR 2019. The magnitude lets any optimizer keep its usual
+    learning rate. It is the root of the sum of squares of the ranks' mean absolute gradients, which treats those
+    gradients as independent noise.
     """
 
     def __init__(self, task: Task) -> None:
         self._layers = task.views()
         self._magnitudes = np.zeros(len(self._layers), np.float32)
         super().__init__(task, task.plan(task.values, codec=f"votes:{task.comm.size}"))
-        self._adds = self.beside(self._magnitudes)
+        self._stats_plan = self.beside(self._magnitudes)
 
     def steps(self) -> Iterator[Plan]:
-        """Magnitudes, then votes."""
+        """Reduce the per-layer magnitudes, then the sign votes."""
         self._magnitudes[:] = [np.abs(layer).mean() ** 2 if layer.size else 0 for layer in self._layers]
-        yield self._adds
-        self.values[...] = np.sign(self.values)  # in place NumPy takes six times as long
+        yield self._stats_plan
+        self.values[...] = np.sign(self.values)  # NumPy's in-place sign is six times slower
         yield self.plan
         for layer, magnitude in zip(self._layers, self._magnitudes, strict=True):
             np.multiply(np.sign(layer), math.sqrt(magnitude), out=layer)
 
     @property
     def plans(self) -> list[Plan]:
-        """Of votes, and of magnitudes."""
-        return [self.plan, self._adds]
+        """The plans for the votes and for the magnitudes."""
+        return [self.plan, self._stats_plan]

@@ -1,4 +1,4 @@
-"""Layers that travel together: neighbours in a flat buffer, from the last one on, as gradients come."""
+"""Gradient bucketing: group adjacent layers of a flat buffer, in the order of the backward pass."""
 
 from __future__ import annotations
 
@@ -7,33 +7,36 @@ from dataclasses import dataclass
 
 from hpcdist.optim.layers import Layer
 
-DEFAULT = 1 << 20  # bytes: a message takes several times as long as its start even on slow links
+DEFAULT = 1 << 20  # bucket size in bytes; large enough that transfer time dominates latency
 
 
 @dataclass(frozen=True)
 class Bucket:
-    """Neighbouring layers of a flat buffer."""
+    """Adjacent layers of a flat buffer whose gradients are reduced together."""
 
     layers: tuple[Layer, ...]
 
     @property
     def start(self) -> int:
-        """The first element."""
+        """Offset of the bucket's first element."""
         return self.layers[0].start
 
     @property
     def stop(self) -> int:
-        """The element after the last."""
+        """Offset one past the bucket's last element."""
         return self.layers[-1].stop
 
 
 def buckets_of(layers: Sequence[Layer], itemsize: float, nbytes: int = DEFAULT) -> tuple[Bucket, ...]:
-    """Cut layers into buckets of at least so many bytes, the last layers first; the last bucket may have less.
+    """Group layers into buckets, starting from the last layer.
 
     Args:
-        layers: As they lie one behind the other.
-        itemsize: Bytes of an element in messages.
-        nbytes: 0 for one bucket.
+        layers: The layers, in buffer order.
+        itemsize: Bytes sent per element, after compression.
+        nbytes: Minimum bucket size in bytes; the final bucket may be smaller. 0 puts all layers in one bucket.
+
+    Returns:
+        The buckets, last layers first.
     """
     found: list[Bucket] = []
     waiting: list[Layer] = []

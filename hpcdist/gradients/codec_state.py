@@ -1,7 +1,8 @@
-"""What sums keep from run to run, for checkpoints.
+"""Save and restore compression state, such as error-feedback residuals, for checkpoints.
 
-Of what each rank has of its own, only the sum over all ranks matters. So a checkpoint holds that, and each rank goes on
-with an equal part of it: in the same way whether a run was stopped there or not, on any number of ranks.
+Only the sum of the per-rank state matters, so a checkpoint stores that sum and each rank continues with one shard of
+it. Saving redistributes the state in the same way as restoring, so a resumed run matches an uninterrupted one. The
+state can be restored on any number of ranks.
 """
 
 from __future__ import annotations
@@ -17,9 +18,10 @@ from hpcdist.schedule.layout import part
 
 
 def gather(reducer: Reducer, step: int) -> dict[str, Floats]:
-    """What is kept after so many steps, the same on all ranks: sums [n] of what each has of its own, and the rest.
+    """Return the compression state after `step` steps, identical on all ranks. Collective over `reducer.comm`.
 
-    Collective. The ranks go on with their parts of it.
+    Per-rank arrays are summed over the ranks; replicated arrays are returned as they are. Each rank then continues with
+    its shard of the sums, as after `restore`.
     """
     found: dict[str, Floats] = {}
     for bucket, each in zip(reducer.buckets, reducer.sums, strict=True):
@@ -33,7 +35,7 @@ def gather(reducer: Reducer, step: int) -> dict[str, Floats]:
 
 
 def restore(reducer: Reducer, step: int, found: Mapping[str, Floats]) -> None:
-    """Go on from what `gather` has found after so many steps."""
+    """Load the state that `gather` returned after `step` steps, and reseed the codecs."""
     mine = np.zeros(len(reducer.gradient), bool)
     mine[part(len(mine), reducer.comm.rank, reducer.comm.size)] = True
     for number, (bucket, each) in enumerate(zip(reducer.buckets, reducer.sums, strict=True)):

@@ -1,4 +1,4 @@
-"""Sums of matrices as products of two thin ones.
+"""PowerSGD: reduce each gradient matrix as the product of two low-rank factors.
 
 T. Vogels et al., "PowerSGD: Practical Low-Rank Gradient Compression for Distributed Optimization", NeurIPS 2019.
 """
@@ -15,18 +15,18 @@ from hpcdist.gradients.bucket_reducers import Floats, Sum, Task
 
 
 class LowRank(Sum):
-    """The best known directions of each matrix, one step of a power iteration further with each run.
+    """A PowerSGD bucket reducer, which runs one warm-started power iteration per step, with error feedback.
 
-    What a sum lacks, each rank adds next time. Layers that would not take half the bytes travel as they are.
+    A layer is sent uncompressed unless its factors are less than half its size.
 
     Args:
-        task: The bucket.
-        rank: Of the matrices that are sent.
+        task: The bucket to reduce.
+        rank: Rank of the low-rank approximation.
     """
 
     def __init__(self, task: Task, rank: int) -> None:
         self.lost = np.zeros_like(task.values)
-        self._matrices: dict[str, tuple[Floats, Floats]] = {}  # of layers by name: the numbers, and what they have lost
+        self._matrices: dict[str, tuple[Floats, Floats]] = {}  # by layer name: (gradient, residual)
         self._whole: list[Floats] = []
         for layer, values in zip(task.layers, task.views(), strict=True):
             matrix = values.reshape(-1, layer.shape[-1] if layer.shape else 1)
@@ -36,14 +36,14 @@ class LowRank(Sum):
             else:
                 self._whole.append(values.reshape(-1))
         heights, widths = ([matrix.shape[axis] for matrix, _ in self._matrices.values()] for axis in (0, 1))
-        left, self._left = _room(heights, rank, sum(map(len, self._whole)))
-        right, self._right = _room(widths, rank, 0)
+        left, self._left = _allocate_factors(heights, rank, sum(map(len, self._whole)))
+        right, self._right = _allocate_factors(widths, rank, 0)
         self._rest = left[rank * sum(heights) :]
         super().__init__(task, task.plan(left))
         self._second = self.beside(right)
 
     def steps(self) -> Iterator[Plan]:
-        """Algorithm 1 there, with sums in place of means."""
+        """Run algorithm 1 of the paper, with sums instead of means."""
         for (matrix, lost), left, right in zip(self._matrices.values(), self._left, self._right, strict=True):
             matrix += lost
             _renew(right)
@@ -64,36 +64,36 @@ class LowRank(Sum):
 
     @property
     def plans(self) -> list[Plan]:
-        """Of left and of right factors."""
+        """The plans for the left and the right factors."""
         return [self.plan, self._second]
 
     @property
     def apart(self) -> dict[str, Floats]:
-        """What sums lack."""
+        """This rank's error-feedback residual."""
         return {"lost": self.lost}
 
     @property
     def alike(self) -> dict[str, Floats]:
-        """Where the next power iteration begins."""
+        """The right factor of each matrix, which warm-starts the next power iteration."""
         return {f"directions/{name}": right for name, right in zip(self._matrices, self._right, strict=True)}
 
 
-def _room(heights: list[int], width: int, more: int) -> tuple[Floats, list[Floats]]:
-    """Matrices [height, width] in one buffer, which has room for more numbers."""
-    room = np.zeros(width * sum(heights) + more, np.float32)
+def _allocate_factors(heights: list[int], width: int, more: int) -> tuple[Floats, list[Floats]]:
+    """Allocate one flat buffer with `more` extra elements, and return it with a (height, width) view per height."""
+    flat_buffer = np.zeros(width * sum(heights) + more, np.float32)
     ends = accumulate((height * width for height in heights), initial=0)
-    return room, [room[start:stop].reshape(-1, width) for start, stop in pairwise(ends)]
+    return flat_buffer, [flat_buffer[start:stop].reshape(-1, width) for start, stop in pairwise(ends)]
 
 
 def _renew(directions: Floats) -> None:
-    """Replace columns that have come to nothing, as they do where a gradient is 0; on all ranks alike."""
+    """Replace all-zero columns, which zero gradients produce, with random values that are the same on all ranks."""
     gone = ~directions.any(axis=0)
     if gone.any():
         directions[:, gone] = np.random.default_rng(0).normal(size=directions.shape)[:, gone]
 
 
 def orthogonalise(matrix: Floats) -> None:
-    """Make columns orthonormal, in place: Gram and Schmidt's way, in which rows of zeros stay so, and columns too."""
+    """Orthonormalize the columns of `matrix` in place with Gram-Schmidt. Zero rows and zero columns stay zero."""
     for number, column in enumerate(matrix.T):
         for before in matrix.T[:number]:
             column -= before * (before @ column)

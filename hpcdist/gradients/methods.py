@@ -1,4 +1,4 @@
-"""Ways to add up gradients in fewer bytes, by name."""
+"""Gradient compression methods by name: the codecs, plus `dgc`, `signsgd` and `powersgd`."""
 
 from __future__ import annotations
 
@@ -13,32 +13,32 @@ if TYPE_CHECKING:
 
 DEEP, MAJORITY, LOW_RANK = "dgc", "signsgd", "powersgd"
 METHODS = (*(name for name in CODECS if name != "votes"), DEEP, MAJORITY, LOW_RANK)
-PART, RANK = "0.001", "2"  # arguments unless told otherwise
-SIDE = 256  # of a usual matrix
+PART, RANK = "0.001", "2"  # default arguments of dgc and powersgd
+SIDE = 256  # side length of the typical weight matrix that `share_of` assumes
 
 
 def check(name: str) -> None:
-    """See that there is a method: one of `METHODS`, or with its argument, such as "dgc:0.001".
+    """Validate a compression method: one of `METHODS`, optionally with an argument, such as "dgc:0.001".
 
     Raises:
-        ValueError: there is none, or its argument cannot be used.
+        ValueError: The name is unknown or the argument is invalid.
     """
     family, _, given = name.partition(":")
     if family not in METHODS or name == f"{MAJORITY}:{given}":
-        raise ValueError(f"there is no codec {name!r} for gradients; choose from {', '.join(METHODS)}")
+        raise ValueError(f"unknown codec {name!r} for gradients; choose from {', '.join(METHODS)}")
     if family == LOW_RANK:
         if not (given or RANK).isdecimal() or not int(given or RANK):
-            raise ValueError(f"{name}: the argument must be the rank of the matrices that are sent, 1 or more")
+            raise ValueError(f"{name}: the argument must be the rank of the approximation, an integer of at least 1")
     elif family != MAJORITY:
         codec_of(f"topk:{given or PART}" if family == DEEP else name)
 
 
 def share_of(name: str, ranks: int) -> float:
-    """Bytes of messages over those of the numbers that they stand for; 1 without a codec.
+    """Estimate the ratio of compressed to uncompressed size for a method.
 
     Args:
-        name: See `check`; nothing for gradients as they are.
-        ranks: That add them up.
+        name: The method (see `check`), or "" for no compression, which gives 1.
+        ranks: Number of ranks in the all-reduce.
     """
     if not name:
         return 1.0
@@ -48,24 +48,22 @@ def share_of(name: str, ranks: int) -> float:
 
 
 def hop(name: str, ranks: int) -> str:
-    """The codec of `hpcdist.codecs` that is at work on the way."""
+    """Return the name of the codec in `hpcdist.codecs` that the method `name` applies to its messages."""
     family, _, given = name.partition(":")
     return {DEEP: f"topk:{given or PART}", MAJORITY: f"votes:{ranks}"}.get(family, name)
 
 
 def method_of(name: str, warmup: int = 0, clip: float = 0.0) -> Callable[[Task], Sum]:
-    """What adds up a bucket.
+    """Return a factory that creates the reducer of one bucket, for the `method` argument of `Reducer`.
 
     Args:
-        name: See `check`; nothing for gradients as they are.
-        warmup: Steps in which the learning rate warms up. Codecs begin after twice as many; `dgc` begins at once, with
-            more of the numbers.
-        clip: Largest norm of the gradient, for `dgc`, which sees to it; 0 for any.
+        name: The method (see `check`), or "" for no compression.
+        warmup: Number of learning-rate warm-up steps. Compression starts after twice as many steps, except that `dgc`
+            starts immediately and sends a larger fraction during the warm-up.
+        clip: Maximum gradient norm, or 0 for no clipping. Used only by `dgc`, which does its own clipping.
     """
-    from hpcdist.gradients import (
-        bucket_reducers,  # MPI starts with them, and settings are checked without
-        low_rank,
-    )
+    # Imported late: these modules initialize MPI, and validating settings must not.
+    from hpcdist.gradients import bucket_reducers, low_rank
 
     family, _, given = name.partition(":")
     if not name:

@@ -1,12 +1,13 @@
-"""Adds up the gradients of all ranks while the backward pass goes on.
+"""Bucketed gradient reduction that overlaps with the backward pass.
 
-A loop, or an adapter to another framework, says `ready(name)` as soon as the gradient of a layer is in the buffer, and
-`wait()` before it uses the sum. Buckets start in one order on all ranks, whatever the order in which gradients come.
+The training loop or framework adapter calls `ready(name)` as soon as a layer's gradient is in the buffer, and `wait()`
+before it uses the sum. Buckets start in the same order on all ranks, regardless of the order in which gradients become
+ready.
 
-There are two modes. An all-reduce for each bucket gives every rank the whole sum. Split, a bucket is reduced and
-scattered under the backward pass, each rank steps the parameters that it owns, and these are gathered under the next
-forward pass, which waits for a layer just before it needs it (L. Zhang et al., "DeAR", ICDCS 2023; the optimizer's
-state is then shared out as in S. Rajbhandari et al., "ZeRO", SC 2020, stage 1).
+By default, each bucket is all-reduced. In sharded mode, each bucket is reduce-scattered during the backward pass and
+each rank updates its own parameter shard. The shards are all-gathered during the next forward pass, which waits for
+each layer just before using it (L. Zhang et al., "DeAR", ICDCS 2023). This shards the optimizer state as in stage 1 of
+S. Rajbhandari et al., "ZeRO", SC 2020.
 """
 
 from __future__ import annotations
@@ -29,26 +30,28 @@ from hpcdist.optim.layers import Layer
 from hpcdist.util import watchdog
 from hpcdist.util.backoff import wait_until
 
-Watch = Callable[[Plan, bool], object]  # called with a plan, and whether it ends
-FAILED = 0.05  # seconds after which a caller sees that the progress thread has ended a run with an error
+Watch = Callable[[Plan, bool], object]  # called with a plan and True on completion, or False at its start
+FAILED = 0.05  # interval in seconds at which a waiter checks whether the progress thread has failed
 
 
 class Reducer:
-    """The gradients of all ranks, added up bucket by bucket.
+    """Sum the gradients of all ranks bucket by bucket, overlapped with the backward pass.
+
+    The constructor is collective over `comm`.
 
     Args:
-        comm: The ranks.
-        gradient: [n], where this rank's gradients come, and where their sums are after `wait`.
-        buckets: How it is cut, the same on all ranks.
-        how: For each bucket, or for all if there is one, arguments of `hpcdist.plan`; with `parameters`, an algorithm
-            that has the two phases.
-        parameters: [n], to split: what ranks own of it is gathered again after each step. None for all-reduces.
-        comms: For each bucket, over which ranks it is summed, where not over all; not for a split one.
-        watch: Hears when a bucket starts, and when it is complete; sometimes in another thread.
-        method: What adds up a bucket; see `gradients.methods`. Not to split.
+        comm: The data-parallel ranks.
+        gradient: Flat buffer for this rank's gradients. After `wait`, it holds their sum.
+        buckets: Partition of the buffer into buckets; must be the same on all ranks.
+        how: Keyword arguments for `hpcdist.plan`: one mapping per bucket, or a single mapping for all. In sharded mode,
+            the algorithm must have a reduce-scatter and an all-gather phase.
+        parameters: Flat parameter buffer. Passing it selects sharded mode, in which `share` all-gathers it.
+        watch: Called as `watch(plan, finished)` when a bucket starts and completes, possibly from another thread.
+        comms: A communicator for each bucket, to use instead of `comm`. Not supported in sharded mode.
+        method: Factory for the bucket reducers; see `gradients.methods`. Sharded mode supports only the default.
 
     Attributes:
-        sums: Of the buckets.
+        sums: The reducer of each bucket.
     """
 
     def __init__(
@@ -76,18 +79,18 @@ class Reducer:
             for part, one in zip(parts, hows, strict=True):
                 gathers.append(calls.plan(comm, parameters[part], collective="allgather", **one))
         self._watch = watch or _unwatched
-        self._gathers = _InTurn(gathers[::-1], self._watch)
+        self._gathers = _PlanSequence(gathers[::-1], self._watch)
         first = self.sums[0].plan
         self._sharing = BackgroundRun(self._gathers, first.topology, first.accelerator)
-        self._of = {layer.name: number for number, bucket in enumerate(buckets) for layer in bucket.layers}
+        self._bucket_of = {layer.name: number for number, bucket in enumerate(buckets) for layer in bucket.layers}
         self._missing: list[dict[str, Layer]] = []
         self._started = 0
-        self._travelling: list[Sum] = []  # those that were started, and not seen to be complete
-        self._told: set[str] = set()
+        self._in_flight: list[Sum] = []  # started, but not yet seen to complete
+        self._warned: set[str] = set()
         self._expect()
 
     def owned(self, rank: int) -> list[tuple[int, int]]:
-        """(start, stop) of what a rank has the sum of, in each bucket."""
+        """Return, for each bucket, the (start, stop) range of the buffer in which `rank` receives the sum."""
         if not self.split:
             return [(bucket.start, bucket.stop) for bucket in self.buckets]
         size = self.comm.size
@@ -101,83 +104,89 @@ class Reducer:
     # --- the backward pass ---
 
     def ready(self, name: str) -> None:
-        """The gradient of a layer is in the buffer, which is not the caller's from now on until `wait`.
+        """Mark a layer's gradient as ready, and start any buckets that are now full.
+
+        The caller must not touch that gradient again until `wait` returns.
+
+        Args:
+            name: Name of the layer.
 
         Raises:
-            ValueError: there is no such layer, or it was ready before.
+            ValueError: The layer is unknown, or was already marked ready in this step.
         """
-        if name not in self._of:
-            raise ValueError(f"there is no layer {name}; there are {', '.join(self._of)}.")
-        if self._missing[self._of[name]].pop(name, None) is None:
-            raise ValueError(f"the gradient of {name} was ready before; call wait() once in each step.")
+        if name not in self._bucket_of:
+            raise ValueError(f"unknown layer {name!r}; the layers are {', '.join(self._bucket_of)}.")
+        if self._missing[self._bucket_of[name]].pop(name, None) is None:
+            raise ValueError(f"layer {name!r} was already marked ready; call wait() once in each step.")
         self._start()
 
     def _start(self) -> None:
-        """Let buckets go on that no thread looks at, and start those that are full, in their order."""
-        self._go_on([each for each in self._travelling if not each.in_background])
+        """Progress the buckets that the progress thread is not driving, and start full buckets in order."""
+        self._progress([each for each in self._in_flight if not each.in_background])
         while self._started < len(self.sums) and not self._missing[self._started]:
             following = self.sums[self._started]
             self._watch(following.plan, False)
             following.start()
-            self._travelling.append(following)
+            self._in_flight.append(following)
             self._started += 1
 
     def wait(self) -> None:
-        """Block until the sums of all ranks are there. A layer that was not ready counts as zeros, and is said once."""
+        """Block until all buckets are reduced. A layer not marked ready counts as zeros, with a one-time warning."""
         for missing in self._missing:
             for name, layer in missing.items():
                 self.gradient[layer.start : layer.stop] = 0
-                if name not in self._told:
-                    warnings.warn(f"rank {self.comm.rank} has no gradient of {name}, which counts as 0.", stacklevel=2)
-                    self._told.add(name)
+                if name not in self._warned:
+                    warnings.warn(f"rank {self.comm.rank} has no gradient for layer {name}; using zeros.", stacklevel=2)
+                    self._warned.add(name)
             missing.clear()
         self._start()
-        self.settle()  # of layers that this rank did not need, and another may wait for
-        for each in self._travelling:
-            each.detach_progress()  # two that look at it would keep the cores from ranks that still compute
-        with watchdog.waiting(lambda: _awaited(self._travelling)):
-            wait_until(lambda: self._go_on(self._travelling))
+        self.settle()  # finish all-gathers that this rank skipped, since a peer may be waiting for them
+        for each in self._in_flight:
+            each.detach_progress()  # a second polling thread would take CPU time from ranks that still compute
+        with watchdog.waiting(lambda: _awaited(self._in_flight)):
+            wait_until(lambda: self._progress(self._in_flight))
         self._expect()
 
     def remember(self) -> None:
-        """From now on, be able to `forget`."""
+        """Save the compression state before every future step, so that `forget` can roll the step back."""
         for each in self.sums:
             each.remember()
 
     def forget(self) -> None:
-        """Let codecs keep what they had before the last sums, as if these had not been."""
+        """Restore the compression state from before the last step. Requires an earlier call to `remember`."""
         for each in self.sums:
             each.forget()
 
-    # --- the forward pass, if split ---
+    # --- the forward pass, in sharded mode ---
 
     def share(self) -> None:
-        """Begin to give all ranks the parameters that this one has changed, the first layers first."""
+        """Start all-gathering the updated parameter shards, first layers first. Used in sharded mode."""
         self._sharing.start(AUTO)
 
     def need(self, name: str) -> None:
-        """Block until the parameters of a layer are those of all ranks."""
-        place, gathers, sharing = len(self.buckets) - self._of[name], self._gathers, self._sharing
+        """Block until the all-gather of the layer `name` has completed."""
+        place, gathers, sharing = len(self.buckets) - self._bucket_of[name], self._gathers, self._sharing
         if gathers.running:
             with watchdog.waiting(gathers.describe):
-                with gathers.advanced:  # asleep while the thread looks: two that look would take twice the cores' time
+                # sleep while the progress thread polls; polling here too would double the CPU use
+                with gathers.advanced:
                     while gathers.complete < place and sharing.in_background:
                         gathers.advanced.wait(FAILED)
                 wait_until(lambda: gathers.complete >= place or sharing.test())
 
     def settle(self) -> None:
-        """Block until all parameters are."""
+        """Block until all parameter all-gathers have completed."""
         self._sharing.wait()
 
-    def _go_on(self, sums: Sequence[Sum]) -> bool:
-        """Let sums go on, as another rank may wait for any of them; whether all that were started are complete."""
+    def _progress(self, sums: Sequence[Sum]) -> bool:
+        """Poll all of `sums`, since a peer may wait for any of them; return whether no bucket is still in flight."""
         for done in [each for each in sums if each.test()]:
-            self._travelling.remove(done)
+            self._in_flight.remove(done)
             self._watch(done.plan, True)
-        return not self._travelling
+        return not self._in_flight
 
     def close(self) -> None:
-        """Collective: give up the plans."""
+        """Wait for pending all-gathers and close all plans. Collective over `comm`."""
         self.settle()
         for each in self.sums:
             each.close()
@@ -186,20 +195,20 @@ class Reducer:
 
 
 def _unwatched(plan: Plan, ends: bool) -> None:
-    """For who does not want to know."""
+    """Do nothing; the default `watch` callback."""
 
 
 def _awaited(runs: Sequence[Sum | Plan]) -> str:
-    """For the watchdog: for whom the first of some runs waits."""
+    """Describe what the first of `runs` is waiting for, for watchdog reports."""
     return next((each.describe() for each in runs), "nothing")
 
 
-class _InTurn:
-    """Plans of which each begins when the one before it is complete: all at once, they would share the links.
+class _PlanSequence:
+    """Run plans one after another. Running them concurrently would divide the link bandwidth among them.
 
     Attributes:
-        complete: How many are.
-        advanced: Notified when there are more.
+        complete: Number of completed plans.
+        advanced: Notified whenever `complete` increases.
     """
 
     def __init__(self, plans: Sequence[Plan], watch: Watch) -> None:

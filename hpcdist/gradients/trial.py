@@ -1,4 +1,4 @@
-"""Steps of training without a model, which show what it takes to add up gradients."""
+"""Synthetic training steps, without a model, that measure the cost of gradient reduction."""
 
 from __future__ import annotations
 
@@ -16,16 +16,18 @@ from hpcdist.gradients.reducer import Reducer
 from hpcdist.optim.layers import layers_of
 
 LAYERS = 8
-ROUNDS, STEPS = 3, 3  # in which all codecs have their turn, as the speed of cores drifts; and steps of a turn
+ROUNDS, STEPS = 3, 3  # codecs alternate over rounds because CPU speed drifts; timed steps per round
 
 
 class Trial:
-    """A gradient of matrices that a ring adds up, as if each rank had its host. Collective, as is each method.
+    """A synthetic gradient of square matrices, reduced by a ring as if each rank were on its own host.
+
+    The constructor and `step` are collective over `comm`.
 
     Args:
-        comm: The ranks.
-        codec: See `gradients.methods`; nothing for gradients as they are.
-        nbytes: Of the gradient.
+        comm: The ranks to reduce over.
+        codec: Compression method (see `gradients.methods`), or "" for none.
+        nbytes: Size of the gradient in bytes.
     """
 
     def __init__(self, comm: MPI.Intracomm, codec: str, nbytes: int) -> None:
@@ -38,7 +40,7 @@ class Trial:
         self.reducer = Reducer(comm, self.gradient, buckets, [how], method=method_of(codec))
 
     def step(self, computes: float = 0.0) -> float:
-        """Compute for so many seconds, and add up gradients as they come; seconds of the slowest rank."""
+        """Run a step whose backward pass sleeps for `computes` seconds, and return the slowest rank's time."""
         self.comm.Barrier()
         began = time.perf_counter()
         for layer in reversed(self.layers):
@@ -50,20 +52,23 @@ class Trial:
 
     @property
     def payload(self) -> int:
-        """Bytes of the messages that this rank sends in a step."""
+        """Bytes that this rank sends per step."""
         return sum(each.payload for each in self.reducer.sums)
 
 
 def costs_of(comm: MPI.Intracomm, codecs: Sequence[str], nbytes: int) -> dict[str, Cost]:
-    """Measure them on ranks of one machine, whose messages take hardly any time. Collective; see `Trial`."""
+    """Measure the `Cost` of each codec. Collective over `comm`.
+
+    All ranks must be on one machine, so that network time is negligible.
+    """
     rounds = [{codec: _cost_of(comm, codec, nbytes) for codec in codecs} for _ in range(ROUNDS)]
-    return {codec: sorted(each[codec] for each in rounds)[ROUNDS // 2] for codec in codecs}  # which differ in seconds
+    return {codec: sorted(each[codec] for each in rounds)[ROUNDS // 2] for codec in codecs}  # median by time
 
 
 def _cost_of(comm: MPI.Intracomm, codec: str, nbytes: int) -> Cost:
-    """One turn, with a trial of its own: those of all codecs together would take too much memory."""
+    """Measure one codec once. The `Trial` is rebuilt each time, because keeping all would use too much memory."""
     trial = Trial(comm, codec, nbytes)
-    trial.step()  # the first touches all memory
+    trial.step()  # warm-up step that touches all memory
     seconds = float(np.median([trial.step() for _ in range(STEPS)]))
     found = Cost(comm.allreduce(trial.payload, MPI.MAX), seconds, len(trial.reducer.buckets), cores_of(comm))
     trial.reducer.close()
@@ -71,6 +76,6 @@ def _cost_of(comm: MPI.Intracomm, codec: str, nbytes: int) -> Cost:
 
 
 def cores_of(comm: MPI.Intracomm) -> float:
-    """Cores for each rank of one machine, at most 1. Collective."""
+    """Return the number of CPU cores per rank, at most 1, for ranks on one machine. Collective over `comm`."""
     usable = set[int]().union(*comm.allgather(os.sched_getaffinity(0)))
     return min(1.0, len(usable) / comm.size)

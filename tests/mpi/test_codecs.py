@@ -75,7 +75,7 @@ def test_multihop_is_near_the_sum_on_eight_ranks(comm):
 @pytest.mark.parametrize(
     ("how", "says"),
     [
-        ({"codec": "zip"}, "there is no codec 'zip'"),
+        ({"codec": "zip"}, "unknown codec 'zip'"),
         ({"codec": "topk", "op": "max"}, "codecs are for all-reduces that add float32"),
         ({"codec": "topk", "algorithm": "recursive_doubling"}, "several ranks"),
         ({"codec": "topk", "algorithm": "shared"}, "what a codec makes smaller are messages"),

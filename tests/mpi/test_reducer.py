@@ -74,7 +74,7 @@ def test_a_layer_that_a_rank_skips_counts_as_zeros_and_is_said_once(comm):
             if layer.name != skipped:
                 reducer.ready(layer.name)
         if skipped and not step:
-            with pytest.warns(UserWarning, match="rank 0 has no gradient of c, which counts as 0"):
+            with pytest.warns(UserWarning, match="rank 0 has no gradient for layer c; using zeros"):
                 reducer.wait()
         else:
             reducer.wait()
@@ -102,10 +102,10 @@ def test_who_watches_hears_of_the_start_and_the_end_of_each_bucket(comm, split):
 
 def test_names_are_known_and_said_once(comm):
     reducer = Reducer(comm, np.zeros(SIZE, np.float32), buckets_of(LAYERS, 4), [{"algorithm": "ring"}])
-    with pytest.raises(ValueError, match="there is no layer x; there are "):
+    with pytest.raises(ValueError, match="unknown layer 'x'; the layers are "):
         reducer.ready("x")
     reducer.ready("a")
-    with pytest.raises(ValueError, match="the gradient of a was ready before"):
+    with pytest.raises(ValueError, match="layer 'a' was already marked ready"):
         reducer.ready("a")
     for layer in LAYERS[1:]:
         reducer.ready(layer.name)

@@ -129,14 +129,14 @@ def test_a_link_on_which_a_codec_takes_as_long_is_told():
 @pytest.mark.parametrize(
     ("name", "says"),
     [
-        ("zip", "there is no codec 'zip'; choose from blockwise8"),
-        ("topk:0", "above 0 and up to 1, not 0.0"),
-        ("topk:much", "topk:much: the argument must be the part of the numbers that is sent"),
-        ("qsgd:2", "from 3 to 256 levels"),
+        ("zip", "unknown codec 'zip'; choose from blockwise8"),
+        ("topk:0", "above 0 and at most 1, got 0.0"),
+        ("topk:much", "topk:much: the argument must be the fraction of values to send"),
+        ("qsgd:2", "expected 3 to 256 levels"),
         ("qsgd:16", "an odd number of levels"),
-        ("blockwise8:0", "blocks of 1 or more"),
-        ("votes:0", "a largest number from 1 to"),
-        ("multihop:inf", "the argument must be numbers with one scale"),
+        ("blockwise8:0", "a block size of at least 1"),
+        ("votes:0", "expected a magnitude from 1 to"),
+        ("multihop:inf", "the argument must be the block size"),
     ],
 )
 def test_what_is_no_codec_is_said(name, says):
@@ -147,13 +147,13 @@ def test_what_is_no_codec_is_said(name, says):
 @pytest.mark.parametrize(
     ("name", "says"),
     [
-        ("votes", "there is no codec 'votes' for gradients"),
-        ("signsgd:2", "there is no codec 'signsgd:2'"),
-        ("dgc:2", "above 0 and up to 1"),
+        ("votes", "unknown codec 'votes' for gradients"),
+        ("signsgd:2", "unknown codec 'signsgd:2'"),
+        ("dgc:2", "above 0 and at most 1"),
         ("powersgd:0", "the argument must be the rank"),
         ("powersgd:x", "the argument must be the rank"),
-        ("qsgd:2", "from 3 to 256 levels"),
-        ("", "there is no codec ''"),
+        ("qsgd:2", "expected 3 to 256 levels"),
+        ("", "unknown codec ''"),
     ],
 )
 def test_what_is_no_codec_for_gradients_is_said(name, says):
