@@ -1,1 +1,1 @@
-"""Models that are cut over ranks: their layers into stages, their experts among ranks."""
+"""Model parallelism: pipeline parallelism, expert parallelism and the mesh that combines them with data parallelism."""

@@ -1,4 +1,4 @@
-"""Transformers as far as time and bytes are concerned: what a layer computes, and what it sends to experts."""
+"""Analytic transformer models for the simulator: parameter counts, FLOPs and message sizes per layer."""
 
 from __future__ import annotations
 
@@ -11,24 +11,24 @@ from numpy.typing import NDArray
 
 
 class LanguageModel(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Sizes of a transformer.
+    """The dimensions of a transformer, from which the simulator derives compute time and traffic.
 
     Attributes:
-        layers: All of them.
-        hidden: Numbers of a token between layers.
-        attention: Parameters of a layer's attention.
-        scores: Heads times the numbers of a key and a value: what a token works on for each one before it.
-        mlp: Parameters of the rest of a layer that has no experts.
-        vocabulary: Tokens that there are.
-        sequence: Tokens of a sample; a micro-batch is one sample.
-        experts: Of a layer; 0 if there are none.
-        expert: Parameters of each.
-        active: To how many a token goes.
-        shared: How many more take every token.
-        dense: The first layers, without experts.
-        hosts: On how many hosts a token's experts may lie at most; 0 for any.
-        sent: Bytes of a number on its way to experts.
-        returned: Bytes of a number on its way back, between stages, and of a gradient.
+        layers: Number of transformer layers.
+        hidden: Hidden size, in elements per token.
+        attention: Number of attention parameters per layer.
+        scores: Number of heads times (key size + value size): the elements a token processes per preceding token.
+        mlp: Number of MLP parameters in a dense layer.
+        vocabulary: Vocabulary size.
+        sequence: Sequence length in tokens. A micro-batch is one sequence.
+        experts: Number of routed experts per mixture-of-experts (MoE) layer; 0 for a dense model.
+        expert: Number of parameters per expert.
+        active: Number of routed experts per token (top-k).
+        shared: Number of shared experts, which process every token.
+        dense: Number of leading layers that have no experts.
+        hosts: Maximum number of hosts that one token is routed to; 0 for no limit.
+        sent: Bytes per element of a token that is dispatched to experts.
+        returned: Bytes per element of expert outputs, of activations between stages, and of gradients.
     """
 
     layers: int
@@ -49,36 +49,39 @@ class LanguageModel(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def parameters(self) -> float:
-        """All of them."""
+        """Total number of parameters, including the embedding and the output head."""
         head = 2 * self.vocabulary * self.hidden
         return head + sum(
             self.own(layer) + self.experts * self.expert * self.routed(layer) for layer in range(self.layers)
         )
 
     def routed(self, layer: int) -> bool:
-        """Whether a layer has experts."""
+        """Return whether `layer` is a mixture-of-experts layer."""
         return bool(self.experts) and layer >= self.dense
 
     def own(self, layer: int) -> float:
-        """Parameters of a layer that every token uses."""
+        """Return the number of parameters of `layer` that every token uses, which excludes routed experts."""
         return self.attention + (self.shared * self.expert if self.routed(layer) else self.mlp)
 
     def flops(self, layer: int) -> tuple[float, float, float]:
-        """What a token takes in a layer, without its experts: forward, gradient by its input, and by the weights.
+        """Return the FLOPs per token of `layer` as (forward, input gradient, weight gradient).
 
-        A token looks at half of the others, the mean over a sequence; the gradient of that takes twice as much.
+        Routed experts are excluded. With causal attention a token attends to half of the sequence on average, and the
+        backward pass of attention costs twice as much as its forward pass.
         """
         weights, scores = 2 * self.own(layer), self.sequence * self.scores
         return weights + scores, weights + 2 * scores, weights
 
     def stages(self, count: int) -> list[range]:
-        """Layers in so many neighbouring stages of about equal work, the head of the model counted to the last layer.
+        """Partition the layers into `count` contiguous pipeline stages with about equal FLOPs.
+
+        The output head counts as part of the last layer.
 
         Raises:
-            ValueError: there are fewer layers than stages.
+            ValueError: If `count` is not between 1 and the number of layers.
         """
         if not 1 <= count <= self.layers:
-            raise ValueError(f"{self.layers} layers cannot be cut in {count} stages")
+            raise ValueError(f"cannot split {self.layers} layers into {count} pipeline stages; use 1 to {self.layers}")
         work = np.array(
             [
                 sum(self.flops(layer)) + 6 * self.active * self.expert * self.routed(layer)
@@ -86,25 +89,25 @@ class LanguageModel(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             ]
         )
         work[-1] += 6 * self.vocabulary * self.hidden
-        return [range(*each) for each in _even(work, count)]
+        return [range(*each) for each in _balanced_partition(work, count)]
 
 
-def _even(work: NDArray, count: int) -> list[tuple[int, int]]:
-    """Cut a row in so many parts, none empty, the largest as small as can be: by bisection of that."""
+def _balanced_partition(work: NDArray, count: int) -> list[tuple[int, int]]:
+    """Partition `work` into `count` non-empty (start, stop) ranges, minimizing the largest sum by bisection."""
     low, high = work.max(), work.sum()
     for _ in range(50):
         middle = (low + high) / 2
-        low, high = (low, middle) if len(_filled(work, middle)) <= count else (middle, high)
-    parts = _filled(work, high * (1 + 1e-9))
-    while len(parts) < count:  # fewer do: cut the longest ones
+        low, high = (low, middle) if len(_greedy_partition(work, middle)) <= count else (middle, high)
+    parts = _greedy_partition(work, high * (1 + 1e-9))
+    while len(parts) < count:  # the bound was met with fewer ranges, so halve the longest
         longest = max(range(len(parts)), key=lambda number: parts[number][1] - parts[number][0])
         first, last = parts[longest]
         parts[longest : longest + 1] = [(first, (first + last) // 2), ((first + last) // 2, last)]
     return parts
 
 
-def _filled(work: NDArray, most: float) -> list[tuple[int, int]]:
-    """Parts of at most so much, each as long as can be."""
+def _greedy_partition(work: NDArray, most: float) -> list[tuple[int, int]]:
+    """Partition `work` greedily into (start, stop) ranges whose sums do not exceed `most`."""
     parts, first, sum_ = [], 0, 0.0
     for place, each in enumerate(work.tolist()):
         if sum_ + each > most and place > first:
@@ -138,16 +141,19 @@ MODELS = {
 
 
 def model(name: str) -> LanguageModel:
-    """One of `MODELS`, or what a TOML file says.
+    """Return a built-in model description, or load one from a TOML file.
+
+    Args:
+        name: A key of `MODELS`, or the path of a `.toml` file with the fields of `LanguageModel`.
 
     Raises:
-        ValueError: there is none of that name, or the file is none.
-        OSError: it cannot be read.
+        ValueError: If the name is unknown or the file is not a valid model description.
+        OSError: If the file cannot be read.
     """
     if name in MODELS:
         return MODELS[name]
     if not name.endswith(".toml"):
-        raise ValueError(f"there is no model {name}; choose from {', '.join(MODELS)}, or name a TOML file")
+        raise ValueError(f"unknown model {name}; choose from {', '.join(MODELS)}, or give the path of a .toml file")
     try:
         return msgspec.toml.decode(Path(name).read_bytes(), type=LanguageModel)
     except (msgspec.MsgspecError, tomllib.TOMLDecodeError) as error:

@@ -1,7 +1,8 @@
-"""Ranks in three directions: copies of a model, stages of a pipeline, and ranks that share out experts.
+"""A three-dimensional mesh of ranks for data, pipeline and expert parallelism.
 
-Those that share out experts are neighbours, as tokens travel most; then come stages, whose messages are few, and last
-the copies. So the busiest links are the shortest, where hosts are filled one after the other.
+The expert-parallel index varies fastest, because token dispatch causes the most traffic. The pipeline stage comes next,
+and the data-parallel replica varies slowest. If ranks fill one host after another, the heaviest traffic therefore uses
+the closest links.
 """
 
 from __future__ import annotations
@@ -9,19 +10,19 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:  # it is of use without MPI
+if TYPE_CHECKING:  # the simulator uses this module without MPI
     from mpi4py import MPI
 
 
 @dataclass(frozen=True)
 class Mesh:
-    """Where one rank is.
+    """The shape of the data x pipeline x expert mesh, and the position of one rank in it.
 
     Attributes:
-        copies: How many the model has.
-        stages: Into which each is cut.
-        sharers: Ranks that share out the experts of a stage, each with samples of its own.
-        rank: Which of all of them.
+        copies: Data-parallel degree (number of model replicas).
+        stages: Pipeline-parallel degree (number of ranks in one pipeline).
+        sharers: Expert-parallel degree. Each rank of an expert-parallel group processes its own samples.
+        rank: The rank in the communicator that spans the whole mesh.
     """
 
     copies: int
@@ -31,42 +32,58 @@ class Mesh:
 
     @classmethod
     def of(cls, size: int, rank: int, stages: int, sharers: int, copies: int = 0) -> Mesh:
-        """Of so many ranks; with as many copies as there is room for, unless told otherwise.
+        """Build the mesh for one rank of a communicator.
+
+        Args:
+            size: Total number of ranks.
+            rank: The rank whose position the mesh describes.
+            stages: Pipeline-parallel degree.
+            sharers: Expert-parallel degree.
+            copies: Data-parallel degree; 0 means `size // (stages * sharers)`.
 
         Raises:
-            ValueError: the ranks do not fit.
+            ValueError: If the product of the three degrees is not `size`.
         """
         copies = copies or max(1, size // (stages * sharers))
         if (wanted := copies * stages * sharers) != size:
-            raise ValueError(f"--dp {copies} x --pp {stages} x --ep {sharers} are {wanted} ranks, and there are {size}")
+            raise ValueError(
+                f"--dp {copies} x --pp {stages} x --ep {sharers} requires {wanted} ranks, but the world size is {size}"
+            )
         return cls(copies, stages, sharers, rank)
 
     @property
     def copy(self) -> int:
-        """Of the model."""
+        """Index of the data-parallel replica that this rank belongs to."""
         return self.rank // (self.stages * self.sharers)
 
     @property
     def stage(self) -> int:
-        """The rank's place in its pipeline."""
+        """Index of this rank within its pipeline."""
         return self.rank // self.sharers % self.stages
 
     @property
     def sharer(self) -> int:
-        """Its place among those that share out experts."""
+        """Index of this rank within its expert-parallel group."""
         return self.rank % self.sharers
 
     @property
     def samples(self) -> tuple[int, int]:
-        """Whose part of a batch it works on, and of how many parts."""
+        """The shard of the global batch that this rank processes, as (shard index, number of shards)."""
         return self.copy * self.sharers + self.sharer, self.copies * self.sharers
 
     def __str__(self) -> str:
-        shared = f", experts on {self.sharers} ranks" if self.sharers > 1 else ""
-        return f"{self.copies} copies of the model in {self.stages} stages{shared}"
+        shared = f", experts sharded over {self.sharers} ranks" if self.sharers > 1 else ""
+        return f"{self.copies} data-parallel replicas x {self.stages} pipeline stages{shared}"
 
     def split(self, comm: MPI.Intracomm, *same: str) -> MPI.Intracomm:
-        """Collective: a communicator of the ranks with the same `copy`, `stage` or `sharer`, whichever are named."""
+        """Return a sub-communicator of the ranks that share the named mesh coordinates with this rank.
+
+        Collective over `comm`.
+
+        Args:
+            comm: The communicator that spans the whole mesh.
+            *same: The coordinates that must be equal: any of "copy", "stage" and "sharer".
+        """
         color = 0
         for name, count in (("copy", self.copies), ("stage", self.stages), ("sharer", self.sharers)):
             color = color * count + (getattr(self, name) if name in same else 0)

@@ -1,11 +1,12 @@
-"""A training step of a large model on a simulated network: data, pipeline and expert parallelism at the same time.
+"""Simulation of one training step of a large model with data, pipeline and expert parallelism.
 
-Ranks are numbered as in `Mesh`: copy by copy of the model, in each stage by stage, and in each of these the ranks that
-share out the experts. A rank follows the same pipeline schedule as in a real run. In each layer with experts, those
-ranks send each other their tokens, all in one exchange, and get them back in another one. At the end gradients are
-added up around rings.
+Ranks are numbered as in `Mesh`: by data-parallel replica, then by pipeline stage, then by expert-parallel index. Each
+rank follows the same pipeline schedule as in a real run. In each mixture-of-experts layer, an expert-parallel group
+dispatches its tokens in one exchange and combines the outputs in another. Ring all-reduces of the gradients end the
+step.
 
-Copies do the same at the same time. So one is played, and what it sends to the next one, it also receives.
+All replicas do the same work at the same time. By default only one is simulated, and it receives the traffic that it
+would send to the next replica.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ PASSES = {FORWARD: "forward", BACKWARD: "backward", INPUT: "backward", WEIGHT: "
 
 @dataclass(frozen=True)
 class Split:
-    """How ranks share out the work: copies of the model, ranks of a pipeline, ranks that share out experts."""
+    """The degrees of data (`copies`), pipeline (`ranks`) and expert (`sharers`) parallelism."""
 
     copies: int
     ranks: int
@@ -38,21 +39,21 @@ class Split:
 
     @property
     def size(self) -> int:
-        """All ranks."""
+        """Total number of ranks."""
         return self.copies * self.ranks * self.sharers
 
 
 @dataclass(frozen=True)
 class TrainingStep:
-    """What is to be played.
+    """The configuration of a training step to simulate.
 
     Attributes:
-        model: What is trained.
-        split: On which ranks.
-        schedule: Of the pipeline; see `pipeline.schedules`.
-        micro_batches: Of each copy and each of its sharers.
-        skew: How unequally experts are liked: the deviation of the logarithm; 0 for equally.
-        seed: Of that.
+        model: The dimensions of the model.
+        split: The degrees of data, pipeline and expert parallelism.
+        schedule: Name of the pipeline schedule; see `pipeline.schedules`.
+        micro_batches: Number of micro-batches per replica and expert-parallel rank.
+        skew: Load imbalance between experts, as the standard deviation of the log of their popularity; 0 is uniform.
+        seed: Random seed for the popularity of experts.
     """
 
     model: LanguageModel
@@ -64,49 +65,51 @@ class TrainingStep:
 
     @cached_property
     def order(self) -> Order:
-        """Of the pipeline."""
+        """The pipeline schedule."""
         return make(self.schedule, self.split.ranks, self.micro_batches)
 
     @cached_property
     def layers(self) -> list[range]:
-        """Of each stage."""
+        """The layer indices of each pipeline stage."""
         return self.model.stages(self.order.depth)
 
     def held(self, rank: int) -> list[int]:
-        """The stages of a rank of the pipeline; of copies that cross, one of each pair."""
+        """Return the stages that pipeline rank `rank` holds, counting the two DualPipe copies of a stage once."""
         return sorted({stage % self.order.depth for stage, home in self.order.rank_of.items() if home == rank})
 
     @property
     def tokens(self) -> int:
-        """Of all ranks."""
+        """Number of tokens in the step, summed over all ranks."""
         return self.model.sequence * self.micro_batches * self.split.copies * self.split.sharers
 
     def play(self, network: Network, whole: bool = False) -> Outcome:
-        """Play it.
+        """Simulate the training step on a network.
 
         Args:
-            network: With a place for each rank; only for those of one copy, unless `whole`.
-            whole: Whether each copy is played, and not only the first one.
+            network: The simulated network. It needs the ranks of one replica, or all ranks if `whole` is true.
+            whole: Simulate every data-parallel replica instead of only the first.
 
         Raises:
-            ValueError: the experts, or the layers, cannot be shared out.
+            ValueError: If the experts do not divide evenly over their ranks, or there are more stages than layers.
         """
         if self.model.experts % self.split.sharers:
-            raise ValueError(f"{self.model.experts} experts cannot be shared out to {self.split.sharers} ranks")
-        return _Play(self, network, self.split.copies if whole else 1).run()
+            raise ValueError(
+                f"the number of experts ({self.model.experts}) must be divisible by --ep, got {self.split.sharers}"
+            )
+        return _WorkloadBuilder(self, network, self.split.copies if whole else 1).run()
 
 
 class _Routing(NamedTuple):
-    """Where the tokens of a layer go, which ranks share out the experts of."""
+    """The token traffic of one mixture-of-experts layer within an expert-parallel group."""
 
-    tokens: NDArray  # [sharers], how often any is computed by an expert of each rank
-    src: Ints  # of messages within the group
+    tokens: NDArray  # [sharers], number of (token, expert) pairs that each rank computes
+    src: Ints  # sender of each message, as an index within the group
     dst: Ints
-    copies: NDArray  # of tokens, in each message
+    copies: NDArray  # number of tokens in each message
 
 
-class _Play:
-    """Puts a step together, for so many copies of the model."""
+class _WorkloadBuilder:
+    """Builder of the simulator workload of one training step, for `copies` data-parallel replicas."""
 
     def __init__(self, step: TrainingStep, network: Network, copies: int) -> None:
         self.step, self.model, self.copies = step, step.model, copies
@@ -117,19 +120,20 @@ class _Play:
         self.routing = {layer: self._route(random) for layer in routed}
         self.exchanges: dict[tuple[int, int, int], Exchange] = {}
 
-    # --- tokens and experts ---
+    # --- token routing ---
 
     def _route(self, random: np.random.Generator) -> _Routing:
-        """Draw how much each expert is liked.
+        """Draw random expert popularities and return the resulting token traffic.
 
-        A token goes once to each host, to the rank of the same place there, and from that to each rank that wants it.
+        A token is sent once to each host that needs it, to the rank with the sender's local index. That rank forwards
+        it to the ranks on the host whose experts it selected.
         """
         model, near = self.model, self.topology.ranks * self.topology.domain
-        liked = np.exp(self.step.skew * random.standard_normal(model.experts))
-        by_rank = (liked / liked.sum()).reshape(len(self.group), -1).sum(axis=1)
+        popularity = np.exp(self.step.skew * random.standard_normal(model.experts))
+        by_rank = (popularity / popularity.sum()).reshape(len(self.group), -1).sum(axis=1)
         host, place = np.divmod(self.group, near)
         by_host = np.bincount(host, by_rank)
-        to_host: NDArray = 1 - (1 - by_host) ** model.active  # the share of tokens that have an expert there
+        to_host: NDArray = 1 - (1 - by_host) ** model.active  # fraction of tokens routed to each host
         if model.hosts:
             to_host = to_host * min(1.0, model.hosts / float(to_host.sum()))
         to_rank = np.minimum(1 - (1 - by_rank) ** model.active, to_host[host])
@@ -141,7 +145,7 @@ class _Play:
         return _Routing(tokens, src[there], dst[there], shares[there] * model.sequence)
 
     def _exchange(self, what: str, layer: int, ranks: Ints, nbytes: int, after: Ints) -> Ints:
-        """Tokens to experts, or back."""
+        """Add the token dispatch or combine of a layer to the workload, and return its task for each rank."""
         key = layer, int(ranks[0]), nbytes
         if key not in self.exchanges:
             routing = self.routing[layer]
@@ -149,10 +153,10 @@ class _Play:
             self.exchanges[key] = self.work.network.exchange(ranks[routing.src], ranks[routing.dst], sent)
         return np.full(len(ranks), self.work.exchange(what, int(ranks[0]), self.exchanges[key], after))
 
-    # --- actions of a pipeline ---
+    # --- pipeline actions ---
 
     def _layer(self, layer: int, kind: str, ranks: Ints, after: list[Ints]) -> Ints:
-        """A forward pass, or gradients, of a layer on the ranks that share out its experts."""
+        """Add the forward or backward pass of a layer on an expert-parallel group, and return the final tasks."""
         model, work, what = self.model, self.work, PASSES[kind]
         parts = np.array([kind == FORWARD, kind in (INPUT, BACKWARD), kind in (WEIGHT, BACKWARD)], float)
         flops = float(np.array(model.flops(layer)) @ parts)
@@ -177,7 +181,7 @@ class _Play:
         return after[0]
 
     def _pipeline(self, first: int) -> list[Ints]:
-        """What the ranks of a copy do, from rank `first` on; the last tasks of each stage's."""
+        """Add the pipeline of the replica that starts at rank `first`; return each pipeline rank's final tasks."""
         order, done = self.step.order, dict[Action, Ints]()
         ranks = [first + number * len(self.group) + self.group for number in range(len(order.rows))]
         last = [np.full(len(self.group), NONE) for _ in ranks]
@@ -201,7 +205,10 @@ class _Play:
     # --- gradients ---
 
     def _gradients(self, stage: int, ranks: Ints, after: Ints) -> None:
-        """Add up those of a stage's own parameters over all ranks that have them, and of experts over copies."""
+        """Add the gradient all-reduces of one pipeline rank.
+
+        Dense gradients are reduced over all ranks that hold the stage, and expert gradients over the replicas only.
+        """
         model, split, size = self.model, self.step.split, self.copies * self.step.split.ranks * len(self.group)
         layers = [layer for number in self.step.held(stage) for layer in self.step.layers[number]]
         own = sum(model.own(layer) for layer in layers) * model.returned
@@ -219,7 +226,7 @@ class _Play:
                 self.work.send("gradients", ranks, to, nbytes * laps / count, [after], far=far, times=laps)
 
     def run(self) -> Outcome:
-        """Put together, and play."""
+        """Build the workload and simulate it."""
         split = self.step.split
         for copy in range(self.copies):
             first = copy * split.ranks * split.sharers

@@ -160,12 +160,12 @@ def test_what_is_wrong_on_one_rank_is_raised_on_all(comm, monkeypatch):
         with pytest.raises(AgreedError, match=said):
             call(*arguments, **named)
 
-    refused("tokens are floats, not int32", Dispatcher, comm, 3, 2, np.int32)
-    refused("there must be an expert", Dispatcher, comm, 0, 2)
-    refused("the topology must be a node for each", Dispatcher, comm, 3, 2, topology=[0] * (comm.size + 1))
+    refused("dtype must be float64, float32, float16 or bfloat16, got int32", Dispatcher, comm, 3, 2, np.int32)
+    refused("experts and width must be at least 1", Dispatcher, comm, 0, 2)
+    refused("topology must give a node for each", Dispatcher, comm, 3, 2, topology=[0] * (comm.size + 1))
     dispatcher = Dispatcher(comm, 3, 2)
     refused(
-        f"rank {last}: experts are 0..2, not 0..3",
+        f"rank {last}: expert indices must be in 0..2, got 0..3",
         dispatcher.route,
         good[0] + 3 * bad * np.eye(4, 2, dtype=int),
         good[1],
@@ -176,7 +176,7 @@ def test_what_is_wrong_on_one_rank_is_raised_on_all(comm, monkeypatch):
         refused(f"rank {last}: top_k is 1", dispatcher.route, *(each[:, : 2 - bad] for each in good))
     batch = dispatcher.route(*good)
     refused(
-        rf"rank {last}: x must be float32\[4, 2\], not float32\[3, 2\]",
+        rf"rank {last}: x must be float32\[4, 2\], got float32\[3, 2\]",
         batch.dispatch,
         np.ones((4 - bad, 2), np.float32),
     )
@@ -188,14 +188,14 @@ def test_what_is_wrong_on_one_rank_is_raised_on_all(comm, monkeypatch):
     refused(
         f"rank {last}: out is read-only", batch.dispatch, x, out=np.broadcast_to(x, (999, 4, 2))[0] if bad else None
     )
-    refused(f"rank {last}: slopes must be", batch.weight_gradient, np.ones(len(batch.experts) + bad))
+    refused(f"rank {last}: slopes must have shape", batch.weight_gradient, np.ones(len(batch.experts) + bad))
     assert (batch.combine(batch.dispatch(x)) == 2).all()
     if comm.size > 1:
         with monkeypatch.context() as patch:
             patch.setattr(shared_memory, "free_memory", lambda where: (0, 0))
             many = dispatcher.route(*(np.tile(each, (5000, 1)) for each in good))
-            refused("what travels between experts takes", many.dispatch, np.ones((20000, 2), np.float32))
-            refused("what travels between experts takes", many.shared)
+            refused("the token dispatch workspace takes", many.dispatch, np.ones((20000, 2), np.float32))
+            refused("the token dispatch workspace takes", many.shared)
         assert (batch.combine(batch.dispatch(x)) == 2).all()  # whose room was given up for them
     check(comm, dispatcher, np.zeros((20000, 2), np.int64))
     dispatcher.close()

@@ -99,13 +99,13 @@ def test_what_does_not_fit_is_refused_on_all_ranks(comm):
     parameters = np.zeros(model().size)
     order = make("1f1b", comm.size, 4)
     stages = stages_of(model(), parameters, order, comm.rank)
-    with pytest.raises(AgreedError, match=rf"for {comm.size + 1} ranks, and there are {comm.size}"):
+    with pytest.raises(AgreedError, match=rf"requires {comm.size + 1} ranks, but the communicator has {comm.size}"):
         Pipeline(comm, make("1f1b", comm.size + 1, 4), stages)
-    with pytest.raises(AgreedError, match=r"rank 1 has stages \[1\] in 1f1b, and was given \[\]"):
+    with pytest.raises(AgreedError, match=r"1f1b assigns stages \[1\] to rank 1, got \[\]"):
         Pipeline(comm, order, {} if comm.rank == 1 else stages)
     with pytest.raises(AgreedError, match=r"the order must be the same on all ranks, but rank.* '1f1b, \w{16}'"):
         Pipeline(comm, make("gpipe", comm.size, 4) if comm.rank == 1 else order, stages)
-    with pytest.raises(AgreedError, match="0 at least, not -1"):
+    with pytest.raises(AgreedError, match="at least 0, got -1"):
         Pipeline(comm, order, stages, room=-1)
 
 
@@ -117,7 +117,7 @@ def test_what_was_closed_or_has_failed_does_not_run_again(comm):
     if comm.rank == 0:
         with pytest.raises(TypeError):
             pipeline(lambda number: samples(number)[0], loss)
-        with pytest.raises(RuntimeError, match="an earlier call did not come to its end"):
+        with pytest.raises(RuntimeError, match="an earlier call did not complete"):
             pipeline(lambda number: samples(number)[0], loss)
     for _ in range(2):
         pipeline.close()

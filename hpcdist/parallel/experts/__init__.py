@@ -1,4 +1,4 @@
-"""Layers of experts on many ranks: which a token goes to, how it gets there and back, and where experts lie."""
+"""Expert parallelism for mixture-of-experts layers: routing, token dispatch and combine, and expert placement."""
 
 from typing import TYPE_CHECKING
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from hpcdist.parallel.experts.routing import Router, rebias
     from hpcdist.parallel.experts.splitting import split, to_slots
 
-# Imported when first asked for: some need MPI.
+# Import lazily, because some of these modules initialize MPI.
 __getattr__ = lazy(
     __name__,
     dispatch=("Batch", "Dispatcher"),

@@ -1,13 +1,13 @@
-"""Tokens on their way to the experts that they chose, on other ranks, and what these make of them on its way back.
+"""Token dispatch and combine for expert parallelism.
 
-A token travels once to each node that has any of its experts, and lies there in memory that the ranks of the node
-share, where those with an expert for it read it. On the way back the rank of an expert adds up what its experts made of
-a token, the rank with which the token lies adds up these sums, and the one that sent it those of all nodes. Sums are
-taken in one order, so that results are the same whenever messages come: of the experts of the rank with which a token
-lies, of the other ranks of its node, and of nodes.
+Dispatch sends a token once to each node that has any of its experts. The receiving rank (the holder) stores it in
+shared memory, where the ranks that own those experts read it. Combine reduces in three levels: each rank sums the
+outputs of its own experts, the holder sums the partial sums of its node, and the token's source rank sums over nodes.
+The order of these sums is fixed (the holder's experts, the node's other ranks, then nodes), so results do not depend on
+the order in which messages arrive.
 
-Where the inputs of experts lie in shared memory themselves (`Batch.shared`), the rank with which a token lies writes it
-there, and reads what was made of it there: the same sums, without any copy in between.
+If the expert inputs are themselves in shared memory (`Batch.shared`), the holder writes each token directly into them
+and reads the outputs in place. This gives the same sums without intermediate copies.
 """
 
 from __future__ import annotations
@@ -32,18 +32,18 @@ from hpcdist.transport.mpi import transport_of
 from hpcdist.util import watchdog
 from hpcdist.util.backoff import wait_until
 
-Array = Any  # of NumPy or CuPy
+Array = Any  # a NumPy or CuPy array
 
 
 class Dispatcher:
-    """The experts of a layer, shared out over ranks.
+    """Dispatcher of tokens to the experts of one layer, which are sharded across the ranks of a communicator.
 
-    Its batches travel one after the other. For some that travel at the same time, make one for each.
+    A dispatcher transfers one batch at a time. Create several dispatchers to transfer batches concurrently.
 
     Attributes:
-        mine: This rank's experts.
-        peers: The rank of each node with which tokens of this rank lie; on its own node that is itself.
-        node_of: The node of each expert.
+        mine: The range of experts that this rank owns.
+        peers: For each node, the rank that receives this rank's tokens. On its own node this is the rank itself.
+        node_of: The node index of each expert.
     """
 
     def __init__(
@@ -54,18 +54,19 @@ class Dispatcher:
         dtype: DTypeLike = np.float32,
         topology: Sequence[int] | None = None,
     ) -> None:
-        """Collective.
+        """Create the dispatcher. Collective over `comm`.
 
         Args:
-            comm: The ranks.
-            experts: How many there are in all; each rank has the next near-equal part.
-            width: Elements of a token.
-            dtype: Of these.
-            topology: The node of each rank, whose ranks share memory; as it is if None. Where each rank has a node of
-                its own, all tokens travel in messages, once to each rank.
+            comm: The expert-parallel group.
+            experts: Total number of experts. Ranks own contiguous ranges of nearly equal size.
+            width: Number of elements per token.
+            dtype: Floating-point dtype of the tokens.
+            topology: The node index of each rank; ranks on one node must be able to share memory. Default: the detected
+                topology. If each rank is its own node, tokens are sent as messages, once per destination rank.
 
         Raises:
-            AgreedError: on all ranks alike, if they do not mean the same, or ranks of one node share no memory.
+            AgreedError: On all ranks, if the arguments are invalid or differ between ranks, or if `topology` groups
+                ranks that cannot share memory.
         """
         self.transport = transport_of(comm)
         size, rank = self.transport.size, self.transport.rank
@@ -91,56 +92,71 @@ class Dispatcher:
         self.tag = self.transport.take_tag()
 
     def _problem(self, nodes: list[int]) -> str | None:
-        """What is wrong with the arguments, which are the same on all ranks."""
+        """Return an error message if the arguments, which all ranks have agreed on, are invalid."""
         if self.dtype not in DTYPES.values() or self.dtype.kind == "i":
-            return f"tokens are floats, not {self.dtype}"
+            return f"dtype must be float64, float32, float16 or bfloat16, got {self.dtype}"
         if self.experts < 1 or self.width < 1:
-            return f"there must be an expert, and an element of a token, not {self.experts} and {self.width}"
+            return f"experts and width must be at least 1, got {self.experts} and {self.width}"
         real = self.transport.topology
         if len(nodes) != len(real) or len({*zip(nodes, real, strict=True)}) > len({*nodes}):
-            return f"the topology must be a node for each of {len(real)} ranks, whose ranks share memory, not {nodes}"
+            return (
+                f"topology must give a node for each of the {len(real)} ranks, and may group only ranks that share "
+                f"memory, got {nodes}"
+            )
         return None
 
     def route(self, experts: Array, weights: Array) -> Batch:
-        """Collective: say where the tokens of a micro-batch go. A rank may have none.
+        """Exchange the routing decisions of one micro-batch. Collective; a rank may have zero tokens.
 
         Args:
-            experts: [tokens, top_k]; top_k is the same on all ranks.
-            weights: [tokens, top_k], of what each expert makes of the token.
+            experts: The experts selected for each token, [tokens, top_k]. `top_k` must be the same on all ranks.
+            weights: The routing weight of each selected expert, [tokens, top_k].
+
+        Returns:
+            A `Batch` that dispatches and combines these tokens.
 
         Raises:
-            AgreedError: on all ranks alike, if there is no such expert.
+            AgreedError: On all ranks, if an expert index is out of range, or a shape or dtype is invalid.
         """
         chosen, weights, wrong = _on_host(experts), _on_host(weights), None
         if chosen.ndim != 2 or chosen.shape != weights.shape or not chosen.shape[1] or chosen.dtype.kind not in "iu":
             told = [f"{each.dtype}{list(each.shape)}" for each in (chosen, weights)]
-            wrong = f"experts must be integers, and weights floats, [tokens, top_k]; not {' and '.join(told)}"
+            wrong = f"experts must be integers and weights floats, both [tokens, top_k], got {' and '.join(told)}"
         elif chosen.size and not 0 <= chosen.min() <= chosen.max() < self.experts:
-            wrong = f"experts are 0..{self.experts - 1}, not {chosen.min()}..{chosen.max()}"
+            wrong = f"expert indices must be in 0..{self.experts - 1}, got {chosen.min()}..{chosen.max()}"
         self.agree(wrong, 0 if wrong else chosen.shape[1])
         return Batch(self, choices_of(chosen, weights))
 
     def agree(self, wrong: str | None, top_k: int = 0, shared: bool = False) -> bool:
-        """Collective: go on if nothing is wrong on any rank, and top_k is the same. Then nobody uses the room any more.
+        """Check that no rank reports an error and that all ranks use the same `top_k`. Collective.
+
+        The call also acts as a barrier: when it returns, no rank is still using the workspace.
+
+        Args:
+            wrong: This rank's error message, or None.
+            top_k: The value that must match on all ranks.
+            shared: Whether this rank's expert buffer is the one from `Batch.shared`.
 
         Returns:
-            Whether all ranks say `shared`.
+            Whether `shared` is true on all ranks.
 
         Raises:
-            ArgumentError: on all ranks alike.
+            ArgumentError: On all ranks, if any rank reports an error or `top_k` differs.
         """
         most, transport = np.array([wrong is not None, top_k, -top_k, not shared]), self.transport
         request = transport.comm.Iallreduce(MPI.IN_PLACE, most, MPI.MAX)
-        with watchdog.waiting(f"rank {transport.rank} of {transport.size} waits for all ranks to go on with tokens"):
+        with watchdog.waiting(
+            f"rank {transport.rank} of {transport.size} waits for all ranks to enter a dispatcher call"
+        ):
             wait_until(request.Test)
         if most[0] or most[1] != -most[2]:
-            raise_together(transport.exchange(wrong, "say what is wrong"), ArgumentError)
-            said = transport.exchange(f"top_k is {top_k}", "say what they mean")
-            raise ArgumentError(f"all ranks must have the same. {who_says(said)}")
+            raise_together(transport.exchange(wrong, "report argument errors"), ArgumentError)
+            said = transport.exchange(f"top_k is {top_k}", "report their top_k")
+            raise ArgumentError(f"top_k must be the same on all ranks. {who_says(said)}")
         return not most[3]
 
     def close(self) -> None:
-        """Collective: give back memory and messages."""
+        """Free the workspaces, the node communicator and the message tag. Collective."""
         self.agree(None)
         self.room.free()
         self.inputs.free()
@@ -149,13 +165,16 @@ class Dispatcher:
 
 
 class Batch:
-    """The tokens of a micro-batch, and where they go; made by `Dispatcher.route`. What moves them is collective.
+    """The routing of one micro-batch, created by `Dispatcher.route`.
 
-    `combine` without weights is the transpose of `dispatch`, so that each is the backward pass of the other.
+    All methods except `by_expert` are collective over the dispatcher's communicator. In shapes, `tokens` is the number
+    of this rank's own tokens, and `inputs` is the number of (token, expert) pairs that this rank's experts receive.
+
+    Unweighted `combine` is the transpose of `dispatch`, so each is the backward pass of the other.
 
     Attributes:
-        experts: [inputs], for which of this rank's experts each input is; ascending.
-        sent: By rank, which tokens travel to it; those of this rank itself stay.
+        experts: The expert that each input belongs to, [inputs], in ascending order.
+        sent: For each destination rank, the indices of the tokens sent to it. This rank's own entry stays local.
     """
 
     def __init__(self, dispatcher: Dispatcher, choices: Choices) -> None:
@@ -171,63 +190,63 @@ class Batch:
         held = dict(sorted(held.items()))
         self._dispatcher, self._shape, self._me = dispatcher, choices[:, 0].shape, transport.rank
         self._held, self._back, self._copies = _parts(held), _parts(self.sent), Copies.of(goes)
-        told = room.node.exchange(np.concatenate([*held.values()]), "say which tokens lie with them")
+        told = room.node.exchange(np.concatenate([*held.values()]), "exchange their routing decisions")
         self._plan, self._count = NodePlan(told, dispatcher.member, room.me), len(told[room.me])
         self.experts = self._plan.experts
 
     @property
     def weights(self) -> NDArray[np.float32]:
-        """[inputs], of what the expert makes of each."""
+        """The routing weight of each expert input, [inputs]."""
         return self._plan.weights
 
     def shared(self) -> NDArray:
-        """Collective: memory [inputs, width] that the ranks of the node share, for `dispatch(out=...)` and `combine`.
+        """Return an [inputs, width] buffer in node-shared memory, for `dispatch(out=...)` and `combine`. Collective.
 
-        If all ranks give theirs, tokens are copied once only. All batches of a dispatcher get the same memory, so what
-        a backward pass will need cannot stay there.
+        If all ranks pass this buffer, each token is copied only once. All batches of a dispatcher reuse the same
+        memory, so it cannot hold activations for a later backward pass.
 
         Raises:
-            AgreedError: on all ranks alike, if there is no room in shared memory.
+            AgreedError: On all ranks, if there is not enough shared memory.
         """
         dispatcher, room = self._dispatcher, self._dispatcher.inputs
         dispatcher.agree(room.reserve(int(self._plan.inputs.max()) * dispatcher.width * dispatcher.dtype.itemsize))
         return self._memories(room)[room.me][: len(self.experts)]
 
     def by_expert(self) -> Iterator[tuple[int, slice]]:
-        """This rank's experts, each with its part of the inputs, which may be empty."""
+        """Yield (expert index, slice of the inputs) for each local expert. A slice may be empty."""
         mine = self._dispatcher.mine
         ends = np.searchsorted(self.experts, [*mine, mine.stop]).tolist()
         yield from zip(mine, (slice(*both) for both in pairwise(ends)), strict=True)
 
     def dispatch(self, x: Array, out: NDArray | None = None) -> Array:
-        """Bring tokens to their experts.
+        """Send each token to its selected experts. Collective.
 
         Args:
-            x: [tokens, width].
-            out: Host memory for the result, [inputs or more, width]; new if None.
+            x: This rank's tokens, [tokens, width].
+            out: Host buffer for the result, with at least `inputs` rows of `width` elements. Default: a new array.
 
         Returns:
-            [inputs, width], in the order of `experts`.
+            The inputs of this rank's experts, [inputs, width], sorted by expert, on the same device as `x`.
 
         Raises:
-            AgreedError: on all ranks alike, if an array does not fit, or there is no room in shared memory.
+            AgreedError: On all ranks, if an array has the wrong shape or dtype, or there is not enough shared memory.
         """
         rows, shared = self._checked("x", x, self._shape[0], out, len(self.experts), out)
         room, plan, inputs = self._dispatcher.room, self._plan, self._memory(len(self.experts), out)
         if shared:
             alone, memories = len(self.sent) == 1, self._memories(self._dispatcher.inputs)
             parts = ((memories[member], its) for member, its in plan.by_member.items())
-            spread_rows(rows if alone else self._bring(rows), *parts)
+            spread_rows(rows if alone else self._send_to_nodes(rows), *parts)
             self._dispatcher.inputs.meet()
         else:
-            self._bring(rows)
+            self._send_to_nodes(rows)
             room.meet()
             for memory, its in zip(self._memories(room), plan.by_holder, strict=True):
                 spread_rows(memory[: len(its.terms)], (inputs, its))
         return _like(x, inputs)
 
-    def _bring(self, rows: NDArray) -> NDArray:
-        """Send tokens to the nodes of their experts; returns those that lie with this rank, in its room."""
+    def _send_to_nodes(self, rows: NDArray) -> NDArray:
+        """Send tokens to the nodes of their experts, and return the tokens held in this rank's workspace."""
         room = self._dispatcher.room
         memory = self._memories(room)[room.me][: self._count]
         held = {source: memory[part] for source, part in self._held.items()}
@@ -239,40 +258,43 @@ class Batch:
         return memory
 
     def combine(self, outputs: Array, weighted: bool = True, out: NDArray | None = None) -> Array:
-        """Bring what experts made of tokens back, and add it up.
+        """Return the expert outputs to the tokens' source ranks and sum them per token. Collective.
 
         Args:
-            outputs: [inputs, width], in the order of `experts`.
-            weighted: Whether each is taken times its weight.
-            out: Host memory for the result, [tokens or more, width]; new if None.
+            outputs: The outputs of this rank's experts, [inputs, width], in the order that `dispatch` returned.
+            weighted: Whether to multiply each output by its routing weight.
+            out: Host buffer for the result, with at least `tokens` rows of `width` elements. Default: a new array.
 
         Returns:
-            [tokens, width].
+            The combined output of each token, [tokens, width], on the same device as `outputs`.
 
         Raises:
-            AgreedError: as `dispatch`.
+            AgreedError: On all ranks, if an array has the wrong shape or dtype, or there is not enough shared memory.
         """
         rows, shared = self._checked("outputs", outputs, len(self.experts), out, self._shape[0], outputs)
-        found, alone = self._memory(self._shape[0], out), len(self.sent) == 1  # on this node
+        found, alone = self._memory(self._shape[0], out), len(self.sent) == 1  # alone: all ranks are on one node
         totals = found if alone else self._dispatcher.totals.first(self._count)
         if shared:
             self._sum_in_place(totals, weighted)
         else:
             self._sum_partials(totals, rows, weighted)
         if not alone:
-            self._bring_back(totals, found)
+            self._return_to_sources(totals, found)
         return _like(outputs, found)
 
     def _sum_in_place(self, totals: NDArray, weighted: bool) -> None:
-        """Add up what the node's experts made of the tokens that lie with this rank, where it lies."""
+        """Sum the node's expert outputs for the tokens that this rank holds, reading them from shared memory."""
         room = self._dispatcher.inputs
         memories = self._memories(room)
         room.meet()
         sum_rows(totals, *((memories[each], _weighted(its, weighted)) for each, its in self._plan.by_member.items()))
-        room.meet()  # after which each may write to its memory again
+        room.meet()  # no rank may overwrite its buffer until all have read it
 
     def _sum_partials(self, totals: NDArray, rows: NDArray, weighted: bool) -> None:
-        """The same where ranks cannot read each other's outputs: each adds up its own, for the others to read."""
+        """Sum the node's expert outputs when they are in private memory.
+
+        Each rank writes partial sums of its own outputs to the holders' workspaces, and each holder then sums those.
+        """
         room, plan = self._dispatcher.room, self._plan
         memories = self._memories(room)
         for holder, first, its in plan.given:
@@ -281,8 +303,8 @@ class Batch:
         own = rows, _weighted(plan.by_holder[room.me], weighted)
         sum_rows(totals, own, *((memories[room.me], its) for its in plan.taken))
 
-    def _bring_back(self, totals: NDArray, found: NDArray) -> None:
-        """Add up what there is of this rank's tokens on all nodes."""
+    def _return_to_sources(self, totals: NDArray, found: NDArray) -> None:
+        """Send the per-node sums to the tokens' source ranks, and sum them over nodes into `found`."""
         copies = self._dispatched()
         leaving = {source: totals[part] for source, part in self._held.items()}
         coming = {peer: copies[part] for peer, part in self._back.items()}
@@ -291,19 +313,23 @@ class Batch:
         sum_rows(found, (copies, self._copies.sums))
 
     def weight_gradient(self, slopes: Array) -> Array:
-        """Bring the loss by the inputs' weights back to where the weights were made.
+        """Send the gradients of the routing weights back to the tokens' source ranks. Collective.
 
         Args:
-            slopes: [inputs], for each the sum of the expert's output times the loss by the sum that it went into.
+            slopes: The gradient of the loss with respect to each input's routing weight, [inputs]. This is the dot
+                product of the expert's output and the gradient of the token's combined output.
 
         Returns:
-            [tokens, top_k] as float32.
+            The gradients of this rank's routing weights, [tokens, top_k], as float32.
+
+        Raises:
+            AgreedError: On all ranks, if `slopes` has the wrong shape on any rank.
         """
         room, plan, top_k, mine = self._dispatcher.room, self._plan, self._shape[1], _on_host(slopes)
         fits = mine.shape == self.experts.shape
-        self._dispatcher.agree(None if fits else f"slopes must be {[*self.experts.shape]}, not {[*mine.shape]}")
+        self._dispatcher.agree(None if fits else f"slopes must have shape {[*self.experts.shape]}, got {[*mine.shape]}")
         found = np.zeros(plan.ends[-1] * top_k, np.float32)
-        for choices, its in room.node.exchange((plan.choices, mine), "say how much weights matter"):
+        for choices, its in room.node.exchange((plan.choices, mine), "exchange routing-weight gradients"):
             found[choices] = its
         held = found.reshape(-1, top_k)[plan.ends[room.me] :]
         leaving = {source: held[part] for source, part in self._held.items()}
@@ -312,62 +338,62 @@ class Batch:
             coming[self._me][:] = leaving[self._me]
         total = np.zeros(self._shape, np.float32)
         for peer, its in self.sent.items():
-            total[its] += coming[peer]  # zeros but for the choices of that node
+            total[its] += coming[peer]  # nonzero only for the experts on that node
         return _like(slopes, total)
 
     def _checked(
         self, name: str, array: Array, count: int, out: NDArray | None, most: int, of_experts: Array
     ) -> tuple[NDArray, bool]:
-        """Collective: see that an array of `count` rows, and `out` of `most` or more, fit on all ranks.
+        """Check on all ranks that `array` has `count` rows and that `out` has at least `most`. Collective.
 
         Returns:
-            The array in host memory, and whether `of_experts` is the memory of `shared` on all ranks.
+            The array in host memory, and whether `of_experts` is the buffer from `shared` on all ranks.
         """
         width, dtype = self._dispatcher.width, self._dispatcher.dtype
-        # each time, as the room is gone if it could not grow for a later batch
+        # Reserve on every call: the workspace is released if growing it for another batch failed.
         lacking = self._dispatcher.room.reserve(self._plan.rows * width * dtype.itemsize)
         wrong = lacking or problem_with(name, array, writable=False)
         rows = np.empty(0) if wrong else _on_host(array)
         if not wrong and (rows.shape != (count, width) or rows.dtype != dtype):
-            wrong = f"{name} must be {dtype}{[count, width]}, not {rows.dtype}{list(rows.shape)}"
+            wrong = f"{name} must be {dtype}{[count, width]}, got {rows.dtype}{list(rows.shape)}"
         if not wrong and out is not None:
             wrong = problem_with("out", out, writable=True)
             if not wrong and (len(out) < most or out.shape[1:] != (width,) or out.dtype != dtype):
-                wrong = f"out must be {dtype}{[most, width]} or have more rows, not {out.dtype}{list(out.shape)}"
+                wrong = f"out must be {dtype}{[most, width]} or have more rows, got {out.dtype}{list(out.shape)}"
         return rows, self._dispatcher.agree(wrong, shared=self._dispatcher.inputs.begins(of_experts))
 
     def _memories(self, room: Workspace) -> list[NDArray]:
-        """What each rank of the node has of a room, as rows."""
+        """Return each local rank's part of a workspace as a [rows, width] array."""
         width, dtype = self._dispatcher.width, self._dispatcher.dtype
         return [np.ndarray((part.size // (width * dtype.itemsize), width), dtype, part) for part in room.parts]
 
     def _memory(self, rows: int, out: NDArray | None) -> NDArray:
-        """So many rows of what the caller gave, or of new memory."""
+        """Return the first `rows` rows of `out`, or a new array if `out` is None."""
         return np.empty((rows, self._dispatcher.width), self._dispatcher.dtype) if out is None else out[:rows]
 
     def _dispatched(self) -> NDArray:
-        """Memory for the copies of this rank's tokens, as they lie elsewhere."""
+        """Return the staging buffer with one row per (token, destination node) pair of this rank."""
         return self._dispatcher.copies.first(int(self._copies.first[-1]))
 
 
 def _weighted(sums: Sums, weighted: bool) -> Sums:
-    """With weights, or with ones."""
+    """Return `sums` unchanged if `weighted` is true, and otherwise with all weights set to 1."""
     return sums if weighted else sums._replace(weight=np.ones_like(sums.weight))
 
 
 def _parts(arrays: Mapping[int, NDArray]) -> dict[int, slice]:
-    """Where each would lie if they lay one behind the other."""
+    """Return the slice that each array would occupy if the arrays were concatenated."""
     ends = accumulate((len(each) for each in arrays.values()), initial=0)
     return {key: slice(*both) for key, both in zip(arrays, pairwise(ends), strict=True)}
 
 
 def _on_host(array: Array) -> NDArray:
-    """An array of any device in host memory."""
+    """Return `array` as a NumPy array, copying it from the device if necessary."""
     device = accelerator_of(array)
     return device.get(array).view(device.dtype_of(array)) if device else np.asarray(array)
 
 
 def _like(array: Array, found: NDArray) -> Array:
-    """What was found, where another array lies."""
+    """Return the host array `found` on the same device as `array`."""
     device = accelerator_of(array)
     return device.put(found) if device else found

@@ -1,7 +1,7 @@
-"""Experts on their way to where a new placement wants them, with all that belongs to them: weights and optimizer state.
+"""Migration of experts' weights and optimizer state to a new placement.
 
-A placement says who holds which experts, so it is a layout of any array with a row for each expert. To migrate is to
-take such arrays from one layout to another, in as few rounds as the busiest GPU has messages.
+A placement assigns experts to GPUs, so it defines a layout for any array with one row per expert. A migration reshards
+such arrays between two layouts. It takes as many rounds as the busiest GPU has messages.
 """
 
 from __future__ import annotations
@@ -14,34 +14,39 @@ from hpcdist.schedule.layout import Layout, Piece
 
 
 def layout_of(phy2log: Sequence[int], experts: int, gpus: int) -> Layout:
-    """Who holds which experts: a GPU has them in the order of its slots.
+    """Convert an expert placement to a `Layout` with one row per expert. Each GPU stores its rows in slot order.
 
     Args:
-        phy2log: [slots], the expert of each slot; each GPU has as many.
-        experts: How many there are.
-        gpus: How many there are.
+        phy2log: The expert in each slot, [slots]. All GPUs have the same number of slots.
+        experts: Number of experts.
+        gpus: Number of GPUs.
 
     Raises:
-        ValueError: a GPU has two copies of an expert.
+        ValueError: If a GPU has two replicas of the same expert.
     """
     slots = len(phy2log) // gpus
     try:
         return Layout(experts, tuple(Piece(at // slots, int(each), int(each) + 1) for at, each in enumerate(phy2log)))
     except ValueError as error:
-        raise ValueError(f"{error} Such a placement cannot migrate; balance(..., apart=True) makes none.") from None
+        raise ValueError(f"{error} This placement cannot be migrated; use balance(..., apart=True).") from None
 
 
 def migration(
     before: Sequence[int], after: Sequence[int], gpus: int, arrays: Mapping[str, tuple[tuple[int, ...], Any]]
 ) -> Graph:
-    """A graph that moves arrays with a row for each slot, to be run by `hpcdist.plan_graph`.
+    """Build a graph that moves per-slot arrays from one expert placement to another.
 
     Args:
-        before: [slots], the expert of each slot now.
-        after: [slots], the expert of each slot then.
-        gpus: With as many slots each; that of a number is the rank of that number.
-        arrays: By name, the shape and the dtype of a row. What a rank has of NAME is the input NAME, what it gets of it
-            is kept as "new NAME".
+        before: The expert in each slot of the current placement, [slots].
+        after: The expert in each slot of the new placement, [slots].
+        gpus: Number of GPUs, all with the same number of slots. GPU i is rank i.
+        arrays: The (row shape, dtype) of each array to move, keyed by name.
+
+    Returns:
+        A graph to run with `hpcdist.plan_graph`. For each array NAME, it has the input NAME and the output "new NAME".
+
+    Raises:
+        ValueError: If a GPU has two replicas of the same expert in either placement.
     """
     experts = 1 + max(*before, *after)
     here, there = (layout_of(placement, experts, gpus) for placement in (before, after))

@@ -1,7 +1,7 @@
-"""A transformer whose tokens choose among small networks, its experts, which ranks can share out (mixture of experts).
+"""A mixture-of-experts (MoE) transformer whose experts can be sharded across ranks.
 
-N. Shazeer et al., "Outrageously Large Neural Networks: The Sparsely-Gated Mixture-of-Experts Layer", ICLR 2017. Experts
-are kept equally busy by a bias, as in `routing`.
+N. Shazeer et al., "Outrageously Large Neural Networks: The Sparsely-Gated Mixture-of-Experts Layer", ICLR 2017. A
+routing bias balances the load of the experts; see `routing`.
 """
 
 from __future__ import annotations
@@ -15,25 +15,25 @@ from hpcdist.models.transformer import Transformer
 from hpcdist.parallel.experts.dispatch import Dispatcher
 from hpcdist.parallel.experts.routing import Router, rebias
 
-BALANCE = ".balance"  # ends the names of biases that no gradient changes
-COUNTED = 1 / 1024  # for each token, in place of a gradient by the bias; so that a half type holds many tokens
+BALANCE = ".balance"  # name suffix of the load-balancing biases, which are not trained
+COUNTED = 1 / 1024  # added per token to the bias's gradient slot; small so that float16 does not overflow
 
 
 class Experts(Layer):
-    """Sends each token, a row, through the experts that it chooses: y = sum of weight * relu(x W1) W2 over them.
+    """An MoE layer: for each token x, y is the sum of weight * relu(x W1) W2 over the selected experts.
 
-    Its calls are collective over the ranks that share out the experts. Each of them has parameters and gradients of its
-    own experts only.
+    `forward` and `by_input` are collective over the expert-parallel group. Each rank uses the parameters and computes
+    the gradients of its local experts only.
 
     Args:
-        name: Begins the names of all parameters.
-        dispatcher: Of tokens as wide as the rows.
-        router: Chooses.
-        hidden: Width within an expert.
+        name: Prefix of all parameter names.
+        dispatcher: The token dispatcher. Its width must equal the width of the input rows.
+        router: The router that selects the experts of each token.
+        hidden: Hidden size of each expert.
 
     Attributes:
-        bias: Name of the bias for balance. No gradient changes it; in place of that, its tokens are counted.
-        elsewhere: Names of parameters that other ranks have.
+        bias: Name of the load-balancing bias. It is not trained; its gradient slot holds scaled token counts instead.
+        elsewhere: Names of the expert parameters that belong to other ranks.
     """
 
     def __init__(self, name: str, dispatcher: Dispatcher, router: Router, hidden: int) -> None:
@@ -50,7 +50,7 @@ class Experts(Layer):
         }
 
     def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, Kept]:
-        """In the shape of `x`."""
+        """Route the tokens through their experts; return the output, shaped like `x`, and the saved activations."""
         logits = product(x, weights[self.gate])
         chosen, shares = self.router.choose(logits, weights[self.bias])
         batch = self.dispatcher.route(chosen, shares)
@@ -63,7 +63,10 @@ class Experts(Layer):
         return batch.combine(outputs), (x, logits, chosen, batch, inputs, inner, outputs)
 
     def by_input(self, weights: Arrays, kept: Kept, delta: np.ndarray, wanted: bool = True) -> tuple[np.ndarray, Owed]:
-        """Through the experts, and through the weights with which they were chosen."""
+        """Backpropagate through the experts and the routing weights.
+
+        Returns the input gradient and the intermediate gradients that `by_weights` needs.
+        """
         _, logits, chosen, batch, inputs, inner, outputs = kept
         slopes = batch.dispatch(delta)
         by_shares = batch.weight_gradient((slopes * outputs).sum(axis=1, dtype=np.float32))
@@ -78,7 +81,11 @@ class Experts(Layer):
         return by_x, (slopes, by_inner, by_logits)
 
     def by_weights(self, kept: Kept, owed: Owed, gradients: Arrays, ready: Said) -> None:
-        """Of this rank's experts, sums over the tokens of all ranks; of the rest, over those of this rank."""
+        """Compute the weight gradients.
+
+        The gradients of local experts are sums over the tokens of all ranks. The gate gradient and the token counts
+        cover only this rank's tokens.
+        """
         x, _, chosen, batch, inputs, inner, _ = kept
         slopes, by_inner, by_logits = owed
         for expert, part in batch.by_expert():
@@ -94,18 +101,18 @@ class Experts(Layer):
 
 
 class MixtureOfExperts(Transformer):
-    """A transformer with a layer of experts in each block.
+    """A transformer with an MoE layer in each block.
 
     Args:
-        sample_shape: See `Transformer`.
-        classes: See `Transformer`.
-        experts: In each block.
-        top_k: How many of them a token chooses.
-        comm: The ranks that share out the experts.
-        dtype: In which they compute.
-        width: Elements of a token.
-        heads: Of each attention.
-        blocks: How many there are.
+        sample_shape: Shape of one sample; see `Transformer`.
+        classes: Number of output classes.
+        experts: Number of experts per block.
+        top_k: Number of experts per token.
+        comm: The expert-parallel group. Construction is collective over it.
+        dtype: The dtype of the tokens that the experts process.
+        width: Number of elements per token.
+        heads: Number of attention heads.
+        blocks: Number of transformer blocks.
     """
 
     def __init__(
@@ -122,20 +129,20 @@ class MixtureOfExperts(Transformer):
     ) -> None:
         self.router = Router(top_k)
         self.experts, self.elsewhere = set[str](), set[str]()
-        # One for each block, as passes through two stages may run at the same time.
+        # One communicator per block, because passes through two stages may run concurrently.
         self._comms = [comm.Dup() for _ in range(blocks)]
         self._dispatchers = [Dispatcher(each, experts, width, dtype) for each in self._comms]
         super().__init__(sample_shape, classes, width, heads, blocks)
 
     def network(self, block: int, name: str, width: int) -> list[Layer]:
-        """Its experts."""
+        """Return the feed-forward part of block `block`, which is a single MoE layer."""
         layer = Experts(name, self._dispatchers[block], self.router, 2 * width)
         self.experts |= {each for both in layer.names for each in both}
         self.elsewhere |= layer.elsewhere
         return [layer]
 
     def adjust(self, parameters: np.ndarray, gradient: np.ndarray) -> None:
-        """Make experts with few tokens more likely to be chosen."""
+        """Update the load-balancing biases from the token counts in `gradient`, then zero those counts."""
         weights, counted = views(parameters, self.shapes), views(gradient, self.shapes)
         for name in self.shapes:
             if name.endswith(BALANCE):
@@ -143,7 +150,7 @@ class MixtureOfExperts(Transformer):
                 counted[name][...] = 0
 
     def close(self) -> None:
-        """Give back memory and messages of the tokens."""
+        """Free the dispatchers and their communicators. Collective over the expert-parallel group."""
         for dispatcher, comm in zip(self._dispatchers, self._comms, strict=True):
             dispatcher.close()
             comm.Free()

@@ -1,6 +1,6 @@
-"""Which copies of which experts lie on which GPU, so that all have as much to do; as DeepSeek's EPLB places them.
+"""Load-balanced replication and placement of experts on GPUs, following DeepSeek's EPLB.
 
-https://github.com/deepseek-ai/EPLB. All layers are placed at once, in NumPy. Of equal loads the first comes first.
+See https://github.com/deepseek-ai/EPLB. All layers are placed at once with NumPy. Ties go to the lower index.
 """
 
 from __future__ import annotations
@@ -14,33 +14,38 @@ Ints = NDArray[np.int64]
 def balance(
     weight: ArrayLike, replicas: int, groups: int, nodes: int, gpus: int, *, apart: bool = False
 ) -> tuple[Ints, Ints, Ints]:
-    """Place copies of experts: groups on nodes, then copies of the most loaded experts, then these on GPUs.
+    """Replicate experts and place the replicas so that all GPUs have about the same load.
+
+    Expert groups are first assigned to nodes. Each node then replicates its most loaded experts and packs the replicas
+    onto its GPUs.
 
     Args:
-        weight: [layers, experts], the load of each expert.
-        replicas: Slots for copies in all, of which each GPU has as many.
-        groups: Of experts, one behind the other, each of which stays on one node. If they cannot be shared out evenly,
-            copies go anywhere.
-        nodes: Of as many GPUs each.
-        gpus: In all.
-        apart: Whether no GPU shall have two copies of an expert, which EPLB does not look at; it has two only if it has
-            more slots than its node has experts.
+        weight: The load of each expert, [layers, experts].
+        replicas: Total number of replica slots, divided equally among the GPUs.
+        groups: Number of contiguous expert groups. Each group stays on one node. If `groups` is not a multiple of
+            `nodes`, groups and nodes are ignored.
+        nodes: Number of nodes, all with the same number of GPUs.
+        gpus: Total number of GPUs.
+        apart: Place the replicas of an expert on different GPUs, which EPLB does not guarantee. This is impossible only
+            if a GPU has more slots than its node has experts.
 
     Returns:
-        (`phy2log` [layers, replicas], the expert of each slot; `log2phy` [layers, experts, most copies], the slots of
-        each expert, then -1; `logcnt` [layers, experts], how many these are).
+        A tuple of three arrays. `phy2log`, [layers, replicas], is the expert in each slot. `log2phy`, [layers, experts,
+        max replicas], lists the slots of each expert, padded with -1. `logcnt`, [layers, experts], is the number of
+        replicas of each expert.
 
     Raises:
-        ValueError: a load is no number from 0 on, numbers do not divide, or there are less slots than experts.
+        ValueError: If a load is negative or not finite, the counts do not divide evenly, or `replicas` is less than the
+            number of experts.
     """
     load = np.asarray(weight, np.float32)
     if load.ndim != 2 or not (np.isfinite(load) & (load >= 0)).all():
-        raise ValueError(f"weight must be [layers, experts] of finite numbers from 0 on, not {load}.")
+        raise ValueError(f"weight must be a [layers, experts] array of finite, non-negative loads, got {load}.")
     layers, experts = load.shape
     if groups % nodes:
         groups = nodes = 1
-    _see_that_all_divide(experts, replicas, groups, nodes, gpus)
-    # groups to nodes; from here on a row is a node of a layer
+    _check_divisibility(experts, replicas, groups, nodes, gpus)
+    # Assign groups to nodes. From here on, each row is one (layer, node) pair.
     placed = _pack(load.reshape(layers, groups, -1).sum(axis=2), nodes)
     members = np.arange(experts).reshape(groups, -1)[placed].reshape(layers * nodes, -1)
     load = np.take_along_axis(load.repeat(nodes, axis=0), members, axis=1)
@@ -49,7 +54,7 @@ def balance(
     each = np.take_along_axis(load / count, copied, axis=1)
     order = _pack(each, gpus // nodes)
     if most < replicas:
-        _pull_apart(order, copied, each, gpus // nodes)
+        _separate_replicas(order, copied, each, gpus // nodes)
     copied, rank = (np.take_along_axis(of, order, axis=1) for of in (copied, rank))
     phy2log = np.take_along_axis(members, copied, axis=1).reshape(layers, replicas)
     logcnt = np.empty((layers, experts), np.int64)
@@ -59,28 +64,28 @@ def balance(
     return phy2log, log2phy, logcnt
 
 
-def _see_that_all_divide(experts: int, replicas: int, groups: int, nodes: int, gpus: int) -> None:
+def _check_divisibility(experts: int, replicas: int, groups: int, nodes: int, gpus: int) -> None:
     for whole, parts, text in (
-        (experts, groups, "experts cannot be cut into {} groups of one size"),
-        (gpus, nodes, "GPUs cannot be shared out over {} nodes"),
-        (replicas, gpus, "slots cannot be shared out over {} GPUs"),
+        (experts, groups, "experts cannot be divided evenly into {} groups"),
+        (gpus, nodes, "GPUs cannot be divided evenly among {} nodes"),
+        (replicas, gpus, "slots cannot be divided evenly among {} GPUs"),
     ):
         if parts < 1 or whole % parts:
             raise ValueError(f"{whole} {text.format(parts)}.")
     if replicas < experts:
-        raise ValueError(f"{replicas} slots are too few for {experts} experts.")
+        raise ValueError(f"replicas must be at least the number of experts ({experts}), got {replicas}.")
 
 
 def _replicate(load: NDArray, slots: int, most: int) -> tuple[Ints, Ints, Ints]:
-    """Give each slot beyond the experts' own to the expert with most load for each copy.
+    """Give each expert one slot, then give each remaining slot to the expert with the highest load per replica.
 
     Args:
-        load: [rows, experts].
-        slots: How many.
-        most: Copies of an expert.
+        load: The load of each expert, [rows, experts].
+        slots: Number of slots per row.
+        most: Maximum number of replicas per expert.
 
     Returns:
-        (expert of each slot, which of its copies it is, how many copies each expert has), by row.
+        For each row: the expert in each slot, the replica index of each slot, and the replica count of each expert.
     """
     rows, experts = load.shape
     row = np.arange(rows)
@@ -95,40 +100,41 @@ def _replicate(load: NDArray, slots: int, most: int) -> tuple[Ints, Ints, Ints]:
 
 
 def _pack(load: NDArray, packs: int) -> Ints:
-    """Share items out over packs of one size: the largest first, each to the pack with the least load and room.
+    """Distribute items over equally sized packs, heaviest first, each into the lightest pack that is not full.
 
     Args:
-        load: [rows, items].
-        packs: How many.
+        load: The load of each item, [rows, items].
+        packs: Number of packs.
 
     Returns:
-        The items in the order of packs, by row.
+        For each row, the item indices sorted by pack.
     """
     rows, items = load.shape
     if items == packs:
         return np.tile(np.arange(items), (rows, 1))
     order = np.argsort(-load, axis=1, kind="stable")
     chosen = np.empty((items, rows), np.int64)
-    sums, room = np.zeros((rows, packs), np.float32), np.full(rows * packs, items // packs)
+    sums, free_slots = np.zeros((rows, packs), np.float32), np.full(rows * packs, items // packs)
     first, flat = np.arange(rows) * packs, sums.reshape(-1)
     for number, mine in enumerate(np.take_along_axis(load, order, axis=1).T):
         chosen[number] = sums.argmin(axis=1)
         pack = first + chosen[number]
-        room[pack] -= 1
-        flat[pack] = np.where(room[pack], flat[pack] + mine, np.inf)
+        free_slots[pack] -= 1
+        flat[pack] = np.where(free_slots[pack], flat[pack] + mine, np.inf)
     return np.take_along_axis(order, np.argsort(chosen.T, axis=1, kind="stable"), axis=1)
 
 
-def _pull_apart(order: Ints, kinds: Ints, load: NDArray, packs: int) -> None:
-    """Exchange items until no pack has two of a kind, each for the one of another pack that is nearest in load.
+def _separate_replicas(order: Ints, kinds: Ints, load: NDArray, packs: int) -> None:
+    """Swap items between packs until no pack has two items of the same kind, preferring items of similar load.
 
-    Each exchange leaves one less, as there is a pack without the kind: there are not more of a kind than packs.
+    Each swap removes a duplicate. A pack without that kind always exists, because no kind has more items than there are
+    packs.
 
     Args:
-        order: [rows, items] in the order of packs; changed.
-        kinds: [rows, items].
-        load: [rows, items].
-        packs: How many.
+        order: The item indices sorted by pack, [rows, items]. Modified in place.
+        kinds: The kind (expert) of each item, [rows, items].
+        load: The load of each item, [rows, items].
+        packs: Number of packs.
     """
     for items, kind, weight in zip(order, kinds, load, strict=True):
         pack = np.arange(len(items)) // (len(items) // packs)

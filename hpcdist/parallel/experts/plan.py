@@ -1,4 +1,4 @@
-"""Which tokens a rank reads for its experts, of those that lie on its node, and which sums it makes for them."""
+"""Index computations for dispatch and combine within a node: which tokens each rank reads, and which sums it forms."""
 
 from __future__ import annotations
 
@@ -13,27 +13,27 @@ from hpcdist.kernels.rows import Sums
 
 Ints = NDArray[np.int64]
 
-Choices = NDArray[np.int32]  # [tokens, 2, top_k]: the experts of each token, and the bits of their weights
+Choices = NDArray[np.int32]  # [tokens, 2, top_k]: expert indices, and float32 weights viewed as int32
 
 
 def choices_of(experts: NDArray, weights: NDArray) -> Choices:
-    """Both in one array, which travels as it is."""
+    """Pack expert indices and routing weights into one int32 array, so that one message carries both."""
     return np.stack([experts.astype(np.int32), weights.astype(np.float32).view(np.int32)], axis=1)
 
 
 def present(parts: Ints, count: int) -> NDArray[np.bool_]:
-    """To which of so many parts each token goes, [tokens, count], from those of its choices, [tokens, top_k]."""
+    """Return a [tokens, count] mask of each token's destinations, given their indices `parts`, [tokens, top_k]."""
     found = np.zeros((len(parts), count), bool)
     found.reshape(-1)[np.arange(len(parts))[:, None] * count + parts] = True
     return found
 
 
 class Copies(NamedTuple):
-    """Copies of tokens, one for each part to which a token goes: sorted by part, then by token.
+    """The layout of a buffer with one copy of each token per destination, sorted by destination and then by token.
 
     Attributes:
-        first: Where those of each part begin, and the end.
-        sums: Of the copies of each token.
+        first: The first row of each destination, followed by the total number of rows.
+        sums: The indices that sum the copies of each token.
     """
 
     first: Ints
@@ -41,7 +41,7 @@ class Copies(NamedTuple):
 
     @classmethod
     def of(cls, goes: NDArray[np.bool_]) -> Copies:
-        """Of what `present` says."""
+        """Build the layout from a [tokens, destinations] mask, as returned by `present`."""
         part, token = np.nonzero(goes.T)
         first = np.searchsorted(part, np.arange(goes.shape[1] + 1))
         terms = np.bincount(token, minlength=len(goes))
@@ -49,7 +49,7 @@ class Copies(NamedTuple):
 
 
 class Partial(NamedTuple):
-    """Sums that a rank makes for another of its node: that one's place, and the first row of its memory for them."""
+    """Partial sums that this rank writes for local rank `holder`, starting at row `first` of that rank's workspace."""
 
     holder: int
     first: int
@@ -57,21 +57,21 @@ class Partial(NamedTuple):
 
 
 class NodePlan:
-    """Which tokens of a node become which inputs of its experts; each part is worked out when it is first needed.
+    """The mapping from the tokens on a node to the inputs of its experts. Its parts are computed lazily.
 
-    Ranks are named by their places on the node: a holder is one with which tokens lie, a member one that has experts.
-    A member's inputs are sorted by expert, then by holder, then by token.
+    Ranks are identified by their node-local index. A holder is a rank that stores received tokens, and a member is a
+    rank that owns experts. A member's inputs are sorted by expert, then by holder, then by token.
 
     Args:
-        tokens: Choices of those that lie with each rank of the node.
-        member: For each expert, the place of its rank; as many as there are ranks for an expert of another node.
-        me: This rank's place.
+        tokens: For each local rank, the routing decisions of the tokens that it holds.
+        member: For each expert, the local index of its owner, or the number of local ranks if it is on another node.
+        me: This rank's local index.
 
     Attributes:
-        experts: [inputs], for which expert each input of this rank is.
-        inputs: How many each member has.
-        rows: How many rows of memory do for any holder's tokens, and for the sums that others make for it.
-        ends: Where the tokens of each holder begin among those of the node, and the end.
+        experts: The expert of each of this rank's inputs, [inputs].
+        inputs: The number of inputs of each member.
+        rows: The number of workspace rows that suffices for any holder's tokens and for its incoming partial sums.
+        ends: The offset of each holder's tokens among the node's tokens, followed by the total.
     """
 
     def __init__(self, tokens: Sequence[Choices], member: Ints, me: int) -> None:
@@ -84,15 +84,15 @@ class NodePlan:
         self.inputs, self.ends = between.sum(axis=0), np.cumsum([0, *map(len, tokens)])
         np.fill_diagonal(between, 0)
         held = np.diff(self.ends)
-        slots = np.minimum(between, held[:, np.newaxis])  # sums of a member for a holder, at most
+        slots = np.minimum(between, held[:, np.newaxis])  # upper bound on partial sums per (holder, member)
         self._first = np.cumsum(slots, axis=1) - slots
         self.rows = int(max(held.max(), slots.sum(axis=1).max()))
 
     def _between(self, holder: int, member: int) -> tuple[Ints, Sums]:
-        """A holder's choices of a member's experts, and which inputs of the member belong to each of its tokens."""
+        """Return the indices of `holder`'s choices of `member`'s experts, and each token's input rows there."""
         tokens, counts = self._tokens[holder], self._counts * self._has[member]
         choice = np.flatnonzero(self._has[member].take(self._chosen[holder]))
-        expert = self._chosen[holder][choice].astype(np.min_scalar_type(len(self._member)))  # small numbers sort fast
+        expert = self._chosen[holder][choice].astype(np.min_scalar_type(len(self._member)))  # narrow dtypes sort faster
         others = counts.sum(axis=0) - counts[holder]
         before = np.cumsum(others) - others + counts[:holder].sum(axis=0)  # inputs from other holders, by expert
         where = np.empty_like(choice)
@@ -102,7 +102,7 @@ class NodePlan:
 
     @cached_property
     def by_member(self) -> dict[int, Sums]:
-        """Where each member has the tokens that lie with this rank; in the order of sums, which begins with itself."""
+        """For each member, the input rows of the tokens that this rank holds, in summation order (own rank first)."""
         members = sorted(range(len(self._tokens)), key=lambda member: member != self._me)
         return {member: self._between(self._me, member)[1] for member in members}
 
@@ -112,12 +112,12 @@ class NodePlan:
 
     @property
     def by_holder(self) -> list[Sums]:
-        """Where this rank has the tokens that lie with each holder."""
+        """For each holder, the rows of this rank's inputs that belong to the holder's tokens."""
         return [sums for _, sums in self._mine]
 
     @cached_property
     def choices(self) -> Ints:
-        """[inputs], the place of each among the choices of all tokens of the node."""
+        """The index of each of this rank's inputs among all (token, expert) choices of the node, [inputs]."""
         found = np.empty_like(self.experts)
         for start, (choice, sums) in zip(self.ends[:-1], self._mine, strict=True):
             found[sums.where] = start * self._tokens[0].shape[2] + choice
@@ -125,12 +125,12 @@ class NodePlan:
 
     @cached_property
     def weights(self) -> NDArray[np.float32]:
-        """[inputs], of what the expert makes of each."""
+        """The routing weight of each of this rank's inputs, [inputs]."""
         return np.concatenate(self._tokens)[:, 1].reshape(-1)[self.choices].view(np.float32)
 
     @cached_property
     def given(self) -> list[Partial]:
-        """The sums that this rank makes for other holders: one for each token that has any of its experts."""
+        """The partial sums that this rank writes for other holders: one row per token that uses a local expert."""
         return [
             Partial(holder, int(self._first[holder, self._me]), sums._replace(terms=sums.terms[sums.terms > 0]))
             for holder, sums in enumerate(self.by_holder)
@@ -139,7 +139,7 @@ class NodePlan:
 
     @cached_property
     def taken(self) -> list[Sums]:
-        """Where the sums that each other member has made lie in this rank's memory."""
+        """For each other member, the rows of this rank's workspace that hold the member's partial sums."""
         goes = present(self._member[self._tokens[self._me][:, 0]], len(self._tokens) + 1).T.astype(np.int64, order="C")
         return [
             Sums(first + np.arange(terms.sum()), terms, np.ones(terms.sum(), np.float32))

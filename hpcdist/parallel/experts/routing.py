@@ -1,8 +1,8 @@
-"""Which experts a token goes to, with what weights: DeepSeek-V3's routing, with limited groups and a bias for balance.
+"""Top-k expert routing as in DeepSeek-V3, with group-limited selection and a load-balancing bias.
 
-Scores are sigmoids. The bias decides who is chosen and nothing else: weights come from scores without it (DeepSeek-AI,
-"DeepSeek-V3 Technical Report", 2024; L. Wang et al., "Auxiliary-loss-free load balancing strategy for
-mixture-of-experts", 2024). Arrays are NumPy's or CuPy's, and so is what is made of them.
+Scores are sigmoids of the logits. The bias affects only which experts are selected; routing weights come from the
+unbiased scores (DeepSeek-AI, "DeepSeek-V3 Technical Report", 2024; L. Wang et al., "Auxiliary-loss-free load balancing
+strategy for mixture-of-experts", 2024). Inputs may be NumPy or CuPy arrays, and results have the same array type.
 """
 
 from __future__ import annotations
@@ -12,23 +12,23 @@ from typing import Any
 
 import numpy as np
 
-Array = Any  # of NumPy or CuPy
+Array = Any  # a NumPy or CuPy array
 
-RATE = 1e-3  # by which a bias changes in a step
+RATE = 1e-3  # default size of one bias update
 
 
 @dataclass(frozen=True)
 class Router:
-    """How experts are chosen.
+    """A top-k router that selects the experts of each token and computes their weights.
 
     Attributes:
-        top_k: Experts of a token.
-        groups: Into how many groups experts are cut, one behind the other; those of a group lie on one node.
-        group_limit: To how many groups a token may go; all if 0.
-        scale: The sum of a token's weights.
+        top_k: Number of experts per token.
+        groups: Number of contiguous, equally sized expert groups. The experts of a group are meant to share a node.
+        group_limit: Maximum number of groups per token; 0 for no limit.
+        scale: The sum of each token's routing weights.
 
     Raises:
-        ValueError: so many groups cannot be chosen.
+        ValueError: If `top_k` or `groups` is less than 1, or `group_limit` is not between 0 and `groups`.
     """
 
     top_k: int
@@ -38,31 +38,36 @@ class Router:
 
     def __post_init__(self) -> None:
         if self.top_k < 1 or not 0 <= self.group_limit <= self.groups or self.groups < 1:
-            raise ValueError(f"a token goes to 1 expert or more in 1 group or more, of those there are: not {self}.")
+            raise ValueError(f"top_k and groups must be at least 1, and group_limit between 0 and groups, got {self}.")
 
     def choose(self, logits: Array, bias: Array | None = None) -> tuple[Array, Array]:
-        """The experts of each token, best first, and their weights. Of equal ones the first is taken.
+        """Select the top-k experts of each token and compute their routing weights.
+
+        Experts are sorted by descending score. Ties go to the lower index.
 
         Args:
-            logits: [tokens, experts].
-            bias: [experts], added to the scores by which experts are chosen.
+            logits: The gate's output, [tokens, experts].
+            bias: Load-balancing bias, [experts]. It is added to the scores for the selection only.
 
         Returns:
-            Experts [tokens, top_k] as int64, weights [tokens, top_k] as float32.
+            The expert indices, [tokens, top_k] as int64, and the weights, [tokens, top_k] as float32.
 
         Raises:
-            ValueError: the experts cannot be cut into groups of one size, or there are not enough to choose from.
+            ValueError: If the experts do not divide into equal groups, or fewer than `top_k` of them are eligible.
         """
         tokens, experts = logits.shape
         limit = self.group_limit or self.groups
         if experts % self.groups or self.top_k > experts // self.groups * limit:
-            raise ValueError(f"{experts} experts cannot be chosen from by {self}.")
+            raise ValueError(
+                f"cannot route to {experts} experts with {self}: groups must divide the number of experts, and the "
+                "allowed groups must contain at least top_k experts."
+            )
         scores = _sigmoid(logits)
         wanted = scores if bias is None else scores + bias
         if limit < self.groups:
             grouped = wanted.reshape(tokens, self.groups, -1)
             best = np.sort(grouped, axis=2)[:, :, -2:].sum(axis=2)
-            rank = np.argsort(np.argsort(-best, axis=1, kind="stable"), axis=1)  # of each group
+            rank = np.argsort(np.argsort(-best, axis=1, kind="stable"), axis=1)  # 0 for the best group
             wanted = np.where(rank[:, :, None] < limit, grouped, -np.inf).reshape(tokens, experts)
         chosen = np.argsort(-wanted, axis=1, kind="stable")[:, : self.top_k]
         return chosen, self._weights(np.take_along_axis(scores, chosen, axis=1))
@@ -71,12 +76,15 @@ class Router:
         return scores * (self.scale / (scores.sum(axis=1, keepdims=True) + 1e-20))
 
     def gradient(self, logits: Array, experts: Array, slopes: Array) -> Array:
-        """The loss by the logits, [tokens, experts].
+        """Backpropagate through the routing weights.
 
         Args:
-            logits: As they were.
-            experts: As they were chosen.
-            slopes: The loss by the weights, [tokens, top_k].
+            logits: The logits that were passed to `choose`.
+            experts: The expert indices that `choose` returned.
+            slopes: The gradient of the loss with respect to the routing weights, [tokens, top_k].
+
+        Returns:
+            The gradient of the loss with respect to the logits, [tokens, experts], as float32.
         """
         scores = _sigmoid(np.take_along_axis(logits, experts, axis=1))
         weights = self._weights(scores)
@@ -87,19 +95,22 @@ class Router:
 
 
 def _sigmoid(logits: Array) -> Array:
-    """In float32, without overflow."""
+    """Compute the sigmoid in float32 without overflow."""
     small = np.exp(-abs(logits.astype(np.float32)))
     return np.where(logits >= 0, 1, small) / (1 + small)
 
 
 def rebias(bias: Array, counts: Array, rate: float = RATE) -> Array:
-    """The bias for the next step: higher by `rate` for experts with less than the mean, lower for those with more.
+    """Update the load-balancing bias: raise it for experts with below-average load and lower it for those above.
 
-    Once it is balanced, the load goes on to swing by what `rate` does in a step.
+    Once the load is balanced, it keeps oscillating by the effect of one update.
 
     Args:
-        bias: [experts].
-        counts: [experts], how many tokens of all ranks each one had.
-        rate: By how much.
+        bias: The current bias, [experts].
+        counts: The number of tokens that each expert received, summed over all ranks, [experts].
+        rate: The size of one update.
+
+    Returns:
+        The bias for the next step, as a new array.
     """
     return bias + rate * np.sign(counts.mean() - counts).astype(bias.dtype)

@@ -1,7 +1,7 @@
-"""Which copy of an expert a token goes to, so that the busiest GPU has as little to do as can be; for each micro-batch.
+"""Per-micro-batch assignment of tokens to expert replicas, minimizing the load of the busiest GPU.
 
-It is a transportation problem, as tokens of an expert go to GPUs that have a copy. A maximum flow solves it in whole
-tokens.
+The tokens of an expert can go to any GPU that has a replica of it, so this is a transportation problem. A maximum-flow
+algorithm solves it exactly in whole tokens.
 """
 
 from __future__ import annotations
@@ -15,20 +15,22 @@ Ints = NDArray[np.int64]
 
 
 def to_slots(experts: Ints, counts: Ints, rank: int, phy2log: Ints, gpus: int) -> Ints:
-    """The slots to which the tokens of a rank go, as all ranks together split them.
+    """Map this rank's expert choices to replica slots, consistently with `split` over the tokens of all ranks.
 
     Args:
-        experts: [tokens, top_k], chosen by the tokens of this rank.
-        counts: [ranks, experts], how many tokens of each rank go to each expert.
-        rank: This one.
-        phy2log: [slots], the expert of each slot.
-        gpus: With as many slots each.
+        experts: The experts selected for this rank's tokens, [tokens, top_k].
+        counts: The number of tokens that each rank routes to each expert, [ranks, experts].
+        rank: This rank.
+        phy2log: The expert in each slot, [slots].
+        gpus: Number of GPUs, all with the same number of slots.
 
     Returns:
-        [tokens, top_k].
+        The slot of each choice, [tokens, top_k].
     """
     share, by_expert = split(counts.sum(axis=0), phy2log, gpus), np.argsort(phy2log, kind="stable")
-    first = np.cumsum(counts.sum(axis=0)) - counts.sum(axis=0) + counts[:rank].sum(axis=0)  # of this rank's, by expert
+    first = (
+        np.cumsum(counts.sum(axis=0)) - counts.sum(axis=0) + counts[:rank].sum(axis=0)
+    )  # this rank's offset per expert
     flat = experts.reshape(-1)
     order = np.argsort(flat, kind="stable")
     own = np.cumsum(counts[rank]) - counts[rank]
@@ -38,63 +40,63 @@ def to_slots(experts: Ints, counts: Ints, rank: int, phy2log: Ints, gpus: int) -
 
 
 def split(tokens: Ints, phy2log: Ints, gpus: int) -> Ints:
-    """How many tokens each slot gets.
+    """Divide each expert's tokens among its replicas so that the busiest GPU gets as few tokens as possible.
 
     Args:
-        tokens: [experts], how many go to each.
-        phy2log: [slots], the expert of each slot.
-        gpus: With as many slots each.
+        tokens: The number of tokens routed to each expert, [experts].
+        phy2log: The expert in each slot, [slots].
+        gpus: Number of GPUs, all with the same number of slots.
 
     Returns:
-        [slots]. No other split into whole tokens leaves less to the busiest GPU.
+        The number of tokens for each slot, [slots]. The split is optimal among all splits into whole tokens.
     """
-    slots: dict[int, list[int]] = defaultdict(list)  # of each expert
+    slots: dict[int, list[int]] = defaultdict(list)  # expert -> its slots
     for slot, expert in enumerate(phy2log.tolist()):
         slots[expert].append(slot)
     flow = _Flow([slots[expert] for expert in phy2log.tolist()], gpus, -(-int(tokens.sum()) // gpus))
-    for expert in sorted(slots, key=lambda each: len(slots[each])):  # who has no choice comes first
+    for expert in sorted(slots, key=lambda each: len(slots[each])):  # experts with the fewest replicas first
         flow.place(int(tokens[expert]), slots[expert])
     return np.array(flow.tokens, np.int64)
 
 
 class _Flow:
-    """Tokens in slots, on GPUs that have room for so many each."""
+    """The state of the maximum flow: token counts per slot, on GPUs with a capacity of `room` tokens each."""
 
     def __init__(self, copies: list[list[int]], gpus: int, room: int) -> None:
-        self.copies, self.room = copies, room  # by slot, those of its expert
+        self.copies, self.room = copies, room  # copies[slot]: all slots of the same expert
         self.gpu = [slot // (len(copies) // gpus) for slot in range(len(copies))]
         self.tokens, self.load = [0] * len(copies), [0] * gpus
-        self.here: list[list[int]] = [[] for _ in range(gpus)]  # slots whose tokens may go elsewhere
+        self.here: list[list[int]] = [[] for _ in range(gpus)]  # per GPU: slots whose expert has other replicas
         for slot, others in enumerate(copies):
             if len(others) > 1:
                 self.here[self.gpu[slot]].append(slot)
 
     def place(self, count: int, slots: list[int]) -> None:
-        """Put tokens into some of these slots; those that are there are sent on from copy to copy to make room.
+        """Place `count` tokens in `slots`, moving earlier tokens between replicas along augmenting paths.
 
-        Where no way leads to room, all GPUs that were reached are full of tokens that can go nowhere else. Then room
-        grows to what these have in the mean: no split can do with less.
+        If no path reaches a GPU with spare capacity, all reached GPUs are full of tokens that cannot move elsewhere.
+        The capacity then rises to the mean load of those GPUs, which is a lower bound for any split.
         """
         while count:
-            came = {self.gpu[slot]: (slot, -1) for slot in slots}  # by GPU, the slot that gets tokens, and from which
-            reached = list(came)
+            parents = {self.gpu[slot]: (slot, -1) for slot in slots}  # GPU -> (receiving slot, source slot)
+            reached = list(parents)
             for gpu in reached:
                 if self.load[gpu] < self.room:
-                    count -= self._shift(came, gpu, count)
+                    count -= self._shift(parents, gpu, count)
                     break
                 for source in self.here[gpu]:
                     for slot in self.copies[source] if self.tokens[source] else ():
-                        if self.gpu[slot] not in came:
-                            came[self.gpu[slot]] = slot, source
+                        if self.gpu[slot] not in parents:
+                            parents[self.gpu[slot]] = slot, source
                             reached.append(self.gpu[slot])
             else:
                 self.room = -(-(sum(self.load[gpu] for gpu in reached) + count) // len(reached))
 
-    def _shift(self, came: dict[int, tuple[int, int]], gpu: int, most: int) -> int:
-        """Send tokens on along the way to a GPU with room; returns how many."""
-        way = [came[gpu]]
+    def _shift(self, parents: dict[int, tuple[int, int]], gpu: int, most: int) -> int:
+        """Push up to `most` tokens along the augmenting path that ends at `gpu`, and return the number pushed."""
+        way = [parents[gpu]]
         while way[-1][1] >= 0:
-            way.append(came[self.gpu[way[-1][1]]])
+            way.append(parents[self.gpu[way[-1][1]]])
         count = min([most, self.room - self.load[gpu], *(self.tokens[source] for _, source in way[:-1])])
         for slot, source in way:
             self.tokens[slot] += count

@@ -1,4 +1,4 @@
-"""Memory that tokens use again and again: a rank's own, and that in which all ranks of a node work."""
+"""Reusable buffers for token dispatch: private to a rank, or shared by the ranks of a node."""
 
 from __future__ import annotations
 
@@ -14,61 +14,63 @@ from hpcdist.util.backoff import wait_until
 
 
 class Rows:
-    """Rows of this rank's own; as memory is expensive when it is new."""
+    """A growable private buffer of rows, reused because the first access to fresh memory is slow."""
 
     def __init__(self, width: int, dtype: np.dtype) -> None:
         self._rows = np.empty((0, width), dtype)
 
     def first(self, count: int) -> NDArray:
-        """So many, with anything in them."""
+        """Return the first `count` rows, growing the buffer if necessary. The contents are undefined."""
         if len(self._rows) < count:
             self._rows = np.empty((count + count // 4, self._rows.shape[1]), self._rows.dtype)
         return self._rows[:count]
 
 
 class Workspace:
-    """As much memory for each rank of a node, which grows with what is asked for.
+    """A growable shared-memory buffer with one equally sized part per rank of a node.
 
     Attributes:
-        node: How these ranks talk.
-        me: This rank's place on the node.
-        parts: The bytes of each.
+        node: The transport of the node's ranks.
+        me: This rank's node-local index.
+        parts: Each rank's part, as a byte array.
     """
 
     def __init__(self, node: MpiTransport) -> None:
-        """Collective on the node, of which `node` has all ranks."""
+        """Create an empty workspace. Collective over `node`, which must span all ranks of the node."""
         self.node, self.me, self._own = node, node.rank, np.empty(0, np.uint8)
         self.parts = [self._own] * node.size
-        self._barrier = MessageBarrier(node, range(node.size), node.take_tag(), [self._sync], "worked on its tokens")
+        self._barrier = MessageBarrier(node, range(node.size), node.take_tag(), [self._sync], "processed its tokens")
 
     def reserve(self, nbytes: int) -> str | None:
-        """Collective on the node: have at least so many bytes for each rank, in place of what was there.
+        """Ensure that each rank's part has at least `nbytes` bytes. Collective over the node.
+
+        Growing the workspace discards its contents.
 
         Returns:
-            What is lacking, the same on all ranks of the node; None if there is enough.
+            None on success. Otherwise an error message, which is the same on all ranks of the node.
         """
         if nbytes <= self._own.nbytes:
             return None
         nbytes += nbytes // 4  # the next micro-batch may need a little more
-        self._own = np.empty(0, np.uint8)  # so that it can be given back
+        self._own = np.empty(0, np.uint8)  # drop the references, so that the old memory can be freed
         self.parts = [self._own] * self.node.size
         if self.node.size == 1:
             self._own = np.empty(nbytes, np.uint8)
             self.parts = [self._own]
             return None
         try:
-            self._own = home_of(self.node).allocate(nbytes, "what travels between experts")
+            self._own = home_of(self.node).allocate(nbytes, "the token dispatch workspace")
         except AgreedError as error:
             return str(error)
         self.parts = views(self.node, self._own, range(self.node.size))
         return None
 
     def begins(self, array: object) -> bool:
-        """Whether an array begins where this rank's memory does."""
+        """Return whether `array` starts at the address of this rank's part."""
         return isinstance(array, np.ndarray) and array.ctypes.data == self._own.ctypes.data
 
     def meet(self) -> None:
-        """Collective on the node: wait until all are here, and see what they have written."""
+        """Run a barrier over the node, after which the writes of all ranks to the workspace are visible."""
         self._barrier.start()
         with watchdog.waiting(f"rank {self.node.rank} of its node waits for {self._barrier.waits_for()}"):
             wait_until(self._barrier.test)
@@ -78,6 +80,6 @@ class Workspace:
             memory.window.sync()
 
     def free(self) -> None:
-        """Collective on the node."""
+        """Release the workspace and its barrier. Collective over the node."""
         self._barrier.free()
         self._own, self.parts = np.empty(0, np.uint8), []

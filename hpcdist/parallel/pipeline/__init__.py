@@ -1,1 +1,1 @@
-"""Pipelines: stages of a model on ranks in a row, through which parts of a batch pass."""
+"""Pipeline parallelism: schedules, a simulator for them, and a runtime that executes them over MPI."""

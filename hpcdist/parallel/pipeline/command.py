@@ -1,4 +1,4 @@
-"""`hpcdist pipeline`: pipeline schedules as text and pictures, and what each of them costs."""
+"""The `hpcdist pipeline` command: print, plot and compare pipeline schedules."""
 
 from __future__ import annotations
 
@@ -18,48 +18,66 @@ from hpcdist.util.lazy_group import CONTEXT
 from hpcdist.util.parameters import options
 from hpcdist.util.sampling import digits
 
-_stages = click.option("--stages", type=click.IntRange(1, 1024), default=4, show_default=True, help="Ranks in a row.")
+_stages = click.option(
+    "--stages", type=click.IntRange(1, 1024), default=4, show_default=True, help="Number of pipeline ranks."
+)
 _micro_batches = click.option(
-    "--micro-batches", type=click.IntRange(1, 4096), default=8, show_default=True, help="Parts of a batch."
+    "--micro-batches",
+    type=click.IntRange(1, 4096),
+    default=8,
+    show_default=True,
+    help="Number of micro-batches per step.",
 )
 
 
 def _cost(name: str, words: str, default: float | None) -> Callable:
-    """What something takes."""
+    """Return a click option for one field of `Costs`."""
     allowed = click.FloatRange(min=0, max=1e9)
     return click.option(f"--{name}", type=allowed, default=default, show_default=default is not None, help=words)
 
 
 _costs = options(
-    _cost("forward", "Time of a rank's forward pass of a micro-batch, in any unit.", 1.0),
-    _cost("input", "Of the gradient by its input.", 1.0),
-    _cost("weight", "Of the gradient by its weights.", 1.0),
-    _cost("transfer", "From one rank to the next.", 0.0),
-    _cost("both", "Of a forward and a backward pass at the same time (their sum if not given).", None),
+    _cost("forward", "Time of one rank's forward pass per micro-batch. Use the same unit for all times.", 1.0),
+    _cost("input", "Time of one rank's input gradient per micro-batch.", 1.0),
+    _cost("weight", "Time of one rank's weight gradient per micro-batch.", 1.0),
+    _cost("transfer", "Time to send an activation or its gradient to a neighbouring rank.", 0.0),
+    _cost("both", "Time of an overlapped forward and backward pass (DualPipe). Default: the sum of their times.", None),
 )
 
 
 @click.group(context_settings=CONTEXT)
 def pipeline() -> None:
-    """Pipeline schedules as data: text, pictures, and what each of them costs."""
+    """Print, plot and compare pipeline-parallel schedules."""
 
 
 @pipeline.command()
-@click.option("--schedule", required=True, help=f"{', '.join(NAMES)}, or a CSV file of torch.distributed.pipelining.")
+@click.option(
+    "--schedule",
+    required=True,
+    help=f"Schedule name ({', '.join(NAMES)}), or a .csv file in the format of torch.distributed.pipelining.",
+)
 @_stages
 @_micro_batches
 @_costs
-@click.option("--format", "form", type=click.Choice(["text", "csv", "picture"]), default="text", show_default=True)
+@click.option(
+    "--format",
+    "form",
+    type=click.Choice(["text", "csv", "picture"]),
+    default="text",
+    show_default=True,
+    help="Output format: aligned text, CSV for torch.distributed.pipelining, or a Gantt chart.",
+)
 @click.option(
     "--out",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="File to write to; a picture goes to pipeline.png if not given.",
+    help="Output file. Default: standard output, or pipeline.png for --format picture.",
 )
 def show(schedule: str, stages: int, micro_batches: int, form: str, out: Path | None, **costs: Any) -> None:
-    """Print a schedule, or draw it.
+    """Print or plot a pipeline schedule.
 
-    A row is a rank, a cell an action: 2F5 is the forward pass of micro-batch 5 through stage 2, B the backward pass,
-    I and W its halves, by the input and by the weights. Empty cells are bubbles, if all actions took equally long.
+    Each row is a rank and each cell an action. 2F5 is the forward pass of micro-batch 5 on stage 2. B is a full
+    backward pass, I the input gradient and W the weight gradient. Empty cells are pipeline bubbles. The text and CSV
+    formats assume that all actions take the same time; the timing options affect only the picture.
     """
     try:
         path = Path(schedule)
@@ -79,7 +97,7 @@ def show(schedule: str, stages: int, micro_batches: int, form: str, out: Path | 
 
 
 def _text(order: Order, form: str) -> str:
-    """An order as "csv", or as "text" to look at."""
+    """Format a schedule as CSV or as aligned text, depending on `form`."""
     rows = _in_slots(order)
     if form == "csv":
         return "".join(f"{','.join(row)}\n" for row in rows)
@@ -89,15 +107,15 @@ def _text(order: Order, form: str) -> str:
 
 
 class _Slots(Costs):
-    """Costs by which every cell takes one place."""
+    """Costs under which every cell takes exactly one time slot."""
 
     def of(self, cell: Cell) -> float:
-        """As many units as make one for a stage."""
+        """Return the same time for every cell."""
         return self.forward
 
 
 def _in_slots(order: Order) -> list[list[str]]:
-    """The cells of each rank at their places, if each took one; the last of a row is not empty."""
+    """Return each rank's cells by time slot, with empty strings for idle slots and no trailing idle slots."""
     rows: list[list[str]] = [[] for _ in order.rows]
     for rank, cell, start, _ in simulate(order, _Slots(order.depth / len(order.rows))).spans:
         rows[rank] += [""] * (round(start) - len(rows[rank])) + [text_of(cell)]
@@ -109,10 +127,10 @@ def _in_slots(order: Order) -> list[list[str]]:
 @_micro_batches
 @_costs
 def predict(stages: int, micro_batches: int, **costs: Any) -> None:
-    """Predict what each schedule takes: time, the part of it in which ranks wait, and memory.
+    """Predict the step time, idle time and memory use of every schedule.
 
-    Activations are the most micro-batches of which a rank keeps those of all its layers; parameters are 2 where each
-    rank holds two parts of the model.
+    "waiting" is the bubble fraction. "activations" is the peak activation memory of any rank, in micro-batches.
+    "parameters" is the number of model replicas in the pipeline: 2 for dualpipe, otherwise 1.
     """
     grid = Table("schedule")
     for head in ("time", "waiting", "activations", "parameters"):
@@ -133,4 +151,4 @@ def predict(stages: int, micro_batches: int, **costs: Any) -> None:
     for line in skipped:
         click.echo(line)
     alone = micro_batches * Costs(**costs).whole
-    click.echo(f"{stages} ranks, {micro_batches} micro-batches; without waiting it takes {digits(alone)}")
+    click.echo(f"{stages} ranks, {micro_batches} micro-batches; step time without bubbles: {digits(alone)}")

@@ -1,7 +1,8 @@
-"""A pipeline schedule as data: in which order each rank takes which micro-batch through which stage.
+"""The data structure of a pipeline schedule: the order in which each rank runs its forward and backward passes.
 
-Messages follow from it and are not written down. The text is that of torch.distributed.pipelining: a row for each rank,
-a cell for each action, `2F5` for the forward pass of micro-batch 5 through stage 2, nothing where the rank has to wait.
+Sends and receives are implied by the schedule and are not stored. The text format is the CSV format of
+torch.distributed.pipelining, with one row per rank and one cell per action. `2F5` is the forward pass of micro-batch 5
+on stage 2, and an empty cell is idle time.
 """
 
 from __future__ import annotations
@@ -18,8 +19,8 @@ from typing import NamedTuple
 
 from hpcdist.errors import ScheduleError
 
-FORWARD, BACKWARD, INPUT, WEIGHT = KINDS = "F", "B", "I", "W"  # a backward pass may be cut into its two gradients
-WORDS = {FORWARD: "forward", BACKWARD: "backward", INPUT: "gradient by input", WEIGHT: "gradient by weights"}
+FORWARD, BACKWARD, INPUT, WEIGHT = KINDS = "F", "B", "I", "W"  # B can be split into I and W
+WORDS = {FORWARD: "forward", BACKWARD: "backward", INPUT: "input gradient", WEIGHT: "weight gradient"}
 
 _ACTION = re.compile(r"(\d+)([FBIW])(\d+)")
 _MESSAGE = re.compile(r"\d+(SEND_[FB]|RECV_[FB]|UNSHARD|RESHARD|REDUCE_GRAD)\d*")
@@ -27,7 +28,10 @@ _PAIR = re.compile(r"\((.*);(.*)\)OVERLAP_F_B")
 
 
 class Action(NamedTuple):
-    """What a rank does with a micro-batch: its forward or backward pass through a stage, or one half of the latter."""
+    """One pass of a micro-batch through a stage.
+
+    `kind` is "F" (forward), "B" (full backward), "I" (input gradient only) or "W" (weight gradient only).
+    """
 
     stage: int
     kind: str
@@ -37,18 +41,18 @@ class Action(NamedTuple):
         return f"{self.stage}{self.kind}{self.micro_batch}"
 
 
-Cell = tuple[Action, ...]  # one, or a forward and a backward pass at the same time
+Cell = tuple[Action, ...]  # one action, or an overlapped forward and backward pass
 
 
 @dataclass(frozen=True)
 class Order:
-    """What each rank does, in its order.
+    """A pipeline schedule: the sequence of actions of every rank.
 
     Attributes:
-        name: Of the schedule.
-        rows: For each rank, its cells.
-        depth: Stages that a micro-batch passes. Where there are more, stage `s + depth` is a copy of stage `s`, and
-            a micro-batch passes the copies from `depth` on or those before.
+        name: Name of the schedule, used in messages.
+        rows: The cells of each rank, in execution order. A cell is one action, or two overlapped actions.
+        depth: Number of stages that a micro-batch passes through. If the schedule has more stages (DualPipe), stage
+            `s + depth` is a replica of stage `s`, and each micro-batch uses exactly one replica of the model.
     """
 
     name: str
@@ -57,16 +61,16 @@ class Order:
 
     @cached_property
     def rank_of(self) -> dict[int, int]:
-        """Stage -> the rank that holds it."""
+        """Mapping from each stage to the rank that holds it."""
         return {action.stage: rank for rank, row in enumerate(self.rows) for cell in row for action in cell}
 
     @cached_property
     def micro_batches(self) -> int:
-        """How many there are."""
+        """Number of micro-batches."""
         return len({action.micro_batch for action in self.actions})
 
     def needs(self, action: Action) -> Iterator[Action]:
-        """What must be done before an action, on whichever rank."""
+        """Yield the actions, on any rank, that must complete before `action` can start."""
         stage, kind, number = action
         if kind == FORWARD:
             if stage % self.depth:
@@ -76,12 +80,15 @@ class Order:
         if kind != WEIGHT and (stage + 1) % self.depth:
             after = Action(stage + 1, BACKWARD, number)
             yield after if after in self.actions else after._replace(kind=INPUT)
-        if action in self._added_before:
-            yield self._added_before[action]
+        if action in self._previous_accumulation:
+            yield self._previous_accumulation[action]
 
     @cached_property
-    def _added_before(self) -> dict[Action, Action]:
-        """What adds to the gradients of a stage's weights, and what does so before it; so sums have the same bits."""
+    def _previous_accumulation(self) -> dict[Action, Action]:
+        """Mapping from each action that accumulates weight gradients to the previous such action of its stage.
+
+        A fixed accumulation order keeps gradients bitwise reproducible.
+        """
         adding: dict[int, list[Action]] = defaultdict(list)
         for action in (action for row in self.rows for cell in row for action in cell):
             if action.kind in (BACKWARD, WEIGHT):
@@ -90,7 +97,7 @@ class Order:
 
     @cached_property
     def actions(self) -> frozenset[Action]:
-        """All of them."""
+        """The actions of all ranks."""
         return frozenset(action for row in self.rows for cell in row for action in cell)
 
     def __str__(self) -> str:
@@ -98,15 +105,21 @@ class Order:
 
 
 def text_of(cell: Cell) -> str:
-    """A cell as torch writes it; nothing if it is empty."""
+    """Format a cell in the notation of torch.distributed.pipelining. An empty cell gives an empty string."""
     return f"({cell[0]};{cell[1]})OVERLAP_F_B" if len(cell) == 2 else "".join(map(str, cell))
 
 
 def read(text: str, name: str) -> Order:
-    """An order from its text, with or without messages, which are passed over, as are empty lines.
+    """Parse and validate a schedule in the CSV format of torch.distributed.pipelining.
+
+    Communication cells (such as `0SEND_F1`) and empty lines are ignored.
+
+    Args:
+        text: The CSV text, with one row per rank.
+        name: Name of the schedule, used in messages.
 
     Raises:
-        ScheduleError: a cell is none, or the order is not complete; see `checked`.
+        ScheduleError: If a cell cannot be parsed or the schedule is invalid; see `checked`.
     """
     lines = enumerate(filter(None, csv.reader(io.StringIO(text))))
     rows = [tuple(cells_of(line, f"{name}, rank {rank}")) for rank, line in lines]
@@ -115,36 +128,40 @@ def read(text: str, name: str) -> Order:
 
 
 def cells_of(texts: Iterable[str], where: str) -> Iterator[Cell]:
-    """Cells from their texts, without empty ones and messages; `where` is for errors."""
+    """Parse cell strings, skipping empty cells and communication cells. `where` prefixes error messages."""
     for number, text in enumerate(map(str.strip, texts)):
         pair = _PAIR.fullmatch(text)
         found = [_ACTION.fullmatch(each) for each in (pair.groups() if pair else [text])]
         if all(found):
             yield tuple(Action(int(each[1]), each[2], int(each[3])) for each in found if each)
         elif text and not _MESSAGE.fullmatch(text):
-            raise ScheduleError(f"{where}: cell {number + 1} is {text!r}, and no action such as 0F3 or 2B0.")
+            raise ScheduleError(f"{where}: cell {number + 1} is {text!r}; expected an action such as 0F3 or 2B0.")
 
 
 def checked(order: Order) -> Order:
-    """The order, of which each micro-batch passes each stage of one copy of the model, forward and backward, once.
+    """Validate a schedule and return it.
 
-    Whether ranks wait for each other for ever is found out by `play`.
+    Each micro-batch must pass through every stage of one model replica exactly once forward and once backward.
+    Deadlocks are not detected here; `simulation.simulate` detects them.
 
     Raises:
-        ScheduleError: with the action that is missing, there twice, or elsewhere than its stage; or a rank has none.
+        ScheduleError: If an action is missing or duplicated, a stage is on two ranks, or a rank has no actions.
     """
     idle = [rank for rank, row in enumerate(order.rows or [()]) if not row]
     if idle:
-        raise ScheduleError(f"{order.name}: rank {idle[0]} has nothing to do.")
+        raise ScheduleError(f"{order.name}: rank {idle[0]} has no actions; every rank needs at least one stage.")
     placed: dict[Action, int] = {}
     home: dict[int, int] = {}
     for rank, row in enumerate(order.rows):
         for action in (action for cell in row for action in cell):
             if action in placed:
-                raise ScheduleError(f"{order.name}: {action} is there twice, on ranks {placed[action]} and {rank}.")
+                raise ScheduleError(f"{order.name}: {action} appears twice, on ranks {placed[action]} and {rank}.")
             placed[action] = rank
             if home.setdefault(action.stage, rank) != rank:
-                raise ScheduleError(f"{order.name}: stage {action.stage} is on ranks {home[action.stage]} and {rank}.")
+                raise ScheduleError(
+                    f"{order.name}: stage {action.stage} is on ranks {home[action.stage]} and {rank}; "
+                    "all actions of a stage must be on one rank."
+                )
     passed: dict[int, set[int]] = defaultdict(set)
     for action in placed:
         passed[action.micro_batch].add(action.stage)
@@ -154,18 +171,21 @@ def checked(order: Order) -> Order:
         for stage in range(copy, copy + order.depth):
             _check_stage(order.name, placed, stage, number)
         if other := sorted(stages - {*range(copy, copy + order.depth)}):
-            raise ScheduleError(f"{order.name}: micro-batch {number} passes stage {other[0]} beside {copy}.")
+            raise ScheduleError(
+                f"{order.name}: micro-batch {number} must use only stages {copy} to {copy + order.depth - 1}, "
+                f"but also uses stage {other[0]}."
+            )
     return order
 
 
 def _check_stage(name: str, placed: dict[Action, int], stage: int, number: int) -> None:
-    """See that a stage has the forward pass, and the backward pass whole or in its halves."""
+    """Check that micro-batch `number` has the actions F and B, or F, I and W, on `stage`."""
     there = {kind for kind in KINDS if Action(stage, kind, number) in placed}
     if there not in ({FORWARD, BACKWARD}, {FORWARD, INPUT, WEIGHT}):
         have = ", ".join(str(Action(stage, kind, number)) for kind in KINDS if kind in there) or "nothing"
-        raise ScheduleError(f"{name}: micro-batch {number} needs F and B, or F, I and W, at stage {stage}; has {have}.")
+        raise ScheduleError(f"{name}: micro-batch {number} needs F and B, or F, I and W, on stage {stage}; got {have}.")
 
 
 def row_of(actions: Sequence[Action]) -> tuple[Cell, ...]:
-    """Actions one after the other."""
+    """Return a schedule row with one cell per action, so that no actions overlap."""
     return tuple((action,) for action in actions)

@@ -1,4 +1,4 @@
-"""A pipeline schedule as a picture: a line for each rank, a box for each pass, with the number of its micro-batch."""
+"""Gantt chart of a pipeline schedule: one row per rank and one box per pass, labelled with its micro-batch."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from hpcdist.parallel.pipeline.order import BACKWARD, FORWARD, INPUT, WEIGHT, WO
 from hpcdist.parallel.pipeline.simulation import Played
 from hpcdist.util import atomic_files
 
-COLOURS = {  # of the first stage of a rank, and of its others
+COLOURS = {  # (a rank's first stage, its other stages)
     FORWARD: ("#3b6fb6", "#86aede"),
     BACKWARD: ("#c8553d", "#eba08f"),
     INPUT: ("#d98c1f", "#f3c27c"),
@@ -21,9 +21,12 @@ COLOURS = {  # of the first stage of a rank, and of its others
 
 
 def draw(order: Order, played: Played, path: Path, unit: str = "") -> None:
-    """Draw it to `path` (.png, .svg or .pdf); two passes at the same time are boxes of half the height."""
+    """Save a Gantt chart of a simulated schedule to `path` (.png, .svg or .pdf).
+
+    Overlapped passes are drawn as two boxes of half the height. `unit` labels the time axis.
+    """
     ranks = len(order.rows)
-    inches = min(16, 5 + 0.16 * max(map(len, order.rows)))  # by boxes, as time may have any unit
+    inches = min(16, 5 + 0.16 * max(map(len, order.rows)))  # scale by box count: the time unit is arbitrary
     figure = Figure(figsize=(inches, 0.5 * ranks + 1.2), layout="constrained")
     FigureCanvasAgg(figure)
     axes = figure.add_subplot()
@@ -44,9 +47,7 @@ def draw(order: Order, played: Played, path: Path, unit: str = "") -> None:
                 axes.text(*middle, str(number), ha="center", va="center", fontsize=7, color="white")
     axes.set(xlim=(0, played.seconds), ylim=(ranks - 0.5, -0.5), xlabel=f"time{unit and f' ({unit})'}", ylabel="rank")
     axes.set_yticks(range(ranks), [str(rank) for rank in range(ranks)])
-    axes.set_title(
-        f"{order.name}, {order.micro_batches} micro-batches: {played.bubble:.1%} of the time waits", fontsize=10
-    )
+    axes.set_title(f"{order.name}, {order.micro_batches} micro-batches: {played.bubble:.1%} idle time", fontsize=10)
     axes.spines[["top", "right"]].set_visible(False)
     handles = [Patch(facecolor=kinds[kind], label=WORDS[kind]) for kind in WORDS if kind in kinds]
     figure.legend(handles=handles, loc="outside lower center", ncols=len(handles), fontsize="small", frameon=False)

@@ -1,4 +1,4 @@
-"""Runs a pipeline schedule over MPI: what it says, in its order or as a hint."""
+"""The pipeline runtime: executes a pipeline schedule over MPI, in strict order or with dynamic reordering."""
 
 from __future__ import annotations
 
@@ -23,100 +23,108 @@ from hpcdist.transport.mailbox import Mailbox
 from hpcdist.util import watchdog
 from hpcdist.util.backoff import wait_until
 
-Feed = Callable[[int], NDArray]  # from the number of a micro-batch to its samples
-Loss = Callable[[int, NDArray], tuple[float, NDArray]]  # from that and the last output to the loss and its gradient
+Feed = Callable[[int], NDArray]  # micro-batch index -> input
+Loss = Callable[[int, NDArray], tuple[float, NDArray]]  # (micro-batch index, output) -> (loss, its gradient)
 
 
 class Pipeline:
-    """Stages on ranks, through which micro-batches pass. Collective, as is each call.
+    """Runtime that passes micro-batches through the stages of a model according to a pipeline schedule.
 
-    Shapes are known only where an array arrives, so micro-batches may differ in length, or be empty. Gradients by
-    weights are added in the order that the schedule has, also where it is a hint. In all schedules of `make` that is
-    the order of the micro-batches, so that the sums have the same bits.
+    Construction and all methods are collective over `comm`.
 
-    A forward and a backward pass that the order pairs, as DualPipe does, run at the same time in two threads: one
-    computes while the other waits for messages of its stage. So stages must not share what only one thread may use.
+    Shapes are sent with the arrays, so micro-batches may differ in length or be empty. Weight gradients are accumulated
+    in schedule order, even with dynamic reordering. For all schedules of `make` this is micro-batch order, so the
+    gradients are bitwise reproducible.
+
+    A forward and a backward pass that the schedule overlaps (DualPipe) run concurrently in two threads, so that one can
+    compute while the other waits for communication. Stages must therefore not share state that is not thread-safe.
 
     Args:
-        comm: As many ranks as the order has rows.
-        order: The same on all.
-        stages: Those of this rank, by number.
-        room: For how many more micro-batches than the order wants there is memory, so that it can be a hint; None to
-            follow it strictly.
+        comm: Communicator with one rank per row of the schedule.
+        order: The pipeline schedule. Must be the same on all ranks.
+        stages: This rank's stages, keyed by stage index.
+        room: None to follow the schedule strictly. An integer enables dynamic reordering, and is the number of extra
+            micro-batches whose activations a rank may hold beyond the schedule's own peak.
 
     Attributes:
-        order: The same.
-        stages: The same.
-        watch: Hears of each cell that is done, and of the `time.perf_counter()` at which it began.
+        order: The pipeline schedule.
+        stages: This rank's stages.
+        watch: Callback invoked after each cell, with the cell and its start time (`time.perf_counter()`).
 
     Raises:
-        AgreedError: on all ranks alike, if the order does not fit them, leads to a deadlock, or differs.
+        AgreedError: On all ranks, if the schedule does not match `comm` or `stages`, would deadlock, or differs between
+            ranks, or if `room` is negative.
     """
 
     def __init__(
         self, comm: MPI.Intracomm, order: Order, stages: Mapping[int, Stage], *, room: int | None = None
     ) -> None:
-        abort_on_error()  # whose stage fails sends nothing any more
-        on_all(comm, lambda: _see(comm, order, stages, room))
+        abort_on_error()  # a rank whose stage raises stops sending, so the other ranks would hang
+        on_all(comm, lambda: _validate(comm, order, stages, room))
         agree_on(comm, {"the order": f"{order.name}, {xxhash.xxh64_hexdigest(str(order).encode())}", "room": room})
         self.order, self.stages, self._room = order, stages, room
         self.watch: Callable[[Cell, float], object] = lambda cell, began: None
         self.comm = comm.Dup()
         self._mailbox = Mailbox(self.comm)
-        self._beside = ThreadPoolExecutor(1, "hpcdist pipeline")
-        self._unusable = ""  # why it cannot run
+        self._overlap_thread = ThreadPoolExecutor(1, "hpcdist pipeline")
+        self._unusable = ""  # the reason why the pipeline cannot run, if any
         row = [action for cell in order.rows[comm.rank] for action in cell]
         self._needs = {action: [*order.needs(action)] for action in row}
         self._number = {action: place for place, action in enumerate(sorted(order.actions))}
 
     def __call__(self, feed: Feed, loss: Loss) -> dict[int, float]:
-        """Take all micro-batches forward and backward.
+        """Run the forward and backward passes of all micro-batches.
 
         Args:
-            feed: Called where the first stage is. What it returns must stay as it is until this call is over.
-            loss: Called where the last stage is.
+            feed: Maps a micro-batch index to its input. Called on the rank with the first stage. The returned array
+                must not be modified until this call returns.
+            loss: Maps a micro-batch index and the model's output to (loss, gradient of the loss with respect to the
+                output). Called on the rank with the last stage.
 
         Returns:
-            The losses that this rank has seen, by micro-batch.
+            The losses computed on this rank, keyed by micro-batch index. Empty on ranks without a last stage.
 
         Raises:
-            RuntimeError: it was closed, or an earlier call failed, whose messages may still come.
+            RuntimeError: If the pipeline is closed, or if an earlier call failed and may have left messages in flight.
         """
         return self._run(self.order, feed, loss)
 
     def evaluate(self, feed: Feed, loss: Loss) -> dict[int, float]:
-        """Take all micro-batches forward only; else as a call."""
+        """Run only the forward passes of all micro-batches.
+
+        The arguments, return value and errors are the same as for `__call__`.
+        """
         return self._run(self._forward, feed, loss)
 
     @cached_property
     def _forward(self) -> Order:
-        """The order without its backward passes; what is left still comes in one that all can follow."""
+        """The schedule without its backward passes, which is still free of deadlocks."""
         rows = ([action for cell in row for action in cell if action.kind == FORWARD] for row in self.order.rows)
         return replace(self.order, rows=tuple(map(row_of, rows)))
 
     def _run(self, order: Order, feed: Feed, loss: Loss) -> dict[int, float]:
         if self._unusable:
             raise RuntimeError(f"this pipeline cannot run: {self._unusable}.")
-        self._unusable = "an earlier call did not come to its end; make a new one, with new stages"
+        self._unusable = "an earlier call did not complete; create a new Pipeline with new stages"
         losses: dict[int, float] = {}
         agenda, done = Agenda(order, self.comm.rank, self._room), set[Action]()
         while agenda.left:
             cell = self._next(agenda, done)
             began = perf_counter()
             with let_messages_travel():
-                # in a copy of the context, as NumPy keeps there what it does about overflows
-                beside = [
-                    self._beside.submit(copy_context().run, self._do, action, feed, loss, losses)
+                # Copy the context, because NumPy's floating-point error settings are context variables.
+                overlapped = [
+                    self._overlap_thread.submit(copy_context().run, self._execute, action, feed, loss, losses)
                     for action in cell[:-1]
                 ]
-                self._do(cell[-1], feed, loss, losses)
-                for other in beside:
+                self._execute(cell[-1], feed, loss, losses)
+                for other in overlapped:
                     other.result()
             self.watch(cell, began)
             if order is self._forward:
                 self._forget(cell[0])
             done.update(cell)
-        with watchdog.waiting(f"{self._where} waits for others to take what it has sent"):
+        with watchdog.waiting(f"{self._where} is waiting for other ranks to receive its messages"):
             self._mailbox.settle()
         self._unusable = ""
         return losses
@@ -126,30 +134,30 @@ class Pipeline:
         return f"rank {self.comm.rank} of {self.comm.size} in {self.order.name}"
 
     def _next(self, agenda: Agenda, done: set[Action]) -> tuple[Action, ...]:
-        """Block until there is something to do."""
+        """Block until a cell is ready to run, and return it."""
 
-        def there(need: Action) -> bool:
+        def available(need: Action) -> bool:
             return need in done or self._mailbox.has(self._number[need])
 
-        def look() -> bool:
+        def poll() -> bool:
             self._mailbox.look()
-            if cell := agenda.take(lambda action: all(map(there, self._needs[action]))):
+            if cell := agenda.take(lambda action: all(map(available, self._needs[action]))):
                 cells.append(cell)
             return bool(cells)
 
         cells: list[tuple[Action, ...]] = []
-        if not look():
-            with watchdog.waiting(partial(self._waits, agenda.left[0].cell, there)):
-                wait_until(look)
+        if not poll():
+            with watchdog.waiting(partial(self._describe_wait, agenda.left[0].cell, available)):
+                wait_until(poll)
         return cells[0]
 
-    def _waits(self, cell: tuple[Action, ...], there: Callable[[Action], bool]) -> str:
-        """For the watchdog: for what a rank waits before it can go on in its order."""
-        missing = [str(need) for action in cell for need in self._needs[action] if not there(need)]
-        return f"{self._where} waits with {text_of(cell)} for {', '.join(missing)}"
+    def _describe_wait(self, cell: tuple[Action, ...], available: Callable[[Action], bool]) -> str:
+        """Return the watchdog message that lists the actions that `cell` is still waiting for."""
+        missing = [str(need) for action in cell for need in self._needs[action] if not available(need)]
+        return f"{self._where} cannot start {text_of(cell)} and is waiting for {', '.join(missing)}"
 
-    def _do(self, action: Action, feed: Feed, loss: Loss, losses: dict[int, float]) -> None:
-        """Carry out an action, and send on what comes of it."""
+    def _execute(self, action: Action, feed: Feed, loss: Loss, losses: dict[int, float]) -> None:
+        """Run one action and send its result to the stage that needs it."""
         stage, kind, number = action
         if kind == FORWARD:
             first, last = stage % self.order.depth == 0, (stage + 1) % self.order.depth == 0
@@ -169,7 +177,7 @@ class Pipeline:
             self.stages[stage].by_weights(number)
 
     def _forget(self, action: Action) -> None:
-        """What is kept for a backward pass that will not come."""
+        """Drop the activations of a forward pass that will have no backward pass."""
         self.stages[action.stage].forget(action.micro_batch)
         if (action.stage + 1) % self.order.depth == 0:
             self._take(action)
@@ -181,25 +189,27 @@ class Pipeline:
         return self._mailbox.take(self._number[action])
 
     def close(self) -> None:
-        """Collective: give back what is MPI's. It cannot run again; to close it again does nothing."""
+        """Free the communicator and the worker thread. Collective; a second call does nothing."""
         if self.comm != MPI.COMM_NULL:
-            self._beside.shutdown()
+            self._overlap_thread.shutdown()
             self.comm.Free()
         self._unusable = "it was closed"
 
 
-def _see(comm: MPI.Intracomm, order: Order, stages: Mapping[int, Stage], room: int | None) -> None:
-    """See that an order can be run here.
+def _validate(comm: MPI.Intracomm, order: Order, stages: Mapping[int, Stage], room: int | None) -> None:
+    """Check that the schedule can run on `comm` with this rank's stages.
 
     Raises:
-        ValueError: it wants another number of ranks, or other stages on this one, or has less memory than it wants.
-        ScheduleError: the ranks would wait for each other.
+        ValueError: If the number of ranks or this rank's stages do not match the schedule, or `room` is negative.
+        ScheduleError: If the schedule would deadlock.
     """
     if len(order.rows) != comm.size:
-        raise ValueError(f"{order.name} is for {len(order.rows)} ranks, and there are {comm.size}")
+        raise ValueError(
+            f"schedule {order.name} requires {len(order.rows)} ranks, but the communicator has {comm.size}"
+        )
     mine = sorted(stage for stage, rank in order.rank_of.items() if rank == comm.rank)
     if sorted(stages) != mine:
-        raise ValueError(f"rank {comm.rank} has stages {mine} in {order.name}, and was given {sorted(stages)}")
+        raise ValueError(f"schedule {order.name} assigns stages {mine} to rank {comm.rank}, got {sorted(stages)}")
     if room is not None and room < 0:
-        raise ValueError(f"room is memory for more micro-batches than {order.name} wants, 0 at least, not {room}")
+        raise ValueError(f"room (extra micro-batches of activation memory) must be None or at least 0, got {room}")
     simulate(order)

@@ -1,8 +1,9 @@
-"""The pipeline schedules that there are, each a rule for one rank.
+"""The built-in pipeline schedules, each defined by a function that generates the actions of one rank.
 
-GPipe: Y. Huang et al., NeurIPS 2019. 1F1B: D. Narayanan et al., "PipeDream", SOSP 2019; interleaved: the same, SC 2021.
-ZB-H1 and ZB-H2: P. Qi et al., "Zero Bubble Pipeline Parallelism", ICLR 2024; ZBV: the same, "Pipeline Parallelism with
-Controllable Memory", NeurIPS 2024. DualPipe and DualPipeV: DeepSeek-AI, "DeepSeek-V3 Technical Report", 2024.
+GPipe: Y. Huang et al., NeurIPS 2019. 1F1B: D. Narayanan et al., "PipeDream", SOSP 2019. Interleaved 1F1B: D. Narayanan
+et al., SC 2021. ZB-H1 and ZB-H2: P. Qi et al., "Zero Bubble Pipeline Parallelism", ICLR 2024. ZBV: P. Qi et al.,
+"Pipeline Parallelism with Controllable Memory", NeurIPS 2024. DualPipe and DualPipeV: DeepSeek-AI, "DeepSeek-V3
+Technical Report", 2024.
 """
 
 from __future__ import annotations
@@ -15,18 +16,18 @@ from hpcdist.parallel.pipeline.order import BACKWARD, FORWARD, INPUT, WEIGHT, Ac
 Pass = tuple[int, int]  # (stage, micro-batch)
 
 
-# --- schedules in which a rank goes from forward passes to backward ones once ---
+# --- schedules with one stream of micro-batches: GPipe, 1F1B and their variants ---
 
 
-def _in_turn(forwards: Sequence[Pass], backwards: Sequence[Pass], ahead: int, late: int | None) -> tuple[Cell, ...]:
-    """So many forward passes ahead, then a backward and a forward pass in turn.
+def _alternating(forwards: Sequence[Pass], backwards: Sequence[Pass], ahead: int, late: int | None) -> tuple[Cell, ...]:
+    """Build a rank's row from `ahead` warm-up forward passes followed by alternating backward and forward passes.
 
     Args:
-        forwards: In their order.
-        backwards: In their order.
-        ahead: Forward passes before the first backward one.
-        late: By how many backward passes the gradients of weights come later than those of inputs; None if they are
-            computed at once.
+        forwards: The forward passes, in execution order.
+        backwards: The backward passes, in execution order.
+        ahead: Number of forward passes before the first backward pass.
+        late: Number of backward passes by which each weight gradient lags its input gradient. None keeps the backward
+            passes unsplit.
     """
     row = [Action(stage, FORWARD, number) for stage, number in forwards[:ahead]]
     for count, (stage, number) in enumerate(backwards):
@@ -39,34 +40,36 @@ def _in_turn(forwards: Sequence[Pass], backwards: Sequence[Pass], ahead: int, la
 
 
 def _single(ahead: Callable[[int, int], int], late: Callable[[int], int] | None = None) -> Rule:
-    """A schedule of one stage on each rank.
+    """Return the rule for a schedule with one stage per rank.
 
     Args:
-        ahead: Of the distance to the last rank, and the number of micro-batches: see `_in_turn`.
-        late: Of the rank: see `_in_turn`.
+        ahead: Maps (distance to the last rank, number of micro-batches) to the number of warm-up forward passes.
+        late: Maps the rank to the lag of its weight gradients; see `_alternating`.
     """
 
     def rule(ranks: int, micro_batches: int, rank: int) -> tuple[Cell, ...]:
         passes = [(rank, number) for number in range(micro_batches)]
-        return _in_turn(passes, passes, ahead(ranks - 1 - rank, micro_batches), late and late(rank))
+        return _alternating(passes, passes, ahead(ranks - 1 - rank, micro_batches), late and late(rank))
 
     return rule
 
 
 def _interleaved(chunks: int, hops: int, split: bool) -> Rule:
-    """A schedule of several stages on each rank, a row of ranks apart, through which micro-batches pass in rounds.
+    """Return the rule for an interleaved schedule, in which rank r holds stages r, r + ranks, and so on.
+
+    Micro-batches pass through the stages in rounds of equal size.
 
     Args:
-        chunks: Stages of a rank.
-        hops: How many more forward passes a rank does ahead than the next one.
-        split: Whether the two gradients are computed apart.
+        chunks: Number of stages per rank.
+        hops: Number of warm-up forward passes that a rank runs in addition to those of the next rank.
+        split: Whether to split each backward pass into input and weight gradients.
     """
 
     def rule(ranks: int, micro_batches: int, rank: int) -> tuple[Cell, ...]:
         rounds = max(1, micro_batches // ranks)
         if micro_batches % rounds:
             raise ValueError(
-                f"{micro_batches} micro-batches do not go through {ranks} ranks in equal rounds: take a multiple of "
+                f"cannot split {micro_batches} micro-batches into equal rounds on {ranks} ranks; use a multiple of "
                 f"{ranks}, or fewer than {2 * ranks}"
             )
         each = micro_batches // rounds
@@ -79,7 +82,7 @@ def _interleaved(chunks: int, hops: int, split: bool) -> Rule:
         last = (2 * rank + (chunks - 1) * ranks, 0)
         backwards = [(last[0] - stage, number) for stage, number in passes]
         ahead = (chunks - 1) * each + hops * (ranks - 1 - rank) + 1
-        return _in_turn(passes, backwards, ahead, rank if split else None)
+        return _alternating(passes, backwards, ahead, rank if split else None)
 
     return rule
 
@@ -87,25 +90,25 @@ def _interleaved(chunks: int, hops: int, split: bool) -> Rule:
 # --- schedules in which two streams of micro-batches cross on each rank ---
 
 
-class _Row:
-    """A rank's row in the making, where each of two stages, 0 and 1, takes its own micro-batches one by one.
+class _RowBuilder:
+    """Builder for the row of a rank with two local stages, 0 and 1, that each process micro-batches in order.
 
     Args:
-        stages: Those of the rank.
-        first: The first micro-batch of each.
+        stages: The global indices of the two stages.
+        first: The first micro-batch of each stage.
     """
 
     def __init__(self, stages: tuple[int, int], first: tuple[int, int] = (0, 0)) -> None:
         self.cells: list[Cell] = []
         self._stages, self._first = stages, first
         self._done = dict.fromkeys([kind + chunk for kind in (FORWARD, BACKWARD) for chunk in "01"], 0)
-        self._owed: deque[Action] = deque()
+        self._pending_weights: deque[Action] = deque()
 
     def add(self, words: str, times: int = 1) -> None:
-        """Append actions.
+        """Append the space-separated actions in `words`, repeated `times` times.
 
-        `F0` is a forward pass through stage 0, `I1` the gradient by the input of stage 1, `W` the oldest gradient by
-        weights that is owed, `W1` that of stage 1, `F0&B1` two at the same time.
+        `F0` is the next forward pass of local stage 0, and `I1` the next input gradient of local stage 1. `W` is the
+        oldest pending weight gradient, and `W1` the oldest of local stage 1. `F0&B1` overlaps two actions.
         """
         for _ in range(times):
             self.cells += [tuple(map(self._next, word.split("&"))) for word in words.split()]
@@ -113,21 +116,24 @@ class _Row:
     def _next(self, word: str) -> Action:
         kind, chunk = word[0], word[1:]
         if kind == WEIGHT:
-            owed = next(each for each in self._owed if not chunk or each.stage == self._stages[int(chunk)])
-            self._owed.remove(owed)
+            owed = next(each for each in self._pending_weights if not chunk or each.stage == self._stages[int(chunk)])
+            self._pending_weights.remove(owed)
             return owed
         counter = (FORWARD if kind == FORWARD else BACKWARD) + chunk
         action = Action(self._stages[int(chunk)], kind, self._first[int(chunk)] + self._done[counter])
         self._done[counter] += 1
         if kind == INPUT:
-            self._owed.append(action._replace(kind=WEIGHT))
+            self._pending_weights.append(action._replace(kind=WEIGHT))
         return action
 
 
 def _zbv(ranks: int, micro_batches: int, rank: int) -> tuple[Cell, ...]:
-    """The stages go down the ranks and up again; what is beyond the micro-batches that there are is left out."""
+    """Return a rank's row of the ZBV schedule, which places the stages on the ranks in a V shape.
+
+    The row is built for at least `2 * ranks - 1` micro-batches, and the surplus ones are then dropped.
+    """
     most, left = max(2 * ranks - 1, micro_batches), ranks - rank
-    row = _Row((rank, 2 * ranks - 1 - rank))
+    row = _RowBuilder((rank, 2 * ranks - 1 - rank))
     row.add("F0", 2 * left - 1)
     row.add("F1 F0", rank)
     row.add("F1 I1 W1", left)
@@ -140,8 +146,8 @@ def _zbv(ranks: int, micro_batches: int, rank: int) -> tuple[Cell, ...]:
     return tuple(cell for cell in row.cells if cell[0].micro_batch < micro_batches)
 
 
-def _crossing(row: _Row, depth: int, micro_batches: int, place: int) -> tuple[Cell, ...]:
-    """What DualPipe does in eight steps, by a rank's distance to the nearer end of the pipeline."""
+def _crossing(row: _RowBuilder, depth: int, micro_batches: int, place: int) -> tuple[Cell, ...]:
+    """Build the eight phases of DualPipe for a rank at distance `place` from the nearer end of the pipeline."""
     inner = depth - 1 - place
     row.add("F0", 2 * inner)
     row.add("F0 F1", place + 1)
@@ -150,7 +156,7 @@ def _crossing(row: _Row, depth: int, micro_batches: int, place: int) -> tuple[Ce
         row.add("F0 B1" if number == 0 and not inner else "F0&B1")
         row.add("F1&B0")
     row.add("B1 F1&B0", inner)
-    for number in range(2 * (place + 1)):  # the second half leaves the weights for later
+    for number in range(2 * (place + 1)):  # the second half defers its weight gradients
         row.add(("B" if number < place + 1 else "I") + "10"[number % 2])
     row.add("W I0", inner)
     row.add("W", place + 1)
@@ -158,33 +164,33 @@ def _crossing(row: _Row, depth: int, micro_batches: int, place: int) -> tuple[Ce
 
 
 def _dualpipe_v(ranks: int, micro_batches: int, rank: int) -> tuple[Cell, ...]:
-    """Both streams are one: the stages go down the ranks and up again."""
-    _enough(ranks, micro_batches)
-    return _crossing(_Row((rank, 2 * ranks - 1 - rank)), ranks, micro_batches, rank)
+    """Return a rank's row of DualPipeV, which places one model replica on the ranks in a V shape."""
+    _check_micro_batches(ranks, micro_batches)
+    return _crossing(_RowBuilder((rank, 2 * ranks - 1 - rank)), ranks, micro_batches, rank)
 
 
 def _dualpipe(ranks: int, micro_batches: int, rank: int) -> tuple[Cell, ...]:
-    """Two copies of the model lie on the ranks, in opposite directions, and half of the micro-batches take each."""
-    _enough(ranks, micro_batches)
+    """Return a rank's row of DualPipe: two model replicas in opposite directions, with half the micro-batches each."""
+    _check_micro_batches(ranks, micro_batches)
     if ranks % 2 or micro_batches % 2:
-        raise ValueError(f"{ranks} ranks and {micro_batches} micro-batches must both be even")
+        raise ValueError(f"the numbers of ranks and micro-batches must both be even, got {ranks} and {micro_batches}")
     ways = [(rank, 0), (2 * ranks - 1 - rank, micro_batches // 2)]
     if rank >= ranks // 2:
-        ways.reverse()  # the nearer end is that where the second copy begins
+        ways.reverse()  # these ranks are nearer to the first stage of the second replica
     (stage0, first0), (stage1, first1) = ways
-    row = _Row((stage0, stage1), (first0, first1))
+    row = _RowBuilder((stage0, stage1), (first0, first1))
     return _crossing(row, ranks // 2, micro_batches // 2, min(rank, ranks - 1 - rank))
 
 
-def _enough(ranks: int, micro_batches: int) -> None:
+def _check_micro_batches(ranks: int, micro_batches: int) -> None:
     if micro_batches < 2 * ranks:
-        raise ValueError(f"{ranks} ranks need {2 * ranks} micro-batches at least, not {micro_batches}")
+        raise ValueError(f"{ranks} ranks require at least {2 * ranks} micro-batches, got {micro_batches}")
 
 
-# --- all of them ---
+# --- registry ---
 
-Rule = Callable[[int, int, int], tuple[Cell, ...]]  # of the ranks, the micro-batches and the rank
-RULES: dict[str, tuple[Rule, int]] = {  # and how many stages a micro-batch passes on each rank
+Rule = Callable[[int, int, int], tuple[Cell, ...]]  # (ranks, micro-batches, rank) -> the rank's row
+RULES: dict[str, tuple[Rule, int]] = {  # name -> (rule, stages that a micro-batch passes per rank)
     "gpipe": (_single(lambda hops, count: count), 1),
     "1f1b": (_single(lambda hops, count: hops + 1), 1),
     "eager-1f1b": (_single(lambda hops, count: 2 * hops + 1), 1),
@@ -194,26 +200,30 @@ RULES: dict[str, tuple[Rule, int]] = {  # and how many stages a micro-batch pass
     "dualpipe": (_dualpipe, 1),
     "dualpipev": (_dualpipe_v, 2),
 }
-INTERLEAVED = {"interleaved": (2, False), "interleaved-zb": (1, True)}  # with any number of stages on each rank
+INTERLEAVED = {"interleaved": (2, False), "interleaved-zb": (1, True)}  # name -> (hops, split)
 NAMES = (*RULES, *INTERLEAVED)
 
 
 def make(name: str, ranks: int, micro_batches: int) -> Order:
-    """The schedule of that name.
+    """Build one of the built-in pipeline schedules.
 
     Args:
-        name: One of `NAMES`; interleaved ones have two stages on each rank, or as many as `interleaved:4` says.
-        ranks: How many.
-        micro_batches: Parts of the batch.
+        name: One of `NAMES`. Interleaved schedules have two stages per rank, unless a suffix such as `interleaved:4`
+            gives another number.
+        ranks: Number of pipeline ranks.
+        micro_batches: Number of micro-batches per step.
+
+    Returns:
+        The validated schedule.
 
     Raises:
-        ValueError: there is none of that name, or it does not work for so many.
+        ValueError: If the name is unknown, or the schedule does not support this number of ranks and micro-batches.
     """
     family, _, stages = name.partition(":")
     if family not in NAMES or (stages and (family in RULES or not stages.isdecimal() or int(stages) < 1)):
         raise ValueError(f"there is no pipeline schedule {name!r}; choose from {', '.join(NAMES)}, interleaved:4")
     if min(ranks, micro_batches) < 1:
-        raise ValueError(f"a pipeline needs ranks and micro-batches, not {ranks} and {micro_batches}")
+        raise ValueError(f"a pipeline needs at least 1 rank and 1 micro-batch, got {ranks} and {micro_batches}")
     each = int(stages or 2)
     rule, each = RULES.get(family) or (_interleaved(each, *INTERLEAVED[family]), each)
     try:

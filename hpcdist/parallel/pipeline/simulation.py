@@ -1,8 +1,8 @@
-"""Plays a pipeline schedule in virtual time: how long it takes, how long ranks wait, how much they have to keep.
+"""Simulation of a pipeline schedule in virtual time: step time, bubble fraction and peak activation memory.
 
-A rank can follow its order strictly, or take it as a hint: what comes first in it among all that is ready. Then it may
-run ahead only as far as all that is left still fits into its memory when it is done in order. So the first action that
-is left, of all ranks together, can always be done next, and no two ranks can wait for each other.
+A rank either follows its schedule strictly or reorders dynamically, running the earliest action that is ready. With
+reordering, an action may run early only if the remaining actions still fit in the rank's memory in their original
+order. The globally earliest remaining action can therefore always run, which rules out deadlock.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from hpcdist.parallel.pipeline.order import BACKWARD, FORWARD, INPUT, WEIGHT, Ac
 
 
 class Costs(NamedTuple):
-    """What a rank's part of the model takes for a micro-batch, in any unit of time.
+    """The time that one rank's share of the model takes per micro-batch, in any consistent unit.
 
     Attributes:
-        forward: Its forward pass.
-        input: The gradient by its input.
-        weight: The gradient by its weights.
-        transfer: From a rank to the next, while both go on.
-        both: A forward and a backward pass at the same time; their sum if None.
+        forward: Time of the forward pass.
+        input: Time of the input gradient.
+        weight: Time of the weight gradient.
+        transfer: Time of a transfer between two ranks. Both ranks keep computing meanwhile.
+        both: Time of an overlapped forward and backward pass. None means the sum of their times.
     """
 
     forward: float = 1.0
@@ -38,11 +38,11 @@ class Costs(NamedTuple):
 
     @property
     def whole(self) -> float:
-        """All that a rank computes for a micro-batch."""
+        """Total compute time of one rank per micro-batch."""
         return self.forward + self.input + self.weight
 
     def of(self, cell: Cell) -> float:
-        """A cell, were it of the whole part of a rank."""
+        """Return the time of `cell`, assuming that its stage is the rank's entire share of the model."""
         if len(cell) == 2 and self.both is not None:
             return self.both
         backward = self.input + self.weight
@@ -54,7 +54,7 @@ UNIT = Costs()
 
 
 class Span(NamedTuple):
-    """A cell, done by a rank from `start` to `end`."""
+    """The time interval from `start` to `end` in which `rank` runs `cell`."""
 
     rank: int
     cell: Cell
@@ -64,13 +64,13 @@ class Span(NamedTuple):
 
 @dataclass(frozen=True)
 class Played:
-    """What became of it.
+    """The result of simulating a pipeline schedule.
 
     Attributes:
-        spans: In the order of their starts.
-        seconds: When the last rank is done, in the unit of the costs.
-        bubble: The part of that in which a rank waits, the mean over ranks.
-        peaks: For each rank, the most micro-batches that it keeps activations of, as parts of all that it computes.
+        spans: The executed cells, sorted by start time.
+        seconds: The time at which the last rank finishes, in the unit of the costs.
+        bubble: The fraction of that time in which a rank is idle, averaged over ranks.
+        peaks: Peak activation memory of each rank. The unit is one micro-batch on the rank's entire share of the model.
     """
 
     spans: tuple[Span, ...]
@@ -80,7 +80,7 @@ class Played:
 
 
 class Kept(NamedTuple):
-    """A cell, and how many activations more a rank keeps while it runs, and once it has ended."""
+    """A cell and its effect on the number of stored activations: `more` while it runs, `change` after it ends."""
 
     cell: Cell
     more: int
@@ -88,14 +88,14 @@ class Kept(NamedTuple):
 
     @classmethod
     def of(cls, cell: Cell) -> Kept:
-        """Forward passes begin to keep them, until the gradients by the weights are there."""
+        """Compute the effect of `cell`. A forward pass stores an activation, and the weight gradient frees it."""
         kinds = [action.kind for action in cell]
         more = kinds.count(FORWARD)
         return cls(cell, more, more - kinds.count(BACKWARD) - kinds.count(WEIGHT))
 
 
 def most_kept(cells: Iterable[Cell]) -> int:
-    """The most activations that a rank keeps, each of a micro-batch and a stage."""
+    """Return the peak number of activations (one per micro-batch and stage) stored while running `cells` in order."""
     now = most = 0
     for _, more, change in map(Kept.of, cells):
         most, now = max(most, now + more), now + change
@@ -103,16 +103,17 @@ def most_kept(cells: Iterable[Cell]) -> int:
 
 
 class Agenda:
-    """What a rank has still to do.
+    """The queue of a rank's remaining cells, which selects the next one to run within the rank's memory limit.
 
     Args:
-        order: Of all ranks.
-        rank: Whose.
-        room: For how many more micro-batches than the order wants it has memory; None to follow it strictly.
+        order: The pipeline schedule.
+        rank: The rank whose cells to queue.
+        room: None to follow the schedule strictly. An integer enables dynamic reordering, with activation memory for
+            this number of extra micro-batches.
 
     Attributes:
-        left: In its order.
-        peak: The most activations that it has kept so far.
+        left: The remaining cells, in schedule order.
+        peak: Peak number of stored activations so far.
     """
 
     def __init__(self, order: Order, rank: int, room: int | None) -> None:
@@ -123,7 +124,7 @@ class Agenda:
         self.now = self.peak = 0
 
     def take(self, ready: Callable[[Action], bool]) -> Cell | None:
-        """What it does next, if there is anything."""
+        """Remove and return the next cell that can run, or return None if there is none yet."""
         place = self._next(ready)
         if place is None:
             return None
@@ -132,8 +133,11 @@ class Agenda:
         return cell
 
     def _next(self, ready: Callable[[Action], bool]) -> int | None:
-        """Its place; that of a gradient by weights, which no other rank needs, only if there is nothing else."""
-        most = now = self.now  # with all that comes before the one that is looked at
+        """Return the index of the next cell that can run, or None.
+
+        With reordering, weight gradients have the lowest priority, because no other rank waits for them.
+        """
+        most = now = self.now  # peak and current activations if all earlier cells ran first
         weights = None
         for place, (cell, more, change) in enumerate(self.left[:1] if self.strict else self.left):
             if self.now + more <= self.room >= most + change and all(map(ready, cell)):
@@ -151,19 +155,22 @@ def simulate(
     room: int | None = None,
     jitter: Callable[[Action], float] = lambda action: 1.0,
 ) -> Played:
-    """Play it.
+    """Simulate one step of a pipeline schedule.
 
     Args:
-        order: What to play.
-        costs: How long things take.
-        room: For how many more micro-batches than the order itself wants a rank has memory, so that the order can be a
-            hint; None to follow it strictly.
-        jitter: By what the time of an action is multiplied.
+        order: The pipeline schedule.
+        costs: The times of passes and transfers.
+        room: None to follow the schedule strictly. An integer enables dynamic reordering, and is the number of extra
+            micro-batches whose activations a rank may hold beyond the schedule's own peak.
+        jitter: Maps an action to the factor by which its time is multiplied.
+
+    Returns:
+        The timeline, the step time, the bubble fraction and each rank's peak activation memory.
 
     Raises:
-        ScheduleError: the ranks wait for each other for ever; says who for what.
+        ScheduleError: If the schedule deadlocks. The message lists the actions that each rank is waiting for.
     """
-    share = len(order.rows) / order.depth  # of a rank's part, which a stage is
+    share = len(order.rows) / order.depth  # size of one stage, as a fraction of a rank's share of the model
     home = order.rank_of
     needs = {
         action: [(need, costs.transfer * (home[need.stage] != rank)) for need in order.needs(action)]
@@ -172,16 +179,16 @@ def simulate(
         for action in cell
     }
     ranks = [Agenda(order, rank, room) for rank in range(len(order.rows))]
-    free = [0.0] * len(ranks)  # since when, or from when on
+    free = [0.0] * len(ranks)  # the time at which each rank becomes idle
     ends: dict[Action, float] = {}
     spans: list[Span] = []
-    looks = [(0.0, number) for number in range(len(ranks))]  # when a rank may find something to do
+    wakeups = [(0.0, number) for number in range(len(ranks))]  # heap of (time, rank) at which work may be ready
 
     def ready(action: Action, now: float) -> bool:
         return all(ends.get(need, inf) + late <= now for need, late in needs[action])
 
-    while looks:
-        now, number = heapq.heappop(looks)
+    while wakeups:
+        now, number = heapq.heappop(wakeups)
         rank = ranks[number]
         if free[number] > now:
             continue
@@ -190,25 +197,25 @@ def simulate(
             continue
         end = free[number] = now + costs.of(cell) * share * fmean(map(jitter, cell))
         spans.append(Span(number, cell, now, end))
-        heapq.heappush(looks, (end, number))
+        heapq.heappush(wakeups, (end, number))
         for action in cell:
             ends[action] = end
             for neighbour in {home.get(action.stage + hop, number) for hop in (-1, 1)} - {number}:
-                heapq.heappush(looks, (end + costs.transfer, neighbour))
+                heapq.heappush(wakeups, (end + costs.transfer, neighbour))
     if any(rank.left for rank in ranks):
-        raise ScheduleError(f"{order.name}: the ranks wait for each other: {_who_waits(order, ranks, ends)}.")
+        raise ScheduleError(f"{order.name}: the schedule deadlocks: {_describe_deadlock(order, ranks, ends)}.")
     seconds = max(free)
     busy = sum(span.end - span.start for span in spans) / len(ranks)
     bubble = 1 - busy / seconds if seconds else 0.0
     return Played(tuple(spans), seconds, bubble, tuple(rank.peak * share for rank in ranks))
 
 
-def _who_waits(order: Order, ranks: Sequence[Agenda], ends: dict[Action, float]) -> str:
-    """Of each rank that is not done, what it is at and what that needs."""
+def _describe_deadlock(order: Order, ranks: Sequence[Agenda], ends: dict[Action, float]) -> str:
+    """Describe each blocked rank's next cell and its missing dependencies, for the deadlock error."""
     waits = []
     for number, rank in enumerate(ranks):
         if rank.left:
             cell = rank.left[0].cell
             missing = [str(need) for action in cell for need in order.needs(action) if need not in ends]
-            waits.append(f"rank {number} with {text_of(cell)} for {', '.join(missing) or 'memory'}")
+            waits.append(f"rank {number} at {text_of(cell)} is waiting for {', '.join(missing) or 'memory'}")
     return "; ".join(waits)

@@ -1,4 +1,4 @@
-"""A part of a model on one rank: some of its layers, with parameters and gradients of their own."""
+"""The pipeline stage protocol, and stages built from the layers of hpcdist's NumPy models."""
 
 from __future__ import annotations
 
@@ -16,35 +16,41 @@ from hpcdist.parallel.pipeline.order import Order
 
 
 class Stage(Protocol):
-    """What a pipeline calls; a stage keeps by itself what its gradients need, for each micro-batch."""
+    """The interface that `Pipeline` requires of a stage.
+
+    A stage stores the activations that its backward pass needs, keyed by micro-batch index.
+    """
 
     def forward(self, number: int, x: NDArray) -> NDArray:
-        """The output for micro-batch `number`, whose samples, or output of the stage before, are `x`."""
+        """Run the forward pass of micro-batch `number` and return the output.
+
+        `x` is the previous stage's output, or the samples for the first stage.
+        """
 
     def by_input(self, number: int, delta: NDArray) -> NDArray:
-        """The gradient by `x`, given that by the output."""
+        """Return the input gradient of micro-batch `number`, given the gradient `delta` of the stage's output."""
 
     def by_weights(self, number: int) -> None:
-        """Add the gradient by the parameters to what earlier micro-batches have added."""
+        """Accumulate the weight gradients of micro-batch `number`. Called after `by_input`."""
 
     def forget(self, number: int) -> None:
-        """There will be no gradients of this micro-batch."""
+        """Drop the stored activations of micro-batch `number`, which will have no backward pass."""
 
 
 class Layers:
-    """Some layers of a model as a stage.
+    """A pipeline stage made of consecutive layers of a NumPy model.
 
     Args:
-        layers: At least one has parameters.
-        weights: Their parameters, by name.
-        first: Whether the samples are its input, of which nobody wants the gradient.
-        added: Called with the name of a parameter whenever a micro-batch has added to its gradient.
+        layers: The layers. At least one must have parameters.
+        weights: The layers' parameters, keyed by name.
+        first: Whether this is the first stage, whose input is the samples and needs no gradient.
+        added: Callback invoked with a parameter's name each time a micro-batch is accumulated into its gradient.
 
     Attributes:
-        weights: The same.
-        gradient: Of all of them one behind the other, in float32 at least; the sum over all micro-batches since it was
-            last cleared.
-        gradients: The same by name.
+        weights: The layers' parameters, keyed by name.
+        gradient: Flat gradient buffer of all parameters, in float32 or wider. It holds the sum over all micro-batches
+            since the caller last zeroed it.
+        gradients: Views into `gradient`, keyed by parameter name.
     """
 
     def __init__(self, layers: Sequence[Layer], weights: Arrays, first: bool = False, added: Said = unheard) -> None:
@@ -57,19 +63,19 @@ class Layers:
         self._owed: dict[int, Owed] = {}
 
     def forward(self, number: int, x: NDArray) -> NDArray:
-        """See `Stage`."""
+        """Run the forward pass of micro-batch `number`, store its activations and return the output."""
         x = self.layers.accept(x, self._dtype) if self._first else x
         y, self._kept[number] = self.layers.forward(self.weights, x)
         return y
 
     def by_input(self, number: int, delta: NDArray) -> NDArray:
-        """See `Stage`."""
+        """Return the input gradient of micro-batch `number`, given the gradient `delta` of the stage's output."""
         delta = delta.astype(self._dtype, copy=False)
         delta, self._owed[number] = self.layers.by_input(self.weights, self._kept[number], delta, not self._first)
         return delta
 
     def by_weights(self, number: int) -> None:
-        """See `Stage`."""
+        """Accumulate the weight gradients of micro-batch `number` and free its activations."""
         self.layers.by_weights(self._kept.pop(number), self._owed.pop(number), self._one, self._add)
 
     def _add(self, name: str) -> None:
@@ -77,23 +83,23 @@ class Layers:
         self._added(name)
 
     def forget(self, number: int) -> None:
-        """See `Stage`."""
+        """Drop the stored activations of micro-batch `number`, which will have no backward pass."""
         del self._kept[number]
 
 
 def cut(layers: Sequence[Layer], stages: int) -> list[slice]:
-    """Which layers are in which stage, so that the largest has as few parameters as can be.
+    """Partition `layers` into `stages` contiguous slices, minimizing the parameter count of the largest stage.
 
     Raises:
-        ValueError: there are fewer layers with parameters than stages.
+        ValueError: If fewer than `stages` layers have parameters.
     """
     sizes = [sum(math.prod(shape) for shape in layer.shapes.values()) for layer in layers]
     starts = [place for place, size in enumerate(sizes) if size]
     if len(starts) < stages:
-        raise ValueError(f"{len(starts)} layers with parameters are too few for {stages} stages")
+        raise ValueError(f"{len(starts)} layers with parameters are too few for {stages} stages; use fewer stages")
     ends = [0, *accumulate(sizes)]
-    bounds = [*starts[1:], len(layers)]  # where a stage may end
-    least = {end: (ends[end], [end]) for end in bounds}  # of one stage up to there: its size, and all ends
+    bounds = [*starts[1:], len(layers)]  # layer indices at which a stage may end
+    least = {end: (ends[end], [end]) for end in bounds}  # end -> (size of the largest stage, ends of all stages)
     for _ in range(stages - 1):
         least = {
             end: min((max(size, ends[end] - ends[cuts[-1]]), [*cuts, end]) for size, cuts in before)
@@ -105,20 +111,27 @@ def cut(layers: Sequence[Layer], stages: int) -> list[slice]:
 
 
 def parts_of(model: Model, order: Order, rank: int) -> dict[int, slice]:
-    """Which layers of a model are in the stages that an order gives to a rank."""
+    """Return the slice of `model.layers` for each stage that the schedule assigns to `rank`."""
     parts = cut(model.layers, order.depth)
     return {stage: parts[stage % order.depth] for stage, home in sorted(order.rank_of.items()) if home == rank}
 
 
 def stages_of(model: Model, parameters: NDArray, order: Order, rank: int, added: Said = unheard) -> dict[int, Layers]:
-    """The stages that an order gives to a rank.
+    """Build the stages that a schedule assigns to a rank.
 
     Args:
-        model: Of which they are parts.
-        parameters: [n], of the whole model; each stage works with its part of them.
-        order: Where copies of a stage are on two ranks, each sums up the gradient of its own micro-batches.
-        rank: Whose.
-        added: See `Layers`.
+        model: The model to partition.
+        parameters: Flat parameter buffer of the whole model. Each stage uses views into it.
+        order: The pipeline schedule. If it has two replicas of a stage (DualPipe), each replica accumulates only the
+            gradients of its own micro-batches.
+        rank: The pipeline rank.
+        added: Callback invoked with a parameter's name each time a micro-batch is accumulated into its gradient.
+
+    Returns:
+        The rank's stages, keyed by stage index, as `Pipeline` expects them.
+
+    Raises:
+        ValueError: If the model has fewer layers with parameters than the schedule has stages.
     """
     found, weights = {}, views(parameters, model.shapes)
     for stage, part in parts_of(model, order, rank).items():

@@ -85,13 +85,13 @@ def test_a_bias_balances_a_skewed_router():
 
 @pytest.mark.parametrize("fields", [{"top_k": 0}, {"top_k": 1, "groups": 2, "group_limit": 3}])
 def test_routers_that_cannot_be_are_refused(fields):
-    with pytest.raises(ValueError, match="a token goes to 1 expert or more"):
+    with pytest.raises(ValueError, match="top_k and groups must be at least 1"):
         Router(**fields)
 
 
 @pytest.mark.parametrize("router", [Router(9), Router(2, groups=3), Router(5, groups=4, group_limit=2)])
 def test_what_cannot_be_chosen_is_refused(router):
-    with pytest.raises(ValueError, match="8 experts cannot be chosen from"):
+    with pytest.raises(ValueError, match="cannot route to 8 experts"):
         router.choose(LOGITS)
 
 
@@ -172,11 +172,11 @@ def test_every_expert_has_a_copy_and_each_slot_an_expert(apart):
 @pytest.mark.parametrize(
     ("numbers", "said"),
     [
-        ((16, 5, 1, 8), "12 experts cannot be cut into 5 groups"),
-        ((16, 4, 2, 5), "5 GPUs cannot be shared out over 2 nodes"),
-        ((15, 4, 2, 8), "15 slots cannot be shared out over 8 GPUs"),
-        ((8, 4, 2, 8), "8 slots are too few for 12 experts"),
-        ((16, 0, 1, 8), "12 experts cannot be cut into 0 groups"),
+        ((16, 5, 1, 8), "12 experts cannot be divided evenly into 5 groups"),
+        ((16, 4, 2, 5), "5 GPUs cannot be divided evenly among 2 nodes"),
+        ((15, 4, 2, 8), "15 slots cannot be divided evenly among 8 GPUs"),
+        ((8, 4, 2, 8), r"at least the number of experts \(12\), got 8"),
+        ((16, 0, 1, 8), "12 experts cannot be divided evenly into 0 groups"),
     ],
 )
 def test_numbers_that_do_not_divide_are_refused_in_words(numbers, said):

@@ -131,13 +131,15 @@ def test_what_cannot_be_right_is_refused_with_the_action():
     again, elsewhere = Action(0, FORWARD, 0), Action(1, FORWARD, 1)
     for rows, words in (
         ((tuple(rest), last), "micro-batch 0 needs F and B"),
-        (((first, first, *rest), last), f"{again} is there twice, on ranks 0 and 0"),
+        (((first, first, *rest), last), f"{again} appears twice, on ranks 0 and 0"),
         (((first, *rest, (elsewhere,)), tuple(cell for cell in last if cell != (elsewhere,))), "stage 1 is on ranks"),
     ):
         with pytest.raises(ScheduleError, match=words):
             checked(Order("mine", rows, 2))
     backwards = Order("mine", (good.rows[0][::-1], good.rows[1]), 2)
-    with pytest.raises(ScheduleError, match=r"rank 0 with 0B1 for 0F1, 1B1.*; rank 1 with 1F0 for 0F0"):
+    with pytest.raises(
+        ScheduleError, match=r"rank 0 at 0B1 is waiting for 0F1, 1B1.*; rank 1 at 1F0 is waiting for 0F0"
+    ):
         simulate(checked(backwards))
     with pytest.raises(ScheduleError, match=r"mine, rank 1: cell 2 is '1X0'"):
         read("0F0,0B0\n1F0,1X0", "mine")
@@ -157,7 +159,7 @@ def test_backward_passes_may_come_in_any_order_that_a_file_has():
 
 @pytest.mark.parametrize(("text", "rank"), [("", 0), ("\n\n", 0), ("0F0,0B0\n,,", 1)])
 def test_a_rank_that_has_nothing_to_do_is_said(text, rank):
-    with pytest.raises(ScheduleError, match=f"mine: rank {rank} has nothing to do"):
+    with pytest.raises(ScheduleError, match=f"mine: rank {rank} has no actions"):
         read(text, "mine")
 
 
@@ -197,7 +199,7 @@ def test_commands_print_draw_and_read_what_they_print(tmp_path):
         assert (code, (tmp_path / "mine.png").stat().st_size > 10_000) == (0, True)
     code, text = run("predict", *shape, "--transfer", 0.1)
     assert code == 0
-    assert "dualpipe: 3 ranks and 6 micro-batches must both be even" in text
+    assert "dualpipe: the numbers of ranks and micro-batches must both be even, got 3 and 6" in text
     assert run("show", "--schedule", "1f2b")[1].startswith("Error: there is no pipeline schedule '1f2b'; choose from")
     code, text = run("show", "--schedule", "1f1b", "--out", tmp_path / "missing" / "mine.txt")
     assert (code, text.startswith("Error: ")) == (1, True)
