@@ -1,4 +1,4 @@
-"""The gradients of a model in two stages, on two ranks each that share the samples.
+"""Compute gradients with a graph: a two-stage pipeline with two data-parallel ranks per stage.
 
 hpcdist run -n 4 -- python jobscripts/two_stages.py
 """
@@ -13,12 +13,12 @@ STAGES, SAMPLES, WIDTH, MICRO_BATCHES = ((0, 1), (2, 3)), 64, 128, 4  # a stage 
 
 
 def forward(weights, x, y):
-    """One layer."""
+    """Compute the output `y` of one tanh layer."""
     np.tanh(x @ weights, out=y)
 
 
 def backward(weights, x, y, slope, *rest):
-    """The slope before the layer, and the gradient added to that of earlier micro-batches, if there are any."""
+    """Compute the input gradient, and add the weight gradient to that of the earlier micro-batches, if any."""
     *so_far, slope_before, gradient = rest
     inner = slope * (1 - y * y)
     np.matmul(inner, weights.T, out=slope_before)
@@ -26,7 +26,7 @@ def backward(weights, x, y, slope, *rest):
 
 
 def build(seconds=0.0):
-    """A step as a graph; in virtual time a forward pass takes so many seconds, a backward pass twice that."""
+    """Build the graph of one step. In simulations a forward pass takes `seconds`, and a backward pass twice that."""
     graph, gradients = Graph("two stages"), ([], [])
     held = [Form(Layout.sharded(SAMPLES, stage), (WIDTH,)) for stage in STAGES]
     summand = [Form(Layout.summands(WIDTH, stage), (WIDTH,)) for stage in STAGES]
@@ -43,7 +43,7 @@ def build(seconds=0.0):
             slope, *gradients[n][:] = graph.compute(
                 f"B{n}.{m}", backward, reads, held[n], summand[n], seconds=2 * seconds
             )
-    for device in STAGES[0]:  # which is one micro-batch ahead
+    for device in STAGES[0]:  # 1F1B: the first stage runs one micro-batch ahead
         graph.order(device, ["F0.0", "F0.1", "B0.0", "F0.2", "B0.1", "F0.3", "B0.2", "B0.3"])
     sums = zip(gradients, STAGES, ("gradient0", "gradient1"), strict=True)
     graph.keep(*(graph.move(each, Layout.replicated(WIDTH, stage), name=name) for (each,), stage, name in sums))
@@ -52,7 +52,7 @@ def build(seconds=0.0):
 
 if __name__ == "__main__":
     plan = hpcdist.plan_graph(MPI.COMM_WORLD, build())
-    for (name, device), array in plan.arrays.items():  # the same weights everywhere, samples of its own on each device
+    for (name, device), array in plan.arrays.items():  # identical weights, but different samples on each device
         array[:] = np.random.default_rng([*name.encode(), device * (name[0] != "w")]).normal(0, 0.1, array.shape)
     plan()
     (norm,) = (np.linalg.norm(array) for (name, _), array in plan.arrays.items() if name.startswith("gradient"))

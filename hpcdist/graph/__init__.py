@@ -1,1 +1,1 @@
-"""Distributed computations as graphs: functions over devices, and arrays that move from one layout to another."""
+"""Distributed computation graphs: compute nodes on devices, and transitions of arrays between layouts."""

@@ -1,8 +1,7 @@
-"""A distributed computation as data, without places: functions over devices, transitions between layouts, and order.
+"""A distributed computation graph, independent of placement: compute nodes, layout transitions and dependencies.
 
-Devices are numbers; which rank each lies on is said when the graph is lowered. The order in which nodes run is any in
-which each comes after what it needs and after what it was told to wait for; all ranks take the same one, so that no two
-can wait for each other.
+Devices are integers that are mapped to ranks when the graph is lowered. Nodes run in a topological order of the data
+dependencies and the explicit ordering constraints. All ranks use the same order, which rules out deadlock.
 """
 
 from __future__ import annotations
@@ -24,7 +23,13 @@ from hpcdist.schedule.layout import Layout
 
 
 class Form(NamedTuple):
-    """What an array is: who holds which rows, the shape of a row, and the dtype."""
+    """The type of a distributed array.
+
+    Attributes:
+        layout: The rows that each device holds.
+        row: The shape of one row, that is, of the array without its first axis.
+        dtype: The element type.
+    """
 
     layout: Layout
     row: tuple[int, ...] = ()
@@ -32,7 +37,7 @@ class Form(NamedTuple):
 
     @property
     def row_elements(self) -> int:
-        """How many elements a row has."""
+        """Number of elements in one row."""
         return math.prod(self.row)
 
     def __str__(self) -> str:
@@ -40,12 +45,12 @@ class Form(NamedTuple):
 
 
 class Buffer(NamedTuple):
-    """A logical array of a graph: one name for what lies on many devices.
+    """A handle to a logical array of a graph, which may be distributed over many devices.
 
     Attributes:
-        name: No other buffer has it.
-        form: What it is.
-        maker: The number of the node that fills it; -1 for what the caller gives.
+        name: A name that is unique among the graph's buffers.
+        form: The layout, row shape and dtype.
+        maker: The index of the node that produces the buffer; -1 for a graph input.
     """
 
     name: str
@@ -55,14 +60,14 @@ class Buffer(NamedTuple):
 
 @dataclass(frozen=True)
 class Node:
-    """What devices do together.
+    """An operation of a graph that one or more devices execute together.
 
     Attributes:
-        number: Its place among the nodes as they were added.
-        name: No other node has it.
-        devices: Those that take part.
-        reads: Buffers that it needs.
-        fills: Buffers that it makes.
+        number: The index of the node, in insertion order.
+        name: A name that is unique among the graph's nodes.
+        devices: The participating devices.
+        reads: The input buffers.
+        fills: The output buffers.
     """
 
     number: int
@@ -74,9 +79,9 @@ class Node:
 
 @dataclass(frozen=True)
 class Compute(Node):
-    """A function, called on each device with what that holds of `reads`, then of `fills`, which it fills.
+    """A node that calls `function` on each device, with the local parts of `reads` and then of `fills`.
 
-    `seconds` is how long a call takes in virtual time.
+    `seconds` is the duration of one call in simulations.
     """
 
     function: Callable[..., object]
@@ -88,7 +93,10 @@ class Compute(Node):
 
 @dataclass(frozen=True)
 class Move(Node):
-    """A buffer from one layout to another; `reads` ends with the counts, if rows are sent in part."""
+    """A node that moves a buffer to another layout.
+
+    If `counted` is true, only a prefix of each row is sent, and `reads` ends with the count buffers.
+    """
 
     algorithm: str
     counted: bool
@@ -98,7 +106,14 @@ class Move(Node):
 
 
 class Graph:
-    """Nodes and the order between them. Add what it consists of, then lower it or bind it to a communicator."""
+    """A distributed computation, made of compute nodes, layout transitions and ordering constraints.
+
+    Build the graph with `input`, `compute`, `move` and `keep`. Then bind it to a communicator with
+    `hpcdist.plan_graph`, or lower it to per-rank programs with `hpcdist.graph.lower.lower`.
+
+    Args:
+        name: The name of the graph, used in messages.
+    """
 
     def __init__(self, name: str = "graph") -> None:
         self.name = name
@@ -106,13 +121,24 @@ class Graph:
         self.buffers: dict[str, Buffer] = {}
         self.kept: set[str] = set()
         self._by_name: dict[str, Node] = {}
-        self.earlier: dict[int, set[int]] = defaultdict(set)  # by node, those it was told to wait for
-        self._orders: dict[int, tuple[str, ...]] = {}  # of all functions of a device
+        self.earlier: dict[int, set[int]] = defaultdict(set)  # node -> its explicit predecessors
+        self._orders: dict[int, tuple[str, ...]] = {}  # device -> the order of its compute nodes
 
-    # --- what it consists of ---
+    # --- construction ---
 
     def input(self, name: str, form: Form) -> Buffer:
-        """An array that the caller fills before a run, and that stays as it is."""
+        """Declare an input array, which the caller fills before a run and the graph does not modify.
+
+        Args:
+            name: A unique buffer name.
+            form: The layout, row shape and dtype.
+
+        Returns:
+            The new buffer.
+
+        Raises:
+            GraphError: If the name is already in use, or the dtype holds Python objects.
+        """
         return self._buffer(name, form, -1)
 
     def compute(
@@ -123,28 +149,30 @@ class Graph:
         *forms: Form,
         seconds: float = 0.0,
     ) -> tuple[Buffer, ...]:
-        """Call a function on each device that holds any of the buffers it fills, or reads if it fills none.
+        """Add a node that calls a function on every device that holds part of an output.
+
+        A node without outputs runs on the devices that hold its inputs.
 
         Args:
-            name: Of the node; the buffers are called so, too, with a number behind it from the second on.
-            function: Called with an array for each of `reads`, then with one for each of `forms`, which it fills. Their
-                first axis is what the device holds. It must not change what it reads.
-            reads: Buffers that each of these devices has a part of.
-            forms: What is to be filled.
-            seconds: How long a call takes in virtual time.
+            name: The node's name. The outputs are named `name`, `name.1`, `name.2` and so on.
+            function: Called with one array per input and then one array per output, each with the device's local rows.
+                It must write the outputs in place and must not modify the inputs.
+            reads: The input buffers. Every device of the node must hold a part of each.
+            *forms: The layout, row shape and dtype of each output.
+            seconds: The duration of one call in simulations.
 
         Returns:
-            The buffers that it fills.
+            The output buffers.
 
         Raises:
-            GraphError: a name is taken, or a device has no part of a buffer that is read there.
+            GraphError: If a name is already in use, or a device of the node holds no part of an input.
         """
-        self._see_that_mine(reads)
+        self._check_owned(reads)
         devices = _devices(form.layout for form in forms or [buffer.form for buffer in reads])
         for buffer in reads:
             if missing := sorted({*devices} - {*buffer.form.layout.ranks}):
                 raise GraphError(
-                    f"{name} runs on device {missing[0]}, which has no part of {buffer.name}: move it there."
+                    f"{name} runs on device {missing[0]}, which holds no part of {buffer.name}; move the buffer first."
                 )
         number = len(self.nodes)
         fills = tuple(
@@ -156,21 +184,24 @@ class Graph:
     def move(
         self, buffer: Buffer, after: Layout, *, name: str = "", algorithm: str = "ring", counts: Buffer | None = None
     ) -> Buffer:
-        """Take a buffer to another layout; see `transition`.
+        """Add a node that moves a buffer to another layout; `transition` describes the communication.
 
         Args:
-            buffer: What to move.
-            after: Who shall hold what of it.
-            name: Of the node and the new buffer. If it is empty it is made from that of `buffer`, which is itself
-                returned where nothing has to move.
-            algorithm: Of an all-reduce, a reduce-scatter or an all-gather.
-            counts: One integer for each row, laid out as `buffer`: of a row, only so many entries of its first axis are
-                sent, and the others are left as they are. The counts travel first, to the same layout.
+            buffer: The buffer to move.
+            after: The target layout.
+            name: The name of the node and of the new buffer. Default: derived from the name of `buffer`.
+            algorithm: The algorithm to use if the move needs an all-reduce, a reduce-scatter or an all-gather.
+            counts: For variable-length rows, a buffer with one int64 per row and the same layout as `buffer`. Only the
+                first `counts[i]` entries of row i are sent; the rest of the target row is left unchanged. The counts
+                are moved to the target layout first.
+
+        Returns:
+            The buffer in the target layout. This is `buffer` itself if the layouts are equal and `name` is empty.
 
         Raises:
-            GraphError: there is no such way, or the counts are not laid out as the buffer.
+            GraphError: If no transition between the layouts exists, or `counts` does not match `buffer`.
         """
-        self._see_that_mine([buffer, *([counts] if counts else [])])
+        self._check_owned([buffer, *([counts] if counts else [])])
         form = buffer.form
         if form.layout == after and not name:
             return buffer
@@ -179,7 +210,8 @@ class Graph:
         if counts:
             if counts.form != Form(form.layout, (), np.int64) or not form.row or form.layout.partial:
                 raise GraphError(
-                    f"{name}: counts must be int64, one for each row of {buffer.name}, and laid out alike."
+                    f"{name}: counts must be int64, one for each row of {buffer.name}, with the same layout. "
+                    f"{buffer.name} must have at least two axes and must not be a partial sum."
                 )
             reads.append(self.move(counts, after, name=f"{name}.counts"))
             reads.insert(1, counts)
@@ -187,49 +219,56 @@ class Graph:
             way = transition(form.layout, after, algorithm, apart=bool(counts))
         except ValueError as error:
             raise GraphError(f"{name}: {error}") from error
-        if form.layout.partial and not _adds(form.dtype):
-            raise GraphError(f"{name}: {buffer.name} has summands of {form.dtype}, which cannot be added.")
+        if form.layout.partial and not _supports_addition(form.dtype):
+            raise GraphError(f"{name}: {buffer.name} is a partial sum of {form.dtype}, which cannot be added.")
         number = len(self.nodes)
         made = self._buffer(name, form._replace(layout=after), number)
         self._add(Move(number, name, way.ranks, tuple(reads), (made,), algorithm, bool(counts)))
         return made
 
     def keep(self, *buffers: Buffer) -> None:
-        """Let buffers be there after a run."""
-        self._see_that_mine(buffers)
+        """Mark buffers as outputs, so that they remain readable after a run and their memory is not reused."""
+        self._check_owned(buffers)
         self.kept.update(buffer.name for buffer in buffers)
 
     # --- order ---
 
     def before(self, first: str, second: str) -> None:
-        """Let a node end, on each device, before another begins there."""
+        """Require the node named `first` to finish before the node named `second` starts, on each device."""
         self.earlier[self[second].number].add(self[first].number)
 
     def order(self, device: int, names: Sequence[str]) -> None:
-        """Say in which order a device calls its functions: all of them, each once.
+        """Fix the order in which a device runs its compute nodes.
 
-        Whether they are all there is looked at when the graph is complete.
+        Args:
+            device: The device.
+            names: The names of all compute nodes of the device, each exactly once. `sequence` checks this later, when
+                the graph is complete.
         """
         for first, second in pairwise(names):
             self.before(first, second)
         self._orders[device] = tuple(names)
 
     def sequence(self) -> list[Node]:
-        """All nodes in the order that all ranks follow: what was added first comes first where nothing forbids it.
+        """Return the nodes in the topological order that all ranks follow. Ties are broken by insertion order.
 
         Raises:
-            GraphError: a device's order leaves out a function or has it twice, or nodes wait in a cycle.
+            GraphError: If the graph has a cycle, or if an order given to `order` does not list each compute node of its
+                device exactly once.
         """
         for device, names in self._orders.items():
             mine = {node.name for node in self.nodes if isinstance(node, Compute) and device in node.devices}
             doubled = [name for name, count in Counter(names).items() if count > 1]
             for wrong, what in (
-                (doubled, "twice"),
-                (mine - {*names}, "not at all"),
-                ({*names} - mine, "without a part in it"),
+                (doubled, "repeats"),
+                (mine - {*names}, "omits"),
+                ({*names} - mine, "lists nodes that it does not compute:"),
             ):
                 if wrong:
-                    raise GraphError(f"{self.name}: device {device} is to run {', '.join(sorted(wrong))} {what}.")
+                    raise GraphError(
+                        f"{self.name}: the order of device {device} {what} {', '.join(sorted(wrong))}. "
+                        "List each compute node of the device exactly once."
+                    )
         needs = {
             node.number: {buffer.maker for buffer in node.reads if buffer.maker >= 0} | self.earlier[node.number]
             for node in self.nodes
@@ -250,7 +289,7 @@ class Graph:
                 heapq.heappush(ready, each)
         return found
 
-    # --- reading it ---
+    # --- inspection ---
 
     def __getitem__(self, name: str) -> Node:
         if name not in self._by_name:
@@ -259,7 +298,7 @@ class Graph:
 
     @property
     def devices(self) -> tuple[int, ...]:
-        """All that hold or do anything; ascending."""
+        """All devices that the graph uses, in ascending order."""
         return _devices(buffer.form.layout for buffer in self.buffers.values())
 
     def __str__(self) -> str:
@@ -271,28 +310,28 @@ class Graph:
             lines.append(f"{node.name} = {node}({reads}) -> {fills or 'nothing'}")
         return "\n".join([*lines, f"keep {', '.join(sorted(self.kept)) or 'nothing'}"])
 
-    def _see_that_mine(self, buffers: Iterable[Buffer]) -> None:
+    def _check_owned(self, buffers: Iterable[Buffer]) -> None:
         for buffer in buffers:
             if self.buffers.get(buffer.name) != buffer:
-                raise GraphError(f"{buffer.name} is a buffer of another graph than {self.name}.")
+                raise GraphError(f"buffer {buffer.name} does not belong to graph {self.name}.")
 
     def _buffer(self, name: str, form: Form, maker: int) -> Buffer:
         if name in self.buffers:
-            raise GraphError(f"{self.name} has two buffers called {name}.")
+            raise GraphError(f"{self.name} has two buffers called {name}; buffer names must be unique.")
         if np.dtype(form.dtype).hasobject:
-            raise GraphError(f"{name} holds Python objects, which cannot be sent: choose a dtype of plain numbers.")
+            raise GraphError(f"{name} holds Python objects, which cannot be sent; use a numeric dtype.")
         self.buffers[name] = Buffer(name, form._replace(dtype=np.dtype(form.dtype)), maker)
         return self.buffers[name]
 
     def _add(self, node: Node) -> None:
         if node.name in self._by_name:
-            raise GraphError(f"{self.name} has two nodes called {node.name}.")
+            raise GraphError(f"{self.name} has two nodes called {node.name}; node names must be unique.")
         self.nodes.append(node)
         self._by_name[node.name] = node
 
 
-def _adds(dtype: np.dtype) -> bool:
-    """Whether there is a sum of two of them."""
+def _supports_addition(dtype: np.dtype) -> bool:
+    """Return whether NumPy can add two values of `dtype`."""
     try:
         np.add(*np.zeros((2, 1), dtype))
     except TypeError:

@@ -1,4 +1,4 @@
-"""From a graph to the program of each rank: its nodes in the one order of all ranks, in memory that is used again."""
+"""Lowering of a graph to per-rank programs, with one global node order and memory reuse between buffers."""
 
 from __future__ import annotations
 
@@ -20,21 +20,21 @@ from hpcdist.schedule.lower import lower as lower_schedule
 from hpcdist.schedule.program import HERE, Argument, Counter, Kind, Operation, Place, Task
 from hpcdist.util.sizes import format_bytes
 
-WHOLE, INBOX = ">whole", ">inbox"  # behind a node's name: memory for the whole array, and for what is to be added
+WHOLE, INBOX = ">whole", ">inbox"  # name suffixes of a node's full-size workspace and its reduction inbox
 
 
 @dataclass(frozen=True)
 class GraphProgram:
-    """All that one rank does for a graph.
+    """The operations and the memory layout of one rank for a graph.
 
     Attributes:
-        name: Of the graph.
-        rank: Whose part.
-        nodes: Names of all nodes, by the number that operations have.
-        operations: Each after those that it depends on.
-        slots: Its memory: arrays, one behind the other.
-        arrays: By name and device, where each buffer lies that the caller fills, or finds filled.
-        reachable: Ranks whose memory this one works in: none.
+        name: The name of the graph.
+        rank: The rank that runs the program.
+        nodes: The names of all nodes, indexed by `Operation.node`.
+        operations: The operations, in an order that respects their dependencies.
+        slots: The memory slots, which form one contiguous element address space.
+        arrays: The location of each input and each kept buffer, keyed by (buffer name, device).
+        reachable: The ranks whose memory this program accesses directly. Always empty for graphs.
     """
 
     name: str
@@ -47,7 +47,7 @@ class GraphProgram:
 
     @property
     def length(self) -> int:
-        """Elements of its memory."""
+        """Total number of elements in all slots."""
         return sum(slot.count for slot in self.slots)
 
     @cached_property
@@ -55,7 +55,7 @@ class GraphProgram:
         return list(accumulate(slot.count for slot in self.slots))
 
     def slot_at(self, start: int) -> Slot:
-        """The slot of an element."""
+        """Return the slot that contains the element at offset `start`."""
         return self.slots[bisect_right(self._ends, start)]
 
 
@@ -67,34 +67,39 @@ def lower(
     segment_nbytes: int = SEGMENT,
     most_nbytes: float = math.inf,
 ) -> GraphProgram:
-    """The program of a rank.
+    """Lower a graph to the program of one rank.
 
     Args:
-        graph: What all ranks do together.
-        rank: Whose part to take.
-        placement: The rank of each device, of which several may share one; that of its own number if None.
-        segment_nbytes: Bytes of the pieces in which messages travel.
-        most_nbytes: Bytes of memory that the rank may use.
+        graph: The graph.
+        rank: The rank to generate the program for.
+        placement: The rank of each device. Several devices may share a rank. Default: device i is on rank i.
+        segment_nbytes: The size in bytes of the segments into which messages are split.
+        most_nbytes: The rank's memory limit in bytes.
+
+    Returns:
+        The rank's operations and memory layout.
 
     Raises:
-        GraphError: the graph has a fault, a device has no rank, or the rank has too little memory.
+        GraphError: If the graph is invalid, a device has no rank, or the memory limit is exceeded.
     """
     last = max(graph.devices, default=-1)
     place_of = range(last + 1) if placement is None else placement
     if last >= len(place_of):
-        raise GraphError(f"{graph.name} has a device {last}, and only {len(place_of)} devices are placed on ranks.")
+        raise GraphError(f"{graph.name} uses device {last}, but placement has only {len(place_of)} entries.")
     devices = [device for device in graph.devices if place_of[device] == rank]
     nodes, memory = _planned(graph, devices)
     if memory.nbytes > most_nbytes:
         place, largest = memory.peak(len(nodes))
         raise GraphError(
             f"{graph.name} needs {format_bytes(memory.nbytes)} on rank {rank}, which may use "
-            f"{format_bytes(int(most_nbytes))}; most at {nodes[place].name}, where there are {largest}."
+            f"{format_bytes(int(most_nbytes))}; the peak is at {nodes[place].name}. Largest buffers: {largest}."
         )
-    linking = _Linking(graph)
+    linking = _DependencyLinker(graph)
     for node in nodes:
         mine = [device for device in devices if device in node.devices]
-        parts = sorted(chain(*(_parts(node, memory, device, segment_nbytes) for device in mine)), key=_Part.place)
+        parts = sorted(
+            chain(*(_parts(node, memory, device, segment_nbytes) for device in mine)), key=_KeyedOperation.place
+        )
         linking.add(node, [replace(op, peer=place_of[op.peer]) if op.kind.waits else op for *_, op in parts])
     arrays = {
         (need.name, need.device): _argument(graph.buffers[need.name], memory, need.device)
@@ -111,20 +116,20 @@ def lower(
     )
 
 
-class _Linking:
-    """The operations of a rank, each with those that must be complete before it."""
+class _DependencyLinker:
+    """Collects the operations of a rank and derives their dependencies from memory hazards and node order."""
 
     def __init__(self, graph: Graph) -> None:
         self.graph, self.hazards = graph, Hazards()
         self.operations: list[Operation] = []
-        self.ends: dict[int, set[int]] = {}  # by node, its operations that no other of it waits for
+        self.ends: dict[int, set[int]] = {}  # node -> its operations that have no successor within the node
 
     def add(self, node: Node, operations: Sequence[Operation]) -> None:
-        """All operations of a node, in an order in which they may run."""
-        told = set().union(*(self.ends.get(earlier, ()) for earlier in self.graph.earlier[node.number]))
+        """Append all operations of `node`, which must be given in a valid execution order."""
+        predecessors = set().union(*(self.ends.get(earlier, ()) for earlier in self.graph.earlier[node.number]))
         ends: set[int] = set()
         for op in operations:
-            number, before = len(self.operations), set(told)
+            number, before = len(self.operations), set(predecessors)
             for _, start, stop, writes in op.accesses():
                 before |= (self.hazards.write if writes else self.hazards.read)(number, start, stop)
             ends = (ends - before) | {number}
@@ -136,21 +141,21 @@ class _Linking:
 
 
 def memory_of(graph: Graph, device: int) -> MemoryPlan:
-    """What a rank needs that has just this device."""
+    """Return the memory plan of a rank that hosts only `device`."""
     return _planned(graph, [device])[1]
 
 
 def _planned(graph: Graph, devices: Sequence[int]) -> tuple[list[Node], MemoryPlan]:
-    """(its nodes in their order, its memory) of a rank with these devices."""
+    """Return the ordered nodes and the memory plan of a rank that hosts `devices`."""
     nodes = [node for node in graph.sequence() if not {*devices}.isdisjoint(node.devices)]
     return nodes, MemoryPlan([*_buffers(graph, nodes, devices), *_scratch(nodes, devices)])
 
 
 def _buffers(graph: Graph, nodes: Sequence[Node], devices: Sequence[int]) -> Iterator[Need]:
-    """Memory for buffers: from the node that fills one to the last that reads it, or always if it is the caller's.
+    """Yield the size and lifetime of each buffer on the given devices.
 
-    What is received has its memory from the function before on, and what is sent until the one behind has run, so that
-    messages travel while functions run.
+    A buffer lives from its producer to its last reader; inputs and kept buffers live forever. A received buffer lives
+    from the preceding compute node, and a sent buffer until the following one, so that transfers overlap with compute.
     """
     used: dict[str, list[int]] = {}
     calls = [-1, *(place for place, node in enumerate(nodes) if isinstance(node, Compute)), len(nodes)]
@@ -171,9 +176,9 @@ def _buffers(graph: Graph, nodes: Sequence[Node], devices: Sequence[int]) -> Ite
 
 
 def _scratch(nodes: Sequence[Node], devices: Sequence[int]) -> Iterator[Need]:
-    """What transitions need beside; for one node longer than they take, so that the next may begin meanwhile."""
+    """Yield the scratch memory of transitions. It lives for one extra node, so that the next one can overlap."""
     for place, node in enumerate(nodes):
-        if isinstance(node, Move) and (way := _way(node)).whole:
+        if isinstance(node, Move) and (way := _transition_of(node)).whole:
             form = node.fills[0].form
             for device in {*devices} & {*node.devices}:
                 ends = device, place, place + 1, form.dtype
@@ -184,12 +189,12 @@ def _scratch(nodes: Sequence[Node], devices: Sequence[int]) -> Iterator[Need]:
 
 
 def _shape(buffer: Buffer, device: int) -> tuple[int, ...]:
-    """Of what a device holds of a buffer."""
+    """Return the shape of the part of `buffer` that `device` holds."""
     return (buffer.form.layout.rows(device), *buffer.form.row)
 
 
 def _elements(buffer: Buffer, device: int) -> int:
-    """At least 1, so that what is empty has a place, too."""
+    """Return the local element count of `buffer`, but at least 1, so that empty buffers also have an address."""
     return max(1, math.prod(_shape(buffer, device)))
 
 
@@ -200,10 +205,10 @@ def _argument(buffer: Buffer, memory: MemoryPlan, device: int) -> Argument:
 # --- nodes ---
 
 
-class _Part(NamedTuple):
-    """An operation on a device, by what puts those of all devices of a rank in one order at both ends of messages.
+class _KeyedOperation(NamedTuple):
+    """An operation of one device, with a sort key that orders messages identically on the sender and the receiver.
 
-    In each step comes what is sent, then what is received, then the work.
+    Within a step, sends come first (phase 0), then receives (1), then local work (2).
     """
 
     step: int
@@ -213,51 +218,54 @@ class _Part(NamedTuple):
     operation: Operation
 
     def place(self) -> tuple[int, ...]:
-        """By which it is sorted."""
+        """Return the sort key."""
         return self[:-1]
 
 
-def _parts(node: Node, memory: MemoryPlan, device: int, segment_nbytes: int) -> Iterator[_Part]:
-    """What a device does for a node."""
+def _parts(node: Node, memory: MemoryPlan, device: int, segment_nbytes: int) -> Iterator[_KeyedOperation]:
+    """Yield the operations that `device` runs for `node`."""
     if isinstance(node, Move):
-        yield from _Moving(node, memory, device).parts(segment_nbytes)
+        yield from _MoveLowering(node, memory, device).parts(segment_nbytes)
     if isinstance(node, Compute):
         reads, fills = ([_argument(buffer, memory, device) for buffer in each] for each in (node.reads, node.fills))
         task = Task(node.name, node.function, tuple(reads), tuple(fills), node.seconds)
         yield _work(device, Operation(Kind.COMPUTE, 0, 0, 0, task=task))
 
 
-def _work(device: int, operation: Operation) -> _Part:
-    return _Part(operation.step, 2, device, device, operation)
+def _work(device: int, operation: Operation) -> _KeyedOperation:
+    return _KeyedOperation(operation.step, 2, device, device, operation)
 
 
-def _way(node: Move) -> Transition:
+def _transition_of(node: Move) -> Transition:
     return transition(node.reads[0].form.layout, node.fills[0].form.layout, node.algorithm, node.counted)
 
 
 def _is_whole(way: Transition, device: int) -> bool:
-    """Whether a device ends with the whole array in one piece, so that the transition can work there."""
+    """Return whether `device` ends up with the whole array in one piece, so that the output can be the workspace."""
     return way.after.held(device) == ((0, (device, 0, way.after.length)),)
 
 
 @lru_cache(maxsize=4096)
 def _lowered(way: Transition, device: int, row: int, segment: int) -> tuple[tuple[Operation, ...], int]:
-    """(operations, elements of the inbox) of a device, in elements of its own; many nodes move alike."""
+    """Return a device's operations for a transition, with transition-local offsets, and its inbox size in elements.
+
+    The result is cached, because many nodes use the same transition.
+    """
     program = lower_schedule(way.schedule, way.ranks.index(device), way.chunk_map(device, row), segment)
     return program.operations, program.inbox
 
 
-class _Moving:
-    """A transition on a device."""
+class _MoveLowering:
+    """Lowers one `Move` node for one device."""
 
     def __init__(self, node: Move, memory: MemoryPlan, device: int) -> None:
-        self.node, self.memory, self.device, self.way = node, memory, device, _way(node)
+        self.node, self.memory, self.device, self.way = node, memory, device, _transition_of(node)
         self.row = node.fills[0].form.row_elements
         self.source, self.made = (memory.start(each[0].name, device) for each in (node.reads, node.fills))
         self.whole = self.made if _is_whole(self.way, device) else memory.start(node.name + WHOLE, device)
 
-    def parts(self, segment_nbytes: int) -> Iterator[_Part]:
-        """All that is done."""
+    def parts(self, segment_nbytes: int) -> Iterator[_KeyedOperation]:
+        """Yield the device's operations, with offsets into the rank's memory."""
         way, device = self.way, self.device
         segment = ALWAYS if self.node.counted else max(1, segment_nbytes // self.node.fills[0].form.dtype.itemsize)
         operations, _ = _lowered(way, device, self.row, segment)
@@ -275,16 +283,16 @@ class _Moving:
                 counter=self._counter(op),
             )
             if op.kind is Kind.SEND:
-                yield _Part(op.step, 0, device, peer, there)
+                yield _KeyedOperation(op.step, 0, device, peer, there)
             elif op.kind is Kind.RECV:
-                yield _Part(op.step, 1, peer, device, there)
+                yield _KeyedOperation(op.step, 1, peer, device, there)
             else:
                 yield _work(device, there)
         if way.whole and self.whole != self.made:
             yield from self._copies(way.after, self.made, len(way.schedule.steps))
 
     def _place(self, start: int) -> int:
-        """In the rank's memory, what lies at `start` in that of which the schedule speaks."""
+        """Translate an element offset of the transition's schedule to an offset in the rank's memory."""
         if self.way.whole:
             inbox = self.way.after.length * self.row
             return (
@@ -295,8 +303,8 @@ class _Moving:
         made = self.way.after.rows(self.device) * self.row
         return self.made + start if start < made else self.source + start - made
 
-    def _copies(self, layout: Layout, held: int, step: int) -> Iterator[_Part]:
-        """Between what the device holds and the whole array: into that at first, out of it after the last step."""
+    def _copies(self, layout: Layout, held: int, step: int) -> Iterator[_KeyedOperation]:
+        """Yield copies of the device's local rows into the full-size workspace (`step` < 0) or out of it."""
         for at, piece in layout.held(self.device):
             count = (piece.stop - piece.start) * self.row
             inside, outside = self.whole + piece.start * self.row, held + at * self.row
@@ -306,10 +314,10 @@ class _Moving:
                     self.device, Operation(Kind.COPY, step, target, target + count, operands=(Place(HERE, source),))
                 )
 
-    # --- rows that are sent in part ---
+    # --- variable-length rows ---
 
-    def _bounds(self) -> Iterator[_Part]:
-        """Wait for the counts."""
+    def _bounds(self) -> Iterator[_KeyedOperation]:
+        """Yield the operations that wait for the row counts and check their range."""
         if self.node.counted:
             for counts in self.node.reads[1:]:
                 start, shape = _argument(counts, self.memory, self.device)
@@ -318,7 +326,7 @@ class _Moving:
                     yield _work(self.device, Operation(Kind.WAIT_COUNT, -1, start, start + shape[0], most=most))
 
     def _counter(self, op: Operation) -> Counter | None:
-        """Where it says how much of a message is sent."""
+        """Return the location of the count that gives the length of a variable-length message, or None."""
         if not (self.node.counted and op.kind.waits):
             return None
         sends = op.kind is Kind.SEND

@@ -1,4 +1,4 @@
-"""Which memory a rank needs for a graph: slots that buffers use one after the other, by colouring intervals."""
+"""Memory planning for graphs: buffers with disjoint lifetimes share a slot (interval colouring)."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ import numpy as np
 
 from hpcdist.util.sizes import format_bytes
 
-ALWAYS = 1 << 62  # from before the first node to after the last, if it is negative
+ALWAYS = 1 << 62  # a lifetime from -ALWAYS to ALWAYS covers the whole run
 
 
 @dataclass(frozen=True)
 class Slot:
-    """Memory for buffers of one type, of the size of the largest."""
+    """A memory region that buffers of one dtype use in turn. `count` is the element count of the largest."""
 
     dtype: np.dtype
     count: int
@@ -22,7 +22,7 @@ class Slot:
 
 @dataclass(frozen=True)
 class Need:
-    """Memory that is needed from the rank's node `first` to its node `last`: by what, on which of its devices."""
+    """A request for `count` elements for buffer `name` on `device`, live from the rank's node `first` to `last`."""
 
     name: str
     device: int
@@ -33,22 +33,22 @@ class Need:
 
     @property
     def nbytes(self) -> int:
-        """Bytes."""
+        """Size of the request in bytes."""
         return self.count * self.dtype.itemsize
 
 
 class MemoryPlan:
-    """The slots of a rank, one behind the other, and where each need is met.
+    """The assignment of a rank's memory requests to consecutive slots.
 
-    Going by their beginnings, each need takes a slot that is free: the smallest that has room, or else the largest,
-    which grows; a new one if none is free.
+    Requests are processed in order of their start. Each takes the smallest free slot of its dtype that is large enough.
+    Failing that, it takes the largest free slot and grows it, or a new slot if none is free.
     """
 
     def __init__(self, needs: Iterable[Need]) -> None:
         self.needs = sorted(needs, key=lambda need: need.first)
         self.slots: list[Slot] = []
         chosen: dict[tuple[str, int], int] = {}
-        taken: list[int] = []  # until when, by slot
+        taken: list[int] = []  # per slot, the last node at which it is in use
         for need in self.needs:
             free = [
                 (slot.count < need.count, abs(slot.count - need.count), number)
@@ -67,15 +67,15 @@ class MemoryPlan:
 
     @property
     def nbytes(self) -> int:
-        """Bytes of all slots."""
+        """Total size of all slots in bytes."""
         return sum(slot.count * slot.dtype.itemsize for slot in self.slots)
 
     def start(self, name: str, device: int) -> int:
-        """The first element of what a name stands for on a device; 0 if it needs nothing there."""
+        """Return the element offset of buffer `name` on `device`, or 0 if it has no memory there."""
         return self._starts.get((name, device), 0)
 
     def peak(self, nodes: int) -> tuple[int, str]:
-        """(the node at which most is needed, the largest of what that is), of so many nodes of the rank."""
+        """Return the position of peak memory use among `nodes` nodes, and a text listing the largest live buffers."""
 
         def held(place: int) -> list[Need]:
             return [need for need in self.needs if need.first <= place <= need.last]

@@ -1,4 +1,4 @@
-"""What a graph means: its nodes one after the other in one process, without messages. The reference for all runners."""
+"""The reference interpreter for graphs: runs all nodes sequentially in one process, without messages."""
 
 from __future__ import annotations
 
@@ -10,15 +10,18 @@ from numpy.typing import NDArray
 from hpcdist.graph.graph import Compute, Graph, Move
 from hpcdist.schedule.layout import Layout
 
-Held = dict[tuple[str, int], NDArray]  # by buffer and device
+Held = dict[tuple[str, int], NDArray]  # keyed by (buffer name, device)
 
 
 def run_serially(graph: Graph, inputs: Mapping[tuple[str, int], NDArray]) -> Held:
-    """All buffers after a run.
+    """Run a graph sequentially in this process.
 
     Args:
-        graph: What to run.
-        inputs: What each device holds of each input, by the buffer's name and the device.
+        graph: The graph.
+        inputs: Each device's part of each input, keyed by (buffer name, device).
+
+    Returns:
+        Each device's part of every buffer after the run, keyed by (buffer name, device).
     """
     held: Held = dict(inputs)
     for node in graph.sequence():
@@ -39,7 +42,7 @@ def run_serially(graph: Graph, inputs: Mapping[tuple[str, int], NDArray]) -> Hel
 
 
 def _assembled(held: Held, name: str, layout: Layout, shape: tuple[int, ...]) -> NDArray:
-    """The whole array, from what devices hold of it."""
+    """Assemble the whole array from the devices' parts, summing them if the layout is partial."""
     whole = np.zeros(shape, held[name, layout.ranks[0]].dtype)
     for rank in layout.ranks:
         for at, piece in layout.held(rank):

@@ -1,4 +1,4 @@
-"""From one layout of an array to another: the schedule that takes it there, proved."""
+"""Resharding: builds and verifies the schedule that moves an array from one layout to another."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ from hpcdist.schedule.ir import Contract, Rows, Schedule, Step
 from hpcdist.schedule.layout import Layout, near_equal
 from hpcdist.schedule.verify import verify
 
-FEW = 64  # ranks, whose rows are made once and kept
+FEW = 64  # up to this number of ranks, the transfers of each step are generated once and stored
 
 
 @dataclass(frozen=True, eq=False)
 class Transition:
-    """How an array gets from one layout to another.
+    """A verified schedule that moves an array between two layouts.
 
     Attributes:
-        before: Who holds what at first.
-        after: Who holds what at last.
-        ranks: Those that take part; the schedule knows them by their places here.
-        schedule: What moves, in which step.
-        cuts: The row at which each chunk begins, and the end. A chunk may be empty.
+        before: The source layout.
+        after: The target layout.
+        ranks: The participating ranks. The schedule refers to them by their index in this tuple.
+        schedule: The transfers of each step.
+        cuts: The first row of each chunk, followed by the total number of rows. A chunk may be empty.
     """
 
     before: Layout
@@ -40,15 +40,17 @@ class Transition:
 
     @property
     def whole(self) -> bool:
-        """Whether ranks work on the whole array, and not just on what they hold before and after."""
+        """Whether ranks need a workspace for the whole array, rather than only their source and target parts."""
         return not self.schedule.input_chunks
 
     def chunk_map(self, rank: int, row: int = 1) -> ChunkMap:
-        """Where the chunks lie in the memory of a rank: what it gets, then what it had; or the whole array.
+        """Return the location of each chunk in a rank's memory.
+
+        The memory is the rank's target part followed by its source part, or the whole array if `whole` is true.
 
         Args:
             rank: One of `ranks`.
-            row: Elements of a row of the array.
+            row: Number of elements per row.
         """
         cuts = tuple(cut * row for cut in self.cuts)
         if self.whole:
@@ -65,30 +67,32 @@ class Transition:
 
 @lru_cache(maxsize=4096)
 def transition(before: Layout, after: Layout, algorithm: str = "ring", apart: bool = False) -> Transition:
-    """The proved way from one layout to another.
+    """Build and verify the schedule that moves an array from one layout to another.
 
-    All-reduce, reduce-scatter and all-gather go by the algorithm that is named. Anything else moves straight to where
-    it is wanted, in exactly as many steps as the busiest rank sends, or receives, messages; an all-to-all comes out as
-    the pairwise exchange. A sum that is wanted elsewhere is scattered over those that owe it, and moves on from there.
-    Where a rank would have to send more than the whole array to give it to all, they get a part each and gather.
+    All-reduce, reduce-scatter and all-gather use the named algorithm. Other moves send rows directly to their
+    destination, in exactly as many steps as the busiest rank sends or receives messages; an all-to-all becomes the
+    pairwise exchange. A partial sum with any other target layout is first reduce-scattered over its source ranks. If
+    replicating would make one rank send more than the whole array, the array is scattered and then all-gathered.
 
     Args:
-        before: Who holds what; of what several hold, the least busy sends.
-        after: Who shall hold what, on the same ranks or on others.
-        algorithm: One of `algorithms.ALLREDUCE`; for a reduce-scatter or an all-gather one that has these phases.
-        apart: Whether each row has a message of its own, and goes straight to where it is wanted.
+        before: The source layout. If several ranks hold a row, the least loaded one sends it.
+        after: The target layout, on the same or on other ranks.
+        algorithm: One of `algorithms.ALLREDUCE`. For a reduce-scatter or an all-gather it must have these phases.
+        apart: Send each row directly to its destination in a separate message.
 
     Raises:
-        ValueError: the layouts are of arrays of unequal length, nobody holds what is wanted, `after` is partial, or the
-            algorithm cannot do it on so many ranks.
+        ValueError: If the layouts differ in length, no rank holds a required row, `after` is partial, or the algorithm
+            does not support the number of ranks.
     """
     if before.length != after.length:
-        raise ValueError(f"{before.length} rows cannot become {after.length}: {before} to {after}.")
+        raise ValueError(
+            f"layouts must have the same number of rows, got {before.length} and {after.length}: {before} to {after}."
+        )
     if after.partial:
-        raise ValueError(f"an array does not become summands of itself: {before} to {after}.")
+        raise ValueError(f"the target layout must not be a partial sum: {before} to {after}.")
     ranks = tuple(sorted({*before.ranks, *after.ranks}))
     found = None if apart else _collective(before, after, algorithm)
-    cuts, schedule = found or _others(before, after, ranks, algorithm, apart)
+    cuts, schedule = found or _general(before, after, ranks, algorithm, apart)
     holders = tuple(_holders(layout, ranks, cuts) for layout in (before, after))
     contract = Contract("sum" if before.partial else "move", holders=holders)
     steps = [Step.of(step.rows()) for step in schedule.steps] if len(ranks) <= FEW else schedule.steps
@@ -98,7 +102,7 @@ def transition(before: Layout, after: Layout, algorithm: str = "ring", apart: bo
 
 
 def _collective(before: Layout, after: Layout, algorithm: str) -> tuple[Sequence[int], Schedule] | None:
-    """(cuts, schedule) if a named algorithm fits: the same ranks, and all or one part each."""
+    """Return (cuts, schedule) if the transition is an all-reduce, reduce-scatter or all-gather, else None."""
     size = len(before.ranks)
     if before.ranks != after.ranks:
         return None
@@ -116,12 +120,12 @@ def _collective(before: Layout, after: Layout, algorithm: str) -> tuple[Sequence
 
 
 def _is_replicated(layout: Layout) -> bool:
-    """Whether each of its ranks holds all."""
+    """Return whether every rank of `layout` holds the whole array."""
     return len(layout.pieces) == len(layout.ranks) and all(piece[1:] == (0, layout.length) for piece in layout.pieces)
 
 
 def _one_part_each(layout: Layout) -> list[int] | None:
-    """The places of its ranks in the order of their parts, if these make up the array; else None."""
+    """Return the rank indices in shard order if `layout` partitions the array into one shard per rank, else None."""
     pieces = sorted(layout.pieces, key=lambda piece: piece[1:])
     ends = [0, *(piece.stop for piece in pieces)]
     if len(pieces) != len(layout.ranks) or [piece.start for piece in pieces] != ends[:-1] or ends[-1] != layout.length:
@@ -129,10 +133,10 @@ def _one_part_each(layout: Layout) -> list[int] | None:
     return [layout.ranks.index(piece.rank) for piece in pieces]
 
 
-def _others(
+def _general(
     before: Layout, after: Layout, ranks: tuple[int, ...], algorithm: str, apart: bool
 ) -> tuple[Sequence[int], Schedule]:
-    """(cuts, schedule) where no named algorithm does all of it."""
+    """Return (cuts, schedule) for a general transition: direct moves, plus collective phases where needed."""
     length, name = before.length, f"{len(before.ranks)} to {len(after.ranks)} ranks"
     scattered, gathered = (Layout.sharded(length, layout.ranks) for layout in (before, after))
     here = scattered if before.partial else before
@@ -148,7 +152,7 @@ def _others(
     cuts = sorted((both | Counter({*before.cuts(), *after.cuts()})).elements())
 
     def phase(schedule: Schedule, layout: Layout, ends: Sequence[int]) -> Sequence[Step]:
-        """Steps of a named algorithm on near-equal parts, by the ranks of a layout."""
+        """Return the steps of a collective phase, mapped to the ranks of `layout` and to the shard bounds `ends`."""
         at = [cuts.index(end) + ends[:number].count(end) for number, end in enumerate(ends)]
         members = [ranks.index(rank) for rank in layout.ranks]
         return place(relabel(schedule, members, len(ranks)), at, len(cuts) - 1).steps
@@ -163,7 +167,7 @@ def _others(
 
 
 def _most_sent(before: Layout, after: Layout) -> int:
-    """Rows that the busiest rank would send, if each went straight to where it is wanted."""
+    """Return the number of rows that the busiest rank would send if all rows were sent directly."""
     sent = Counter(dict.fromkeys(before.ranks, 0))
     for src, dst, start, stop in _runs(before, after, before.length):
         sent[src] += (stop - start) * (src != dst)
@@ -173,13 +177,13 @@ def _most_sent(before: Layout, after: Layout) -> int:
 def _moves(
     runs: Sequence[tuple[int, int, int, int]], ranks: tuple[int, ...], cuts: Sequence[int], source: int
 ) -> list[Step]:
-    """Steps that bring rows to where they are wanted.
+    """Arrange direct messages into steps in which each rank sends and receives at most one message.
 
     Args:
-        runs: (sender, receiver, first row, row after the last) of each message.
-        ranks: All of them.
-        cuts: Where chunks begin, and the end.
-        source: The first chunk of what is moved: that of the input, or 0 if it is moved within one buffer.
+        runs: The (sender, receiver, start row, stop row) of each message.
+        ranks: All participating ranks.
+        cuts: The first row of each chunk, followed by the total number of rows.
+        source: The index of the first source chunk: that of the input buffer, or 0 for a move within one buffer.
     """
     places = {rank: place for place, rank in enumerate(ranks)}
     moved = [(places[src], places[dst], *np.searchsorted(cuts, ends, "right") - 1) for src, dst, *ends in runs]
@@ -196,10 +200,12 @@ def _moves(
 
 
 def _runs(before: Layout, after: Layout, most: int) -> list[tuple[int, int, int, int]]:
-    """(sender, receiver, first row, row after the last) of each message: as much as both have in one piece, or `most`.
+    """Return (sender, receiver, start row, stop row) for each message.
+
+    Each message is the longest range that is contiguous on both ranks, up to `most` rows.
 
     Raises:
-        ValueError: nobody holds what is wanted.
+        ValueError: If no rank holds a required row.
     """
     held = np.array(before.pieces, np.int64).reshape(-1, 3)
     holder, starts, stops = held.T
@@ -210,10 +216,10 @@ def _runs(before: Layout, after: Layout, most: int) -> list[tuple[int, int, int,
         while start < stop:
             have = np.flatnonzero((starts <= start) & (start < stops))
             if not len(have):
-                raise ValueError(f"nobody holds row {start}, which rank {rank} is to get: {before} to {after}.")
+                raise ValueError(f"no rank holds row {start}, which rank {rank} needs: {before} to {after}.")
             mine = have[holder[have] == rank]
             chosen = mine[0] if len(mine) else have[np.argmin(load[holder[have]])]
-            soon = [begin for begin in own[:, 1].tolist() if begin > start]  # where the rank has the rows itself
+            soon = [begin for begin in own[:, 1].tolist() if begin > start]  # starts of the rank's own rows
             end = min(stop, int(stops[chosen]), start + most, *soon)
             runs.append((int(holder[chosen]), rank, start, end))
             load[holder[chosen]] += 0 if len(mine) else end - start
@@ -222,13 +228,13 @@ def _runs(before: Layout, after: Layout, most: int) -> list[tuple[int, int, int,
 
 
 def _chunks_of(cuts: Sequence[int], start: int, stop: int) -> NDArray[np.bool_]:
-    """Which chunks lie between two rows; none that is empty."""
+    """Return a mask of the non-empty chunks that lie within rows `start` to `stop`."""
     begins, ends = np.array(cuts[:-1]), np.array(cuts[1:])
     return (begins >= start) & (ends <= stop) & (begins < ends)
 
 
 def _holders(layout: Layout, ranks: tuple[int, ...], cuts: Sequence[int]) -> NDArray[np.bool_]:
-    """[rank, chunk]: who holds what."""
+    """Return a [rank, chunk] mask of the chunks that each rank holds in `layout`."""
     found = np.zeros((len(ranks), len(cuts) - 1), bool)
     for rank, start, stop in layout.pieces:
         found[ranks.index(rank)] |= _chunks_of(cuts, start, stop)
@@ -239,13 +245,13 @@ End = tuple[str, int]  # a rank as a sender, or as a receiver
 
 
 def rounds_of(messages: Sequence[tuple[int, int]]) -> list[int]:
-    """The round of each message (sender, receiver).
+    """Assign a round to each (sender, receiver) message, so that no rank sends or receives twice in a round.
 
-    There are exactly as many rounds as the busiest end has messages: senders and receivers make a bipartite graph,
-    whose edges need no more colours than that (Kőnig 1916). An edge between ends with no free colour in common gets one
-    by exchanging two colours along the path on which they alternate.
+    The number of rounds equals the message count of the busiest sender or receiver, which suffices to edge-colour a
+    bipartite graph (Kőnig 1916). If the endpoints of an edge have no free colour in common, two colours are swapped
+    along an alternating path.
     """
-    at: dict[End, dict[int, int]] = defaultdict(dict)  # the message of each round, at each end
+    at: dict[End, dict[int, int]] = defaultdict(dict)  # endpoint -> round -> message
     ends = [(("sends", src), ("receives", dst)) for src, dst in messages]
     found = [0] * len(messages)
 
@@ -271,5 +277,5 @@ def rounds_of(messages: Sequence[tuple[int, int]]) -> list[int]:
 
 
 def _first_free(taken: dict[int, int]) -> int:
-    """The lowest round without a message."""
+    """Return the lowest round that has no message."""
     return next(number for number in range(len(taken) + 1) if number not in taken)

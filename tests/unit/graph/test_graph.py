@@ -47,7 +47,7 @@ def test_only_buffers_of_the_graph_are_taken():
     mine, foreign = one.input("x", form), other.input("y", form)
     assert copy.deepcopy(one).move(mine, form.layout) == mine  # a copy has the same
     for use in (one.keep, lambda y: one.move(y, form.layout), lambda y: one.compute("f", mix, [mine, y], form)):
-        with pytest.raises(GraphError, match="y is a buffer of another graph than one"):
+        with pytest.raises(GraphError, match="buffer y does not belong to graph one"):
             use(foreign)
 
 
@@ -69,8 +69,8 @@ def test_a_cycle_is_refused_with_its_nodes():
 @pytest.mark.parametrize(
     ("names", "said"),
     [
-        (["f0", "f1"], "device 0 is to run f2 not at all"),
-        (["f0", "f1", "f2", "f1"], "device 0 is to run f1 twice"),
+        (["f0", "f1"], "the order of device 0 omits f2"),
+        (["f0", "f1", "f2", "f1"], "the order of device 0 repeats f1"),
     ],
 )
 def test_an_order_names_each_function_of_a_device_once(names, said):
@@ -84,14 +84,16 @@ def test_an_order_of_another_devices_function_is_refused():
     graph = chain(2)
     graph.compute("elsewhere", mix, [], integers(Layout.sharded(3, [1])))
     graph.order(0, ["f0", "f1", "elsewhere"])
-    with pytest.raises(GraphError, match="device 0 is to run elsewhere without a part in it"):
+    with pytest.raises(GraphError, match="the order of device 0 lists nodes that it does not compute: elsewhere"):
         graph.sequence()
 
 
 def test_too_little_memory_is_refused_with_the_nodes():
     graph = chain(5, rows=1000)
     assert lower(graph, 0, most_nbytes=64000).operations
-    with pytest.raises(GraphError, match=r"needs 62\.5 KiB on rank 0, which may use 62\.4 KiB; most at f\d, where"):
+    with pytest.raises(
+        GraphError, match=r"needs 62\.5 KiB on rank 0, which may use 62\.4 KiB; the peak is at f\d\. Largest"
+    ):
         lower(graph, 0, most_nbytes=63900)
 
 
@@ -108,9 +110,9 @@ def test_names_are_taken_once_and_must_be_known():
 def test_a_function_finds_its_arrays_where_it_runs():
     graph = Graph()
     here = graph.input("here", integers(Layout.sharded(3, [0, 1])))
-    with pytest.raises(GraphError, match="f runs on device 2, which has no part of here: move it there"):
+    with pytest.raises(GraphError, match="f runs on device 2, which holds no part of here; move the buffer first"):
         graph.compute("f", mix, [here], integers(Layout.sharded(3, [1, 2])))
-    with pytest.raises(GraphError, match="has a device 1, and only 1 devices are placed"):
+    with pytest.raises(GraphError, match="uses device 1, but placement has only 1 entries"):
         lower(graph, 0, [0])
 
 

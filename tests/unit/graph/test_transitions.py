@@ -118,9 +118,9 @@ def test_rounds_are_as_many_as_the_busiest_end_has_messages():
 @pytest.mark.parametrize(
     ("before", "after", "said"),
     [
-        (Layout.sharded(4, [0]), Layout.sharded(5, [0]), "4 rows cannot become 5"),
-        (Layout.sharded(4, [0]), Layout.summands(4, [0, 1]), "does not become summands"),
-        (Layout(9, (Piece(0, 0, 3), Piece(1, 5, 9))), Layout.replicated(9, [2]), "nobody holds row 3, which rank 2"),
+        (Layout.sharded(4, [0]), Layout.sharded(5, [0]), "same number of rows, got 4 and 5"),
+        (Layout.sharded(4, [0]), Layout.summands(4, [0, 1]), "target layout must not be a partial sum"),
+        (Layout(9, (Piece(0, 0, 3), Piece(1, 5, 9))), Layout.replicated(9, [2]), "no rank holds row 3, which rank 2"),
     ],
 )
 def test_what_there_is_no_way_for_is_refused(before, after, said):
