@@ -1,4 +1,4 @@
-"""A PyTorch model on one process; torch_together.py is the same on all ranks, three lines apart.
+"""Train a PyTorch model in one process. torch_together.py is the data-parallel version of this script.
 
 python jobscripts/torch_alone.py
 """

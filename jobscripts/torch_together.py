@@ -1,4 +1,4 @@
-"""The model of torch_alone.py on all ranks, each with its part of every batch.
+"""Train the model of torch_alone.py with data parallelism: each rank processes a shard of every batch.
 
 hpcdist run -n 4 -- python jobscripts/torch_together.py
 """

@@ -1,1 +1,1 @@
-"""Models of other frameworks, whose gradients are added up here."""
+"""Adapters that train PyTorch models with hpcdist's collectives and pipeline runtime."""

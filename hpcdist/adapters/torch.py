@@ -1,6 +1,6 @@
-"""PyTorch models on many ranks: their gradients are averaged over all ranks while the backward pass goes on.
+"""Data-parallel training of PyTorch models, with the gradient all-reduce overlapped with the backward pass.
 
-Gradients lie in one buffer, of which each parameter's `.grad` is a view once its backward pass is over.
+Gradients are stored in one flat buffer per dtype. After the backward pass, each parameter's `.grad` is a view into it.
 """
 
 from __future__ import annotations
@@ -23,27 +23,30 @@ Parameters = dict[str, torch.nn.Parameter]
 
 
 class Distributed:
-    """A model whose optimizer steps along the mean of the gradients of all ranks. Collective, as is each step.
+    """Data-parallel training for a PyTorch model: the optimizer uses gradients averaged over all ranks.
 
-    All parameters become those of rank 0. Give each rank samples of its own; with as many on each, the mean of the
-    ranks' mean losses is the mean loss of all.
+    Construction and every optimizer step are collective over `comm`. Construction broadcasts rank 0's parameters and
+    buffers, and installs hooks on the model and the optimizer. Give each rank its own samples. If the local batches
+    have equal size, the averaged gradient is the gradient of the mean loss of the global batch.
 
         model, optimizer = ...
         distributed = Distributed(MPI.COMM_WORLD, model, optimizer)
 
-    Call `wait()` before you look at gradients, to clip them or to unscale them; `optimizer.step()` does it by itself,
-    also after a closure that it is given. Who has no samples for a step calls `optimizer.step()` all the same.
+    Unlike with DistributedDataParallel, gradients are not final when `backward()` returns. Call `wait()` before you
+    read, clip or unscale them. `optimizer.step()` waits automatically, and also after each call of its closure. A rank
+    with an empty batch must still call `optimizer.zero_grad()` and `optimizer.step()`. See docs/pytorch.md for the
+    known limitations.
 
     Args:
-        comm: The ranks.
-        model: The same on all ranks, in host memory.
-        optimizer: Of its parameters.
-        bucket_bytes: Bytes of gradients that travel together; 0 for all.
-        algorithm: See `hpcdist.plan`.
+        comm: The data-parallel ranks.
+        model: The model, on the CPU. Its structure must be the same on all ranks.
+        optimizer: The optimizer of the model's parameters.
+        bucket_bytes: The size in bytes of the gradient buckets that are all-reduced together; 0 for a single bucket.
+        algorithm: The all-reduce algorithm; see `hpcdist.plan`.
 
     Raises:
-        AgreedError: on all ranks alike, if the models differ, or any is on another device.
-        ValueError: a parameter is of a type that cannot be added up.
+        AgreedError: On all ranks, if the models differ between ranks or a tensor is not on the CPU.
+        ValueError: If a parameter has a dtype that the all-reduce does not support.
     """
 
     def __init__(
@@ -56,18 +59,20 @@ class Distributed:
         algorithm: str = "auto",
     ) -> None:
         whole = {**dict(model.named_parameters()), **dict(model.named_buffers())}
-        on_all(comm, lambda: _see_in_host_memory(whole))
+        on_all(comm, lambda: _check_on_cpu(whole))
         forms = {name: (each.dtype, *each.shape, each.requires_grad) for name, each in whole.items()}
         agree_on(comm, {"the number of parameters and buffers": len(whole), **forms})
         for values in whole.values():
-            _copy_of_rank_0(comm, values)
+            _broadcast_from_rank_0(comm, values)
         trained = {name: each for name, each in model.named_parameters() if each.requires_grad}
         self._parts = [
-            _Part(comm, {name: each for name, each in trained.items() if each.dtype == dtype}, bucket_bytes, algorithm)
+            _DtypeGroup(
+                comm, {name: each for name, each in trained.items() if each.dtype == dtype}, bucket_bytes, algorithm
+            )
             for dtype in dict.fromkeys(each.dtype for each in trained.values())
         ]
-        self._averaged = False  # whether gradients are the mean over all ranks
-        self._holds = False
+        self._averaged = False  # whether the current gradients have been averaged over all ranks
+        self._accumulating = False
         self._hooks = [
             parameter.register_post_accumulate_grad_hook(self._hook(part, name))
             for part in self._parts
@@ -75,20 +80,20 @@ class Distributed:
         ]
         self._hooks.append(optimizer.register_step_pre_hook(self._before_step))
 
-    def _hook(self, part: _Part, name: str) -> Any:
+    def _hook(self, part: _DtypeGroup, name: str) -> Any:
         def ready(parameter: torch.nn.Parameter) -> None:
             self._averaged = False
-            if not self._holds:
+            if not self._accumulating:
                 part.send(name)
 
         return ready
 
     def _before_step(self, optimizer: torch.optim.Optimizer, given: Any, named: dict[str, Any]) -> Any:
-        """Average gradients before the optimizer uses them: at once, or after each call of its closure."""
+        """Average the gradients before the optimizer uses them: now, or after each call of its closure."""
         closure = given[1] if len(given) > 1 else named.get("closure")
         if closure is None:
             self.wait()
-            self._averaged = False  # also a rank that computes nothing for the next step takes part in it
+            self._averaged = False  # a rank must join the next all-reduce even if it runs no backward pass
             return None
 
         def averaged() -> Any:
@@ -100,7 +105,7 @@ class Distributed:
         return (given[0], averaged), {name: each for name, each in named.items() if name != "closure"}
 
     def wait(self) -> None:
-        """Block until gradients are the mean over all ranks; to wait once more before the step does nothing."""
+        """Block until the gradients are averaged over all ranks. Further calls before the step do nothing."""
         if not self._averaged:
             for part in self._parts:
                 part.wait()
@@ -108,27 +113,30 @@ class Distributed:
 
     @contextmanager
     def accumulating(self) -> Iterator[None]:
-        """Let backward passes add to the gradients of this rank only: for all of a step but the last."""
-        self._holds = True
+        """Return a context manager in which backward passes accumulate gradients without communication.
+
+        Use it for all backward passes of a step except the last, like `DistributedDataParallel.no_sync()`.
+        """
+        self._accumulating = True
         try:
             yield
         finally:
-            self._holds = False
+            self._accumulating = False
 
     def close(self) -> None:
-        """Collective: give back what is MPI's. From then on, each rank trains its model for itself."""
+        """Remove the hooks and free the MPI resources. Collective; afterwards each rank trains independently."""
         for hook in self._hooks:
             hook.remove()
         for part in self._parts:
             part.reducer.close()
 
 
-class _Part:
-    """The parameters of one type, and the buffer of their gradients."""
+class _DtypeGroup:
+    """The parameters of one dtype, with their flat gradient buffer and its reducer."""
 
     def __init__(self, comm: MPI.Intracomm, parameters: Parameters, bucket_bytes: int, algorithm: str) -> None:
         self.parameters = parameters
-        self._sent: set[str] = set()  # those whose gradients are being added up
+        self._sent: set[str] = set()  # parameters whose gradients were handed to the reducer
         layers = layers_of({name: tuple(each.shape) for name, each in parameters.items()})
         self.flat = torch.zeros(layers[-1].stop, dtype=next(iter(parameters.values())).dtype)
         places = {layer.name: self.flat[layer.start : layer.stop] for layer in layers}
@@ -137,16 +145,16 @@ class _Part:
         self.reducer = Reducer(comm, _as_numpy(self.flat), buckets, [{"algorithm": algorithm, "op": "avg"}])
 
     def send(self, name: str) -> None:
-        """Add up a gradient over all ranks, as nothing more is added to it here."""
+        """Mark the local gradient of parameter `name` as final, so that its bucket can be all-reduced."""
         parameter, view = self.parameters[name], self._views[name]
-        if parameter.grad is not view:  # torch makes a new one after `zero_grad()`
+        if parameter.grad is not view:  # PyTorch allocates a new `.grad` after `zero_grad()`
             view.copy_(parameter.grad)
             parameter.grad = view
         self._sent.add(name)
         self.reducer.ready(name)
 
     def wait(self) -> None:
-        """Block until all gradients are means, also those of earlier passes only, and of other ranks only."""
+        """Block until all gradients are averaged, including accumulated ones and those that only other ranks have."""
         for name, parameter in self.parameters.items():
             if name not in self._sent and parameter.grad is not None:
                 self.send(name)
@@ -158,21 +166,21 @@ class _Part:
 
 
 def _as_numpy(flat: torch.Tensor) -> np.ndarray:
-    """The memory of a tensor as an array."""
-    if flat.dtype == torch.bfloat16:  # which NumPy knows by another package
+    """Return a NumPy array that shares the tensor's memory."""
+    if flat.dtype == torch.bfloat16:  # NumPy supports bfloat16 only through ml_dtypes
         return flat.view(torch.int16).numpy().view(ml_dtypes.bfloat16)
     return flat.numpy()
 
 
-def _see_in_host_memory(tensors: dict[str, torch.Tensor]) -> None:
-    """Raises: ValueError, if one is elsewhere."""
+def _check_on_cpu(tensors: dict[str, torch.Tensor]) -> None:
+    """Raise ValueError if any tensor is not on the CPU."""
     away = next((name for name, each in tensors.items() if each.device.type != "cpu"), None)
     if away:
-        raise ValueError(f"{away} is not in host memory; only models there can be trained so yet")
+        raise ValueError(f"{away} is not in host memory; Distributed supports only CPU models, so call model.cpu()")
 
 
-def _copy_of_rank_0(comm: MPI.Intracomm, values: torch.Tensor) -> None:
-    """Give all ranks the values of the first."""
+def _broadcast_from_rank_0(comm: MPI.Intracomm, values: torch.Tensor) -> None:
+    """Broadcast a tensor from rank 0 in place. Collective over `comm`."""
     with torch.no_grad():
         whole = values.detach().contiguous()
         raw = whole.reshape(-1).view(torch.uint8).numpy() if whole.numel() else np.empty(0, np.uint8)

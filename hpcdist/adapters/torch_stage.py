@@ -1,4 +1,4 @@
-"""A PyTorch module as a stage of a pipeline."""
+"""An adapter that makes a PyTorch module a pipeline stage."""
 
 from __future__ import annotations
 
@@ -7,13 +7,14 @@ from numpy.typing import NDArray
 
 
 class TorchStage:
-    """Some layers of a model, for `hpcdist.parallel.pipeline.run.Pipeline`.
+    """A PyTorch module as a stage for `hpcdist.parallel.pipeline.run.Pipeline`.
 
-    Gradients are added to each parameter's `.grad`, for an optimizer to use and to clear. PyTorch computes both kinds
-    at once, so that by the weights takes no time of its own, and schedules that move it gain nothing by that.
+    Gradients accumulate in each parameter's `.grad`, which the caller's optimizer uses and clears. Input and weight
+    gradients are computed in one autograd call, so zero-bubble schedules gain nothing from deferring the weight
+    gradients. See docs/pytorch.md for the known limitations.
 
     Args:
-        module: In host memory.
+        module: A module on the CPU that takes one tensor and returns one tensor.
     """
 
     def __init__(self, module: torch.nn.Module) -> None:
@@ -23,7 +24,7 @@ class TorchStage:
         self._gradients: dict[int, tuple[torch.Tensor | None, ...]] = {}
 
     def forward(self, number: int, x: NDArray) -> NDArray:
-        """See `hpcdist.parallel.pipeline.stage.Stage`."""
+        """Run the module on micro-batch `number`, keep the autograd graph and return the output."""
         given = torch.from_numpy(x)
         if given.is_floating_point():
             given.requires_grad_()
@@ -33,7 +34,10 @@ class TorchStage:
         return found
 
     def by_input(self, number: int, delta: NDArray) -> NDArray:
-        """See `hpcdist.parallel.pipeline.stage.Stage`."""
+        """Backpropagate the output gradient `delta` of micro-batch `number` and return the input gradient.
+
+        The weight gradients are computed too, and stored until `by_weights` is called.
+        """
         given, y = self._passed.pop(number)
         wanted = [*self._trained, *([given] if given.requires_grad else [])]
         slope = torch.from_numpy(delta).to(y.dtype)
@@ -44,11 +48,11 @@ class TorchStage:
         return back
 
     def by_weights(self, number: int) -> None:
-        """See `hpcdist.parallel.pipeline.stage.Stage`."""
+        """Add the stored weight gradients of micro-batch `number` to each parameter's `.grad`."""
         for parameter, gradient in zip(self._trained, self._gradients.pop(number), strict=True):
             if gradient is not None:
                 parameter.grad = gradient if parameter.grad is None else parameter.grad + gradient
 
     def forget(self, number: int) -> None:
-        """See `hpcdist.parallel.pipeline.stage.Stage`."""
+        """Drop the autograd graph of micro-batch `number`, which will have no backward pass."""
         del self._passed[number]

@@ -1,1 +1,1 @@
-"""Optimizers over flat buffers, behind one protocol, and the policy of rate, batch and momentum."""
+"""Optimizers on flat parameter buffers, learning-rate and batch-size schedules, and loss scaling."""

@@ -1,4 +1,4 @@
-"""Optimizers with a rate for each parameter: Adam, AdamW, LAMB and RMSProp."""
+"""Adaptive optimizers: Adam, AdamW, LAMB and RMSProp."""
 
 from __future__ import annotations
 
@@ -11,14 +11,15 @@ from hpcdist.optim.optimizer import Array, Optimizer
 
 
 class Adam(Optimizer):
-    """Steps along the mean of gradients over the root of the mean of their squares.
+    """The Adam optimizer. Weight decay is added to the gradient (L2 regularization).
 
-    D. Kingma and J. Ba, "Adam", ICLR 2015, algorithm 1; the weight decay is part of the gradient.
+    D. Kingma and J. Ba, "Adam", ICLR 2015, algorithm 1.
 
     Args:
-        betas: What stays of the mean, and of the mean of squares.
-        epsilon: Added to the root.
-        rest: See `Optimizer`.
+        *rest: Positional arguments of `Optimizer`.
+        betas: Decay rates of the running averages of the gradient and of its square.
+        epsilon: Term added to the denominator for numerical stability.
+        **more: Keyword arguments of `Optimizer`.
     """
 
     memory = ("mean", "square")
@@ -33,7 +34,7 @@ class Adam(Optimizer):
         w -= self._direction(g + w * decay if decay else g, kept, momentum) * rate
 
     def _direction(self, g: Array, kept: Sequence[Array], momentum: float | None) -> Array:
-        """Take a gradient into the means; where they point, with what is missing in the first steps made up for."""
+        """Update the moment estimates with gradient `g` and return the bias-corrected update direction."""
         m, v = kept
         one, two = self.betas[0] if momentum is None else momentum, self.betas[1]
         step = int(self.steps[0])
@@ -43,7 +44,7 @@ class Adam(Optimizer):
 
 
 class AdamW(Adam):
-    """Adam whose weight decay is apart from the gradient.
+    """Adam with decoupled weight decay. It takes the same arguments as `Adam`.
 
     I. Loshchilov and F. Hutter, "Decoupled Weight Decay Regularization", ICLR 2019.
     """
@@ -55,13 +56,13 @@ class AdamW(Adam):
 
 
 class LAMB(Adam):
-    """Adam whose step is scaled, layer by layer, to the size of the weights.
+    """The LAMB optimizer: Adam with each layer's update scaled by the trust ratio |weights| / |update|.
 
-    Y. You et al., "Large Batch Optimization for Deep Learning", ICLR 2020, algorithm 2. Where a norm is zero, and for
-    plain layers, the ratio is 1.
+    Y. You et al., "Large Batch Optimization for Deep Learning", ICLR 2020, algorithm 2. The ratio is 1 if either norm
+    is zero, and for biases and other 1-D parameters. The arguments are those of `Adam`.
 
     Attributes:
-        ratios: Of the last step [layers], for the log.
+        ratios: The trust ratio of each layer in the last step, for logging.
     """
 
     def __init__(self, *rest: Any, epsilon: float = 1e-6, **more: Any) -> None:
@@ -70,7 +71,7 @@ class LAMB(Adam):
         self._steps = np.empty_like(self.kept["mean"])
 
     def step(self, gradient: Array, rate: float, momentum: float | None = None) -> None:
-        """See `Optimizer`."""
+        """Apply one LAMB update; see `Optimizer.step`. `momentum` overrides the first beta."""
         self.steps += 1
         for layer in self.layers:
             decay = 0.0 if layer.plain else self.weight_decay
@@ -89,15 +90,16 @@ class LAMB(Adam):
 
 
 class RMSProp(Optimizer):
-    """Steps along the gradient over the root of the mean of its squares.
+    """The RMSProp optimizer, which divides the gradient by the root of a running average of its square.
 
     T. Tieleman and G. Hinton, lecture 6.5 of "Neural Networks for Machine Learning", 2012.
 
     Args:
-        smoothing: What stays of the mean of squares.
-        epsilon: Added to the root.
-        momentum: What stays of the velocity.
-        rest: See `Optimizer`.
+        *rest: Positional arguments of `Optimizer`.
+        smoothing: Decay rate of the running average of the squared gradient.
+        epsilon: Term added to the denominator for numerical stability.
+        momentum: Momentum factor.
+        **more: Keyword arguments of `Optimizer`.
     """
 
     memory = ("square", "velocity")

@@ -1,4 +1,4 @@
-"""The optimizers by name, each with a rate that suits small models."""
+"""The registry of optimizers by name, with default learning rates that suit small models."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from hpcdist.optim.sgd import LARS, Momentum, Nesterov
 
 
 class Choice(NamedTuple):
-    """An optimizer: how it is made, and its learning rate unless told otherwise."""
+    """A registry entry: an optimizer's constructor and its default learning rate."""
 
     make: Callable[..., Optimizer]
     rate: float

@@ -1,4 +1,4 @@
-"""A flat buffer of parameters as layers: all of it, or what a rank owns."""
+"""The division of a flat parameter buffer into layers, and into the shards of layers that a rank owns."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Layer:
-    """Parameters `start` .. `stop` - 1 of a flat buffer: a layer, or the part of it that a rank owns.
+    """A range of a flat parameter buffer: one parameter tensor, or the shard of it that a rank owns.
 
     Attributes:
-        name: Of the layer.
-        number: Its place among all layers.
-        start: Its first element.
-        stop: The element after its last.
-        at: Where what an optimizer keeps of it begins, in arrays that hold no more than that.
-        shape: Of the whole layer.
+        name: The name of the layer.
+        number: The index of the layer in the model.
+        start: The offset of the first element.
+        stop: The offset after the last element.
+        at: The offset of this range in the optimizer's state arrays, which cover only the owned ranges.
+        shape: The shape of the whole layer.
     """
 
     name: str
@@ -29,12 +29,12 @@ class Layer:
 
     @property
     def plain(self) -> bool:
-        """Whether it is a bias or a scale, one number for each output: these neither decay nor have a trust ratio."""
+        """Whether the layer has fewer than two axes (a bias or scale), and so gets no weight decay or trust ratio."""
         return len(self.shape) < 2
 
 
 def layers_of(shapes: Mapping[str, tuple[int, ...]]) -> tuple[Layer, ...]:
-    """The layers of arrays of these shapes that lie one behind the other."""
+    """Return the layers of a flat buffer that stores arrays of the given shapes consecutively."""
     found, start = [], 0
     for number, (name, shape) in enumerate(shapes.items()):
         stop = start + math.prod(shape)
@@ -44,7 +44,7 @@ def layers_of(shapes: Mapping[str, tuple[int, ...]]) -> tuple[Layer, ...]:
 
 
 def owned(layers: Sequence[Layer], ranges: Iterable[tuple[int, int]]) -> tuple[Layer, ...]:
-    """What of the layers lies in some ranges of the buffer."""
+    """Return the parts of `layers` that fall within the given (start, stop) ranges of the flat buffer."""
     found, at = [], 0
     for begin, end in ranges:
         for layer in layers:

@@ -1,8 +1,8 @@
-"""How many samples a step is worth: the gradient noise scale, measured while a model trains.
+"""Online estimation of the gradient noise scale, which predicts the largest useful batch size.
 
-S. McCandlish et al., "An Empirical Model of Large-Batch Training", 2018, appendix A. It is tr(S) / |G|^2, of the true
-gradient G and the covariance S of the gradients of single samples: with fewer samples than that, noise rules a step;
-with many more, they hardly help.
+S. McCandlish et al., "An Empirical Model of Large-Batch Training", 2018, appendix A. The noise scale is tr(S) / |G|^2,
+where G is the true gradient and S is the covariance of per-sample gradients. With smaller batches noise dominates the
+update; much larger batches bring little benefit.
 """
 
 from __future__ import annotations
@@ -12,36 +12,36 @@ from collections.abc import Sequence
 
 import numpy as np
 
-MEMORY = 0.98  # share that the mean over earlier steps keeps, as one step says little
+MEMORY = 0.98  # decay of the moving averages; the estimate from a single step is very noisy
 
 
 class NoiseScale:
-    """Means over the last steps, from gradients that the ranks have anyway: each one's own, and the sum of all.
+    """A running estimate of the gradient noise scale, from the norms of local and all-reduced gradients.
 
     Attributes:
-        state: Means of |G|^2 and tr(S), and the weight that both have so far; a checkpoint holds it.
+        state: The exponential moving averages of |G|^2 and tr(S), and their total weight. Saved in checkpoints.
     """
 
     def __init__(self) -> None:
         self.state = np.zeros(3)
 
     def add(self, apart: float, whole: float, parts: Sequence[int]) -> None:
-        """Learn from a step.
+        """Update the estimate with the gradients of one step.
 
         Args:
-            apart: Squared norms of the sums of gradients over each part of the batch, added up.
-            whole: Squared norm of the sum over the whole batch.
-            parts: Samples of each.
+            apart: The sum, over the shards of the batch, of the squared norm of each shard's summed gradient.
+            whole: The squared norm of the gradient summed over the whole batch.
+            parts: The number of samples in each shard.
         """
         batch, squares = sum(parts), sum(part * part for part in parts)
         if batch * batch == squares or not math.isfinite(whole):
-            return  # one part has all: there is nothing to compare
+            return  # the estimate needs two non-empty shards and a finite gradient
         true = (whole - apart) / (batch * batch - squares)
         self.state += (1 - MEMORY) * (np.array([true, (apart - squares * true) / batch, 1.0]) - self.state)
 
     @property
     def samples(self) -> float:
-        """The noise scale; NaN as long as nothing is known, inf if no gradient stands out from the noise."""
+        """The noise scale in samples: NaN before the first estimate, and inf if noise hides the gradient."""
         true, scatter, weight = self.state.tolist()
         if not weight:
             return math.nan

@@ -1,6 +1,6 @@
-"""What all optimizers share: flat buffers, layers, blocks that stay in the cache, and a state for checkpoints.
+"""The optimizer base class: flat buffers, sharding, cache-sized blocks and checkpoint state.
 
-Arrays are NumPy's, or those of a device that take part in NumPy's dispatch; the formulas are one.
+The same code handles NumPy arrays and device arrays that implement NumPy's dispatch protocols.
 """
 
 from __future__ import annotations
@@ -15,22 +15,23 @@ import numpy as np
 from hpcdist.device import accelerator_of
 from hpcdist.optim.layers import Layer, owned
 
-BLOCK = 1 << 14  # elements that the formulas take at once in host memory: what they need beside stays in the cache
+BLOCK = 1 << 14  # elements per block in host memory, small enough for temporaries to stay in the cache
 Array = Any
 
 
 class Optimizer(ABC):
-    """Changes parameters along gradients.
+    """Base class of the optimizers, which update a flat parameter buffer in place.
 
     Args:
-        parameters: [n], changed in place.
-        layers: How they are cut.
-        ranges: What of them it changes and keeps memory for: (start, stop) of each part that a rank owns; None for all.
-        weight_decay: How much of each parameter that is not plain is taken away.
-        total: Adds up, over all ranks that own parts of the model, an array with a number for each layer.
+        parameters: The flat parameter buffer, [n].
+        layers: The division of the buffer into layers.
+        ranges: For a sharded optimizer, the (start, stop) ranges that this rank updates and keeps state for. Default:
+            the whole buffer.
+        weight_decay: The weight decay coefficient. It does not apply to biases and other 1-D parameters.
+        total: For a sharded optimizer, a function that sums a per-layer array over all ranks that own a shard.
     """
 
-    memory: ClassVar[tuple[str, ...]] = ()  # the arrays that it keeps, by name
+    memory: ClassVar[tuple[str, ...]] = ()  # names of the per-parameter state arrays
 
     def __init__(
         self,
@@ -49,12 +50,12 @@ class Optimizer(ABC):
         self._block = BLOCK if accelerator_of(parameters) is None else max(1, parameters.size)
 
     def step(self, gradient: Array, rate: float, momentum: float | None = None) -> None:
-        """Take one step along `gradient` [n], which is left as it was.
+        """Apply one update to the parameters.
 
         Args:
-            gradient: Of the mean loss.
+            gradient: The gradient of the mean loss, [n]. It is not modified.
             rate: The learning rate.
-            momentum: Of optimizers that have one, instead of their own.
+            momentum: Overrides the optimizer's momentum for this step, if it has one.
         """
         self.steps += 1
         for layer in self.layers:
@@ -65,26 +66,27 @@ class Optimizer(ABC):
 
     @abstractmethod
     def _change(self, w: Array, g: Array, *kept: Array, rate: float, decay: float, momentum: float | None) -> None:
-        """Change some parameters `w` along their gradient `g`, and what is kept of them."""
+        """Update the parameter block `w` and its optimizer state `kept` in place, using gradient `g`."""
 
     def state(self) -> dict[str, Array]:
-        """What a checkpoint must hold, by name: the arrays themselves, into which a checkpoint may be read."""
+        """Return the state arrays by name. They are not copies, so a checkpoint can be loaded into them."""
         return {**self.kept, "steps": self.steps}
 
     def _blocks(self, layer: Layer) -> Iterator[tuple[slice, slice]]:
-        """Pieces of a layer: where they are among the parameters, and in what is kept."""
+        """Yield the cache-sized blocks of a layer as (slice of the parameters, slice of the state arrays)."""
         for start in range(layer.start, layer.stop, self._block):
             stop, shift = min(start + self._block, layer.stop), layer.at - layer.start
             yield slice(start, stop), slice(start + shift, stop + shift)
 
     def norms(self, array: Array, kept: bool = False) -> Array:
-        """The norm of each layer [layers], over all ranks that own parts of it.
+        """Return the L2 norm of each layer, [layers]. Collective if the optimizer is sharded.
+
+        Squares are summed in float64 and the norms are rounded to float32, which hides differences in how a layer is
+        sharded.
 
         Args:
-            array: As long as the parameters, or as what is kept.
-            kept: Which of these.
-
-        Squares are added in float64 and the norms rounded to float32, so that it does not show where a layer is cut.
+            array: An array laid out like the parameters, or like the optimizer state if `kept` is true.
+            kept: Whether `array` is laid out like the optimizer state.
         """
         squares = np.zeros(self._count)
         for layer in self.layers:
@@ -94,7 +96,7 @@ class Optimizer(ABC):
 
 
 def clip(gradient: Array, norm: float, most: float) -> None:
-    """Scale a gradient, in place, whose norm is larger than `most`.
+    """Clip a gradient in place: if its norm `norm` exceeds `most`, scale it down to norm `most`.
 
     R. Pascanu et al., "On the difficulty of training recurrent neural networks", ICML 2013.
     """
@@ -103,5 +105,5 @@ def clip(gradient: Array, norm: float, most: float) -> None:
 
 
 def norm_of(norms: Array) -> float:
-    """The norm of all layers together."""
+    """Return the global L2 norm, given the L2 norm of each layer."""
     return math.sqrt(math.fsum(float(each) ** 2 for each in norms))

@@ -1,7 +1,7 @@
-"""How fast to learn, from how many samples, with which momentum: a pure function of how far the run is.
+"""Schedules for the learning rate, batch size and momentum, as pure functions of training progress.
 
-So there is no state to save or to get wrong, and all ranks take the same. Progress counts samples, not steps, since a
-step may take more samples later on.
+A schedule has no state to checkpoint and gives the same values on all ranks. Progress is measured in samples rather
+than steps, because the batch size may grow during a run.
 """
 
 from __future__ import annotations
@@ -13,32 +13,35 @@ from typing import NamedTuple
 
 
 def constant(progress: float) -> float:
-    """Always 1."""
+    """Return a learning-rate factor of 1 at any progress."""
     return 1.0
 
 
 def cosine(progress: float) -> float:
-    """From 1 down to 0 along half a cosine; I. Loshchilov and F. Hutter, "SGDR", ICLR 2017, no restarts."""
+    """Return the cosine decay factor, from 1 to 0 without restarts (I. Loshchilov and F. Hutter, "SGDR", ICLR 2017)."""
     return 0.5 * (1 + math.cos(math.pi * progress))
 
 
 def steps(progress: float) -> float:
-    """A tenth from one half on, a hundredth from three quarters on, much as K. He et al., CVPR 2016."""
+    """Return the step decay factor: 1, then 0.1 from 50% and 0.01 from 75% (similar to K. He et al., CVPR 2016)."""
     return 0.1 ** ((progress >= 0.5) + (progress >= 0.75))
 
 
 def polynomial(progress: float) -> float:
-    """From 1 down to 0 along a parabola, as Y. You et al. train with LARS, 2017."""
+    """Return the quadratic decay factor, from 1 to 0, as used with LARS (Y. You et al., 2017)."""
     return (1 - progress) ** 2
 
 
 def triangular(progress: float) -> float:
-    """Up and down between a tenth and 1, four times; L. Smith, "Cyclical Learning Rates", WACV 2017."""
+    """Return a factor that cycles four times between 0.1 and 1 (L. Smith, "Cyclical Learning Rates", WACV 2017)."""
     return 0.1 + 0.9 * (1 - abs(2 * (4 * progress % 1) - 1))
 
 
 def one_cycle(progress: float) -> float:
-    """Up from a tenth to 1 and back, then to a thousandth; L. Smith and N. Topin, "Super-Convergence", 2018."""
+    """Return the one-cycle factor, which rises from 0.1 to 1, returns to 0.1, and then decays to 0.001.
+
+    L. Smith and N. Topin, "Super-Convergence", 2018.
+    """
     if progress >= 0.9:
         return 0.1 * 10 ** (-20 * (progress - 0.9))
     return 0.1 + 0.9 * (1 - abs(progress - 0.45) / 0.45)
@@ -52,16 +55,16 @@ DECAYS: dict[str, Callable[[float], float]] = {
     "triangular": triangular,
     "one-cycle": one_cycle,
 }
-GROWTHS = {"grow-batch": steps, "seesaw": cosine}  # where these fall, more samples make up for it
+GROWTHS = {"grow-batch": steps, "seesaw": cosine}  # schedules that replace this decay with batch growth
 MEASURED = "noise-scale"
 POLICIES = (*DECAYS, *GROWTHS, MEASURED)
-LOUDEST = 1000.0  # times the batch: the noise scale is without a limit where a model has learnt all
-THRIFT = 3  # of the noise scale, the batch is one part in so many: a step then wastes a quarter of its samples
-LIGHTEST = 0.85, 0.95  # momentum of one-cycle at the highest rate, and at the lowest
+LOUDEST = 1000.0  # cap on the growth factor, because the noise scale diverges as the model converges
+THRIFT = 3  # target batch size = noise scale / THRIFT, for a sample efficiency of 75%
+LIGHTEST = 0.85, 0.95  # one-cycle momentum at the highest and at the lowest learning rate
 
 
 class StepParams(NamedTuple):
-    """What a step goes by; the momentum is the optimizer's own if it is None."""
+    """The learning rate, batch size and momentum of one step. A momentum of None keeps the optimizer's own."""
 
     rate: float
     batch: int
@@ -70,16 +73,16 @@ class StepParams(NamedTuple):
 
 @dataclass(frozen=True)
 class Policy:
-    """Rate, batch and momentum over a run.
+    """The schedule of the learning rate, batch size and momentum for a training run.
 
     Attributes:
         name: One of `POLICIES`.
-        rate: The largest learning rate.
-        batch: Samples of a step at first.
-        samples: Of the whole run.
-        warmup: Steps of linear warm-up; the first of them already learns (P. Goyal et al., "Accurate, Large Minibatch
-            SGD", 2017).
-        most: Samples of a step at most, where the batch grows.
+        rate: The peak learning rate.
+        batch: The initial global batch size.
+        samples: The total number of samples in the run.
+        warmup: The number of linear warm-up steps. The first step already has a nonzero learning rate (P. Goyal et al.,
+            "Accurate, Large Minibatch SGD", 2017).
+        most: The maximum batch size, for schedules that grow the batch.
     """
 
     name: str
@@ -90,12 +93,12 @@ class Policy:
     most: int = 1 << 62
 
     def at(self, step: int, seen: int, noise: float = math.nan) -> StepParams:
-        """The pace of the next step.
+        """Return the learning rate, batch size and momentum of the next step.
 
         Args:
-            step: Steps done.
-            seen: Samples seen.
-            noise: The gradient noise scale in samples, if it is known; see `hpcdist.optim.noise`.
+            step: The number of completed steps.
+            seen: The number of samples processed so far.
+            noise: The gradient noise scale in samples, or NaN if unknown; see `hpcdist.optim.noise`.
         """
         if step < self.warmup:
             return self._momentum(0.0, StepParams(self.rate * (step + 1) / self.warmup, self.batch, None))
@@ -104,36 +107,36 @@ class Policy:
         if self.name in GROWTHS:
             return self._grown(GROWTHS[self.name](progress))
         if self.name == MEASURED:
-            return self._as_noisy(noise)
+            return self._from_noise_scale(noise)
         return self._momentum(progress, StepParams(self.rate * DECAYS[self.name](progress), self.batch, None))
 
     def _grown(self, factor: float) -> StepParams:
-        """More samples instead of a lower rate, as far as they are allowed.
+        """Grow the batch instead of decaying the learning rate by `factor`, up to the maximum batch size.
 
-        grow-batch: S. Smith et al., "Don't Decay the Learning Rate, Increase the Batch Size", ICLR 2018. seesaw: where
-        the rate would be halved, the batch is doubled and the rate divided by the root of 2; "Seesaw", 2025.
+        grow-batch: S. Smith et al., "Don't Decay the Learning Rate, Increase the Batch Size", ICLR 2018. seesaw doubles
+        the batch and divides the rate by sqrt(2) wherever the rate would have been halved ("Seesaw", 2025).
         """
         growth = min(1 / max(factor, 1e-9), self.most / self.batch)
         if self.name == "seesaw":
             doublings = int(math.log2(max(1.0, growth)))
-            full = 1 / max(factor, 1e-9) >= 2 ** (doublings + 1)  # the batch grows no more, and the rate falls on
+            full = 1 / max(factor, 1e-9) >= 2 ** (doublings + 1)  # the batch is capped, so decay the rate
             left = factor * 2**doublings if full else 1.0
             return StepParams(self.rate * left * 2 ** (-doublings / 2), self.batch << doublings, None)
         growth = max(1, min(round(1 / max(factor, 1e-9)), self.most // self.batch))
         return StepParams(self.rate * factor * growth, self.batch * growth, None)
 
-    def _as_noisy(self, noise: float) -> StepParams:
-        """A part of the samples by which noise would go, in powers of 2; above the most, the rate falls instead.
+    def _from_noise_scale(self, noise: float) -> StepParams:
+        """Grow the batch in powers of 2 to a fraction of the noise scale; past the maximum, lower the rate instead.
 
-        At the noise scale itself a step is worth half of its samples; at a part of 1 / n, n / (n + 1) of them.
+        A batch equal to the noise scale has a sample efficiency of 1/2. A batch n times smaller has n / (n + 1).
         """
         growth = min(max(1.0, noise / (THRIFT * self.batch)), LOUDEST) if noise == noise else 1.0
         doublings = int(math.log2(min(growth, self.most / self.batch)))
         return StepParams(self.rate * min(1.0, (2 << doublings) / growth), self.batch << doublings, None)
 
-    def _momentum(self, progress: float, pace: StepParams) -> StepParams:
-        """The momentum of one-cycle goes down where the rate goes up."""
+    def _momentum(self, progress: float, params: StepParams) -> StepParams:
+        """Add the momentum of the one-cycle schedule, which falls as the learning rate rises."""
         if self.name != "one-cycle":
-            return pace
+            return params
         light, heavy = LIGHTEST
-        return pace._replace(momentum=heavy - (heavy - light) * min(1.0, pace.rate / self.rate))
+        return params._replace(momentum=heavy - (heavy - light) * min(1.0, params.rate / self.rate))

@@ -1,7 +1,7 @@
-"""Mixed precision: in which type a model computes and sends, and the scale that keeps small gradients of half types.
+"""Mixed-precision training: the supported compute dtypes, and loss scaling against gradient underflow.
 
-P. Micikevicius et al., "Mixed Precision Training", ICLR 2018: parameters are kept and stepped in float32; the loss is
-scaled, and a step whose gradient overflows is left out.
+P. Micikevicius et al., "Mixed Precision Training", ICLR 2018. Parameters are stored and updated in float32, the loss is
+scaled, and a step whose gradient overflows is skipped.
 """
 
 from __future__ import annotations
@@ -10,40 +10,41 @@ import ml_dtypes
 import numpy as np
 
 TYPES = {"float32": np.dtype(np.float32), "float16": np.dtype(np.float16), "bfloat16": np.dtype(ml_dtypes.bfloat16)}
-FIRST = 2.0**15  # the scale at first
-PATIENCE = 500  # good steps after which the scale is doubled
+FIRST = 2.0**15  # initial dynamic loss scale
+PATIENCE = 500  # consecutive finite steps after which the scale is doubled
 LEAST, MOST = 1.0, 2.0**24
-HOPELESS = 20  # steps in a row that were left out at the least scale
+HOPELESS = 20  # consecutive skipped steps after which training fails, if the scale cannot be lowered
 
 
 class LossScale:
-    """The scale of the loss; all ranks see the same gradients, and so have the same scale.
+    """A static or dynamic loss scale. All ranks see the same reduced gradients and so keep the same scale.
 
     Attributes:
-        state: For a checkpoint, [3]: the scale, good steps since it changed, steps in a row that were left out.
+        state: The checkpoint state, [3]: the scale, the number of finite steps since the last overflow or change of
+            scale, and the number of consecutive skipped steps.
     """
 
     def __init__(self, constant: float = 0.0) -> None:
-        """Begin; `constant` is a scale that never changes, 0 for one that adapts."""
+        """Create a static loss scale of `constant`, or a dynamic one if `constant` is 0."""
         self._constant = constant
         self.state = np.array([constant or FIRST, 0.0, 0.0])
 
     @property
     def scale(self) -> float:
-        """By what the loss is multiplied."""
+        """The factor by which the loss is multiplied."""
         return float(self.state[0])
 
     def go_on(self) -> None:
-        """Go on from a state that was restored, with the constant scale if there is one now."""
+        """Adapt a restored `state` to this run: apply the static scale if there is one, or else cap the scale."""
         scale = self._constant or min(self.scale, MOST)
         if scale != self.scale:
             self.state[:] = scale, 0.0, 0.0
 
     def take(self, finite: bool) -> bool:
-        """Hear whether a gradient is finite; whether the step counts.
+        """Update the scale after a step whose gradient was finite or not, and return whether to apply the step.
 
         Raises:
-            OverflowError: so many steps in a row were left out that no scale can help.
+            OverflowError: If at least `HOPELESS` consecutive steps overflowed and the scale cannot be lowered.
         """
         scale, good, lost = self.state.tolist()
         if finite:
@@ -56,7 +57,7 @@ class LossScale:
             if lost >= HOPELESS and (self._constant or scale == LEAST):
                 raise OverflowError(
                     f"{lost:.0f} steps in a row had infinite gradients, the last at a loss scale of {scale:g}"
-                    + " (--loss-scale 0 finds one by itself)" * bool(self._constant)
+                    + " (use --loss-scale 0 for dynamic loss scaling)" * bool(self._constant)
                 )
         self.state[:] = scale, good, lost
         return finite

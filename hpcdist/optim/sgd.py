@@ -1,12 +1,12 @@
-"""Stochastic gradient descent with momentum, plain or Nesterov's, and with a rate for each layer.
+"""Stochastic gradient descent with momentum, Nesterov momentum, and layer-wise learning rates (LARS).
 
-The form of I. Sutskever et al., "On the importance of initialization and momentum in deep learning", ICML 2013, with
-the learning rate outside the velocity, so that a change of it acts at once:
+The update follows I. Sutskever et al., "On the importance of initialization and momentum in deep learning", ICML 2013.
+The learning rate is applied outside the velocity, so that a change of rate takes effect immediately:
 
     velocity   = momentum * velocity + gradient + weight_decay * parameters
     parameters = parameters - rate * velocity
 
-A step of plain momentum has two forms with the same bits: these formulas in any memory, and one kernel on a GPU.
+Classical momentum has two bitwise identical implementations: array operations in any memory, and a fused GPU kernel.
 """
 
 from __future__ import annotations
@@ -26,9 +26,10 @@ class Momentum(Optimizer):
     """SGD with momentum.
 
     Args:
-        momentum: What stays of the velocity; 0 for plain SGD.
-        on: Whose kernel takes the steps; by default that of the device of the parameters, if it has one.
-        rest: See `Optimizer`.
+        *rest: Positional arguments of `Optimizer`.
+        momentum: Momentum factor; 0 for plain SGD.
+        on: The device whose fused kernel applies the update. Default: the parameters' device, if it has such a kernel.
+        **more: Keyword arguments of `Optimizer`.
     """
 
     memory = ("velocity",)
@@ -45,7 +46,10 @@ class Momentum(Optimizer):
             self._rates = self._on.zeros(len(decays), np.float32)
 
     def step(self, gradient: Array, rate: float, momentum: float | None = None) -> None:
-        """See `Optimizer`; one kernel for all layers, which moves 20 bytes per parameter, where there is one."""
+        """Apply one update; see `Optimizer.step`.
+
+        If a fused kernel is available, one launch updates all layers, with 20 bytes of memory traffic per parameter.
+        """
         if not self._on:
             super().step(gradient, rate, momentum)
             return
@@ -65,11 +69,11 @@ class Momentum(Optimizer):
 
 
 class Nesterov(Momentum):
-    """SGD with Nesterov's momentum: the step looks ahead along the velocity."""
+    """SGD with Nesterov momentum. It takes the same arguments as `Momentum`."""
 
     def __init__(self, *rest: Any, **more: Any) -> None:
         super().__init__(*rest, **more)
-        self._on = None  # its formula has no kernel
+        self._on = None  # there is no fused kernel for the Nesterov update
 
     def _change(self, w: Array, g: Array, *kept: Array, rate: float, decay: float, momentum: float | None) -> None:
         (v,) = kept
@@ -81,7 +85,7 @@ class Nesterov(Momentum):
 
 
 class LARS(Momentum):
-    """SGD whose rate is scaled, layer by layer, to the size of the weights.
+    """The LARS optimizer: SGD with each layer's learning rate scaled by the ratio of its weight and gradient norms.
 
     Y. You et al., "Large Batch Training of Convolutional Networks", 2017, algorithm 1:
 
@@ -89,15 +93,18 @@ class LARS(Momentum):
         velocity   = momentum * velocity + rate * local * (gradient + weight_decay * parameters)
         parameters = parameters - velocity
 
-    Where a norm is zero, and for plain layers, `local` is 1: biases that start at zero must be able to move.
+    `local` is 1 if either norm is zero, and for biases and other 1-D parameters, so that zero-initialized parameters
+    can still change.
 
     Args:
-        trust: How much of itself a layer changes in a step at rate 1.
-        rest: See `Momentum`.
+        *rest: Positional arguments of `Optimizer`.
+        trust: The trust coefficient: the relative change of a layer in one step at learning rate 1.
+        **more: Keyword arguments of `Momentum`.
 
     Attributes:
-        ratios: Of the last step [layers], for the log.
-        slopes: Norms of the layers' gradients, for steps along something else that stands for them; None to look.
+        ratios: The value of `local` for each layer in the last step, for logging.
+        slopes: Per-layer gradient norms to use if `step` receives a surrogate for the gradient. If None, the norms are
+            computed from the argument of `step`.
     """
 
     def __init__(self, *rest: Any, trust: float = 0.001, **more: Any) -> None:
@@ -107,7 +114,7 @@ class LARS(Momentum):
         self.ratios = np.ones(0, np.float32)
 
     def step(self, gradient: Array, rate: float, momentum: float | None = None) -> None:
-        """See `Optimizer`."""
+        """Apply one LARS update; see `Optimizer.step`."""
         self.steps += 1
         momentum = self.momentum if momentum is None else momentum
         self.ratios = self._local(gradient)
@@ -126,6 +133,6 @@ class LARS(Momentum):
 
 
 def kernels_for(parameters: Any) -> Device | None:
-    """The device whose kernels can step through these parameters; None where array operations must."""
+    """Return the device whose fused kernels can update `parameters`, or None if array operations must be used."""
     where = accelerator_of(parameters)
     return CUDA if where and where.kind == "cuda" and parameters.dtype == np.float32 else None

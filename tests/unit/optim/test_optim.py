@@ -203,7 +203,7 @@ def test_a_loss_scale_goes_down_on_overflow_and_up_again() -> None:
     assert loss_scale.scale == first
 
 
-@pytest.mark.parametrize(("constant", "end"), [(0.0, "1"), (8.0, r"8 \(--loss-scale 0 finds one by itself\)")])
+@pytest.mark.parametrize(("constant", "end"), [(0.0, "1"), (8.0, r"8 \(use --loss-scale 0 for dynamic loss scaling\)")])
 def test_a_loss_scale_gives_up_where_none_can_help(constant: float, end: str) -> None:
     loss_scale = LossScale(constant)
     for _ in range(HOPELESS - 1):
