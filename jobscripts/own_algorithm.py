@@ -1,4 +1,4 @@
-"""An all-reduce of one's own: every rank sends to a centre, which adds up, and sends the sum to all.
+"""Example of custom all-reduce algorithms: all ranks send to a central rank, which reduces and broadcasts the sum.
 
 hpcdist verify jobscripts/own_algorithm.py:star -n 1-16
 hpcdist show jobscripts/own_algorithm.py:star -n 4
@@ -13,7 +13,7 @@ from hpcdist import Rows, Schedule, Step
 
 
 def star(size: int) -> Schedule:
-    """Rank 0 is the centre, and the buffer is one chunk."""
+    """Build an all-reduce in which rank 0 reduces and broadcasts the whole buffer as one chunk."""
     others = np.arange(1, size)
     gather = Rows.of(src=others, dst=0, chunk=0, reduce=True)
     scatter = Rows.of(src=0, dst=others, chunk=0, reduce=False)
@@ -21,7 +21,7 @@ def star(size: int) -> Schedule:
 
 
 def stars(size: int) -> Schedule:
-    """As many stars as ranks: each is the centre of a chunk of its own, so that no link carries it all."""
+    """Build an all-reduce in which rank c is the centre for chunk c, which spreads the traffic over all links."""
     src, dst = np.divmod(np.arange(size * size), size)
     apart = src != dst
     src, dst = src[apart], dst[apart]
@@ -31,14 +31,14 @@ def stars(size: int) -> Schedule:
 
 
 def forgetful(size: int) -> Schedule:
-    """A star whose last rank is told nothing: it is refused, and never runs."""
+    """Build a deliberately incorrect star that never sends the sum to the last rank. Verification rejects it."""
     whole = star(size)
-    told = whole.steps[1].rows().select(slice(0, -1))
-    return Schedule("forgetful", size, chunks=1, steps=[whole.steps[0], Step.of(told)])
+    incomplete = whole.steps[1].rows().select(slice(0, -1))
+    return Schedule("forgetful", size, chunks=1, steps=[whole.steps[0], Step.of(incomplete)])
 
 
 def main() -> None:
-    """Run both, and see that the third is refused."""
+    """Run `star` and `stars`, and show that `forgetful` is rejected."""
     from mpi4py import MPI
 
     import hpcdist
@@ -46,12 +46,12 @@ def main() -> None:
     comm = MPI.COMM_WORLD
     for schedule in (star(comm.size), stars(comm.size)):
         x = np.full(1000, float(comm.rank))
-        with_it = hpcdist.plan(comm, x, algorithm=schedule)
-        with_it()
+        plan = hpcdist.plan(comm, x, algorithm=schedule)
+        plan()
         assert (x == comm.size * (comm.size - 1) / 2).all()
-        with_it.close()
+        plan.close()
         if comm.rank == 0:
-            print(f"{schedule.name}: {comm.size} ranks, {len(schedule.steps)} steps, right")
+            print(f"{schedule.name}: {comm.size} ranks, {len(schedule.steps)} steps, result correct")
     if comm.size > 1:
         try:
             hpcdist.plan(comm, np.zeros(1000), algorithm=forgetful(comm.size))

@@ -1,8 +1,8 @@
-"""The algorithms: pure functions from a number of ranks (and a topology) to a `Schedule`. One file each.
+"""Collective algorithms: pure functions from a number of ranks (and optionally a topology) to a `Schedule`.
 
-An algorithm's file also holds its phases, `scatter_reduce` and `all_gather`, where it has them. The tables below are
-what everything else chooses from, by name. Functions carry their module's name, so import a module's phases with
-`from hpcdist.algorithms.ring import scatter_reduce`.
+Each algorithm has its own module, which also defines its `scatter_reduce` (reduce-scatter) and `all_gather` phases if
+it has them. This module looks algorithms up by name. The exported functions shadow their modules, so import a phase
+with `from hpcdist.algorithms.ring import scatter_reduce`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from hpcdist.algorithms import binary_blocks as _binary_blocks
 from hpcdist.algorithms import circulant as _circulant
-from hpcdist.algorithms import custom as _own
+from hpcdist.algorithms import custom as _custom
 from hpcdist.algorithms import direct as _direct
 from hpcdist.algorithms import double_binary_trees as _double_binary_trees
 from hpcdist.algorithms import halving_doubling as _halving_doubling
@@ -68,12 +68,12 @@ _FLAT: dict[str, Callable[[int], Schedule]] = {
 }
 _OTHERS: dict[str, Callable[[int], Schedule]] = {"hierarchical": hierarchical, "one_shot": one_shot}
 ALLREDUCE = (*_FLAT, "hierarchical")
-TWO_SHOT = "two_shot"  # this and one_shot run through bounce buffers, each in a fused kernel
-SPARING = "sparing"  # wants to know whom
-SHADOWED = "shadowed"  # an all-reduce to which the last rank only listens
-SHARED = "shared"  # an all-reduce, too, but only of ranks that share memory
+TWO_SHOT = "two_shot"  # two_shot and one_shot each run as a fused kernel over bounce buffers
+SPARING = "sparing"  # straggler-aware all-reduce; the name must list the slow ranks, as in "sparing:3"
+SHADOWED = "shadowed"  # all-reduce in which the last rank receives the result but does not contribute
+SHARED = "shared"  # all-reduce through shared memory
 
-settled = _own.settled
+settled = _custom.settled
 
 
 def _choose(table: dict[str, Callable[[int], Schedule]], name: str, what: str) -> Callable[[int], Schedule]:
@@ -84,34 +84,40 @@ def _choose(table: dict[str, Callable[[int], Schedule]], name: str, what: str) -
 
 def _blocks(text: str) -> int:
     if not text.isdecimal():
-        raise ValueError(f"{text!r} is no number of blocks; write for example double_binary_trees:16.")
+        raise ValueError(f"the number of blocks must be an integer, as in double_binary_trees:16, got {text!r}.")
     return int(text)
 
 
 def _ranks(text: str) -> list[int]:
     if not all(each.isdecimal() for each in text.split("+")):
-        raise ValueError(f"{text!r} names no slow ranks; write for example sparing:3 or sparing:3+5.")
+        raise ValueError(f"sparing needs a list of slow ranks, as in sparing:3 or sparing:3+5, got {text!r}.")
     return [int(each) for each in text.split("+")]
 
 
 def allreduce(name: str, size: int, topology: Sequence[int] | None = None) -> Schedule:
-    """The all-reduce called `name` for `size` ranks.
+    """Build the schedule of an all-reduce algorithm from its name.
 
     Args:
-        name: one of `ALLREDUCE`; "hierarchical:INNER+OUTER" names the algorithms inside and between nodes, such as
-            "hierarchical:tree+ring"; "double_binary_trees:BLOCKS" cuts each half of the buffer in so many blocks;
-            "sparing:3+5" names slow ranks; to "shadowed:ring" the last rank only listens; "shared", or "shared:OUTER"
-            with the algorithm between nodes; "one_shot" or "two_shot:PIECES"; or one of yours: a name that was
-            registered, or "FILE.py:FUNCTION".
-        size: ranks.
-        topology: the node of each rank; only hierarchical and shared look at it.
+        name: A name from `ALLREDUCE`, a name registered with `register`, "FILE.py:FUNCTION", or one of these:
+            "hierarchical:INNER+OUTER" selects the intra-node and inter-node algorithms, as in "hierarchical:tree+ring".
+            "double_binary_trees:BLOCKS" sets the number of pipeline blocks per half of the buffer.
+            "sparing:3+5" is the straggler-aware ring with slow ranks 3 and 5.
+            "shadowed:ring" makes the last rank receive the result without contributing.
+            "shared" or "shared:OUTER" uses shared memory within nodes and OUTER between nodes.
+            "one_shot" and "two_shot:PIECES" are the bounce-buffer algorithms.
+        size: Number of ranks.
+        topology: The node of each rank. Only hierarchical, shared and user-defined algorithms use it.
 
-    Raises: ValueError for an unknown name, a number of blocks that cannot be, or a size below 1.
+    Returns:
+        The schedule.
+
+    Raises:
+        ValueError: If the name or one of its parameters is invalid, or `size` is less than 1.
     """
     if size < 1:
         raise ValueError(f"an all-reduce needs at least 1 rank, not {size}.")
-    if _own.is_own(name):
-        return _own.make(name, size, topology)
+    if _custom.is_own(name):
+        return _custom.make(name, size, topology)
     family, _, parts = name.partition(":")
     if family == SHARED:
         outer = _choose(_FLAT, parts or "halving_doubling", "all-reduce algorithm (between nodes)")
@@ -138,13 +144,14 @@ def allreduce(name: str, size: int, topology: Sequence[int] | None = None) -> Sc
 
 
 def check(name: str) -> str:
-    """The name of an all-reduce, as it is.
+    """Validate the name of an all-reduce algorithm and return it unchanged.
 
-    Raises: ValueError if nothing is called so.
+    Raises:
+        ValueError: If no algorithm has this name.
     """
     family, _, parts = name.partition(":")
-    if _own.is_own(name):
-        _own.function_of(name.partition("@")[0])
+    if _custom.is_own(name):
+        _custom.function_of(name.partition("@")[0])
     elif family == SPARING:
         _ranks(parts)
     else:
@@ -152,42 +159,48 @@ def check(name: str) -> str:
     return name
 
 
-def register(name: str, function: _own.Maker) -> None:
-    """Let a name mean an all-reduce of yours, wherever algorithms are named in this process; on all ranks alike.
+def register(name: str, function: _custom.Maker) -> None:
+    """Register a custom all-reduce algorithm under a name, for use as `algorithm=name` in this process.
+
+    Every rank must register the same algorithm. Its schedules are verified before they run.
 
     Args:
-        name: of letters, digits and _; not that of an algorithm that is here already.
-        function: from a number of ranks, or from that and the node of each rank, to a `Schedule`. Its schedules are
-            proven before they run.
+        name: A Python identifier that is not the name of a built-in algorithm.
+        function: Returns a `Schedule`. It is called as `function(size)`, or as `function(size, topology)` if it has two
+            parameters, where `topology` is the node of each rank.
 
-    Raises: ValueError for a name that is taken or cannot be one; TypeError for what is no function.
+    Raises:
+        ValueError: If `name` is not an identifier or is the name of a built-in algorithm.
+        TypeError: If `function` is not callable.
     """
     if name in (*ALLREDUCE, *_OTHERS, TWO_SHOT, SPARING, SHADOWED, SHARED, "auto"):
-        raise ValueError(f"{name} is an algorithm of hpcdist; give yours another name")
-    _own.add(name, function)
+        raise ValueError(f"{name} is a built-in algorithm; register yours under another name")
+    _custom.add(name, function)
 
 
 def reduce_scatter(name: str, size: int) -> Schedule:
-    """The reduce-scatter called `name`, with chunk c at rank c as MPI has it.
+    """Build the schedule of the reduce-scatter algorithm `name` for `size` ranks. Rank c receives chunk c, as in MPI.
 
-    Raises: ValueError for an unknown name, or a size at which the algorithm does not leave one chunk at every rank.
+    Raises:
+        ValueError: If the name is unknown, or the algorithm does not give each of `size` ranks exactly one chunk.
     """
     return owned_in_order(_choose(SCATTER_REDUCE, name, "reduce-scatter")(size))
 
 
 def allgather(name: str, size: int) -> Schedule:
-    """The all-gather called `name`, with chunk c at rank c as MPI has it.
+    """Build the schedule of the all-gather algorithm `name` for `size` ranks. Rank c provides chunk c, as in MPI.
 
-    Raises: ValueError for an unknown name, or a size at which the algorithm does not find one chunk at every rank.
+    Raises:
+        ValueError: If the name is unknown, or the algorithm does not take exactly one chunk from each of `size` ranks.
     """
     return owned_in_order(_choose(ALL_GATHER, name, "all-gather")(size))
 
 
 def reduce(size: int, root: int) -> Schedule:
-    """The binomial reduce to `root`."""
+    """Build the schedule of a binomial-tree reduce from `size` ranks to `root`."""
     return replace(_tree.scatter_reduce(size, root), name="tree reduce")
 
 
 def bcast(size: int, root: int) -> Schedule:
-    """The binomial broadcast from `root`."""
+    """Build the schedule of a binomial-tree broadcast from `root` to `size` ranks."""
     return replace(_tree.all_gather(size, root), name="tree bcast")

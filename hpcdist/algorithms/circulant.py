@@ -1,4 +1,4 @@
-"""Circulant: as few steps as halving-doubling and as few bytes as a ring, for any number of ranks."""
+"""Circulant all-reduce: the step count of halving-doubling and the traffic of a ring, for any number of ranks."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from hpcdist.schedule.ir import Rows, Schedule, Step, reduce_scatter_to
 
 
 def _reaches(size: int) -> Iterator[tuple[int, int]]:
-    """(how far, how many chunks) for each step: half of the chunks that a rank still works on, until 1 is left."""
+    """Yield (peer distance, chunks to send) for each step. Each step halves a rank's active chunks, down to one."""
     left = size
     while left > 1:
         reach = (left + 1) // 2
@@ -20,9 +20,9 @@ def _reaches(size: int) -> Iterator[tuple[int, int]]:
 
 
 def _hand_on(size: int, reach: int, chunks: int) -> Step:
-    """Every rank sends its sums of the `chunks` chunks from that of rank i + reach (mod size) on to that rank.
+    """Return the step in which rank i sends `chunks` partial sums to rank j = (i + reach) % size, from chunk j up.
 
-    A run of chunks that goes on at the buffer's beginning is two messages.
+    A range that wraps around the end of the buffer is sent as two messages.
     """
 
     def make(rank: int | None) -> Rows:
@@ -36,7 +36,7 @@ def _hand_on(size: int, reach: int, chunks: int) -> Step:
 
 
 def scatter_reduce(size: int) -> Schedule:
-    """Rank i works on the chunks from i on, at first all of them; in each step it hands the far half on.
+    """Build the reduce-scatter phase: in each step, rank i sends the half of its active chunks farthest from chunk i.
 
     Steps: ceil(log2(size)), of at most 2 messages per rank. Bytes sent per rank: (size - 1) / size * nbytes.
     """
@@ -45,23 +45,23 @@ def scatter_reduce(size: int) -> Schedule:
 
 
 def all_gather(size: int) -> Schedule:
-    """The scatter-reduce backwards, which is Bruck's all-gather but for the order of distances.
+    """Build the all-gather phase by reversing `scatter_reduce`. This is Bruck's all-gather up to step order.
 
-    Steps and bytes: those of `scatter_reduce`.
+    Steps and bytes: the same as `scatter_reduce`.
     """
     return mirror(scatter_reduce(size), "circulant all_gather")
 
 
 def circulant(size: int) -> Schedule:
-    """All-reduce by halving on a circle, where the number of ranks need not be a power of two.
+    """Build an all-reduce by recursive halving on a circle of ranks, whose number need not be a power of two.
 
-    Nobody is folded away and there are no blocks; a rank sends to one rank and hears another. What it asks for is a
-    network that is equally fast between all ranks, as its largest messages go farthest. At powers of two
-    halving_doubling does the same in messages that are never cut in two.
+    In each step, every rank sends to one peer and receives from another. The largest messages go to the most distant
+    ranks, so the network should be equally fast between all pairs. For powers of two, `halving_doubling` has the same
+    cost and never splits a message in two.
 
     Steps: 2 ceil(log2(size)), of at most 2 messages per rank.
-    Bytes sent per rank: 2 (size - 1) / size * nbytes, the least possible.
-    Source: Traeff, Optimal, non-pipelined reduce-scatter and allreduce algorithms, arXiv 2410.14234; Bruck et al.,
-    IEEE TPDS 8(11), 1997, for the all-gather.
+    Bytes sent per rank: 2 (size - 1) / size * nbytes, which is optimal.
+    Source: Traeff, Optimal, non-pipelined reduce-scatter and allreduce algorithms, arXiv 2410.14234; Bruck et al., IEEE
+    TPDS 8(11), 1997, for the all-gather.
     """
     return then(scatter_reduce(size), all_gather(size), "circulant")

@@ -1,7 +1,8 @@
-"""All-reduces of users: registered under a name, taken from a file, or given as a schedule; proven before they run.
+"""User-defined all-reduce algorithms: registered by name, loaded from a file, or passed as a `Schedule`.
 
-A function of yours gets the number of ranks, or that and the node of each rank, and returns a `Schedule`. What ranks
-agree on is its name and a digest of its transfers, "mine@1f3a...", so that ranks with other files hear of it.
+A user's function takes the number of ranks, and optionally the node of each rank, and returns a `Schedule`, which is
+verified before it runs. Ranks compare the name plus a digest of the transfers ("mine@1f3a..."), so they detect
+differing definitions.
 """
 
 from __future__ import annotations
@@ -23,31 +24,32 @@ from hpcdist.schedule.ir import ALLREDUCE, Schedule
 from hpcdist.schedule.verify import verify
 
 Maker = Callable[..., Schedule]
-FILE = ".py:"  # what stands between a file and the function in it
-KEPT = 256  # schedules that were given as such, at most
+FILE = ".py:"  # separator in FILE.py:FUNCTION
+KEPT = 256  # maximum number of cached schedules
 
 _registered: dict[str, Maker] = {}
-_kept: dict[str, Schedule | ValueError] = {}  # by name and digest; what was refused with the reason
+_kept: dict[str, Schedule | ValueError] = {}  # keyed by "name@digest"; holds the error for a rejected schedule
 
 
 def add(name: str, function: Maker) -> None:
-    """Let a name mean an all-reduce; see `hpcdist.register`."""
+    """Register `function` as the all-reduce algorithm `name`; see `hpcdist.register`."""
     if not re.fullmatch(r"[A-Za-z_]\w*", name):
-        raise ValueError(f"{name!r} cannot be the name of an algorithm: letters, digits and _, as of a function")
+        raise ValueError(f"an algorithm name must be an identifier (letters, digits and _), got {name!r}")
     if not callable(function):
-        raise TypeError(f"an algorithm is a function from a number of ranks to a Schedule, not {function!r:.60}")
+        raise TypeError(f"an algorithm must be a function from a number of ranks to a Schedule, not {function!r:.60}")
     _registered[name] = function
 
 
 def is_own(name: str) -> bool:
-    """Whether a name is of an algorithm of the user's."""
+    """Return whether `name` refers to a user-defined algorithm."""
     return name in _registered or FILE in name or "@" in name
 
 
 def function_of(name: str) -> Maker:
-    """The function behind a name.
+    """Return the function for a registered name or for "FILE.py:FUNCTION".
 
-    Raises: ValueError if the file cannot be run or has no such function; says why.
+    Raises:
+        ValueError: If the file cannot be read or executed, or does not define the function.
     """
     if name in _registered:
         return _registered[name]
@@ -65,22 +67,23 @@ def function_of(name: str) -> Maker:
 
 @cache
 def _module(path: Path, _changed: int) -> Any:
-    """The file as a module, run once for each of its versions."""
+    """Execute a Python file and return it as a module. Cached per path and modification time."""
     spec = importlib.util.spec_from_file_location(f"hpcdist_own_{xxhash.xxh32_hexdigest(bytes(path))}", path)
     assert spec
     module = importlib.util.module_from_spec(spec)
-    sys.modules[spec.name] = module  # dataclasses look for their own
-    try:  # not by the loader, which may take the bytecode of a version that is as long and a moment older
+    sys.modules[spec.name] = module  # dataclasses look up their module in sys.modules
+    try:  # the loader could reuse stale bytecode of an equally long file written moments earlier
         exec(compile(path.read_bytes(), path, "exec"), vars(module))
     except Exception as error:
-        raise ValueError(f"{path} cannot be run: {_why(error, path)}") from error
+        raise ValueError(f"{path} cannot be run: {_describe_error(error, path)}") from error
     return module
 
 
 def make(name: str, size: int, topology: Sequence[int] | None) -> Schedule:
-    """The schedule of a name; it is of the right kind, but not proven.
+    """Build the schedule of a user-defined algorithm. Its size and contract are checked, but it is not verified.
 
-    Raises: ValueError if there is none; says why.
+    Raises:
+        ValueError: If the function fails, returns an unsuitable schedule, or does not match the digest in `name`.
     """
     base, _, digest = name.partition("@")
     if digest and name in _kept:
@@ -95,22 +98,25 @@ def make(name: str, size: int, topology: Sequence[int] | None) -> Schedule:
     except Exception as error:
         code = inspect.unwrap(function)
         path = Path(inspect.getsourcefile(code) or "")
-        raise ValueError(f"{base} for {size} ranks: {_why(error, path)}") from error
+        raise ValueError(f"{base} for {size} ranks: {_describe_error(error, path)}") from error
     schedule = replace(_checked(schedule, base, size), name=base)
     if digest and digest != digest_of(schedule):
         raise ValueError(
-            f"{base} is not the algorithm that was meant: its digest is {digest_of(schedule)}, not {digest}"
+            f"{base} does not match the expected schedule: its digest is {digest_of(schedule)}, not {digest}"
         )
     return schedule
 
 
 def settled(algorithm: Any, size: int, topology: Sequence[int] | None) -> str:
-    """The name by which ranks agree on an algorithm: of the user's, with its digest; proven, or kept with the reason.
+    """Return the name that ranks compare to confirm that they use the same algorithm.
+
+    A built-in name is returned unchanged. A user-defined algorithm is verified and cached, and its name gets the suffix
+    "@digest". If it is invalid, the error is cached instead, and `make` raises it later.
 
     Args:
-        algorithm: a name, or a Schedule.
-        size: ranks.
-        topology: the node of each rank.
+        algorithm: An algorithm name or a `Schedule`.
+        size: Number of ranks.
+        topology: The node of each rank.
     """
     if not isinstance(algorithm, Schedule) and not is_own(str(algorithm)):
         return str(algorithm)
@@ -136,16 +142,16 @@ def _keep(name: str, found: Schedule | ValueError) -> None:
 
 def _checked(schedule: Any, name: str, size: int) -> Schedule:
     if not isinstance(schedule, Schedule):
-        raise ValueError(f"{name} is to be a Schedule, and is {schedule!r:.60}")
+        raise ValueError(f"{name} must return a Schedule, got {schedule!r:.60}")
     if schedule.size != size:
-        raise ValueError(f"{name} is a schedule for {schedule.size} ranks, and here are {size}")
+        raise ValueError(f"{name} is a schedule for {schedule.size} ranks, but {size} were requested")
     if schedule.contract != ALLREDUCE or schedule.input_chunks:
-        raise ValueError(f"{name} is a schedule of {schedule.contract.kind}, and here an all-reduce is asked for")
+        raise ValueError(f"{name} must be an all-reduce schedule, got {schedule.contract.kind}")
     return schedule
 
 
 def digest_of(schedule: Schedule) -> str:
-    """Of all transfers; the same on ranks that have the same schedule."""
+    """Return a hash of all transfers of a schedule, which is equal on ranks that have the same schedule."""
     digest = xxhash.xxh64(f"{schedule.size} {schedule.chunks}".encode())
     for step in schedule.steps:
         rows = step.rows()
@@ -155,8 +161,8 @@ def digest_of(schedule: Schedule) -> str:
     return digest.hexdigest()
 
 
-def _why(error: Exception, path: Path) -> str:
-    """An error in the user's file, with its line."""
+def _describe_error(error: Exception, path: Path) -> str:
+    """Format an exception from the user's file, including the line number where it was raised."""
     lines = [frame.lineno for frame in traceback.extract_tb(error.__traceback__) if Path(frame.filename) == path]
     where = f"{path}, line {lines[-1]}: " if lines else ""
     return f"{where}{type(error).__name__}: {error}"

@@ -1,4 +1,4 @@
-"""Direct: every rank sends to every other at once. The naive reference, and the first thing to read."""
+"""Direct all-reduce: every rank sends to every other rank at once. This is the naive reference algorithm."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from hpcdist.schedule.ir import Ints, Rows, Schedule, Step, reduce_scatter_to
 
 
 def pairs(size: int, rank: int | None) -> tuple[Ints, Ints]:
-    """All (src, dst) with src != dst, ordered by src; only those that touch `rank` if it is given."""
+    """Return arrays (src, dst) of all pairs of distinct ranks, or only the pairs that include `rank` if it is given."""
     if rank is not None:
         others, me = np.delete(np.arange(size), rank), np.full(size - 1, rank)
         return np.concatenate([others, me]), np.concatenate([me, others])
@@ -18,7 +18,7 @@ def pairs(size: int, rank: int | None) -> tuple[Ints, Ints]:
 
 
 def scatter_reduce(size: int) -> Schedule:
-    """Every rank sends chunk d to rank d, which adds them in the order of ranks.
+    """Build the reduce-scatter phase: every rank sends chunk d to rank d, which reduces in rank order.
 
     Steps: 1, of size - 1 messages per rank. Bytes sent per rank: (size - 1) / size * nbytes.
     """
@@ -33,7 +33,7 @@ def scatter_reduce(size: int) -> Schedule:
 
 
 def all_gather(size: int) -> Schedule:
-    """Every rank sends its chunk to every other.
+    """Build the all-gather phase: every rank sends its chunk to every other rank.
 
     Steps: 1, of size - 1 messages per rank. Bytes sent per rank: (size - 1) / size * nbytes.
     """
@@ -41,7 +41,7 @@ def all_gather(size: int) -> Schedule:
 
 
 def direct(size: int) -> Schedule:
-    """All-reduce by one exchange of everybody with everybody, twice.
+    """Build an all-reduce from two all-to-all exchanges: a direct reduce-scatter and a direct all-gather.
 
     Steps: 2, of size - 1 messages per rank each. Bytes sent per rank: 2 (size - 1) / size * nbytes.
     Source: the definition of reduce-scatter and all-gather.

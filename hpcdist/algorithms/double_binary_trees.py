@@ -1,4 +1,4 @@
-"""Double binary trees: each of two trees sums and spreads half of the buffer, and nobody is an inner node of both."""
+"""Double-binary-tree all-reduce: each of two complementary trees reduces and broadcasts half of the buffer."""
 
 from __future__ import annotations
 
@@ -9,28 +9,30 @@ import numpy as np
 from hpcdist.schedule.algebra import beside, mirror, place, relabel, then
 from hpcdist.schedule.ir import Ints, Rows, Schedule, Step, reduce_scatter_to
 
-MOST_BLOCKS = 1 << 12  # more would be messages too small for any network, and steps too many to look at
+MOST_BLOCKS = 1 << 12  # more blocks give messages too small for any network, and too many steps to analyse
 
 
 def height(size: int) -> int:
-    """Edges from the root to the deepest leaf, the fewest that a binary tree of `size` nodes can have."""
+    """Return the height in edges of a balanced binary tree with `size` nodes."""
     return size.bit_length() - 1
 
 
 def best_blocks(size: int) -> int:
-    """Into how many blocks to cut each half of the buffer, which no schedule knows the length of.
+    """Return the default number of pipeline blocks per half of the buffer, without knowing the buffer size.
 
-    With b blocks all-reduce takes 4 (b + h) alpha + 2 (1 + h / b) nbytes beta, the least at b**2 = h nbytes beta /
-    (2 alpha). Two trees are of use where a ring has too many messages and folding too many bytes, which is around
-    nbytes beta = size alpha: there b**2 = h size / 2. From 128 blocks on h / b is small for any number of ranks.
+    With b blocks and tree height h, the all-reduce takes 4 (b + h) alpha + 2 (1 + h / b) nbytes beta, which is minimal
+    at b**2 = h nbytes beta / (2 alpha). The trees are useful where a ring sends too many messages and halving-doubling
+    too many bytes, at about nbytes beta = size alpha. That gives b**2 = h size / 2. The result is capped at 128, where
+    h / b is small for any number of ranks.
     """
     return min(128, max(1, round(math.sqrt(size * height(size) / 2))))
 
 
 def _parents(size: int) -> Ints:
-    """Of the nodes 1 .. size of a tree in order, left < parent < right; 0 above the root, and for 0, which is no node.
+    """Return the parent of each node in a binary tree numbered 1 to `size` in order (left < parent < right).
 
-    A node's height is the number of its trailing zeros, so that odd nodes are leaves.
+    The entries for the root and for the unused index 0 are 0. A node's height is its number of trailing zero bits, so
+    odd nodes are leaves.
     """
     node = np.arange(size + 1)
     lowest = node & -node
@@ -40,7 +42,7 @@ def _parents(size: int) -> Ints:
 
 
 def _depths(parents: Ints) -> Ints:
-    """How many edges each node is below the root."""
+    """Return the distance of each node from the root, in edges."""
     depth, above = np.zeros_like(parents), parents
     while above.any():
         depth += above > 0
@@ -49,11 +51,14 @@ def _depths(parents: Ints) -> Ints:
 
 
 def _reduce(size: int, blocks: int) -> Schedule:
-    """Along one tree, in which rank i is node i + 1, block after block: a rank receives one and passes on the last."""
+    """Build a pipelined reduce along one tree. A rank receives one block while it forwards the previous one.
+
+    Rank i is node i + 1 of the tree.
+    """
     parents = _parents(size)
-    delay = height(size) - _depths(parents)  # of a node's first block, in steps
+    delay = height(size) - _depths(parents)  # step in which each node sends its first block
     nodes = np.flatnonzero(parents)
-    last = delay[nodes].max(initial=0)  # from this step on all nodes have begun
+    last = delay[nodes].max(initial=0)  # first step in which all nodes are sending
 
     def pass_up(number: int) -> Step:
         def make(rank: int | None) -> Rows:
@@ -69,24 +74,26 @@ def _reduce(size: int, blocks: int) -> Schedule:
 
 
 def _twin(size: int) -> list[int]:
-    """Who takes the part of each rank in the other tree, so that inner nodes, the odd ranks, become leaves.
+    """Return the rank permutation for the second tree, which turns the inner nodes (the odd ranks) into leaves.
 
-    Mirrored, an odd rank becomes an even one where their number is even; where it is odd, all move on by one.
+    The ranks are mirrored if `size` is even, and shifted by one if it is odd.
     """
     ranks = range(size)
     return list(reversed(ranks)) if size % 2 == 0 else [(rank + 1) % size for rank in ranks]
 
 
 def scatter_reduce(size: int, blocks: int | None = None) -> Schedule:
-    """Each half of the buffer is summed along a tree of its own and ends at that tree's root, cut in `blocks`.
+    """Build the reduce phase: each half of the buffer is reduced to the root of its own tree, in `blocks` blocks.
 
-    Steps: h + blocks - 1 with h = floor(log2(size)), none for a lone rank.
-    Bytes sent per rank: nbytes in 2 * blocks messages, or half of both by the roots.
-    Raises: ValueError for less than 1 block, or more than 4096.
+    Steps: h + blocks - 1 with h = floor(log2(size)); none for a single rank.
+    Bytes sent per rank: nbytes in 2 * blocks messages; the roots send half of that.
+
+    Raises:
+        ValueError: If `blocks` is not between 1 and 4096.
     """
     blocks = best_blocks(size) if blocks is None else blocks
     if not 1 <= blocks <= MOST_BLOCKS:
-        raise ValueError(f"double_binary_trees cuts each half in 1 to {MOST_BLOCKS} blocks, not {blocks}.")
+        raise ValueError(f"double_binary_trees needs 1 to {MOST_BLOCKS} blocks, not {blocks}.")
     one = _reduce(size, blocks)
     other = relabel(one, _twin(size), size)
     halves = [place(tree, range(b, b + blocks + 1), 2 * blocks) for tree, b in ((one, 0), (other, blocks))]
@@ -96,33 +103,35 @@ def scatter_reduce(size: int, blocks: int | None = None) -> Schedule:
 
 
 def all_gather(size: int, blocks: int | None = None) -> Schedule:
-    """The scatter-reduce backwards: each root spreads its half.
+    """Build the broadcast phase by reversing `scatter_reduce`: each root broadcasts its half of the buffer.
 
-    Steps: those of `scatter_reduce`. Bytes sent per rank: at most nbytes, by inner nodes with two children.
+    Steps: the same as `scatter_reduce`. Bytes sent per rank: at most nbytes, by inner nodes with two children.
     """
     return mirror(scatter_reduce(size, blocks), "double_binary_trees all_gather")
 
 
 def double_binary_trees(size: int, blocks: int | None = None) -> Schedule:
-    """All-reduce by two complementary binary trees, a half of the buffer each, pipelined in blocks.
+    """Build a pipelined all-reduce over two complementary binary trees, each handling half of the buffer.
 
-    One tree alone leaves half of the ranks, its leaves, without anything to pass on; the leaves of one are the inner
-    nodes of the other, so all links are busy both ways. It takes about as many bytes as a ring, in steps that grow with
-    the square root of the number of ranks only: cheaper than ring, halving_doubling and binary_blocks at middle sizes
-    where that number is large and the sum of many powers of two, as 127 and 1023. On a network that is equally fast
-    between all ranks circulant is cheaper still.
+    The leaves of one tree are the inner nodes of the other, so all links are busy in both directions. The algorithm
+    sends about as many bytes as a ring, but its step count grows only with about the square root of `size`. It is
+    cheaper than ring, halving_doubling and binary_blocks for medium buffers when `size` is large and a sum of many
+    powers of two, such as 127 or 1023. On a uniform network, circulant is cheaper still.
 
-    Blocks are chunks, not the executor's segments: with these a rank adds all that comes from one child before it looks
-    at the other, and passes nothing on meanwhile.
+    Blocks are schedule chunks, not executor segments. With segments alone, a rank would reduce all data from one child
+    before starting on the other, and forward nothing in the meantime.
 
-    Args:
-        size: ranks.
-        blocks: of each half; about sqrt(size log2(size) / 2) if None, see `best_blocks`. Larger buffers want more.
-
-    Steps: 2 (h + blocks - 1) with h = floor(log2(size)), none for a lone rank.
+    Steps: 2 (h + blocks - 1) with h = floor(log2(size)); none for a single rank.
     Bytes sent per rank: at most 2 nbytes, in at most 4 * blocks messages.
-    Raises: ValueError for less than 1 block, or more than 4096.
     Source: Sanders, Speck and Traeff, Two-tree algorithms for full bandwidth broadcast, reduction and scan, Parallel
     Computing 35(12), 2009.
+
+    Args:
+        size: Number of ranks.
+        blocks: Pipeline blocks per half of the buffer. Default: about sqrt(size log2(size) / 2), see `best_blocks`.
+            Larger buffers benefit from more blocks.
+
+    Raises:
+        ValueError: If `blocks` is not between 1 and 4096.
     """
     return then(scatter_reduce(size, blocks), all_gather(size, blocks), "double_binary_trees")

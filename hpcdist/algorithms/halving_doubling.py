@@ -1,4 +1,4 @@
-"""Halving-doubling: few steps and few bytes, where the number of ranks is a power of two."""
+"""Recursive halving-doubling all-reduce, which needs few steps and few bytes on a power-of-two number of ranks."""
 
 from __future__ import annotations
 
@@ -10,10 +10,12 @@ from hpcdist.schedule.ir import Schedule, reduce_scatter_to
 
 
 def scatter_reduce(size: int) -> Schedule:
-    """Recursive halving among p = 2**k ranks; the size - p others first add what they have to a neighbour.
+    """Build the reduce-scatter phase: recursive halving among p = 2**k ranks.
+
+    The other size - p ranks first reduce their whole buffer into a neighbour, and are then idle.
 
     Steps: log2(p), and 1 more if size != p.
-    Bytes sent per rank: (p - 1) / p * nbytes by those who stay, nbytes by those who fold away.
+    Bytes sent per rank: (p - 1) / p * nbytes by the p active ranks, nbytes by the others.
     """
     p = largest_power(size)
     halving = Schedule(
@@ -26,19 +28,19 @@ def scatter_reduce(size: int) -> Schedule:
 
 
 def all_gather(size: int) -> Schedule:
-    """Recursive doubling: the halving backwards; those who folded away get the whole result at the end.
+    """Build the all-gather phase: recursive doubling, after which the idle ranks receive the whole result.
 
-    Steps and bytes: those of `scatter_reduce`, sent by the other side.
+    Steps and bytes: the same as `scatter_reduce`, with senders and receivers swapped.
     """
     return mirror(scatter_reduce(size), "doubling all_gather")
 
 
 def halving_doubling(size: int) -> Schedule:
-    """All-reduce by recursive halving and doubling, for any number of ranks (Rabenseifner's algorithm).
+    """Build an all-reduce by recursive halving and doubling (Rabenseifner's algorithm), for any number of ranks.
 
     Steps: 2 log2(p), and 2 more if size != p, with p the largest power of two <= size.
-    Bytes sent per rank: 2 (p - 1) / p * nbytes; if size != p, at most nbytes more, by those who take in a neighbour.
-    Source: Thakur, Rabenseifner and Gropp, Optimization of collective communication operations in MPICH,
-    IJHPCA 19(1), 2005.
+    Bytes sent per rank: 2 (p - 1) / p * nbytes. If size != p, ranks paired with a surplus rank send nbytes more.
+    Source: Thakur, Rabenseifner and Gropp, Optimization of collective communication operations in MPICH, IJHPCA 19(1),
+    2005.
     """
     return then(scatter_reduce(size), all_gather(size), "halving_doubling")

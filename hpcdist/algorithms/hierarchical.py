@@ -1,4 +1,4 @@
-"""Hierarchical: reduce inside the nodes, all-reduce between the nodes, gather inside the nodes."""
+"""Hierarchical all-reduce: intra-node reduce-scatter, inter-node all-reduce, then intra-node all-gather."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from hpcdist.schedule.algebra import backwards, beside, on_groups, place
 from hpcdist.schedule.ir import Ints, Schedule, Step
 from hpcdist.schedule.layout import near_equal
 
-FINEST = 1 << 10  # parts; where nodes have no common multiple up to this, their chunks differ by a part
+FINEST = 1 << 10  # limit on the common multiple of the nodes' chunk counts; above it, chunks are slightly uneven
 
 
 def members(topology: Sequence[int]) -> list[list[int]]:
-    """The ranks of every node, from the node of every rank."""
+    """Group ranks by node, given the node of each rank."""
     nodes: dict[int, list[int]] = {}
     for rank, node in enumerate(topology):
         nodes.setdefault(node, []).append(rank)
@@ -26,23 +26,26 @@ def members(topology: Sequence[int]) -> list[list[int]]:
 
 
 def layered(topology: Sequence[int]) -> bool:
-    """Whether nodes hold several ranks; if not, or if there is one node, hierarchical is one of its parts by name."""
+    """Return whether there are several nodes and at least one of them has several ranks.
+
+    Otherwise the hierarchical all-reduce degenerates to its intra-node or its inter-node algorithm.
+    """
     return 1 < len(set(topology)) < len(topology)
 
 
 def _grid(chunks: Sequence[int]) -> int:
-    """Into how many parts to cut the buffer so that the chunks of every node are made of whole parts."""
+    """Return the number of parts to split the buffer into, so that every node's chunks consist of whole parts."""
     common = math.lcm(*chunks)
     return common if common <= FINEST else max(FINEST, 4 * max(chunks))
 
 
 def _stretched(schedule: Schedule, chunks: int) -> Schedule:
-    """The schedule with each of its chunks made of near-equally many finer ones."""
+    """Map `schedule` onto `chunks` finer chunks, distributed near-equally over its own chunks."""
     return place(schedule, near_equal(chunks, schedule.chunks), chunks)
 
 
 def _runs(owners: Ints) -> list[tuple[int, int, list[int]]]:
-    """(first part, end, one rank per node) for each run of parts that the same ranks own; owners: [nodes, parts]."""
+    """Return (first part, end part, owner on each node) for each run of parts with equal `owners` [nodes, parts]."""
     changes = np.flatnonzero((owners[:, 1:] != owners[:, :-1]).any(axis=0)) + 1
     bounds = [0, *changes.tolist(), owners.shape[1]]
     return [(a, b, owners[:, a].tolist()) for a, b in pairwise(bounds)]
@@ -54,28 +57,29 @@ def hierarchical(
     inner: Callable[[int], Schedule] = ring_scatter_reduce,
     outer: Callable[[int], Schedule] = halving_doubling,
 ) -> Schedule:
-    """All-reduce in three phases: scatter-reduce in each node, all-reduce across, all-gather in each node.
+    """Build a two-level all-reduce: reduce-scatter within nodes, all-reduce across nodes, all-gather within nodes.
 
-    After the first phase the ranks of a node share its sum; each part of the buffer is then all-reduced among the
-    ranks, one per node, that own it, all parts at the same time. Nodes may differ in size and ranks may be placed
-    in any order. With `inner=tree.scatter_reduce` one rank leads each node: the classic reduce, all-reduce among
-    leaders, broadcast.
-
-    Args:
-        size: ranks.
-        topology: the node of each rank, `size` numbers; all on one node if None.
-        inner: the scatter-reduce inside a node.
-        outer: the all-reduce between nodes.
+    After the first phase, each rank owns a part of its node's sum. The owners of each part, one per node, then
+    all-reduce it, all parts concurrently. Nodes may differ in size, and ranks may be placed in any order. With
+    `inner=tree.scatter_reduce`, this is the classic leader scheme: reduce, all-reduce among leaders, broadcast.
 
     Steps: 2 steps(inner) of the largest node + steps(outer) of the number of nodes.
-    Bytes sent per rank, for N nodes of k ranks with the defaults and N = 2**j:
-    2 (k - 1) / k * nbytes inside, 2 (N - 1) / (N k) * nbytes between nodes: together 2 (Nk - 1) / (Nk) * nbytes.
-    Raises: ValueError if the topology does not name the node of each rank.
-    Source: the two-dimensional scheme of Mikami et al., arXiv 1811.05233, for any shape.
+    Bytes sent per rank, for N = 2**j nodes of k ranks with the defaults: 2 (k - 1) / k * nbytes within nodes and 2 (N -
+    1) / (N k) * nbytes between nodes, in total 2 (Nk - 1) / (Nk) * nbytes.
+    Source: the two-dimensional scheme of Mikami et al., arXiv 1811.05233, generalised to any shape.
+
+    Args:
+        size: Number of ranks.
+        topology: The node of each rank. Default: all ranks on one node.
+        inner: Builds the reduce-scatter within a node.
+        outer: Builds the all-reduce between nodes.
+
+    Raises:
+        ValueError: If `topology` does not have `size` entries.
     """
     topology = [0] * size if topology is None else list(topology)
     if len(topology) != size:
-        raise ValueError(f"the topology names the nodes of {len(topology)} ranks, but there are {size}.")
+        raise ValueError(f"the topology lists the nodes of {len(topology)} ranks, but there are {size}.")
     of_size: dict[int, list[list[int]]] = {}
     for ranks in members(topology):
         of_size.setdefault(len(ranks), []).append(ranks)

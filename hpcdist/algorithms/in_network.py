@@ -1,11 +1,12 @@
-"""All-reduce by the switches of a network: each adds what comes from below, and sends back what comes from above.
+"""In-network all-reduce, as in SHARP: switches reduce data on the way up the tree and broadcast it on the way down.
 
-R. Graham et al., "Scalable Hierarchical Aggregation Protocol (SHARP)", COM-HPC 2016. A rank sends its buffer once and
-receives it once, half of what any other algorithm moves. How many groups of ranks can have it at the same time is
-limited, by the memory of switches: the others fall back to an algorithm of ranks.
+Each rank sends and receives its buffer once, half the traffic of a host-based algorithm. Switch memory limits the
+number of concurrent groups; further groups fall back to a host-based algorithm.
 
-Switches are ranks without a buffer of their own, behind those that have one. The buffer goes up and down in pieces, so
-that all switches are busy at the same time. No switch runs this: it is for proofs, prices and the simulator.
+Switches are modelled as extra ranks that contribute nothing, numbered after the real ranks. The buffer is pipelined in
+pieces, so all switches work concurrently. This schedule is only verified and simulated; it cannot be executed.
+
+Source: R. Graham et al., "Scalable Hierarchical Aggregation Protocol (SHARP)", COM-HPC 2016.
 """
 
 from __future__ import annotations
@@ -16,23 +17,23 @@ import numpy as np
 
 from hpcdist.schedule.ir import Contract, Rows, Schedule, Step
 
-PACKET = 2048  # bytes that a switch adds at once: 256 on Switch-IB 2, 2048 on Quantum
-STREAMED = 16384  # bytes from which on switches add all that comes along
-PIECES = 32  # in which that is told here
+PACKET = 2048  # bytes that a switch reduces per packet: 256 on Switch-IB 2, 2048 on Quantum
+STREAMED = 16384  # switches use streaming aggregation above this size in bytes
+PIECES = 32  # number of pipeline pieces that model streaming aggregation
 
 
 def pieces_of(nbytes: int, packet: int = PACKET) -> int:
-    """In how many pieces switches add a buffer."""
+    """Return the number of pipeline pieces in which switches reduce a buffer of `nbytes`."""
     return PIECES if nbytes > STREAMED else max(1, -(-nbytes // packet))
 
 
 def in_network(size: int, topology: Sequence[int] | None = None, pieces: int = PIECES) -> Schedule:
-    """The all-reduce of `size` ranks by leaf switches, and one above them if there are several.
+    """Build an all-reduce performed by leaf switches, plus one root switch if there are several leaves.
 
     Args:
-        size: Ranks with a buffer.
-        topology: The leaf switch of each; one for all if None.
-        pieces: In which the buffer travels.
+        size: Number of ranks, not counting switches.
+        topology: The leaf switch of each rank. Default: one switch for all ranks.
+        pieces: Number of pipeline pieces into which the buffer is split.
     """
     leaves = np.unique(np.zeros(size, int) if topology is None else topology, return_inverse=True)[1] + size
     switches = int(leaves.max()) + 1 - size

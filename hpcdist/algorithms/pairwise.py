@@ -1,4 +1,4 @@
-"""Pairwise exchange: all-to-all in size - 1 rounds in which everybody sends to one and receives from one."""
+"""Pairwise-exchange all-to-all: size - 1 rounds in which each rank sends to one peer and receives from another."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from hpcdist.schedule.ir import ALLTOALL, Rows, Schedule, Step
 
 
 def _round(size: int, distance: int) -> Step:
-    """Rank i sends the part meant for rank i + distance (mod size), which keeps it as its part number i."""
+    """Return the step in which rank i sends input chunk j = (i + distance) % size to chunk i of rank j."""
 
     def make(rank: int | None) -> Rows:
         src = np.arange(size) if rank is None else np.array([rank, rank - distance]) % size
@@ -20,7 +20,7 @@ def _round(size: int, distance: int) -> Step:
 
 
 def pairwise(size: int) -> Schedule:
-    """All-to-all by pairwise exchange; the first step is each rank's copy to itself.
+    """Build an all-to-all by pairwise exchange. The first step is each rank's local copy.
 
     Steps: size. Bytes sent per rank: (size - 1) / size * nbytes.
     Source: Thakur, Rabenseifner and Gropp, IJHPCA 19(1), 2005.

@@ -1,4 +1,4 @@
-"""Recursive doubling: the fewest steps, each with the whole buffer. Best where latency is all that counts."""
+"""Recursive-doubling all-reduce: few steps, each sending the whole buffer. Best for latency-bound, small buffers."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from hpcdist.schedule.ir import Ints, Rows, Schedule, Step
 
 
 def _exchange(ranks: Ints, distance: int) -> Step:
-    """Partners at `distance` in the list of ranks swap all they have, and both add it."""
+    """Return the step in which `ranks[i]` and `ranks[i ^ distance]` exchange and reduce their whole buffers."""
     part = np.arange(len(ranks))
     return Step.of(Rows.of(ranks, ranks[part ^ distance], 0, reduce=True))
 
 
 def recursive_doubling(size: int) -> Schedule:
-    """All-reduce by swapping sums with partners at distance 1, 2, 4, ..., for any number of ranks.
+    """Build an all-reduce that exchanges partial sums with partners at distance 1, 2, 4, ..., for any number of ranks.
 
-    It has no scatter_reduce and all_gather phases: every rank works on the whole buffer in every step. The size - p
-    ranks beyond a power of two add to a neighbour before and get the result after.
+    There are no reduce-scatter and all-gather phases: every step handles the whole buffer. The size - p surplus ranks
+    reduce into a neighbour first and receive the result last.
 
     Steps: log2(p), and 2 more if size != p, with p the largest power of two <= size.
     Bytes sent per rank: log2(p) * nbytes; if size != p, at most nbytes more.
-    Source: Thakur, Rabenseifner and Gropp, Optimization of collective communication operations in MPICH,
-    IJHPCA 19(1), 2005.
+    Source: Thakur, Rabenseifner and Gropp, Optimization of collective communication operations in MPICH, IJHPCA 19(1),
+    2005.
     """
     p = largest_power(size)
     kept = np.array(kept_by_fold(size))

@@ -1,4 +1,4 @@
-"""Ring: every rank talks to its right neighbour only, and every chunk travels once around the circle, twice."""
+"""Ring all-reduce: each rank sends only to the next rank, and each chunk goes around the ring once per phase."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from hpcdist.schedule.ir import Rows, Schedule, Step, allgather_from, reduce_sca
 
 
 def _to_the_right(size: int, chunk_of_rank_0: int, reduce: bool) -> Step:
-    """Rank i sends chunk i + chunk_of_rank_0 (mod size) to rank i + 1 (mod size)."""
+    """Return the step in which rank i sends chunk i + chunk_of_rank_0 to rank i + 1 (both modulo `size`)."""
 
     def make(rank: int | None) -> Rows:
         src = np.arange(size) if rank is None else np.array([rank - 1, rank]) % size
@@ -19,7 +19,7 @@ def _to_the_right(size: int, chunk_of_rank_0: int, reduce: bool) -> Step:
 
 
 def scatter_reduce(size: int) -> Schedule:
-    """In step s rank i sends chunk i - s; after size - 1 steps rank i holds the sum of chunk i + 1.
+    """Build the reduce-scatter phase: in step s, rank i sends chunk i - s. Rank i ends with the sum of chunk i + 1.
 
     Steps: size - 1. Bytes sent per rank: (size - 1) / size * nbytes.
     """
@@ -29,7 +29,7 @@ def scatter_reduce(size: int) -> Schedule:
 
 
 def all_gather(size: int) -> Schedule:
-    """In step s rank i sends chunk i + 1 - s, beginning with the one it owns.
+    """Build the all-gather phase: in step s, rank i sends chunk i + 1 - s, starting with the chunk that it owns.
 
     Steps: size - 1. Bytes sent per rank: (size - 1) / size * nbytes.
     """
@@ -39,10 +39,9 @@ def all_gather(size: int) -> Schedule:
 
 
 def ring(size: int) -> Schedule:
-    """All-reduce around a ring: the fewest bytes any algorithm can send, in many steps.
+    """Build a ring all-reduce for `size` ranks. It is bandwidth-optimal, but its step count grows linearly.
 
-    Steps: 2 (size - 1). Bytes sent per rank: 2 (size - 1) / size * nbytes, the least possible.
-    Source: Patarasuk and Yuan, Bandwidth optimal all-reduce algorithms for clusters of workstations, JPDC 69(2),
-    2009.
+    Steps: 2 (size - 1). Bytes sent per rank: 2 (size - 1) / size * nbytes.
+    Source: Patarasuk and Yuan, Bandwidth optimal all-reduce algorithms for clusters of workstations, JPDC 69(2), 2009.
     """
     return then(scatter_reduce(size), all_gather(size), "ring")

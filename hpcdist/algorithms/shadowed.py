@@ -1,9 +1,9 @@
-"""An all-reduce that one more rank listens to: it contributes nothing, and has the sum as the others do.
+"""All-reduce with a shadow rank, which contributes nothing but receives the result.
 
-A rank that sees all gradients and takes all steps of the optimizer has the state of a training run, and can write it
-to a disk while the others go on. For that each of the others sends one part more, n / p bytes, once it is complete.
+A rank that receives all gradients and applies all optimizer steps holds the training state, so it can write checkpoints
+while the other ranks continue. Each of the p workers sends it one reduced chunk, nbytes / p extra bytes.
 
-A. Bhardwaj et al., "Checkmate: Zero-Overhead Model Checkpointing via Network Gradient Replication", NSDI 2026.
+Source: A. Bhardwaj et al., "Checkmate: Zero-Overhead Model Checkpointing via Network Gradient Replication", NSDI 2026.
 """
 
 from __future__ import annotations
@@ -15,18 +15,19 @@ from hpcdist.schedule.ir import Contract, Rows, Schedule, Step
 
 
 def shadowed(scatter_reduce: Schedule, all_gather: Schedule) -> Schedule:
-    """The two phases of an all-reduce of p ranks, and rank p, which listens.
+    """Combine the two phases of an all-reduce over p ranks, and also send the result to an extra rank p.
 
-    Steps: as many, at least 1. Bytes sent per rank: nbytes / p more. The parts go to it in the steps of the all-gather,
-    in each as many as in any other.
+    The transfers to rank p are spread evenly over the all-gather steps.
+
+    Steps: as many as the two phases, and at least 1. Bytes sent per rank: nbytes / p more than in the two phases.
     """
     workers, chunks = scatter_reduce.size, scatter_reduce.chunks
     size, owner = workers + 1, scatter_reduce.contract.owner
     first, second = (relabel(phase, range(workers), size).steps for phase in (scatter_reduce, all_gather))
     turns = max(1, len(second))
-    told = [np.flatnonzero(np.arange(chunks) % turns == turn) for turn in range(turns)]
-    listens = [Step.of(Rows.of(owner[each], workers, each, reduce=False)) for each in told]
+    chunks_by_step = [np.flatnonzero(np.arange(chunks) % turns == turn) for turn in range(turns)]
+    to_shadow = [Step.of(Rows.of(owner[each], workers, each, reduce=False)) for each in chunks_by_step]
     have = np.ones((size, chunks), bool)
     give = have & (np.arange(size) < workers)[:, np.newaxis]
-    steps = (*first, *beside([second, listens]))
+    steps = (*first, *beside([second, to_shadow]))
     return Schedule("shadowed", size, chunks, steps, Contract("switched", holders=(give, have)))

@@ -1,8 +1,8 @@
-"""Shared: what the ranks of a node do when they reach each other's memory, or have bounce buffers.
+"""Intra-node all-reduce schedules for shared memory and bounce buffers.
 
-As data this is a hierarchical all-reduce whose scatter-reduce inside a node is the direct one: every rank reduces its
-own chunk from all ranks in their order. Inside a node no message is sent for it: `lower` makes reads and writes of it.
-Where the buffers themselves cannot be reached, they pass through bounce buffers, in one shot or in two.
+`shared` is a hierarchical all-reduce with a direct reduce-scatter inside each node: every rank reduces its own chunk
+from all local ranks, in rank order. `lower` turns these transfers into reads and writes instead of messages. If the
+buffers are not in shared memory, the data passes through bounce buffers, using `one_shot` or `two_shot`.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from hpcdist.schedule.ir import Rows, Schedule, Step
 def shared(
     size: int, topology: Sequence[int] | None = None, outer: Callable[[int], Schedule] = halving_doubling
 ) -> Schedule:
-    """Direct on one node; on several, direct inside each and `outer` between the owners of a chunk.
+    """Build the shared-memory all-reduce: `direct` within each node, and `outer` among a chunk's owners across nodes.
+
+    Steps: 2 on one node, otherwise 2 + steps(outer). Bytes sent per rank: as for `direct` or `hierarchical`, but
+    intra-node transfers are memory accesses, not messages.
 
     Args:
-        size: ranks.
-        topology: the node of each rank; all on one node if None.
-        outer: the all-reduce between nodes.
-
-    Steps: 2 on one node, else 2 + steps(outer). Bytes sent per rank: those of direct and of hierarchical; what stays
-    inside a node is read and written, not sent.
+        size: Number of ranks.
+        topology: The node of each rank. Default: all ranks on one node.
+        outer: Builds the all-reduce between nodes.
     """
     if topology is None or len(set(topology)) <= 1:
         return replace(direct(size), name="shared")
@@ -37,7 +37,7 @@ def shared(
 
 @cache
 def one_shot(size: int) -> Schedule:
-    """Every rank reads all of every other's buffer, and reduces it for itself: what bounce buffers do with little data.
+    """Build the one-shot all-reduce for small buffers: every rank reads and reduces all other ranks' whole buffers.
 
     Steps: 1. Bytes sent per rank: (size - 1) * nbytes.
     """
@@ -51,17 +51,18 @@ def one_shot(size: int) -> Schedule:
 
 @cache
 def two_shot(size: int, pieces: int = 1) -> Schedule:
-    """Direct, piece after piece: while one is reduced, the one before is gathered. What bounce buffers do.
+    """Build the two-shot all-reduce: a pipelined `direct` that gathers one piece while it reduces the next.
 
     Chunk p * size + r is rank r's part of piece p.
 
+    Steps: pieces + 1. Bytes sent per rank: the same as `direct`.
+
     Args:
-        size: ranks.
-        pieces: into which the buffer is cut.
+        size: Number of ranks.
+        pieces: Number of pipeline pieces into which the buffer is split.
 
-    Steps: pieces + 1. Bytes sent per rank: those of direct.
-
-    Raises: ValueError for less than one piece.
+    Raises:
+        ValueError: If `pieces` is less than 1.
     """
     if pieces < 1:
         raise ValueError(f"two_shot needs at least 1 piece, not {pieces}.")

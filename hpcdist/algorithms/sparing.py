@@ -1,12 +1,12 @@
-"""An all-reduce that spares slow ranks: each sends its buffer once and receives the sum, and the others do the rest.
+"""Straggler-aware all-reduce: slow ranks only send their buffer and receive the sum, and the others run a ring.
 
-In a ring, as in all algorithms that treat ranks alike, the slowest link sets the pace of all. Here a slow rank only
-sends and receives n bytes, the least that it can, where the others move 2 (p - 1) / p n bytes and its part besides. One
-of p ranks with half the rate of the others costs them next to nothing: the bound is p / (p - 1) of the time without it.
+In a symmetric algorithm such as a ring, the slowest link limits all ranks. Here a slow rank sends and receives only
+nbytes, the minimum, while the other ranks carry the ring traffic plus the slow rank's data. If one of p ranks has half
+the bandwidth, the time is bounded by p / (p - 1) times the time without a straggler.
 
-The buffer goes in parts: while the others take one around their ring, slow ranks send the next and receive the one
-before, in every step a thin slice to and from each of the others. Were it a whole chunk to one of them, the ring would
-wait for it.
+The buffer is pipelined in parts. While the ring reduces one part, the slow ranks send the next and receive the previous
+one. In every step they exchange a thin slice with each ring member, because a whole chunk for a single member would
+stall the ring.
 """
 
 from __future__ import annotations
@@ -18,22 +18,29 @@ import numpy as np
 
 from hpcdist.schedule.ir import Rows, Schedule, Step
 
-PARTS = 32  # more hide the first and the last better, and make smaller messages
+PARTS = 32  # more parts shorten the pipeline's fill and drain phases, but make messages smaller
 
 
 def sparing(size: int, slow: Collection[int], parts: int = PARTS) -> Schedule:
-    """A ring of all but the slow ranks, which are served besides.
+    """Build a straggler-aware all-reduce: a ring of the fast ranks, which exchange data with the `slow` ranks.
 
-    Steps: 2 (q - 1) (parts + 2), for q ranks in the ring. Bytes that a slow rank sends: nbytes.
+    Steps: 2 (q - 1) (parts + 2), for q ranks in the ring. Bytes sent by a slow rank: nbytes.
+
+    Args:
+        size: Number of ranks.
+        slow: The slow ranks.
+        parts: Number of pipeline parts into which the buffer is split.
 
     Raises:
-        ValueError: there are no such ranks, or fewer than two others.
+        ValueError: If `slow` is empty, has a rank out of range or leaves fewer than two other ranks, or `parts` < 1.
     """
     others = np.setdiff1d(np.arange(size), [*slow])
     count = len(others)
     if not slow or not all(0 <= rank < size for rank in slow) or count < 2 or parts < 1:
-        raise ValueError(f"of {size} ranks {sorted(slow)} cannot be spared: name some, and leave two others at least")
-    steps = 2 * (count - 1)  # in which a part goes around, and slices of a chunk
+        raise ValueError(
+            f"sparing needs slow ranks in 0..{size - 1} that leave at least two other ranks, got {sorted(slow)}"
+        )
+    steps = 2 * (count - 1)  # ring steps per part, and also slices per chunk
 
     def make(number: int, rank: int | None) -> Rows:
         window, step = divmod(number, steps)

@@ -1,4 +1,4 @@
-"""Tree: reduce to one rank along a binomial tree, then broadcast back. A naive reference for large buffers."""
+"""Binomial-tree all-reduce: reduce to one rank, then broadcast. A naive reference that is slow for large buffers."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from hpcdist.schedule.ir import Rows, Schedule, Step, reduce_scatter_to
 
 
 def _up(size: int, distance: int) -> Step:
-    """Every rank whose lowest set bit is `distance` sends all it has to the rank `distance` below."""
+    """Return the step in which each rank i whose lowest set bit is `distance` reduces into rank i - distance."""
     src = np.arange(distance, size, 2 * distance)
     return Step.of(Rows.of(src, src - distance, 0, reduce=True))
 
 
 def scatter_reduce(size: int, root: int = 0) -> Schedule:
-    """A binomial reduce: the whole buffer ends at `root`.
+    """Build a binomial-tree reduce of the whole buffer to `root`.
 
     Steps: ceil(log2(size)). Bytes sent per rank: at most nbytes.
     """
@@ -26,7 +26,7 @@ def scatter_reduce(size: int, root: int = 0) -> Schedule:
 
 
 def all_gather(size: int, root: int = 0) -> Schedule:
-    """A binomial broadcast from `root`.
+    """Build a binomial-tree broadcast from `root`.
 
     Steps: ceil(log2(size)). Bytes sent per rank: at most ceil(log2(size)) * nbytes, by the root.
     """
@@ -34,10 +34,10 @@ def all_gather(size: int, root: int = 0) -> Schedule:
 
 
 def tree(size: int) -> Schedule:
-    """All-reduce as a binomial reduce to rank 0 and a binomial broadcast from it.
+    """Build an all-reduce from a binomial-tree reduce to rank 0 and a binomial-tree broadcast.
 
     Steps: 2 ceil(log2(size)). Bytes sent per rank: at most ceil(log2(size)) * nbytes, by rank 0.
-    Source: Thakur, Rabenseifner and Gropp, Optimization of collective communication operations in MPICH,
-    IJHPCA 19(1), 2005.
+    Source: Thakur, Rabenseifner and Gropp, Optimization of collective communication operations in MPICH, IJHPCA 19(1),
+    2005.
     """
     return then(scatter_reduce(size), all_gather(size), "tree")

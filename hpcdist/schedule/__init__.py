@@ -1,1 +1,1 @@
-"""A collective algorithm as data: schedules, the proof of each, and one rank's program made from it."""
+"""Schedules: a data representation of collective algorithms, with verification and lowering to per-rank programs."""

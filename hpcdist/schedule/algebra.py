@@ -1,4 +1,4 @@
-"""Schedules from schedules: one after the other, backwards, by other ranks, on part of the buffer, at the same time."""
+"""Operations that build schedules from other schedules: concatenate, reverse, relabel ranks, remap chunks, merge."""
 
 from __future__ import annotations
 
@@ -11,15 +11,27 @@ from hpcdist.schedule.ir import ALLREDUCE, NO_ROWS, Contract, Rows, Schedule, St
 
 
 def then(first: Schedule, second: Schedule, name: str | None = None) -> Schedule:
-    """`first`, then `second`: a reduce-scatter and an all-gather with the same owners make an all-reduce."""
+    """Concatenate a reduce-scatter and an all-gather into an all-reduce.
+
+    Args:
+        first: The reduce-scatter.
+        second: The all-gather. It must have the same ranks, chunks and chunk owners as `first`.
+        name: Name of the result. Default: both names joined by " + ".
+
+    Returns:
+        The all-reduce schedule.
+
+    Raises:
+        ValueError: If the schedules are not a matching reduce-scatter and all-gather.
+    """
     for what, a, b in (("ranks", first.size, second.size), ("chunks", first.chunks, second.chunks)):
         if a != b:
-            raise ValueError(f"{first.name} has {a} {what} but {second.name} has {b}: they cannot follow one another.")
+            raise ValueError(f"cannot concatenate schedules: {first.name} has {a} {what} but {second.name} has {b}.")
     kinds = first.contract.kind, second.contract.kind
     if kinds != ("reduce_scatter", "allgather"):
-        raise ValueError(f"{kinds[0]} then {kinds[1]} has no contract here; give a reduce_scatter and an allgather.")
+        raise ValueError(f"cannot concatenate {kinds[0]} and {kinds[1]}; pass a reduce_scatter and an allgather.")
     if not np.array_equal(first.contract.owner, second.contract.owner):
-        raise ValueError(f"{first.name} leaves chunks at other ranks than {second.name} gathers them from.")
+        raise ValueError(f"{first.name} and {second.name} must assign each chunk to the same owner rank.")
     return replace(
         first,
         name=name or f"{first.name} + {second.name}",
@@ -30,7 +42,7 @@ def then(first: Schedule, second: Schedule, name: str | None = None) -> Schedule
 
 
 def backwards(steps: Sequence[Step]) -> tuple[Step, ...]:
-    """The steps in reverse order, each transfer going back and overwriting."""
+    """Return the steps in reverse order, with each transfer's direction reversed and reductions turned into copies."""
 
     def back(step: Step) -> Callable[[int | None], Rows]:
         return lambda rank: step.make(rank).mirrored()
@@ -39,15 +51,21 @@ def backwards(steps: Sequence[Step]) -> tuple[Step, ...]:
 
 
 def _changed(steps: Sequence[Step], change: Callable[[Step], Callable[[int | None], Rows]]) -> tuple[Step, ...]:
-    """All steps changed alike: those of one pattern have one again, which no other step of any schedule has."""
+    """Apply `change` to every step. Steps that shared a pattern share a new one that is unique to the result."""
     this = object()
     return tuple(Step(change(step), None if step.pattern is None else (this, step.pattern)) for step in steps)
 
 
 def mirror(schedule: Schedule, name: str | None = None) -> Schedule:
-    """The all-gather of a reduce-scatter (the broadcast of a reduce): its steps backwards."""
+    """Return the all-gather that reverses a reduce-scatter (or the broadcast that reverses a reduce).
+
+    Raises:
+        ValueError: If `schedule` is not a reduce-scatter.
+    """
     if schedule.contract.kind != "reduce_scatter":
-        raise ValueError(f"only a reduce_scatter has a mirror; {schedule.name} is a {schedule.contract.kind}.")
+        raise ValueError(
+            f"only a reduce_scatter can be mirrored, but {schedule.name} is of kind {schedule.contract.kind}."
+        )
     return replace(
         schedule,
         name=name or f"mirror({schedule.name})",
@@ -57,7 +75,10 @@ def mirror(schedule: Schedule, name: str | None = None) -> Schedule:
 
 
 def on_groups(schedule: Schedule, groups: Sequence[Sequence[int]], size: int) -> tuple[Step, ...]:
-    """The steps of `schedule` played by disjoint groups of ranks at once: `groups[g][i]` takes the part of rank i."""
+    """Return steps in which several disjoint groups of ranks run `schedule` concurrently.
+
+    Rank `groups[g][i]` acts as rank i of `schedule`. `size` is the total number of ranks.
+    """
     names = np.asarray(groups, np.int64).reshape(-1, schedule.size)
     if len(set(names.ravel().tolist())) != names.size or not ((names >= 0) & (names < size)).all():
         raise ValueError(f"{schedule.name} needs groups of {schedule.size} different ranks below {size}.")
@@ -82,7 +103,7 @@ def on_groups(schedule: Schedule, groups: Sequence[Sequence[int]], size: int) ->
 
 
 def relabel(schedule: Schedule, ranks: Sequence[int], size: int) -> Schedule:
-    """`schedule` played by a subset of `size` ranks: the part of rank i is taken by `ranks[i]`."""
+    """Map `schedule` onto a subset of `size` ranks, so that rank `ranks[i]` acts as its rank i."""
     owner = schedule.contract.owner
     return replace(
         schedule,
@@ -94,9 +115,10 @@ def relabel(schedule: Schedule, ranks: Sequence[int], size: int) -> Schedule:
 
 
 def place(schedule: Schedule, cuts: Sequence[int], chunks: int) -> Schedule:
-    """`schedule` on (part of) a finer buffer: its chunk c becomes the chunks `cuts[c]` .. `cuts[c + 1] - 1`.
+    """Map `schedule` onto (part of) a buffer that is split into `chunks` finer chunks.
 
-    Chunks outside the cuts are not touched; they have owner -1.
+    Chunk c of `schedule` becomes chunks `cuts[c]` to `cuts[c + 1] - 1`. Chunks outside the cuts are not touched and
+    have owner -1.
     """
     at = np.asarray(cuts, np.int64)
     if len(at) != schedule.chunks + 1 or schedule.input_chunks:
@@ -126,7 +148,7 @@ def place(schedule: Schedule, cuts: Sequence[int], chunks: int) -> Schedule:
 
 
 def beside(parts: Sequence[Sequence[Step]]) -> tuple[Step, ...]:
-    """Several lists of steps at the same time; their ranks or chunks must not meet."""
+    """Merge several step sequences so that they run concurrently. They must use disjoint ranks or disjoint chunks."""
     this = object()
 
     def merged(number: int) -> Step:
@@ -139,8 +161,11 @@ def beside(parts: Sequence[Sequence[Step]]) -> tuple[Step, ...]:
 
 
 def owned_in_order(schedule: Schedule) -> Schedule:
-    """The same schedule with its parts dealt out so that rank c owns chunk c, as MPI's calls have it."""
+    """Relabel the ranks of `schedule` so that rank c owns chunk c, as in MPI_Reduce_scatter and MPI_Allgather."""
     owner = schedule.contract.owner
     if owner is None or sorted(owner.tolist()) != list(range(schedule.size)):
-        raise ValueError(f"{schedule.name} on {schedule.size} ranks does not leave one chunk at every rank.")
+        raise ValueError(
+            f"{schedule.name} on {schedule.size} ranks does not assign exactly one chunk to each rank; use another "
+            "algorithm, such as ring."
+        )
     return relabel(schedule, np.argsort(owner).tolist(), schedule.size)

@@ -1,4 +1,4 @@
-"""Where the chunks of a schedule lie in a rank's buffer."""
+"""Mapping from the chunk indices of a schedule to element offsets in a rank's buffer."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from hpcdist.schedule.ir import Schedule
 
 @dataclass(frozen=True)
 class ChunkMap:
-    """Where each chunk lies, in elements: parts of `count` elements, then near-equal ones of `input_count`.
+    """The element offset of each chunk in a buffer of `count` elements, followed by an input of `input_count`.
 
-    The parts are near-equal unless `starts` says where each begins.
+    Chunks have near-equal sizes, unless `starts` gives the offset of each chunk of the buffer.
     """
 
     chunks: int
@@ -22,21 +22,21 @@ class ChunkMap:
 
     @classmethod
     def near_equal(cls, schedule: Schedule, count: int, input_count: int = 0) -> ChunkMap:
-        """Where chunks lie if `schedule` has a buffer of `count` elements and an input of `input_count`."""
+        """Split a buffer of `count` elements and an input of `input_count` evenly into the chunks of `schedule`."""
         return cls(schedule.chunks, count, schedule.input_chunks, input_count)
 
     def stretched(self, each: int) -> ChunkMap:
-        """Where chunks lie in an array that has so many elements for each of the buffer; there is no input."""
+        """Return the map for an array with `each` elements per buffer element, and no separate input."""
         starts = tuple(each * self.start(chunk) for chunk in range(self.chunks))
         return ChunkMap(self.chunks, each * self.count, starts=starts)
 
     @property
     def length(self) -> int:
-        """Elements of the buffer and the input together."""
+        """The number of elements in the buffer and the input together."""
         return self.count + self.input_count
 
     def start(self, chunk: int) -> int:
-        """The first element of a chunk; the input follows the buffer in one row of elements."""
+        """Return the element offset of `chunk`. The input is addressed as if it directly followed the buffer."""
         if self.starts and chunk < self.chunks:
             return self.starts[chunk]
         if chunk <= self.chunks:
@@ -44,26 +44,26 @@ class ChunkMap:
         return self.count + self.input_count * (chunk - self.chunks) // self.input_chunks
 
     def elements(self, first: int, count: int) -> int:
-        """How many elements neighbouring chunks have."""
+        """Return the number of elements in `count` consecutive chunks, starting at chunk `first`."""
         return self.start(first + count) - self.start(first)
 
 
 @dataclass(frozen=True)
 class HeldChunks(ChunkMap):
-    """Where those chunks lie that a rank holds; its buffer, and its input, have no room for the others.
+    """A chunk map for a rank whose buffer and input store only some chunks of the whole array.
 
     Attributes:
-        places: The first element of each chunk, those of the input last; where a chunk is not held, any number.
-        cuts: Where each chunk of the whole array begins, and its end.
+        places: Local element offset of each chunk, input chunks last. Undefined for chunks that the rank does not hold.
+        cuts: Offset of each chunk in the whole array, followed by the array's length.
     """
 
     places: tuple[int, ...] = ()
     cuts: tuple[int, ...] = ()
 
     def start(self, chunk: int) -> int:
-        """The first element of a chunk that is held."""
+        """Return the local element offset of a chunk that this rank holds."""
         return self.places[chunk]
 
     def elements(self, first: int, count: int) -> int:
-        """How many elements neighbouring chunks have, on whatever rank."""
+        """Return the number of elements in `count` consecutive chunks from `first`, whichever rank holds them."""
         return self.cuts[first + count] - self.cuts[first]

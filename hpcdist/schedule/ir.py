@@ -1,12 +1,12 @@
-"""A collective algorithm as data: for all ranks at once, which chunk moves from whom to whom in which step.
+"""The schedule representation: which chunk moves from which rank to which in each step, for all ranks at once.
 
-Because a schedule is written for all ranks, a send without its receive cannot be expressed. Nothing here knows
-MPI or a buffer: chunks are numbers, and only a `ChunkMap` turns them into elements.
+Because a schedule covers all ranks, it cannot express a send without the matching receive. Schedules do not depend on
+MPI or on a buffer: chunks are indices, which a `ChunkMap` converts to element offsets.
 
-Words: a *step* is a set of transfers that may run together, all reading the state before the step; a *transfer*
-(one row of a step, one message) moves `count` neighbouring *chunks*. Chunks 0 .. chunks-1 are near-equal parts of
-the buffer that holds the result; a collective that must not touch what it reads (all-to-all) numbers the chunks
-of its input from `chunks` on.
+A *step* is a set of transfers that may run concurrently; all of them read the state from before the step. A *transfer*
+(one row of a step, one message) moves `count` consecutive *chunks*. Chunks 0 to `chunks - 1` are near-equal parts of
+the result buffer. A collective with a separate, read-only input (all-to-all) numbers its input chunks from `chunks`
+upwards.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ Ints = NDArray[np.int64]
 
 @dataclass(frozen=True, slots=True)
 class Transfer:
-    """One message: `count` chunks from rank `src` to rank `dst`, added to what `dst` holds or overwriting it."""
+    """One message of `count` chunks from rank `src` to rank `dst`, which reduces it into its buffer or overwrites."""
 
     src: int
     dst: int
@@ -46,7 +46,16 @@ class Transfer:
 
 @dataclass(frozen=True)
 class Rows:
-    """Transfers as columns, each an array of the same length: the fields of `Transfer`."""
+    """A table of transfers, stored as one equal-length array per field of `Transfer`. Build one with `Rows.of`.
+
+    Attributes:
+        src: Sending rank.
+        dst: Receiving rank.
+        src_chunk: First chunk read on the sender.
+        dst_chunk: First chunk written on the receiver.
+        count: Number of consecutive chunks.
+        reduce: True to reduce into the receiver's chunks, False to overwrite them.
+    """
 
     src: Ints
     dst: Ints
@@ -66,14 +75,26 @@ class Rows:
         count: ArrayLike = 1,
         dst_chunk: ArrayLike | None = None,
     ) -> Rows:
-        """Build rows from columns that broadcast together; `dst_chunk` is `chunk` unless given."""
+        """Build a table of transfers from scalars or arrays, which are broadcast against each other.
+
+        Args:
+            src: Sending ranks.
+            dst: Receiving ranks.
+            chunk: First chunk read on each sender.
+            reduce: True to reduce into the receiver's chunks, False to overwrite them.
+            count: Number of consecutive chunks per transfer.
+            dst_chunk: First chunk written on each receiver. Default: `chunk`.
+
+        Returns:
+            One row per transfer.
+        """
         columns = (src, dst, chunk, chunk if dst_chunk is None else dst_chunk, count)
         s, d, sc, dc, n, add = np.broadcast_arrays(*(np.atleast_1d(np.asarray(c, np.int64)) for c in columns), reduce)
         return cls(s, d, sc, dc, n, add.astype(bool))
 
     @classmethod
     def concatenate(cls, parts: Sequence[Rows]) -> Rows:
-        """All rows of all parts, in order."""
+        """Join several tables of transfers into one, preserving their order."""
         if not parts:
             return NO_ROWS
         if len(parts) == 1:
@@ -82,7 +103,7 @@ class Rows:
 
     @property
     def columns(self) -> tuple[NDArray, ...]:
-        """The six columns, in the order of `Transfer`."""
+        """The six column arrays, in the order of the fields of `Transfer`."""
         return (self.src, self.dst, self.src_chunk, self.dst_chunk, self.count, self.reduce)
 
     def __len__(self) -> int:
@@ -92,11 +113,11 @@ class Rows:
         return (Transfer(*row) for row in zip(*(c.tolist() for c in self.columns), strict=True))
 
     def select(self, which: NDArray | slice) -> Rows:
-        """The rows that a mask or an index array picks."""
+        """Return the rows selected by a boolean mask, an index array or a slice."""
         return Rows(*(column[which] for column in self.columns))
 
     def mirrored(self) -> Rows:
-        """The same transfers backwards, overwriting."""
+        """Return these transfers with sender and receiver swapped, and with `reduce` set to False."""
         return Rows(self.dst, self.src, self.dst_chunk, self.src_chunk, self.count, np.zeros_like(self.reduce))
 
 
@@ -104,20 +125,24 @@ NO_ROWS = Rows.of([], [], [], reduce=[])
 
 
 def each_chunk(count: Ints) -> tuple[Ints, Ints]:
-    """(row, offset) of each chunk of rows that move `count` chunks: 2 and 3 make rows 0 0 1 1 1, offsets 0 1 0 1 2."""
+    """Expand transfers of `count` chunks each into one (row index, offset within the transfer) pair per chunk.
+
+    For example, counts [2, 3] give rows [0, 0, 1, 1, 1] and offsets [0, 1, 0, 1, 2].
+    """
     row = np.repeat(np.arange(len(count)), count)
     return row, np.arange(len(row)) - np.repeat(np.cumsum(count) - count, count)
 
 
 @dataclass(frozen=True)
 class Step:
-    """Transfers that may run together, made when asked for.
+    """A set of transfers that may run concurrently, generated on demand. `Step.of` wraps existing `Rows`.
 
-    `make(None)` gives all rows; `make(rank)` may give fewer, but all in which `rank` sends or receives, so that a
-    rank of a large world pays for its own rows only.
-
-    Steps of a schedule that have one `pattern`, which is not None, move as many chunks between the same ranks and
-    differ in which: who counts and prices looks at one of them (a test holds each algorithm to it).
+    Attributes:
+        make: Generates the transfers. `make(None)` returns all of them. `make(rank)` may return fewer, but must include
+            every transfer that `rank` sends or receives. This keeps per-rank set-up cheap in large jobs.
+        pattern: Optional key. Steps of a schedule with the same key must move the same number of chunks between the
+            same ranks, and may differ only in the chunk indices. The cost model evaluates one step per pattern. Tests
+            check this for the built-in algorithms.
     """
 
     make: Callable[[int | None], Rows]
@@ -125,15 +150,15 @@ class Step:
 
     @classmethod
     def of(cls, rows: Rows) -> Step:
-        """A step of rows that exist already."""
+        """Return a step that consists of the transfers in `rows`."""
         return cls(lambda rank: rows)
 
     def rows(self) -> Rows:
-        """All transfers of the step."""
+        """Return all transfers of the step."""
         return self.make(None)
 
     def rows_of(self, rank: int) -> Rows:
-        """The transfers in which `rank` sends or receives."""
+        """Return the transfers that `rank` sends or receives."""
         rows = self.make(rank)
         return rows.select((rows.src == rank) | (rows.dst == rank))
 
@@ -143,23 +168,23 @@ class Step:
 
 @dataclass(frozen=True)
 class Contract:
-    """What holds before and after a schedule.
+    """The precondition and postcondition of a schedule, which `verify` checks.
 
-    kind            before                                  after
-    allreduce       each rank has its own contribution      each rank has the sum of all in every chunk
-    reduce_scatter  the same                                rank owner[c] has the sum of all in chunk c
-    allgather       rank owner[c] has chunk c               each rank has every chunk
-    alltoall        input chunk d of rank s is for rank d   chunk s of rank d is what s had for d
-    move            ranks holders[0][:, c] have chunk c     ranks holders[1][:, c] have it
-    sum             they have a summand of it               ranks holders[1][:, c] have the sum
-    switched        the same, and all others have nothing   the same
+    kind            before                                    after
+    allreduce       each rank has its own contribution        each rank has the full sum in every chunk
+    reduce_scatter  each rank has its own contribution        rank owner[c] has the full sum in chunk c
+    allgather       rank owner[c] has chunk c                 each rank has every chunk
+    alltoall        input chunk d of rank s is for rank d     chunk s of rank d is input chunk d of rank s
+    move            ranks holders[0][:, c] have chunk c       ranks holders[1][:, c] have chunk c
+    sum             ranks holders[0][:, c] have a summand     ranks holders[1][:, c] have the sum
+    switched        as for sum; other ranks start from zero   as for sum
 
-    With one owner for all chunks, reduce_scatter is MPI's reduce and allgather is MPI's bcast.
+    If one rank owns all chunks, reduce_scatter is MPI_Reduce and allgather is MPI_Bcast.
     """
 
     kind: str
-    owner: Any = field(default=None, compare=False)  # Ints, or None where no chunk is anybody's
-    holders: Any = field(default=None, compare=False)  # two arrays of booleans [rank, chunk], or None
+    owner: Any = field(default=None, compare=False)  # the owner rank of each chunk (Ints), or None
+    holders: Any = field(default=None, compare=False)  # (before, after): boolean arrays [rank, chunk], or None
 
 
 ALLREDUCE = Contract("allreduce")
@@ -167,21 +192,28 @@ ALLTOALL = Contract("alltoall")
 
 
 def reduce_scatter_to(owner: ArrayLike) -> Contract:
-    """The contract of a reduce-scatter that leaves chunk c at rank `owner[c]`."""
+    """Return the contract of a reduce-scatter that leaves the sum of chunk c on rank `owner[c]`."""
     return Contract("reduce_scatter", np.asarray(owner, np.int64))
 
 
 def allgather_from(owner: ArrayLike) -> Contract:
-    """The contract of an all-gather that finds chunk c at rank `owner[c]`."""
+    """Return the contract of an all-gather in which chunk c starts on rank `owner[c]`."""
     return Contract("allgather", np.asarray(owner, np.int64))
 
 
 @dataclass(frozen=True)
 class Schedule:
-    """Steps for `size` ranks over a buffer cut into `chunks`, and the contract they keep.
+    """A collective algorithm for a fixed number of ranks, as a sequence of steps over a chunked buffer.
 
-    `alike` promises that every rank sends and receives as much as every other in each step, so that counting and
-    pricing need look at one rank only (a test holds each algorithm to the promise).
+    Attributes:
+        name: Name of the algorithm, used in output and error messages.
+        size: Number of ranks.
+        chunks: Number of near-equal chunks into which the buffer is split.
+        steps: The steps, in execution order.
+        contract: The collective that the steps implement. Default: all-reduce.
+        input_chunks: Number of chunks of a separate read-only input, as in all-to-all. 0 for in-place collectives.
+        alike: Declares that all ranks send and receive equal amounts in each step, so that the cost model needs to
+            evaluate only one rank. Tests check this for the built-in algorithms.
     """
 
     name: str
@@ -194,20 +226,23 @@ class Schedule:
 
     @property
     def all_chunks(self) -> int:
-        """How many chunk numbers there are: those of the buffer, then those of the input."""
+        """The number of chunks in the buffer and the separate input together."""
         return self.chunks + self.input_chunks
 
     line = Renamed("all_chunks")
 
     def rows_of(self, rank: int) -> Iterator[tuple[int, Rows]]:
-        """(step number, rows of `rank`) for each step in which `rank` has any."""
+        """Yield (step index, transfers of `rank`) for each step in which `rank` sends or receives."""
         for number, step in enumerate(self.steps):
             rows = step.rows_of(rank)
             if len(rows):
                 yield number, rows
 
     def text(self, guilty: int | None = None) -> str:
-        """One line per step; `c2+` adds chunk 2 to what the receiver holds, `c2` overwrites it."""
+        """Format the schedule with one line per step, and mark the step with index `guilty`, if given.
+
+        `0->1 c2+` means that rank 0 sends chunk 2 and rank 1 reduces it. Without the `+`, rank 1 overwrites its chunk.
+        """
         width = len(str(max(0, len(self.steps) - 1)))
         lines = [f"{self.name}: {self.size} ranks, {self.chunks} chunks, {len(self.steps)} steps"]
         for number, step in enumerate(self.steps):

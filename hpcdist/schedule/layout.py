@@ -1,7 +1,8 @@
-"""Who holds what of a logical array: replicated, sharded at any offsets, or partial, a sum that is still owed.
+"""Layouts of a distributed array: replicated, sharded at arbitrary offsets, or partial (not yet reduced).
 
-A collective is a transition from one layout to another: partial to replicated is an all-reduce, partial to sharded a
-reduce-scatter, sharded to replicated an all-gather; sharded to sharded a reshard, an expert's move, an elastic restore.
+A collective is a transition between two layouts. Partial to replicated is an all-reduce, partial to sharded is a
+reduce-scatter, and sharded to replicated is an all-gather. Sharded to sharded covers resharding, expert migration and
+restoring a checkpoint on a different number of ranks.
 """
 
 from __future__ import annotations
@@ -14,17 +15,17 @@ from typing import NamedTuple
 
 
 def near_equal(length: int, parts: int) -> list[int]:
-    """Where near-equal parts of a length begin, and its end; some are empty if there are more parts."""
+    """Return the `parts + 1` boundaries that split `length` evenly. Some parts are empty if `parts > length`."""
     return [length * number // parts for number in range(parts + 1)]
 
 
 def part(length: int, number: int, parts: int) -> slice:
-    """One of these parts."""
+    """Return the slice of part `number` when `length` is split into `parts` near-equal parts."""
     return slice(length * number // parts, length * (number + 1) // parts)
 
 
 class Piece(NamedTuple):
-    """Rows `start` .. `stop` - 1, held by a rank."""
+    """The rows `start` to `stop - 1` of a distributed array, held by `rank`."""
 
     rank: int
     start: int
@@ -33,15 +34,15 @@ class Piece(NamedTuple):
 
 @dataclass(frozen=True)
 class Layout:
-    """Who holds which rows of a logical array; a row is what one index of its first axis selects.
+    """The distribution of an array's rows (indices along its first axis) over ranks.
 
     Attributes:
-        length: Rows of the whole array.
-        pieces: What is held; a rank has its pieces in its memory in this order, one behind the other.
-        partial: Whether what ranks hold are summands, so that the array is their sum.
+        length: Number of rows in the whole array.
+        pieces: The row ranges that ranks hold. Each rank stores its pieces contiguously, in this order.
+        partial: Whether the ranks hold summands, so that the logical array is their sum.
 
     Raises:
-        ValueError: a piece lies outside the array, a rank holds a row twice, or a summand is not of the whole array.
+        ValueError: If a piece lies outside the array, a rank holds a row twice, or a summand does not cover all rows.
     """
 
     length: int
@@ -51,40 +52,50 @@ class Layout:
     def __post_init__(self) -> None:
         for piece in self.pieces:
             if not 0 <= piece.start <= piece.stop <= self.length or piece.rank < 0:
-                raise ValueError(f"{piece} is no part of {self.length} rows on ranks from 0 on.")
+                raise ValueError(f"{piece} must lie within the {self.length} rows of the array and have a rank >= 0.")
             if self.partial and piece[1:] != (0, self.length):
-                raise ValueError(f"a summand is of the whole array, rows 0..{self.length}, and not {piece}.")
+                raise ValueError(f"each piece of a partial layout must cover all {self.length} rows, got {piece}.")
         for one, other in pairwise(sorted(self.pieces)):
             if one.rank == other.rank and other.start < min(one.stop, other.stop):
                 raise ValueError(f"rank {one.rank} holds rows {other.start}..{min(one.stop, other.stop) - 1} twice.")
 
     @classmethod
     def replicated(cls, length: int, ranks: Iterable[int]) -> Layout:
-        """Each rank holds all."""
+        """Return the layout in which each of `ranks` holds a full copy of an array of `length` rows."""
         return cls(length, tuple(Piece(rank, 0, length) for rank in ranks))
 
     @classmethod
     def summands(cls, length: int, ranks: Iterable[int]) -> Layout:
-        """Each rank holds a summand of all: the layout called partial."""
+        """Return the partial layout in which each of `ranks` holds a summand of all `length` rows."""
         return cls(length, cls.replicated(length, ranks).pieces, partial=True)
 
     @classmethod
     def sharded(cls, length: int, ranks: Sequence[int], offsets: Sequence[int] | None = None) -> Layout:
-        """Each rank holds the next part: near-equal ones, or those that begin at `offsets`.
+        """Return the layout in which each rank holds one contiguous shard.
+
+        Args:
+            length: Number of rows in the whole array.
+            ranks: The rank that holds each shard, in shard order.
+            offsets: First row of each shard. Default: near-equal shards.
+
+        Returns:
+            The sharded layout.
 
         Raises:
-            ValueError: there are not as many offsets as ranks, they do not rise, or the first is not 0.
+            ValueError: If `offsets` does not have one entry per rank, is not ascending, or does not start at 0.
         """
         if offsets is None:
             offsets = [part(length, number, len(ranks)).start for number in range(len(ranks))]
         cuts = [*offsets, length]
         if len(offsets) != len(ranks) or cuts != sorted(cuts) or cuts[0] != 0:
-            raise ValueError(f"{len(ranks)} ranks need as many offsets, from 0 up to {length}, not {list(offsets)}.")
+            raise ValueError(
+                f"{len(ranks)} ranks need one offset each, ascending from 0 and at most {length}, got {list(offsets)}."
+            )
         return cls(length, tuple(Piece(rank, *ends) for rank, ends in zip(ranks, pairwise(cuts), strict=True)))
 
     @cached_property
     def ranks(self) -> tuple[int, ...]:
-        """Who has a part in it, were it without any row; ascending."""
+        """The ranks in the layout, in ascending order, including ranks whose pieces are empty."""
         return tuple(sorted({piece.rank for piece in self.pieces}))
 
     @cached_property
@@ -97,15 +108,15 @@ class Layout:
         return placed
 
     def held(self, rank: int) -> tuple[tuple[int, Piece], ...]:
-        """(row of the rank's own memory at which it begins, piece) of each piece of a rank."""
+        """Return (first row in the rank's local array, piece) for each piece that `rank` holds."""
         return self._by_rank.get(rank, ())
 
     def rows(self, rank: int) -> int:
-        """How many rows a rank holds."""
+        """Return the number of rows that `rank` holds."""
         return sum(piece.stop - piece.start for _, piece in self.held(rank))
 
     def cuts(self) -> Iterator[int]:
-        """Where pieces begin and end."""
+        """Yield the boundaries of the array and of every piece, unsorted and with duplicates."""
         yield from (0, self.length)
         for piece in self.pieces:
             yield from piece[1:]
@@ -121,7 +132,7 @@ class Layout:
 
 
 def _spans(ranks: Sequence[int]) -> str:
-    """Ranks as text, in their order, with .. for those between two."""
+    """Format ranks in the given order, abbreviating consecutive runs, as in "0..3,7"."""
     runs: list[list[int]] = []
     for rank in ranks:
         if runs and rank == runs[-1][-1] + 1:

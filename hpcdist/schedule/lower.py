@@ -1,12 +1,11 @@
-"""From a schedule to one rank's program: messages cut into segments, and what must be complete before what.
+"""Lowering: translate a schedule into one rank's program of segmented messages and their dependencies.
 
-What an operation depends on is found from the ranges that each reads and writes, so that with segments the reduction
-of one, the receive of the next and the forwarding of the previous overlap, across steps, without changing what a step
-means.
+Dependencies are derived from the ranges that each operation reads and writes. Reducing one segment, receiving the next
+and forwarding the previous one can therefore overlap, even across steps, without changing the result.
 
-In an average each rank divides what it contributes by a power of two, not below the number of ranks, before it sends
-it or adds to it; the complete sum is divided by what is left. So the average of finite floats is finite, whatever the
-order of additions. It has the bits of the sum's quotient, but for numbers so small that the power of two rounds them.
+To average, each rank pre-divides its contribution by the smallest power of two >= the number of ranks, and the final
+sum is divided by the remaining factor. The average of finite floats is thus finite in any reduction order. It is
+bitwise equal to sum / size, except for values so small that the pre-division rounds them.
 """
 
 from __future__ import annotations
@@ -27,9 +26,9 @@ from hpcdist.schedule.program import HERE, Kind, Operation, Place, Program
 from hpcdist.schedule.reach import NEVER, Reach
 
 NOBODY_REACHED = Reach()
-SEGMENT = 4 << 20  # bytes of a piece of a message in host memory, unless there is a reason for less
-# Bytes of the largest buffer in pieces that are sent at once: each is copied twice more, for which Open MPI keeps
-# memory, and where cores are slower than links (two cores, 10 Gbit/s) larger buffers take up to 1.5 times as long so.
+SEGMENT = 4 << 20  # default segment size for messages in host memory, in bytes
+# Largest buffer (bytes) that is sent in eager-sized segments. Eager sends cost two extra copies and memory in
+# Open MPI; where cores are slower than links (two cores, 10 Gbit/s), larger buffers take up to 1.5 times as long.
 LARGEST_AT_ONCE = 1 << 24
 
 T = TypeVar("T")
@@ -37,14 +36,14 @@ T = TypeVar("T")
 
 @dataclass
 class Hazards:
-    """Which operations last wrote, and have since read, each part of a rank's memory."""
+    """Tracks the last writer and the subsequent readers of each range of a rank's memory, to derive dependencies."""
 
     cuts: list[int] = field(default_factory=lambda: [0])
     writer: list[int | None] = field(default_factory=lambda: [None])
     readers: list[set[int]] = field(default_factory=lambda: [set()])
 
     def _parts(self, start: int, stop: int) -> range:
-        """The indices of the parts that make up a range, after cutting at its ends."""
+        """Split the tracked ranges at `start` and `stop`, and return the indices of the ranges in between."""
         return range(self._cut(start), self._cut(stop))
 
     def _cut(self, at: int) -> int:
@@ -56,18 +55,18 @@ class Hazards:
         return index
 
     def read(self, operation: int, start: int, stop: int) -> set[int]:
-        """Note a read; returns the operations that must be complete before it."""
+        """Record that `operation` reads a range, and return the operations that must complete first."""
         parts = self._parts(start, stop)
         for part in parts:
             self.readers[part].add(operation)
         return {w for w in (self.writer[part] for part in parts) if w is not None}
 
     def is_written(self, start: int, stop: int) -> bool:
-        """Whether anything has written there."""
+        """Return whether any operation has written to part of the range."""
         return any(self.writer[part] is not None for part in self._parts(start, stop))
 
     def unwritten(self, start: int, stop: int) -> list[tuple[int, int]]:
-        """(start, stop) of each range there that nothing has written."""
+        """Return (start, stop) for each part of the range that no operation has written."""
         ranges: list[tuple[int, int]] = []
         for part in self._parts(start, stop):
             if self.writer[part] is None:
@@ -76,7 +75,7 @@ class Hazards:
         return ranges
 
     def write(self, operation: int, start: int, stop: int) -> set[int]:
-        """Note a write; returns the operations that must be complete before it."""
+        """Record that `operation` writes a range, and return the operations that must complete first."""
         before: set[int] = set()
         for part in self._parts(start, stop):
             before |= self.readers[part]
@@ -88,7 +87,7 @@ class Hazards:
 
 @dataclass(frozen=True, slots=True)
 class _Message:
-    """A transfer in elements, as one rank sees it."""
+    """A transfer with its chunk indices converted to element offsets and an element count."""
 
     row: Transfer
     src_start: int
@@ -96,7 +95,7 @@ class _Message:
     count: int
 
     def cut(self, segment: int) -> Iterator[tuple[int, int]]:
-        """(offset, count) of each segment; both ends cut alike, since both know the count."""
+        """Yield (offset, count) for each segment. Sender and receiver compute the same segments."""
         for offset in range(0, self.count, segment):
             yield offset, min(segment, self.count - offset)
 
@@ -129,15 +128,15 @@ class _Lowering:
         self.incoming = [self._incoming(number, messages) for number, messages in self.steps]
         self.outgoing = [self._outgoing(messages) for _, messages in self.steps]
         self.inboxes, self.outboxes = _two_boxes(self.incoming), _two_boxes(self.outgoing)
-        self.hazards: dict[int, Hazards] = defaultdict(Hazards)  # by whose memory it is
+        self.hazards: dict[int, Hazards] = defaultdict(Hazards)  # keyed by the rank that owns the memory
         self.operations: list[Operation] = []
-        self.barrier: int | None = None  # the last one
+        self.barrier: int | None = None  # index of the most recent barrier
         self.at_once = average and at_once
-        self.room = 1 << (schedule.size - 1).bit_length() if average and not at_once else 1  # for the sum
-        self.sums = self._sums() if schedule.size % self.room else {}
+        self._prescale = 1 << (schedule.size - 1).bit_length() if average and not at_once else 1
+        self.sums = self._sums() if schedule.size % self._prescale else {}
 
     def _messages(self, rows: Rows) -> list[_Message]:
-        """The rows of a step that move any element at all."""
+        """Convert the transfers of a step to messages, dropping empty ones."""
         start = self.chunk_map.start
         messages = []
         for row in rows:
@@ -155,10 +154,11 @@ class _Lowering:
         return m.row.dst == self.rank and self._is_sent(m)
 
     def _incoming(self, number: int, messages: list[_Message]) -> dict[int, int]:
-        """Which messages of a step cannot be received in place, with their counts; when staged, none can.
+        """Return {message index: element count} for the messages of a step that must be received into the inbox.
 
-        Nor can those to be reduced, and those whose place is still read: receiving over what the same step sends would
-        have to wait for the send, and the peer, doing the same, for ours.
+        These are all messages of a staged program, messages to be reduced, and messages whose target range the same
+        step still reads. Receiving the last kind in place would wait for this rank's send while the peer waits for its
+        own, which deadlocks.
         """
         reads = [(m.src_start, m.src_start + m.count) for m in messages if m.row.src == self.rank]
         boxed = {}
@@ -170,16 +170,16 @@ class _Lowering:
         return boxed
 
     def _outgoing(self, messages: list[_Message]) -> dict[tuple[int, int], int]:
-        """The ranges of a step that are copied out to be sent, with their counts: once, if they go to several ranks."""
+        """Return {(start, count): count} for the ranges that a staged step copies to the outbox, each range once."""
         return {(m.src_start, m.count): m.count for m in messages if self.staged and self._sends(m)}
 
     def run(self) -> tuple[Operation, ...]:
-        """All operations, each after those it depends on."""
+        """Return all operations of the rank, in dependency order."""
         inbox = self.chunk_map.length
         outbox = inbox + sum(self.inboxes)
         inboxes, outboxes = cycle((inbox, inbox + self.inboxes[0])), cycle((outbox, outbox + self.outboxes[0]))
         if self.reach.ranks:
-            self._make_room(0, 0, self.chunk_map.count)  # before others read it
+            self._predivide(0, 0, self.chunk_map.count)  # before other ranks read the buffer
         for (number, messages), incoming, outgoing in zip(self.steps, self.incoming, self.outgoing, strict=True):
             if number in self.reach.barriers:
                 self._barrier(number)
@@ -193,7 +193,7 @@ class _Lowering:
             else:
                 self._exchange(number, messages)
             for index, place in places.items():
-                self._take(number, messages[index], Place(HERE, place))
+                self._consume(number, messages[index], Place(HERE, place))
             self._divide_sums(number)
         self._copy_the_rest()
         return tuple(self.operations)
@@ -201,21 +201,21 @@ class _Lowering:
     # --- messages ---
 
     def _send_all(self, step: int, messages: list[_Message], places: dict[tuple[int, int], int]) -> None:
-        """The messages that a step sends, from where they lie or from their copies in the outbox."""
+        """Add the sends of a step, either directly from the buffer or from copies in the outbox."""
         sent = [m for m in messages if self._sends(m)]
         for m in sent:
-            self._make_room(step, m.src_start, m.count)
+            self._predivide(step, m.src_start, m.count)
         first_of = {(m.src_start, m.count): m for m in reversed(sent)}
         for source, place in places.items():
             m = first_of[source]
             self._work(Kind.COPY, step, m, Place(HERE, place), [self._source(step, m)], m.row.dst)
-        # Each begins with its neighbour: if all began with rank 0, its link would be full and the others idle.
+        # Start with the next rank: if all ranks sent to rank 0 first, its link would be the bottleneck.
         for m in sorted(sent, key=lambda m: (m.row.dst - self.rank) % self.schedule.size):
             copied = places.get((m.src_start, m.count))
             self._send(step, m, self._source(step, m).start if copied is None else copied)
 
     def _cut(self, m: _Message) -> Iterator[tuple[int, int]]:
-        """(offset, count) of each segment, as its peer has them; what is no message is not cut, if anything is none."""
+        """Yield (offset, count) for each segment of a message. Transfers through shared memory are not segmented."""
         if self.reach.inside(m.row.src, m.row.dst):
             return m.cut(m.count)
         return m.cut(self.segments[m.row.dst if m.row.src == self.rank else m.row.src])
@@ -232,31 +232,31 @@ class _Lowering:
             before = self.hazards[HERE].write(len(self.operations), start, start + count)
             self._add(Kind.RECV, step, start, count, before, peer=m.row.src, row=m.row.dst_chunk, segment=segment)
 
-    def _take(self, step: int, m: _Message, operand: Place) -> None:
-        """Reduce or copy what lies at `operand` into its place."""
+    def _consume(self, step: int, m: _Message, operand: Place) -> None:
+        """Add operations that reduce or copy the data at `operand` into the destination of message `m`."""
         target, operands = Place(HERE, m.dst_start), [operand]
         if m.row.reduce:
-            self._make_room(step, m.dst_start, m.count)
-            mine = self._mine(step, m)
+            self._predivide(step, m.dst_start, m.count)
+            mine = self._own_operand(step, m)
             operands = [operand, mine] if m.row.src < m.row.dst else [mine, operand]
         self._work(Kind.REDUCE if m.row.reduce else Kind.COPY, step, m, target, operands, m.row.src)
 
-    # --- memory of others ---
+    # --- direct access to the memory of other ranks ---
 
     def _source(self, step: int, m: _Message) -> Place:
-        """Where a message is read."""
+        """Return the location from which the data of message `m` is read."""
         if self.reach.ranks and m.row.src in self.reach.ranks:
             return self._read_at(step, m.row.src, m.row.src_chunk)
         return Place(HERE, m.src_start)
 
-    def _mine(self, step: int, m: _Message) -> Place:
-        """Where what a rank adds to is read; once it has added, in the result."""
+    def _own_operand(self, step: int, m: _Message) -> Place:
+        """Return the location of this rank's own operand: its contribution at first, the partial result later."""
         if self.hazards[HERE].is_written(m.dst_start, m.dst_start + m.count):
             return Place(HERE, m.dst_start)
         return self._read_at(step, self.rank, m.row.dst_chunk)
 
     def _read_at(self, step: int, rank: int, chunk: int) -> Place:
-        """Where the chunks of a rank are read: in its input as long as nobody has written them, if there is one."""
+        """Return the location of a rank's chunk: its separate input, if any, until the chunk is first written."""
         here = HERE if rank == self.rank else rank
         start = self.chunk_map.start
         if self.chunk_map.input_chunks and self.reach.ranks:
@@ -265,13 +265,13 @@ class _Lowering:
         return Place(here, start(chunk))
 
     def _exchange(self, step: int, messages: list[_Message]) -> None:
-        """Write what others get, and reduce what they have, in the order of the ranks."""
+        """Add the direct transfers of a step: write copies to the peers, and reduce their data in rank order."""
         sums: dict[tuple[int, int], list[_Message]] = {}
         for m in messages:
             if self._is_sent(m):
                 continue
             if m.row.src == m.row.dst:
-                self._take(step, m, self._source(step, m))
+                self._consume(step, m, self._source(step, m))
             elif not m.row.reduce and m.row.src == self.rank:
                 self._work(Kind.COPY, step, m, Place(m.row.dst, m.dst_start), [self._source(step, m)], m.row.dst)
             elif m.row.reduce and m.row.dst == self.rank:
@@ -279,27 +279,27 @@ class _Lowering:
         for group in sums.values():
             m = group[0]
             operands = sorted(
-                [(self.rank, self._mine(step, m)), *((each.row.src, self._source(step, each)) for each in group)]
+                [(self.rank, self._own_operand(step, m)), *((each.row.src, self._source(step, each)) for each in group)]
             )
             places = [place for _, place in operands]
             divisor = len(places) if self.at_once else 1
             self._work(Kind.REDUCE, step, m, Place(HERE, m.dst_start), places, m.row.src, divisor=divisor)
 
     def _fetch(self, step: int, messages: list[_Message], places: dict[int, int]) -> None:
-        """Copy what others have aside, before anybody overwrites it."""
+        """Copy the peers' data to the inbox, then add a barrier so that no rank overwrites its data too early."""
         for index, m in enumerate(messages):
             if m.row.dst == self.rank and not self._is_sent(m):
                 self._work(Kind.COPY, step, m, Place(HERE, places[index]), [self._source(step, m)], m.row.src)
         self._barrier(step)
 
     def _barrier(self, step: int) -> None:
-        """What comes before it is complete when it begins, and all that comes later waits for it."""
+        """Add a barrier that depends on all earlier operations and that all later operations depend on."""
         since = range(self.barrier or 0, len(self.operations))
         self._add(Kind.BARRIER, step, 0, 0, set(since))
         self.barrier = len(self.operations) - 1
 
     def _copy_the_rest(self) -> None:
-        """From an input of its own, what nobody has written in the result."""
+        """Copy the chunks that no step has written from the separate input to the result buffer."""
         if not (self.reach.ranks and self.chunk_map.input_chunks):
             return
         written = self.reach.first_write[self.reach.ranks.index(self.rank)] != NEVER
@@ -312,14 +312,14 @@ class _Lowering:
 
     # --- averages ---
 
-    def _make_room(self, step: int, start: int, count: int) -> None:
-        """Divide what this rank contributes there, unless that is done, or something else is there."""
-        if self.room > 1:
+    def _predivide(self, step: int, start: int, count: int) -> None:
+        """Pre-divide this rank's contribution for an average, skipping ranges that have already been written."""
+        if self._prescale > 1:
             for begin, end in self.hazards[HERE].unwritten(start, start + count):
-                self._divide(step, begin, end, self.room)
+                self._divide(step, begin, end, self._prescale)
 
     def _sums(self) -> dict[int, NDArray[np.bool_]]:
-        """After which steps which chunks hold a sum of this rank's that is complete and stays."""
+        """Return {step: chunk mask} for the chunks whose final sum this rank completes in each step."""
         chunks = self.schedule.chunks
         last, adds = np.full(chunks, -1), np.zeros(chunks, bool)
         for number, messages in self.steps:
@@ -332,15 +332,15 @@ class _Lowering:
         return {number: adds & (last == number) for number in set(last[adds].tolist())}
 
     def _divide_sums(self, step: int) -> None:
-        """Divide the sums that this step has completed by what is left of the number of ranks."""
+        """Divide the sums completed in `step` by the factor that remains after the pre-division."""
         if step in self.sums:
             edges = np.flatnonzero(np.diff(self.sums[step], prepend=False, append=False))
             for run, behind in edges.reshape(-1, 2).tolist():
                 start, stop = self.chunk_map.start(run), self.chunk_map.start(behind)
-                self._divide(step, start, stop, self.schedule.size / self.room)
+                self._divide(step, start, stop, self.schedule.size / self._prescale)
 
     def _divide(self, step: int, start: int, stop: int, divisor: float) -> None:
-        """Divide what is there, in pieces: no segment of a message waits for more than its own."""
+        """Add a division of a range, segment by segment, so that each send waits only for its own segment."""
         segment = stop - start if self.reach.ranks else min(self.segments)
         for at in range(start, stop, segment or 1):
             count = min(segment, stop - at)
@@ -359,7 +359,7 @@ class _Lowering:
         peer: int,
         divisor: float = 1,
     ) -> None:
-        """Put the elements at the operands, combined, into those at `target`."""
+        """Add one REDUCE or COPY operation per segment, reading `operands` and writing `target`."""
         for offset, count in self._cut(m):
             number = len(self.operations)
             before: set[int] = set()
@@ -379,13 +379,13 @@ class _Lowering:
 
 
 def _two_boxes(wanted: Sequence[dict[Any, int]]) -> tuple[int, int]:
-    """The sizes of two boxes that steps use in turn, so that one fills while the other is emptied."""
+    """Return the sizes of two staging buffers that steps use alternately (double buffering)."""
     needs = [sum(counts.values()) for counts in wanted if counts]
     return max(needs[::2], default=0), max(needs[1::2], default=0)
 
 
 def _places(wanted: dict[T, int], boxes: Iterator[int]) -> dict[T, int]:
-    """Where in the next box each count has its room; a step that wants none leaves the box to the next."""
+    """Assign each entry of `wanted` an offset in the next staging buffer. An empty step does not use up a buffer."""
     free = next(boxes) if wanted else 0
     places = {}
     for key, count in wanted.items():
@@ -394,7 +394,7 @@ def _places(wanted: dict[T, int], boxes: Iterator[int]) -> dict[T, int]:
 
 
 def segment_between_hosts(nbytes: int, eager: int | None) -> int:
-    """Bytes of a segment of a buffer of `nbytes` in host memory, where messages up to `eager` are sent at once."""
+    """Return the segment size in bytes for a host buffer of `nbytes`, given MPI's eager limit `eager` in bytes."""
     return min(SEGMENT, eager) if eager and nbytes <= LARGEST_AT_ONCE else SEGMENT
 
 
@@ -410,25 +410,28 @@ def lower(
     reads_input: bool = False,
     at_once: bool = False,
 ) -> Program:
-    """The program of `rank`.
+    """Translate a schedule into the program of one rank.
 
     Args:
-        schedule: a verified schedule.
-        rank: whose part to take.
-        chunk_map: where the chunks lie.
-        segment: elements of a segment; messages are cut into segments of this size. One for each peer, if there are
-            several, and what two ranks send each other must be cut alike by both.
-        staged: whether every message goes through inbox and outbox: what is sent is copied out first, and what is
-            received is copied, or reduced, from the inbox.
-        average: whether sums are divided by the number of ranks. They are of floats then.
-        reachable: the ranks that reach each other's memory, see `schedule.reach`; this one is among them, or there
-            are none.
-        reads_input: whether these read what each contributes from an input of its own, which is as long as the buffer
-            and is left as it is. Where the schedule does not allow that, the program does not: see `Program`.
-        at_once: whether a REDUCE may divide what it adds, which saves an average of ranks that all reach each other
-            the room for partial sums.
+        schedule: A verified schedule.
+        rank: The rank to generate the program for.
+        chunk_map: The element offsets of the chunks.
+        segment: Segment size in elements, or one size per peer. Two ranks must use the same size for each other.
+        staged: Whether all messages pass through staging buffers: outgoing data is first copied to the outbox, and
+            incoming data is copied or reduced from the inbox.
+        average: Whether to divide the sums by the number of ranks. Requires floating-point data.
+        reachable: The ranks with direct access to each other's memory (see `schedule.reach`). Must include `rank` or be
+            empty.
+        reads_input: Whether those ranks read contributions from a separate, read-only input of the same length as the
+            buffer. Ignored if the schedule does not allow it; check `Program.reads_input`.
+        at_once: Whether a REDUCE operation may also divide its result. If all ranks access each other's memory, an
+            average then needs no pre-division.
 
-    Raises: ValueError for a rank outside the schedule or a segment below 1.
+    Returns:
+        The program of `rank`.
+
+    Raises:
+        ValueError: If `rank` is not in the schedule or a segment size is less than 1.
     """
     if not 0 <= rank < schedule.size:
         raise ValueError(f"{schedule.name} is for ranks 0..{schedule.size - 1}; there is no rank {rank} in it.")

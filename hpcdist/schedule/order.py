@@ -1,4 +1,4 @@
-"""In which order a driver without choice of its own starts a program's operations and waits for them."""
+"""A static order in which a sequential executor starts a program's operations and waits for them."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from hpcdist.schedule.program import Kind, Operation
 
 
 class Act(Enum):
-    """What a driver does with an operation: one that takes other ranks is started and waited for, the others done."""
+    """An executor's action on an operation: messages and barriers are started and awaited, local work is just done."""
 
     START = "start"
     WAIT = "wait"
@@ -17,11 +17,11 @@ class Act(Enum):
 
 
 def in_order(operations: tuple[Operation, ...]) -> list[tuple[Act, int]]:
-    """One good order for a driver that does one thing after the other: (what to do, number of the operation).
+    """Return a deadlock-free execution order for a sequential executor, as (action, operation index) pairs.
 
-    Messages and barriers start as soon as what they need is complete, receives before sends; the driver waits only
-    where the next reduction, or a message that would reuse a range, cannot go on without. No rank waits for anything
-    that its peer would start only after a later step, so programs made from one schedule cannot deadlock.
+    Messages and barriers start as soon as their dependencies are complete, receives before sends. The executor waits
+    only when the next reduction, or a message that reuses a range, requires it. No rank waits for a message that its
+    peer starts only after a later step, so the programs of one schedule cannot deadlock.
     """
     missing = [len(op.after) for op in operations]
     unblocks: list[list[int]] = [[] for _ in operations]
@@ -38,7 +38,7 @@ def in_order(operations: tuple[Operation, ...]) -> list[tuple[Act, int]]:
     order: list[tuple[Act, int]] = []
 
     def offer(number: int) -> None:
-        """Put a message on the heap if nothing keeps it: dependencies, or an earlier message of the pair."""
+        """Mark a message as startable if its dependencies are complete and it is the next one for its peer."""
         op = operations[number]
         key = (op.kind, op.peer)
         if op.kind.waits and not missing[number] and position[number] == heads[key]:

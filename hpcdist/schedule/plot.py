@@ -1,4 +1,4 @@
-"""A schedule as a drawing: time runs to the right, one line per rank, one arrow per transfer."""
+"""Text and graphical views of a schedule. Figures have one line per rank and one arrow per transfer."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from matplotlib.figure import Figure
 from hpcdist.schedule.ir import Schedule, Transfer
 from hpcdist.util import atomic_files
 
-MOST_ARROWS = 4000  # more cannot be told apart
-MOST_LABELS = 100  # transfers
-MOST_LINES = 4  # of a message of several chunks
-APART = 0.09  # of two of them, in ranks
-NEAR = 0.34  # ranks from the sender, where the label of its only message in a step stands
-FAN = 0.3  # of the way from a sender of several
+MOST_ARROWS = 4000  # larger figures are unreadable
+MOST_LABELS = 100  # arrows are labelled only up to this number of transfers
+MOST_LINES = 4  # a message with more chunks is drawn as one wide arrow
+APART = 0.09  # spacing between the arrows of one message, in ranks
+NEAR = 0.34  # distance of a label from a sender with one message in the step, in ranks
+FAN = 0.3  # label position if the sender has several messages, as a fraction of the arrow
 
 
 def grid(schedule: Schedule) -> str:
-    """What every rank receives in every step, as text: `+c2<0` adds chunk 2 from rank 0, `=c2<0` overwrites it."""
+    """Format a rank-by-step table of received chunks: `+c2<0` reduces chunk 2 from rank 0, `=c2<0` overwrites it."""
     cells: dict[tuple[int, int], list[str]] = {}
     for number, step in enumerate(schedule.steps):
         for row in step.rows():
@@ -42,22 +42,24 @@ def grid(schedule: Schedule) -> str:
 
 
 def draw(schedule: Schedule, path: Path, nodes: Sequence[int] | None = None) -> None:
-    """Draw the schedule to `path` (.png, .svg or .pdf): solid arrows add, dashed ones overwrite.
+    """Draw a schedule to an image file. Solid arrows reduce, and dashed arrows overwrite.
 
-    A message has an arrow for each of its chunks, in the colour of the chunk, side by side; one of many chunks has one
-    wide arrow. Chunk numbers stand at the arrows where there is room. Missing folders are made.
+    Each chunk of a message has its own coloured arrow; a message with many chunks has one wide arrow. In small
+    schedules the arrows are labelled with chunk indices.
 
     Args:
-        schedule: What to draw.
-        path: Where to.
-        nodes: The node of each rank, to shade every other one; a node without a neighbour is not shaded.
+        schedule: The schedule to draw.
+        path: Output file (.png, .svg or .pdf). Missing directories are created.
+        nodes: The node of each rank. If there are several nodes, alternate nodes are shaded.
 
-    Raises: ValueError if there are more transfers than an eye can follow.
+    Raises:
+        ValueError: If the schedule has more than `MOST_ARROWS` transfers.
     """
     transfers = [(n, row) for n, step in enumerate(schedule.steps) for row in step.rows() if row.src != row.dst]
     if len(transfers) > MOST_ARROWS:
         raise ValueError(
-            f"{schedule.name} on {schedule.size} ranks has {len(transfers)} transfers; {MOST_ARROWS} can be drawn."
+            f"{schedule.name} on {schedule.size} ranks has {len(transfers)} transfers, but at most {MOST_ARROWS} "
+            "can be drawn; use fewer ranks."
         )
     steps = len(schedule.steps)
     size = (max(4.5, 1.3 * steps + 1.5), max(2.5, 0.6 * schedule.size + 1.4))
@@ -65,7 +67,7 @@ def draw(schedule: Schedule, path: Path, nodes: Sequence[int] | None = None) -> 
     FigureCanvasAgg(figure)
     axes = figure.add_subplot()
     axes.set(xlim=(0, max(1, steps)), ylim=(schedule.size - 0.5, -0.5), xlabel="step", ylabel="rank")
-    axes.set_title(f"{schedule.name}, {schedule.size} ranks: solid adds, dashed overwrites", fontsize="medium")
+    axes.set_title(f"{schedule.name}, {schedule.size} ranks: solid reduces, dashed overwrites", fontsize="medium")
     axes.set_xticks([n + 0.5 for n in range(steps)], [str(n) for n in range(steps)])
     axes.set_yticks(range(schedule.size))
     axes.tick_params(length=0)
@@ -89,7 +91,7 @@ def draw(schedule: Schedule, path: Path, nodes: Sequence[int] | None = None) -> 
 
 
 def _shade(axes: Axes, nodes: Sequence[int]) -> None:
-    """A band behind the ranks of every other node, and the node's number at each."""
+    """Shade the ranks of alternate nodes, and label each node."""
     names = dict.fromkeys(nodes)
     if len(names) < 2:
         return
@@ -116,7 +118,7 @@ def _arrows(axes: Axes, step: int, row: Transfer, colours: ScalarMappable | None
 
 
 def _label(axes: Axes, step: int, row: Transfer, alone: bool) -> None:
-    """The numbers of the chunks, near the sender, before arrows cross."""
+    """Label an arrow with its chunk indices, close to the sender so that crossing arrows do not hide the label."""
     last = f"..{row.dst_chunk + row.count - 1}" if row.count > 1 else ""
     way = min(FAN, NEAR / abs(row.dst - row.src)) if alone else FAN
     place = step + 0.15 + 0.7 * way, row.src + way * (row.dst - row.src)

@@ -1,12 +1,12 @@
-"""One rank's program: operations on ranges of elements, and which must be complete before which.
+"""Per-rank programs: operations on element ranges, and the dependencies between them.
 
-An operation may start when those in its `after` are complete. Messages between two ranks are started in program order
-at both ends, which is how they find each other.
+An operation may start when the operations in its `after` field are complete. Messages between two ranks are matched by
+order: both ends start them in program order.
 
-A rank's memory is a row of elements: the buffer, then the input if that is another array, then an inbox and an outbox.
-A staged program is for a buffer in device memory that MPI cannot read: its messages lie in host memory, in the inbox
-and the outbox, and copies between these and the buffer are operations like the others. Ranks that reach each other's
-memory, such as those of one node, read and write it instead of sending messages, with barriers in between.
+A rank's memory is one linear address space: the buffer, the separate input (if any), then two staging areas, the inbox
+and the outbox. A staged program serves device buffers that MPI cannot read: its messages use only the inbox and outbox
+in host memory, and the copies to and from the buffer are ordinary operations. Ranks with direct access to each other's
+memory, such as the ranks of one node, use reads, writes and barriers instead of messages.
 """
 
 from __future__ import annotations
@@ -22,48 +22,48 @@ from numpy.typing import NDArray
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.ir import Schedule
 
-HERE = -1  # the program's own rank, as whose memory is meant
+HERE = -1  # in place of a rank: the memory of the rank that runs the program
 
 
 class Kind(Enum):
-    """What an operation does."""
+    """The type of an operation in a program."""
 
     SEND = "send"
     RECV = "receive"
     REDUCE = "reduce"
     COPY = "copy"
-    DIVIDE = "divide"  # which makes room for a sum, and of a sum an average
-    BARRIER = "barrier"  # of the ranks that reach each other's memory
-    COMPUTE = "compute"  # a function of the caller's
-    WAIT_COUNT = "wait for counts"  # and see that they are within bounds
+    DIVIDE = "divide"  # pre-divides a contribution, or turns a sum into an average
+    BARRIER = "barrier"  # among the ranks with direct access to each other's memory
+    COMPUTE = "compute"  # calls a user function
+    WAIT_COUNT = "wait for counts"  # waits for message counts and checks their bounds
 
     @property
     def waits(self) -> bool:
-        """Whether it takes other ranks, so that it is started and later found complete."""
+        """Whether the operation involves other ranks, so that it is started first and completes later."""
         return self in (Kind.SEND, Kind.RECV, Kind.BARRIER)
 
 
 class Place(NamedTuple):
-    """The elements from `start` on in the memory of `rank`."""
+    """A location in the memory of `rank`, at element offset `start`."""
 
     rank: int
     start: int
 
 
 class Argument(NamedTuple):
-    """An array that a function works on: where it lies in the rank's memory."""
+    """An array argument of a compute function: its element offset in the rank's memory, and its shape."""
 
     start: int
     shape: tuple[int, ...]
 
     @property
     def stop(self) -> int:
-        """The element after its last."""
+        """The offset just past the array's last element."""
         return self.start + math.prod(self.shape)
 
 
 class Task(NamedTuple):
-    """A function that is called with the arrays it reads, then with those it fills; `seconds` is what it may take."""
+    """A compute function, called with its input arrays and then its output arrays. `seconds` is its estimated time."""
 
     name: str
     function: Callable[..., object]
@@ -73,14 +73,14 @@ class Task(NamedTuple):
 
 
 class Counter(NamedTuple):
-    """Where the number lies that says how much of a message is sent: so many times `each` elements."""
+    """The run-time length of a variable-size message: the integer stored at offset `start`, times `each` elements."""
 
     start: int
     each: int
 
 
 class Access(NamedTuple):
-    """What an operation touches: elements of the memory of `rank`, and whether it writes them."""
+    """A read or write of elements `start` to `stop - 1` in the memory of `rank`."""
 
     rank: int
     start: int
@@ -90,14 +90,14 @@ class Access(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """One thing a rank does with elements `start` .. `stop` - 1 of its memory, or of that of rank `owner`.
+    """One operation on elements `start` to `stop - 1` of the rank's own memory, or of the memory of rank `owner`.
 
-    REDUCE combines its operands in their order, which is that of ranks: all that compute a sum compute the same bits.
-    It can divide the result, as DIVIDE does what is there, by `divisor`.
-    COPY has one operand. WAIT_COUNT looks at integers, each of which may be from 0 to `most`.
+    REDUCE combines its operands in rank order, so all ranks that compute a sum get the same bits. It can also divide
+    the result by `divisor`. DIVIDE divides the range in place. COPY has one operand. WAIT_COUNT checks that the range
+    holds integers from 0 to `most`.
 
-    A message is known by the node of the graph that it belongs to, if there is one, its step, the first chunk that it
-    writes (its row) and its segment.
+    A message is identified by its graph node (if any), its step, the first chunk that it writes (`row`) and its
+    segment.
     """
 
     kind: Kind
@@ -118,16 +118,16 @@ class Operation:
 
     @property
     def count(self) -> int:
-        """Elements; the most there can be, if there is a counter."""
+        """The number of elements. For a variable-size message (one with a `counter`), this is the maximum."""
         return self.stop - self.start
 
     @property
     def key(self) -> tuple[int, int, int, int]:
-        """What a message is known by, at both ends: node, step, row, segment."""
+        """The identifier of a message, equal on sender and receiver: (node, step, row, segment)."""
         return self.node, self.step, self.row, self.segment
 
     def accesses(self) -> Iterator[Access]:
-        """All that it touches, what it reads first."""
+        """Yield every memory range that the operation accesses, reads before writes."""
         for place in self.operands:
             yield Access(place.rank, place.start, place.start + self.count, False)
         if self.counter:
@@ -141,19 +141,20 @@ class Operation:
 
 @dataclass(frozen=True)
 class Program:
-    """All that one rank does.
+    """The operations that one rank executes for a schedule.
 
     Attributes:
-        schedule: what it is a part of.
-        rank: whose part.
-        chunk_map: where the chunks lie.
-        inbox: elements after the buffer and the input, for what is received to be reduced or copied.
-        operations: each after those that it depends on.
-        outbox: elements after the inbox, for copies of what is sent; 0 unless staged.
-        staged: whether messages touch nothing but inbox and outbox, so that the buffer may be where MPI cannot read.
-        average: whether sums are divided by the number of ranks; see `lower`.
-        reachable: the ranks that reach each other's memory, this one among them; none if all is sent.
-        reads_input: whether it takes what a rank contributes from its input, and not from the buffer.
+        schedule: The schedule that the program was lowered from.
+        rank: The rank that runs the program.
+        chunk_map: The element offsets of the chunks.
+        inbox: Size in elements of the staging area for received data, which follows the buffer and the input.
+        operations: The operations, in dependency order.
+        outbox: Size in elements of the staging area for outgoing data, which follows the inbox. 0 unless `staged`.
+        staged: Whether messages use only the inbox and outbox, so that MPI never accesses the buffer.
+        average: Whether sums are divided by the number of ranks; see `lower`.
+        reachable: The ranks with direct access to each other's memory, including this one. Empty if all transfers are
+            messages.
+        reads_input: Whether contributions are read from a separate input instead of the buffer.
     """
 
     schedule: Schedule
@@ -169,44 +170,44 @@ class Program:
 
     @property
     def name(self) -> str:
-        """Of the algorithm."""
+        """The name of the algorithm."""
         return self.schedule.name
 
     @property
     def length(self) -> int:
-        """Elements of the buffer and the input."""
+        """The number of elements in the buffer and the input together."""
         return self.chunk_map.length
 
     @property
     def inbox_start(self) -> int:
-        """Where in the memory the inbox begins."""
+        """The element offset of the inbox in the rank's memory."""
         return self.chunk_map.length
 
     @property
     def outbox_start(self) -> int:
-        """Where in the memory the outbox begins."""
+        """The element offset of the outbox in the rank's memory."""
         return self.inbox_start + self.inbox
 
 
 class Memory:
-    """A rank's memory as programs speak of it: arrays, one behind the other, each of a type of its own."""
+    """A rank's linear address space, made of consecutive arrays that may have different dtypes."""
 
     def __init__(self, *arrays: NDArray | None) -> None:
         self._parts = [each.reshape(-1) for each in arrays if each is not None]
 
     def view(self, start: int, count: int) -> NDArray:
-        """The elements of a range, which lies in one of the arrays."""
+        """Return a view of `count` elements at offset `start`. The range must lie within one array."""
         at = start
         for part in self._parts:
             if at < part.size:
                 return part[at : at + count]
             at -= part.size
-        raise IndexError(f"the memory ends {at} elements before the range at {start}")
+        raise IndexError(f"offset {start} is {at} elements past the end of the rank's memory")
 
     def array(self, argument: Argument) -> NDArray:
-        """What a function is called with."""
+        """Return the array view to pass to a compute function for `argument`."""
         return self.view(argument.start, math.prod(argument.shape)).reshape(argument.shape)
 
     def number(self, start: int) -> Any:
-        """One element."""
+        """Return the element at offset `start`."""
         return self.view(start, 1)[0]

@@ -1,9 +1,9 @@
-"""What changes where ranks reach each other's memory: transfers among them are reads and writes, between barriers.
+"""Barrier placement for ranks that access each other's memory directly instead of sending messages.
 
-A transfer that adds is done by its receiver, which reads the sender's memory; one that overwrites is done by its
-sender, which writes the receiver's. A barrier is needed wherever a rank touches what another one has written, or
-writes what another one has read, since the last barrier. The run begins as if every rank had just written all that it
-has, and ends as if it were to write all of it next.
+The receiver performs a reducing transfer by reading the sender's memory. The sender performs an overwriting transfer by
+writing the receiver's memory. A barrier is needed whenever a rank accesses data that another rank has written, or
+overwrites data that another rank has read, since the last barrier. The analysis assumes that every rank writes its
+whole buffer just before and just after the collective.
 """
 
 from __future__ import annotations
@@ -21,16 +21,17 @@ NEVER = np.iinfo(np.int64).max
 
 @dataclass(frozen=True)
 class Reach:
-    """What some ranks of a schedule do when they reach each other's memory.
+    """The synchronization that a schedule needs among a group of ranks with direct access to each other's memory.
 
     Attributes:
-        ranks: these ranks, in their order.
-        barriers: the steps before which they have a barrier; after the last one if the number of steps is among them.
-        boxed: the steps that read what they overwrite: all is copied aside, and put in its place after a barrier.
-        first_write: [rank of these, chunk] the step that is the first to write there; NEVER if none does.
-        input_is_read: whether each range that is moved is either all as the rank contributed it or all written before,
-            so that contributions can be read from another array than the result's.
-        at_once: whether each sum is made of the contributions of all ranks in one step, so that none is partial.
+        ranks: The ranks of the group, in ascending order.
+        barriers: The steps that are preceded by a barrier. The index `len(steps)` means a barrier after the last step.
+        boxed: The steps that overwrite data which they also read. Their data is copied to the inbox first, and to its
+            destination after a barrier.
+        first_write: The first step that writes each chunk, indexed by [position in `ranks`, chunk]. NEVER if none does.
+        input_is_read: Whether every transferred range is either entirely unmodified or entirely written by earlier
+            steps. If so, contributions can be read from a separate input array.
+        at_once: Whether every sum combines the contributions of all ranks in one step, without partial sums.
     """
 
     ranks: tuple[int, ...] = ()
@@ -41,30 +42,31 @@ class Reach:
     at_once: bool = False
 
     def inside(self, src: int, dst: int) -> bool:
-        """Whether a transfer is a read or a write, and no message."""
+        """Return whether both ranks are in the group, so that a transfer between them needs no message."""
         return src in self.ranks and dst in self.ranks
 
 
 def reach(schedule: Schedule, ranks: Sequence[int]) -> Reach:
-    """What `ranks` do if they reach each other's memory. Looks at all their rows.
+    """Find the barriers that `ranks` need if they access each other's memory directly. Scans all their transfers.
 
-    Raises: ValueError for a schedule with an input of its own.
+    Raises:
+        ValueError: If the schedule has a separate input, as all-to-all does.
     """
     if schedule.input_chunks:
-        raise ValueError(f"{schedule.name} has an input of its own, which ranks cannot read from each other.")
+        raise ValueError(f"{schedule.name} has a separate input buffer, which direct memory access does not support.")
     return _Analysis(schedule, sorted(ranks)).run()
 
 
 class _Analysis:
-    """Goes through the steps, and remembers who has touched each cell, a chunk of a rank, since the last barrier."""
+    """Scans the steps and tracks which ranks have accessed each cell (one chunk of one rank) since the last barrier."""
 
     def __init__(self, schedule: Schedule, ranks: list[int]) -> None:
         self.schedule, self.ranks = schedule, ranks
-        self.index = np.full(schedule.size, NOBODY)  # of a rank among these
+        self.index = np.full(schedule.size, NOBODY)  # position of each rank in `ranks`
         self.index[ranks] = np.arange(len(ranks))
-        self.owner = np.repeat(np.arange(len(ranks)), schedule.chunks)  # of each cell
+        self.owner = np.repeat(np.arange(len(ranks)), schedule.chunks)  # owner of each cell
         self.writer = self.owner.copy()
-        self.readers = np.empty((2, len(self.owner)), np.int64)  # the first and the last of them
+        self.readers = np.empty((2, len(self.owner)), np.int64)  # lowest and highest reader of each cell
         self._forget_readers()
         self.first_write = np.full_like(self.owner, NEVER)
         self.input_is_read = self.at_once = True
@@ -72,7 +74,7 @@ class _Analysis:
         self.boxed: set[int] = set()
 
     def run(self) -> Reach:
-        """All steps, and the end."""
+        """Analyse all steps, add a final barrier if one is needed, and return the result."""
         for number, step in enumerate(self.schedule.steps):
             rows = Rows.concatenate([step.rows_of(rank) for rank in self.ranks])
             if len(rows):
@@ -95,8 +97,8 @@ class _Analysis:
         sent, source = self._cells(src, rows.src_chunk, rows.count)
         received, target = self._cells(dst, rows.dst_chunk, rows.count)
         added = rows.reduce[received]
-        self._look_at_input(number, sent, source)
-        self._look_at_input(number, received[added], target[added])
+        self._check_input_reads(number, sent, source)
+        self._check_input_reads(number, received[added], target[added])
         boxed = bool(inside.any() and np.isin(source, target).any())
         if added.any():
             self.at_once &= not boxed and self._are_whole(target[added], rows.src[received[added]])
@@ -115,36 +117,36 @@ class _Analysis:
         self.first_write[target] = np.minimum(self.first_write[target], number)
 
     def _cells(self, index: Ints, first: Ints, count: Ints) -> tuple[Ints, Ints]:
-        """(rows, cells): each cell that the rows touch at one end, with the number of the row."""
+        """Return (row indices, cell indices) for all cells of the group that one end of the transfers accesses."""
         each, offset = each_chunk(count)
         here = index[each] != NOBODY
         cells = index[each] * self.schedule.chunks + first[each] + offset
         return each[here], cells[here]
 
     def _are_whole(self, sums: Ints, src: Ints) -> bool:
-        """Whether to each of these cells all other ranks add."""
+        """Return whether each cell in `sums` receives a contribution from every other rank."""
         size = self.schedule.size
         _, adding = np.unique(np.unique(sums * size + src) // size, return_counts=True)
         return bool((adding == size - 1).all())
 
-    def _look_at_input(self, number: int, rows: Ints, cells: Ints) -> None:
-        """See whether what each row reads is all untouched so far, or all written."""
+    def _check_input_reads(self, number: int, rows: Ints, cells: Ints) -> None:
+        """Clear `input_is_read` if a transfer reads a mix of unmodified and already written cells."""
         touched = self.first_write[cells] < number
         written, read = (np.bincount(rows, weights) for weights in (touched, None))
         self.input_is_read &= bool(((written == 0) | (written == read)).all())
 
     def _is_written(self, cells: Ints, by: Ints) -> bool:
-        """Whether another rank has written any of the cells."""
+        """Return whether a rank other than `by` has written any of the cells since the last barrier."""
         written_by = self.writer[cells]
         return bool(((written_by != NOBODY) & (written_by != by)).any())
 
     def _is_touched(self, cells: Ints, by: Ints) -> bool:
-        """Whether another rank has read or written any of the cells."""
+        """Return whether a rank other than `by` has read or written any of the cells since the last barrier."""
         first, last = self.readers[:, cells]
         return self._is_written(cells, by) or bool(((first < by) | (last > by)).any())
 
     def _forget(self) -> None:
-        """After a barrier."""
+        """Clear the recorded readers and writers after a barrier."""
         self.writer[:] = NOBODY
         self._forget_readers()
 

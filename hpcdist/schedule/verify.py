@@ -1,9 +1,9 @@
-"""The proof that a schedule keeps its contract: play it on symbols and look at what every rank ends with.
+"""Schedule verification: execute a schedule symbolically and check the final state against its contract.
 
-Each rank contributes a token of its own to each chunk, and a cell (rank, chunk) holds the sum of the tokens that came:
-of each rank how many (0 is missing, 2 was added twice) and of which chunks. That is exact for every operation that is
-commutative and associative. For large worlds the tokens are random 64-bit numbers instead of unit vectors, added modulo
-2**64: every cell is still checked, and a wrong schedule passes with a chance below 2**-40.
+Each rank contributes a unique token to each chunk. A cell (rank, chunk) counts the tokens that it holds from each rank
+(0 means missing, 2 means reduced twice) and records their chunk. This check is exact for any commutative and
+associative operation. For large schedules, the tokens are random 64-bit integers summed modulo 2**64 instead of unit
+vectors. Every cell is still checked, and an incorrect schedule passes with a probability below 2**-40.
 """
 
 from __future__ import annotations
@@ -17,14 +17,20 @@ from numpy.typing import NDArray
 from hpcdist.errors import ScheduleError
 from hpcdist.schedule.ir import Ints, Rows, Schedule, each_chunk
 
-EXACT_CELLS = 1 << 25  # counters up to which unit vectors are played
-ONE = 1 << 16  # one token as a counter has it; the number of its chunk is added below
+EXACT_CELLS = 1 << 25  # exact tokens are used up to this number of counters, random tokens above it
+ONE = 1 << 16  # counter value of one token; the low 16 bits hold the token's chunk index
 
 
 def verify(schedule: Schedule) -> None:
-    """Prove that `schedule` is well formed and keeps its contract.
+    """Check that a schedule is well formed and satisfies its contract.
 
-    Raises: ScheduleError with the schedule printed and the guilty step marked.
+    For an all-reduce, this means that every rank ends with every rank's contribution exactly once in every chunk.
+
+    Args:
+        schedule: The schedule to check.
+
+    Raises:
+        ScheduleError: If the check fails. The message lists the schedule and marks the faulty step.
     """
     check_form(schedule)
     exact = schedule.size**2 * schedule.all_chunks <= EXACT_CELLS and schedule.all_chunks < ONE
@@ -34,12 +40,15 @@ def verify(schedule: Schedule) -> None:
 
 
 def check_form(schedule: Schedule) -> None:
-    """Check what no playing shows: ranks and chunks that exist, and no two writes of a step in one place.
+    """Check that all ranks and chunks are in range and that no step has conflicting writes.
 
-    Raises: ScheduleError with the guilty step marked.
+    Raises:
+        ScheduleError: If the check fails. The message marks the faulty step.
     """
     if schedule.size < 1 or schedule.chunks < 1:
-        raise ScheduleError(f"{schedule.name} has {schedule.size} ranks and {schedule.chunks} chunks; 1 is the least.")
+        raise ScheduleError(
+            f"{schedule.name} has {schedule.size} ranks and {schedule.chunks} chunks; both must be at least 1."
+        )
     for number, step in enumerate(schedule.steps):
         rows = step.rows()
         for bad, why in (
@@ -63,13 +72,13 @@ def check_form(schedule: Schedule) -> None:
 
 
 def _outside(schedule: Schedule, chunk: Ints, count: Ints) -> NDArray[np.bool_]:
-    """Ranges that leave the buffer, or reach from the buffer into the input."""
+    """Return a mask of the chunk ranges that are out of bounds or span both the buffer and the input."""
     end = chunk + count
     return (chunk < 0) | (end > schedule.all_chunks) | ((chunk < schedule.chunks) & (end > schedule.chunks))
 
 
 def _clash(schedule: Schedule, rows: Rows) -> tuple[int, int] | None:
-    """A (rank, chunk) that one step writes more than once, other than by adding; None if there is none."""
+    """Return a (rank, chunk) that one step writes more than once, unless all those writes reduce; otherwise None."""
     if rows.reduce.all():
         return None
     start = rows.dst * schedule.all_chunks + rows.dst_chunk
@@ -86,46 +95,49 @@ def _clash(schedule: Schedule, rows: Rows) -> tuple[int, int] | None:
 
 @dataclass(frozen=True)
 class _Tokens:
-    """Rank r contributes unit[r] * mark[c] to chunk c, a vector of k numbers; unit: [size, k], mark: [chunks, 1]."""
+    """Symbolic contributions: rank r contributes the k-vector `unit[r] * mark[c]` to chunk c.
+
+    `unit` has shape [size, k] and `mark` has shape [chunks, 1]. `_undefined` is the value of uninitialised cells.
+    """
 
     unit: NDArray
     mark: NDArray
-    rubbish: int
+    _undefined: int
 
     @classmethod
     def exact(cls, size: int, chunks: int) -> _Tokens:
-        """A counter for each source, of tokens in its upper half; if that is 1, the lower half is the token's chunk."""
+        """Return tokens with one counter per source rank: the high 16 bits count, the low 16 bits hold the chunk."""
         return cls(np.eye(size, dtype=np.uint32), (np.arange(chunks, dtype=np.uint32) + ONE)[:, None], ONE * 0x7FFF)
 
     @classmethod
     def random(cls, size: int, chunks: int) -> _Tokens:
-        """Two sums are equal by chance only if they are not made of the same tokens."""
+        """Return random 64-bit tokens. Sums of different tokens are equal only with negligible probability."""
         odd = np.random.default_rng(0).integers(1 << 63, size=(size + chunks + 1, 1), dtype=np.uint64) * 2 + 1
         return cls(odd[:size], odd[size : size + chunks], int(odd[-1, 0]))
 
 
 def _wrong_cells(schedule: Schedule, tokens: _Tokens) -> Ints:
-    """Cells [rank, chunk] that do not hold what the contract says, after playing the schedule on tokens."""
+    """Execute the schedule on `tokens` and return the (rank, chunk) pairs that violate the contract."""
     held = _before(schedule, tokens)
     for step in schedule.steps:
-        _play(held, step.rows())
+        _apply_step(held, step.rows())
     want, matters = _after(schedule, tokens)
     return np.argwhere((held[:, : schedule.chunks] != want).any(axis=2) & matters)
 
 
 def _before(schedule: Schedule, tokens: _Tokens) -> NDArray:
-    """What every rank holds at first: [rank, chunk, k]. A cell nobody filled holds rubbish."""
+    """Return the initial state [rank, chunk, k]. Cells that the contract leaves undefined hold a sentinel value."""
     size, everything, chunks = schedule.size, schedule.all_chunks, schedule.chunks
     kind, owner = schedule.contract.kind, schedule.contract.owner
     unit, mark = tokens.unit, tokens.mark
-    held = np.full((size, everything, unit.shape[1]), tokens.rubbish, unit.dtype)
+    held = np.full((size, everything, unit.shape[1]), tokens._undefined, unit.dtype)
     if kind in ("allreduce", "reduce_scatter"):
         held[:, :chunks] = unit[:, None] * mark[:chunks]
     elif kind == "allgather":
         held[owner, np.arange(chunks)] = unit[owner] * mark[:chunks]
     elif kind == "alltoall":
         held[:, chunks:] = unit[:, None] * mark[: schedule.input_chunks]
-    elif kind in ("move", "sum", "switched"):  # what is moved is the same wherever it lies
+    elif kind in ("move", "sum", "switched"):  # all copies of a moved chunk are identical
         where = schedule.contract.holders[0]
         first = chunks if schedule.input_chunks else 0
         filled = (np.broadcast_to(unit[0], unit.shape) if kind == "move" else unit)[:, None] * mark[:chunks]
@@ -136,7 +148,7 @@ def _before(schedule: Schedule, tokens: _Tokens) -> NDArray:
 
 
 def _after(schedule: Schedule, tokens: _Tokens) -> tuple[Any, Any]:
-    """(what cells must hold at last, which cells matter), both to broadcast to [rank, chunk(, k)]."""
+    """Return (expected final values, mask of the cells to check), broadcastable to [rank, chunk(, k)]."""
     size, chunks = schedule.size, schedule.chunks
     kind, owner = schedule.contract.kind, schedule.contract.owner
     unit, mark = tokens.unit, tokens.mark
@@ -147,7 +159,7 @@ def _after(schedule: Schedule, tokens: _Tokens) -> tuple[Any, Any]:
         return total, np.asarray(owner) == np.arange(size)[:, None]
     if kind == "allgather":
         return unit[owner] * mark[:chunks], np.True_
-    if kind == "alltoall":  # chunk s of rank d: what s had as its input chunk d
+    if kind == "alltoall":  # chunk s of rank d is input chunk d of rank s
         return unit * mark[:size, None], np.True_
     if kind in ("move", "sum", "switched"):
         before, after = schedule.contract.holders
@@ -155,8 +167,8 @@ def _after(schedule: Schedule, tokens: _Tokens) -> tuple[Any, Any]:
     raise ScheduleError(f"{schedule.name} has an unknown contract: {kind}.")
 
 
-def _play(held: NDArray, rows: Rows) -> None:
-    """One step: all transfers read what is held before it, then copy or add, in the order of rows."""
+def _apply_step(held: NDArray, rows: Rows) -> None:
+    """Apply one step to `held`: all transfers first read the old state, then overwrite or reduce."""
     each, offset = each_chunk(rows.count)
     data = held[rows.src[each], rows.src_chunk[each] + offset]
     dst, chunk, reduce = rows.dst[each], rows.dst_chunk[each] + offset, rows.reduce[each]
@@ -165,7 +177,7 @@ def _play(held: NDArray, rows: Rows) -> None:
         np.add.at(held, (dst[reduce], chunk[reduce]), data[reduce])
 
 
-# --- pointing at the guilty step ---
+# --- locating the faulty step ---
 
 
 def _error(schedule: Schedule, step: int, what: str) -> ScheduleError:
@@ -174,24 +186,26 @@ def _error(schedule: Schedule, step: int, what: str) -> ScheduleError:
 
 
 def _blame(schedule: Schedule, rank: int, chunk: int) -> None:
-    """Raise for a wrong cell, with the step its trail leads to."""
+    """Raise a ScheduleError for an incorrect cell, naming the step that most likely caused it."""
     if schedule.contract.kind not in ("allreduce", "reduce_scatter"):
         last = _last_write(schedule, rank, chunk, len(schedule.steps))
-        raise _error(schedule, 0 if last is None else last[0], f"rank {rank} ends without the right chunk {chunk}")
+        raise _error(schedule, 0 if last is None else last[0], f"rank {rank} ends with incorrect data in chunk {chunk}")
     history = _history(schedule, chunk)
     counts = history[-1][rank]
     if (counts == 1).all():
-        raise _error(schedule, _first_foreign(schedule, chunk), f"rank {rank} ends with more than chunk {chunk} in it")
+        raise _error(
+            schedule, _first_foreign(schedule, chunk), f"rank {rank} ends with data from another chunk in chunk {chunk}"
+        )
     source = int(np.flatnonzero(counts != 1)[0])
     step = _first_double(history, source) if counts[source] > 1 else _trail(schedule, history, rank, chunk, source)
     what = f"rank {rank} ends with {counts[source]} copies of rank {source}'s chunk {chunk}, not 1"
-    raise _error(schedule, step, f"{what}; the trail leads here")
+    raise _error(schedule, step, f"{what}; the error was traced to this step")
 
 
 def _history(schedule: Schedule, chunk: int) -> list[NDArray]:
-    """How many of each rank's tokens [rank, source] each rank holds in one chunk, before step 0, 1, ... and at last.
+    """Return the contribution counts [rank, source rank] of one chunk, before each step and after the last.
 
-    Tokens of other chunks do not count: they come from one more rank, which holds nothing.
+    Data from other chunks is not counted: it is treated as coming from an extra rank that holds no tokens.
     """
     size = schedule.size
     held = np.eye(size + 1, size, dtype=np.uint16)[:, None]
@@ -199,29 +213,29 @@ def _history(schedule: Schedule, chunk: int) -> list[NDArray]:
     for step in schedule.steps:
         rows = _into(step.rows(), chunk)
         src = np.where(rows.src_chunk == rows.dst_chunk, rows.src, size)
-        _play(held, Rows.of(src, rows.dst, 0, reduce=rows.reduce))
+        _apply_step(held, Rows.of(src, rows.dst, 0, reduce=rows.reduce))
         states.append(held[:size, 0].copy())
     return states
 
 
 def _into(rows: Rows, chunk: int) -> Rows:
-    """The rows that write a chunk."""
+    """Return the transfers that write to `chunk`."""
     return rows.select((rows.dst_chunk <= chunk) & (chunk < rows.dst_chunk + rows.count))
 
 
 def _first_foreign(schedule: Schedule, chunk: int) -> int:
-    """The first step that puts another chunk's data into a chunk."""
+    """Return the first step that writes data from a different chunk into `chunk`."""
     written = (_into(step.rows(), chunk) for step in schedule.steps)
     return next(number for number, rows in enumerate(written) if (rows.src_chunk != rows.dst_chunk).any())
 
 
 def _first_double(history: list[NDArray], source: int) -> int:
-    """The step after which somebody first holds a contribution twice."""
+    """Return the first step after which some rank holds the contribution of `source` twice."""
     return next(step for step, state in enumerate(history[1:]) if (state[:, source] > 1).any())
 
 
 def _trail(schedule: Schedule, history: list[NDArray], rank: int, chunk: int, source: int) -> int:
-    """Where a missing contribution should have come along: back from writer to writer while it is missing."""
+    """Return the step at which the contribution of `source` was lost, following the chain of senders backwards."""
     step = len(schedule.steps)
     found = max(0, step - 1)
     while (write := _last_write(schedule, rank, chunk, step)) is not None:
@@ -233,7 +247,7 @@ def _trail(schedule: Schedule, history: list[NDArray], rank: int, chunk: int, so
 
 
 def _last_write(schedule: Schedule, rank: int, chunk: int, before: int) -> tuple[int, int] | None:
-    """(step, sender) of the last transfer into a cell before step `before`, or None."""
+    """Return (step, sender) of the last transfer into a rank's chunk before step `before`, or None."""
     for number in reversed(range(before)):
         rows = _into(schedule.steps[number].rows_of(rank), chunk)
         src = rows.src[rows.dst == rank]

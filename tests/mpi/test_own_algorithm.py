@@ -1,4 +1,4 @@
-"""Schedules of users on real ranks: right ones run, wrong ones and different ones are refused by all."""
+"""User-defined schedules under MPI: correct ones run; all ranks reject incorrect or mismatched ones."""
 
 from pathlib import Path
 
@@ -36,7 +36,7 @@ def test_a_schedule_of_the_user_s_runs(name):
                 check(y, values, "sum")
 
 
-@pytest.mark.skipif(COMM.size < 3, reason="leaves two others at least")
+@pytest.mark.skipif(COMM.size < 3, reason="needs two ranks besides the slow one")
 def test_slow_ranks_are_spared():
     for count in (0, 1, 5000):
         values = distinct(COMM.size, count, "int32")
@@ -66,13 +66,13 @@ def test_a_function_hears_the_topology_that_is_given_or_else_the_real_one(given)
     assert heard == [given or [0] * COMM.size]
 
 
-@pytest.mark.skipif(COMM.size == 1, reason="a lone rank is told nothing")
+@pytest.mark.skipif(COMM.size == 1, reason="the schedule is correct on one rank")
 def test_a_wrong_one_is_refused_by_all_with_the_guilty_step():
     with pytest.raises(ArgumentError, match="<-- here"):
         hpcdist.plan(COMM, np.zeros(10), algorithm=MINE["forgetful"])
     with pytest.raises(ArgumentError, match="<-- here"):
         hpcdist.allreduce(COMM, np.zeros(10), algorithm=algorithms.allreduce(MINE["forgetful"], COMM.size))
-    with pytest.raises(ArgumentError, match=f"for {COMM.size + 1} ranks, and here are {COMM.size}"):
+    with pytest.raises(ArgumentError, match=f"for {COMM.size + 1} ranks, but {COMM.size} were requested"):
         hpcdist.plan(COMM, np.zeros(10), algorithm=algorithms.ring(COMM.size + 1))
 
 

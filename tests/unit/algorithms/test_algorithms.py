@@ -102,7 +102,7 @@ def test_the_last_rank_listens(inner):
 
 @pytest.mark.parametrize("name", ["sparing", "sparing:", "sparing:x", "sparing:1+", "sparing:4", "sparing:0+1+2"])
 def test_ranks_that_cannot_be_spared_are_refused(name):
-    with pytest.raises(ValueError, match=r"names no slow ranks|cannot be spared"):
+    with pytest.raises(ValueError, match=r"needs a list of slow ranks|leave at least two other ranks"):
         algorithms.allreduce(name, 4)
 
 
@@ -436,7 +436,7 @@ def test_the_number_of_blocks_can_be_part_of_the_name():
 
 @pytest.mark.parametrize("blocks", ["0", "-1", "x", "1.5", "\u00b2", "5000", "10000000000"])
 def test_a_number_of_blocks_that_cannot_be_is_refused(blocks):
-    with pytest.raises(ValueError, match=r"is no number of blocks|1 to 4096 blocks, not"):
+    with pytest.raises(ValueError, match=r"blocks must be an integer|1 to 4096 blocks, not"):
         algorithms.allreduce(f"double_binary_trees:{blocks}", 4)
 
 
@@ -451,7 +451,7 @@ def test_a_topology_of_another_size_is_refused():
 
 
 def test_halving_scatters_to_all_ranks_at_powers_of_two_only():
-    with pytest.raises(ValueError, match="on 6 ranks does not leave one chunk at every rank"):
+    with pytest.raises(ValueError, match="on 6 ranks does not assign exactly one chunk to each rank"):
         algorithms.reduce_scatter("halving_doubling", 6)
 
 
@@ -464,9 +464,9 @@ def test_phases_of_different_shape_cannot_follow_one_another():
         then(reduce["ring"](4), gather["ring"](5))
     with pytest.raises(ValueError, match=r"4 chunks but .* has 1"):
         then(reduce["ring"](4), gather["tree"](4))
-    with pytest.raises(ValueError, match="leaves chunks at other ranks"):
+    with pytest.raises(ValueError, match="must assign each chunk to the same owner"):
         then(reduce["ring"](4), gather["direct"](4))
-    with pytest.raises(ValueError, match="allgather then allgather has no contract"):
+    with pytest.raises(ValueError, match="cannot concatenate allgather and allgather"):
         then(gather["ring"](4), gather["ring"](4))
 
 
@@ -476,7 +476,7 @@ def test_phases_with_the_same_owners_can_be_exchanged():
 
 def test_the_mirror_of_a_scatter_reduce_is_an_all_gather_and_nothing_else_has_one():
     verify(mirror(algorithms.SCATTER_REDUCE["binary_blocks"](13)))
-    with pytest.raises(ValueError, match="only a reduce_scatter has a mirror"):
+    with pytest.raises(ValueError, match="only a reduce_scatter can be mirrored"):
         mirror(algorithms.ring(4))
 
 

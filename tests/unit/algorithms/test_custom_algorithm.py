@@ -54,12 +54,12 @@ def test_a_registered_function_is_an_algorithm_and_may_take_nodes():
 
 @pytest.mark.parametrize("name", ["ring", "auto", "shared", "one_shot", "two_shot"])
 def test_names_that_are_taken_are_refused(name):
-    with pytest.raises(ValueError, match=f"{name} is an algorithm of hpcdist"):
+    with pytest.raises(ValueError, match=f"{name} is a built-in algorithm"):
         hpcdist.register(name, algorithms.ring)
 
 
 def test_what_can_be_no_name_or_no_function_is_refused():
-    with pytest.raises(ValueError, match="'a:b' cannot be the name"):
+    with pytest.raises(ValueError, match=r"must be an identifier .*, got 'a:b'"):
         hpcdist.register("a:b", algorithms.ring)
     with pytest.raises(TypeError, match="not 3"):
         hpcdist.register("three", 3)
@@ -82,15 +82,15 @@ def test_a_file_that_holds_no_such_function_says_why(written, text, said):
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("def mine(size):\n    return size", "is to be a Schedule, and is 4"),
+        ("def mine(size):\n    return size", "must return a Schedule, got 4"),
         ("def mine(size):\n    return [][size]", "for 4 ranks: .*own.py, line 2: IndexError"),
         (
             "from hpcdist import algorithms\ndef mine(size):\n    return algorithms.ring(3)",
-            "for 3 ranks, and here are 4",
+            "for 3 ranks, but 4 were requested",
         ),
         (
             "from hpcdist import algorithms\ndef mine(size):\n    return algorithms.SCATTER_REDUCE['ring'](size)",
-            "is a schedule of reduce_scatter, and here an all-reduce",
+            "must be an all-reduce schedule, got reduce_scatter",
         ),
     ],
 )
@@ -116,7 +116,7 @@ def test_a_file_that_was_changed_is_read_anew(written):
     Path(name.rpartition(":")[0]).touch()
     assert algorithms.settled(name, 4, None) != before
     custom._kept.clear()
-    with pytest.raises(ValueError, match="is not the algorithm that was meant"):
+    with pytest.raises(ValueError, match="does not match the expected schedule"):
         algorithms.allreduce(before, 4)
 
 
@@ -143,7 +143,7 @@ def called(*words):
 
 
 def test_the_verbs_take_it():
-    assert "proven for 6 sizes (1-6)" in called("verify", STAR, STARS, "-n", "1-6").output
+    assert "verified for 6 sizes (1-6)" in called("verify", STAR, STARS, "-n", "1-6").output
     assert "0<-" not in called("show", STAR, "-n", "3").output
     assert "2 steps" in called("show", STAR, "-n", "3").output
     told = called("predict", STAR, STARS, "ring", "-n", "8", "--nbytes", "1MiB").output

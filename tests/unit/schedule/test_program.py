@@ -275,7 +275,7 @@ def test_a_receive_over_what_is_being_sent_is_found_to_deadlock(monkeypatch):
 
     monkeypatch.setattr(lowering._Lowering, "_incoming", careless)
     for driver in DRIVERS:
-        assert all("nobody can go on" in said for said in found(swapping(), driver))
+        assert all("deadlock; rank" in said for said in found(swapping(), driver))
         assert found(swapping(), driver)
 
 
@@ -284,7 +284,7 @@ def test_a_driver_that_does_not_wait_is_found_out(monkeypatch):
         return [(act, number) for act, number in in_order(operations) if act is not Act.WAIT]
 
     monkeypatch.setattr(interleavings, "in_order", hasty)
-    assert any("before what it depends on is complete" in said for said in found(algorithms.ring(4), "in_order"))
+    assert any("before its dependencies are complete" in said for said in found(algorithms.ring(4), "in_order"))
 
 
 def test_a_driver_that_lets_messages_of_a_pair_overtake_is_found_out(monkeypatch):

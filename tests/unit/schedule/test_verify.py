@@ -160,7 +160,8 @@ def test_a_contribution_added_twice_is_traced_to_the_step_that_did_it():
         verify(wrong)
     assert str(raised.value) == "\n".join(
         [
-            "mine on 2 ranks, step 1: rank 0 ends with 2 copies of rank 0's chunk 0, not 1; the trail leads here.",
+            "mine on 2 ranks, step 1: rank 0 ends with 2 copies of rank 0's chunk 0, not 1; "
+            "the error was traced to this step.",
             "mine: 2 ranks, 1 chunks, 3 steps",
             "0: 0->1 c0+",
             "1: 0->1 c0+   <-- here",
@@ -197,7 +198,7 @@ def test_a_wrong_chunk_is_traced_to_the_step_that_sent_it(number):
 
 def test_a_foreign_chunk_on_top_of_a_right_sum_is_traced_to_its_step():
     steps = [*rows_of(algorithms.ring(3)), [Transfer(0, 1, 0, 2, 1, True)]]
-    with pytest.raises(ScheduleError, match="step 4: rank 1 ends with more than chunk 2 in it"):
+    with pytest.raises(ScheduleError, match="step 4: rank 1 ends with data from another chunk in chunk 2"):
         verify(scheduled(algorithms.ring(3), steps))
 
 
@@ -260,7 +261,7 @@ def test_an_overwrite_and_another_write_in_one_place_and_step_clash(reduce):
 
 
 def test_an_empty_world_is_malformed():
-    with pytest.raises(ScheduleError, match="1 is the least"):
+    with pytest.raises(ScheduleError, match="both must be at least 1"):
         verify(Schedule("none", 0, 1, ()))
-    with pytest.raises(ScheduleError, match="1 is the least"):
+    with pytest.raises(ScheduleError, match="both must be at least 1"):
         verify(Schedule("none", 1, 0, ()))
