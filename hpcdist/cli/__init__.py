@@ -1,1 +1,1 @@
-"""The command line: one verb for each thing that people do. A verb's help needs no MPI."""
+"""The `hpcdist` command-line interface. Printing a subcommand's help does not require MPI."""

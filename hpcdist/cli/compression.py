@@ -1,4 +1,4 @@
-"""`hpcdist compression`: whether gradients in fewer bytes take less time on a link."""
+"""`hpcdist compression`: estimate whether gradient compression saves time at a given link bandwidth."""
 
 from __future__ import annotations
 
@@ -24,26 +24,40 @@ HPCDIST = (sys.executable, "-m", "hpcdist")
 
 
 @click.command()
-@click.option("--nbytes", type=BYTES, default="64MiB", show_default=True, help="Of gradients, in float32.")
-@click.option("--link", type=Parsed("rate", parse_rate), default="1gbit", show_default=True, help="Rate of a link.")
-@click.option("-n", "--ranks", type=click.IntRange(2), help="How many add them up.  [default: one on each core]")
+@click.option(
+    "--nbytes", type=BYTES, default="64MiB", show_default=True, help="Size of the uncompressed float32 gradients."
+)
+@click.option(
+    "--link",
+    type=Parsed("rate", parse_rate),
+    default="1gbit",
+    show_default=True,
+    help="Link bandwidth, such as 200mbit or 10gbit.",
+)
+@click.option(
+    "-n",
+    "--ranks",
+    type=click.IntRange(2),
+    help="Number of ranks in the all-reduce.  [default: one per core, at least 2]",
+)
 def compression(nbytes: int, link: int, ranks: int | None) -> None:
-    """Say whether codecs of `hpcdist train --codec` pay on a link.
+    """Estimate whether the codecs of `hpcdist train --codec` save time at a given link bandwidth.
 
-    Ranks on this machine add up gradients with and without each codec, which shows what it costs the cores; to that
-    comes the time of the bytes on the link. "Pays below" is the rate of links on which both take as long.
+    Runs a gradient all-reduce on this machine with and without each codec to measure its CPU time, then adds the
+    calculated transfer time of the payload. A codec is faster than no compression on links slower than its "break-even"
+    bandwidth.
     """
     if not started(os.environ):
         ranks = ranks or max(2, len(os.sched_getaffinity(0)))
         again = [*HPCDIST, "compression", "--nbytes", str(nbytes), "--link", format_rate(link)]
         os.execve(HPCDIST[0], [*HPCDIST, "run", "-n", str(ranks), "--", *again], {**AS_HOSTS, **os.environ})
-    from hpcdist.mpi.world import run_on_world  # MPI starts with it
+    from hpcdist.mpi.world import run_on_world  # this import initialises MPI
 
     run_on_world(lambda comm: _measure(comm, nbytes, link))
 
 
 def _measure(comm: MPI.Intracomm, nbytes: int, link: int) -> int:
-    """What every rank does."""
+    """Measure every codec and print the table on rank 0. Collective over `comm`."""
     from mpi4py import MPI
     from rich.console import Console
     from rich.table import Table
@@ -52,8 +66,9 @@ def _measure(comm: MPI.Intracomm, nbytes: int, link: int) -> int:
 
     if len({*comm.allgather(MPI.Get_processor_name())}) > 1:
         raise AgreedError(
-            "these ranks are on several hosts, and what codecs cost the cores is measured on one; start it there "
-            "without mpirun or srun. To measure steps over the links between hosts: hpcdist bench compression"
+            "hpcdist compression measures the CPU time of codecs on one host, but these ranks are on several "
+            "hosts; run it without mpirun or srun. To measure training steps across hosts, use hpcdist bench "
+            "compression"
         )
     costs = costs_of(comm, ("", *METHODS), nbytes)
     plain = costs.pop("")
@@ -61,17 +76,17 @@ def _measure(comm: MPI.Intracomm, nbytes: int, link: int) -> int:
         return 0
     grid = Table()
     grid.add_column("codec", no_wrap=True)
-    for head in ("payload", "link", "cores", "in all", "pays below", ""):
+    for head in ("payload", "transfer", "CPU", "total", "break-even", ""):
         grid.add_column(head, justify="right", no_wrap=True)
     for name, cost in {"none": plain, **costs}.items():
         even = cost.even(plain)
-        pays = "any" if math.isinf(even) else format_rate(int(float(f"{even:.2g}"))) if even >= 1 else "no link"
-        verdict = "" if cost is plain else "go" if cost.took(link) < plain.took(link) else "no go"
+        pays = "any" if math.isinf(even) else format_rate(int(float(f"{even:.2g}"))) if even >= 1 else "none"
+        verdict = "" if cost is plain else "faster" if cost.took(link) < plain.took(link) else "slower"
         times = (f"{digits(1e3 * each)} ms" for each in (8 * cost.payload / link, cost.cores, cost.took(link)))
         grid.add_row(name, format_bytes(round(cost.payload)), *times, "" if cost is plain else pays, verdict)
-    Console(color_system=None).print(grid)  # ranks take what mpirun reads for a terminal
+    Console(color_system=None).print(grid)  # mpirun's pipe looks like a terminal to the ranks
     click.echo(
-        f"{format_bytes(nbytes)} on {comm.size} ranks by a ring, links of {format_rate(link)}. Whether training learns "
-        "as well is for a run to say."
+        f"{format_bytes(nbytes)} on {comm.size} ranks, ring all-reduce, links of {format_rate(link)}. The effect "
+        "on model accuracy is not measured."
     )
     return 0

@@ -1,4 +1,4 @@
-"""The front door: `hpcdist VERB`. Each verb lives in its own folder and is imported only when it is called."""
+"""The entry point `hpcdist SUBCOMMAND`. Each subcommand's module is imported only when it is used."""
 
 from __future__ import annotations
 
@@ -8,44 +8,44 @@ from hpcdist._version import __version__
 from hpcdist.compat.deprecation import show_deprecations
 from hpcdist.util.lazy_group import LazyGroup
 
-# verb -> (where its click command lives, one line for the overview, which must not cost an import of MPI)
+# subcommand -> (location of its click command, summary that `--help` can print without importing MPI)
 SUBCOMMANDS = {
-    "show": ("hpcdist.cli.schedules:show", "Print an algorithm's steps and draw them."),
-    "verify": ("hpcdist.cli.schedules:verify_", "Prove algorithms right for given numbers of ranks."),
+    "show": ("hpcdist.cli.schedules:show", "Print or draw the schedule of an algorithm."),
+    "verify": ("hpcdist.cli.schedules:verify_", "Verify that algorithms are correct for given numbers of ranks."),
     "predict": (
         "hpcdist.cli.schedules:predict",
-        "Predict how long every algorithm takes for a number of ranks and bytes.",
+        "Predict all-reduce times with the cost model.",
     ),
-    "run": ("hpcdist.mpi.launcher:run", "Start ranks on this machine with whatever the MPI found needs."),
+    "run": ("hpcdist.mpi.launcher:run", "Launch MPI ranks on this machine."),
     "sweep": (
         "hpcdist.sweep.command:sweep",
-        "Measure and check every algorithm over sizes, beside the MPI's own.",
+        "Benchmark, check and tune algorithms over message sizes.",
     ),
-    "merge": ("hpcdist.sweep.merge:merge", "Put the sweeps of several jobs together."),
-    "compare": ("hpcdist.sweep.merge:compare", "Set two sweeps beside each other, before and after a change."),
-    "export": ("hpcdist.sweep.export.command:export", "Write a sweep as a tuning file of Open MPI, MPICH or UCC."),
-    "pipeline": ("hpcdist.parallel.pipeline.command:pipeline", "Show pipeline schedules, and predict what each takes."),
-    "compression": ("hpcdist.cli.compression:compression", "Say whether smaller gradients take less time on a link."),
-    "simulate": ("hpcdist.cli.simulate:simulate", "Play a collective, or a training step, on a cluster not at hand."),
-    "place": ("hpcdist.cli.placement:place", "Say which rank should go to which host."),
-    "data": ("hpcdist.data.command:data", "Make, check and import data sets for training."),
-    "train": ("hpcdist.train.command:train", "Train a model data-parallel, with checkpoints."),
-    "evaluate": ("hpcdist.train.evaluate:evaluate", "Judge the model of a checkpoint by a data set, on all ranks."),
+    "merge": ("hpcdist.sweep.merge:merge", "Merge the sweep results of several jobs."),
+    "compare": ("hpcdist.sweep.merge:compare", "Compare two sweeps to find performance regressions."),
+    "export": ("hpcdist.sweep.export.command:export", "Export a sweep as a tuning file for Open MPI, MPICH or UCC."),
+    "pipeline": ("hpcdist.parallel.pipeline.command:pipeline", "Show pipeline schedules and predict their times."),
+    "compression": ("hpcdist.cli.compression:compression", "Estimate whether gradient compression saves time."),
+    "simulate": ("hpcdist.cli.simulate:simulate", "Simulate a collective or a training step (experimental)."),
+    "place": ("hpcdist.cli.placement:place", "Compute a topology-aware mapping of ranks to hosts."),
+    "data": ("hpcdist.data.command:data", "Create, validate and import training data sets."),
+    "train": ("hpcdist.train.command:train", "Run distributed training with checkpoints."),
+    "evaluate": ("hpcdist.train.evaluate:evaluate", "Evaluate a checkpoint on a data set."),
     "checkpoint": (
         "hpcdist.checkpoint.tool.command:checkpoint",
         "List, verify, compare, convert, export and prune checkpoints.",
     ),
     "controller": (
         "hpcdist.controller.command:controller",
-        "Let one program command many islands, which are jobs that come and go.",
+        "Drive several MPI jobs (islands) from one client program.",
     ),
-    "bench": ("hpcdist.bench.command:bench", "Measure what hpcdist does beside what others do, as reports of ratios."),
+    "bench": ("hpcdist.bench.command:bench", "Benchmark hpcdist against other libraries and write reports."),
     "faults": (
         "hpcdist.faults.injection.command:faults",
-        "Kill ranks of an all-reduce, and see what becomes of the others.",
+        "Inject rank failures into an all-reduce and report the outcome.",
     ),
-    "doctor": ("hpcdist.doctor.command:doctor", "Look at a job's set-up and say what is wrong with it."),
-    "cluster": ("hpcdist.cli.cluster:cluster", "Virtual hosts on this machine, behind links of a chosen rate."),
+    "doctor": ("hpcdist.doctor.command:doctor", "Diagnose problems in a job's set-up."),
+    "cluster": ("hpcdist.cli.cluster:cluster", "Manage virtual hosts with rate-limited links on this machine."),
 }
 
 

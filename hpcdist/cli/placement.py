@@ -1,4 +1,4 @@
-"""`hpcdist place`: which rank goes to which host."""
+"""`hpcdist place`: compute a topology-aware mapping of ranks to hosts."""
 
 from __future__ import annotations
 
@@ -26,23 +26,46 @@ HOSTS, RANKFILE = "hosts", "rankfile"
 
 
 @click.command()
-@click.option("--dp", type=click.IntRange(1), default=1, show_default=True, help="Copies of the model.")
-@click.option("--pp", type=click.IntRange(1), default=1, show_default=True, help="Stages of a pipeline.")
-@click.option("--ep", type=click.IntRange(1), default=1, show_default=True, help="Ranks that share out experts.")
-@click.option("--gradients", type=BYTES, default="100MiB", show_default=True, help="Of a rank.")
-@click.option("--activations", type=BYTES, default="10MiB", show_default=True, help="From stage to stage in a step.")
-@click.option("--tokens", type=BYTES, default="10MiB", show_default=True, help="Of a rank, to experts in a step.")
-@click.option("--ranks-per-host", type=click.IntRange(1), default=1, show_default=True, help="Places on each host.")
-@click.option("--cluster", help="A virtual cluster whose racks count.")
+@click.option("--dp", type=click.IntRange(1), default=1, show_default=True, help="Data-parallel degree.")
+@click.option("--pp", type=click.IntRange(1), default=1, show_default=True, help="Pipeline-parallel degree.")
+@click.option("--ep", type=click.IntRange(1), default=1, show_default=True, help="Expert-parallel degree.")
+@click.option("--gradients", type=BYTES, default="100MiB", show_default=True, help="Size of the gradients of one rank.")
+@click.option(
+    "--activations",
+    type=BYTES,
+    default="10MiB",
+    show_default=True,
+    help="Activation bytes sent between adjacent pipeline stages per step.",
+)
+@click.option(
+    "--tokens",
+    type=BYTES,
+    default="10MiB",
+    show_default=True,
+    help="Token bytes that one rank sends to experts per step.",
+)
+@click.option(
+    "--ranks-per-host", type=click.IntRange(1), default=1, show_default=True, help="Number of rank slots on each host."
+)
+@click.option("--cluster", help="Take the topology from the running virtual cluster with this name.")
 @click.option(
     "--topology",
     "file",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="Racks, in TOML or as scontrol show topology prints them.  [default: what that prints]",
+    help="Topology file: TOML, or the output of `scontrol show topology`.  [default: query Slurm]",
 )
-@click.option("--out", type=click.Path(dir_okay=False, path_type=Path), help="File for the host of each rank.")
 @click.option(
-    "--format", "form", type=click.Choice([HOSTS, RANKFILE]), default=HOSTS, show_default=True, help="Of that."
+    "--out",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Write the mapping to this file instead of printing it.",
+)
+@click.option(
+    "--format",
+    "form",
+    type=click.Choice([HOSTS, RANKFILE]),
+    default=HOSTS,
+    show_default=True,
+    help="Format of the --out file: one host name per rank, or an Open MPI rankfile.",
 )
 @reported(state.StateError, OSError)
 def place(
@@ -58,15 +81,15 @@ def place(
     out: Path | None,
     form: str,
 ) -> None:
-    """Say which rank should go to which host, so that little travels between racks.
+    """Map ranks to hosts so that little traffic crosses between racks.
 
-    Ranks are numbered as `hpcdist train --dp --pp --ep` has them. The file has a line for each rank, for
+    Ranks are numbered as in `hpcdist train --dp --pp --ep`. The default --out file has one host per rank, for
 
         mpirun --map-by seq --hostfile FILE ...
 
         SLURM_HOSTFILE=FILE srun --distribution=arbitrary ...
 
-    or is a rankfile of Open MPI, with a core for each rank, for
+    With --format rankfile it is an Open MPI rankfile with one core per rank, for
 
         mpirun --map-by rankfile:file=FILE ...
     """
@@ -76,17 +99,19 @@ def place(
     found = traffic(size, pp, ep, gradients, activations, tokens)
     distances, total = where.distances(), np.sum([*found.values()], axis=0)
     places = placement.place(total, distances)
-    Console().print(_table(found, where, {"in blocks": np.arange(size), "as here": places}))
+    Console().print(_table(found, where, {"block placement": np.arange(size), "optimized": places}))
     ratio = placement.cost(total, distances, places) / (placement.cost(total, distances, np.arange(size)) or 1)
     seconds = [_seconds(total, Network(where), each) for each in (places, np.arange(size))]
     click.echo(
-        f"{size} ranks on {len(where.hosts)} hosts: {digits(ratio)} of the cost of blocks, and "
-        f"{digits(seconds[0] / (seconds[1] or 1))} of their time, if all is sent at once"
+        f"{size} ranks on {len(where.hosts)} hosts: {digits(ratio)} x the cost of block placement, and "
+        f"{digits(seconds[0] / (seconds[1] or 1))} x its time if all traffic is sent at once"
     )
     hosts = [where.hosts[each // ranks_per_host] for each in places]
     together = -(-pp * ep // ranks_per_host)
     if dp > 1 < together:
-        click.echo(f"sbatch --segment={together} keeps the hosts of a copy together, where Slurm's topology has blocks")
+        click.echo(
+            f"sbatch --segment={together} keeps the hosts of each model replica together if Slurm uses a block topology"
+        )
     if out:
         slots = (hosts[:rank].count(host) for rank, host in enumerate(hosts))
         ranked = (f"rank {rank}={host} slot={slot}" for rank, (host, slot) in enumerate(zip(hosts, slots, strict=True)))
@@ -96,7 +121,7 @@ def place(
 
 
 def _seconds(total: np.ndarray, network: Network, places: np.ndarray) -> float:
-    """What all bytes take, if they are sent at once."""
+    """Return the simulated time to send all traffic concurrently under the placement `places`."""
     src, dst = total.nonzero()
     work = Workload(network)
     work.exchange("all", 0, network.exchange(places[src], places[dst], total[src, dst]), np.array([NONE]))
@@ -104,15 +129,15 @@ def _seconds(total: np.ndarray, network: Network, places: np.ndarray) -> float:
 
 
 def _of_slurm() -> str:
-    """What Slurm knows."""
+    """Return the output of `scontrol show topology`."""
     try:
         return subprocess.run(["scontrol", "show", "topology"], capture_output=True, text=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError) as error:
-        raise ValueError(f"there is no Slurm to ask ({error}); give --topology or --cluster") from error
+        raise ValueError(f"cannot get the topology from Slurm ({error}); give --topology or --cluster") from error
 
 
 def _table(found: dict[str, np.ndarray], where: Topology, orders: dict[str, np.ndarray]) -> Table:
-    """Bytes of each kind that leave a rack."""
+    """Build a table of the bytes that cross between racks, per traffic type and placement."""
     grid = Table()
     grid.add_column("between racks", no_wrap=True)
     for name in orders:

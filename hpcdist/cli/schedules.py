@@ -1,4 +1,4 @@
-"""The verbs that need no MPI: show an algorithm, prove it, price it."""
+"""The subcommands `show`, `verify` and `predict`, which analyse schedules without MPI."""
 
 from __future__ import annotations
 
@@ -28,35 +28,37 @@ from hpcdist.tuning.table import Selection
 from hpcdist.util.sampling import digits
 from hpcdist.util.sizes import BYTES, format_bytes
 
-WIDEST_GRID = 24  # ranks; a wider table helps nobody
-MOST_RANKS = 2**17  # to prove for; more than any machine has processors that all-reduce over MPI
-REHEARSED = 8  # ranks up to which programs are played
+WIDEST_GRID = 24  # the table of received chunks is printed only up to this number of ranks
+MOST_RANKS = 2**17  # largest number of ranks to verify; beyond any real MPI all-reduce
+REHEARSED = 8  # interleavings are checked only up to this number of ranks
 FIGURES = (".png", ".svg", ".pdf")
 
 
 def _topology(size: int, ranks_per_node: int | None, topology: str | None) -> tuple[int, ...] | None:
-    """The node of each rank from the options, of which at most one may be given."""
+    """Return the node of each rank from --topology or --ranks-per-node, or None if neither is given."""
     if topology is not None and ranks_per_node is not None:
-        raise click.UsageError("--topology and --ranks-per-node both place the ranks: give one of them")
+        raise click.UsageError("--topology and --ranks-per-node are mutually exclusive: give one of them")
     if topology is not None:
         try:
             nodes = tuple(int(node) for node in topology.split(","))
         except ValueError:
-            raise click.BadParameter(f"{topology!r} is no list of node numbers such as 0,0,1,1") from None
+            raise click.BadParameter(
+                f"--topology must be a list of node numbers such as 0,0,1,1, got {topology!r}"
+            ) from None
         if len(nodes) != size:
-            raise click.BadParameter(f"the topology names the nodes of {len(nodes)} ranks, but -n is {size}")
+            raise click.BadParameter(f"--topology lists the nodes of {len(nodes)} ranks, but -n is {size}")
         return nodes
     return None if ranks_per_node is None else tuple(rank // ranks_per_node for rank in range(size))
 
 
 def _make(name: str, size: int, topology: tuple[int, ...] | None) -> Schedule:
-    """The all-reduce of that name, or the phase "NAME:scatter_reduce" or "NAME:all_gather"."""
+    """Build the all-reduce `name`, or one of its phases, "NAME:scatter_reduce" or "NAME:all_gather"."""
     family, _, phase = name.partition(":")
     tables = {"scatter_reduce": algorithms.SCATTER_REDUCE, "all_gather": algorithms.ALL_GATHER}
     try:
         if phase in tables:
             if family not in tables[phase]:
-                raise ValueError(f"{family} has no {phase} phase; these have: {', '.join(tables[phase])}")
+                raise ValueError(f"{family} has no {phase} phase; choose from {', '.join(tables[phase])}")
             return tables[phase][family](size)
         return algorithms.allreduce(name, size, topology)
     except ValueError as error:
@@ -64,7 +66,7 @@ def _make(name: str, size: int, topology: tuple[int, ...] | None) -> Schedule:
 
 
 def _drawable(ctx: click.Context, param: click.Parameter, path: Path | None) -> Path | None:
-    """A path whose ending says how to draw."""
+    """Check that the --figure path has the extension of a supported image format."""
     if path is not None and path.suffix not in FIGURES:
         raise click.BadParameter(f"{path} must end in {', '.join(FIGURES[:-1])} or {FIGURES[-1]}", ctx, param)
     return path
@@ -72,7 +74,7 @@ def _drawable(ctx: click.Context, param: click.Parameter, path: Path | None) -> 
 
 _ranks = click.option("-n", "--ranks", type=click.IntRange(1), required=True, help="Number of ranks.")
 _per_node = click.option(
-    "--ranks-per-node", type=click.IntRange(1), help="Ranks are placed on nodes in blocks of this."
+    "--ranks-per-node", type=click.IntRange(1), help="Place this many consecutive ranks on each node."
 )
 _nodes = click.option("--topology", help="The node of each rank, such as 0,0,1,1.")
 
@@ -86,13 +88,13 @@ _nodes = click.option("--topology", help="The node of each rank, such as 0,0,1,1
     "--figure",
     type=click.Path(dir_okay=False, path_type=Path),
     callback=_drawable,
-    help="Draw it to this .png, .svg or .pdf file.",
+    help="Draw the schedule to this .png, .svg or .pdf file.",
 )
 def show(algorithm: str, ranks: int, ranks_per_node: int | None, topology: str | None, figure: Path | None) -> None:
-    """Print the steps of ALGORITHM, what each rank receives in them, and draw them.
+    """Print the steps of ALGORITHM and the chunks that each rank receives, and optionally draw them.
 
-    ALGORITHM is a name such as ring, one of its phases such as ring:scatter_reduce, hierarchical:tree+ring, or
-    FILE.py:FUNCTION, which gets the number of ranks and returns a Schedule.
+    ALGORITHM is a name such as ring or hierarchical:tree+ring, a phase such as ring:scatter_reduce, or FILE.py:FUNCTION
+    for a function that takes the number of ranks and returns a Schedule.
     """
     from hpcdist.schedule.plot import draw, grid
 
@@ -103,7 +105,7 @@ def show(algorithm: str, ranks: int, ranks_per_node: int | None, topology: str |
     most = counts.sent.max() / schedule.chunks
     click.echo(f"\n{counts.steps} steps; a rank sends at most {counts.messages.max()} messages and {most:.4g} x nbytes")
     if ranks <= WIDEST_GRID:
-        click.echo("\nreceived: +c2<0 adds chunk 2 from rank 0, =c2<0 overwrites it")
+        click.echo("\nreceived: +c2<0 reduces chunk 2 from rank 0, =c2<0 overwrites it")
         click.echo(grid(schedule))
     if figure is not None:
         try:
@@ -115,53 +117,60 @@ def show(algorithm: str, ranks: int, ranks_per_node: int | None, topology: str |
 
 @click.command("verify")
 @click.argument("names", nargs=-1, metavar="[ALGORITHM]...")
-@click.option("-n", "--ranks", default="1-33", show_default=True, help="Numbers of ranks, such as 6 or 1-33,600.")
+@click.option(
+    "-n", "--ranks", default="1-33", show_default=True, help="Numbers of ranks to verify, such as 6 or 1-33,600."
+)
 @_per_node
 def verify_(names: tuple[str, ...], ranks: str, ranks_per_node: int | None) -> None:
-    """Prove that each ALGORITHM (all if none is named) adds every rank's contribution exactly once, everywhere.
+    """Verify that each ALGORITHM delivers every rank's contribution to every rank exactly once.
 
-    On few ranks, what is made of it for them is also played in random orders that the rules allow: messages, staged
-    messages, and memory that ranks reach.
+    Without ALGORITHM, the standard built-in all-reduces are verified. For up to 8 ranks, the per-rank programs are also
+    executed in random interleavings to detect races and deadlocks, using plain messages, staged messages and shared
+    memory.
     """
     sizes = _sizes(ranks)
     for name in names or (*algorithms.ALLREDUCE, algorithms.SHARED, "one_shot", "two_shot:3"):
-        begun, played = time.perf_counter(), 0
+        begun, checked = time.perf_counter(), 0
         for size in sizes:
             topology = _topology(size, ranks_per_node, None)
-            schedule = _bearable(_make(name, size, topology))
+            schedule = _check_size(_make(name, size, topology))
             try:
                 verify(schedule)
-                played += rehearse_ways(schedule, topology or [0] * size) if size <= REHEARSED else 0
+                checked += rehearse_ways(schedule, topology or [0] * size) if size <= REHEARSED else 0
             except ScheduleError as error:
                 raise click.ClickException(str(error)) from None
         took = time.perf_counter() - begun
-        click.echo(f"{name}: proven for {len(sizes)} sizes ({ranks}), {played} orders played, in {took:.1f} s")
+        click.echo(
+            f"{name}: verified for {len(sizes)} sizes ({ranks}), {checked} interleavings checked, in {took:.1f} s"
+        )
 
 
-def _bearable(schedule: Schedule) -> Schedule:
-    """The schedule, unless to look at all its transfers takes minutes."""
+def _check_size(schedule: Schedule) -> Schedule:
+    """Return `schedule`, or raise a usage error if it is too large to verify quickly."""
     try:
         transfers = cost.count(schedule).messages.sum()
-    except ValueError as error:  # count has lost patience itself
+    except ValueError as error:  # too large even to count
         raise click.UsageError(str(error)) from None
     if transfers > cost.PATIENCE:
         raise click.UsageError(
-            f"{schedule.name} on {schedule.size} ranks has {transfers:.1e} transfers, and at most {cost.PATIENCE:.0e} "
-            "are looked at: prove it for fewer ranks"
+            f"{schedule.name} on {schedule.size} ranks has {transfers:.1e} transfers, but at most "
+            f"{cost.PATIENCE:.0e} can be verified: use fewer ranks"
         )
     return schedule
 
 
 def _sizes(text: str) -> list[int]:
-    """Numbers of ranks written as "6", "1-33" or "4,8,16-20"."""
+    """Parse a list of rank counts such as "6", "1-33" or "4,8,16-20"."""
     sizes: list[int] = []
     for part in text.split(","):
         written = re.fullmatch(r"([0-9]{1,18})(?:-([0-9]{1,18}))?", part)
         if not written:
-            raise click.BadParameter(f"{text!r} is no list of numbers of ranks such as 6 or 1-33,600")
+            raise click.BadParameter(f"-n must be a list of rank counts such as 6 or 1-33,600, got {text!r}")
         first, last = int(written[1]), int(written[2] or written[1])
         if not 1 <= first <= last <= MOST_RANKS:
-            raise click.BadParameter(f"{part!r}: ranks are numbers from 1 to {MOST_RANKS}, the smaller one first")
+            raise click.BadParameter(
+                f"-n needs rank counts from 1 to {MOST_RANKS}, the smaller one first in a range, got {part!r}"
+            )
         sizes.extend(range(first, last + 1))
     return sizes
 
@@ -169,21 +178,33 @@ def _sizes(text: str) -> list[int]:
 @click.command()
 @click.argument("names", nargs=-1, metavar="[ALGORITHM]...")
 @_ranks
-@click.option("--nbytes", type=BYTES, default="64MiB", show_default=True, help="Bytes of the buffer, such as 64MiB.")
+@click.option("--nbytes", type=BYTES, default="64MiB", show_default=True, help="Buffer size, such as 64MiB.")
 @_per_node
 @_nodes
-@click.option("--alpha", type=float, help="Seconds for a message between nodes.  [default: 5e-6]")
-@click.option("--beta", type=float, help="Seconds for a byte between nodes.  [default: 8e-11]")
-@click.option("--pair-beta", type=float, help="The same for two nodes that send to each other (--beta if not given).")
-@click.option("--lone-alpha", type=float, help="Of a message while no other is on its way (--alpha if not given).")
-@click.option("--gap", type=float, help="Of each further message of a rank in the same step (--alpha if not given).")
-@click.option("--burst", type=float, help="Bytes that an idle link lets through at once (none if not given).")
-@click.option("--burst-beta", type=float, help="Seconds for a byte of a burst (0 if not given).")
-@click.option("--gamma", type=float, help="Seconds to reduce a byte.  [default: 5e-12]")
-@click.option("--node-alpha", type=float, help="Seconds for a message inside a node (--alpha if not given).")
-@click.option("--node-beta", type=float, help="Seconds for a byte inside a node (--beta if not given).")
-@click.option("--model", type=click.Path(exists=True, path_type=Path), help="JSON of a sweep, for its fitted prices.")
-@click.option("--explain", is_flag=True, help='Say what algorithm="auto" would choose here, and why.')
+@click.option("--alpha", type=float, help="Inter-node latency in seconds per message.  [default: 5e-6]")
+@click.option("--beta", type=float, help="Inter-node transfer time in seconds per byte.  [default: 8e-11]")
+@click.option(
+    "--pair-beta",
+    type=float,
+    help="Seconds per byte between two nodes that send to each other at the same time.  [default: --beta]",
+)
+@click.option(
+    "--lone-alpha", type=float, help="Latency in seconds of a message while no other is in flight.  [default: --alpha]"
+)
+@click.option(
+    "--gap", type=float, help="Seconds for each further message of a rank in the same step.  [default: --alpha]"
+)
+@click.option("--burst", type=float, help="Token-bucket size: bytes that an idle link can send at once.  [default: 0]")
+@click.option("--burst-beta", type=float, help="Transfer time during a burst, in seconds per byte.  [default: 0]")
+@click.option("--gamma", type=float, help="Reduction time in seconds per byte.  [default: 5e-12]")
+@click.option("--node-alpha", type=float, help="Intra-node latency in seconds per message.  [default: --alpha]")
+@click.option("--node-beta", type=float, help="Intra-node transfer time in seconds per byte.  [default: --beta]")
+@click.option(
+    "--model",
+    type=click.Path(exists=True, path_type=Path),
+    help="Read the fitted cost model from this sweep result or selection table (JSON).",
+)
+@click.option("--explain", is_flag=True, help='Also report which algorithm "auto" would choose, and why.')
 def predict(
     names: tuple[str, ...],
     ranks: int,
@@ -192,38 +213,44 @@ def predict(
     topology: str | None,
     model: Path | None,
     explain: bool,
-    **prices: float | None,
+    **parameters: float | None,
 ) -> None:
-    """Predict how long each ALGORITHM takes (all if none is named).
+    """Predict the all-reduce time of each ALGORITHM (default: all general-purpose algorithms).
 
-    The time is made up of alpha per message, beta per byte and gamma per byte reduced. By default these are those of a
-    network of 100 Gbit/s.
+    The cost model charges alpha per message, beta per byte sent and gamma per byte reduced. The default parameters
+    describe a 100 Gbit/s network.
     """
     nodes = _topology(ranks, ranks_per_node, topology)
-    given = model is not None or any(price is not None for price in prices.values())
+    given = model is not None or any(value is not None for value in parameters.values())
     path = os.environ.get(ENVIRONMENT) if explain and not given else None
     try:
         table = Selection.load(path) if path else None
         base, measured = model_in(model) if model else ((table and table.model) or cost.DEFAULT, 0)
-        asked = {name: price for name, price in prices.items() if price is not None}
-        # what goes with a price that is given is not taken from the model's, which is of another network
+        asked = {name: value for name, value in parameters.items() if value is not None}
+        # Overriding alpha or beta resets the related parameters, which were fitted to a different network.
         others = {"alpha": ("lone_alpha", "gap"), "beta": ("pair_beta", "burst", "burst_beta")}
         fresh = {other: getattr(cost.DEFAULT, other) for name in asked for other in others.get(name, ())}
         fitted = cost.Model.from_dict({**base.as_dict(), **fresh, **asked})
     except (OSError, ValueError) as error:
         raise click.ClickException(str(error)) from None
-    click.echo(_prices_in_words(fitted))
+    click.echo(_describe_model(fitted))
     if measured == 1 < len(set(nodes or range(ranks))):
-        click.echo(f"CAREFUL: {model} was measured on one node, so these are prices of its memory and not of a network")
+        click.echo(
+            f"warning: {model} was measured on one node, so its cost model describes shared memory and not a network"
+        )
     if table is not None:
-        click.echo(f"these are the prices of {table.path}" if table.model else f"{table.path} has no prices: defaults")
+        click.echo(
+            f"using the cost model of {table.path}"
+            if table.model
+            else f"{table.path} has no cost model; using the defaults"
+        )
     grid = Table("algorithm")
     for head in ("steps", "messages", "sent [x nbytes]", "time [us]", "busbw [GB/s]"):
-        grid.add_column(escape(head), justify="right")  # or rich would take a unit for its markup
+        grid.add_column(escape(head), justify="right")  # rich would parse [unit] as markup
     rows, skipped = [], []
     for name in names or algorithms.ALLREDUCE:
         if name == "hierarchical" and nodes is None:
-            skipped.append("hierarchical: not priced: it needs the ranks' nodes, by --ranks-per-node or --topology")
+            skipped.append("hierarchical: skipped: it needs --ranks-per-node or --topology")
             continue
         try:
             schedule = algorithms.allreduce(name, ranks, nodes)
@@ -231,7 +258,7 @@ def predict(
             seconds = cost.predict(schedule, nbytes, fitted, nodes, counts)
             rows.append((seconds, name, counts, schedule.chunks))
         except ValueError as error:
-            skipped.append(f"{name}: not priced: {error}")
+            skipped.append(f"{name}: skipped: {error}")
     for seconds, name, counts, chunks in sorted(rows, key=lambda row: row[0]):
         busbw = bandwidths(nbytes, seconds, ranks)[1] if seconds else 0.0
         sent = counts.sent.max() / chunks
@@ -243,16 +270,20 @@ def predict(
             digits(seconds * 1e6),
             digits(busbw),
         )
-    Console(width=90 + max((len(name) for _, name, _, _ in rows), default=20)).print(grid)  # no name is cut
+    Console(width=90 + max((len(name) for _, name, _, _ in rows), default=20)).print(grid)  # fits every name
     for line in skipped:
         click.echo(line)
-    click.echo(f"{ranks} ranks, {format_bytes(nbytes)}; messages and bytes are those of the rank that sends most")
+    click.echo(f"{ranks} ranks, {format_bytes(nbytes)}; messages and bytes are the maximum over all ranks")
     if explain:
         _explain(ranks, nbytes, nodes or tuple(range(ranks)), table, fitted)
 
 
 def model_in(path: Path) -> tuple[cost.Model, int]:
-    """The fitted prices in the JSON of a sweep, or in a selection table, and of how many nodes; 0 if that is unsaid."""
+    """Load the cost model from a sweep result or selection table (JSON).
+
+    Returns:
+        The model, and the number of nodes that it was measured on (0 if the file does not record it).
+    """
     try:
         found = json.loads(path.read_text())
         refuse_newer(found.get("version"), SWEEP_FORMAT, str(path))
@@ -261,29 +292,29 @@ def model_in(path: Path) -> tuple[cost.Model, int]:
     except NewerFormatError:
         raise
     except (AttributeError, KeyError, TypeError, ValueError) as error:
-        raise ValueError(f"{path} holds no price model under 'model': {error}") from None
+        raise ValueError(f"{path} has no valid cost model under 'model': {error}") from None
 
 
-def _prices_in_words(model: cost.Model) -> str:
+def _describe_model(model: cost.Model) -> str:
     inside, pair_beta = model.inside(), model.beta + model.pair_surcharge
-    gap = "" if model.gap is None else f", further ones {model.gap * 1e6:.3g} us each"
-    burst = f", {format_bytes(int(model.burst))} saved up at {model.burst_beta * 1e12:.3g} ps/B" if model.burst else ""
+    gap = "" if model.gap is None else f", gap {model.gap * 1e6:.3g} us"
+    burst = f", burst {format_bytes(int(model.burst))} at {model.burst_beta * 1e12:.3g} ps/B" if model.burst else ""
     return (
-        f"alpha {model.alpha * 1e6:.3g} us, alone {model.alpha_beside(0) * 1e6:.3g} us{gap}, "
-        f"beta {model.beta * 1e12:.3g} ps/B, between two that send to each other {pair_beta * 1e12:.3g} ps/B{burst}, "
-        f"gamma {model.gamma * 1e12:.3g} ps/B; "
-        f"inside a node alpha {inside.alpha * 1e6:.3g} us, beta {inside.beta * 1e12:.3g} ps/B"
+        f"alpha {model.alpha * 1e6:.3g} us, lone alpha {model.alpha_beside(0) * 1e6:.3g} us{gap}, beta "
+        f"{model.beta * 1e12:.3g} ps/B, pair beta {pair_beta * 1e12:.3g} ps/B{burst}, gamma "
+        f"{model.gamma * 1e12:.3g} ps/B; inside a node alpha {inside.alpha * 1e6:.3g} us, beta "
+        f"{inside.beta * 1e12:.3g} ps/B"
     )
 
 
 def _explain(ranks: int, nbytes: int, nodes: tuple[int, ...], table: Selection | None, model: cost.Model) -> None:
-    """What auto would choose: by the table in HPCDIST_SELECTION, or by these prices where they were given."""
+    """Print the algorithm that "auto" would choose, from the selection table if given and otherwise from `model`."""
     if table is None:
         choice = choose_by_price(ranks, nodes, nbytes, model)
     else:
         choice = resolve(table, ranks, nodes, "float32", nbytes)
     ignored = table is None and ENVIRONMENT in os.environ
-    asked = table.path if table else "not asked, as prices were given" if ignored else "none"
+    asked = table.path if table else "ignored, because cost parameters were given" if ignored else "none"
     click.echo(f"auto: {choice.algorithm}, because {choice.why} (table: {asked})")
     if len(set(nodes)) == 1 < ranks:
-        click.echo("where Numba is installed, auto is shared on one node, unless a table says otherwise")
+        click.echo("on one node, auto uses the shared algorithm if Numba is installed, unless a table overrides it")

@@ -1,1 +1,1 @@
-"""Schedules and programs without a network: what they cost, and in which orders their operations may come."""
+"""Offline analysis of schedules: cost model, network simulator (experimental) and interleaving checks."""

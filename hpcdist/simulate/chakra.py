@@ -1,6 +1,6 @@
-"""Programs as execution traces of Chakra (MLCommons), for ASTRA-sim and others: a file for each rank.
+"""Export programs as MLCommons Chakra execution traces, one file per rank, for ASTRA-sim and similar tools.
 
-The schema is et_def.proto of github.com/mlcommons/chakra; of it there is only what is used here.
+This module defines only the subset that it needs of et_def.proto from github.com/mlcommons/chakra.
 """
 
 from __future__ import annotations
@@ -11,33 +11,33 @@ from typing import Any
 
 from hpcdist.schedule.program import Kind, Operation, Program
 
-COMPUTE, SEND, RECEIVE = 4, 5, 6  # of NodeType
-TEXT, FLAG, INT64, UINT64, MESSAGE = 9, 8, 3, 4, 11  # types of protobuf's fields
+COMPUTE, SEND, RECEIVE = 4, 5, 6  # values of Chakra's NodeType enum
+TEXT, FLAG, INT64, UINT64, MESSAGE = 9, 8, 3, 4, 11  # protobuf field types
 FIELDS = {  # message -> field -> (number, type)
     "AttributeProto": {"name": (1, TEXT), "int64_val": (9, INT64), "bool_val": (27, FLAG)},
     "GlobalMetadata": {"version": (1, TEXT)},
     "Node": {
         "id": (1, UINT64),
         "name": (2, TEXT),
-        "type": (3, UINT64),  # an enumeration there, which looks the same in a file
+        "type": (3, UINT64),  # an enum in Chakra, with the same wire format
         "data_deps": (5, UINT64),
         "duration_micros": (7, UINT64),
         "attr": (10, MESSAGE),
     },
 }
-MORE: dict[str, dict[str, Any]] = {  # of a field
+MORE: dict[str, dict[str, Any]] = {  # extra descriptor settings per field
     "data_deps": {"label": 3},
     "attr": {"label": 3, "type_name": ".hpcdist.AttributeProto"},
-    "int64_val": {"oneof_index": 0},  # or a 0 would not be written
+    "int64_val": {"oneof_index": 0},  # otherwise protobuf omits the value 0
     "bool_val": {"oneof_index": 0},
 }
 
 
 def messages() -> dict[str, Any]:
-    """The messages' classes.
+    """Build the protobuf message classes of the Chakra schema, and return them by name.
 
     Raises:
-        ModuleNotFoundError: there is no protobuf.
+        ModuleNotFoundError: If protobuf is not installed.
     """
     from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
@@ -54,16 +54,16 @@ def messages() -> dict[str, Any]:
 
 
 def write(programs: Iterable[Program], folder: Path, itemsize: int = 4, reducing: float = 0.0) -> None:
-    """Write NAME.RANK.et for each program.
+    """Write each program as a Chakra execution trace named NAME.RANK.et.
 
     Args:
-        programs: Of all ranks.
-        folder: Where to; it is made.
-        itemsize: Bytes of an element.
-        reducing: Of a byte that a rank adds to what it has [s].
+        programs: The programs of all ranks.
+        folder: Output directory. It is created if missing.
+        itemsize: Bytes per element.
+        reducing: Reduction time in seconds per byte.
 
     Raises:
-        ModuleNotFoundError: there is no protobuf.
+        ModuleNotFoundError: If protobuf is not installed.
     """
     from google.protobuf.proto import serialize_length_prefixed
 
@@ -77,7 +77,7 @@ def write(programs: Iterable[Program], folder: Path, itemsize: int = 4, reducing
 
 
 def _node(program: Program, number: int, op: Operation, itemsize: int, reducing: float) -> dict[str, Any]:
-    """An operation, with what it waits for."""
+    """Return the fields of the Chakra node for one operation, including its dependencies."""
     nbytes, sends = op.count * itemsize, op.kind is Kind.SEND
     node = {"id": number, "name": f"{program.name}, step {op.step}: {op.kind.value}", "data_deps": op.after}
     if op.kind not in (Kind.SEND, Kind.RECV):

@@ -1,4 +1,4 @@
-"""A schedule on a network: the messages and sums of all ranks as tasks, step by step."""
+"""Flow-level simulation of a schedule: converts each step's messages and reductions into tasks on a network."""
 
 from __future__ import annotations
 
@@ -14,22 +14,22 @@ from hpcdist.simulate.network import Network
 from hpcdist.simulate.workload import NONE, Outcome, Workload
 
 Ints = NDArray[np.int64]
-MANY = 5 * 10**6  # tasks, which take 2 GiB and 10 s
-LAPS = 24  # steps after which a long run of equal ones has found its pace: more than ranks of a host, ...
-MORE = 8  # ... and so many, to see what that is
+MANY = 5 * 10**6  # task limit; this many take about 2 GiB and 10 s to simulate
+LAPS = 24  # steps until a run of identical steps reaches steady state; more than the ranks per host
+MORE = 8  # additional steps simulated to measure the steady-state time per step
 
 
 class _Steps:
-    """Adds steps, one by one: a rank goes on when all that it sends and receives in one has left and come."""
+    """Adds steps to a workload. A rank starts its next step when all its sends and receives have completed."""
 
     def __init__(self, work: Workload, size: int, per_chunk: float, ranks: Ints) -> None:
         self.work, self.size, self.per_chunk, self.ranks = work, size, per_chunk, ranks
-        self.ready = np.full(size, NONE)  # the task after which each can go on
-        self.owed = np.zeros(size)  # s that a rank's processor has still to work for messages and sums
-        self.going = [(np.zeros(0, np.int64), np.zeros(0, np.int64))]  # (ranks, messages that they wait for)
+        self.ready = np.full(size, NONE)  # the task that each rank must finish before it continues
+        self.owed = np.zeros(size)  # pending processor time per rank for messages and reductions [s]
+        self.going = [(np.zeros(0, np.int64), np.zeros(0, np.int64))]  # (ranks, messages in flight that they await)
 
     def add(self, rows: Rows, what: str) -> None:
-        """The messages of a step."""
+        """Add the messages of one step, labelled `what`."""
         rows = rows.select(rows.src != rows.dst)
         if not len(rows):
             return
@@ -43,7 +43,7 @@ class _Steps:
         self.going += [(rows.src, messages), (rows.dst, messages)]
 
     def settle(self, what: str, ranks: Ints) -> None:
-        """Let ranks wait for their messages, and do what they owe."""
+        """Add tasks in which `ranks` wait for their messages in flight and then do their pending processor work."""
         chosen = np.zeros(self.size, bool)
         chosen[ranks] = True
         to, messages = map(np.concatenate, zip(*self.going, strict=True))
@@ -59,13 +59,13 @@ class _Steps:
 
 
 def add(work: Workload, schedule: Schedule, nbytes: float, ranks: Ints) -> None:
-    """Add all that a schedule does for a buffer of `nbytes` bytes.
+    """Add the messages and reductions of a schedule to a workload.
 
     Args:
-        work: To add it to; its network has a place for each rank.
-        schedule: What ranks do.
-        nbytes: Of the buffer.
-        ranks: Of the network, those that take part.
+        work: The workload to extend.
+        schedule: The schedule to simulate.
+        nbytes: Buffer size in bytes.
+        ranks: The network rank that acts as each rank of the schedule.
     """
     steps = _Steps(work, schedule.size, nbytes / schedule.chunks, ranks)
     for step in schedule.steps:
@@ -75,27 +75,30 @@ def add(work: Workload, schedule: Schedule, nbytes: float, ranks: Ints) -> None:
 
 @dataclass(frozen=True)
 class Simulated:
-    """What a schedule takes [s], and what was played of it: all, or the beginning of each long run of equal steps."""
+    """The predicted time of a schedule in seconds, and the simulation that it is based on.
+
+    For large schedules, `outcome` covers only the first steps of each long run of identical steps.
+    """
 
     seconds: float
     outcome: Outcome
 
 
 def simulate(schedule: Schedule, nbytes: float, network: Network) -> Simulated:
-    """Play a schedule on a network.
+    """Simulate a schedule for a buffer of `nbytes` bytes on `network`.
 
-    If there are too many messages, those of long runs of steps of one pattern, such as a ring's, are played until they
-    keep their pace, which then holds for the others.
+    If there are too many messages, long runs of steps with the same pattern (as in a ring) are simulated until they
+    reach steady state, and the rest is extrapolated.
 
     Raises:
-        ValueError: there are still too many.
+        ValueError: If there are too many messages even with extrapolation.
     """
     return together([(schedule, np.arange(schedule.size))], nbytes, network)
 
 
 def together(groups: Sequence[tuple[Schedule, Ints]], nbytes: float, network: Network) -> Simulated:
-    """The same for several groups of ranks at the same time, each with a schedule of its own."""
-    cut = [_Cut(schedule) for schedule, _ in groups]
+    """Simulate several (schedule, network ranks) groups that run concurrently on one network; see `simulate`."""
+    cut = [_StepRuns(schedule) for schedule, _ in groups]
     ranks = [each for _, each in groups]
 
     def play(schedules: Sequence[Schedule]) -> Outcome:
@@ -109,18 +112,21 @@ def together(groups: Sequence[tuple[Schedule, Ints]], nbytes: float, network: Ne
         return Simulated(outcome.seconds, outcome)
     if 2 * sum(each.messages(LAPS) for each in cut) > MANY:
         schedule, messages = groups[0][0], sum(each.messages() for each in cut)
-        raise ValueError(f"{schedule.name} on {schedule.size} ranks has {messages:.1e} messages: too many to play")
+        raise ValueError(
+            f"{schedule.name} on {schedule.size} ranks has {messages:.1e} messages: too many to simulate; use fewer "
+            "ranks"
+        )
     outcome = play([each.shortened(LAPS) for each in cut])
     seconds = outcome.seconds
-    for number in range(max(len(each.long) for each in cut)):  # groups go through their long runs side by side
+    for number in range(max(len(each.long) for each in cut)):  # the groups' long runs are concurrent
         longer = play([each.shortened(LAPS, number) for each in cut]).seconds
         left = max(len(each.long[number]) for each in cut if number < len(each.long)) - LAPS
         seconds += (longer - outcome.seconds) / MORE * left
     return Simulated(seconds, outcome)
 
 
-class _Cut:
-    """A schedule in runs of steps that have one pattern."""
+class _StepRuns:
+    """A schedule split into runs of consecutive steps with the same pattern."""
 
     def __init__(self, schedule: Schedule) -> None:
         self.schedule = schedule
@@ -129,11 +135,11 @@ class _Cut:
         self.long = [steps for steps in self.runs if len(steps) > LAPS + MORE]
 
     def messages(self, most: int | None = None) -> int:
-        """How many there are, with at most so many steps of each run."""
+        """Return the number of messages, counting at most `most` steps of each run."""
         return sum(len(steps[:most]) * len(steps[0].rows()) for steps in self.runs)
 
     def shortened(self, most: int, longer: int = -1) -> Schedule:
-        """With at most so many steps of each long run, and some more of one of them."""
+        """Return the schedule with each long run cut to `most` steps. Run number `longer` keeps `MORE` extra steps."""
         steps: list[Step] = []
         for run in self.runs:
             more = MORE if 0 <= longer < len(self.long) and run is self.long[longer] else 0

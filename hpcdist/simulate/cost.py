@@ -1,4 +1,4 @@
-"""What a schedule costs: steps, messages and bytes counted from its rows, and time from alpha, beta and gamma."""
+"""The alpha-beta-gamma cost model: count a schedule's steps, messages and bytes, and predict its time."""
 
 from __future__ import annotations
 
@@ -11,29 +11,34 @@ from numpy.typing import NDArray
 
 from hpcdist.schedule.ir import Ints, Rows, Schedule, Step
 
-PATIENCE = 3 * 10**8  # rows; to look at more takes minutes
-SIEVE = 1 << 20  # places
+PATIENCE = 3 * 10**8  # limit on the transfers to analyse; more would take minutes
+SIEVE = 1 << 20  # size of the hash filter in `_mutual`
 
 
 @dataclass(frozen=True)
 class Model:
-    """The price of a message: alpha [s] + beta [s/byte] * bytes, and gamma [s/byte] for each byte reduced.
+    """Parameters of the cost model: a message takes alpha + beta * bytes, plus gamma per byte reduced.
 
-    `alpha` and `beta` hold between nodes, `node_alpha` and `node_beta` inside one (the same if None). `pair_beta` is
-    that of a byte between two ranks on different nodes that send to each other in the same step, as partners do in
-    halving and doubling: more than `beta` where a connection does not carry both ways at once, as Open MPI's over TCP
-    in large messages; the same if None. The ranks of a node share its link to the others.
+    The ranks of a node share the node's network link. The defaults describe a 100 Gbit/s network; `hpcdist sweep` fits
+    all parameters to measurements.
 
-    `gap` [s] is the price of each further message that a rank sends, or receives, in a step after the first one's
-    `alpha`: less than that where they are on their way at the same time, the g of LogP; the same if None.
-
-    Some more say what some networks do. `lone_alpha` [s] is the price of a message while no other is on its way: less
-    than `alpha`, which holds while every node sends one, where nodes share cores, as virtual ones do; the same if None.
-    What it is less by, of further messages as well, is time on those cores, which the messages of all ranks share.
-    `burst` [bytes] is what a link that was idle has saved up: so much goes beyond its rate, as the token buckets of
-    virtual machines let it; then time without traffic is not lost. `burst_beta` is the price of a byte meanwhile.
-
-    The defaults are those of a 100 Gbit/s network; `hpcdist sweep` fits all of them.
+    Attributes:
+        alpha: Latency of a message between nodes, while every node sends one [s].
+        beta: Transfer time between nodes [s/byte].
+        gamma: Reduction time [s/byte].
+        node_alpha: Latency within a node [s]. Default: `alpha`.
+        node_beta: Transfer time within a node [s/byte]. Default: `beta`.
+        pair_beta: Transfer time between two nodes that send to each other in the same step, as in halving-doubling
+            [s/byte]. It exceeds `beta` if a connection is not full duplex, as with large messages in Open MPI over TCP.
+            Default: `beta`.
+        lone_alpha: Latency of a message while no other is in flight [s]. It is below `alpha` if nodes share cores, as
+            virtual hosts do. The difference is processor time that the messages of all ranks compete for, including
+            further messages in a step. Default: `alpha`.
+        burst: Token-bucket size of a link [bytes]: the amount that an idle link can send faster than its rate, as on
+            virtual machines.
+        burst_beta: Transfer time during a burst [s/byte].
+        gap: Time for each further message that a rank sends or receives in a step, the g of LogP [s]. It is below
+            `alpha` if messages overlap. Default: `alpha`.
     """
 
     alpha: float = 5e-6
@@ -48,51 +53,54 @@ class Model:
     gap: float | None = None
 
     def start(self, messages: Ints, alpha: float, begun: Ints | None = None) -> NDArray:
-        """What so many messages of each rank cost before their bytes do [s].
+        """Return each rank's total message start-up time in seconds, excluding the time for the bytes.
 
         Args:
-            messages: between nodes, in one step, or in several of which `begun` have any.
-            alpha: the price of the first one in a step.
-            begun: see above; None for one step.
+            messages: Number of inter-node messages per rank.
+            alpha: Latency of the first message in a step [s].
+            begun: Number of steps in which each rank has a message. None if `messages` covers a single step.
         """
         first = np.minimum(messages, 1) if begun is None else begun
         further = messages - first
-        # what is due to shared cores is due to the messages of all
+        # the share of the latency that comes from shared cores depends on the messages of all ranks
         further = further + (1 - self.lone_part) * (further.mean() - further) * (messages > 0)
         return alpha * first + min(alpha, alpha if self.gap is None else self.gap) * further
 
     def alpha_beside(self, others: float) -> float:
-        """The price of a message [s] beside as many others as that part of the nodes can send one each."""
+        """Return the latency of a message in seconds while the fraction `others` of the other nodes also send one."""
         return self.alpha * (self.lone_part + (1 - self.lone_part) * min(1.0, others))
 
     @property
     def lone_part(self) -> float:
-        """Of `alpha`, what is left while no other message is on its way."""
+        """The fraction of `alpha` that a message takes while no other message is in flight."""
         return 1.0 if self.lone_alpha is None or not self.alpha else min(1.0, self.lone_alpha / self.alpha)
 
     def as_dict(self) -> dict[str, float | None]:
-        """The fields by name."""
+        """Return the parameters as a dictionary."""
         return asdict(self)
 
     def inside(self) -> Model:
-        """The prices where all ranks share one node."""
+        """Return the cost model for ranks that are all on one node."""
         alpha = self.alpha if self.node_alpha is None else self.node_alpha
         return Model(alpha, self.beta if self.node_beta is None else self.node_beta, self.gamma)
 
     @property
     def pair_surcharge(self) -> float:
-        """What a byte costs more between two that send to each other [s]."""
+        """The extra time per byte between two nodes that send to each other in the same step [s/byte]."""
         return 0.0 if self.pair_beta is None else max(0.0, self.pair_beta - self.beta)
 
     @classmethod
     def from_dict(cls, fields: dict[str, Any]) -> Model:
-        """The inverse of `as_dict`.
+        """Build a model from a dictionary as returned by `as_dict`.
 
-        Raises: ValueError for unknown fields or prices that are not positive numbers.
+        Raises:
+            ValueError: If a key is unknown, or a value is negative or not a finite number.
         """
         unknown = set(fields) - set(cls.__dataclass_fields__)
         if unknown:
-            raise ValueError(f"a price model has no {', '.join(sorted(unknown))}; it has {', '.join(asdict(cls()))}.")
+            raise ValueError(
+                f"the cost model has no {', '.join(sorted(unknown))}; its parameters are {', '.join(asdict(cls()))}."
+            )
         for name, price in fields.items():
             if price is not None and not (isinstance(price, int | float) and 0 <= price < float("inf")):
                 unit = "bytes" if name == "burst" else "seconds"
@@ -104,31 +112,32 @@ DEFAULT = Model()
 
 
 class Counts(NamedTuple):
-    """What a schedule does, per rank [size], in messages and in chunks."""
+    """A schedule's number of steps, and its traffic per rank. `sent`, `received` and `reduced` count chunks."""
 
     steps: int
-    messages: Ints  # sent
-    begun: Ints  # steps in which any is sent
+    messages: Ints  # messages sent
+    begun: Ints  # steps in which the rank sends a message
     sent: Ints
     received: Ints
     reduced: Ints
 
     def sent_bytes(self, nbytes: int, chunks: int) -> NDArray:
-        """Bytes each rank sends for a buffer of `nbytes` cut in `chunks` equal parts."""
+        """Return the bytes that each rank sends for a buffer of `nbytes` split into `chunks` equal parts."""
         return self.sent * (nbytes / chunks)
 
 
 def count(schedule: Schedule) -> Counts:
-    """Count steps, messages and chunks from the rows; a rank's copies to itself are not messages.
+    """Count the steps of a schedule and the messages and chunks of each rank. Local copies are not messages.
 
-    Raises: ValueError if there are more rows than anybody would wait for.
+    Raises:
+        ValueError: If the schedule has more than about `PATIENCE` transfers to analyse.
     """
     size = schedule.size
     if schedule.alike:
         totals = sum(times * _of_rank_0(step.rows_of(0)) for step, times in _by_pattern(schedule))
         return Counts(len(schedule.steps), *(np.full(size, total) for total in np.broadcast_to(totals, 5)))
     steps = _by_pattern(schedule)
-    _check_patience(schedule, len(steps))
+    _check_size(schedule, len(steps))
     columns = np.zeros((5, size), np.int64)
     for step, times in steps:
         rows = _messages(step.rows())
@@ -142,7 +151,7 @@ def count(schedule: Schedule) -> Counts:
 
 
 def _by_pattern(schedule: Schedule) -> list[tuple[Step, int]]:
-    """One step of each pattern, and how many there are of it."""
+    """Return (one representative step, number of steps) for each step pattern."""
     alike: dict[Hashable, list[Step]] = {}
     for step in schedule.steps:
         alike.setdefault(step if step.pattern is None else step.pattern, []).append(step)
@@ -150,7 +159,7 @@ def _by_pattern(schedule: Schedule) -> list[tuple[Step, int]]:
 
 
 def _of_rank_0(rows: Rows) -> NDArray:
-    """What rank 0 does in a step: messages, whether there are any, chunks sent, received and reduced."""
+    """Return rank 0's counts for a step: [messages, 1 if it sends any, chunks sent, received, reduced]."""
     rows = _messages(rows)
     into = rows.dst == 0
     sent, received = rows.count[~into], rows.count[into]
@@ -158,16 +167,16 @@ def _of_rank_0(rows: Rows) -> NDArray:
 
 
 def _exchanged(rows: Rows) -> int:
-    """The chunks that rank 0 sends in a step to ranks that send to it."""
+    """Return the number of chunks that rank 0 sends to ranks that also send to it in this step."""
     rows = _messages(rows)
     return int(rows.count[(rows.src == 0) & _mutual(rows)].sum())
 
 
 def _mutual(rows: Rows) -> NDArray[np.bool_]:
-    """Which rows are between two ranks that send to each other in this step."""
+    """Return a mask of the transfers between two ranks that send to each other in this step."""
     size = 1 + max(rows.src.max(), rows.dst.max()) if len(rows) else 1
     there, back = rows.src * size + rows.dst, rows.dst * size + rows.src
-    seen = np.zeros(SIEVE, bool)  # a sieve lets through all that are, and few that are not
+    seen = np.zeros(SIEVE, bool)  # hash filter: no false negatives, few false positives
     seen[back % SIEVE] = True
     mutual = seen[there % SIEVE]
     mutual[mutual] = np.isin(there[mutual], back)
@@ -181,21 +190,25 @@ def predict(
     topology: tuple[int, ...] | None = None,
     counts: Counts | None = None,
 ) -> float:
-    """The time [s] at which the last rank is done, for a buffer of `nbytes` bytes.
+    """Predict the time of a schedule with the cost model.
 
-    Every rank has a clock. In a step it waits for those it hears from, then spends alpha for a message, the gap for
-    each further one and beta for each byte, sending and receiving at the same time, and gamma for each byte it reduces.
-    Ranks that take no part do not wait, so that the blocks of binary_blocks run at their own pace. Links that let
-    bursts through begin with none to spare, as in one all-reduce after the other.
+    Each rank has its own clock. In a step, a rank waits for its senders, then spends alpha on the first message, the
+    gap on each further one, beta per byte and gamma per byte reduced. Sending and receiving overlap. Ranks that are
+    idle in a step do not wait, so the blocks of binary_blocks advance independently. Token buckets start empty, as in
+    back-to-back all-reduces.
 
     Args:
-        schedule: what to price.
-        nbytes: bytes of the buffer.
-        model: the prices.
-        topology: the node of each rank; each rank on a node of its own if None.
-        counts: `count(schedule)`, if it is known already.
+        schedule: The schedule to evaluate.
+        nbytes: Buffer size in bytes.
+        model: The cost model parameters.
+        topology: The node of each rank. Default: one rank per node.
+        counts: The result of `count(schedule)`, if already computed.
 
-    Raises: ValueError if the schedule has too many rows to look at.
+    Returns:
+        The time in seconds until the last rank finishes.
+
+    Raises:
+        ValueError: If the schedule has too many transfers to analyse.
     """
     per_chunk = nbytes / schedule.chunks
     node = np.arange(schedule.size) if topology is None else np.asarray(topology, np.int64)
@@ -215,35 +228,35 @@ def predict(
             + per_chunk * surcharge * exchanged
         )
     per_rank = sum(times * len(step.rows_of(0)) for step, times in _by_pattern(schedule)) if schedule.alike else 0
-    _check_patience(schedule, per_rank or len(schedule.steps))
+    _check_size(schedule, per_rank or len(schedule.steps))
     node = np.unique(node, return_inverse=True)[1]
-    clock, ways = np.zeros(schedule.size), (_Links(model, nodes), _Links(model, nodes))
-    known: dict[Hashable, _Priced] = {}
+    clock, links_by_direction = np.zeros(schedule.size), (_Links(model, nodes), _Links(model, nodes))
+    known: dict[Hashable, _StepCost] = {}
     for step in schedule.steps:
-        priced = known.get(step.pattern)
-        if priced is None:
-            priced = _Priced(_messages(step.rows()), per_chunk, model, node)
+        step_cost = known.get(step.pattern)
+        if step_cost is None:
+            step_cost = _StepCost(_messages(step.rows()), per_chunk, model, node)
             if step.pattern is not None:
-                known[step.pattern] = priced
-        clock = priced.advance(clock, ways)
+                known[step.pattern] = step_cost
+        clock = step_cost.advance(clock, links_by_direction)
     return float(clock.max())
 
 
 class _Links:
-    """The nodes' links, in one direction: token buckets, which fill at the rate and empty at that of a burst."""
+    """The network links of all nodes in one direction, modelled as token buckets."""
 
     def __init__(self, model: Model, nodes: int) -> None:
         self.beta, self.burst, self.burst_beta = model.beta, model.burst, model.burst_beta
         self.bursts = bool(self.burst and self.beta > self.burst_beta)
         self.saved = np.zeros(nodes)  # bytes
-        self.since = np.zeros(nodes)  # when that was so [s]
+        self.since = np.zeros(nodes)  # time at which `saved` was last updated [s]
 
     def carry(self, start: NDArray, nbytes: NDArray) -> NDArray:
-        """Seconds in which each link carries so many bytes, which are there from `start` [s] on."""
+        """Return the seconds that each link needs for `nbytes` available from time `start`, and update its bucket."""
         if not self.bursts:
             return nbytes * self.beta
         saved = np.minimum(self.burst, self.saved + np.maximum(0.0, start - self.since) / self.beta)
-        beyond = 1 - self.burst_beta / self.beta  # the part of the bytes of a burst that the rate does not account for
+        beyond = 1 - self.burst_beta / self.beta  # fraction of a burst's bytes that is paid for with saved tokens
         fast = np.minimum(nbytes, saved / beyond)
         seconds = fast * self.burst_beta + (nbytes - fast) * self.beta
         used = nbytes > 0
@@ -253,7 +266,7 @@ class _Links:
 
 
 def _alike_with_bursts(schedule: Schedule, per_chunk: float, model: Model) -> float:
-    """The time [s] of ranks on nodes of their own that do the same in each step."""
+    """Predict the time in seconds of a symmetric schedule with one rank per node and token-bucket links."""
     clock, link = np.zeros(1), _Links(model, 1)
     for step in schedule.steps:
         rows = step.rows_of(0)
@@ -265,29 +278,32 @@ def _alike_with_bursts(schedule: Schedule, per_chunk: float, model: Model) -> fl
     return float(clock[0])
 
 
-def _check_patience(schedule: Schedule, per_rank: int) -> None:
-    """Refuse to look at so many rows of each rank where that would take minutes."""
+def _check_size(schedule: Schedule, per_rank: int) -> None:
+    """Raise ValueError if analysing `per_rank` transfers for every rank would take minutes."""
     if (rows := schedule.size * per_rank) > PATIENCE:
         raise ValueError(
-            f"{schedule.name} on {schedule.size} ranks has about {rows:.0e} transfers: too many to look at."
+            f"{schedule.name} on {schedule.size} ranks has about {rows:.0e} transfers: too many to analyse; use "
+            "fewer ranks."
         )
 
 
 def _messages(rows: Rows) -> Rows:
-    """The rows that cross from one rank to another."""
+    """Return the transfers between different ranks, without local copies."""
     self_copies = rows.src == rows.dst
     return rows.select(~self_copies) if self_copies.any() else rows
 
 
 def _total(rank: Ints, amount: NDArray, size: int) -> NDArray:
-    """The sum of amounts for each rank."""
+    """Return the sum of `amount` per rank."""
     return np.bincount(rank, weights=amount, minlength=size).astype(np.int64)
 
 
 class _Direction:
-    """What the ranks send, or receive, in a step: seconds that each takes by itself, and bytes on the links."""
+    """The outgoing or incoming traffic of a step: each rank's own time, and the bytes on each node's link."""
 
-    def __init__(self, rank: Ints, nbytes: NDArray, inside: NDArray[np.bool_], mutual: NDArray, step: _Priced) -> None:
+    def __init__(
+        self, rank: Ints, nbytes: NDArray, inside: NDArray[np.bool_], mutual: NDArray, step: _StepCost
+    ) -> None:
         model, node, nodes = step.model, step.node, step.nodes
         in_node, crossing = model.inside(), np.where(inside, 0.0, nbytes)
         beside = model.alpha_beside((np.count_nonzero(~inside) - 1) / max(1, nodes - 1))
@@ -299,7 +315,7 @@ class _Direction:
         self.surcharge = np.bincount(node[rank], model.pair_surcharge * crossing * mutual, nodes)
 
     def seconds(self, ready: NDArray, links: _Links) -> NDArray:
-        """Seconds each rank is busy, the link of its node shared with the node's other ranks."""
+        """Return the seconds that each rank is busy, given that the ranks of a node share one link."""
         start = np.zeros(self.nodes)
         if links.bursts:
             np.maximum.at(start, self.node[self.crosses], (ready + self.alone)[self.crosses])
@@ -307,8 +323,8 @@ class _Direction:
         return self.alone + np.where(self.crosses, shared[self.node], 0.0)
 
 
-class _Priced:
-    """A step, or all of one pattern: what it adds to the ranks' clocks."""
+class _StepCost:
+    """The cost of one step, reusable for all steps with the same pattern."""
 
     def __init__(self, rows: Rows, per_chunk: float, model: Model, node: Ints) -> None:
         self.rows, self.model, self.node, self.nodes = rows, model, node, int(node.max()) + 1
@@ -319,11 +335,13 @@ class _Priced:
         self.out, self.into = (_Direction(rank, nbytes, inside, mutual, self) for rank in (rows.src, rows.dst))
         self.reducing = np.bincount(rows.dst, model.gamma * nbytes * rows.reduce, len(node))
 
-    def advance(self, clock: NDArray, ways: tuple[_Links, _Links]) -> NDArray:
-        """The ranks' clocks [s] after the step; `ways` are the links out of the nodes and into them."""
+    def advance(self, clock: NDArray, links_by_direction: tuple[_Links, _Links]) -> NDArray:
+        """Return the ranks' clocks in seconds after the step, given the nodes' (outgoing, incoming) links."""
         if not len(self.rows):
             return clock
         ready = clock.copy()
         np.maximum.at(ready, self.rows.dst, clock[self.rows.src])
-        busy = (each.seconds(ready, links) for each, links in zip((self.out, self.into), ways, strict=True))
+        busy = (
+            each.seconds(ready, links) for each, links in zip((self.out, self.into), links_by_direction, strict=True)
+        )
         return ready + np.maximum(*busy) + self.reducing

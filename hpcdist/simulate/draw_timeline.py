@@ -1,4 +1,4 @@
-"""A timeline as a picture: what ranks compute, one line for each."""
+"""Draw a timeline as a Gantt chart with one row per rank."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ from hpcdist.util import atomic_files
 
 
 def draw(events: Sequence[Event], path: Path, title: str = "") -> None:
-    """Draw what ranks compute to `path` (.png, .svg or .pdf), one line per rank; where a line is empty, it waits.
+    """Draw the compute events of each rank to `path` (.png, .svg or .pdf). Gaps in a row are idle time.
 
-    Functions of one name up to its first dot have one colour. All-reduces are thin lines below, and waits grey.
+    Events whose names match up to the first dot share a colour. All-reduces are thin black bars below a row, and waits
+    are grey.
     """
     computed = [event for event in events if event.lane == COMPUTES]
     ranks = sorted({event.rank for event in events})

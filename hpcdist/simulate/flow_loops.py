@@ -1,6 +1,6 @@
-"""Plays tasks that share resources, see `flows`; compiled where Numba is installed.
+"""The discrete-event engine for the task model in `flows`. It is compiled with Numba if that is installed.
 
-Rates are solved anew only where something has begun or ended, for the tasks that are connected with it by resources.
+When a task starts or ends, rates are recomputed only for the tasks connected to it through shared resources.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ from hpcdist.simulate.flows import QUEUES, YIELDS, Played, Resources, Tasks
 
 
 def _plain(function: Callable) -> Any:
-    """As it is: slower, and the same."""
+    """Return `function` unchanged. Without Numba, the engine gives the same results more slowly."""
     return function
 
 
 def _compiled(function: Callable) -> Any:
-    """Compiled with Numba's runtime, as it has lists; kept for the next start if the disk can be used."""
+    """Compile `function` with Numba's runtime, which lists need, and cache the code on disk if possible."""
     import numba
 
-    config: Any = numba.config  # whose names come from the environment
+    config: Any = numba.config  # its attributes are created dynamically from the environment
     compile_it = partial(numba.njit, f"void({', '.join(8 * ['float64[::1]'] + 9 * ['int64[::1]'])})", nogil=True)
     before = config.CACHE_DIR
     try:
-        config.CACHE_DIR = str(folder_of("simulate.flow_loops"))  # Numba's own place would not see changes of `flows`
+        config.CACHE_DIR = str(folder_of("simulate.flow_loops"))  # Numba's default cache misses edits to `flows`
         return compile_it(cache=True)(function)
     except OSError:
         return compile_it()(function)
@@ -47,40 +47,40 @@ if find_spec("numba"):
     compiled = _compiled
 
 WAITS, STARTS, WORKS, QUEUED, DONE = range(5)
-SAME = 1e-12  # relative difference of moments, or of rates, that are one
-LEAST = 0.02  # of what can be saved up: less does not begin a burst, or there would be no end of short ones
+SAME = 1e-12  # relative tolerance within which two times or two rates are equal
+LEAST = 0.02  # minimum fill level of a token bucket to start a burst; prevents endless tiny bursts
 
 
 class _Now(NamedTuple):
-    """How things stand."""
+    """The mutable state of the simulation."""
 
-    state: NDArray[np.int64]  # of a task, [tasks] as all to `seen`
+    state: NDArray[np.int64]  # this field to `seen`: one entry per task
     left: NDArray[np.float64]
-    speed: NDArray[np.float64]  # per s
-    since: NDArray[np.float64]  # when `left` was so much
-    due: NDArray[np.float64]  # when it will have ended
-    looked: NDArray[np.float64]  # when that is looked at next
-    seen: NDArray[np.int64]  # the last turn in which it was looked at
-    head: NDArray[np.int64]  # of a resource, [resources] as all to `mark`: the first of its uses that are going on
-    spare: NDArray[np.float64]  # saved up
-    drawn: NDArray[np.float64]  # taken up per s
-    dated: NDArray[np.float64]  # when `spare` was so much
+    speed: NDArray[np.float64]  # amount per second
+    since: NDArray[np.float64]  # time at which `left` was last updated
+    due: NDArray[np.float64]  # expected end time
+    looked: NDArray[np.float64]  # time of the task's next scheduled event
+    seen: NDArray[np.int64]  # last rate update that visited it
+    head: NDArray[np.int64]  # this field to `mark`: one entry per resource. Head of the list of active uses
+    spare: NDArray[np.float64]  # tokens in the bucket
+    drawn: NDArray[np.float64]  # consumption per second
+    dated: NDArray[np.float64]  # time at which `spare` was last updated
     fast: NDArray[np.int64]  # whether it is in a burst
-    room: NDArray[np.float64]  # not given out yet
-    load: NDArray[np.float64]  # the weights of those whose speed is not settled
-    open: NDArray[np.int64]  # how many these are
-    mark: NDArray[np.int64]  # the last turn in which it was looked at
-    before: NDArray[np.int64]  # of a use, [uses]: the one before it of the same resource
+    room: NDArray[np.float64]  # rate not yet allocated
+    load: NDArray[np.float64]  # total weight of the tasks whose rate is not yet fixed
+    open: NDArray[np.int64]  # number of those tasks
+    mark: NDArray[np.int64]  # last rate update that visited it
+    before: NDArray[np.int64]  # this field to `owner`: one entry per use. Previous use in the resource's list
     behind: NDArray[np.int64]
-    owner: NDArray[np.int64]  # its task
-    holder: NDArray[np.int64]  # of a lock, [locks] as the next; -1 if it is free
-    latest: NDArray[np.int64]  # the last task that has asked for it
-    successor: NDArray[np.int64]  # of a task, [tasks]: the next one that has asked for its lock
+    owner: NDArray[np.int64]  # the task that the use belongs to
+    holder: NDArray[np.int64]  # per lock: the task that holds it, or -1
+    latest: NDArray[np.int64]  # per lock: the last task that requested it
+    successor: NDArray[np.int64]  # per task: the next task in the queue for the same lock
 
 
 @inner
 def _join(task: int, tasks: Tasks, now: _Now) -> None:
-    """A task takes its place at its resources."""
+    """Add a task to the list of active users of each of its resources."""
     for use in range(tasks.first[task], tasks.first[task + 1]):
         resource = tasks.uses[use]
         first = now.head[resource]
@@ -104,7 +104,7 @@ def _leave(task: int, tasks: Tasks, now: _Now) -> None:
 
 @inner
 def _connected(changed: list, turn: int, tasks: Tasks, now: _Now) -> tuple[list, list]:
-    """(resources, tasks) that are connected with the resources that have changed."""
+    """Return the (resources, tasks) that are transitively connected to the `changed` resources."""
     found, working = [0], [0]
     found.pop()
     working.pop()
@@ -132,12 +132,12 @@ def _connected(changed: list, turn: int, tasks: Tasks, now: _Now) -> tuple[list,
 
 @inner
 def _open(found: list, time: float, tasks: Tasks, resources: Resources, now: _Now) -> None:
-    """Bring resources up to date, with nothing given out."""
+    """Advance the token buckets of the resources in `found` to `time`, and reset their rate allocation."""
     for resource in found:
         if resources.saved[resource] > 0:
             more = (resources.rate[resource] - now.drawn[resource]) * (time - now.dated[resource])
             spare = min(resources.saved[resource], now.spare[resource] + more)
-            # what would be used up within this very moment is gone, or time would stand still
+            # Drop tokens that would last less than the time tolerance; otherwise time would never advance.
             now.spare[resource] = spare if spare > SAME * resources.burst[resource] * time else 0.0
             if spare > LEAST * resources.saved[resource]:
                 now.fast[resource] = 1
@@ -155,12 +155,12 @@ def _open(found: list, time: float, tasks: Tasks, resources: Resources, now: _No
 
 @inner
 def _share(found: list, turn: int, tasks: Tasks, now: _Now, speeds: NDArray, limit: NDArray) -> None:
-    """Let all speeds rise alike, until each is settled by a resource that is full."""
+    """Compute max-min fair rates by progressive filling: raise all rates until a saturated resource fixes each."""
     filling = found.copy()
     while len(filling):
         least = np.inf
         kept = 0
-        for resource in filling:  # those that are settled fall out
+        for resource in filling:  # drop the resources whose tasks all have a fixed rate
             if now.open[resource]:
                 filling[kept] = resource
                 kept += 1
@@ -175,7 +175,7 @@ def _share(found: list, turn: int, tasks: Tasks, now: _Now, speeds: NDArray, lim
             while use >= 0:
                 task = now.owner[use]
                 if now.seen[task] == turn:
-                    now.seen[task] = -turn  # settled
+                    now.seen[task] = -turn  # its rate is now fixed
                     speeds[task], limit[task] = least, full
                     for other in range(tasks.first[task], tasks.first[task + 1]):
                         resource, weight = tasks.uses[other], tasks.weights[other]
@@ -188,7 +188,7 @@ def _share(found: list, turn: int, tasks: Tasks, now: _Now, speeds: NDArray, lim
 
 @inner
 def _end(task: int, time: float, agenda: list, tasks: Tasks, now: _Now, played: Played) -> None:
-    """A task has ended, and others that waited for it begin."""
+    """Mark a task as finished, and schedule the tasks whose last dependency it was."""
     now.state[task], played.end[task] = DONE, time
     for place in range(tasks.first_after[task], tasks.first_after[task + 1]):
         other = tasks.after[place]
@@ -200,7 +200,7 @@ def _end(task: int, time: float, agenda: list, tasks: Tasks, now: _Now, played: 
 
 @inner
 def _queue(task: int, time: float, tasks: Tasks, resources: Resources, now: _Now, played: Played) -> float:
-    """A task joins the queue of a token bucket, which is in debt for all that waits: when it will have passed."""
+    """Append a task to a token bucket's FIFO queue and return its end time. Queued work is a negative balance."""
     resource = tasks.uses[tasks.first[task]]
     rate = resources.rate[resource]
     spare = min(resources.saved[resource], now.spare[resource] + rate * (time - now.dated[resource]))
@@ -211,7 +211,7 @@ def _queue(task: int, time: float, tasks: Tasks, resources: Resources, now: _Now
 
 @inner
 def _yield(task: int, time: float, agenda: list, tasks: Tasks, resources: Resources, now: _Now, played: Played) -> None:
-    """A task ends if its resource is idle, or looks again just after the work there, so that further work is first."""
+    """End a task if its resource is idle; otherwise retry just after the current work, so new work goes first."""
     resource = played.limit[task] = tasks.uses[tasks.first[task]]
     if now.head[resource] < 0:
         _end(task, time, agenda, tasks, now, played)
@@ -223,7 +223,7 @@ def _yield(task: int, time: float, agenda: list, tasks: Tasks, resources: Resour
 
 @inner
 def _lock(task: int, time: float, agenda: list, tasks: Tasks, now: _Now, played: Played) -> None:
-    """A task takes a lock, or waits for it; or gives it back, to the next one that waits."""
+    """Acquire a lock or queue for it; or release it and pass it to the next waiting task."""
     lock = abs(tasks.lock[task])
     if tasks.lock[task] < 0:
         _end(task, time, agenda, tasks, now, played)
@@ -240,8 +240,8 @@ def _lock(task: int, time: float, agenda: list, tasks: Tasks, now: _Now, played:
 
 
 @inner
-def _look(task: int, when: float, time: float, agenda: list, tasks: Tasks, now: _Now, played: Played) -> bool:
-    """Something may happen to a task now: whether its resources have to be shared out anew."""
+def _handle_event(task: int, when: float, time: float, agenda: list, tasks: Tasks, now: _Now, played: Played) -> bool:
+    """Handle a scheduled event of a task. Return whether the rates on its resources must be recomputed."""
     first, last = tasks.first[task], tasks.first[task + 1]
     if now.state[task] == STARTS and tasks.amount[task] > 0 and first < last:
         now.state[task], now.since[task] = WORKS, time
@@ -251,8 +251,8 @@ def _look(task: int, when: float, time: float, agenda: list, tasks: Tasks, now: 
         _end(task, time, agenda, tasks, now, played)
         return False
     if now.state[task] == DONE or when != now.looked[task]:
-        return False  # it was looked at sooner
-    if now.due[task] > time * (1 + SAME):  # others have slowed it down
+        return False  # stale event: an earlier one replaced it
+    if now.due[task] > time * (1 + SAME):  # other tasks have slowed it down since the event was scheduled
         now.looked[task] = now.due[task]
         if now.due[task] < np.inf:
             heapq.heappush(agenda, (now.due[task], task))
@@ -263,8 +263,8 @@ def _look(task: int, when: float, time: float, agenda: list, tasks: Tasks, now: 
 
 
 @inner
-def _speed_up(task: int, speed: float, time: float, agenda: list, now: _Now) -> None:
-    """A task goes on at another speed, or slows down."""
+def _set_rate(task: int, speed: float, time: float, agenda: list, now: _Now) -> None:
+    """Change a task's rate, and schedule a new event if it now ends earlier."""
     if abs(speed - now.speed[task]) <= SAME * speed and now.due[task] < np.inf:
         return
     now.left[task] = max(0.0, now.left[task] - now.speed[task] * (time - now.since[task]))
@@ -277,9 +277,9 @@ def _speed_up(task: int, speed: float, time: float, agenda: list, now: _Now) -> 
 
 @inner
 def _run(tasks: Tasks, resources: Resources, now: _Now, played: Played) -> None:
-    """From moment to moment, until nothing more happens."""
+    """Process events in time order until none remain."""
     speeds, turn, changed = np.zeros(len(tasks.amount)), 0, [0]
-    agenda = [(0.0, 0)]  # (when, task), or ~resource whose savings end
+    agenda = [(0.0, 0)]  # heap of (time, task), or (time, ~resource) for the end of a burst
     agenda.pop()
     for task in range(len(tasks.amount)):
         if tasks.missing[task] == 0:
@@ -300,7 +300,7 @@ def _run(tasks: Tasks, resources: Resources, now: _Now, played: Played) -> None:
                 passed = _queue(task, time, tasks, resources, now, played)
                 if passed < np.inf:
                     heapq.heappush(agenda, (passed, task))
-            elif _look(task, when, time, agenda, tasks, now, played):
+            elif _handle_event(task, when, time, agenda, tasks, now, played):
                 for use in range(tasks.first[task], tasks.first[task + 1]):
                     changed.append(tasks.uses[use])
         if not len(changed):
@@ -310,7 +310,7 @@ def _run(tasks: Tasks, resources: Resources, now: _Now, played: Played) -> None:
         _open(found, time, tasks, resources, now)
         _share(found, turn, tasks, now, speeds, played.limit)
         for task in working:
-            _speed_up(task, speeds[task], time, agenda, now)
+            _set_rate(task, speeds[task], time, agenda, now)
         for resource in found:
             more = now.drawn[resource] - resources.rate[resource]
             if now.fast[resource] and more > 0:
@@ -337,7 +337,10 @@ def _play(
     cause: NDArray,
     limit: NDArray,
 ) -> None:
-    """Fill `start`, `end`, `cause` and `limit`; `missing` is used up. See `Tasks`, `Resources` and `Played`."""
+    """Run the simulation on flat arrays: fill `start`, `end`, `cause` and `limit`, and overwrite `missing`.
+
+    The arguments are the fields of `Tasks`, `Resources` and `Played`.
+    """
     tasks = Tasks(latency, amount, first, uses, weights, first_after, after, missing, sort, lock)
     count, shared, owner = len(latency), len(rate), np.empty(len(uses), np.int64)
     for task in range(count):
@@ -371,7 +374,7 @@ def _play(
 
 
 def play(tasks: Tasks, resources: Resources) -> Played:
-    """Play the tasks; those that wait in a circle, or for a resource without a rate, never end."""
+    """Simulate the tasks. Tasks in a dependency cycle or on a zero-rate resource never end, and get NaN end times."""
     count = len(tasks.latency)
     played = Played(np.full(count, np.nan), np.full(count, np.nan), np.full(count, -1), np.full(count, -1))
     floats = tasks.latency, tasks.amount, tasks.weights, *resources, played.start, played.end

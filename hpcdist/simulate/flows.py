@@ -1,12 +1,12 @@
-"""Tasks that share resources, in virtual time.
+"""The simulator's task model: tasks with dependencies that share resources in virtual time.
 
-A task begins when those before it have ended, waits for its latency, and then works off its amount: bytes of a message,
-or nanoseconds of a processor. Resources are shared fairly (max-min): the rates of all tasks rise alike until a
-resource is full, which settles those that use it; the others rise on.
+A task starts when its dependencies have ended, waits for its latency, and then processes its amount: bytes for a
+message, or nanoseconds for a processor. Resources are shared max-min fairly: all rates rise equally until a resource is
+saturated, which fixes the rates of its users, and the other rates continue to rise.
 
-Some tasks have one resource, which they do not share. One that `QUEUES` has it to itself when its turn has come, and so
-must all others there. One that `YIELDS` has no work, and ends as soon as nobody else has any there. A task that takes a
-`lock` ends when it has it, first come, first served; another one gives it back.
+Three kinds of task do not share. A `QUEUES` task uses a single resource exclusively, in FIFO order; all users of that
+resource must be of this kind. A `YIELDS` task has no work and ends when its resource is idle. A task that acquires a
+`lock` ends when it gets the lock, in FIFO order, and another task releases the lock.
 
 D. Bertsekas, R. Gallager, "Data Networks", 1992, section 6.5.2: max-min flow control by progressive filling.
 """
@@ -22,32 +22,32 @@ SHARES, QUEUES, YIELDS = range(3)
 
 
 class Tasks(NamedTuple):
-    """What there is to do, [tasks] each; `uses` and `weights` of task i are those from `first[i]` to `first[i + 1]`."""
+    """The tasks to simulate, as one array per field. `first[i] : first[i + 1]` slices `uses` and `weights`."""
 
     latency: NDArray[np.float64]  # s
     amount: NDArray[np.float64]
     first: NDArray[np.int64]  # [tasks + 1]
     uses: NDArray[np.int64]  # resources
-    weights: NDArray[np.float64]  # of a resource, so much is taken up for each unit of the amount
+    weights: NDArray[np.float64]  # resource capacity consumed per unit of the task's amount
     first_after: NDArray[np.int64]  # [tasks + 1]
-    after: NDArray[np.int64]  # tasks that wait for it
-    missing: NDArray[np.int64]  # how many tasks it waits for
+    after: NDArray[np.int64]  # dependent tasks, indexed through `first_after`
+    missing: NDArray[np.int64]  # number of dependencies
     sort: NDArray[np.int64]  # SHARES, QUEUES or YIELDS
-    lock: NDArray[np.int64]  # the number of the one that it takes, from 1; negative if it gives that back; or 0
+    lock: NDArray[np.int64]  # k > 0 acquires lock k, -k releases it, 0 for no lock
 
 
 class Resources(NamedTuple):
-    """What they share, [resources] each; a `saved` amount goes at the rate of a `burst`, at first and after a lull."""
+    """The shared resources, one entry each. Each is a token bucket that starts full and refills while idle."""
 
     rate: NDArray[np.float64]  # per s
     burst: NDArray[np.float64]  # per s
-    saved: NDArray[np.float64]  # at most
+    saved: NDArray[np.float64]  # bucket size: the amount that can pass at the `burst` rate
 
 
 class Played(NamedTuple):
-    """What became of tasks, [tasks] each."""
+    """The simulation result, as arrays with one entry per task."""
 
-    start: NDArray[np.float64]  # when the last of those that it waited for had ended [s]; NaN if it never began
+    start: NDArray[np.float64]  # time at which its last dependency ended [s]; NaN if it never started
     end: NDArray[np.float64]  # [s]; NaN if it never ended
-    cause: NDArray[np.int64]  # the last of those that it waited for; -1 for none
-    limit: NDArray[np.int64]  # the resource that limited it at last; -1 for none
+    cause: NDArray[np.int64]  # the dependency that ended last; -1 for none
+    limit: NDArray[np.int64]  # the task's most recent bottleneck resource; -1 for none

@@ -1,8 +1,8 @@
-"""Plays the lowered programs of all ranks against each other in a random order that the rules allow.
+"""Check lowered programs by executing all ranks in one process, in a random legal interleaving.
 
-What `verify` proves of a schedule, this checks of what lowering made of it: that no operation touches memory in
-flight, that no two ranks touch the same memory between two barriers if one of them writes, that nobody waits for ever
-even if no send is buffered, and that the result keeps the contract whatever the order in which messages arrive.
+`verify` checks a schedule; this module checks the programs lowered from it. It detects accesses to memory that is in
+flight, data races between two barriers, deadlocks when no send is buffered, and results that depend on the order in
+which messages arrive.
 """
 
 from __future__ import annotations
@@ -24,51 +24,51 @@ from hpcdist.schedule.order import Act, in_order
 from hpcdist.schedule.program import HERE, Access, Kind, Memory, Operation, Program
 from hpcdist.schedule.reach import Reach, reach
 
-ROOM, REST = 3, 5  # what divisions multiply by here, so that who divides twice, or not at all, is found out
+ROOM, REST = 3, 5  # divisions are replaced by these factors, which exposes missing or repeated ones
 
 
 class Playable(Protocol):
-    """What can be played: the program of a rank."""
+    """The interface of a per-rank program that the interleaving check can execute."""
 
     @property
     def name(self) -> str:
-        """Of what it is a part."""
+        """The name of the schedule or graph that the program belongs to."""
 
     @property
     def rank(self) -> int:
-        """Whose part."""
+        """The rank that runs the program."""
 
     @property
     def operations(self) -> tuple[Operation, ...]:
-        """Each after those that it depends on."""
+        """The operations, in dependency order."""
 
     @property
     def length(self) -> int:
-        """Elements of what is the caller's between runs."""
+        """The number of elements that the caller may access between runs."""
 
     @property
     def reachable(self) -> tuple[int, ...]:
-        """The ranks that reach each other's memory."""
+        """The ranks with direct access to each other's memory."""
 
 
 def _marked(divisor: float) -> int:
-    """What dividing by it multiplies by: powers of two make room, and what is left completes an average."""
+    """Return the factor that replaces a division: `ROOM` if `divisor` > 1, times `REST` unless a power of two."""
     return (ROOM if divisor > 1 else 1) * (1 if math.frexp(divisor)[0] == 0.5 else REST)
 
 
 def accesses(operation: Operation, rank: int) -> Iterator[Access]:
-    """What an operation of a rank touches."""
+    """Yield the memory accesses of `operation`, with the placeholder HERE replaced by `rank`."""
     for access in operation.accesses():
         yield access._replace(rank=rank) if access.rank == HERE else access
 
 
 def meet(one: Access, other: Access) -> bool:
-    """Whether two touch the same memory, and one of them writes."""
+    """Return whether two accesses conflict: they overlap, and at least one of them writes."""
     return one.rank == other.rank and one.start < other.stop and other.start < one.stop and (one.writes or other.writes)
 
 
-class _Player:
-    """One rank: its memory, its operations and what has become of them."""
+class _RankState:
+    """The execution state of one simulated rank: its memory and the progress of its operations."""
 
     def __init__(self, program: Playable, memory: Memory, driver: str) -> None:
         self.program, self.memory = program, memory
@@ -79,18 +79,18 @@ class _Player:
         for number, op in enumerate(self.operations):
             for dependency in op.after:
                 self.unblocks[dependency].append(number)
-        self.free = {number: None for number, missing in enumerate(self.missing) if not missing}  # in their order
+        self.free = {number: None for number, missing in enumerate(self.missing) if not missing}  # an ordered set
         self.in_flight: dict[int, list[Access]] = {}
         self.script = deque(in_order(self.operations)) if driver == "in_order" else None
         self.whole = Access(program.rank, 0, program.length, True)
-        self.touched = [self.whole]  # since the last barrier; the caller has written all before the run
+        self.touched = [self.whole]  # accesses since the last barrier; the caller wrote the whole buffer
         self.queues: dict[tuple[Kind, int], deque[int]] = {}
         for number, op in enumerate(self.operations):
             if op.kind.waits:
                 self.queues.setdefault((op.kind, op.peer), deque()).append(number)
 
     def possible(self) -> list[tuple[Act, int]]:
-        """What this rank could do now: the next entry of its script, or whatever its dependencies allow."""
+        """Return the actions that this rank can take now: the next in its static order, or any that is ready."""
         if self.script is not None:
             if not self.script:
                 return []
@@ -103,30 +103,30 @@ class _Player:
         queue = self.queues.get((op.kind, op.peer)) if op.kind.waits else None
         return queue is None or queue[0] == number
 
-    def act(self, act: Act, number: int, players: Sequence[_Player]) -> None:
-        """Start what waits for others, or do a reduction, if nothing in flight forbids it."""
+    def act(self, act: Act, number: int, states: Sequence[_RankState]) -> None:
+        """Start a message or barrier, or perform a local operation. Raise ScheduleError if that is unsafe now."""
         if self.script is not None:
             self.script.popleft()
         if act is Act.WAIT:
             return
         op = self.operations[number]
         if self.missing[number]:
-            raise self._error(op, "is begun before what it depends on is complete")
+            raise self._error(op, "starts before its dependencies are complete")
         if not self._is_next(number, op):
-            raise self._error(op, "overtakes an earlier message of the pair")
+            raise self._error(op, "overtakes an earlier message between the same ranks")
         mine = list(accesses(op, self.program.rank))
         self._check_flight(op, mine)
-        self._check_others(op, mine, players)
+        self._check_others(op, mine, states)
         del self.free[number]
         if op.kind.waits:
             self.queues[op.kind, op.peer].popleft()
             self.in_flight[number] = mine
         else:
-            self._do(op, players)
+            self._do(op, states)
             self.finish(number)
 
     def finish(self, number: int) -> None:
-        """An operation is complete, and others may begin."""
+        """Mark an operation as complete, and release the operations that depend on it."""
         self.complete[number] = True
         self.in_flight.pop(number, None)
         for waiting in self.unblocks[number]:
@@ -134,54 +134,56 @@ class _Player:
             if not self.missing[waiting]:
                 self.free[waiting] = None
 
-    def _do(self, op: Operation, players: Sequence[_Player]) -> None:
-        """Work that is done at once."""
+    def _do(self, op: Operation, states: Sequence[_RankState]) -> None:
+        """Perform a local operation, which completes immediately."""
         if op.task:
             op.task.function(*(self.memory.array(each) for each in (*op.task.reads, *op.task.fills)))
             return
-        target = self._memory_of(op.owner, players).view(op.start, op.count)
+        target = self._memory_of(op.owner, states).view(op.start, op.count)
         if op.kind is Kind.DIVIDE:
             target *= _marked(op.divisor)
         elif op.kind is Kind.WAIT_COUNT:
             if not ((target >= 0) & (target <= op.most)).all():
                 raise self._error(op, f"has counts outside 0..{op.most}")
         else:
-            read = [self._memory_of(rank, players).view(start, op.count) for rank, start in op.operands]
+            read = [self._memory_of(rank, states).view(start, op.count) for rank, start in op.operands]
             target[:] = np.sum(read, axis=0) * _marked(op.divisor)
 
     def message(self, op: Operation) -> NDArray:
-        """The elements that a message of this rank is sent from, or received into."""
+        """Return the view of this rank's memory that a message is sent from or received into."""
         count = self.memory.number(op.counter.start) * op.counter.each if op.counter else op.count
         return self.memory.view(op.start, int(count))
 
-    def _memory_of(self, rank: int, players: Sequence[_Player]) -> Memory:
-        return self.memory if rank == HERE else players[rank].memory
+    def _memory_of(self, rank: int, states: Sequence[_RankState]) -> Memory:
+        return self.memory if rank == HERE else states[rank].memory
 
     def _check_flight(self, op: Operation, mine: Sequence[Access]) -> None:
-        """No write into what is being sent, and nothing at all in what is being received."""
+        """Raise ScheduleError if `op` writes a range that is being sent or accesses one that is being received."""
         for number, theirs in self.in_flight.items():
             if any(meet(a, b) for b in theirs for a in mine):
-                raise self._error(op, f"touches what operation {number} ({self.operations[number]}) has in flight")
+                raise self._error(
+                    op, f"accesses memory that operation {number} ({self.operations[number]}) has in flight"
+                )
 
-    def _check_others(self, op: Operation, mine: Sequence[Access], players: Sequence[_Player]) -> None:
-        """Nothing that another rank has written, no write of what it has read, without a barrier in between."""
-        if (rank := self._met(mine, players)) is not None:
-            raise self._error(op, f"meets what rank {rank} has touched since the last barrier")
+    def _check_others(self, op: Operation, mine: Sequence[Access], states: Sequence[_RankState]) -> None:
+        """Raise ScheduleError if `op` races with another rank's access since the last barrier."""
+        if (rank := self._met(mine, states)) is not None:
+            raise self._error(op, f"conflicts with an access by rank {rank} since the last barrier")
         if self.program.reachable:
             self.touched.extend(mine)
 
-    def _met(self, mine: Sequence[Access], players: Sequence[_Player]) -> int | None:
-        """A rank that has touched any of this since the last barrier."""
+    def _met(self, mine: Sequence[Access], states: Sequence[_RankState]) -> int | None:
+        """Return a rank with an access since the last barrier that conflicts with `mine`, or None."""
         others = (rank for rank in self.program.reachable if rank != self.program.rank)
-        return next((rank for rank in others if any(meet(a, b) for a in mine for b in players[rank].touched)), None)
+        return next((rank for rank in others if any(meet(a, b) for a in mine for b in states[rank].touched)), None)
 
-    def check_end(self, players: Sequence[_Player]) -> None:
-        """All is done, and the caller may write all that is his."""
-        where, rank = f"{self.program.name} on {len(players)} ranks", self.program.rank
+    def check_end(self, states: Sequence[_RankState]) -> None:
+        """Check that all operations have completed and that the caller can safely overwrite the buffer."""
+        where, rank = f"{self.program.name} on {len(states)} ranks", self.program.rank
         if not all(self.complete) or self.script:
-            raise ScheduleError(f"{where}: nobody can go on, and rank {rank} is not done.")
-        if (other := self._met([self.whole], players)) is not None:
-            raise ScheduleError(f"{where}: rank {other} has touched memory of rank {rank} since the last barrier.")
+            raise ScheduleError(f"{where}: deadlock; rank {rank} has not finished.")
+        if (other := self._met([self.whole], states)) is not None:
+            raise ScheduleError(f"{where}: rank {other} has accessed memory of rank {rank} since the last barrier.")
 
     def _error(self, op: Operation, what: str) -> ScheduleError:
         where = f"{self.program.name}, rank {self.program.rank}, step {op.step}"
@@ -201,21 +203,22 @@ def rehearse(
     reads_input: bool = False,
     at_once: bool = False,
 ) -> None:
-    """Play all ranks' programs once.
+    """Lower an all-reduce for all ranks, execute it in one random interleaving, and check the result.
 
     Args:
-        schedule: an all-reduce.
-        count: elements of the buffer.
-        segment: elements of a segment; or those of each rank for each peer.
-        seed: of the order and the values.
-        driver: "any" takes any order that the dependencies allow, "in_order" the one of `order.in_order`.
-        staged: whether the programs are staged.
-        average: whether sums are divided.
-        nodes: the node of each rank, if those of a node reach each other's memory.
-        reads_input: whether what ranks contribute lies in an input of its own.
-        at_once: whether a reduction may divide.
+        schedule: An all-reduce schedule.
+        count: Number of elements in the buffer.
+        segment: Segment size in elements, or a matrix of sizes indexed by [rank][peer].
+        seed: Random seed for the interleaving and the input values.
+        driver: "any" allows every order that respects the dependencies; "in_order" follows `order.in_order`.
+        staged: Whether messages pass through staging buffers.
+        average: Whether to divide the sums by the number of ranks.
+        nodes: The node of each rank. If given, the ranks of a node access each other's memory directly.
+        reads_input: Whether contributions are read from a separate input array.
+        at_once: Whether a reduction may also divide; see `lower`.
 
-    Raises: ScheduleError for a race, a deadlock or a wrong result.
+    Raises:
+        ScheduleError: On a data race, a deadlock or a wrong result.
     """
     random, numbers = Random(seed), np.random.default_rng(seed)
     chunk_map = ChunkMap.near_equal(schedule, count)
@@ -253,17 +256,21 @@ def rehearse(
                 f"{schedule.name} on {schedule.size} ranks: rank {rank} ends with a wrong sum (seed {seed})."
             )
         if program.reads_input and not np.array_equal(memory[count : 2 * count], values[rank]):
-            raise ScheduleError(f"{schedule.name} on {schedule.size} ranks: the input of rank {rank} is changed.")
+            raise ScheduleError(f"{schedule.name} on {schedule.size} ranks: the input of rank {rank} was modified.")
 
 
 def rehearse_ways(schedule: Schedule, nodes: Sequence[int]) -> int:
-    """Play the programs for each way in which they run: messages, staged ones, memory that ranks reach, and drivers.
+    """Run `rehearse` in each execution mode (messages, staged messages, shared memory) with both drivers.
 
     Args:
-        schedule: an all-reduce.
-        nodes: the node of each rank.
+        schedule: An all-reduce schedule.
+        nodes: The node of each rank.
 
-    Returns: how many orders were played. Raises: ScheduleError, as `rehearse`.
+    Returns:
+        The number of interleavings checked.
+
+    Raises:
+        ScheduleError: On a data race, a deadlock or a wrong result.
     """
     count = 2 * schedule.size + 1
     one_node = [0] * schedule.size
@@ -278,80 +285,82 @@ Flights = dict[tuple[int, int], tuple[deque[int], deque[int]]]
 
 
 def play(programs: Sequence[Playable], memories: Sequence[Memory], random: Random, driver: str = "any") -> None:
-    """Play the programs of all ranks, in a random order that the rules allow, until nobody can go on.
+    """Execute the programs of all ranks in a random legal interleaving, until no rank can make progress.
 
     Args:
-        programs: By rank.
-        memories: By rank.
-        random: Chooses who does what next.
-        driver: "any" takes any order that the dependencies allow, "in_order" the one of `order.in_order`.
+        programs: The program of each rank.
+        memories: The memory of each rank, which is modified in place.
+        random: Chooses the next action.
+        driver: "any" allows every order that respects the dependencies; "in_order" follows `order.in_order`.
 
-    Raises: ScheduleError for a race or a deadlock.
+    Raises:
+        ScheduleError: On a data race or a deadlock.
     """
-    players = [_Player(*each, driver) for each in zip(programs, memories, strict=True)]
+    states = [_RankState(*each, driver) for each in zip(programs, memories, strict=True)]
     flights: Flights = {}
-    while moves := list(_moves(players, flights)):
+    while moves := list(_moves(states, flights)):
         rank, act, number = random.choice(moves)
         if act is not None:
-            players[rank].act(act, number, players)
-            _take_off(players[rank], number, act, flights)
+            states[rank].act(act, number, states)
+            _post(states[rank], number, act, flights)
         elif number < 0:
-            _pass_barrier(players, players[rank].program.reachable)
+            _pass_barrier(states, states[rank].program.reachable)
         else:
-            _land(players, *divmod(number, len(players)), flights)
-    for player in players:
-        player.check_end(players)
+            _deliver(states, *divmod(number, len(states)), flights)
+    for state in states:
+        state.check_end(states)
 
 
-def _moves(players: list[_Player], flights: Flights) -> Iterator[tuple[int, Act | None, int]]:
-    """(rank, act, operation) that could come next, and (_, None, pair) for each message that could arrive.
+def _moves(states: list[_RankState], flights: Flights) -> Iterator[tuple[int, Act | None, int]]:
+    """Yield every possible next move.
 
-    Also (rank, None, -1) for the first of some ranks that are all at a barrier.
+    A move is (rank, action, operation index) for an action, (sender, None, encoded pair) for a message that can be
+    delivered, or (first rank, None, -1) for a group whose ranks have all reached a barrier.
     """
-    for rank, player in enumerate(players):
-        for act, number in player.possible():
+    for rank, state in enumerate(states):
+        for act, number in state.possible():
             yield rank, act, number
-        reachable = player.program.reachable
-        if reachable and reachable[0] == rank and all(_at_barrier(players[each]) is not None for each in reachable):
+        reachable = state.program.reachable
+        if reachable and reachable[0] == rank and all(_at_barrier(states[each]) is not None for each in reachable):
             yield rank, None, -1
     for (src, dst), (sends, receives) in flights.items():
         if sends and receives:
-            yield src, None, src * len(players) + dst
+            yield src, None, src * len(states) + dst
 
 
-def _at_barrier(player: _Player) -> int | None:
-    """The number of the barrier that a rank has come to."""
-    return next((number for number in player.in_flight if player.operations[number].kind is Kind.BARRIER), None)
+def _at_barrier(state: _RankState) -> int | None:
+    """Return the operation index of the barrier at which a rank is waiting, or None."""
+    return next((number for number in state.in_flight if state.operations[number].kind is Kind.BARRIER), None)
 
 
-def _pass_barrier(players: list[_Player], reachable: Sequence[int]) -> None:
-    """All of them go on."""
+def _pass_barrier(states: list[_RankState], reachable: Sequence[int]) -> None:
+    """Complete the barrier on all ranks in `reachable`, and clear their recorded accesses."""
     for rank in reachable:
-        number = _at_barrier(players[rank])
+        number = _at_barrier(states[rank])
         assert number is not None
-        players[rank].finish(number)
-        players[rank].touched.clear()
+        states[rank].finish(number)
+        states[rank].touched.clear()
 
 
-def _take_off(player: _Player, number: int, act: Act, flights: Flights) -> None:
-    """Note a message that was started, to be matched in the order of starts."""
-    op, rank = player.operations[number], player.program.rank
+def _post(state: _RankState, number: int, act: Act, flights: Flights) -> None:
+    """Queue a started send or receive, so that messages are matched in the order in which they were started."""
+    op, rank = state.operations[number], state.program.rank
     if act is not Act.START or op.kind is Kind.BARRIER:
         return
     pair = (rank, op.peer) if op.kind is Kind.SEND else (op.peer, rank)
     flights.setdefault(pair, (deque(), deque()))[op.kind is Kind.RECV].append(number)
 
 
-def _land(players: list[_Player], src: int, dst: int, flights: Flights) -> None:
-    """Move the data of the oldest message of a pair."""
+def _deliver(states: list[_RankState], src: int, dst: int, flights: Flights) -> None:
+    """Deliver the oldest pending message from `src` to `dst`."""
     sends, receives = flights[src, dst]
     sent, received = sends.popleft(), receives.popleft()
-    a, b = players[src].operations[sent], players[dst].operations[received]
-    data, room = players[src].message(a), players[dst].message(b)
-    if data.size != room.size or a.key != b.key:
+    a, b = states[src].operations[sent], states[dst].operations[received]
+    data, target = states[src].message(a), states[dst].message(b)
+    if data.size != target.size or a.key != b.key:
         raise ScheduleError(
-            f"rank {src} sends {data.size} elements as {a.key}; rank {dst} expects {room.size} as {b.key}."
+            f"rank {src} sends {data.size} elements as {a.key}; rank {dst} expects {target.size} as {b.key}."
         )
-    room[:] = data
-    players[src].finish(sent)
-    players[dst].finish(received)
+    target[:] = data
+    states[src].finish(sent)
+    states[dst].finish(received)

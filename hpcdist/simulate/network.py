@@ -1,4 +1,4 @@
-"""What messages and processors share on a topology, as numbered resources, and the way of each message."""
+"""The simulated network: the processors and links of a topology as numbered resources, and message routing."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from hpcdist.simulate.flows import Resources
 from hpcdist.simulate.topology import Topology
 
 Ints = NDArray[np.int64]
-NANOSECONDS = 1e9  # of a processor, which its tasks work off as messages do bytes
-AT_ONCE = 1e3  # times its rate, at which a link passes a burst
+NANOSECONDS = 1e9  # a processor's rate: compute tasks are measured in nanoseconds, as messages are in bytes
+AT_ONCE = 1e3  # a link sends a burst at this multiple of its rate
 SPREAD, ECMP = ROUTING = "spread", "ecmp"
 
 
 @dataclass(frozen=True)
 class Kind:
-    """Resources of one kind: how many, from which number on, what one is called, and its rate."""
+    """A group of equivalent resources, such as all outgoing NICs: name, first index, count and rate of each."""
 
     name: str
     first: int
@@ -34,7 +34,7 @@ class Kind:
 
 
 class Exchange(NamedTuple):
-    """Many messages as one task: what the busiest resource carries, and for each resource its share of that."""
+    """Many concurrent messages as one task: the bytes on the bottleneck resource, and each resource's relative load."""
 
     nbytes: float
     uses: Ints
@@ -43,13 +43,14 @@ class Exchange(NamedTuple):
 
 
 class Network:
-    """The resources of a topology.
+    """The processors, NICs and links of a topology, as resources for the simulator.
 
     Args:
-        topology: See there.
-        routing: Whether messages between switches are spread over all links, or each takes one, by a hash of its ends.
-        seed: Of the hash, and of the jitter.
-        jitter: What tasks take varies: the deviation of its logarithm.
+        topology: The cluster to simulate.
+        routing: "spread" balances traffic over all links between switches. "ecmp" assigns each pair of ranks to one
+            link by a hash.
+        seed: Random seed for the ECMP hash and the jitter.
+        jitter: Standard deviation of the logarithm of a random factor applied to each task's work.
     """
 
     def __init__(self, topology: Topology, routing: str = SPREAD, seed: int = 0, jitter: float = 0.0) -> None:
@@ -60,7 +61,7 @@ class Network:
         inside = topology.inside if topology.inside < inf else 0.0
         self.inside = [self._add(f"fast link {way}", size, inside) for way in ("out", "in")] if inside else []
         self.nics = [self._add(f"NIC {way}", hosts * topology.nics, topology.nic) for way in ("out", "in")]
-        # of each tier: links up and down, the switch of each NIC, and how many links of a switch are told apart
+        # per tier: the up and down links, the switch of each NIC, and the number of separately modelled links
         self.links: list[tuple[list[Kind], Ints, int]] = []
         for number, tier in enumerate(topology.tiers):
             switch = np.repeat(tier.groups, topology.nics)
@@ -85,25 +86,25 @@ class Network:
 
     @property
     def resources(self) -> Resources:
-        """As `flow_loops.play` wants them."""
+        """The rates and token buckets of all resources, as input for `flow_loops.play`."""
         return Resources(self.rates, np.maximum(self.burst, self.rates), self.saved)
 
     def slow(self, kinds: Sequence[Kind], number: int, share: float) -> None:
-        """Leave a resource of each of these kinds so much of its rate."""
+        """Multiply the rate of resource `number` of each of `kinds` by `share`."""
         self.rates[[kind.first + number for kind in kinds]] *= share
 
     def share_links(self, others: float) -> None:
-        """Let others use so much of all links between switches."""
+        """Reserve the fraction `others` of every link between switches for background traffic."""
         for kinds, _, _ in self.links:
             for kind in kinds:
                 self.rates[kind.first : kind.first + kind.count] *= 1 - others
 
     def kind_of(self, resource: int) -> Kind:
-        """What a resource is."""
+        """Return the group that a resource index belongs to."""
         return next(kind for kind in self.kinds if resource in kind)
 
     def name_of(self, resource: int) -> str:
-        """In words: which host, rank or switch it belongs to."""
+        """Return a readable name for a resource, including its host, rank or switch."""
         kind = self.kind_of(resource)
         number = resource - kind.first
         if kind is self.processors or kind in self.inside:
@@ -113,34 +114,37 @@ class Network:
             return f"{kind.name} of {self.topology.hosts[host]}" + f", number {nic}" * (self.topology.nics > 1)
         return f"{kind.name} {number}" if kind.count > 1 else kind.name
 
-    # --- ways ---
+    # --- routing ---
 
     def switches_of(self, ranks: Ints) -> Ints:
-        """The numbers of their leaf switches, and of the one above if there are several; see `in_network`."""
+        """Return the pseudo-ranks of the leaf switches of `ranks`, plus the root if several; see `in_network`."""
         size, leaves = self.topology.size, np.unique(self.leaves[ranks])
         return size + (np.append(leaves, self.leaves.max() + 1) if len(leaves) > 1 else leaves)
 
     @cached_property
     def leaves(self) -> Ints:
-        """The leaf switch of each rank, numbered from 0: what `algorithms.in_network` wants to know."""
+        """The leaf switch of each rank, numbered from 0, for use as the topology of `algorithms.in_network`."""
         nics = self.nic_of(np.arange(self.topology.size))
         return (
             np.unique(self.links[0][1][nics], return_inverse=True)[1] if self.links else np.zeros(len(nics), np.int64)
         )
 
     def nic_of(self, rank: ArrayLike) -> Ints:
-        """The NIC that a rank uses, by its number among all."""
+        """Return the global index of the NIC that a rank uses."""
         host, place = np.divmod(rank, self.topology.ranks)
         return host * self.topology.nics + place * self.topology.nics // self.topology.ranks
 
     def way(self, src: ArrayLike, dst: ArrayLike, far: ArrayLike = False) -> tuple[Ints, NDArray[np.float64]]:
-        """The resources of messages [messages, some], -1 for none, and their latencies [s].
+        """Route messages through the network.
 
         Args:
-            src: Ranks.
-            dst: Ranks.
-            far: Whether `dst` stands for a rank that lies below other switches of each tier. One that sends to itself
-                does so to a rank that it stands for.
+            src: Sending ranks.
+            dst: Receiving ranks.
+            far: Whether `dst` represents an equivalent rank under different switches at every tier. This is implied if
+                `src` equals `dst`.
+
+        Returns:
+            The resources that each message uses (one row per message, -1 for none), and its latency in seconds.
         """
         src, dst, far = np.broadcast_arrays(np.atleast_1d(np.asarray(src, np.int64)), np.asarray(dst, np.int64), far)
         topology = self.topology
@@ -160,22 +164,22 @@ class Network:
         for kinds, switch, lanes in self.links:
             one, other = switch[ends[0]], switch[ends[1]]
             crosses = ~near & ((one != other) | far)
-            lane = _mixed(src, dst, self.seed) % lanes
+            lane = _flow_hash(src, dst, self.seed) % lanes
             for kind, each in zip(kinds, (one, other), strict=True):
                 columns.append(np.where(crosses, kind.first + each * lanes + lane, -1))
             latency += np.where(crosses, 2 * topology.switch, 0.0)
         return np.stack(columns, axis=1), latency
 
     def hops(self, src: Ints, dst: Ints) -> tuple[Ints, NDArray[np.float64]]:
-        """The `way` between ranks, in the order in which a packet passes it: out and up, then down and in."""
+        """Return the result of `way` with each route in traversal order: out and up, then down and in."""
         uses, latency = self.way(src, dst)
         return np.concatenate([uses[:, ::2], uses[:, ::-2]], axis=1), latency
 
     def _to_switches(self, src: Ints, dst: Ints) -> tuple[Ints, NDArray[np.float64]]:
-        """The `way` where one end is a switch: leaf switches are numbered behind the ranks, and then the one above."""
+        """Route messages to or from switches. Leaf switches are numbered after the ranks, followed by the root."""
         size, columns, latency = self.topology.size, [], np.full(len(src), self.topology.switch)
         above = size + len(np.unique(self.leaves))
-        of_leaf = np.zeros(above, np.int64)  # what the leaf switch of a rank, or a leaf switch, is called in `links`
+        of_leaf = np.zeros(above, np.int64)  # index in `links` of the leaf switch of each rank or leaf
         if self.links:
             of_leaf[:size] = self.links[0][1][self.nic_of(np.arange(size))]
             of_leaf[size + self.leaves] = of_leaf[:size]
@@ -191,7 +195,7 @@ class Network:
         return np.stack(columns, axis=1), latency
 
     def exchange(self, src: ArrayLike, dst: ArrayLike, nbytes: ArrayLike) -> Exchange:
-        """Messages that begin and end together, as those of an all-to-all do."""
+        """Combine messages that start and end together, as in an all-to-all, into one task."""
         uses, latency = self.way(src, dst)
         each = np.broadcast_to(np.asarray(nbytes, float)[:, np.newaxis], uses.shape)
         load = np.bincount(uses[uses >= 0], each[uses >= 0], len(self.rates))
@@ -201,8 +205,8 @@ class Network:
         return Exchange(most, used, load[used] / most, float(latency.max(initial=0.0)))
 
 
-def _mixed(src: Ints, dst: Ints, seed: int) -> Ints:
-    """A hash of two ranks, as switches make one of addresses and ports."""
+def _flow_hash(src: Ints, dst: Ints, seed: int) -> Ints:
+    """Hash a pair of ranks, as an ECMP switch hashes addresses and ports."""
     word = src.astype(np.uint64) * np.uint64(0x9E3779B97F4A7C15) + dst.astype(np.uint64) + np.uint64(seed)
     for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
         word = (word ^ (word >> np.uint64(shift))) * np.uint64(factor)

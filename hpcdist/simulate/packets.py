@@ -1,13 +1,12 @@
-"""Messages as packets: they pass link after link, each a FIFO queue, and a window limits how many are under way.
+"""Packet-level simulation: each link is a FIFO queue, and a window limits the bytes in flight per connection.
 
-Fair shares (`flows`) describe links with short queues. Where a queue holds whole messages, the one that came first
-leaves first, a sender goes on while its bytes still wait, and acknowledgements wait behind the data of others.
-No packet is lost.
+Fair sharing (`flows`) describes links with short queues. If a queue can hold whole messages, they leave in arrival
+order, a sender continues while its data is still queued, and acknowledgements wait behind other data. Packet loss is
+not modelled.
 
-A message above the eager limit goes by rendezvous, as Open MPI's does over TCP: a request, the receiver's answer, the
-data, and a note that they are complete. A connection takes one message after the other, so each of these waits behind
-the whole messages that were handed to it before: two ranks that send to each other often take turns. Without a progress
-thread, a rank notices a request or an answer only while it waits.
+Messages above the eager limit use a rendezvous, as in Open MPI over TCP: request, reply, data, completion notice. A
+connection sends one message at a time, so each of these waits behind earlier messages, and two ranks that send to each
+other often alternate. Without a progress thread, a rank handles a request or reply only while it is waiting.
 
 D. Bertsekas, R. Gallager, "Data Networks", 1992, chapter 6: window flow control.
 """
@@ -23,29 +22,29 @@ from numpy.typing import ArrayLike, NDArray
 from hpcdist.simulate.flows import QUEUES, YIELDS
 from hpcdist.simulate.workload import Ints, Workload
 
-PACKET = 64 << 10  # bytes, at most: what Linux hands to an interface in one piece
-SMALL_QUEUE = 2 * PACKET  # bytes of a connection in its own host's queue, by Linux's TCP Small Queues
+PACKET = 64 << 10  # maximum packet size in bytes: the largest unit that Linux passes to an interface
+SMALL_QUEUE = 2 * PACKET  # bytes that a connection may queue on its own host (Linux's TCP Small Queues)
 HEADERS = 66  # bytes of a packet without data: Ethernet, IP and TCP
 
 
 class Sent(NamedTuple):
-    """The tasks that messages have become."""
+    """The indices of the tasks that were created for a batch of messages."""
 
-    buffered: Ints  # [messages]: ends when all of it is in the window, so that its sender can go on
-    arrived: Ints  # [messages]: ends when all of it has come
-    message: Ints  # [tasks that were added]: which one each belongs to
+    buffered: Ints  # per message: ends when the last packet enters the window, so the sender can continue
+    arrived: Ints  # per message: ends when the last packet has arrived
+    message: Ints  # per created task: the message that it belongs to
 
 
 def send(work: Workload, src: Ints, dst: Ints, nbytes: NDArray, started: Ints, expected: Ints) -> Sent:
-    """Add messages to a workload whose topology has a `window`.
+    """Add messages as packets to a workload whose topology has a `window`.
 
     Args:
-        work: To add them to.
-        src: Ranks [messages]. The messages of a connection stand together, in the order in which they are sent.
-        dst: Ranks [messages].
-        nbytes: Of each.
-        started: The task after which its sender has started each.
-        expected: The task after which its receiver has.
+        work: The workload to extend.
+        src: The sender of each message. The messages of one connection must be adjacent and in sending order.
+        dst: The receiver of each message.
+        nbytes: The size of each message in bytes.
+        started: For each message, the task after which the send is posted.
+        expected: For each message, the task after which the receive is posted.
     """
     size, first = work.network.topology.size, work.count
     there, back = 1 + np.unique([src * size + dst, dst * size + src], return_inverse=True)[1].reshape(2, -1)
@@ -57,7 +56,7 @@ def send(work: Workload, src: Ints, dst: Ints, nbytes: NDArray, started: Ints, e
     of_marks = np.resize(np.arange(len(src)), work.count - first)
 
     data, left = _stream(work, src, dst, nbytes, turn)
-    work.order(np.where(is_large, left, data.buffered), over)  # lest short messages overtake the last window
+    work.order(np.where(is_large, left, data.buffered), over)  # short messages must not overtake the last window
     work.order(data.arrived, arrived)
 
     large, first = np.flatnonzero(is_large), work.count
@@ -69,30 +68,32 @@ def send(work: Workload, src: Ints, dst: Ints, nbytes: NDArray, started: Ints, e
 
 
 def _control(work: Workload, src: Ints, dst: Ints, connection: Ints, after: list[Ints]) -> Ints:
-    """Add short messages of a rendezvous, each in its turn on its connection; returns their arrivals."""
+    """Add rendezvous control messages, each queued on its connection, and return their arrival tasks."""
     turn = work.mark("rendezvous", src, after, lock=connection)
-    *_, arrived = _travel(work, "rendezvous", src, dst, HEADERS, work.mark("rendezvous", src, [turn], lock=-connection))
+    *_, arrived = _traverse(
+        work, "rendezvous", src, dst, HEADERS, work.mark("rendezvous", src, [turn], lock=-connection)
+    )
     return arrived
 
 
 def _noticed(work: Workload, ranks: Ints, arrived: Ints) -> Ints:
-    """Add the moments after arrivals at which ranks have nothing else to do."""
+    """Add tasks that end when a control message has arrived and its receiver's processor is idle."""
     processors = work.network.processors.first + ranks[:, np.newaxis]
     return work.add("rendezvous", ranks, 0.0, processors, after=[arrived], sort=YIELDS)
 
 
 def _stream(work: Workload, src: Ints, dst: Ints, nbytes: NDArray, after: Ints) -> tuple[Sent, Ints]:
-    """Add the packets of messages, and their acknowledgements; returns also when each has left its host."""
+    """Add the packets and acknowledgements of messages. Also return the tasks at which each has left its host."""
     counts = np.maximum(1, np.ceil(nbytes / PACKET)).astype(np.int64)
     message = np.repeat(np.arange(len(counts)), counts)
     src, dst, sizes, tasks_before = src[message], dst[message], (nbytes / counts)[message], work.count
     buffered = work.mark("packets", src, [after[message]])
-    left, *_, arrived = _travel(work, "packets", src, dst, sizes, buffered)
-    *_, acknowledged = _travel(work, "acknowledgements", dst, src, HEADERS, arrived)
+    left, *_, arrived = _traverse(work, "packets", src, dst, sizes, buffered)
+    *_, acknowledged = _traverse(work, "acknowledgements", dst, src, HEADERS, arrived)
     offsets = np.cumsum(sizes) - sizes
 
     def wait(tasks: Ints, awaited: Ints, ahead: float) -> None:
-        """Let each packet wait for the last one of its connection that began at least so many bytes before it."""
+        """Make each packet wait for the latest packet of its connection that starts `ahead` or more bytes earlier."""
         earlier = np.minimum(np.searchsorted(offsets, offsets - ahead, "right"), np.arange(len(offsets))) - 1
         same = (earlier >= 0) & (src[earlier] == src) & (dst[earlier] == dst)
         work.order(awaited[earlier[same]], tasks[same])
@@ -104,8 +105,8 @@ def _stream(work: Workload, src: Ints, dst: Ints, nbytes: NDArray, after: Ints) 
     return Sent(buffered[last], arrived[last], np.resize(message, work.count - tasks_before)), left[last]
 
 
-def _travel(work: Workload, what: str, src: Ints, dst: Ints, nbytes: ArrayLike, after: Ints) -> Iterator[Ints]:
-    """Add a task for each packet at each link of its way, link by link; the latency lies behind the first."""
+def _traverse(work: Workload, what: str, src: Ints, dst: Ints, nbytes: ArrayLike, after: Ints) -> Iterator[Ints]:
+    """Add one task per packet and link, and yield the tasks hop by hop. The latency follows the first hop."""
     links, latency = work.network.hops(src, dst)
     for number, link in enumerate(links.T):
         after = work.add(what, src, nbytes, link[:, np.newaxis], latency * (number == 1), after=[after], sort=QUEUES)

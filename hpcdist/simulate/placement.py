@@ -1,6 +1,6 @@
-"""Which rank goes to which place, so that what travels most has the shortest ways.
+"""Topology-aware rank placement: assign ranks to slots so that the heaviest traffic takes the cheapest routes.
 
-The cost is that of all bytes, each for itself: a byte between two places costs what their distance says.
+The objective is the sum, over all pairs of ranks, of their traffic times the distance between their slots.
 """
 
 from __future__ import annotations
@@ -11,44 +11,47 @@ import numpy as np
 from numpy.typing import NDArray
 
 Matrix = NDArray[np.float64]
-Places = NDArray[np.int64]  # of each rank
+Places = NDArray[np.int64]  # the slot of each rank
 
 STARTS = 6
-MANY = 256  # ranks, for which two starts must do
+MANY = 256  # above this number of slots, the search uses only two starting points
 
 
 def cost(traffic: Matrix, distances: Matrix, places: Places) -> float:
-    """Of all bytes that ranks send each other.
+    """Return the cost of a placement: traffic times distance, summed over all pairs of ranks.
 
     Args:
-        traffic: Bytes from rank to rank [n, n].
-        distances: Cost of a byte from place to place [m, m].
-        places: Of each rank [n].
+        traffic: Bytes sent from rank to rank, shape [n, n].
+        distances: Cost per byte from slot to slot, shape [m, m].
+        places: The slot of each rank, shape [n].
     """
     return float((traffic * distances[np.ix_(places, places)]).sum())
 
 
 def optimum(traffic: Matrix, distances: Matrix) -> Places:
-    """The best of all orders: for up to 8 places or so."""
+    """Return the optimal placement by exhaustive search. Practical for up to about 8 slots."""
     count = len(traffic)
     orders = (np.array(order[:count]) for order in permutations(range(len(distances))))
     return min(orders, key=lambda places: cost(traffic, distances, places))
 
 
 def place(traffic: Matrix, distances: Matrix) -> Places:
-    """A place for each rank that no exchange of two makes better; the best found from several starts.
+    """Find a low-cost placement by pairwise swaps from several starting points.
 
     Args:
-        traffic: Bytes from rank to rank [n, n].
-        distances: Cost of a byte from place to place [m, m], the same both ways; n places at least.
+        traffic: Bytes sent from rank to rank, shape [n, n].
+        distances: Symmetric cost per byte from slot to slot, shape [m, m], with m >= n.
+
+    Returns:
+        The slot of each rank. No swap of two ranks lowers its cost.
 
     Raises:
-        ValueError: there are too few places.
+        ValueError: If there are fewer slots than ranks.
     """
     count, free = len(traffic), len(distances)
     if free < count:
-        raise ValueError(f"{count} ranks do not fit into {free} places")
-    both = np.zeros((free, free))  # ranks that send nothing are in the places that are left
+        raise ValueError(f"{count} ranks do not fit into {free} slots")
+    both = np.zeros((free, free))  # dummy ranks without traffic fill the unused slots
     both[:count, :count] = traffic + traffic.T
     np.fill_diagonal(both, 0)
     random = np.random.default_rng(0)
@@ -60,10 +63,10 @@ def place(traffic: Matrix, distances: Matrix) -> Places:
 
 
 def _improved(both: Matrix, distances: Matrix, places: Places) -> Places:
-    """Exchange the two ranks that gain most by it, as long as any do."""
+    """Repeatedly swap the two ranks that lower the cost most, until no swap helps."""
     places = places.copy()
     there = distances[np.ix_(places, places)]
-    sums = both @ there  # cost of a rank's bytes, were it where another is
+    sums = both @ there  # cost of each rank's traffic if it took each other rank's slot
     while True:
         own = np.diag(sums)
         gains = own[:, np.newaxis] + own - sums - sums.T - 2 * both * there

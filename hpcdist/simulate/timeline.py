@@ -1,4 +1,4 @@
-"""Who did what when: the events of a run, real or in virtual time, and the same as a Chrome trace."""
+"""Timeline events of real or simulated runs, and their export in the Chrome trace format."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ LANES = COMPUTES, SENDS, RECEIVES, ADDS, MESSAGES, WAITS = (
     "sends",
     "receives",
     "adds and copies",
-    "all-reduces",  # of a training loop
+    "all-reduces",  # gradient all-reduces of a training loop
     "waits",
 )
 LANE = {Kind.COMPUTE: COMPUTES, Kind.SEND: SENDS, Kind.RECV: RECEIVES}
 
 
 class Event(NamedTuple):
-    """Something that a rank did, from `start` to `end` [s]; it computes, sends, receives and adds at the same time."""
+    """An activity of one rank from `start` to `end`, in seconds. Events in different lanes may overlap."""
 
     rank: int
     name: str
@@ -37,7 +37,7 @@ class Event(NamedTuple):
 def event_of(
     program: Program | GraphProgram, op: Operation, start: float = 0.0, end: float = 0.0, epoch: int = 0, run: int = 1
 ) -> Event:
-    """An operation of a program as an event."""
+    """Return the timeline event for operation `op` of a program."""
     where = program.nodes[op.node] if isinstance(program, GraphProgram) else program.name
     sender = op.peer if op.kind is Kind.RECV else program.rank
     name = f"{where}, step {op.step}: "
@@ -51,7 +51,7 @@ def event_of(
 
 
 def chrome_trace(events: Iterable[Event]) -> list[dict[str, Any]]:
-    """The events as chrome://tracing and Perfetto read them: a process for each rank, with a thread for each lane."""
+    """Convert events to Chrome trace records for Perfetto, with one process per rank and one thread per lane."""
     found: list[dict[str, Any]] = []
     lanes = set()
     for event in events:

@@ -1,8 +1,8 @@
-"""Hosts, their GPUs and NICs, and the switches between them: what a network looks like, as data.
+"""Cluster topologies for the simulator: hosts, their GPUs and NICs, and the switches between them.
 
-A topology is a tree, as far as bytes are concerned: each host hangs on a leaf switch, leaf switches on spines and so
-on, and above the last tier all is joined without a limit. A fat tree is one whose tiers have an oversubscription of 1.
-With rails, the first NICs of all hosts below a switch have a leaf switch of their own, as the second ones have, ...
+Bandwidth is modelled as a tree: hosts attach to leaf switches, leaf switches to spines, and so on, with unlimited
+bandwidth above the top tier. A fat tree has an oversubscription of 1 at every tier. In a rail-optimized network, the
+i-th NICs of a group of hosts share a leaf switch of their own.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ _BRACKETS = re.compile(r"([^,\[]+)\[([\d,-]+)\]([^,\[]*)|([^,\[]+)")
 
 @dataclass(frozen=True)
 class Tier:
-    """Switches that each join neighbouring hosts, or those that are joined below.
+    """One level of switches, each of which connects a group of hosts or lower-level switches.
 
     Attributes:
-        groups: For each host, the number of its switch.
-        rate: Of all links from one switch up, one way [B/s].
-        links: How many these are.
+        groups: The switch index of each host.
+        rate: Total uplink bandwidth of one switch, per direction [B/s].
+        links: Number of uplinks per switch.
     """
 
     groups: tuple[int, ...]
@@ -40,29 +40,29 @@ class Tier:
 
 @dataclass(frozen=True)
 class Topology:
-    """Places for ranks, and the way between them. Ranks are placed host by host.
+    """A cluster's hosts and network. Ranks fill the hosts in order.
 
     Attributes:
-        hosts: By name.
-        ranks: Places on each host, each with a GPU or cores of its own.
-        nics: Of each host; its ranks share them out in order.
-        nic: Rate of each, one way [B/s].
-        latency: Of a message from host to host, without switches [s].
-        overhead: Of `latency`, what the processors of both ends are busy for, half of it each [s]: what further
-            messages at the same time cost.
-        tiers: Switches, from the hosts up.
-        switch: Latency of a switch [s].
-        rails: Whether each NIC of a host has a leaf switch of its own.
-        domain: Neighbouring hosts that are joined by the same fast links as the ranks of one host, such as NVLink.
-        inside: Rate of these links, one way, of each rank [B/s].
-        inside_latency: Of a message through them [s].
-        reducing: Of a byte that a rank adds to what it has [s].
-        flops: What a rank computes in a second.
-        eager: Bytes of the largest message that does not wait for its receiver.
-        copying: Of a byte of a message, what the processors of both ends are busy for, half of it each [s].
-        burst: What a link has saved up after a lull and passes at once, as a token bucket does [bytes].
-        window: What a connection may have under way [bytes], if the messages of programs are to be played as
-            `packets`; with 0 they share links fairly, as those of training steps always do.
+        hosts: Host names.
+        ranks: Ranks per host, each with its own GPU or cores.
+        nics: NICs per host. A host's ranks are divided among them in order.
+        nic: Bandwidth of one NIC, per direction [B/s].
+        latency: Host-to-host message latency, excluding switches [s].
+        overhead: The part of `latency` that is processor time, half at each end [s]. Each further concurrent message
+            costs this much.
+        tiers: Switch levels, starting at the leaves.
+        switch: Latency of one switch [s].
+        rails: Whether each NIC of a host attaches to a different leaf switch.
+        domain: Number of adjacent hosts that share the fast intra-host fabric, as in an NVLink domain.
+        inside: Bandwidth of that fabric, per rank and direction [B/s].
+        inside_latency: Message latency of that fabric [s].
+        reducing: Reduction time [s/B].
+        flops: Sustained compute rate of one rank [FLOP/s].
+        eager: Eager limit: the largest message that does not wait for its receiver [bytes].
+        copying: Processor time per byte of a message, half at each end [s/B].
+        burst: Token-bucket size: the amount that a link can send at once after being idle [bytes].
+        window: Maximum data in flight per connection [bytes]. If nonzero, programs are simulated as `packets`. If 0,
+            messages share links fairly, as they always do in training steps.
     """
 
     hosts: tuple[str, ...]
@@ -86,21 +86,24 @@ class Topology:
 
     @property
     def size(self) -> int:
-        """How many ranks there is a place for."""
+        """The number of ranks that fit on the hosts."""
         return len(self.hosts) * self.ranks
 
     def at_each_end(self, nbytes: Any) -> Any:
-        """Seconds that a message of so many bytes takes of its sender's processor, and of its receiver's."""
+        """Return the processor time in seconds that a message of `nbytes` costs its sender, and also its receiver."""
         return (self.overhead + self.copying * nbytes) / 2
 
     def distances(self) -> NDArray:
-        """The cost of a byte between any two places [size, size], if all send at once: 1 below a leaf, 0 in a host."""
+        """Return the relative cost per byte between any two rank slots under full load, shape [size, size].
+
+        The cost is 0 within a host or NVLink domain, 1 under one leaf switch, and higher across oversubscribed links.
+        """
         count = len(self.hosts)
-        own = self.nics * self.nic  # of a host
+        own = self.nics * self.nic  # bandwidth of one host
         found = np.ones((count, count))
         for tier in self.tiers:
             groups = np.asarray(tier.groups)
-            shared = np.maximum(1.0, np.bincount(groups) * own / tier.rate)[groups]  # a byte up, or down
+            shared = np.maximum(1.0, np.bincount(groups) * own / tier.rate)[groups]  # oversubscription of the uplink
             apart = np.not_equal.outer(groups, groups)
             found[apart] = np.maximum(found, np.maximum.outer(shared, shared))[apart]
         domains = np.arange(count) // self.domain
@@ -108,20 +111,20 @@ class Topology:
         return np.kron(found, np.ones((self.ranks, self.ranks)))
 
     def of(self, size: int) -> Topology:
-        """The first hosts, as many as so many ranks need.
+        """Return this topology cut down to the first hosts that `size` ranks need.
 
         Raises:
-            ValueError: there are too few.
+            ValueError: If `size` ranks do not fit.
         """
         if size > self.size:
-            raise ValueError(f"{size} ranks do not fit on {len(self.hosts)} hosts with {self.ranks} each")
+            raise ValueError(f"{size} ranks do not fit on {len(self.hosts)} hosts with {self.ranks} ranks each")
         hosts = -(-size // self.ranks)
         tiers = tuple(replace(tier, groups=tier.groups[:hosts]) for tier in self.tiers)
         return replace(self, hosts=self.hosts[:hosts], tiers=tiers)
 
 
 class Switches(msgspec.Struct, forbid_unknown_fields=True):
-    """A tier as TOML has it: switches of so many neighbouring hosts each."""
+    """A `[[switches]]` table of a topology file: one tier of switches, each above `hosts` adjacent hosts."""
 
     hosts: int
     oversubscription: float = 1.0
@@ -132,11 +135,11 @@ Bytes = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class _File(msgspec.Struct, forbid_unknown_fields=True):
-    """A topology as TOML has it: see `Topology`. Either `hosts` says how many, or `racks` which."""
+    """The schema of a TOML topology file; see `Topology`. It gives either a count of `hosts` or named `racks`."""
 
     hosts: int = 0
     racks: list[list[str]] = []
-    oversubscription: float = 4.0  # of racks
+    oversubscription: float = 4.0  # applies to `racks`
     switches: list[Switches] = []
     ranks: int = 1
     nics: int = 1
@@ -157,20 +160,21 @@ class _File(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def read(text: str) -> Topology:
-    """From TOML, or from what `scontrol show topology` prints.
+    """Parse a topology from TOML text or from the output of `scontrol show topology`.
 
+    Example:
         racks = [["n1", "n2"], ["n3", "n4"]]
-        oversubscription = 2  # hosts could send twice as much as their rack's links can carry
+        oversubscription = 2  # the hosts can send twice as much as their rack's uplinks carry
 
     Raises:
-        ValueError: it is neither, or a host is there twice.
+        ValueError: If the text is in neither format, or lists a host twice.
     """
     if "SwitchName=" in text:
         return of_racks(_slurm(text))
     try:
         found = msgspec.toml.decode(text, type=_File)
     except (msgspec.MsgspecError, tomllib.TOMLDecodeError) as error:
-        raise ValueError(f'no topology, such as racks = [["n1", "n2"], ["n3"]]: {error}') from error
+        raise ValueError(f'invalid topology, expected for example racks = [["n1", "n2"], ["n3"]]: {error}') from error
     values = msgspec.structs.asdict(found)
     racks, hosts, switches = values.pop("racks"), values.pop("hosts"), values.pop("switches")
     more = values.pop("oversubscription")
@@ -180,10 +184,10 @@ def read(text: str) -> Topology:
 
 
 def of_racks(racks: Sequence[Sequence[str]], oversubscription: float = 4.0, **others: Any) -> Topology:
-    """Hosts in racks, from which less can be sent than from their hosts together."""
+    """Build a topology from the host names in each rack. `others` sets further fields of `Topology`."""
     hosts = tuple(host for rack in racks for host in rack)
     if not hosts or len(set(hosts)) < len(hosts):
-        raise ValueError(f"a topology has each host once, and not {', '.join(hosts) or 'none'}")
+        raise ValueError(f"a topology must list at least one host and no host twice, got {', '.join(hosts) or 'none'}")
     plain = Topology(hosts, **others)
     groups = tuple(number for number, rack in enumerate(racks) for _ in rack)
     rate = max(map(len, racks)) * plain.nics * plain.nic / oversubscription
@@ -191,14 +195,17 @@ def of_racks(racks: Sequence[Sequence[str]], oversubscription: float = 4.0, **ot
 
 
 def made(hosts: int, switches: Sequence[Switches] = (), **others: Any) -> Topology:
-    """So many equal hosts, below switches of so many each."""
+    """Build a topology of `hosts` identical hosts under the given switch tiers. `others` sets further fields."""
     if hosts < 1:
-        raise ValueError(f"a topology needs hosts, or racks, and not {hosts}")
+        raise ValueError(f"a topology needs racks or hosts >= 1, got hosts = {hosts}")
     plain = Topology(tuple(f"n{number}" for number in range(hosts)), **others)
     tiers, below = [], 1
     for each in switches:
         if each.hosts < 1 or each.hosts % below or each.oversubscription <= 0 or each.links < 1:
-            raise ValueError(f"a switch for {each.hosts} hosts does not fit above those for {below}")
+            raise ValueError(
+                f"invalid switch tier for {each.hosts} hosts: hosts must be a positive multiple of {below} (the tier "
+                "below), and oversubscription and links must be positive"
+            )
         rate = each.hosts * plain.nics * plain.nic / each.oversubscription
         tiers.append(Tier(tuple(number // each.hosts for number in range(hosts)), rate, each.links))
         below = each.hosts
@@ -206,28 +213,30 @@ def made(hosts: int, switches: Sequence[Switches] = (), **others: Any) -> Topolo
 
 
 def priced(model: Model, size: int) -> Topology:
-    """So many hosts with one rank each, and a network of these prices."""
-    return fitted(made(size, nic=1 / max(model.beta, 1e-30)), replace(model, burst_beta=0.0))  # which is within beta
+    """Build a flat topology of `size` single-rank hosts from the parameters of a cost model."""
+    return fitted(
+        made(size, nic=1 / max(model.beta, 1e-30)), replace(model, burst_beta=0.0)
+    )  # beta already includes it
 
 
 def fitted(topology: Topology, model: Model) -> Topology:
-    """The same links, between hosts whose prices were measured while all of them sent at once.
+    """Return `topology` with latency, overhead, copy and reduction times taken from a fitted cost model.
 
-    These hold for hosts that share cores, too, whether others have work or not: a rank that waits polls, and so keeps
-    its share of the cores.
+    The model is measured while all hosts send. It also holds for hosts that share cores, whether or not the others are
+    busy, because a waiting rank polls and so keeps its share of the cores.
     """
     overhead = model.alpha if model.gap is None else min(model.gap, model.alpha)
     return replace(topology, latency=model.alpha, overhead=overhead, copying=model.burst_beta, reducing=model.gamma)
 
 
 def _slurm(text: str) -> list[list[str]]:
-    """Switches of level 0 are racks."""
+    """Return the hosts of each level-0 switch in the output of `scontrol show topology`."""
     leaves = [dict(part.split("=", 1) for part in line.split()) for line in text.splitlines() if "Level=0" in line]
     return [expand(leaf["Nodes"]) for leaf in leaves if "Nodes" in leaf]
 
 
 def expand(names: str) -> list[str]:
-    """Slurm's short form of a list of hosts: n[1-3,7],login -> n1, n2, n3, n7, login."""
+    """Expand a Slurm host list: "n[1-3,7],login" gives n1, n2, n3, n7, login."""
     found = []
     for before, ranges, after, plain in _BRACKETS.findall(names):
         if plain:
@@ -239,7 +248,7 @@ def expand(names: str) -> list[str]:
     return found
 
 
-# --- those that have a name ---
+# --- presets ---
 
 _LEAVES = [Switches(hosts=32, links=32), Switches(hosts=512, oversubscription=2.0, links=256)]
 _NETWORK: dict[str, Any] = {
@@ -266,7 +275,7 @@ PRESETS: dict[str, dict[str, Any]] = {
 
 
 def named(name: str, size: int) -> Topology:
-    """One of `PRESETS`, for so many ranks."""
+    """Build the preset topology `name`, a key of `PRESETS`, with enough hosts for `size` ranks."""
     values = PRESETS[name]
     hosts = -(-size // values["ranks"])
     domain = values.get("domain", 1)

@@ -1,8 +1,8 @@
-"""Plays the programs of all ranks in virtual time: what runs, on a simulated network instead of a real one.
+"""Simulate the per-rank programs of a collective or graph in virtual time on a modelled network.
 
-A rank does as the plain driver does (`order.in_order`): one thing after the other, while messages are on their way. A
-message begins when both ends have started it, and those from one rank to another keep their order. What is on its way
-at the same time shares the network: fairly, or as `packets` do if the topology has a window.
+Each rank follows the sequential executor's order (`order.in_order`) while its messages are in flight. A message starts
+when both ends have posted it, and messages between two ranks stay in order. Concurrent messages share links fairly, or
+are simulated as `packets` if the topology has a window.
 """
 
 from __future__ import annotations
@@ -33,19 +33,19 @@ from hpcdist.simulate.workload import NONE, Ints, Outcome, Workload
 
 Number = tuple[int, int]  # (rank, operation)
 MOST_PACKETS = 5 * 10**5
-# Ranks of a plan begin one after the other, within this part of the time that its buffer takes on a link. In perfect
-# lockstep all requests of rendezvous would cross, as real ones hardly do, and nobody would have to take turns.
+# Ranks start staggered over this fraction of the buffer's transfer time. In perfect lockstep all rendezvous requests
+# would cross, which rarely happens in practice, and ranks would never have to alternate.
 SKEW = 0.02
 
 
 @dataclass(frozen=True)
 class Timeline:
-    """What happened when.
+    """The result of simulating programs.
 
     Attributes:
-        events: Of all ranks.
-        critical_path: What took the time: events of which each begins where the one before it ends.
-        seconds: When the last rank is done.
+        events: The events of all ranks.
+        critical_path: The chain of events that determines the total time. Each starts when the previous one ends.
+        seconds: The time at which the last rank finishes.
     """
 
     events: tuple[Event, ...]
@@ -54,17 +54,17 @@ class Timeline:
 
 
 class _Task(NamedTuple):
-    """A piece of work for a processor [s], or a message to a peer: its latency, or its bytes."""
+    """Processor work (`amount` in seconds), or one half of a message to `peer`: its latency (`late`) or its bytes."""
 
     rank: int
-    ends: tuple[Number, ...]  # the operations that it is for
+    ends: tuple[Number, ...]  # the operations that the task represents
     amount: float = 0.0
     peer: int = -1
     late: bool = False
 
 
 class _Columns(NamedTuple):
-    """The same of all tasks."""
+    """The fields of all `_Task` objects, as arrays."""
 
     rank: Ints
     amount: NDArray
@@ -73,7 +73,7 @@ class _Columns(NamedTuple):
 
 
 class _Offer(NamedTuple):
-    """An end of a message that has been started, after tasks and messages."""
+    """A posted send or receive, with the tasks and messages that must finish before it is posted."""
 
     this: Number
     nbytes: int
@@ -81,9 +81,9 @@ class _Offer(NamedTuple):
 
 
 class _Scripts:
-    """The tasks of programs.
+    """Converts programs into simulator tasks.
 
-    A message is two in a row, for the latency of one can pass while another one's bytes are sent.
+    A message becomes two consecutive tasks, latency and bytes, so that its latency can overlap another's transfer.
     """
 
     def __init__(
@@ -95,7 +95,7 @@ class _Scripts:
         runs: int,
     ) -> None:
         self.programs, self.network, self.itemsize, self.roles = programs, network, itemsize, roles
-        self.tasks = [_Task(rank, ()) for rank in range(len(programs))]  # with which they begin
+        self.tasks = [_Task(rank, ()) for rank in range(len(programs))]  # one start task per rank
         self.edges: list[tuple[int | Number, int]] = []
         self.messages: dict[Number, int] = {}
         self.offers: dict[tuple[int, int], tuple[list[_Offer], list[_Offer]]] = defaultdict(lambda: ([], []))
@@ -110,12 +110,12 @@ class _Scripts:
         return len(self.tasks) - 1
 
     def _read(self, rank: int, program: Program | GraphProgram, script: list[tuple[Act, int]], runs: int) -> None:
-        """Go through what a rank does; `done` is what must have ended before it goes on."""
+        """Add the tasks of one rank in execution order. `done` holds the tasks that the next action waits for."""
         done: list[int | Number] = [rank]
         for run, (act, index) in product(range(runs), script):
             op, this = program.operations[index], (rank, index + run * len(program.operations))
             if op.kind is Kind.BARRIER:
-                raise ScheduleError(f"{program.name} works in shared memory, which has no price here.")
+                raise ScheduleError(f"{program.name} uses shared memory, which the simulator does not model.")
             if act is Act.WAIT:
                 done = [*done, this]
             seconds = self._seconds(program, op, act)
@@ -127,7 +127,7 @@ class _Scripts:
                 self.offers[(rank, peer) if sends else (peer, rank)][not sends].append(offer)
 
     def _seconds(self, program: Program | GraphProgram, op: Operation, act: Act) -> float:
-        """What the processor is busy for: functions, sums, and the ends of messages."""
+        """Return the processor time of an action: a compute function, a reduction or per-message overhead."""
         if op.task:
             return op.task.seconds
         topology = self.network.topology
@@ -136,7 +136,7 @@ class _Scripts:
         return topology.reducing * self._nbytes(program, op) * (op.kind is Kind.REDUCE)
 
     def _copied(self, nbytes: int) -> int:
-        """Bytes of a message that its ends copy before it leaves and after it has come."""
+        """Return the bytes of a message that are copied before it is sent and after it arrives."""
         return nbytes
 
     def _nbytes(self, program: Program | GraphProgram, op: Operation) -> int:
@@ -144,7 +144,7 @@ class _Scripts:
         return op.count * itemsize
 
     def _match(self, pair: tuple[int, int], sends: list[_Offer], receives: list[_Offer]) -> None:
-        """Messages from one rank to another meet in the order in which both ends start them."""
+        """Pair the sends and receives from one rank to another, in the order in which they are posted."""
         before: list[int] = []
         for one, other in zip(sends, receives, strict=False):
             before = [self._message(pair, one, other, before)]
@@ -152,7 +152,7 @@ class _Scripts:
             self.messages[alone.this] = self._add(_Task(alone.this[0], (alone.this,)), [len(self.tasks)])
 
     def _message(self, pair: tuple[int, int], send: _Offer, receive: _Offer, before: list[int]) -> int:
-        """Add the tasks of a message; returns the one with which it has come."""
+        """Add the tasks of a message, and return the task that ends on its arrival."""
         (src, dst), ends = pair, (send.this, receive.this)
         awaited = receive.after if send.nbytes > self.network.topology.eager else []
         begun = self._add(_Task(src, ends, 0.0, dst, late=True), [*send.after, *awaited])
@@ -161,7 +161,7 @@ class _Scripts:
         return arrived
 
     def workload(self) -> tuple[Workload, Ints, Ints]:
-        """(workload, the number in it of each of these tasks, which of these tasks each of its own belongs to)."""
+        """Return (workload, workload index of each of `self.tasks`, index in `self.tasks` of each workload task)."""
         work = Workload(self.network)
         columns = _Columns(*(np.array([getattr(task, name) for task in self.tasks]) for name in _Columns._fields))
         computes, sends = np.flatnonzero(columns.peer < 0), np.flatnonzero(columns.peer >= 0)
@@ -173,19 +173,19 @@ class _Scripts:
         return work, numbers, np.concatenate([computes, of_sends])
 
     def _send(self, work: Workload, columns: _Columns, sends: Ints, numbers: Ints) -> Ints:
-        """Add the tasks of messages to a workload, and fill in their numbers; returns whose each new task is."""
+        """Add the message tasks to `work` and record them in `numbers`. Return the origin of each added task."""
         ranks, amounts, peers, late = (each[sends] for each in columns)
         ways, latency = self.network.way(ranks, peers)
         numbers[sends] = work.add("programs", ranks, amounts, ways, latency * late)
         return sends
 
     def play(self) -> Timeline:
-        """Play them.
+        """Run the simulation and return its timeline.
 
         Raises:
-            ScheduleError: some never end; says who waits for what.
+            ScheduleError: On a deadlock. The message names a blocked rank and its operation.
         """
-        from hpcdist.simulate.flow_loops import play as play_flows  # which imports a compiler
+        from hpcdist.simulate.flow_loops import play as play_flows  # imports Numba, which is slow
 
         work, numbers, task_of = self.workload()
         played = play_flows(work.tasks(), self.network.resources)
@@ -194,14 +194,12 @@ class _Scripts:
             rank, index = min(self.tasks[task].ends[0] for task in np.flatnonzero(np.isnan(ends)))
             program = self.programs[rank]
             op = program.operations[index % len(program.operations)]
-            raise ScheduleError(
-                f"{program.name}: nobody can go on; rank {rank} waits to {op.kind.value}, peer {op.peer}."
-            )
+            raise ScheduleError(f"{program.name}: deadlock; rank {rank} waits to {op.kind.value}, peer {op.peer}.")
         path = self._critical_path(played, numbers[ends.argmax()] if len(ends) else NONE, task_of)
         return Timeline(tuple(self._events(played, numbers)), path, float(ends.max(initial=0.0)))
 
     def _events(self, played: Played, numbers: Ints) -> Iterator[Event]:
-        """A message lasts from when it began, or from when the one before it had come if it had to wait for that."""
+        """Yield the timeline events. A message that waited for an earlier one starts when that one arrives."""
         starts, ends, causes = (each[numbers].tolist() for each in (played.start, played.end, played.cause))
         for at, task in enumerate(self.tasks):
             start, is_message = starts[at], task.peer >= 0
@@ -226,14 +224,14 @@ class _Scripts:
 
 
 class _PacketScripts(_Scripts):
-    """The same where tasks of messages only mark moments, between which `packets` travel."""
+    """Converts programs into tasks for packet-level simulation, where message tasks only mark points in time."""
 
     def __init__(self, *given: Any) -> None:
-        self.moments: list[tuple[int, int, int, int]] = []  # of each message: started, expected, buffered, arrived
+        self.moments: list[tuple[int, int, int, int]] = []  # per message: started, expected, buffered, arrived
         super().__init__(*given)
 
     def _copied(self, nbytes: int) -> int:
-        return nbytes if nbytes <= self.network.topology.eager else 0  # else they do while it is on its way
+        return nbytes if nbytes <= self.network.topology.eager else 0  # larger ones are copied while in flight
 
     def _message(self, pair: tuple[int, int], send: _Offer, receive: _Offer, before: list[int]) -> int:
         (src, dst), ends = pair, (send.this, receive.this)
@@ -264,45 +262,48 @@ def simulate(
     roles: Sequence[int] | None = None,
     runs: int = 1,
 ) -> Timeline:
-    """Play the programs of all ranks.
+    """Simulate the programs of all ranks in virtual time.
 
     Args:
-        programs: By rank; or one of each role.
-        where: A network; or prices, of ranks that each have a host of their own.
-        itemsize: Bytes of an element, where a program does not say.
-        roles: By rank, its role: ranks of one role do the same at the same time, so that one of them stands for all.
-            What a rank sends to a role, its own among them, the one that is played receives.
-        runs: How often ranks run their programs, one run after the other.
+        programs: The program of each rank, or of each role if `roles` is given.
+        where: A network, or a cost model for ranks that each have their own host.
+        itemsize: Bytes per element, for programs that do not specify a dtype.
+        roles: The role of each rank. Ranks with the same role behave identically, so only one of them is simulated. It
+            receives the messages sent to any rank of its role, including its own messages.
+        runs: Number of consecutive runs of each program.
+
+    Returns:
+        The events, the critical path and the total time.
 
     Raises:
-        ScheduleError: the ranks wait for each other for ever, or work in shared memory.
+        ScheduleError: If the programs deadlock or use shared memory.
     """
-    if isinstance(where, Model):  # whose processors are not busy with messages, unless it says so
+    if isinstance(where, Model):  # messages cost no processor time unless the model has a gap
         where = Network(priced(replace(where, gap=where.gap or 0.0), len(programs)))
     return _scripts_for(where)(programs, where, itemsize, range(len(programs)) if roles is None else roles, runs).play()
 
 
 def programs_of(schedule: Schedule, nbytes: int, segment_nbytes: int) -> Iterator[Program]:
-    """What each rank runs for a buffer of float32."""
+    """Yield each rank's program for a float32 buffer of `nbytes`, with segments of `segment_nbytes`."""
     count = max(1, nbytes // 4)
     chunk_map = ChunkMap.near_equal(schedule, count, count if schedule.input_chunks else 0)
     return (lower(schedule, rank, chunk_map, max(1, segment_nbytes // 4)) for rank in range(schedule.size))
 
 
 def play_plan(schedule: Schedule, nbytes: int, network: Network, calls: int = 1) -> Outcome:
-    """Play so many calls in a row of what `hpcdist.plan` makes of a schedule, for `nbytes` of host memory.
+    """Simulate `calls` consecutive runs of the programs that `hpcdist.plan` builds for a host buffer of `nbytes`.
 
     Raises:
-        ValueError: there are too many packets.
-        ScheduleError: a link lets nothing through.
+        ValueError: If the simulation would need more than `MOST_PACKETS` packets.
+        ScheduleError: If a required link has zero bandwidth.
     """
     segment = segment_between_hosts(nbytes, network.topology.eager)
     per_chunk = nbytes / schedule.chunks / min(segment, packets.PACKET)
     count = calls * sum(np.ceil(step.rows().count * per_chunk).sum() for step in schedule.steps)
     if count > MOST_PACKETS:
         raise ValueError(
-            f"{schedule.name} on {schedule.size} ranks has {count:.1e} packets, and {MOST_PACKETS:.0e} can be played: "
-            "take fewer ranks, bytes or calls, or a topology without a window"
+            f"{schedule.name} on {schedule.size} ranks has {count:.1e} packets, but at most {MOST_PACKETS:.0e} "
+            "can be simulated: use fewer ranks, bytes or calls, or a topology without a window"
         )
     programs = [*programs_of(schedule, nbytes, segment)]
     work, numbers, _ = _scripts_for(network)(programs, network, 4, range(schedule.size), calls).workload()

@@ -1,4 +1,4 @@
-"""What ranks compute and send, put together from whole rows of tasks, and played on a network."""
+"""Build a graph of compute and message tasks in vectorised batches, simulate it on a network, and analyse it."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from hpcdist.simulate.timeline import COMPUTES, SENDS, Event
 from hpcdist.transport.keyed import Key
 
 Ints = NDArray[np.int64]
-NONE = -1  # in place of a task, where there is nothing to wait for
-LATENCY = "latency"  # in place of a resource
+NONE = -1  # task index that means "no dependency"
+LATENCY = "latency"  # name of the pseudo-resource for time spent on latency
 
 
 class Row(NamedTuple):
-    """Tasks that were added together: what they are, from which number on, the rank of each, and their sort."""
+    """A batch of tasks that were added together: label, first task index, rank of each task, and scheduling kind."""
 
     what: str
     first: int
@@ -34,14 +34,14 @@ class Row(NamedTuple):
 
 
 class Workload:
-    """Tasks for a network, each after others."""
+    """A dependency graph of compute and message tasks to simulate on `network`."""
 
     def __init__(self, network: Network) -> None:
         self.network = network
         self.count = 0
         self.rows: list[Row] = []
         self._columns: list[tuple[NDArray, NDArray, NDArray, NDArray]] = []  # latency, amount, uses, weights
-        self._edges = [(np.zeros(0, np.int64), np.zeros(0, np.int64))]  # (tasks, those that wait for them)
+        self._edges = [(np.zeros(0, np.int64), np.zeros(0, np.int64))]  # (dependencies, dependent tasks)
         self._locks: list[tuple[Ints, ArrayLike]] = []  # (tasks, their `Tasks.lock`)
 
     def add(
@@ -55,20 +55,20 @@ class Workload:
         after: Sequence[ArrayLike] = (),
         sort: int = SHARES,
     ) -> Ints:
-        """Add a row of tasks.
+        """Add a batch of tasks.
 
         Args:
-            what: They are, in words.
-            ranks: To which each belongs.
-            amount: Of bytes, or of nanoseconds of processors.
-            uses: Resources [tasks, some], -1 for none.
-            latency: Before they begin [s].
-            weights: How much of each resource a unit of the amount takes up, [tasks, some] or alike for all.
-            after: Tasks that each waits for, several rows of them; `NONE` for none.
-            sort: See `flows`.
+            what: Label of the tasks in reports.
+            ranks: The rank that each task belongs to.
+            amount: The work of each task, in bytes or processor nanoseconds.
+            uses: The resources of each task, one row per task, -1 for none.
+            latency: Delay before each task starts its work [s].
+            weights: Resource capacity consumed per unit of `amount`; broadcast to the shape of `uses`.
+            after: Arrays of dependencies, each with one entry per task; `NONE` for no dependency.
+            sort: How the tasks use their resources: SHARES, QUEUES or YIELDS; see `flows`.
 
         Returns:
-            Their numbers.
+            The indices of the new tasks.
         """
         count = len(uses)
         numbers = np.arange(self.count, self.count + count)
@@ -81,21 +81,21 @@ class Workload:
         return numbers
 
     def order(self, before: ArrayLike, after: ArrayLike) -> None:
-        """Let tasks wait for others, one by one."""
+        """Make each task in `after` depend on the corresponding task in `before`."""
         one, other = np.broadcast_arrays(np.atleast_1d(np.asarray(before, np.int64)), np.asarray(after, np.int64))
         self._edges.append((one, other))
 
     def mark(self, what: str, ranks: Ints, after: Sequence[ArrayLike] = (), lock: ArrayLike = 0) -> Ints:
-        """Add tasks without work: moments for others to wait for, at which a `Tasks.lock` may change hands."""
+        """Add zero-duration tasks that others can depend on, and that may acquire or release a `Tasks.lock`."""
         numbers = self.add(what, ranks, 0.0, np.full((len(ranks), 1), NONE), after=after)
         self._locks.append((numbers, lock))
         return numbers
 
     def compute(self, what: str, ranks: ArrayLike, seconds: ArrayLike, after: Sequence[ArrayLike] = ()) -> Ints:
-        """Let processors of ranks work for so long, if each has nothing else to do."""
+        """Add compute tasks that each take `seconds` on an otherwise idle processor, and return their indices."""
         ranks = np.atleast_1d(np.asarray(ranks, np.int64))
         processors = self.network.processors
-        uses = np.where(ranks < processors.count, processors.first + ranks, NONE)[:, np.newaxis]  # a switch has none
+        uses = np.where(ranks < processors.count, processors.first + ranks, NONE)[:, np.newaxis]  # not for switches
         return self.add(what, ranks, np.asarray(seconds) * NANOSECONDS, uses, after=after)
 
     def send(
@@ -108,19 +108,19 @@ class Workload:
         far: ArrayLike = False,
         times: int = 1,
     ) -> Ints:
-        """Send messages from ranks to ranks; see `Network.way`. Each may be several, one after the other."""
+        """Add messages routed by `Network.way`, and return their task indices. Each pays its latency `times` times."""
         uses, latency = self.network.way(src, dst, far)
         return self.add(what, np.broadcast_to(src, len(uses)), nbytes, uses, latency * times, after=after)
 
     def exchange(self, what: str, rank: int, exchange: Exchange, after: Ints) -> int:
-        """Send messages that begin when all that come before them have ended."""
+        """Add an `Exchange` as one task that starts after all tasks in `after`, and return its index."""
         nbytes, uses, shares, latency = exchange
         (number,) = self.add(what, rank, nbytes, uses[np.newaxis], latency, shares[np.newaxis])
         self.order(after, number)
         return int(number)
 
     def tasks(self) -> Tasks:
-        """All of them, as `flow_loops.play` wants them."""
+        """Return all tasks as input for `flow_loops.play`, with the network's jitter applied."""
         latency, amount = (np.concatenate([row[column] for row in self._columns]) for column in (0, 1))
         if self.network.jitter:
             random = np.random.default_rng(self.network.seed)
@@ -141,15 +141,15 @@ class Workload:
         return Tasks(latency, amount, first, uses, weights, first_after, after, missing, sort, lock)
 
     def play(self) -> Outcome:
-        """Play them.
+        """Run the simulation and return its outcome.
 
         Raises:
-            ScheduleError: some never end; says which, and why.
+            ScheduleError: If the workload is empty or a task never ends. The message names the task and the cause.
         """
-        from hpcdist.simulate.flow_loops import play as play_flows  # which imports a compiler
+        from hpcdist.simulate.flow_loops import play as play_flows  # imports Numba, which is slow
 
         if not self.count:
-            raise ScheduleError("there is nothing to play.")
+            raise ScheduleError("the workload has no tasks to simulate.")
         tasks = self.tasks()
         outcome = Outcome(self, tasks, play_flows(tasks, self.network.resources))
         stuck = np.flatnonzero(np.isnan(outcome.played.end))
@@ -157,15 +157,15 @@ class Workload:
             began = stuck[~np.isnan(outcome.played.start[stuck]) & (tasks.lock[stuck] == 0)]
             task = int(began[0] if len(began) else stuck[0])
             limit = outcome.played.limit[task]
-            why = f"{self.network.name_of(limit)} lets nothing through" if limit >= 0 else "it waits for itself"
+            why = f"{self.network.name_of(limit)} has a rate of zero" if limit >= 0 else "its dependencies form a cycle"
             raise ScheduleError(f"{outcome.name(task)} never ends: {why}.")
         return outcome
 
 
 class Part(NamedTuple):
-    """A part of the time: what went on, what kind of resource limited it, and how long [s].
+    """A share of the critical path: the activity, the kind of resource that limited it, and its time in seconds.
 
-    `most` is the resource of that kind that did so longest.
+    `most` names the individual resource that was the bottleneck for the longest time.
     """
 
     what: str
@@ -176,7 +176,7 @@ class Part(NamedTuple):
 
 @dataclass(frozen=True)
 class Outcome:
-    """What became of a workload."""
+    """The result of simulating a workload, with methods to analyse its critical path and resource utilization."""
 
     workload: Workload
     tasks: Tasks
@@ -184,28 +184,28 @@ class Outcome:
 
     @cached_property
     def seconds(self) -> float:
-        """When the last task ends."""
+        """The time in seconds at which the last task ends."""
         return float(self.played.end.max())
 
     def row(self, task: int) -> Row:
-        """The row that a task is in."""
+        """Return the batch that contains `task`."""
         rows = self.workload.rows
         return rows[bisect_right(rows, task, key=lambda row: row.first) - 1]
 
     def name(self, task: int) -> str:
-        """What a task is, in words."""
+        """Return a readable name for `task`: its label and rank."""
         row = self.row(task)
         return f"{row.what}, rank {row.ranks[task - row.first]}"
 
     def path(self) -> Iterator[int]:
-        """What took the time: tasks of which each began when the one after it ended, from the last to the first."""
+        """Yield the tasks on the critical path, from the last to the first."""
         task = int(self.played.end.argmax())
         while task >= 0:
             yield task
             task = int(self.played.cause[task])
 
     def parts(self) -> list[Part]:
-        """What took the time, by what it was and what limited it; the longest first."""
+        """Break the critical path down by activity and limiting resource, longest share first."""
         found: dict[tuple[str, str], dict[int, float]] = defaultdict(lambda: defaultdict(float))
         network = self.workload.network
         for task in self.path():
@@ -222,7 +222,7 @@ class Outcome:
         return sorted((part for part in parts if part.seconds), key=lambda part: -part.seconds)
 
     def events(self, most: int = 64) -> Iterator[Event]:
-        """What ranks do, of so many ranks at most, for a picture or a trace."""
+        """Yield the timeline events of the first `most` ranks, for a figure or a trace."""
         processors = self.workload.network.processors
         for row, behind in zip_longest(self.workload.rows, self.workload.rows[1:]):
             for task in range(row.first, behind.first if behind else self.workload.count):
@@ -235,7 +235,7 @@ class Outcome:
                     )
 
     def shares(self) -> dict[str, float]:
-        """For each kind of resource, the share of the time that its busiest one is in use."""
+        """Return the utilization (0 to 1) of the busiest resource of each kind."""
         owner = np.repeat(np.arange(len(self.tasks.amount)), np.diff(self.tasks.first))
         network = self.workload.network
         used = np.bincount(self.tasks.uses, self.tasks.weights * self.tasks.amount[owner], len(network.rates))

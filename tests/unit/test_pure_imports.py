@@ -1,4 +1,4 @@
-"""What needs no MPI must not import it: proofs, prices and pictures work where there is none."""
+"""Modules that do not need MPI must not import it: verification, the cost model and plots work without it."""
 
 import pkgutil
 import subprocess
@@ -175,9 +175,9 @@ print(len(SUBCOMMANDS))
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (["swep"], "there is no verb 'swep'; did you mean 'sweep'?"),
-        (["bench", "overhed"], "there is no verb 'overhed'; did you mean 'overhead'?"),
-        (["bench", "xyz"], "there is no verb 'xyz'; choose from node, network, "),
+        (["swep"], "there is no subcommand 'swep'; did you mean 'sweep'?"),
+        (["bench", "overhed"], "there is no subcommand 'overhed'; did you mean 'overhead'?"),
+        (["bench", "xyz"], "there is no subcommand 'xyz'; choose from node, network, "),
     ],
 )
 def test_a_verb_that_is_misspelt_is_refused_with_the_one_that_is_near(words, said):

@@ -1,4 +1,4 @@
-"""The verbs that need no MPI: what they refuse, and by which prices they choose."""
+"""Tests of `show`, `verify` and `predict`: usage errors, and which cost model they use."""
 
 import json
 
@@ -25,9 +25,9 @@ def invoke(*arguments):
     [
         (["verify", "-n", "5-3"], "the smaller one first"),
         (["verify", "-n", "0"], "from 1 to 131072"),
-        (["verify", "-n", "\u00b2"], "is no list of numbers of ranks"),
-        (["verify", "-n", "\u0664"], "is no list of numbers of ranks"),
-        (["verify", "-n", "4,"], "is no list of numbers of ranks"),
+        (["verify", "-n", "\u00b2"], "must be a list of rank counts"),
+        (["verify", "-n", "\u0664"], "must be a list of rank counts"),
+        (["verify", "-n", "4,"], "must be a list of rank counts"),
         (["verify", "ring", "-n", "1000000000"], "from 1 to 131072"),
         (["verify", "direct", "-n", "20000"], "direct on 20000 ranks has 8.0e+08 transfers"),
         (["show", "ring", "-n", "4", "--figure", "ring"], "must end in .png, .svg or .pdf"),
@@ -43,7 +43,7 @@ def test_usage_errors_exit_with_2_and_say_why(arguments, message):
 
 
 def test_sizes_are_proven():
-    assert "ring: proven for 4 sizes (2,4-6)" in invoke("verify", "ring", "-n", "2,4-6").output
+    assert "ring: verified for 4 sizes (2,4-6)" in invoke("verify", "ring", "-n", "2,4-6").output
 
 
 @pytest.mark.sampled
@@ -58,10 +58,10 @@ def test_a_figure_is_where_it_is_said_to_be_and_folders_are_made(suffix, start, 
 def test_hierarchical_is_priced_only_where_the_nodes_are_known():
     flat = invoke("predict", "-n", "4").output
     assert all(head in flat for head in ("sent [x nbytes]", "time [us]", "busbw [GB/s]"))
-    assert "hierarchical: not priced: it needs the ranks' nodes, by --ranks-per-node or --topology" in flat
+    assert "hierarchical: skipped: it needs --ranks-per-node or --topology" in flat
     assert flat.count("hierarchical") == 1
     for option in (["--ranks-per-node", "2"], ["--topology", "0,0,1,1"]):
-        assert "not priced" not in invoke("predict", "-n", "4", *option).output
+        assert "skipped" not in invoke("predict", "-n", "4", *option).output
 
 
 @pytest.fixture
@@ -77,7 +77,7 @@ def table(tmp_path, monkeypatch):
 def test_an_explanation_is_priced_by_the_table_that_chooses(table):
     output = invoke("predict", "-n", "5", "--explain").output
     assert output.startswith("alpha 7 us")
-    assert f"these are the prices of {table}" in output
+    assert f"using the cost model of {table}" in output
     assert "auto: tree, because" in output
 
 
@@ -85,8 +85,8 @@ def test_an_explanation_is_priced_by_the_table_that_chooses(table):
 def test_prices_that_are_given_go_before_the_table(table, price):
     output = invoke("predict", "-n", "5", "--explain", "--alpha", price).output
     assert output.startswith(f"alpha {float(price) * 1e6:.3g} us")
-    assert "not asked, as prices were given" in output
-    assert "prices of" not in output
+    assert "ignored, because cost parameters were given" in output
+    assert "cost model of" not in output
 
 
 def test_what_goes_with_a_price_that_is_given_is_not_taken_from_a_model(tmp_path):
@@ -108,14 +108,10 @@ def test_what_goes_with_a_price_that_is_given_is_not_taken_from_a_model(tmp_path
         return " ".join(said.partition(", gamma")[0].split())
 
     assert words() == (
-        "alpha 8 us, alone 2 us, further ones 1 us each, "
-        "beta 1e+03 ps/B, between two that send to each other 2e+03 ps/B, 4 KiB saved up at 500 ps/B"
+        "alpha 8 us, lone alpha 2 us, gap 1 us, beta 1e+03 ps/B, pair beta 2e+03 ps/B, burst 4 KiB at 500 ps/B"
     )
-    assert words("--alpha", "3e-6").startswith("alpha 3 us, alone 3 us, beta 1e+03 ps/B, between two that send to")
-    assert words("--beta", "3e-9") == (
-        "alpha 8 us, alone 2 us, further ones 1 us each, "
-        "beta 3e+03 ps/B, between two that send to each other 3e+03 ps/B"
-    )
+    assert words("--alpha", "3e-6").startswith("alpha 3 us, lone alpha 3 us, beta 1e+03 ps/B, pair beta")
+    assert words("--beta", "3e-9") == ("alpha 8 us, lone alpha 2 us, gap 1 us, beta 3e+03 ps/B, pair beta 3e+03 ps/B")
 
 
 @pytest.mark.parametrize(("nodes", "careful"), [([4], True), ([2, 2], False)])
@@ -132,4 +128,4 @@ def test_without_an_explanation_the_table_is_not_read(table):
     assert invoke("predict", "-n", "5").exit_code == 0
     broken = invoke("predict", "-n", "5", "--explain")
     assert broken.exit_code == 1
-    assert "no JSON" in broken.output
+    assert "invalid JSON" in broken.output

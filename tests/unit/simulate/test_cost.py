@@ -298,7 +298,7 @@ def test_a_model_is_rebuilt_from_its_fields():
 @pytest.mark.parametrize(
     ("fields", "said"),
     [
-        ({"alpah": 1.0}, "has no alpah; it has alpha, beta, gamma"),
+        ({"alpah": 1.0}, "has no alpah; its parameters are alpha, beta, gamma"),
         ({"alpha": -1.0}, "alpha must be a number of seconds >= 0, not -1.0"),
         ({"beta": float("nan")}, "beta must be a number"),
         ({"gamma": float("inf")}, "gamma must be a number"),

@@ -51,7 +51,7 @@ def test_traffic_is_what_ranks_send():
     assert set(found["gradients"].sum(axis=1)) == {2 * 3 / 4 * 120}  # four ranks have each stage
     assert found["activations"].sum(axis=1).tolist() == [7, 7, 14, 14, 7, 7] * 2
     assert found["tokens"][4, 5] == 16
-    with pytest.raises(ValueError, match="are 6 ranks, and there are 7"):
+    with pytest.raises(ValueError, match="requires 6 ranks, but the world size is 7"):
         traffic(7, 3, 2, 1, 1, 1)
 
 
@@ -85,4 +85,4 @@ def test_the_command_writes_a_host_for_each_rank(tmp_path):
     CliRunner().invoke(command, [*asked, "--out", str(tmp_path / "ranks"), "--format", "rankfile"])
     assert (tmp_path / "ranks").read_text().splitlines()[3] == f"rank 3={hosts[3]} slot=0"
     few = CliRunner().invoke(command, ["--dp", "9", "--topology", str(tmp_path / "racks.toml")])
-    assert "9 ranks do not fit into 8 places" in few.output
+    assert "9 ranks do not fit into 8 slots" in few.output

@@ -158,7 +158,7 @@ def test_what_is_slower_is_named():
 
 
 def test_a_link_that_failed_is_named():
-    with pytest.raises(ScheduleError, match=r"never ends: NIC (in|out) of n3 lets nothing through"):
+    with pytest.raises(ScheduleError, match=r"never ends: NIC (in|out) of n3 has a rate of zero"):
         ring_on(made(4), lambda network: network.slow(network.nics, 3, 0.0))
 
 
@@ -254,17 +254,17 @@ def test_json_and_words():
         ("--collective allreduce -n 4 --topology h9", "no topology h9; choose from h100"),
         ("--collective allreduce -n 4 --topology h100 --alpha 1", "without a --topology"),
         ("--collective allreduce -n 4 --straggler 7=0.5", "there is no rank 7"),
-        ("--collective allreduce -n 4 --straggler 7:1", "no rank with a share"),
-        ("--collective allreduce -n 4 --topology virtual --beta 1", "no --beta"),
+        ("--collective allreduce -n 4 --straggler 7:1", "expected RANK=SHARE"),
+        ("--collective allreduce -n 4 --topology virtual --beta 1", "--beta does not apply"),
         ("--collective allreduce -n 4 --topology virtual --cluster c", "either --topology or --cluster"),
-        ("--collective allreduce -n 4 --topology virtual --groups 2", "played as flows"),
-        ("--collective allreduce -n 4 --topology virtual --nbytes 64GiB", "take fewer ranks, bytes or calls"),
-        ("--collective allreduce -n 4 --calls 2", "played as packets"),
-        ("--model gpt-9 --topology h100", "no model gpt-9; choose from deepseek-v3"),
+        ("--collective allreduce -n 4 --topology virtual --groups 2", "need flow-level simulation"),
+        ("--collective allreduce -n 4 --topology virtual --nbytes 64GiB", "use fewer ranks, bytes or calls"),
+        ("--collective allreduce -n 4 --calls 2", "needs packet-level simulation"),
+        ("--model gpt-9 --topology h100", "unknown model gpt-9; choose from deepseek-v3"),
         ("--model llama-70b", "needs a --topology"),
         ("--model llama-70b --topology h100 --schedule 9f9b", "no pipeline schedule '9f9b'"),
-        ("--model deepseek-v3 --topology h100 --ep 7", "256 experts cannot be shared out to 7 ranks"),
-        ("--model llama-70b --topology h100 --pp 100", "80 layers cannot be cut in 100 stages"),
+        ("--model deepseek-v3 --topology h100 --ep 7", "experts (256) must be divisible by --ep, got 7"),
+        ("--model llama-70b --topology h100 --pp 100", "cannot split 80 layers into 100 pipeline stages"),
     ],
 )
 def test_what_cannot_be_is_said(arguments, why):
@@ -305,7 +305,7 @@ def test_switches_add():
         schedule = in_network(ranks, leaves, pieces=3)
         verify(schedule)
     lost = replace(schedule, steps=[*schedule.steps[:-1], Step.of(schedule.steps[-1].rows().select(slice(1, None)))])
-    with pytest.raises(ScheduleError, match="rank 0 ends without the right chunk 2"):
+    with pytest.raises(ScheduleError, match="rank 0 ends with incorrect data in chunk 2"):
         verify(lost)
 
 

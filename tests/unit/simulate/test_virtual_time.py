@@ -132,7 +132,7 @@ def test_a_slower_function_is_on_the_critical_path():
 
 def test_ranks_that_wait_for_ever_are_found():
     schedule = algorithms.ring(3)
-    with pytest.raises(ScheduleError, match="ring: nobody can go on; rank 0 waits to"):
+    with pytest.raises(ScheduleError, match="ring: deadlock; rank 0 waits to"):
         simulate([*programs(schedule, 9, [0, 1]), lower(algorithms.tree(3), 2, ChunkMap(1, 9), 9)], MODEL)
 
 
