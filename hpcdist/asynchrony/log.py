@@ -17,6 +17,9 @@ from typing import Any
 from hpcdist.asynchrony.decisions import Decision, Name
 from hpcdist.asynchrony.merge import Arrival
 from hpcdist.asynchrony.messages import Update
+from hpcdist.compat.formats import refuse_newer
+
+FORMAT = 1  # logs without the key "format" in their first line have this format
 
 
 def line_of(part: int, version: int, decision: Decision) -> str:
@@ -55,6 +58,8 @@ class Record:
 
     def __init__(self, lines: Iterable[str]) -> None:
         found = _read(lines)
+        if found and isinstance(found[0], dict):
+            refuse_newer(found[0].get("format"), FORMAT, "the decision log")
         if not found or "rules" not in found[0]:
             raise ValueError("not a decision log: the first line must be a JSON object with a 'rules' key")
         self.heads = [line for line in found if "rules" in line]

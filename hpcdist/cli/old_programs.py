@@ -126,10 +126,12 @@ def crash(rest: tuple[str, ...]) -> None:
 @_alias("sweep")
 @click.option("--sizes", default="8,1KiB,16KiB,64KiB,256KiB,1MiB,4MiB,16MiB", help="Buffer sizes.")
 @click.option("--seconds", default="2", help="Time limit for each algorithm and size.")
+@click.option("--racks", type=click.IntRange(min=1), default=1, help="Treat this many blocks of ranks as nodes.")
 @click.option("--out", help="Write the results to this JSON file.")
-def awkward(rest: tuple[str, ...], sizes: str, seconds: str, out: str | None) -> None:
+def awkward(rest: tuple[str, ...], sizes: str, seconds: str, racks: int, out: str | None) -> None:
     """Run `hpcdist sweep` on the ranks of the current job."""
-    given = _given(sizes=sizes, time_limit=seconds, json=out, format="wide")
+    algorithms = f"{FLAT_ALGORITHMS},hierarchical" if racks > 1 else None
+    given = _given(sizes=sizes, racks=racks, algorithms=algorithms, time_limit=seconds, json=out, format="wide")
     _run("python -m hpcdist.sweep.awkward", "sweep", *given, *rest)
 
 

@@ -1,10 +1,11 @@
 """The table of old import paths and module-level names, each with its replacement.
 
-Paths are relative to `hpcdist`. There are three kinds of entry:
+Paths are relative to `hpcdist`. There are four kinds of entry:
 
     "old.module": "new.module"                    a module has moved
     "module:old_name": "new.module:new_name"      a function, class or constant has moved or was renamed
     "old.module:__main__": "new.module:command"   a `python -m` program was removed
+    "module:__call__": "new.module:function"      a module has taken the name of a function in its package
 
 A name in a module that has moved is listed under the module's new path. Renamed methods, flags and flag values are not
 listed here: their aliases stand next to the new ones.
@@ -81,6 +82,7 @@ ALIASES = {
     "collectives:reduce": "collectives.calls:reduce",
     "collectives:reduce_scatter": "collectives.calls:reduce_scatter",
     "collectives:release": "collectives.calls:release",
+    "collectives.plan:__call__": "collectives.calls:plan",
     "controller.admin_server:Desk": "controller.admin_server:AdminServer",
     "controller.desk": "controller.admin_server",
     "controller.host_program:Part": "controller.host_program:HostProgram",
@@ -183,6 +185,7 @@ ALIASES = {
     "train.asynchronous:T": "train.asynchronous.driver:T",
     "train.asynchronous:Team": "train.asynchronous.driver:RetryGroup",
     "train.asynchronous:prepare": "train.asynchronous.driver:prepare",
+    "train.asynchronous:rehearse": "train.asynchronous.driver:report_dry_run",
     "train.asynchronous:train": "train.asynchronous.driver:train",
     "train.asynchronous.recorder:Keeper": "train.asynchronous.recorder:RunRecorder",
     "train.asynchronous.roles:Cast": "train.asynchronous.roles:RoleAssignment",

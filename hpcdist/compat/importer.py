@@ -44,6 +44,8 @@ class AliasFinder:
                 attributes[name] = new
             else:
                 self._moved[module] = attributes[module.rpartition(".")[2]] = new
+            while module := module.rpartition(".")[0]:  # its parent packages may be gone as well
+                self._attributes.setdefault(module, {})
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         """Return a spec for `name` if the table mentions it; otherwise leave it to the normal finders."""
@@ -131,3 +133,12 @@ class _AttributeLoader:
             raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
 
         vars(module)["__getattr__"] = get
+        if "__call__" in self._attributes:
+            module.__class__ = _CallableModule
+
+
+class _CallableModule(ModuleType):
+    """A module that also stands for the function that used to have its name."""
+
+    def __call__(self, *arguments: Any, **keywords: Any) -> Any:
+        return vars(self)["__getattr__"]("__call__")(*arguments, **keywords)

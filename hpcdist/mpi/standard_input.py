@@ -1,7 +1,8 @@
-"""Decide whether `hpcdist run` passes its standard input to rank 0.
+"""How `hpcdist run` passes its standard input to rank 0.
 
-mpirun reads all of its input, whether or not a rank wants it. That is right for `hpcdist run -- program < file`, but
-inside `while read line; do hpcdist run ...; done < list` it would swallow the rest of the list.
+mpirun's own forwarding has two problems. It reads all input whether or not a rank wants it, so inside
+`while read line; do hpcdist run ...; done < list` it swallows the rest of the list. And Open MPI 5 does not pass on the
+end of the input, so a rank that reads to the end hangs. Rank 0 therefore opens a redirected file or pipe itself.
 """
 
 from __future__ import annotations
@@ -10,33 +11,36 @@ import logging
 import os
 import select
 import stat
+from collections.abc import Sequence
 
 logger = logging.getLogger(__name__)
 
+STDIN = "/proc/self/fd/0"
+REDIRECT_RANK_0 = 'if [ "${PMIX_RANK:-$PMI_RANK}" = 0 ]; then exec < "$0"; fi; exec "$@"'
 
-def take_if_meant_for_ranks() -> bool:
+
+def can_reopen() -> bool:
+    """Return whether the standard input is a pipe or an unread file that another process can open through /proc."""
+    if not os.access(STDIN, os.R_OK):
+        return False
+    if stat.S_ISREG(os.fstat(0).st_mode):
+        return os.lseek(0, 0, os.SEEK_CUR) == 0
+    return os.readlink(STDIN).startswith("pipe:")
+
+
+def is_redirected_here() -> bool:
     """Return whether the standard input was redirected for this command rather than for a loop around it.
 
-    A file qualifies if nothing has been read from it. It is then reopened, so that the caller's position stays where it
-    is. A pipe qualifies if the parent process does not read from it too. Terminals never qualify.
+    A loop has already read a line from its file, and its shell has the same pipe as standard input. A wrapper such as
+    `timeout` shares the pipe as well and cannot be told from a loop, so that case logs a warning.
     """
-    try:
-        own = os.fstat(0)
-    except OSError:
+    if not can_reopen():
         return False
-    if stat.S_ISREG(own.st_mode):
-        unread = own.st_size > 0 and os.lseek(0, 0, os.SEEK_CUR) == 0
-        if unread:
-            _reopen()
-        return unread
-    if not stat.S_ISFIFO(own.st_mode):
-        return False
+    if stat.S_ISREG(os.fstat(0).st_mode) or not _parent_may_share():
+        return True
     poller = select.poll()
     poller.register(0, select.POLLIN)
-    events = dict(poller.poll(0)).get(0, 0)
-    if not _parent_may_share(own):
-        return events != select.POLLHUP  # Open MPI 5 never tells rank 0 that an empty input has ended
-    if events & select.POLLIN:
+    if any(events & select.POLLIN for _, events in poller.poll(0)):
         logger.warning(
             "hpcdist run: the standard input is a pipe that the calling process may be reading too, so rank 0 does not "
             "get it; give --stdin to pass it on, or --no-stdin to silence this warning"
@@ -44,17 +48,15 @@ def take_if_meant_for_ranks() -> bool:
     return False
 
 
-def _reopen() -> None:
-    try:
-        private = os.open("/proc/self/fd/0", os.O_RDONLY)
-    except OSError:  # another user opened the file; rank 0 reads the inherited descriptor instead
-        return
-    os.dup2(private, 0)
-    os.close(private)
+def reading_on_rank_0(command: Sequence[str]) -> list[str]:
+    """Return `command` wrapped so that rank 0 reads this process's standard input. The caller must then exec mpirun."""
+    kept = os.dup(0)
+    os.set_inheritable(kept, True)
+    return ["/bin/sh", "-c", REDIRECT_RANK_0, f"/proc/{os.getpid()}/fd/{kept}", *command]
 
 
-def _parent_may_share(own: os.stat_result) -> bool:
+def _parent_may_share() -> bool:
     try:
-        return os.path.samestat(own, os.stat(f"/proc/{os.getppid()}/fd/0"))
+        return os.path.samestat(os.fstat(0), os.stat(f"/proc/{os.getppid()}/fd/0"))
     except OSError:
         return True

@@ -1,0 +1,275 @@
+"""Everything that a release stored opens whole, and is not changed by being read."""
+
+import csv
+import json
+import shutil
+import tomllib
+from dataclasses import asdict
+from pathlib import Path
+
+import h5py
+import numpy as np
+import pytest
+from click.testing import CliRunner
+from mpi4py import MPI
+from released import BOTH, FIRST, SECOND, found
+from rich.console import Console
+from training import draw_nothing
+
+from hpcdist import checkpoint
+from hpcdist.checkpoint.layout import canonical, digest
+from hpcdist.cli.main import main
+from hpcdist.compat.formats import NewerFormatError
+from hpcdist.data import dataset
+from hpcdist.errors import AgreedError
+from hpcdist.sweep.record import read_json
+from hpcdist.train import config, loop, setup
+from hpcdist.train.log import read
+from hpcdist.tuning.table import Selection
+
+COMM = MPI.COMM_SELF
+# The other runs need several ranks; releases/*/examples.md resumes them.
+ONE_RANK = [(release, run) for release, run in found("runs/*") if run not in ("runs/diloco", "runs/pp")]
+FLAT = [run for release, run in ONE_RANK if release == FIRST]
+
+
+def hpcdist(*words, code=0):
+    result = CliRunner().invoke(main, [str(word) for word in words])
+    assert result.exit_code == code, (result.output, result.exception)
+    return result.output
+
+
+def newest(run):
+    return checkpoint.committed(Path(run, "checkpoints"))[-1]
+
+
+def contents(folder):
+    return {path: path.read_bytes() for path in Path(folder).rglob("*") if path.is_file()}
+
+
+def summary(run):
+    return json.loads(Path(run, "summary.json").read_text())
+
+
+def log(run):
+    return list(csv.DictReader(Path(run, "log.csv").read_text().splitlines()))
+
+
+def train(**settings):
+    with pytest.MonkeyPatch.context() as patch:
+        draw_nothing(patch)
+        assert loop.train(COMM, settings).completed
+
+
+def rewrite_manifest(path, change):
+    outer = json.loads((path / "manifest.json").read_text())
+    change(outer)
+    outer["digest"] = digest(canonical(outer["manifest"]))
+    (path / "manifest.json").write_text(json.dumps(outer))
+
+
+@pytest.mark.parametrize(("release", "run"), found("runs/*"))
+def test_training_checkpoints_are_verified_exported_converted_and_evaluated(stored, release, run):
+    stored(release)
+    before = contents(run)
+    hpcdist("checkpoint", "verify", "--all", f"{run}/checkpoints")
+    hpcdist("checkpoint", "export", f"{run}/checkpoints", "model.npz", "--only", "parameters")
+    with np.load("model.npz") as exported, h5py.File(newest(run) / "state.h5", locking=False) as state:
+        names = checkpoint.inspect(newest(run)).manifest.arrays
+        assert exported.files == [name for name in names if name.partition("/")[0] == "parameters"]
+        assert all(np.array_equal(exported[name], state[name][()]) for name in exported.files)
+    hpcdist("checkpoint", "convert", f"{run}/checkpoints", "converted")
+    hpcdist("checkpoint", "compare", f"{run}/checkpoints", "converted")
+    assert f"test accuracy {100 * summary(run)['test_accuracy']:.2f} %" in hpcdist("evaluate", f"{run}/checkpoints")
+    assert contents(run) == before
+
+
+@pytest.mark.parametrize(("release", "run"), ONE_RANK)
+def test_runs_resume_and_keep_their_log(stored, release, run):
+    stored(release)
+    last, rows, old = newest(run), log(run), summary(run)
+    before = contents(last)
+    train(out=run, resume="auto", epochs=old["configuration"]["epochs"] + 1, keep=9)
+    new = summary(run)
+    assert new["steps"] > new["resumed_from"] == old["steps"]
+    assert [{name: now[name] for name in then} for then, now in zip(rows, log(run), strict=False)] == rows
+    assert new["execution"]["segment_nbytes"] == new["execution"]["plans"][0][1]
+    assert contents(last) == before
+
+
+@pytest.mark.parametrize("split", [False, True])
+@pytest.mark.parametrize("run", FLAT)
+def test_a_flat_checkpoint_restores_parameters_velocity_and_position_exactly(stored, run, split):
+    stored(FIRST)
+    path = checkpoint.committed(Path(run, "checkpoints"))[0]  # in the middle of an epoch
+    saved = checkpoint.inspect(path)
+    settings = {"out": "resumed", "resume": str(path), "split": split}
+    with setup.started(COMM, settings, checkpoint.Fence(Path("resumed")), Console(quiet=True), False) as started:
+        trainer, state = started.trainer, started.trainer.state_dict()
+        for name, flat in checkpoint.read(saved).items():
+            joined = np.concatenate([state[f"{name}/{layer}"].reshape(-1) for layer in trainer.model.shapes])
+            assert joined.tobytes() == flat.tobytes()
+        assert trainer.done == state["optimizer/steps"][0] == saved.step
+        position = saved.facts["position"]
+        assert trainer.sampler.position(trainer.seen) == (position["epoch"], 32 * position["step_in_epoch"])
+
+
+@pytest.mark.parametrize("run", FLAT)
+def test_the_step_after_a_flat_checkpoint_has_the_loss_that_the_release_logged(stored, run):
+    stored(FIRST)
+    path = checkpoint.committed(Path(run, "checkpoints"))[0]
+    step = checkpoint.inspect(path).step
+    train(out="resumed", resume=str(path))
+    assert float(log("resumed")[0]["loss"]) == pytest.approx(float(log(run)[step]["loss"]), rel=1e-5)
+
+
+def test_an_old_log_gets_the_batch_sizes_that_its_steps_had(stored):
+    stored(FIRST)
+    train(out="runs/digits", resume="auto", epochs=2)
+    batches = [row.batch for row in read(Path("runs/digits/log.csv"))]
+    assert batches[:45] == batches[45:]
+    assert batches[44] < batches[0] == 32
+
+
+def test_a_flat_run_on_compressed_data_keeps_its_sample_order_through_two_resumes(stored, monkeypatch):
+    stored(FIRST)
+    with h5py.File("data/own.h5", "r+") as file:
+        x = file.pop("train/x")[()]
+        file.create_dataset("train/x", data=x, chunks=(8, *x.shape[1:]), compression="gzip")
+    shutil.copytree("runs/own", "reference")
+    for epochs in (3, 4):
+        train(out="reference", resume="auto", epochs=epochs)
+    monkeypatch.setattr(dataset, "CACHE", 1024)  # new runs on this file would now shuffle in blocks
+    for epochs in (3, 4):
+        train(out="runs/own", resume="auto", epochs=epochs)
+    assert [row["loss"] for row in log("runs/own")] == [row["loss"] for row in log("reference")]
+
+
+def test_a_flat_run_recognises_its_data_by_content_or_by_attribute(stored):
+    stored(FIRST)
+    with h5py.File("data/own.h5", "r+") as file:
+        del file.attrs["digest"]
+    hpcdist("evaluate", "runs/own/checkpoints")
+    with h5py.File("data/own.h5", "r+") as file:
+        file["train/x"][0] += 1
+    with pytest.raises(AgreedError, match="90e3f927144d9e3a"):
+        train(out="runs/own", resume="auto", epochs=3)
+    with h5py.File("data/own.h5", "r+") as file:
+        file.attrs["digest"] = "90e3f927144d9e3a"  # the release trusted whatever the file's author put here
+    hpcdist("evaluate", "runs/own/checkpoints")
+
+
+@pytest.mark.parametrize(("release", "run"), found("runs/*"))
+def test_config_files_keep_their_settings(stored, release, run):
+    text = (stored(release) / run / "config.toml").read_text()
+    assert tomllib.loads(text).items() <= asdict(config.Config(**config.parse(text))).items()
+
+
+@pytest.mark.parametrize(("release", "folder"), found("store/*"))
+def test_store_checkpoints_are_restored_and_continued(stored, release, folder):
+    stored(release)
+    expected = {
+        "parameters": np.arange(300.0) + 2,
+        "layers/frozen": np.arange(2048, dtype=np.float32).reshape(64, 32),
+        "half": np.arange(7, dtype=np.float16) * 2,
+        "optimizer/steps": np.array(2),
+    }
+    arrays = {name: np.zeros_like(values) for name, values in expected.items()}
+    with checkpoint.Store(COMM, Path(folder)) as store:
+        saved, damaged = store.newest()
+        store.restore(saved, arrays)
+        store.save(3, arrays, {})
+    assert (saved.facts, damaged) == ({"learning_rate": 0.1, "note": "größer"}, [])
+    assert all(np.array_equal(arrays[name], values) for name, values in expected.items())
+    hpcdist("checkpoint", "verify", "--all", folder)
+
+
+def test_a_checkpoint_with_an_infinite_fact_is_converted(stored):
+    path = stored(FIRST) / "store/shards/step-00000002"
+    rewrite_manifest(path, lambda outer: outer["manifest"]["facts"].update(best=np.inf))
+    hpcdist("checkpoint", "convert", path, "converted")
+    assert checkpoint.newest(Path("converted"))[0].facts["best"] == np.inf
+
+
+@pytest.mark.parametrize(("release", "file"), found("data/*.h5"))
+def test_data_sets_are_checked_and_trained_on(stored, release, file):
+    stored(release)
+    hpcdist("data", "check", file)
+    train(data=file, epochs=1, warmup=1)
+
+
+@pytest.mark.parametrize(("release", "file"), found("sweeps/*.json"))
+def test_sweeps_are_merged_without_loss_and_compared(stored, release, file):
+    stored(release)
+    hpcdist("merge", file, "--json", "all.json", "--tune", "table.json")
+    old, new = (read_json(Path(each))[1] for each in (file, "all.json"))
+    assert len(old) == len(json.loads(Path(file).read_text())["results"])
+    assert set(new) == set(old)
+    assert {rule.path for rule in Selection.load("table.json").rules} <= {"host", "staged", "peer"}
+    hpcdist("compare", file, "all.json")
+    hpcdist("predict", "-n", 6, "--model", file)
+
+
+def test_records_of_an_old_merged_sweep_find_their_sweeps(stored):
+    stored(FIRST)
+    hpcdist("merge", "sweeps/merged.json", "--json", "all.json")
+    merged = json.loads(Path("all.json").read_text())
+    ranks = [merged["sweeps"][owner]["machine"]["ranks"] for owner in merged["owners"]]
+    assert ranks == [row["ranks"] for row in merged["results"]]
+    assert set(ranks) == {2, 3}
+
+
+@pytest.mark.parametrize(("release", "file"), found("tables/*.json"))
+def test_selection_tables_make_their_stored_choices(stored, release, file):
+    stored(release)
+    table = Selection.load(file)
+    for rule in json.loads(Path(file).read_text())["rules"]:
+        where = rule.get("memory", "host"), rule.get("path", "host").replace("direct", "peer")
+        for bracket in rule["choose"]:
+            choice = table.choose(rule["size"], rule["nodes"], rule["dtype"], bracket["max_bytes"] or 1 << 40, *where)
+            assert choice.algorithm == bracket["algorithm"]
+
+
+# --- files of a later release ---
+
+
+@pytest.mark.parametrize("release", BOTH)
+def test_a_newer_checkpoint_is_refused_and_not_set_aside(stored, release):
+    stored(release)
+    rewrite_manifest(newest("runs/own"), lambda outer: outer.update(format=99))
+    before = contents("runs/own")
+    with pytest.raises(AgreedError, match="step-00000008: the checkpoint has format 99, from a newer hpcdist"):
+        train(out="runs/own", resume="auto", epochs=3)
+    for words in (["checkpoint", "list"], ["checkpoint", "verify"], ["evaluate"]):
+        assert "from a newer hpcdist" in hpcdist(*words, "runs/own/checkpoints", code=1)
+    assert contents("runs/own") == before
+
+
+@pytest.mark.parametrize(
+    ("file", "key", "reader"),
+    [("sweeps/3-ranks.json", "version", read_json), ("tables/2-ranks.json", "hpcdist_selection", Selection.load)],
+)
+def test_a_newer_sweep_or_table_is_refused(stored, file, key, reader):
+    path = stored(SECOND) / file
+    path.write_text(json.dumps({key: 99}))
+    with pytest.raises(NewerFormatError, match="has format 99, from a newer hpcdist"):
+        reader(path)
+    assert "newer" in hpcdist("predict", "-n", 2, "--model", file, code=1)
+
+
+def test_a_newer_data_set_is_refused(stored):
+    path = stored(SECOND) / "data/own.h5"
+    with h5py.File(path, "r+") as file:
+        file.attrs["hpcdist_format"] = 99
+    with pytest.raises(NewerFormatError, match="has format 99, from a newer hpcdist"):
+        dataset.Dataset(path)
+
+
+def test_a_newer_decision_log_is_refused(stored):
+    from hpcdist.asynchrony import log as decisions
+
+    path = stored(SECOND) / "runs/diloco/decisions.jsonl"
+    assert decisions.read(path).digest
+    path.write_text(json.dumps({"format": 99}) + "\n")
+    with pytest.raises(ValueError, match="has format 99, from a newer hpcdist"):
+        decisions.read(path)

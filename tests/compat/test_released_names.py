@@ -1,0 +1,149 @@
+"""The commands, flags, modules and names of every release still exist and can be called as before."""
+
+import importlib
+import inspect
+import pkgutil
+import re
+import shlex
+import subprocess
+import sys
+import warnings
+
+import click
+import pytest
+from pages import ROOT
+from released import BOTH, RELEASES, lines
+
+from hpcdist.cli.main import main
+from hpcdist.compat.aliases import ALIASES
+from hpcdist.compat.deprecation import HpcdistDeprecationWarning
+
+REMOVED = set((RELEASES / "removed.txt").read_text().split())
+OPTIONAL = ("torch", "numba", "llvmlite", "simgrid", "harness", "google")  # what some modules need and may not find
+PROGRAMS = {
+    "bench": "bench",
+    "bench.overlap": "bench overlap",
+    "checkpoint.benchmark.report": "bench checkpoints",
+    "checkpoint.crash": "bench crash",
+    "kernels.bench": "bench kernels",
+    "sweep.awkward": "sweep",
+    "sweep.awkward.table": "merge",
+    "sweep.device": "bench gpu",
+    "train.overhead": "bench overhead",
+}
+old_names_allowed = pytest.mark.filterwarnings("ignore::hpcdist.compat.deprecation.HpcdistDeprecationWarning")
+
+
+def load(module):
+    """Import a module, or return None if it needs an optional package that is not installed."""
+    try:
+        return importlib.import_module(module)
+    except ModuleNotFoundError as error:
+        if error.name.partition(".")[0] not in OPTIONAL:
+            raise
+        return None
+
+
+def lookup(dotted):
+    """Return what a dotted name means, or None where that cannot be inspected. Raise if it does not exist."""
+    found, path = importlib.import_module("hpcdist"), "hpcdist"
+    for part in dotted.split(".")[1:]:
+        path = f"{path}.{part}"
+        if hasattr(found, part):
+            found = getattr(found, part)
+        elif inspect.isclass(found):
+            source = "".join(inspect.getsource(base) for base in found.__mro__ if base.__module__.startswith("hpcdist"))
+            assert re.search(rf"self\.{part}\b|^    {part}:", source, re.MULTILINE), f"{dotted} is gone"
+            return None
+        elif (found := load(path)) is None:
+            return None
+    return found
+
+
+def check_call(name, old, function):
+    """Check that the shortest and the longest call of the release still bind, by position and by keyword."""
+    signature = inspect.signature(function)
+    parameters = [each for each in signature.parameters.values() if each.name != "self"]
+    signature = signature.replace(parameters=parameters)
+    stars = next((place for place, word in enumerate(old) if word.startswith("*")), len(old))
+    named = [word for word in old if not word.startswith("*")]
+    renamed = any(each.name == "deprecated" for each in parameters)
+    for place, word in enumerate(old[:stars]):
+        assert renamed or parameters[place].name == word.rstrip("="), f"{name}: parameter {place + 1} was {word}"
+    for words in (named, [word for word in named if not word.endswith("=")]):
+        positional = [word for word in words if word in old[:stars]]
+        signature.bind(*positional, **{word.rstrip("="): None for word in words if word not in positional})
+
+
+@old_names_allowed
+@pytest.mark.parametrize("release", BOTH)
+def test_exported_and_documented_names_take_their_old_arguments(release):
+    for line in lines(release, "api.txt"):
+        name, bracket, rest = line.partition("(")
+        found = None if name in REMOVED else lookup(name)
+        if bracket and found is not None:
+            check_call(name, [word for word in rest[:-1].split(", ") if word], found)
+
+
+@old_names_allowed
+@pytest.mark.parametrize("release", BOTH)
+def test_modules_and_their_names_can_be_imported(release):
+    gone = []
+    for line in lines(release, "modules.txt"):
+        path, _, names = line.partition(":")
+        if path not in REMOVED and (module := load(path)):
+            gone += [f"{path}.{name}" for name in names.split() if not hasattr(module, name)]
+    assert sorted(set(gone) - REMOVED) == []
+
+
+@pytest.mark.parametrize("release", BOTH)
+def test_subcommands_have_their_old_flags_and_values(release):
+    for line in lines(release, "commands.txt"):
+        words, _, flags = line.partition(":")
+        command = main
+        for word in words.split()[1:]:
+            command = command.get_command(click.Context(command), word)
+            assert command, f"{words} is gone"
+        options = {flag: each for each in command.params for flag in (*each.opts, *each.secondary_opts)}
+        for flag, _, values in (each.partition("=") for each in shlex.split(flags)):
+            assert flag in options, f"{words} {flag} is gone"
+            if values and hasattr(options[flag].type, "choices"):
+                assert set(values.split("|")) <= set(map(str, options[flag].type.choices)), f"{words} {flag}"
+
+
+def test_removed_public_names_are_in_the_upgrade_notes():
+    public = {line.partition("(")[0] for release in BOTH for line in lines(release, "api.txt")}
+    notes = (ROOT / "docs" / "upgrading.md").read_text()
+    assert [name for name in sorted(REMOVED & public) if name.removeprefix("hpcdist.") not in notes] == []
+
+
+def test_an_old_name_warns_at_the_callers_line_and_names_its_replacement():
+    sys.modules.pop("hpcdist.faults.keeper", None)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        from hpcdist.faults.keeper import Hopeless
+    from hpcdist.faults.quorum_server import AbortRound
+
+    assert Hopeless is AbortRound
+    assert {(each.category, each.filename) for each in caught} == {(HpcdistDeprecationWarning, __file__)}
+    assert str(caught[0].message) == "hpcdist.faults.keeper is deprecated; use hpcdist.faults.quorum_server"
+    assert str(caught[-1].message).endswith("use hpcdist.faults.quorum_server.AbortRound")
+
+
+def test_a_name_that_never_existed_is_still_an_error():
+    with pytest.raises(ImportError):
+        from hpcdist.selection import nothing  # noqa: F401
+    with pytest.raises(AttributeError, match=r"'hpcdist\.checkpoint' has no attribute 'nothing'"):
+        _ = importlib.import_module("hpcdist.checkpoint").nothing
+
+
+def test_no_alias_hides_a_module_that_exists():
+    existing = {each.name for each in pkgutil.walk_packages([str(ROOT / "hpcdist")], "hpcdist.")}
+    assert [old for old in ALIASES if f"hpcdist.{old}" in existing] == []
+
+
+@pytest.mark.parametrize(("program", "replacement"), PROGRAMS.items())
+def test_old_programs_start_and_name_their_replacement(program, replacement):
+    done = subprocess.run([sys.executable, "-m", f"hpcdist.{program}", "--help"], capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    assert f"use `hpcdist {replacement}`" in done.stdout
