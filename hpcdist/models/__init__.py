@@ -1,7 +1,6 @@
-"""Small models with explicit gradients over one flat vector of parameters.
+"""Small built-in models with hand-written gradients and a single flat parameter vector.
 
-A model is made from the shape of a sample and the number of classes, as `MODELS[name](sample_shape,
-classes)`.
+Create a model with `MODELS[name](sample_shape, classes)`.
 """
 
 from collections.abc import Callable

@@ -1,6 +1,6 @@
-"""A model of text: an embedding of each character before, a hidden layer, and the next character.
+"""A character-level language model: embeddings of the preceding characters, one hidden layer, next-character logits.
 
-Y. Bengio et al., "A Neural Probabilistic Language Model", JMLR 2003, on characters instead of words.
+Y. Bengio et al., "A Neural Probabilistic Language Model", JMLR 2003, applied to characters instead of words.
 """
 
 from __future__ import annotations
@@ -12,7 +12,14 @@ from hpcdist.models.model import Model
 
 
 class Characters(Model):
-    """logits = relu(E[x] W1 + b1) W2 + b2, for samples of codes from 0, as many as there are classes."""
+    """A next-character model: logits = relu(E[x] W1 + b1) W2 + b2.
+
+    Args:
+        sample_shape: Shape of one sample, a context of token IDs from 0 to `classes - 1`.
+        classes: Vocabulary size.
+        features: Embedding dimension.
+        hidden: Width of the hidden layer.
+    """
 
     def __init__(self, sample_shape: Shape, classes: int, features: int = 16, hidden: int = 256) -> None:
         super().__init__(

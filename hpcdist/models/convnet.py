@@ -1,7 +1,7 @@
-"""A small convolutional net: two 3 x 3 convolutions, average pooling, one linear layer.
+"""A small convolutional network: two 3 x 3 convolutions, average pooling and one linear layer.
 
-Images are [n, height, width, channels]. A convolution is a matrix product with all 3 x 3 patches of the
-image laid out as rows (K. Chellapilla et al., "High Performance Convolutional Neural Networks", 2006).
+Images have shape [n, height, width, channels]. A convolution is computed as a matrix product with one row per 3 x 3
+patch, known as im2col (K. Chellapilla et al., "High Performance Convolutional Neural Networks", 2006).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from hpcdist.models.model import Model
 
 
 def patches(images: np.ndarray) -> np.ndarray:
-    """Surroundings 3 x 3 of every pixel, zeros outside: [n, h, w, c] -> [n * h * w, 9 * c]."""
+    """Return the zero-padded 3 x 3 patch around every pixel (im2col): [n, h, w, c] -> [n * h * w, 9 * c]."""
     padded = np.pad(images, ((0, 0), (1, 1), (1, 1), (0, 0)))
     windows = sliding_window_view(padded, (3, 3), axis=(1, 2))  # [n, h, w, c, 3, 3]
     n, height, width, channels = images.shape
@@ -22,30 +22,30 @@ def patches(images: np.ndarray) -> np.ndarray:
 
 
 def convolve(images: np.ndarray, kernel: np.ndarray) -> np.ndarray:
-    """Correlate `images` [n, h, w, c] with `kernel` [3, 3, c, f] -> [n, h, w, f]."""
+    """Cross-correlate `images` [n, h, w, c] with `kernel` [3, 3, c, f], and return [n, h, w, f]."""
     flat = product(patches(images), kernel.reshape(-1, kernel.shape[-1]))
     return flat.reshape(*images.shape[:3], kernel.shape[-1])
 
 
 def kernel_gradient(images: np.ndarray, delta: np.ndarray, out: np.ndarray) -> None:
-    """Write the gradient by the kernel to `out` [3, 3, c, f], given `delta` [n, h, w, f] by the result."""
+    """Write the kernel's gradient to `out` [3, 3, c, f], given the output gradient `delta` [n, h, w, f]."""
     features = delta.shape[-1]
     product(patches(images).T, delta.reshape(-1, features), out=out.reshape(-1, features))
 
 
 def image_gradient(delta: np.ndarray, kernel: np.ndarray) -> np.ndarray:
-    """Gradient by the images: `delta` [n, h, w, f] convolved with the kernel turned by half a circle."""
+    """Return the input gradient: the output gradient `delta` correlated with the kernel rotated by 180 degrees."""
     return convolve(delta, kernel[::-1, ::-1].swapaxes(2, 3))
 
 
 class Convolution(Layer):
-    """A correlation with 3 x 3 kernels, and a bias for each; images of one channel may lack its axis.
+    """A 3 x 3 convolution with zero padding and bias. Single-channel images may omit the channel axis.
 
     Args:
-        kernel: Name of the kernels.
-        bias: Name of the biases.
-        channels: Of the images.
-        features: How many kernels.
+        kernel: Name of the kernel parameter.
+        bias: Name of the bias parameter.
+        channels: Number of input channels.
+        features: Number of output channels.
     """
 
     def __init__(self, kernel: str, bias: str, channels: int, features: int) -> None:
@@ -56,15 +56,15 @@ class Convolution(Layer):
         return x.reshape(*x.shape[:3], self.channels)
 
     def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, Kept]:
-        """[n, h, w, channels] to [n, h, w, features]."""
+        """Map [n, h, w, channels] to [n, h, w, features], and save the input."""
         return convolve(self._images(x), weights[self.kernel]) + weights[self.bias], x
 
     def by_input(self, weights: Arrays, kept: Kept, delta: np.ndarray, wanted: bool = True) -> tuple[np.ndarray, Owed]:
-        """In the shape of the input."""
+        """Return the input gradient in the input's shape, and `delta` for `by_weights`."""
         return image_gradient(delta, weights[self.kernel]).reshape(kept.shape) if wanted else delta, delta
 
     def by_weights(self, kept: Kept, owed: Owed, gradients: Arrays, ready: Said) -> None:
-        """Sums over samples and pixels."""
+        """Write the bias and kernel gradients, summed over samples and pixels."""
         total(owed, out=gradients[self.bias])
         ready(self.bias)
         kernel_gradient(self._images(kept), owed, out=gradients[self.kernel])
@@ -72,20 +72,29 @@ class Convolution(Layer):
 
 
 class Pool(Layer):
-    """Means of 2 x 2 pixels."""
+    """2 x 2 average pooling."""
 
     def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, Kept]:
-        """[n, h, w, c] to [n, h / 2, w / 2, c]."""
+        """Map [n, h, w, c] to [n, h / 2, w / 2, c]."""
         n, height, width, channels = x.shape
         return x.reshape(n, height // 2, 2, width // 2, 2, channels).mean(axis=(2, 4)), None
 
     def by_input(self, weights: Arrays, kept: Kept, delta: np.ndarray, wanted: bool = True) -> tuple[np.ndarray, Owed]:
-        """A quarter for each of the four pixels."""
+        """Return the input gradient: each of the four pooled pixels gets a quarter of `delta`."""
         return (delta / 4).repeat(2, axis=1).repeat(2, axis=2), None
 
 
 class ConvNet(Model):
-    """logits = pool(relu(relu(x * K1 + b1) * K2 + b2)) W + b, for images of one channel with even sides."""
+    """A two-layer convolutional network: logits = pool(relu(relu(x * K1 + b1) * K2 + b2)) W + b.
+
+    Args:
+        sample_shape: (height, width) of a single-channel image. Both must be even.
+        classes: Number of classes.
+        features: Output channels of the first and second convolution.
+
+    Raises:
+        ValueError: If `sample_shape` is not two even numbers.
+    """
 
     def __init__(self, sample_shape: Shape, classes: int, features: tuple[int, int] = (8, 16)) -> None:
         if len(sample_shape) != 2 or any(side % 2 for side in sample_shape):

@@ -1,8 +1,8 @@
-"""Layers with explicit gradients, of which models are made: by their input, and by their parameters.
+"""Neural network layers with hand-written input gradients and weight gradients.
 
-A layer has no state: what its gradients need, it hands out and takes back. So several parts of a batch may be under way
-at once, and the two gradients may be taken at different times, as pipelines want. Arrays are NumPy's, or those of a
-device that take part in NumPy's dispatch, as CuPy's do; the code is one.
+Layers are stateless: `forward` returns the activations that the backward pass needs, and the caller passes them back.
+Pipeline schedules can therefore keep several microbatches in flight and compute the two gradients at different times.
+The same code runs on NumPy arrays and on device arrays that support NumPy's dispatch protocol, such as CuPy's.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ import numpy as np
 
 Shape = tuple[int, ...]
 Arrays = dict[str, np.ndarray]
-Said = Callable[[str], object]  # called with the name of a parameter
-Kept = Any  # what a layer knows of its forward pass
-Owed = Any  # what it needs besides for the gradient by its parameters
+Said = Callable[[str], object]  # callback that receives a parameter's name
+Kept = Any  # activations that `forward` saves for the backward pass
+Owed = Any  # intermediate values that `by_input` passes to `by_weights`
 
 
 class Layer(ABC):
-    """A function of its input and its parameters, which are handed to it by name.
+    """Base class of stateless layers. Each method receives the parameters as a dictionary of named arrays.
 
-    Attributes:
-        shapes: Of its parameters, by name.
+    Args:
+        shapes: Shape of each of the layer's parameters, by name. Default: no parameters.
     """
 
     shapes: dict[str, Shape]
@@ -33,97 +33,107 @@ class Layer(ABC):
         self.shapes = shapes or {}
 
     def accept(self, x: np.ndarray, dtype: np.dtype) -> np.ndarray:
-        """Samples as this layer takes them where it is the first: in the type that the model computes with."""
+        """Convert the samples `x` to the compute type `dtype`. Called only on a model's first layer."""
         return x.astype(dtype, copy=False)
 
     def check(self, x: np.ndarray) -> None:  # noqa: B027
-        """See that this layer takes such samples where it is the first.
+        """Validate the samples `x` as input for this layer. Called only on a model's first layer.
 
         Raises:
-            ValueError: it does not.
+            ValueError: If the layer cannot process the samples.
         """
 
     @abstractmethod
     def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, Kept]:
-        """The output for `x` [n, ...], and what the gradients will need."""
+        """Return the output for the batch `x` [n, ...], and the activations to save for the backward pass."""
 
     @abstractmethod
     def by_input(self, weights: Arrays, kept: Kept, delta: np.ndarray, wanted: bool = True) -> tuple[np.ndarray, Owed]:
-        """The gradient by the input, and what `by_weights` will need.
+        """Compute the gradient with respect to the layer's input.
 
         Args:
-            weights: As in the forward pass.
-            kept: What that handed out.
-            delta: The gradient by the output.
-            wanted: Whether anybody wants the gradient by the input; if not, any array may stand for it.
+            weights: Parameters by name, as in the forward pass.
+            kept: Activations saved by `forward`.
+            delta: Gradient with respect to the output.
+            wanted: Whether the caller needs the input gradient. If False, any array may be returned in its place.
+
+        Returns:
+            The input gradient, and the intermediate values that `by_weights` needs.
         """
 
     def by_weights(self, kept: Kept, owed: Owed, gradients: Arrays, ready: Said) -> None:  # noqa: B027
-        """Write the gradients by the parameters, and say the name of each that is there."""
+        """Compute the gradients with respect to the layer's parameters.
+
+        Args:
+            kept: Activations saved by `forward`.
+            owed: Intermediate values returned by `by_input`.
+            gradients: Arrays to overwrite with the gradients, by parameter name.
+            ready: Callback to call with each parameter's name once its gradient is written.
+        """
 
 
 class Chain(Layer):
-    """Layers one after the other."""
+    """A sequence of layers, like `torch.nn.Sequential`."""
 
     def __init__(self, *layers: Layer) -> None:
         super().__init__({name: shape for layer in layers for name, shape in layer.shapes.items()})
         self.layers = layers
 
     def accept(self, x: np.ndarray, dtype: np.dtype) -> np.ndarray:
-        """As the first takes them."""
+        """Convert the samples `x` as the first layer requires."""
         return self.layers[0].accept(x, dtype)
 
     def check(self, x: np.ndarray) -> None:
-        """See that the first takes them."""
+        """Raise ValueError if the first layer cannot process the samples `x`."""
         self.layers[0].check(x)
 
     def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, Kept]:
-        """What the last makes of it."""
+        """Run all layers in order, and return the output and a list of each layer's saved activations."""
         kept = []
         for layer in self.layers:
-            x, its = layer.forward(weights, x)
-            kept.append(its)
+            x, saved = layer.forward(weights, x)
+            kept.append(saved)
         return x, kept
 
     def by_input(self, weights: Arrays, kept: Kept, delta: np.ndarray, wanted: bool = True) -> tuple[np.ndarray, Owed]:
-        """Through all of them, from the last on."""
+        """Backpropagate `delta` through all layers; return the input gradient and each layer's intermediates."""
         owed = []
         for place in range(len(self.layers) - 1, -1, -1):
-            delta, its = self.layers[place].by_input(weights, kept[place], delta, wanted or place > 0)
-            owed.append(its)
+            delta, intermediates = self.layers[place].by_input(weights, kept[place], delta, wanted or place > 0)
+            owed.append(intermediates)
         return delta, owed[::-1]
 
     def by_weights(self, kept: Kept, owed: Owed, gradients: Arrays, ready: Said) -> None:
-        """Of each, from the last on."""
-        for layer, its, more in zip(self.layers[::-1], kept[::-1], owed[::-1], strict=True):
-            layer.by_weights(its, more, gradients, ready)
+        """Write the parameter gradients of all layers, from the last layer to the first."""
+        for layer, saved, intermediates in zip(self.layers[::-1], kept[::-1], owed[::-1], strict=True):
+            layer.by_weights(saved, intermediates, gradients, ready)
 
 
 class Residual(Chain):
-    """y = x + f(x), where f is a chain of layers.
+    """A residual block: y = x + f(x), where f is a chain of layers.
 
     K. He et al., "Deep Residual Learning for Image Recognition", CVPR 2016.
     """
 
     def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, Kept]:
-        """In the shape of `x`."""
+        """Return x + f(x) and the saved activations of f."""
         y, kept = super().forward(weights, x)
         return x + y, kept
 
     def by_input(self, weights: Arrays, kept: Kept, delta: np.ndarray, wanted: bool = True) -> tuple[np.ndarray, Owed]:
-        """By both ways."""
+        """Return the input gradient, summed over the skip connection and f, and the intermediates of f."""
         inner, owed = super().by_input(weights, kept, delta, wanted)
         return delta + inner if wanted else delta, owed
 
 
 class Linear(Layer):
-    """y = x W + b, of rows.
+    """A fully connected layer: y = x W + b, with the input reshaped to rows of `inputs` elements.
 
     Args:
-        weight: Name of W.
-        bias: Name of b.
-        inputs: Elements of a row: a sample, or a part of one.
-        outputs: Elements of what comes of it.
+        weight: Name of the parameter W.
+        bias: Name of the parameter b.
+        inputs: Number of input features per row. A row is a sample or a part of one, such as a token.
+        outputs: Number of output features per row.
     """
 
     def __init__(self, weight: str, bias: str, inputs: int, outputs: int) -> None:
@@ -131,15 +141,15 @@ class Linear(Layer):
         self.weight, self.bias, self.inputs = weight, bias, inputs
 
     def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, Kept]:
-        """[n, ...] to [rows, outputs]."""
+        """Map [n, ...] to [rows, outputs], and save the input."""
         return product(x.reshape(-1, self.inputs), weights[self.weight]) + weights[self.bias], x
 
     def by_input(self, weights: Arrays, kept: Kept, delta: np.ndarray, wanted: bool = True) -> tuple[np.ndarray, Owed]:
-        """In the shape of the input."""
+        """Return the input gradient in the input's shape, and `delta` for `by_weights`."""
         return product(delta, weights[self.weight].T).reshape(kept.shape) if wanted else delta, delta
 
     def by_weights(self, kept: Kept, owed: Owed, gradients: Arrays, ready: Said) -> None:
-        """Sums over the rows."""
+        """Write the bias and weight gradients, summed over rows."""
         total(owed, out=gradients[self.bias])
         ready(self.bias)
         product(kept.reshape(-1, self.inputs).T, owed, out=gradients[self.weight])
@@ -147,25 +157,25 @@ class Linear(Layer):
 
 
 class ReLU(Layer):
-    """y = max(x, 0)."""
+    """The ReLU activation: y = max(x, 0)."""
 
     def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, Kept]:
-        """In the shape of `x`."""
+        """Return max(x, 0), which is also the saved activation."""
         y = np.maximum(x, 0)
         return y, y
 
     def by_input(self, weights: Arrays, kept: Kept, delta: np.ndarray, wanted: bool = True) -> tuple[np.ndarray, Owed]:
-        """None where nothing went through."""
+        """Return the input gradient: `delta` where the output was positive, and zero elsewhere."""
         return delta * (kept > 0), None
 
 
 class Embedding(Layer):
-    """A row of a table for each code, an integer from 0 on.
+    """An embedding table that maps each token ID to a vector.
 
     Args:
-        table: Its name.
-        codes: How many there are.
-        features: Elements of a row.
+        table: Name of the table parameter.
+        codes: Vocabulary size. Token IDs range from 0 to `codes - 1`.
+        features: Embedding dimension.
     """
 
     def __init__(self, table: str, codes: int, features: int) -> None:
@@ -173,38 +183,38 @@ class Embedding(Layer):
         self.table, self.codes, self.features = table, codes, features
 
     def accept(self, x: np.ndarray, dtype: np.dtype) -> np.ndarray:
-        """Codes as they are: bfloat16 has no 257."""
+        """Return the token IDs unconverted, because bfloat16 cannot represent all integers above 256."""
         return x
 
     def check(self, x: np.ndarray) -> None:
-        """See that samples are codes."""
+        """Raise ValueError unless all elements of `x` are valid token IDs."""
         if x.size and (bool((x != np.rint(x)).any()) or not 0 <= float(x.min()) <= float(x.max()) < self.codes):
             raise ValueError(
-                f"samples must be codes of characters, integers from 0 to {self.codes - 1}, but some are not; "
+                f"samples must be token IDs (integers from 0 to {self.codes - 1}), but some are not; "
                 "choose another --model, or --data text"
             )
 
     def _ones(self, x: np.ndarray, dtype: np.dtype) -> np.ndarray:
-        """Each code as a row with a single 1: a product with them is quicker than sums at many places."""
+        """One-hot encode `x`. A matrix product with the result is faster than a scatter-add."""
         return np.equal(x.reshape(-1, 1), np.arange(self.codes, like=x)).astype(dtype)
 
     def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, Kept]:
-        """[n, ...] to [n, ..., features]."""
+        """Map token IDs [n, ...] to embeddings [n, ..., features], and save the IDs."""
         table = weights[self.table]
         return product(self._ones(x, table.dtype), table).reshape(*x.shape, self.features), x
 
     def by_input(self, weights: Arrays, kept: Kept, delta: np.ndarray, wanted: bool = True) -> tuple[np.ndarray, Owed]:
-        """A code has none."""
+        """Return zeros, because token IDs have no gradient, and `delta` for `by_weights`."""
         return np.zeros_like(kept), delta
 
     def by_weights(self, kept: Kept, owed: Owed, gradients: Arrays, ready: Said) -> None:
-        """Of a row, the sum over all places where its code stands."""
+        """Write the table's gradient: for each token ID, the sum of the output gradients at its positions."""
         product(self._ones(kept, owed.dtype).T, owed.reshape(-1, self.features), out=gradients[self.table])
         ready(self.table)
 
 
 def product(a: np.ndarray, b: np.ndarray, out: np.ndarray | None = None) -> np.ndarray:
-    """A @ b. Half types are multiplied, and their products added, in float32, as tensor cores do."""
+    """Return a @ b. Half-precision inputs are multiplied and accumulated in float32, as on tensor cores."""
     if a.dtype.itemsize > 2:
         return np.matmul(a, b) if out is None else np.matmul(a, b, out=out)
     wide = np.matmul(a.astype(np.float32), b.astype(np.float32))
@@ -215,5 +225,5 @@ def product(a: np.ndarray, b: np.ndarray, out: np.ndarray | None = None) -> np.n
 
 
 def total(delta: np.ndarray, out: np.ndarray) -> None:
-    """Add up all but the last axis of `delta`, in float32 at least, into `out`."""
+    """Sum `delta` over all axes but the last into `out`, accumulating in at least float32."""
     out[...] = delta.sum(axis=tuple(range(delta.ndim - 1)), dtype=np.result_type(delta, np.float32))

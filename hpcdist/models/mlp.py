@@ -1,4 +1,4 @@
-"""Linear layers: softmax regression, and a perceptron with one hidden layer of rectifiers."""
+"""Fully connected models: softmax regression, and a multilayer perceptron with one hidden ReLU layer."""
 
 from __future__ import annotations
 
@@ -9,14 +9,25 @@ from hpcdist.models.model import Model
 
 
 class Softmax(Model):
-    """logits = x W + b."""
+    """Softmax regression: logits = x W + b.
+
+    Args:
+        sample_shape: Shape of one sample, which is flattened.
+        classes: Number of classes.
+    """
 
     def __init__(self, sample_shape: Shape, classes: int) -> None:
         super().__init__(Linear("weight", "bias", math.prod(sample_shape), classes))
 
 
 class MLP(Model):
-    """logits = relu(x W1 + b1) W2 + b2."""
+    """A multilayer perceptron with one hidden layer: logits = relu(x W1 + b1) W2 + b2.
+
+    Args:
+        sample_shape: Shape of one sample, which is flattened.
+        classes: Number of classes.
+        hidden: Width of the hidden layer.
+    """
 
     def __init__(self, sample_shape: Shape, classes: int, hidden: int = 128) -> None:
         super().__init__(

@@ -1,6 +1,6 @@
-"""What all models share: named views of a flat vector, initial values, and the loss at the end.
+"""The `Model` base class: named views of a flat parameter vector, initialization, and the cross-entropy loss.
 
-Arrays are NumPy's, or those of a device that take part in NumPy's dispatch, as CuPy's do; the code is one.
+The same code runs on NumPy arrays and on device arrays that support NumPy's dispatch protocol, such as CuPy's.
 """
 
 from __future__ import annotations
@@ -17,22 +17,22 @@ from hpcdist.compat.deprecation import renamed_arguments
 from hpcdist.models import legacy
 from hpcdist.models.layers import Arrays, Chain, Kept, Layer, Said, Shape
 
-Number = Any  # or, on a device, an array without axes that holds it: to look at it is to wait for the device
+Number = Any  # a scalar, or a 0-d device array; reading the latter synchronizes with the device
 
 
 def views(flat: np.ndarray, shapes: dict[str, Shape]) -> Arrays:
-    """Cut `flat` [n] into arrays of the given shapes, in their order; they share its memory."""
+    """Split the vector `flat` into named views with the given shapes, in the order of `shapes`."""
     sizes = [math.prod(shape) for shape in shapes.values()]
     pieces = [flat[end - size : end] for size, end in zip(sizes, accumulate(sizes), strict=True)]
     return {name: piece.reshape(shape) for (name, shape), piece in zip(shapes.items(), pieces, strict=True)}
 
 
 def unheard(name: str) -> None:
-    """For who does not want to know."""
+    """Do nothing. This is the default for the `need` and `ready` callbacks."""
 
 
 class Awaited(dict[str, np.ndarray]):
-    """Arrays by name, each of which may have to be waited for before it is used."""
+    """A dictionary of arrays that calls `need(name)` before each lookup, so that the caller can wait for the data."""
 
     def __init__(self, arrays: Arrays, need: Said) -> None:
         super().__init__(arrays)
@@ -44,11 +44,15 @@ class Awaited(dict[str, np.ndarray]):
 
 
 def cross_entropy(logits: np.ndarray, labels: np.ndarray) -> tuple[Number, Number, np.ndarray]:
-    """Softmax cross-entropy of `logits` [n, classes] against `labels` [n].
+    """Compute the softmax cross-entropy loss and its gradient.
+
+    Args:
+        logits: Array of shape [n, classes].
+        labels: Class indices of shape [n].
 
     Returns:
-        The sum of the n losses in nats, how many of the n largest logits are right, and the gradient of the
-        sum by the logits [n, classes].
+        The sum of the n losses in nats, the number of correct predictions, and the gradient of the summed loss with
+        respect to the logits [n, classes].
     """
     rows = np.arange(len(labels), like=labels)
     logits = logits.astype(np.result_type(logits, np.float32), copy=False)
@@ -63,17 +67,20 @@ def cross_entropy(logits: np.ndarray, labels: np.ndarray) -> tuple[Number, Numbe
 
 
 class Model(Chain):
-    """A classifier made of layers, without state of its own: it computes with the parameters that it is handed.
+    """A stateless classifier built from layers. The caller owns the parameters and passes them as a flat vector.
 
-    Losses and gradients are sums over the samples, not means. So the sums of p ranks, added and divided by
-    the samples of all, are the mean over the whole batch, even if the ranks have unequal parts or none.
+    Losses and gradients are sums over the samples, not means. Summing them over all ranks and dividing by the global
+    batch size therefore gives the exact batch mean, even if the ranks' local batches are unequal or empty.
+
+    Args:
+        *layers: The layers, in order from the input to the logits.
 
     Attributes:
-        layers: From the samples to the logits.
-        shapes: Shape of every parameter by name, in the order of the flat vector.
-        experts: Names of parameters that ranks can share out, as each sees what all of them want of it.
-        elsewhere: Names of parameters that only other ranks have.
-        tied: Names of parameters that several layers use, whose gradient is the sum of theirs.
+        layers: The layers, in order from the input to the logits.
+        shapes: Shape of each parameter by name, in the order of the flat vector.
+        experts: Names of the expert parameters, which can be sharded because their owner processes all ranks' tokens.
+        elsewhere: Names of the parameters that are stored only on other ranks.
+        tied: Names of the parameters that several layers share. Their gradients are summed over those layers.
     """
 
     experts: Set[str] = frozenset()
@@ -96,13 +103,17 @@ class Model(Chain):
         return sum(math.prod(shape) for shape in self.shapes.values())
 
     def initialize(self, seed: int, elsewhere: Container[str] = ()) -> np.ndarray:
-        """New parameters float32 [size] in host memory: biases 0, weights normal with variance 2 / inputs.
+        """Create initial parameters: zeros for biases, and normal weights with variance 2 / fan-in.
 
-        K. He et al., "Delving Deep into Rectifiers", ICCV 2015. The last axis of a weight counts its outputs.
+        K. He et al., "Delving Deep into Rectifiers", ICCV 2015. The last axis of a weight is its output axis.
 
         Args:
-            seed: Of the random numbers.
-            elsewhere: Names of what other ranks have. It stays 0 and untouched, so that it takes no memory.
+            seed: Random seed.
+            elsewhere: Names of parameters stored on other ranks. They stay zero and are never written, so they use no
+                physical memory.
+
+        Returns:
+            A float32 vector of `size` elements in host memory.
         """
         generator = np.random.default_rng(seed)
         parameters = np.zeros(self.size, np.float32)
@@ -114,18 +125,30 @@ class Model(Chain):
         return parameters
 
     def adjust(self, parameters: np.ndarray, gradient: np.ndarray) -> None:
-        """Change parameters that have no gradient, by what was counted in its place over all samples; clear that.
+        """Update parameters that are not trained by gradient descent, such as a router's load-balancing bias.
+
+        Such a parameter's slot in `gradient` holds counts instead. An override applies the counts and zeroes the slot.
+        The default does nothing.
 
         Args:
-            parameters: [size].
-            gradient: [size], the sum over the batch.
+            parameters: Flat parameter vector [size], updated in place.
+            gradient: Flat gradient [size], summed over the global batch.
         """
 
     def close(self) -> None:
-        """Give back what is MPI's. Collective over the ranks that share the model out."""
+        """Free the model's MPI resources. Collective over the ranks across which the model is sharded."""
 
     def loss(self, parameters: np.ndarray, x: np.ndarray, y: np.ndarray) -> tuple[Number, Number]:
-        """Sum of the losses of the samples `x` [n, ...], `y` [n], and how many are classified right."""
+        """Evaluate a batch without computing gradients.
+
+        Args:
+            parameters: Flat parameter vector [size].
+            x: Samples [n, ...].
+            y: Labels [n].
+
+        Returns:
+            The sum of the losses and the number of correct predictions.
+        """
         logits, _ = self._logits(views(parameters, self.shapes), self.accept(x, parameters.dtype))
         total, correct, _ = cross_entropy(logits, y)
         return total, correct
@@ -141,16 +164,19 @@ class Model(Chain):
         ready: Said = unheard,
         scale: float = 1.0,
     ) -> tuple[Number, Number]:
-        """As `loss`; the sum of the samples' gradients is written over `gradient` [size].
+        """Run the forward and backward passes on a batch.
 
         Args:
-            parameters: [size].
-            x: [n, ...].
-            y: [n].
-            gradient: [size].
-            need: Called with the name of a layer before its parameters are used.
-            ready: Called with the name of a layer as soon as its gradient is written.
-            scale: By which the gradient is multiplied from the start, so that small ones of half types are not lost.
+            parameters: Flat parameter vector [size].
+            x: Samples [n, ...].
+            y: Labels [n].
+            gradient: Flat vector [size], overwritten with the gradient summed over the samples.
+            need: Called with a parameter's name before the parameter is used.
+            ready: Called with a parameter's name as soon as its gradient is written.
+            scale: Loss scale. The gradient is multiplied by it to prevent underflow in half precision.
+
+        Returns:
+            The sum of the unscaled losses and the number of correct predictions.
         """
         weights = Awaited(views(parameters, self.shapes), need)
         logits, kept = self._logits(weights, self.accept(x, parameters.dtype))
@@ -167,17 +193,17 @@ class Model(Chain):
     def backward(
         self, weights: Arrays, kept: Kept, delta: np.ndarray, gradients: Arrays, ready: Said = unheard
     ) -> None:
-        """Write the gradients of all weights layer by layer, so that the last are there as soon as can be.
+        """Write all parameter gradients layer by layer, so that the last layers' gradients are ready first.
 
         Args:
-            weights: By name.
-            kept: As `forward` handed it out.
-            delta: [n, classes], the gradient by the logits.
-            gradients: By name, where to write.
-            ready: To be called with the name of each that is there.
+            weights: Parameters by name.
+            kept: Activations saved by `forward`.
+            delta: Gradient with respect to the logits [n, classes].
+            gradients: Arrays to overwrite with the gradients, by parameter name.
+            ready: Called with a parameter's name as soon as its gradient is complete.
         """
         first = next(number for number, layer in enumerate(self.layers) if layer.shapes)
-        begun: Arrays = {}  # gradients of tied parameters, of the layers so far
+        begun: Arrays = {}  # partial gradients of tied parameters, from the layers processed so far
         for number in range(len(self.layers) - 1, first - 1, -1):
             layer = self.layers[number]
             delta, owed = layer.by_input(weights, kept[number], delta, number > first)

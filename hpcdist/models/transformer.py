@@ -1,7 +1,7 @@
-"""A small transformer: tokens that look at each other, and the class of all of them together.
+"""A small transformer that classifies an image or predicts the next token of a text.
 
-A. Vaswani et al., "Attention Is All You Need", NeurIPS 2017; norms come first, as in R. Xiong et al., "On Layer
-Normalization in the Transformer Architecture", ICML 2020. The tokens of all samples are rows, one behind the other.
+A. Vaswani et al., "Attention Is All You Need", NeurIPS 2017, with pre-normalization as in R. Xiong et al., "On Layer
+Normalization in the Transformer Architecture", ICML 2020. Activations have shape [samples * tokens, width].
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ from hpcdist.models.layers import (
 )
 from hpcdist.models.model import Model
 
-EPSILON = 1e-5  # beside the mean square of a token, which may be 0
+EPSILON = 1e-5  # added to a token's mean square, which may be 0
 
 
 class Positions(Layer):
-    """Adds to each token a row of a table that tells its place in the sample.
+    """Learned positional embeddings, which are added to the tokens.
 
     Args:
-        table: Its name.
-        tokens: Of a sample.
-        width: Elements of a token.
+        table: Name of the embedding parameter.
+        tokens: Sequence length.
+        width: Model dimension.
     """
 
     def __init__(self, table: str, tokens: int, width: int) -> None:
@@ -43,28 +43,28 @@ class Positions(Layer):
         self.table, self.sample, self.width = table, tokens * width, width
 
     def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, Kept]:
-        """Anything with the elements of all tokens to rows."""
+        """Add the positional embeddings to `x`, and return it as [samples * tokens, width] with its old shape."""
         placed = x.reshape(-1, self.sample) + weights[self.table].reshape(-1)
         return placed.reshape(-1, self.width), x.shape
 
     def by_input(self, weights: Arrays, kept: Kept, delta: np.ndarray, wanted: bool = True) -> tuple[np.ndarray, Owed]:
-        """As it is."""
+        """Return `delta` in the input's shape as the input gradient, and `delta` for `by_weights`."""
         return delta.reshape(kept), delta
 
     def by_weights(self, kept: Kept, owed: Owed, gradients: Arrays, ready: Said) -> None:
-        """Sums over samples."""
+        """Write the gradient of the positional embeddings, summed over samples."""
         total(owed.reshape(-1, self.sample), out=gradients[self.table].reshape(-1))
         ready(self.table)
 
 
 class Norm(Layer):
-    """y = x / rms(x) (1 + s), for each row.
+    """RMSNorm over each row: y = x / rms(x) * (1 + s).
 
     B. Zhang, R. Sennrich, "Root Mean Square Layer Normalization", NeurIPS 2019.
 
     Args:
-        scale: Name of s.
-        width: Elements of a row.
+        scale: Name of the parameter s.
+        width: Number of elements per row.
     """
 
     def __init__(self, scale: str, width: int) -> None:
@@ -72,33 +72,34 @@ class Norm(Layer):
         self.scale = scale
 
     def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, Kept]:
-        """In the shape of `x`."""
+        """Normalize and scale each row of `x`, and save the normalized rows and their inverse RMS."""
         wide = x.astype(np.result_type(x, np.float32), copy=False)
-        shrink = 1 / np.sqrt(np.square(wide).mean(axis=1, keepdims=True) + EPSILON)
-        even = wide * shrink
-        return (even * (1 + weights[self.scale])).astype(x.dtype, copy=False), (even, shrink)
+        inverse_rms = 1 / np.sqrt(np.square(wide).mean(axis=1, keepdims=True) + EPSILON)
+        normalized = wide * inverse_rms
+        return (normalized * (1 + weights[self.scale])).astype(x.dtype, copy=False), (normalized, inverse_rms)
 
     def by_input(self, weights: Arrays, kept: Kept, delta: np.ndarray, wanted: bool = True) -> tuple[np.ndarray, Owed]:
-        """Less what would only make a row longer."""
-        even, shrink = kept
-        slope = delta * (1 + weights[self.scale])
-        found = shrink * (slope - even * (slope * even).mean(axis=1, keepdims=True))
+        """Return the input gradient, which excludes the component along each row, and `delta` for `by_weights`."""
+        normalized, inverse_rms = kept
+        grad = delta * (1 + weights[self.scale])
+        found = inverse_rms * (grad - normalized * (grad * normalized).mean(axis=1, keepdims=True))
         return found.astype(delta.dtype, copy=False), delta
 
     def by_weights(self, kept: Kept, owed: Owed, gradients: Arrays, ready: Said) -> None:
-        """Sums over rows."""
+        """Write the gradient of the scale, summed over rows."""
         total(owed * kept[0], out=gradients[self.scale])
         ready(self.scale)
 
 
 class Attention(Layer):
-    """Each token takes from all tokens of its sample, more from those whose key is like its query.
+    """Multi-head self-attention without a causal mask.
 
     Args:
-        name: Of its two matrices: NAME.inputs makes queries, keys and values, NAME.outputs mixes what the heads found.
-        tokens: Of a sample.
-        width: Elements of a token.
-        heads: Which do this side by side, each with its part of the width.
+        name: Parameter name prefix. NAME.inputs is the query, key and value projection, and NAME.outputs is the output
+            projection.
+        tokens: Sequence length.
+        width: Model dimension.
+        heads: Number of attention heads, each of dimension `width // heads`.
     """
 
     def __init__(self, name: str, tokens: int, width: int, heads: int) -> None:
@@ -107,34 +108,34 @@ class Attention(Layer):
         self.tokens, self.heads, self.part = tokens, heads, width // heads
 
     def _heads(self, rows: np.ndarray, kinds: int) -> np.ndarray:
-        """[samples * tokens, kinds * width] to [kinds, samples, heads, tokens, part]."""
+        """Reshape [samples * tokens, kinds * width] to [kinds, samples, heads, tokens, head dimension]."""
         return rows.reshape(-1, self.tokens, kinds, self.heads, self.part).transpose(2, 0, 3, 1, 4)
 
     def _rows(self, heads: np.ndarray) -> np.ndarray:
-        """The same back."""
+        """Invert `_heads`, returning [samples * tokens, kinds * width]."""
         return heads.transpose(1, 3, 0, 2, 4).reshape(-1, len(heads) * self.heads * self.part)
 
     def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, Kept]:
-        """In the shape of `x`."""
+        """Return the attention output in the shape of `x`, and the activations for the backward pass."""
         query, key, value = self._heads(product(x, weights[self.inputs]), 3)
-        likeness = product(query, key.swapaxes(2, 3)) / math.sqrt(self.part)
-        share = np.exp(likeness - likeness.max(axis=3, keepdims=True))
-        share = share / share.sum(axis=3, keepdims=True)
-        found = self._rows(product(share, value)[np.newaxis])
-        return product(found, weights[self.outputs]), (x, query, key, value, share, found)
+        scores = product(query, key.swapaxes(2, 3)) / math.sqrt(self.part)
+        probs = np.exp(scores - scores.max(axis=3, keepdims=True))
+        probs = probs / probs.sum(axis=3, keepdims=True)
+        found = self._rows(product(probs, value)[np.newaxis])
+        return product(found, weights[self.outputs]), (x, query, key, value, probs, found)
 
     def by_input(self, weights: Arrays, kept: Kept, delta: np.ndarray, wanted: bool = True) -> tuple[np.ndarray, Owed]:
-        """By queries, keys and values."""
-        _, query, key, value, share, _ = kept
-        (by_found,) = self._heads(product(delta, weights[self.outputs].T), 1)
-        by_share = product(by_found, value.swapaxes(2, 3))
-        slope = share * (by_share - (by_share * share).sum(axis=3, keepdims=True)) / math.sqrt(self.part)
-        by_value = product(share.swapaxes(2, 3), by_found)
-        owed = self._rows(np.stack([product(slope, key), product(slope.swapaxes(2, 3), query), by_value]))
+        """Return the input gradient via queries, keys and values, and the output gradients of both projections."""
+        _, query, key, value, probs, _ = kept
+        (d_context,) = self._heads(product(delta, weights[self.outputs].T), 1)
+        d_probs = product(d_context, value.swapaxes(2, 3))
+        grad = probs * (d_probs - (d_probs * probs).sum(axis=3, keepdims=True)) / math.sqrt(self.part)
+        d_value = product(probs.swapaxes(2, 3), d_context)
+        owed = self._rows(np.stack([product(grad, key), product(grad.swapaxes(2, 3), query), d_value]))
         return product(owed, weights[self.inputs].T), (delta, owed)
 
     def by_weights(self, kept: Kept, owed: Owed, gradients: Arrays, ready: Said) -> None:
-        """Sums over rows."""
+        """Write the gradients of both projections, summed over tokens."""
         product(kept[-1].T, owed[0], out=gradients[self.outputs])
         ready(self.outputs)
         product(kept[0].T, owed[1], out=gradients[self.inputs])
@@ -142,15 +143,15 @@ class Attention(Layer):
 
 
 class Next(Layer):
-    """How likely each code comes next: how much the last token of a sample is like its row of the embedding.
+    """A language model head that computes next-token logits from the last token, with weights tied to the embedding.
 
     O. Press, L. Wolf, "Using the Output Embedding to Improve Language Models", EACL 2017.
 
     Args:
-        table: Name of the embedding, which this layer shares.
-        codes: How many there are.
-        tokens: Of a sample.
-        width: Elements of a token.
+        table: Name of the shared embedding parameter.
+        codes: Vocabulary size.
+        tokens: Sequence length.
+        width: Model dimension.
     """
 
     def __init__(self, table: str, codes: int, tokens: int, width: int) -> None:
@@ -158,33 +159,34 @@ class Next(Layer):
         self.table, self.tokens, self.width = table, tokens, width
 
     def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, Kept]:
-        """[samples * tokens, width] to [samples, codes]."""
+        """Map [samples * tokens, width] to logits [samples, codes], and save each sample's last token."""
         last = x.reshape(-1, self.tokens, self.width)[:, -1]
         return product(last, weights[self.table].T), last
 
     def by_input(self, weights: Arrays, kept: Kept, delta: np.ndarray, wanted: bool = True) -> tuple[np.ndarray, Owed]:
-        """None but by last tokens."""
+        """Return the input gradient, which is zero except at each sample's last token, and `delta`."""
         found = np.zeros_like(delta, shape=(len(delta), self.tokens, self.width))
         found[:, -1] = product(delta, weights[self.table])
         return found.reshape(-1, self.width), delta
 
     def by_weights(self, kept: Kept, owed: Owed, gradients: Arrays, ready: Said) -> None:
-        """Sums over samples."""
+        """Write this layer's gradient of the embedding, summed over samples."""
         product(owed.T, kept, out=gradients[self.table])
         ready(self.table)
 
 
 class Transformer(Model):
-    """Tokens, blocks of attention and a small network for each token, and logits.
+    """A pre-norm transformer: embeddings, blocks of self-attention and a feed-forward network, and an output head.
 
-    Of images, all tokens of a sample together have one class. Of text, the last one tells the next code.
+    For images, each pixel row is a token and the class is computed from all tokens. For text, the last token predicts
+    the next one.
 
     Args:
-        sample_shape: Of images, whose rows are the tokens, or (tokens,) of codes of characters.
-        classes: How many there are; of codes as well.
-        width: Elements of a token.
-        heads: Of each attention.
-        blocks: How many there are.
+        sample_shape: Shape of an image, or (tokens,) for a sequence of token IDs.
+        classes: Number of classes, which for text is also the vocabulary size.
+        width: Model dimension.
+        heads: Number of attention heads.
+        blocks: Number of transformer blocks.
     """
 
     def __init__(self, sample_shape: Shape, classes: int, width: int = 32, heads: int = 4, blocks: int = 2) -> None:
@@ -205,7 +207,7 @@ class Transformer(Model):
         super().__init__(*layers, Norm("norm", width), last)
 
     def network(self, block: int, name: str, width: int) -> list[Layer]:
-        """What a block does with each token by itself."""
+        """Return the feed-forward layers of block number `block`, with parameter names prefixed by `name`."""
         return [
             Linear(f"{name}.weight1", f"{name}.bias1", width, 4 * width),
             ReLU(),
