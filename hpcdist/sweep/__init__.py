@@ -1,8 +1,10 @@
-"""The sweep: measure and check every algorithm of a collective over sizes and types, beside the MPI library's own.
+"""`hpcdist sweep`: check and time collective algorithms over sizes and dtypes, and compare them with the MPI library.
 
-`collectives` says what there is to measure, `inputs` and `contents` what buffers hold, `measure` runs and times,
-`pingpong` sends messages between two ranks, `limits` leaves out what would take too long, `library` has the MPI library
-run one of its own algorithms, `model` fits what a message costs here, `record` holds a result and writes files,
-`report` and `figure` show them, `deviation` finds rows that are slower than their model, `tune` and `export` turn
-results into tables for "auto" and for MPI libraries, `command` is the front door.
+- `command`, `options`, `run`: the command line and the main loop.
+- `collectives`, `pingpong`, `library`: the collectives, point-to-point tests and MPI library algorithms to measure.
+- `inputs`, `contents`, `buffers`, `paths`: test data, expected results, host and device buffers, and data paths.
+- `measure`, `limits`, `interrupt`: checking and timing, memory and time limits, and stopping on a signal.
+- `model`, `deviation`, `slow_links`: fitting the cost model, and finding slow results and slow links.
+- `record`, `report`, `figure`: results as JSON and CSV files, text and plots.
+- `merge`, `tune`, `export`: merging and comparing sweeps, selection tables, and tuning files for MPI libraries.
 """

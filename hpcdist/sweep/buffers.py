@@ -1,6 +1,6 @@
-"""Where the buffers of a sweep lie, and how they are filled and looked at: host memory, or that of a device.
+"""Allocate, fill and read the buffers of a sweep, in host or device memory.
 
-What fills a device buffer again and again is in its memory already: numbers go there once, pieces of equal bytes too.
+Test data and fill patterns are uploaded to a device once, so refilling a device buffer needs only on-device copies.
 """
 
 from __future__ import annotations
@@ -19,31 +19,31 @@ PIECE = 1 << 20  # bytes
 
 
 class Buffers:
-    """Makes, fills and reads buffers, here NumPy's arrays; each call is complete when it returns."""
+    """Synchronous buffer operations on NumPy arrays in host memory. `OnDevice` overrides them for device memory."""
 
     def empty(self, count: int, dtype: np.dtype) -> Any:
-        """A new flat buffer. Raises MemoryError if there is no room."""
+        """Allocate a 1-D buffer of `count` elements. Raises MemoryError if the allocation fails."""
         return np.zeros(count, dtype)
 
     def put(self, values: NDArray) -> Any:
-        """Numbers in a form that `copy` takes."""
+        """Return `values` in a form that `copy` accepts as its source."""
         return values
 
     def copy(self, target: Any, source: Any) -> None:
-        """Fill a buffer with numbers that were `put`."""
+        """Copy `source`, a result of `put`, into the buffer `target`."""
         target[:] = source
 
     def fill(self, target: Any, byte: int) -> None:
-        """Set every byte of a buffer."""
+        """Set every byte of `target` to `byte`."""
         target.view(np.uint8).fill(byte)
 
     def get(self, buffer: Any, dtype: np.dtype) -> NDArray:
-        """What is in a buffer, in host memory."""
+        """Return the contents of `buffer` as a host array."""
         return buffer
 
 
 class OnDevice(Buffers):
-    """Arrays in the memory of a device."""
+    """Synchronous buffer operations on arrays in device memory."""
 
     def __init__(self, accelerator: Accelerator) -> None:
         self.accelerator = accelerator
@@ -51,21 +51,21 @@ class OnDevice(Buffers):
         self._piece = cache(lambda byte: accelerator.put(np.full(PIECE, byte, np.uint8)))
 
     def empty(self, count: int, dtype: np.dtype) -> Any:
-        """New flat device memory."""
-        return self.accelerator.empty(count, _carried(dtype))
+        """Allocate a 1-D device array of `count` elements."""
+        return self.accelerator.empty(count, _storage_dtype(dtype))
 
     def put(self, values: NDArray) -> Any:
-        """The numbers in device memory."""
-        return self.accelerator.put(values.view(_carried(values.dtype)))
+        """Upload `values` and return the device array."""
+        return self.accelerator.put(values.view(_storage_dtype(values.dtype)))
 
     def copy(self, target: Any, source: Any) -> None:
-        """Fill a buffer within the device."""
+        """Copy `source` into `target` on the device, and wait for the copy to finish."""
         self.stream.follow(self.accelerator.current().record())
         self.stream.copy(target, source)
         self.stream.record().wait()
 
     def fill(self, target: Any, byte: int) -> None:
-        """Set every byte of a buffer, piece by piece within the device."""
+        """Set every byte of `target` to `byte`, using on-device copies of a cached pattern."""
         flat, piece = target.view(np.uint8), self._piece(byte)
         self.stream.follow(self.accelerator.current().record())
         for low in range(0, flat.size, PIECE):
@@ -74,30 +74,30 @@ class OnDevice(Buffers):
         self.stream.record().wait()
 
     def get(self, buffer: Any, dtype: np.dtype) -> NDArray:
-        """A copy in host memory."""
+        """Return a host copy of the device array `buffer`, viewed as `dtype`."""
         return self.accelerator.get(buffer).view(dtype)
 
 
-def _carried(dtype: np.dtype) -> np.dtype:
-    """The type of device arrays: there, uint16 stands for bfloat16."""
+def _storage_dtype(dtype: np.dtype) -> np.dtype:
+    """Return the dtype that stores `dtype` on a device: uint16 for bfloat16, otherwise `dtype` itself."""
     return np.dtype(np.uint16) if dtype.name == "bfloat16" else dtype
 
 
 class Staged:
-    """A copy to page-locked host memory, the all-reduce there, and a copy back: what a program does by hand.
+    """A reusable `MPI_Allreduce` of device buffers, staged through pinned host memory.
 
-    May be called again and again.
+    This is the baseline that an application without CUDA-aware MPI would write. Collective over `comm`.
 
     Args:
-        comm: on which the library reduces.
-        accelerator: the device.
-        source: the device buffer whose numbers go in.
-        target: the device buffer for the result; may be `source`.
-        op: of MPI.
-        dtype: of the elements, one that MPI can reduce.
+        comm: Communicator of the all-reduce.
+        accelerator: Device that holds the buffers.
+        source: Input buffer on the device.
+        target: Output buffer on the device; may be `source`.
+        op: MPI reduction operation.
+        dtype: Element type, which MPI must be able to reduce.
 
     Raises:
-        AgreedError: on all ranks, if one cannot have the host memory.
+        AgreedError: On all ranks, if any rank cannot allocate the pinned memory.
     """
 
     def __init__(
@@ -108,7 +108,7 @@ class Staged:
         self.stream = accelerator.stream()
 
     def __call__(self) -> None:
-        """Run and block until the result is in the device's memory."""
+        """Run the all-reduce and block until the result is in device memory."""
         stream = self.stream
         stream.follow(self.accelerator.current().record())
         stream.copy(self.staging, self.source)

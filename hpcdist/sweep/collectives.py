@@ -1,7 +1,8 @@
-"""What a sweep can measure: collectives, who can do each, and what its links must carry; and messages of two ranks.
+"""The collectives that a sweep can measure, with their algorithms and bus bandwidth formulas.
 
-The busbw of each is that of nccl-tests: what each link of a flat network carries where nothing is wasted, so that it
-compares with the link's speed. Sizes are those of the whole buffer: of what all ranks give to an all-gather together.
+busbw is defined as in nccl-tests: the traffic per link of an optimal algorithm on a flat network, divided by the time.
+It can therefore be compared with the link speed. A size always refers to the whole buffer; for an all-gather, that is
+the sum of all ranks' inputs.
 """
 
 from __future__ import annotations
@@ -16,16 +17,16 @@ IN_PLACE, OUT_OF_PLACE = "in_place", "out_of_place"
 
 @dataclass(frozen=True)
 class Collective:
-    """What is to be known of one.
+    """Description of a collective that a sweep can measure.
 
     Attributes:
-        words: what it is called.
-        library: the MPI library's own call.
-        algorithms: those of ours to measure; some of them on some numbers of ranks only.
-        placements: those in which it is called.
-        passes: how often p-1 of the p parts of a buffer cross each link; 0 if the whole buffer does, once.
-        reduces: whether it combines elements.
-        parted: whether every rank has a part of its own, all of the same length.
+        words: Display name, such as "all-reduce".
+        library: Name of the corresponding MPI call.
+        algorithms: hpcdist algorithms to measure. Some support only certain numbers of ranks.
+        placements: Supported placements: out of place, in place, or both.
+        passes: Number of times that (p-1)/p of the buffer crosses each link; 0 if the whole buffer crosses once.
+        reduces: Whether the collective applies a reduction operation.
+        parted: Whether the buffer consists of one equal-length shard per rank.
     """
 
     words: str
@@ -37,11 +38,11 @@ class Collective:
     parted: bool = True
 
     def carried(self, ranks: int) -> float:
-        """What each link carries, as a part of the buffer: busbw / algbw."""
+        """Return busbw / algbw: the traffic per link as a multiple of the buffer size."""
         return self.passes * (ranks - 1) / ranks if self.passes else 1.0
 
     def formula(self, ranks: int) -> str:
-        """What busbw is, in words."""
+        """Return the busbw formula as text for the output header."""
         return f"algbw * {'2' * (self.passes == 2)}(p-1)/p for p = {ranks} ranks" if self.passes else "algbw"
 
 
@@ -59,5 +60,5 @@ COLLECTIVES = {
     "allgather": Collective("all-gather", "MPI_Allgather", PHASES),
     "bcast": Collective("broadcast", "MPI_Bcast", ("tree",), (IN_PLACE,), passes=0, parted=False),
     "alltoall": Collective("all-to-all", "MPI_Alltoall", ("pairwise",), (OUT_OF_PLACE,)),
-    PINGPONG: Collective("half a ping-pong", "MPI_Send", (), (OUT_OF_PLACE,), passes=0, parted=False),
+    PINGPONG: Collective("ping-pong (one way)", "MPI_Send", (), (OUT_OF_PLACE,), passes=0, parted=False),
 }

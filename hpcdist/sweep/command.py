@@ -1,4 +1,4 @@
-"""`hpcdist sweep`: every algorithm over sizes and types, checked and timed, beside the MPI library's own."""
+"""`hpcdist sweep`: benchmark, check and tune collective algorithms over message sizes and dtypes."""
 
 from __future__ import annotations
 
@@ -30,16 +30,16 @@ def _one_of(what: str, names: Collection[str], renamed: Callable[[str], str] = s
     def known(given: str) -> str:
         name = renamed(given)
         if name not in names:
-            raise ValueError(f"there is no {what} {name!r}; choose from {', '.join(names)}.")
+            raise ValueError(f"unknown {what} {name!r}; choose from {', '.join(names)}.")
         return name
 
     return Listed("names", known)
 
 
 def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
-    """A number of seconds that a sweep can end after; click's ranges let nan and inf pass."""
+    """Reject NaN and infinity as a number of seconds; `click.FloatRange` accepts both."""
     if not math.isfinite(value):
-        raise click.BadParameter(f"{value} is no number of seconds", ctx, param)
+        raise click.BadParameter(f"must be a finite number of seconds, got {value}", ctx, param)
     return value
 
 
@@ -49,20 +49,20 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
     type=click.Choice(list(COLLECTIVES)),
     default=ALLREDUCE,
     show_default=True,
-    help="What to measure, beside the MPI library's own call; pingpong: messages of two ranks, in a node and between.",
+    help="Collective to measure. pingpong measures point-to-point messages within a node and between nodes.",
 )
 @click.option(
     "--algorithms",
     type=Listed("names", str),
     metavar="LIST",
-    help="Comma-separated names; hierarchical:tree+ring names its parts.  [default: all that make sense]",
+    help="Comma-separated algorithms to measure, such as ring,hierarchical:tree+ring.  [default: all applicable]",
 )
 @click.option(
     "--device",
     type=click.Choice(list(kinds.KINDS)),
     default=CPU,
     show_default=True,
-    help="Where the buffers lie: in host memory, or in that of each rank's GPU.",
+    help="Allocate the buffers in host memory (cpu) or on each rank's GPU.",
 )
 @click.option(
     "--path",
@@ -70,21 +70,23 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
     default=AUTO,
     show_default=True,
     metavar="LIST",
-    help="How device buffers travel, each measured: staged,aware,peer; auto is what a plan takes by itself.",
+    help="Comma-separated data paths to measure for device buffers: staged, aware, peer, or auto for a plan's default.",
 )
 @click.option(
     "--library/--no-library",
     default=True,
-    help="Measure the MPI library's own call, too.",
+    help="Also measure the MPI library's own call, such as MPI_Allreduce, as the baseline.",
     show_default=True,
 )
 @click.option(
     "--library-algorithms",
     is_flag=True,
-    help="Measure each algorithm of the MPI library by itself, too, as `hpcdist export` wants it.",
+    help="Also measure each all-reduce algorithm of Open MPI or MPICH separately. `hpcdist export` needs this.",
 )
-@click.option("--min-bytes", type=BYTES, default=8, show_default=True, help="Smallest size, as 8, 4K or 1MiB.")
-@click.option("--max-bytes", type=BYTES, default="4MiB", show_default=True, help="Largest size.")
+@click.option(
+    "--min-bytes", type=BYTES, default=8, show_default=True, help="Smallest buffer size, such as 8, 4K or 1MiB."
+)
+@click.option("--max-bytes", type=BYTES, default="4MiB", show_default=True, help="Largest buffer size.")
 # These two serve the deprecated `python -m hpcdist.sweep.awkward`.
 @click.option("--sizes", type=Listed("sizes", parse_bytes), default=(), hidden=True)
 @click.option("--racks", type=click.IntRange(min=1), default=1, hidden=True)
@@ -93,7 +95,7 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
     type=click.IntRange(min=2),
     default=2,
     show_default=True,
-    help="Factor from size to size.",
+    help="Multiplication factor between consecutive buffer sizes.",
 )
 @click.option(
     "--dtype",
@@ -101,24 +103,29 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
     default="float32",
     show_default=True,
     metavar="LIST",
-    help="Types of the elements.",
+    help="Comma-separated element types to measure.",
 )
 @click.option(
-    "--op", type=_one_of("operation", OPS), default="sum", show_default=True, metavar="LIST", help="Operations."
+    "--op",
+    type=_one_of("operation", OPS),
+    default="sum",
+    show_default=True,
+    metavar="LIST",
+    help="Comma-separated reduction operations to measure.",
 )
 @click.option(
     "--segment-bytes",
     type=Listed("sizes", parse_bytes),
     default=(),
     metavar="LIST",
-    help="Sizes of a pipeline segment, each measured: 64KiB,1MiB,0; 0 is none.  [default: the executor's]",
+    help="Segment sizes to measure, such as 64KiB,1MiB,0; 0 disables segmentation.  [default: chosen by the executor]",
 )
 @click.option(
     "--timing",
     type=click.Choice(["pipelined", "barrier"]),
     default="pipelined",
     show_default=True,
-    help="Operations back to back, as nccl-tests, or a barrier before each, as OSU.",
+    help="Time back-to-back operations (pipelined, as in nccl-tests) or single ones after a barrier (as in OSU).",
 )
 @click.option(
     "--time-limit",
@@ -127,76 +134,93 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
     show_default=True,
     metavar="SECONDS",
     callback=_finite,
-    help="Time for the samples of one algorithm, size, type and placement; what would take 10 s more is left out.",
+    help="Time budget per algorithm, size, dtype and placement. An algorithm is skipped at a size if its minimum "
+    "number of calls would exceed the budget by more than 10 s.",
 )
-@click.option("--samples", type=click.IntRange(min=1), default=20, show_default=True, help="At most so many.")
+@click.option(
+    "--samples",
+    type=click.IntRange(min=1),
+    default=20,
+    show_default=True,
+    help="Maximum number of timing samples per algorithm and size.",
+)
 @click.option(
     "--iterations",
     type=click.IntRange(min=1),
     default=20,
     show_default=True,
-    help="At most so many operations per sample.",
+    help="Maximum number of operations per sample. Links that allow bursts get longer samples.",
 )
-@click.option("--warmup", type=click.IntRange(min=1), default=3, show_default=True, help="Operations before.")
+@click.option(
+    "--warmup",
+    type=click.IntRange(min=1),
+    default=3,
+    show_default=True,
+    help="Number of warm-up operations before each measurement.",
+)
 @click.option(
     "--repeat",
     type=click.IntRange(min=1),
     default=1,
     show_default=True,
-    help="Sweep so many times; what is told are medians, with their range.",
+    help="Number of times to run the whole sweep. The output shows the median and range over the runs.",
 )
 @click.option("--check/--no-check", default=True, show_default=True, help="Check every result, element by element.")
-@click.option("--seed", type=int, default=0, show_default=True, help="Of the numbers to check with.")
+@click.option("--seed", type=int, default=0, show_default=True, help="Random seed for the test data.")
 @click.option(
     "--format",
     type=click.Choice(["nccl", "wide"]),
     default="nccl",
     show_default=True,
-    help="nccl-tests' tables, or one with tails, predictions and bytes sent.",
+    help="Output format: one nccl-tests table per algorithm, or one wide table with p99, predictions and bytes sent.",
 )
-@click.option("--json", type=FILE, help="Write all results to this file.")
-@click.option("--csv", type=FILE, help="Write all results to this file.")
-@click.option("--figure", type=FILE, help="Draw busbw over size; .png, .svg, or both if it ends in neither.")
+@click.option("--json", type=FILE, help="Write all results to this JSON file, for merge, compare and export.")
+@click.option("--csv", type=FILE, help="Write all results to this CSV file.")
+@click.option("--figure", type=FILE, help="Plot busbw against size to this .png or .svg file (both if no such suffix).")
 @click.option(
     "--ratios",
     type=FILE,
-    help="Draw the MPI library's time over ours, files as for --figure.",
+    help="Plot the speed-up of hpcdist over the MPI library to this .png or .svg file (both if no such suffix).",
 )
 @click.option(
     "--tune",
     type=FILE,
-    help='Write the selection table that algorithm="auto" reads; who may be the fastest is measured for longer then.',
+    help='Write a selection table for algorithm="auto" to this file. The fastest candidates get extra samples.',
 )
-@click.option("--explain", is_flag=True, help='Say which algorithm "auto" takes at each size, and why.')
+@click.option("--explain", is_flag=True, help='Print the algorithm that "auto" selects at each size, and the reason.')
 def sweep(**options: Any) -> None:
-    """Measure and check every algorithm of an all-reduce, or of another collective, beside the MPI library's own.
+    """Check and time every algorithm of a collective (by default all-reduce), and compare with the MPI library.
 
-    Run it on all ranks:
+    Run the command on all ranks:
 
         hpcdist run -n 4 -- hpcdist sweep --max-bytes 1MiB --json sweep.json
 
-    Device buffers take several paths; what an MPI or a machine cannot do is left out, with a note that says why:
+    Device buffers can be measured on several data paths. A path that the MPI library or the machine does not support
+    is skipped with a note:
 
         hpcdist run -n 4 -- hpcdist sweep --device cuda --path staged,aware,peer
 
-    It exits with 1 if any element is wrong, and with 130 after Ctrl-C, which keeps what was measured.
+    The exit code is 1 if any element is wrong, and 130 after Ctrl-C. The results measured before Ctrl-C are kept.
 
-    A launcher may come between: Open MPI's mpirun ends the ranks itself on Ctrl-C, drops their last output, and
-    exits with a code of its own. The files are then those of the last size that was done, and the JSON says
-    "interrupted": true if rank 0 had the time to write it.
+    The launcher may interfere: on Ctrl-C, Open MPI's mpirun kills the ranks, drops their last output and returns its
+    own exit code. The files then contain all completed sizes, and the JSON file has "interrupted": true if rank 0 had
+    time to write it.
     """
-    _fit(options)
-    accelerator, no_device = device_or_why(options["device"])  # chosen before MPI starts
+    _validate(options)
+    accelerator, no_device = device_or_why(options["device"])  # select the device before MPI is initialized
     from hpcdist.mpi.collective_errors import agree
     from hpcdist.mpi.world import run_on_world
-    from hpcdist.sweep.options import Options  # here, as they start MPI, which --help must not need
+    from hpcdist.sweep.options import Options  # imported late: these initialize MPI, and --help must not
     from hpcdist.sweep.run import Sweep
 
     asked = Options(**options)
     if asked.nothing_to_measure:
-        raise click.UsageError("nothing is left to measure: name an algorithm, or let the library take part")
+        raise click.UsageError(
+            "nothing to measure: name an hpcdist algorithm with --algorithms, or use --library with a --dtype and "
+            "--op that MPI supports"
+        )
     if asked.named_twice:
-        raise click.UsageError(f"{asked.named_twice} is named for two outputs; give each a file of its own")
+        raise click.UsageError(f"{asked.named_twice} is used for two outputs; give each output its own file")
 
     def work(comm: MPI.Intracomm) -> int:
         agree(comm, no_device is None, no_device or "")
@@ -206,21 +230,23 @@ def sweep(**options: Any) -> None:
 
 
 @reported()
-def _fit(options: dict[str, Any]) -> None:
-    """Refuse what only host memory, or only all-reduces, have; name all algorithms that there are if none is named."""
+def _validate(options: dict[str, Any]) -> None:
+    """Validate the combination of options, and fill in the default algorithms and the size range in place."""
     if options["sizes"]:
         options["min_bytes"], options["max_bytes"] = min(options["sizes"]), max(options["sizes"])
     if options["min_bytes"] > options["max_bytes"] or options["min_bytes"] < 1:
-        raise ValueError("--min-bytes must be at least 1 and at most --max-bytes")
+        raise ValueError(
+            f"--min-bytes must be between 1 and --max-bytes ({options['max_bytes']}), got {options['min_bytes']}"
+        )
     on_host, name = options["device"] == CPU, options["collective"]
     if on_host and options["path"] != (AUTO,):
-        raise ValueError("--path is for device buffers: add --device cuda")
+        raise ValueError("--path applies only to device buffers: add --device cuda")
     if options["library_algorithms"] and not on_host:
-        raise ValueError("--library-algorithms is for host buffers, of which a library's own tables speak")
+        raise ValueError("--library-algorithms supports only host buffers: remove --device")
     if name != ALLREDUCE and (options["tune"] or options["explain"]):
-        raise ValueError(f'"auto" chooses among all-reduces, and its tables are made from them: no {name}')
+        raise ValueError(f"--tune and --explain require --collective allreduce, got {name}")
     if name != ALLREDUCE and (options["library_algorithms"] or not on_host):
-        raise ValueError(f"--library-algorithms and --device are for all-reduces, not for {name}")
+        raise ValueError(f"--library-algorithms and --device require --collective allreduce, got {name}")
     what = COLLECTIVES[name]
     options["algorithms"] = options["algorithms"] or what.algorithms
     for algorithm in options["algorithms"]:
@@ -228,11 +254,14 @@ def _fit(options: dict[str, Any]) -> None:
             check(algorithm)
         elif algorithm not in (*what.algorithms, what.library):
             known = ", ".join((*what.algorithms, what.library))
-            raise ValueError(f"there is no {name} {algorithm!r}; choose from {known}")
+            raise ValueError(f"unknown {name} algorithm {algorithm!r}; choose from {known}")
 
 
 def device_or_why(name: str) -> tuple[Accelerator | None, str | None]:
-    """(this rank's device of a kind, None for host memory; why it has none)."""
+    """Return (device, error message) for this rank's device of kind `name`.
+
+    The device is None for host memory or if the device is unavailable. The message is set only in the latter case.
+    """
     try:
         device = kinds.by_name(name)
     except RuntimeError as error:

@@ -1,4 +1,4 @@
-"""What buffers hold before a collective, and what must be in them after it; every (rank, index) has its own number."""
+"""Input data and expected results of each collective. Every (rank, index) pair has its own pseudo-random value."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from hpcdist.sweep import inputs as numbers
 from hpcdist.sweep.collectives import ALLREDUCE
 from hpcdist.util.sizes import format_bytes
 
-POISON = 0xA5  # fills every byte that is to be written: an element that never is, is wrong
+POISON = 0xA5  # pre-fills output buffers, so that an element that is never written fails the check
 
 
 @dataclass(frozen=True)
 class Point:
-    """What all cases of one point have in common."""
+    """One point of a sweep: the element count, dtype, reduction operation and collective to measure."""
 
     count: int
     dtype: np.dtype
@@ -26,7 +26,7 @@ class Point:
 
     @property
     def nbytes(self) -> int:
-        """Bytes of the buffer."""
+        """Size of the buffer in bytes."""
         return self.count * self.dtype.itemsize
 
     def __str__(self) -> str:
@@ -35,31 +35,35 @@ class Point:
 
 @dataclass(frozen=True)
 class Contents:
-    """The numbers of all of `size` ranks at a point; another seed gives others."""
+    """Inputs and expected results for all `size` ranks at one point of a sweep, generated from `seed`."""
 
     point: Point
     size: int
     seed: int = 0
 
     def part(self, rank: int) -> slice:
-        """Where a rank's part of a buffer lies: one of as many as there are ranks."""
+        """Return the slice of the buffer that is the shard of `rank`."""
         return part(self.point.count, rank, self.size)
 
     def before(self, rank: int) -> NDArray:
-        """What a rank's buffer holds; where it has nothing to say, that is poison."""
+        """Return the input buffer of `rank`. Elements that the rank does not contribute are filled with `POISON`."""
         match self.point.collective:
             case "allgather":
-                said = self.part(rank)
+                contributed = self.part(rank)
             case "bcast":
-                said = slice(0 if rank else self.point.count)
+                contributed = slice(0 if rank else self.point.count)
             case _:
                 return self._of(rank)
-        found = self._poison()
-        found[said] = self._of(rank, said)
-        return found
+        buffer = self._poison()
+        buffer[contributed] = self._of(rank, contributed)
+        return buffer
 
     def after(self, rank: int) -> NDArray:
-        """What a rank must have then: the whole buffer, or of a reduce-scatter its part; no message if others talk."""
+        """Return the expected result on `rank`.
+
+        This is the rank's shard for a reduce-scatter, and otherwise the whole buffer. For a ping-pong it is the
+        unwritten buffer of a rank outside the pair.
+        """
         part, every = self.part(rank), range(self.size)
         match self.point.collective:
             case "reduce_scatter":
@@ -79,7 +83,7 @@ class Contents:
         return np.full(self.point.nbytes, POISON, np.uint8).view(self.point.dtype)
 
     def _of(self, rank: int, where: slice | None = None) -> NDArray:
-        """A rank's own numbers."""
+        """Return the input values of `rank` in the slice `where`, by default the whole buffer."""
         start, stop = (0, self.point.count) if where is None else (where.start or 0, where.stop)
         return numbers.inputs(rank, self.size, stop - start, self.point.dtype, self.point.op, self.seed, start)
 

@@ -1,4 +1,4 @@
-"""The figures of a sweep, to be put in a report: busbw over size, and how many times as fast as the MPI library."""
+"""Plot the results of a sweep: bus bandwidth against size, and speed-up over the MPI library."""
 
 from __future__ import annotations
 
@@ -18,42 +18,51 @@ from hpcdist.sweep.record import CALL, Record, bandwidths, figure_paths, grouped
 from hpcdist.util import charts
 from hpcdist.util.sampling import Spread
 
-MODEL = "predicted"  # a dotted line in the colour of the algorithm it is for
+MODEL = "predicted"  # label of the dotted lines, each in the colour of its algorithm
 
 
 Panel = Callable[[Axes, Sequence[Record]], None]
 
 
 def write(records: Sequence[Record], over_links: Path | None, over_library: Path | None) -> list[str]:
-    """Draw busbw, and ratios, into the files asked for, each whole or absent; in place where there are such records.
+    """Write the requested plots atomically, using the in-place results if there are any.
 
-    Returns: a note for each that is not drawn.
+    Args:
+        records: Results of one or more sweeps.
+        over_links: File for the bus bandwidth plot, or None.
+        over_library: File for the plot of the speed-up over the MPI library, or None.
+
+    Returns:
+        A comment line for each requested plot that has no data and was skipped.
     """
     shown, notes = [record for record in records if record.placement == IN_PLACE] or records, []
     for path, draw, found, lacking in (
-        (over_links, busbw, [record for record in shown if record.busbw], "the bus bandwidth of a lone rank is 0"),
-        (over_library, ratios, leading(shown), "nothing of ours was measured beside the MPI library's own"),
+        (over_links, busbw, [record for record in shown if record.busbw], "the bus bandwidth of a single rank is 0"),
+        (over_library, ratios, leading(shown), "it needs results of both hpcdist and the MPI library"),
     ):
         if path and found:
             charts.save(draw(found), figure_paths(path), bbox_inches="tight")
         elif path:
-            notes.append(f"# note: {path} is not drawn, since {lacking}")
+            notes.append(f"# note: {path} was not written because {lacking}")
     return notes
 
 
 def busbw(records: Sequence[Record]) -> Figure:
-    """All algorithms, the MPI library's own among them, and what the model predicts."""
+    """Plot the measured and predicted bus bandwidth of all algorithms, including the MPI library's."""
     return _panels(records, _busbw, "bus bandwidth [GB/s]")
 
 
 def ratios(records: Sequence[Record]) -> Figure:
-    """The time of the MPI library's own call over ours."""
+    """Plot the time of the MPI library's call divided by the time of each hpcdist algorithm."""
     library = next(record.algorithm for record in records if record.algorithm.startswith(CALL))
-    return _panels(records, _ratios, f"time of {library} / ours")
+    return _panels(records, _ratios, f"time of {library} / hpcdist")
 
 
 def leading(records: Sequence[Record]) -> list[Record]:
-    """Where both were measured, those of the MPI library's own call and of ours that are the fastest at any size."""
+    """Return the records of the MPI call and of each hpcdist algorithm that is the fastest at some size.
+
+    Only configurations in which both hpcdist and the MPI library were measured are included.
+    """
     theirs = [record for record in records if record.algorithm.startswith(CALL)]
     panels = set(map(_case, theirs))
     ours = [each for each in tune.right(records) if not of_library(each.algorithm) and _case(each) in panels]
@@ -67,7 +76,7 @@ def leading(records: Sequence[Record]) -> list[Record]:
 
 
 def _panels(records: Sequence[Record], draw: Panel, unit: str) -> Figure:
-    """A figure with one panel per number of ranks and nodes, type, operation and path."""
+    """Return a figure with one panel per combination of rank count, node count, dtype, operation and path."""
     cases = list(dict.fromkeys(map(_case, records)))
     grid = charts.panels(len(cases), (5.2, 4.0), (2.2, 0.4), sharey=True)
     one_place = len({(record.ranks, record.nodes) for record in records}) == 1
@@ -78,7 +87,7 @@ def _panels(records: Sequence[Record], draw: Panel, unit: str) -> Figure:
         axes.set_title(f"{where}{_what(panel[0])}", fontsize="medium", loc="left")
     for axes in grid[:, 0]:
         axes.set_ylabel(unit)
-    return charts.finish(grid[0, 0].figure, _title(records, one_place), _from_above)
+    return charts.finish(grid[0, 0].figure, _title(records, one_place), _legend_order)
 
 
 def _case(record: Record) -> tuple:
@@ -86,14 +95,14 @@ def _case(record: Record) -> tuple:
 
 
 def _title(records: Sequence[Record], one_place: bool) -> str:
-    """What all panels have in common."""
+    """Return the figure title, which lists the settings that all panels share."""
     what = " and ".join(dict.fromkeys(COLLECTIVES[record.collective].words for record in records)).capitalize()
     where = f" on {_ranks(records[0])}" if one_place else ""
     return f"{what}{where}, {records[0].placement.replace('_', ' ')} ({records[0].library})"
 
 
 def _ranks(record: Record) -> str:
-    """How many there are, on how many nodes."""
+    """Format the rank and node counts, such as "8 ranks, 2 nodes"."""
     return f"{record.ranks} rank{'s'[: record.ranks > 1]}, {record.nodes} node{'s'[: record.nodes > 1]}"
 
 
@@ -103,15 +112,15 @@ def _ratios(axes: Axes, records: Sequence[Record]) -> None:
     curves: dict[str, list[tuple[int, Spread]]] = {name: [] for name in names.values() if not name.startswith(CALL)}
     for record in sorted(records, key=lambda record: record.nbytes):
         if (name := names[record.algorithm, record.segment_nbytes]) in curves and record.nbytes in library:
-            curves[name].append((record.nbytes, _over(library[record.nbytes], record)))
+            curves[name].append((record.nbytes, _speedup(library[record.nbytes], record)))
     charts.draw(axes, curves)
     charts.ratios(axes)
 
 
-def _over(theirs: Record, ours: Record) -> Spread:
-    """How many times as fast ours is; with --repeat, between what the runs allow."""
-    (low, high), (least, most) = theirs.range, ours.range
-    return Spread(theirs.time_us_p50 / ours.time_us_p50, low / most, high / least, ours.runs)
+def _speedup(baseline: Record, record: Record) -> Spread:
+    """Return the speed-up of hpcdist over the MPI library, with its range over the runs of --repeat."""
+    (low, high), (least, most) = baseline.range, record.range
+    return Spread(baseline.time_us_p50 / record.time_us_p50, low / most, high / least, record.runs)
 
 
 def _busbw(axes: Axes, records: Sequence[Record]) -> None:
@@ -127,7 +136,7 @@ def _busbw(axes: Axes, records: Sequence[Record]) -> None:
         axes.plot(sizes, measured, label=name, **style)
         if not np.isnan(predicted).any():
             axes.plot(sizes, predicted, label=MODEL, color=style["color"], linestyle=":", linewidth=0.9)
-    axes.set_yscale("log")  # so that small sizes show, too
+    axes.set_yscale("log")  # keeps the bandwidths at small sizes visible
     charts.over_sizes(axes, [record.nbytes for record in records])
 
 
@@ -137,7 +146,7 @@ def _what(record: Record) -> str:
 
 
 def _predicted(record: Record) -> float:
-    """The bus bandwidth [GB/s] that the model foresees; NaN where it knows nothing."""
+    """Return the predicted bus bandwidth [GB/s], or NaN if there is no prediction."""
     if not record.predicted_us:
         return np.nan
     return bandwidths(record.nbytes, record.predicted_us * 1e-6, record.ranks, record.collective)[1]
@@ -149,6 +158,6 @@ def _style(name: str, number: int) -> dict[str, Any]:
     return charts.style(number) | ({"linestyle": "--"} if of_library(name) else {})
 
 
-def _from_above(line: Line2D) -> tuple[bool, float]:
-    """The order of the lines' right ends, predictions last."""
+def _legend_order(line: Line2D) -> tuple[bool, float]:
+    """Return the legend's sort key: highest final value first, and predictions last."""
     return line.get_label() == MODEL, -np.asarray(line.get_ydata())[-1]

@@ -1,23 +1,22 @@
-"""Inputs whose reduction is exact in their own type, whatever the order of the operands.
+"""Generate test inputs whose reduction is exact in their dtype, in any order of the operands.
 
-A check against a tolerance lets a lost low bit pass, and one of all-ones lets a permuted chunk pass. Here
-every (rank, index) holds its own number, drawn by a counter-based hash, and the range of the numbers is
-such that no partial result of any subset of the ranks is ever rounded. The result is then one exact number,
-and an element is right or wrong.
+A check with a tolerance misses a lost low bit, and all-ones inputs miss a permuted chunk. Here a counter-based hash
+gives every (rank, index) pair its own value, from a range in which no partial result of any subset of the ranks is
+rounded. Results can therefore be compared bit for bit.
 
-==========  ==========================================  ===========================================
-operation   an element                                  why no partial result is rounded
-==========  ==========================================  ===========================================
-sum, avg    a nonzero integer, at most L / ranks        partial sums are integers of at most L = 2**bits
-prod        plus or minus a power of two, not 1         partial exponents stay within the type's range
-max, min    as for sum                                  nothing is computed
-==========  ==========================================  ===========================================
+==========  ===========================================  ============================================
+Operation   Input element                                Why no partial result is rounded
+==========  ===========================================  ============================================
+sum, avg    a nonzero integer, at most L / ranks         partial sums are integers up to L = 2**bits
+prod        plus or minus a power of two other than 1    partial exponents stay in the dtype's range
+max, min    as for sum                                   there is no arithmetic
+==========  ===========================================  ============================================
 
-An average is the exact sum, divided by the number of ranks and rounded once (integers: toward zero).
+An average is the exact sum divided by the number of ranks and rounded once (toward zero for integers).
 
-With more ranks than L (bfloat16: 256; powers of two in float16: 14) not all can hold such a number. Then a
-window of L neighbouring ranks does, at each index another window, and the rest hold the number that leaves
-a result as it is: 0, or 1 in a product.
+With more than L ranks (256 for bfloat16 sums, 14 for float16 products), not every rank can hold such a value. A window
+of L consecutive ranks, which moves with the index, then holds the values. The other ranks hold the identity element:
+0, or 1 for a product.
 """
 
 from __future__ import annotations
@@ -27,25 +26,25 @@ from collections.abc import Iterator
 import numpy as np
 from numpy.typing import NDArray
 
-# Bits of the largest integer L up to which all integers are representable; integers keep a bit for the sign.
+# log2 of the limit L up to which a dtype represents all integers exactly; integer types reserve a sign bit.
 SUM_BITS = {"float64": 53, "float32": 24, "float16": 11, "bfloat16": 8, "int64": 62, "int32": 30}
-# Largest |exponent| e such that 2**e and 2**-e are normal numbers; integers hold no negative powers.
+# Largest |exponent| e such that 2**e and 2**-e are normal numbers; integer types use only e > 0.
 PROD_BITS = {"float64": 1022, "float32": 126, "float16": 14, "bfloat16": 126, "int64": 62, "int32": 30}
 
-BLOCK = 1 << 16  # elements handled at once: the temporaries of a check stay in the cache, however long the buffer
+BLOCK = 1 << 16  # elements per block, so that temporary arrays fit in the cache at any buffer size
 
 
 def inputs(rank: int, size: int, count: int, dtype: np.dtype, op: str, seed: int = 0, start: int = 0) -> NDArray:
-    """What `rank` of `size` contributes at indices start .. start + count - 1.
+    """Return the input of `rank` at indices `start` to `start + count - 1`.
 
     Args:
-        rank: the contributing rank.
-        size: number of ranks that take part.
-        count: number of elements.
-        dtype: NumPy type of the elements, named in `SUM_BITS`.
+        rank: The contributing rank.
+        size: Number of ranks.
+        count: Number of elements.
+        dtype: NumPy element type; its name must be a key of `SUM_BITS`.
         op: "sum", "avg", "max", "min" or "prod".
-        seed: another seed gives other numbers.
-        start: index of the first element, so that a long buffer can be made in blocks.
+        seed: Random seed.
+        start: Index of the first element, for generating a long buffer in blocks.
 
     Returns:
         An array of shape (count,) and type `dtype`.
@@ -56,7 +55,7 @@ def inputs(rank: int, size: int, count: int, dtype: np.dtype, op: str, seed: int
 
 
 def expected(size: int, count: int, dtype: np.dtype, op: str, seed: int = 0, start: int = 0) -> NDArray:
-    """The exact reduction over all ranks at indices start .. start + count - 1; see `inputs`."""
+    """Return the exact reduction of `inputs` over all `size` ranks, at indices `start` to `start + count - 1`."""
     result = np.empty(count, dtype)
     for low, high in blocks(count):
         result[low:high] = _reduced(size, high - low, dtype, op, seed, start + low)
@@ -64,12 +63,12 @@ def expected(size: int, count: int, dtype: np.dtype, op: str, seed: int = 0, sta
 
 
 def blocks(count: int) -> Iterator[tuple[int, int]]:
-    """Cut 0 .. count into consecutive (low, high) of at most `BLOCK` elements."""
+    """Split `range(count)` into consecutive (low, high) bounds of at most `BLOCK` elements."""
     return ((low, min(low + BLOCK, count)) for low in range(0, count, BLOCK))
 
 
 def _reduced(size: int, count: int, dtype: np.dtype, op: str, seed: int, start: int) -> NDArray:
-    """Reduce one block in 64 bits, which hold every partial result exactly if the type itself does."""
+    """Reduce one block in a 64-bit type, which is exact whenever the reduction in `dtype` is exact."""
     combine = {"sum": np.add, "avg": np.add, "prod": np.multiply, "max": np.maximum, "min": np.minimum}[op]
     wide = np.int64 if dtype.kind == "i" else np.float64
     total = inputs(0, size, count, dtype, op, seed, start).astype(wide)
@@ -79,15 +78,15 @@ def _reduced(size: int, count: int, dtype: np.dtype, op: str, seed: int, start: 
 
 
 def _divided(total: NDArray, size: int) -> NDArray:
-    """Sums over the number of ranks; integers toward zero.
+    """Divide `total` by the number of ranks, rounding integers toward zero.
 
-    Rounding to float64 here and to a type of less than half the bits later equals rounding once.
+    Rounding to float64 here and later to a type with less than half as many bits is equivalent to rounding once.
     """
     return np.sign(total) * (np.abs(total) // size) if total.dtype.kind == "i" else total / size
 
 
 def _integers(rank: int, size: int, index: NDArray, dtype: np.dtype, draw: NDArray) -> NDArray:
-    """Integers from -m .. -1 and 1 .. m, with m * (ranks that hold one) <= 2**bits."""
+    """Map the hashes `draw` to nonzero integers in [-m, m], where m * (contributing ranks) <= 2**bits."""
     limit = 1 << SUM_BITS[dtype.name]
     window = min(size, limit)
     largest = limit // window
@@ -97,7 +96,7 @@ def _integers(rank: int, size: int, index: NDArray, dtype: np.dtype, draw: NDArr
 
 
 def _powers_of_two(rank: int, size: int, index: NDArray, dtype: np.dtype, draw: NDArray) -> NDArray:
-    """Plus or minus 2**e, with |e| from 1 .. m and m * (ranks that hold one) <= bits; integers: e > 0."""
+    """Map the hashes `draw` to +-2**e, where 1 <= |e| <= bits / (contributing ranks). Integer types use e > 0."""
     limit = PROD_BITS[dtype.name]
     window = min(size, limit)
     exponent = (1 + (draw >> np.uint64(2)) % np.uint64(limit // window)).astype(np.int64)
@@ -110,7 +109,7 @@ def _powers_of_two(rank: int, size: int, index: NDArray, dtype: np.dtype, draw: 
 
 
 def _windowed(value: NDArray, neutral: int, rank: int, size: int, index: NDArray, window: int) -> NDArray:
-    """`value` where `rank` is one of the `window` ranks from rank index % size on, else `neutral`."""
+    """Keep `value` where `rank` is among the `window` ranks starting at `index % size`; use `neutral` elsewhere."""
     if window == size:
         return value
     distance = (np.uint64(rank + size) - index % np.uint64(size)) % np.uint64(size)
@@ -118,7 +117,7 @@ def _windowed(value: NDArray, neutral: int, rank: int, size: int, index: NDArray
 
 
 def _hash(index: NDArray, rank: int, seed: int) -> NDArray:
-    """64 well-mixed bits for each index: the output function of SplitMix64 (Steele et al., 2014)."""
+    """Return a 64-bit hash per index, using the output function of SplitMix64 (Steele et al., 2014)."""
     origin = (rank * 0xD1B54A32D192ED03 + seed * 0x8CB92BA72F3D8DD7) & 0xFFFFFFFFFFFFFFFF
     z = (index + np.uint64(origin)) * np.uint64(0x9E3779B97F4A7C15)
     z = (z ^ (z >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)

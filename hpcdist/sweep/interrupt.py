@@ -1,4 +1,4 @@
-"""Stopping early: a signal sets a flag, all ranks agree on it, and what was measured is kept."""
+"""Stop a sweep on SIGINT or SIGTERM without losing results: the handler sets a flag that all ranks then agree on."""
 
 from __future__ import annotations
 
@@ -12,13 +12,14 @@ from mpi4py import MPI
 
 from hpcdist.util.signals import handled
 
-SIGNALS = (signal.SIGINT, signal.SIGTERM)  # Ctrl-C reaches ranks as one or the other, as the launcher pleases
+SIGNALS = (signal.SIGINT, signal.SIGTERM)  # launchers forward Ctrl-C to the ranks as either signal
 
 
 class Interrupt(ExitStack):
-    """A context in which the first SIGINT or SIGTERM is only noted; the second acts as it always did.
+    """Context manager that records the first SIGINT or SIGTERM. A second signal goes to the previous handler.
 
-    `seen` is called at once on a rank that was told to stop, since its launcher may not wait for all to agree.
+    The callback `seen` runs immediately on the rank that receives the signal, because the launcher may kill the ranks
+    before they have agreed to stop.
     """
 
     def __init__(self, comm: MPI.Intracomm, seen: Callable[[], object] = lambda: None):
@@ -36,11 +37,11 @@ class Interrupt(ExitStack):
         self.seen()
 
     def agreed(self) -> bool:
-        """Whether any rank was told to stop; collective, and the same on all ranks."""
+        """Return whether any rank has received a signal. Collective over `comm`."""
         self.number = self.comm.allreduce(self.number, MPI.MAX)
         return self.number > 0
 
     @property
     def exit_code(self) -> int:
-        """What a shell reports for a program that this signal ended: 130 for Ctrl-C."""
+        """The shell's exit code for the signal received (130 for Ctrl-C), or 0 if there was none."""
         return 128 + self.number if self.number else 0

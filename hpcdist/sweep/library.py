@@ -1,18 +1,19 @@
-"""The all-reduce algorithms of the MPI library itself, each measured by itself, under names such as "library:ring".
+"""Force the MPI library to use one of its all-reduce algorithms, so that each can be measured as "library:NAME".
 
-A library has several and chooses among them; a rule file can make it choose otherwise (see `hpcdist export`). Both
-Open MPI and MPICH let the choice be forced while they run, through control variables:
+An MPI library chooses among several algorithms, and a tuning file can change that choice (see `hpcdist export`). Open
+MPI and MPICH both allow forcing an algorithm at run time through control variables:
 
-- Open MPI's component "tuned" looks when a communicator is made. So each algorithm gets a duplicate of its own, with
-  the component raised above those that know no algorithms, such as "han" on several nodes.
-- MPICH looks at each call. So the variable is set around a sample. What its device would do instead is kept out, such
-  as a hierarchy of nodes or shared memory: neither knows these algorithms.
+- Open MPI's "tuned" component reads the variables when a communicator is created. Each algorithm therefore gets its
+  own duplicate communicator. The component's priority is raised above components that ignore the setting, such as
+  "han" on several nodes.
+- MPICH reads the variables at every call, so they are set for the duration of a sample. Device-level collectives (node
+  hierarchy, shared memory) are disabled, because they bypass these algorithms.
 
-The name "library:auto" is the library's own choice among these algorithms, which a file can leave to it, too. What it
-does with nothing set may be something else, as above: that is `record.LIBRARY`.
+"library:auto" is the library's own choice among these algorithms, which a tuning file can also select. It can differ
+from the default behaviour with nothing set, which is measured as `record.LIBRARY`.
 
-A second look comes from floating-point sums, whose bits tell in which order an algorithm adds: a library that adds
-alike whatever is chosen does not obey, and is refused.
+The bits of a floating-point sum depend on the reduction order. If all algorithms give identical bits, the library is
+ignoring the setting, and the sweep raises an error.
 """
 
 from __future__ import annotations
@@ -33,13 +34,13 @@ from hpcdist.mpi.cvars import Control, setting
 from hpcdist.sweep.record import FIXED
 
 AUTO = "auto"
-HIGHEST = 100  # the highest priority of a component that Open MPI knows
-SEGMENT = 1 << 20  # bytes, with which Open MPI's own decisions run its segmented ring
+HIGHEST = 100  # Open MPI's maximum component priority
+SEGMENT = 1 << 20  # bytes; the segment size that Open MPI's default rules use for the segmented ring
 
 
 @dataclass(frozen=True)
 class Forced:
-    """Where and how an all-reduce runs by one algorithm: on `comm`, inside of a context that `chosen` makes."""
+    """A forced MPI library algorithm: to use it, call `comm.Allreduce` inside the context manager `chosen()`."""
 
     comm: MPI.Intracomm
     chosen: Callable[[], AbstractContextManager[object]] = nullcontext
@@ -47,28 +48,28 @@ class Forced:
 
 
 class Library(ABC):
-    """The algorithms of an MPI library. All is collective."""
+    """Access to the individual all-reduce algorithms of an MPI library. Treat all methods as collective."""
 
     names: tuple[str, ...]
 
     def segments(self, name: str, asked: Sequence[int | None]) -> Sequence[int | None]:
-        """Of the segments asked for, those in which this algorithm can run; (None,) if it knows none."""
+        """Return the segment sizes in `asked` that algorithm `name` supports, or (None,) if it is not segmented."""
         return (None,)
 
     @abstractmethod
     def forced(self, name: str, segment_nbytes: int | None = None) -> Forced:
-        """The algorithm of that name, in segments of so many bytes if it knows any."""
+        """Return a handle that forces algorithm `name`, with `segment_nbytes` if the algorithm is segmented."""
 
-    def close(self) -> None:  # noqa: B027, not all have made something
-        """Give up what was made for them."""
+    def close(self) -> None:  # noqa: B027, optional for subclasses
+        """Free the resources that `forced` has created."""
 
 
 class OpenMpi(Library):
-    """The algorithms of Open MPI's component "tuned".
+    """The all-reduce algorithms of Open MPI's "tuned" component.
 
     Raises:
-        LookupError: if it lacks a control variable.
-        ValueError: if a rule file is in force.
+        LookupError: If the library lacks a required control variable.
+        ValueError: If a dynamic rules file is active.
     """
 
     SEGMENTED = "segmented_ring"
@@ -87,13 +88,13 @@ class OpenMpi(Library):
         self.made: dict[tuple[str, int], MPI.Intracomm] = {}
 
     def segments(self, name: str, asked: Sequence[int | None]) -> Sequence[int | None]:
-        """Only the segmented ring knows segments; it needs one."""
+        """Return the nonzero sizes in `asked` (default: `SEGMENT`) for the segmented ring, and (None,) otherwise."""
         if name != FIXED + self.SEGMENTED:
             return (None,)
         return [segment for segment in asked if segment] or [SEGMENT]
 
     def forced(self, name: str, segment_nbytes: int | None = None) -> Forced:
-        """The algorithm of that name, on a communicator that is made once."""
+        """Return a handle with a cached duplicate communicator that always uses algorithm `name`."""
         short, segment = name.removeprefix(FIXED), segment_nbytes or 0
         if (short, segment) not in self.made:
             value = self.values[short]
@@ -102,22 +103,22 @@ class OpenMpi(Library):
         return Forced(self.made[short, segment], segment_nbytes=segment or None)
 
     def close(self) -> None:
-        """Free the communicators."""
+        """Free the duplicate communicators."""
         for comm in self.made.values():
             comm.Free()
         self.made.clear()
 
 
 class Mpich(Library):
-    """The algorithms that all devices of MPICH share.
+    """The device-independent all-reduce algorithms of MPICH.
 
     Raises:
-        LookupError: if it lacks a control variable.
-        ValueError: if a tuning file is in force.
+        LookupError: If the library lacks a required control variable.
+        ValueError: If a tuning file is active.
     """
 
     FILE = "MPIR_CVAR_COLL_SELECTION_TUNING_JSON_FILE"
-    ABSENT = "ccl"  # a GPU's own library, without which it falls back to another
+    ABSENT = "ccl"  # needs a GPU vendor's library; without one, MPICH falls back to another algorithm
 
     def __init__(self, comm: MPI.Intracomm):
         self.comm = comm
@@ -125,56 +126,59 @@ class Mpich(Library):
         self.device = Control("MPIR_CVAR_ALLREDUCE_DEVICE_COLLECTIVE")
         self.values = {name: value for name, value in _in_order(self.algorithm.description) if name != self.ABSENT}
         self.names = tuple(FIXED + name for name in self.values)
-        _refuse(os.environ.get(self.FILE, ""), self.FILE)  # as a control variable it reads empty
+        _refuse(os.environ.get(self.FILE, ""), self.FILE)  # the control variable reads as empty even if set
 
     def forced(self, name: str, segment_nbytes: int | None = None) -> Forced:
-        """The algorithm of that name."""
+        """Return a handle whose context manager sets the control variables for algorithm `name`."""
         value = self.values[name.removeprefix(FIXED)]
         return Forced(self.comm, partial(setting, {self.device: 0, self.algorithm: value}))
 
 
 def _refuse(file: str, variable: str) -> None:
-    """A tuning file speaks up beside the algorithms that are to be measured, or before them."""
+    """Raise ValueError if a tuning file is active, because it could override the forced algorithm."""
     if file:
         raise ValueError(
-            f"the tuning file {file} is in force, and the library would not do as it is told; unset {variable}"
+            f"the tuning file {file} is active and could override the algorithms being measured; unset {variable}"
         )
 
 
 def _in_order(description: str) -> list[tuple[str, int]]:
-    """The values of an MPICH variable: it has no enumeration, but a line for each value, in their order."""
+    """Parse (name, value) pairs from an MPICH variable's description, which lists one value per line in order.
+
+    MPICH provides no MPI_T enumeration for the variable.
+    """
     return [(name, value) for value, name in enumerate(re.findall(r"^(\w+) +- ", description, re.MULTILINE))]
 
 
 def find(comm: MPI.Intracomm) -> Library:
-    """The algorithms of the library in use; collective.
+    """Return the `Library` for the MPI implementation in use. Collective over `comm`.
 
     Raises:
-        AgreedError: on all ranks, if its algorithms cannot be chosen one by one.
+        AgreedError: On all ranks, if the library's algorithms cannot be forced individually.
     """
     found, problem = _try(comm)
     agree(comm, found is not None, f"--library-algorithms: {problem}")
     if found is None:
-        raise RuntimeError(problem)  # never: all ranks have raised by now
+        raise RuntimeError(problem)  # unreachable: agree() has raised on all ranks
     alike = comm.size > 2 and len({_result(found.forced(name)) for name in found.names}) == 1
-    agree(comm, not alike, "--library-algorithms: whatever is chosen, the MPI library runs the same algorithm")
+    agree(comm, not alike, "--library-algorithms: the MPI library ignores the forced all-reduce algorithm")
     return found
 
 
 def _try(comm: MPI.Intracomm) -> tuple[Library | None, str]:
-    said = MPI.Get_library_version()
+    version = MPI.Get_library_version()
     try:
-        if "Open MPI" in said:
+        if "Open MPI" in version:
             return OpenMpi(comm), ""
-        if "MPICH" in said:
+        if "MPICH" in version:
             return Mpich(comm), ""
     except (LookupError, ValueError, OSError) as error:
         return None, str(error)
-    return None, f"the algorithms of Open MPI and MPICH can be chosen one by one, not those of {said[:60]!r}"
+    return None, f"only Open MPI and MPICH are supported, but the MPI library is {version[:60]!r}"
 
 
 def _result(forced: Forced) -> bytes:
-    """The bits of a sum of this rank, which tell in which order an algorithm adds."""
+    """Return the raw bytes of a floating-point all-reduce, which reveal the algorithm's reduction order."""
     comm = forced.comm
     numbers = np.random.default_rng(comm.rank).standard_normal(64 * comm.size)
     with forced.chosen():

@@ -1,4 +1,4 @@
-"""What a sweep cannot afford: more memory than its nodes have, and what would take far longer than its time limit."""
+"""Check a sweep against the available memory, and skip measurements that would far exceed the time limit."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ from hpcdist.util.cgroups import available_memory
 from hpcdist.util.sizes import format_bytes
 
 BUFFERS = 2  # source and target
-CHECK_BUFFERS = 2  # a rank's own numbers and the expected result
+CHECK_BUFFERS = 2  # the rank's input values and the expected result
 STAGING_BUFFERS = 2  # for the MPI library's all-reduce of device buffers, in each placement
-STAGED_INBOXES = 2  # what comes, and what goes
-SAMPLE = 16  # elements per chunk: enough to see what part of a buffer an inbox is
+STAGED_INBOXES = 2  # one for receiving and one for sending
+SAMPLE = 16  # elements per chunk; enough to determine the ratio of inbox size to buffer size
 
 
 def check(comm: MPI.Intracomm, topology: Sequence[int], options: Options) -> None:
-    """Compare what the largest size takes with what is available on each node; collective.
+    """Check that every node has enough memory for the largest buffer size. Collective over `comm`.
 
     Raises:
-        AgreedError: on all ranks, naming the first rank of each node that has too little.
+        AgreedError: On all ranks, naming the first rank of each node that has too little memory.
     """
     needs = comm.allgather(sum(needed(comm.rank, topology, options)))
     here = [rank for rank, node in enumerate(topology) if node == topology[comm.rank]]
@@ -41,9 +41,9 @@ def check(comm: MPI.Intracomm, topology: Sequence[int], options: Options) -> Non
 
 
 def needed(rank: int, topology: Sequence[int], options: Options) -> tuple[int, int]:
-    """Bytes of host memory that a rank takes at the largest size, at the least: (buffers, inboxes of all plans).
+    """Return lower bounds on the host memory of `rank` at the largest size: (buffer bytes, inbox bytes of all plans).
 
-    Buffers in device memory are compared with numbers in host memory, and staged plans have their inboxes there.
+    A sweep of device buffers also needs host memory, for checking results and for the inboxes of staged plans.
     """
     buffers, staged = BUFFERS, 1
     if options.device != CPU:
@@ -52,12 +52,12 @@ def needed(rank: int, topology: Sequence[int], options: Options) -> tuple[int, i
     buffers += CHECK_BUFFERS * options.check
     ours = [name for name in options.names if not of_library(name) and name.partition(":")[0] != SHARED]
     inboxes = sum(_inbox(options.schedule(name, topology), rank) for name in ours)
-    plans = len(options.what.placements) * len(options.segments)  # of each algorithm
+    plans = len(options.what.placements) * len(options.segments)  # per algorithm
     return buffers * options.max_bytes, int(plans * staged * inboxes * options.max_bytes)
 
 
 def _inbox(schedule: Schedule, rank: int) -> float:
-    """The inbox of a rank, as a part of the buffer; it depends neither on the size nor on the segments."""
+    """Return the inbox size of `rank` as a fraction of the buffer, which is independent of buffer and segment size."""
     count = SAMPLE * schedule.chunks
     return lower(schedule, rank, ChunkMap.near_equal(schedule, count), count).inbox / count
 
@@ -66,19 +66,19 @@ def _problem(ranks: int, need: int, options: Options, available: int) -> str | N
     if need <= available:
         return None
     return (
-        f"--max-bytes {format_bytes(options.max_bytes)} takes at least {format_bytes(need)} on this node, for buffers "
-        f"and inboxes of {ranks} rank{'s' if ranks > 1 else ''}, and {format_bytes(available)} of its memory are "
-        "available; take a smaller --max-bytes, fewer --algorithms or fewer ranks per node"
+        f"--max-bytes {format_bytes(options.max_bytes)} needs at least {format_bytes(need)} on this node, for buffers "
+        f"and inboxes of {ranks} rank{'s' if ranks > 1 else ''}, but only {format_bytes(available)} is "
+        "available; use a smaller --max-bytes, fewer --algorithms or fewer ranks per node"
     )
 
 
-GRACE = 10.0  # seconds past its limit that the fewest calls of an algorithm may take: slow links are measured, too
+GRACE = 10.0  # seconds by which the minimum number of calls may exceed the time limit, so slow links get measured
 
 
 def foretold(records: Iterable[Record], nbytes: int) -> float:
-    """Seconds of a call at a size, on the line through the two largest that were measured; 0 if none was.
+    """Estimate the seconds per call at `nbytes` by linear extrapolation from the two largest sizes in `records`.
 
-    Of each size its fastest sample counts, in whatever placement and segments.
+    Each size is represented by its fastest sample over all placements and segment sizes. Returns 0 without records.
     """
     us: dict[int, float] = {}
     for record in records:
@@ -91,11 +91,11 @@ def foretold(records: Iterable[Record], nbytes: int) -> float:
 
 
 def problem(seconds: float, effort: Effort) -> str | None:
-    """Why an algorithm whose calls take so long is left out, and how to have it; None if it is measured."""
+    """Return the reason for skipping an algorithm that takes `seconds` per call, or None if it fits the time limit."""
     needed = effort.fewest * seconds
     if needed <= effort.seconds + GRACE:
         return None
     return (
-        f"a call would take about {seconds:.3g} s, and {effort.fewest} are the fewest; "
-        f"--time-limit {needed:.0f} would measure it"
+        f"it needs at least {effort.fewest} calls of about {seconds:.3g} s each; "
+        f"use --time-limit {needed:.0f} to measure it"
     )

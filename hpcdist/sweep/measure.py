@@ -1,15 +1,13 @@
-"""Check and time all algorithms of a collective for one size, type and operation.
+"""Check and time all algorithms of a collective at one size, dtype and operation.
 
-All cases of a point work on the same two buffers. First each one is warmed up and checked on fresh numbers;
-then they are timed in rounds, one sample of each case per round, so that a drift of the machine hits all
-alike.
+All cases of a point use the same two buffers. Each case is first warmed up and checked on fresh inputs. The cases are
+then timed in rounds, with one sample per case and round, so that drift in machine speed affects all of them equally.
 
-Buffers lie in host memory or in that of a device. There the cases are algorithms on paths, and the MPI library's
-all-reduce stands beside them with the copies that it needs; all times are those of the host's clock, from the call
-until the result is there.
+With device buffers, each algorithm is measured on each data path, and the MPI library's time includes the staging
+copies that it needs. All times are host wall-clock times from the call until the result is ready.
 
-A sample is, after a barrier, a number of operations back to back ("pipelined", as in nccl-tests) or a
-single one ("barrier", as in the OSU benchmarks). Its time is that of the slowest rank, per operation.
+A sample starts with a barrier. It is a batch of back-to-back operations ("pipelined", as in nccl-tests) or a single
+operation ("barrier", as in the OSU benchmarks). Its value is the time per operation on the slowest rank.
 """
 
 from __future__ import annotations
@@ -47,16 +45,16 @@ from hpcdist.util.sampling import order
 MPI_OPS = {"sum": MPI.SUM, "max": MPI.MAX, "min": MPI.MIN, "prod": MPI.PROD}
 MPI_DTYPES = ("float64", "float32", "int64", "int32")
 LEAST_SAMPLES = 3
-MESSAGES = 2  # in whose time the bytes of a buffer pass a link: from there on it does not save up what it sends
-BURSTS = 8  # that a link could let through in the time of a sample, of which one may be left from before
+MESSAGES = 2  # a link's burst allowance stops refilling once a transfer takes longer than this many latencies
+BURSTS = 8  # minimum sample length in burst sizes; at most one of them can be saved up before the sample starts
 
 
 @dataclass(frozen=True)
 class Effort:
-    """How much to measure: at most `samples` of `iterations` operations, in about `seconds` per case.
+    """The measurement budget of one case: at most `samples` samples of `iterations` operations, in about `seconds`.
 
-    Samples of operations back to back last `least` seconds, however many operations that takes, and are fewer then: a
-    link that lets a burst through would hide what a short one costs.
+    A pipelined sample lasts at least `least` seconds, with more operations and fewer samples if necessary. Otherwise a
+    link that allows bursts would make short samples look too fast.
     """
 
     timing: str = "pipelined"
@@ -68,11 +66,11 @@ class Effort:
 
     @property
     def fewest(self) -> int:
-        """Calls that are made however long they take: to warm up, to check, and as samples."""
+        """The minimum number of calls regardless of the time budget: warm-up, check and samples."""
         return self.warmup + 1 + min(self.samples, LEAST_SAMPLES)
 
     def divide(self, operation: float) -> tuple[int, int]:
-        """(samples, iterations) for an operation that takes so many seconds."""
+        """Return (samples, iterations per sample) for an operation that takes `operation` seconds."""
         most = self.samples * self.iterations
         number = min(most, max(LEAST_SAMPLES, int(self.seconds / operation)))
         if self.timing == "barrier":
@@ -82,10 +80,10 @@ class Effort:
         return max(1, min(samples, max(LEAST_SAMPLES, number // iterations))), iterations
 
     def beyond_bursts(self, nbytes: int, model: Model) -> Effort:
-        """The same, but, where bytes cost twice what messages do, in samples so long that bursts do not hide it.
+        """Return a copy whose samples outlast the link's burst, if transfer time is more than twice the latency.
 
-        Below, links save up as much between messages as these use, and a long sample flatters who sends many: ranks
-        that share cores take hundreds of calls to fall into step.
+        Smaller buffers keep short samples, because the link's token bucket refills between their messages. Long samples
+        would also favour algorithms with many messages: ranks that share cores need hundreds of calls to synchronize.
         """
         beyond = nbytes * model.beta > MESSAGES * model.alpha
         return replace(self, least=BURSTS * model.burst * model.beta * beyond)
@@ -93,7 +91,7 @@ class Effort:
 
 @dataclass(frozen=True)
 class Bad:
-    """The first wrong element that a rank saw, and how many there are on all ranks."""
+    """A failed result check: the number of wrong elements, and the first wrong element as an example."""
 
     wrong: int
     rank: int
@@ -111,10 +109,10 @@ class Bad:
 
 @dataclass
 class Case:
-    """One algorithm in one placement on one path at one point, ready to be called.
+    """A callable benchmark case: one algorithm, placement, segment size and data path at one point of a sweep.
 
-    `plan` is None for the MPI library, and `chosen` makes a context in which a call is that algorithm of it. The result
-    ends up in the part `result` of the buffer. A `pair` of ranks sends messages there and back, while others sleep.
+    `plan` is None for the MPI library, whose algorithm is forced inside the context manager `chosen()`. `result` is the
+    slice of the buffer that receives the result. `pair` is the two ranks of a ping-pong.
     """
 
     algorithm: str
@@ -137,32 +135,34 @@ class Case:
         return self.placement == IN_PLACE
 
     def peer_of(self, rank: int) -> int | None:
-        """The other one of a pair; None for who is not of it."""
+        """Return the ping-pong partner of `rank`, or None if `rank` is not in the pair."""
         return sum(self.pair) - rank if self.pair and rank in self.pair else None
 
     @property
     def kind(self) -> tuple[str, int | None, str]:
-        """What it has in common with the same in another placement."""
+        """The key (algorithm, segment size, path), which identifies the case regardless of its placement."""
         return self.algorithm, self.segment_nbytes, self.path
 
 
 class Bench:
-    """The buffers of one point and the cases on them; a context that closes their plans. All is collective.
+    """The buffers and benchmark cases of one point of a sweep. As a context manager, it closes their plans on exit.
+
+    The constructor and all methods are collective over `comm`.
 
     Args:
-        comm: the communicator.
-        point: size, type and operation.
-        algorithms: names, our own, that of the MPI library's call and those of `library`.
-        segments: bytes of a segment, passed on to the plans; one case for each that makes a difference.
-        seed: of the numbers to check with.
-        placements: those to measure; None for all that the collective has.
-        library: the MPI library's own algorithms.
-        accelerator: the device in whose memory the buffers are to lie; None for host memory.
-        paths: over which they travel; one case for each path that a plan really takes.
-        topology: The node of each rank, as told to the algorithms; None for the real one.
+        comm: The communicator.
+        point: Size, dtype and operation.
+        algorithms: Names of hpcdist algorithms, of the MPI call, or of algorithms in `library`.
+        segments: Segment sizes in bytes. Each size that makes a difference at this point gets its own case.
+        seed: Random seed for the test data.
+        placements: Placements to measure. Default: all that the collective supports.
+        library: The MPI library's individual algorithms.
+        accelerator: Device that holds the buffers, or None for host memory.
+        paths: Available data paths. Each path that a plan actually uses gets its own case.
+        topology: Node number of each rank, as passed to the algorithms. Default: the real topology.
 
     Raises:
-        AgreedError: on all ranks, if one has no room for its buffers.
+        AgreedError: On all ranks, if any rank cannot allocate its buffers.
     """
 
     def __init__(
@@ -213,7 +213,7 @@ class Bench:
         return (None,) if of_library(algorithm) else asked
 
     def _add(self, case: Case) -> None:
-        """Keep a case, unless it is one that is there already: "auto" took a path that was asked for by name."""
+        """Add `case` unless it is a duplicate, which happens if "auto" resolves to a path that was also requested."""
         keys = [(each.algorithm, each.segment_nbytes, each.path, each.placement) for each in (*self.cases, case)]
         if case.plan and keys.count(keys[-1]) > 1:
             case.plan.close()
@@ -221,7 +221,7 @@ class Bench:
             self.cases.append(case)
 
     def case(self, algorithm: str, placement: str, segment_nbytes: int | None, path: str = AUTO) -> Case:
-        """A case on the buffers of this bench; who adds it to `cases` has it checked, timed and closed."""
+        """Create a case on this benchmark's buffers. Append it to `cases` to have it checked, timed and closed."""
         in_place, reduces = placement == IN_PLACE, COLLECTIVES[self.point.collective].reduces
         if of_library(algorithm):
             return self._library_case(algorithm, placement, segment_nbytes, path)
@@ -255,7 +255,7 @@ class Bench:
         return case
 
     def _library_call(self, comm: MPI.Intracomm, placement: str, path: str) -> Callable[[], object]:
-        """The MPI library's call on the buffers; where nothing is reduced, of whatever bits."""
+        """Return a function that runs the MPI library's collective. Non-reducing collectives send raw bits."""
         in_place, contents, target = placement == IN_PLACE, self.contents, self.target
         match self.point.collective:
             case "allreduce":
@@ -272,23 +272,23 @@ class Bench:
                 return partial(comm.Alltoall, _bits(self.source), _bits(target))
 
     def _allreduce(self, comm: MPI.Intracomm, in_place: bool, path: str) -> Callable[[], object]:
-        """The MPI library's; of a device's buffers with what must come before and after."""
+        """Return a function that runs `MPI_Allreduce`, with any staging or synchronization for device buffers."""
         accelerator, target, op = self.accelerator, self.target, MPI_OPS[self.point.op]
         if accelerator and path != AWARE:
             return Staged(comm, accelerator, target if in_place else self.source, target, op, self.point.dtype)
         source: Any = MPI.IN_PLACE if in_place else self.source
 
         def call() -> None:
-            if accelerator:  # MPI does not wait for the work that makes what it is handed
+            if accelerator:  # MPI does not wait for the device work that produces its input
                 accelerator.current().record().wait()
             comm.Allreduce(source, target, op)
 
         return call
 
-    # --- right? ---
+    # --- correctness ---
 
     def check(self) -> None:
-        """Run every case once on fresh numbers and note the wrong elements."""
+        """Run every case once on fresh inputs, and record any wrong elements in `case.bad`."""
         own, want = self.contents.before(self.comm.rank), self.contents.after(self.comm.rank)
         kept = self.buffers.put(own)
         for case in self.cases:
@@ -299,35 +299,37 @@ class Bench:
             with case.chosen():
                 case.call()
             peer = case.peer_of(self.comm.rank)
-            told = want if peer is None else self.contents.before(peer)
-            found = self._compare("result", self.target[case.result], told)
+            expected = want if peer is None else self.contents.before(peer)
+            found = self._compare("result", self.target[case.result], expected)
             if not (found or case.in_place):
                 found = self._compare("untouched input", self.source, own)
             case.bad = summed(self.comm, found)
 
     def _compare(self, what: str, buffer: Any, want: NDArray) -> Bad | None:
-        """The elements of this rank that differ in any bit; so all ranks have the same bits where none does."""
+        """Compare `buffer` with `want` bit for bit on this rank, and return the mismatches or None."""
         got = self.buffers.get(buffer, self.point.dtype)
         at = np.flatnonzero(_bits(got) != _bits(want))
         if not at.size:
             return None
         return Bad(at.size, self.comm.rank, what, at[0].item(), got[at[0]], want[at[0]])
 
-    # --- how fast? ---
+    # --- timing ---
 
     def warm_up(self, effort: Effort) -> None:
-        """Call every case a few times on zeros, and share out the effort by the fastest of the calls."""
+        """Warm up every case on zeros, and set its sample and iteration counts from the fastest warm-up call."""
         self._clear()
         for case in self.cases:
             seconds = [self.sample(case, 1) for _ in range(effort.warmup)]
             case.samples, case.iterations = effort.divide(self.comm.allreduce(min(seconds), MPI.MAX))
 
     def rounds(self, cases: Sequence[Case] | None = None, times: int = 1) -> Iterator[int]:
-        """Time cases, or else all, in turn, on zeros, which never overflow; yields after each round.
+        """Time the cases in interleaved rounds, and yield the round number after each round.
+
+        The buffers hold zeros, so repeated reductions cannot overflow.
 
         Args:
-            cases: which.
-            times: how often the effort that was made out for each.
+            cases: Cases to time. Default: all.
+            times: Multiplier for each case's number of samples.
         """
         cases = self.cases if cases is None else cases
         self._clear()
@@ -339,11 +341,10 @@ class Bench:
             yield number
 
     def leaders(self, within: float) -> list[Case]:
-        """Of our algorithms that were never wrong, those at most so many times as slow as the fastest in any placement.
+        """Return the hpcdist cases that take at most `within` times as long as the fastest one. Collective.
 
-        Collective.
-
-        Returns: their cases, in all placements.
+        An algorithm that qualifies in one placement is returned in all placements. Algorithms that failed a check are
+        excluded.
         """
         wrong = {case.algorithm for case in self.cases if case.bad}
         ours = [case for case in self.cases if not of_library(case.algorithm) and case.algorithm not in wrong]
@@ -364,15 +365,15 @@ class Bench:
         self.buffers.fill(self.target, 0)
 
     def sample(self, case: Case, iterations: int) -> float:
-        """One sample of a case: seconds per operation on this rank, of a pair's messages one way."""
+        """Take one sample of `case`, and return the seconds per operation on this rank (one way for a ping-pong)."""
         with case.chosen():
             seconds = sample(self.comm, case.call, iterations)
         if case.pair:
-            sleeping_barrier(self.comm)  # who has no part in it leaves them the cores
+            sleeping_barrier(self.comm)  # idle ranks sleep, which frees the cores for the pair
         return seconds / 2 if case.pair else seconds
 
     def seconds(self, case: Case) -> NDArray[np.float64]:
-        """The samples of a case, per operation, each the maximum over ranks."""
+        """Return the samples of `case` in seconds per operation, each as the maximum over ranks. Collective."""
         times = np.array(case.times)
         self.comm.Allreduce(MPI.IN_PLACE, times, MPI.MAX)
         return times
@@ -383,7 +384,7 @@ def _bits(array: NDArray) -> NDArray:
 
 
 def distinct(segments: Sequence[int | None], nbytes: int) -> list[int | None]:
-    """The segments that differ for a buffer of `nbytes`: those that cut nothing, or 0, are all alike."""
+    """Return `segments` without duplicates, treating 0 and all sizes of at least `nbytes` as equivalent."""
     found: dict[int | None, int | None] = {}
     for segment in segments:
         found.setdefault(0 if segment is not None and segment >= nbytes else segment, segment)
@@ -391,7 +392,7 @@ def distinct(segments: Sequence[int | None], nbytes: int) -> list[int | None]:
 
 
 def sample(comm: MPI.Intracomm, call: Callable[[], object], iterations: int) -> float:
-    """Seconds per call on this rank, for calls back to back after a barrier."""
+    """Run a barrier and `iterations` back-to-back calls, and return the seconds per call on this rank. Collective."""
     comm.Barrier()
     start = perf_counter()
     for _ in range(iterations):
@@ -401,7 +402,7 @@ def sample(comm: MPI.Intracomm, call: Callable[[], object], iterations: int) -> 
 
 @contextmanager
 def collector_paused() -> Iterator[None]:
-    """Keep Python's garbage collector out of the samples."""
+    """Disable Python's garbage collector inside the block, so that it does not disturb timing."""
     enabled = gc.isenabled()
     gc.disable()
     try:
@@ -412,17 +413,17 @@ def collector_paused() -> Iterator[None]:
 
 
 def summed(comm: MPI.Intracomm, bad: Bad | None) -> Bad | None:
-    """The wrong elements of all ranks, with the first of the lowest rank as the example; collective."""
+    """Combine all ranks' check failures, with the lowest failing rank's as the example. Collective over `comm`."""
     found = [each for each in comm.allgather(bad) if each]
     return replace(found[0], wrong=sum(each.wrong for each in found)) if found else None
 
 
 def refused(algorithm: str, point: Point) -> str | None:
-    """Why this algorithm cannot be measured at this point, or None if it can."""
+    """Return the reason why `algorithm` cannot be measured at `point`, or None if it can."""
     if not (of_library(algorithm) and COLLECTIVES[point.collective].reduces):
         return None
     if point.op not in MPI_OPS:
-        return f"the operation is {point.op}: MPI has none of that name"
+        return f"MPI has no {point.op} operation"
     if point.dtype.name not in MPI_DTYPES:
-        return f"the type is {point.dtype.name}: no 16-bit type is handed to an MPI reduction"
+        return f"the sweep does not pass {point.dtype.name} to MPI reductions"
     return None

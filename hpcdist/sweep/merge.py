@@ -1,4 +1,4 @@
-"""Sweeps of several jobs, without MPI: `hpcdist merge` makes one report of them, `hpcdist compare` compares two."""
+"""`hpcdist merge` and `hpcdist compare`: combine and compare the JSON results of sweeps. Neither needs MPI."""
 
 from __future__ import annotations
 
@@ -25,21 +25,26 @@ from hpcdist.util.sizes import format_bytes
 
 FILE = click.Path(dir_okay=False, path_type=Path)
 REPORT = click.Path(exists=True, dir_okay=False, path_type=Path)
-LEAST = 0.05  # the least change of the median that is one, however quiet the samples were
+LEAST = 0.05  # smallest relative change of the median that is reported, even without noise
 ROW = "{:<30}  {:>9}  {:>12}  {:>12}  {:>7}  {}"
 
 
 @click.command()
 @click.argument("sweeps", nargs=-1, required=True, type=REPORT)
-@click.option("--json", "json_", type=FILE, help="Write all results to this file.")
-@click.option("--csv", type=FILE, help="Write all results to this file.")
-@click.option("--figure", "figure_", type=FILE, help="Draw busbw over size, a panel for each number of ranks.")
+@click.option("--json", "json_", type=FILE, help="Write the merged results to this JSON file.")
+@click.option("--csv", type=FILE, help="Write the merged results to this CSV file.")
+@click.option(
+    "--figure",
+    "figure_",
+    type=FILE,
+    help="Plot busbw against size, one panel per rank count, to this .png or .svg file (both if no such suffix).",
+)
 @click.option(
     "--ratios",
     type=FILE,
-    help="Draw the MPI library's time over ours, files as for --figure.",
+    help="Plot the speed-up of hpcdist over the MPI library to this .png or .svg file (both if no such suffix).",
 )
-@click.option("--tune", "table", type=FILE, help='Write the selection table that algorithm="auto" reads.')
+@click.option("--tune", "table", type=FILE, help='Write a selection table for algorithm="auto" to this file.')
 @reported(OSError, ValueError)
 def merge(
     sweeps: tuple[Path, ...],
@@ -49,15 +54,15 @@ def merge(
     ratios: Path | None,
     table: Path | None,
 ) -> None:
-    """Put together what several sweeps wrote with --json.
+    """Merge the files that several sweeps wrote with --json.
 
         hpcdist merge sweep-*-nodes.json --figure busbw --tune selection.json
 
-    A point that several of them measured counts as in the latest. The exit code is 1 if any element was wrong.
+    If several sweeps measured the same case, the latest result is used. The exit code is 1 if any element was wrong.
     """
     heads, records, owners = collect(sweeps)
     for head in heads:
-        remark = ", interrupted: only its first sizes are there" if head["interrupted"] else ""
+        remark = ", interrupted: the results are incomplete" if head["interrupted"] else ""
         click.echo(f"{head['file']}: {head['machine']['ranks']} ranks, {head['start_time']}{remark}")
     for line in report.answer(records):
         click.echo(line)
@@ -76,10 +81,13 @@ def merge(
 
 
 def collect(paths: tuple[Path, ...]) -> tuple[list[dict[str, Any]], list[Record], list[int]]:
-    """The heads of all reports, by number of ranks and then by time; their records without repetitions; whose each is.
+    """Read sweep files and return (headers, records, index of each record's header).
+
+    The headers are sorted by rank count and then by start time. Of duplicate measurements, only the latest is kept.
 
     Raises:
-        OSError, ValueError: if a file cannot be read or is no report of a sweep.
+        OSError: If a file cannot be read.
+        ValueError: If a file is not a sweep result.
     """
     reports = [report for path in paths for report in _reports(path)]
     reports.sort(key=lambda report: (report[0]["machine"]["ranks"], datetime.fromisoformat(report[0]["start_time"])))
@@ -88,7 +96,7 @@ def collect(paths: tuple[Path, ...]) -> tuple[list[dict[str, Any]], list[Record]
 
 
 def _reports(path: Path) -> list[tuple[dict[str, Any], list[Record]]]:
-    """The head and the records of a sweep, or of all that were merged into a file."""
+    """Return (header, records) for each sweep in a file; a merged file contains several."""
     head, records = read_json(path)
     if "sweeps" not in head:
         return [({"file": str(path), **head}, records)]
@@ -121,7 +129,7 @@ def _write_json(path: Path, heads: list[dict[str, Any]], records: list[Record], 
         "model": _model(heads),
         "interrupted": any(head["interrupted"] for head in heads),
         "sweeps": heads,
-        "owners": owners,  # of each result, its sweep
+        "owners": owners,  # for each result, its index in "sweeps"
         "results": [asdict(record) for record in records],
     }
     atomic_files.write_text(path, typed_json.text(document))
@@ -133,11 +141,11 @@ def _write_table(path: Path, heads: list[dict[str, Any]], rules: Sequence[Rule])
 
 
 def _model(heads: list[dict[str, Any]]) -> dict[str, Any]:
-    """The prices that the sweep with most ranks found: numbers of ranks that nobody measured are mostly larger."""
+    """Return the cost model of the sweep with the most ranks, because unmeasured rank counts are usually larger."""
     return heads[-1]["model"]
 
 
-# --- two of them beside each other ---
+# --- compare ---
 
 
 @click.command()
@@ -145,11 +153,11 @@ def _model(heads: list[dict[str, Any]]) -> dict[str, Any]:
 @click.argument("after", type=REPORT)
 @reported(OSError, ValueError)
 def compare(before: Path, after: Path) -> None:
-    """Set the sweep AFTER beside the sweep BEFORE, case by case.
+    """Compare the sweep results in AFTER with those in BEFORE, case by case.
 
-    A case is faster or slower where the medians are further apart than 5 %, and further than the samples of both sweeps
-    scatter: from their fastest to their median, or of sweeps with --repeat from run to run. The exit code is 1 if any
-    case is slower.
+    A case counts as faster or slower if the medians differ by more than 5 % and by more than the noise of both sweeps.
+    The noise is the ratio of the median to the fastest sample, or the run-to-run spread of a sweep with --repeat. The
+    exit code is 1 if any case is slower.
     """
     (_, old, _), (_, new, _) = collect((before,)), collect((after,))
     known = {point(each): each for each in old}
@@ -160,38 +168,38 @@ def compare(before: Path, after: Path) -> None:
         click.echo(line)
     alone = len(old) + len(new) - 2 * len(pairs)
     if alone:
-        click.echo(f"{alone} cases are in one of the two only")
+        click.echo(f"{alone} cases appear in only one of the two sweeps")
     sys.exit(int(any(verdict(*pair) == "slower" for pair in pairs)))
 
 
 def text(pairs: Sequence[tuple[Record, Record]]) -> Iterator[str]:
-    """A line for each case that differs, and what it comes to for each algorithm."""
+    """Yield a line for each (before, after) pair that differs, followed by a summary line per algorithm."""
     yield ROW.format("algorithm, segment", "size", "before (us)", "after (us)", "ratio", "")
     for old, new in pairs:
-        if (said := verdict(old, new)) != "even":
+        if (change := verdict(old, new)) != "even":
             what = f"{_name(new)}, {segment_name(new.segment_nbytes)}"
             us = (each.time_us_p50 for each in (old, new))
-            where = f"{said}: {new.ranks} ranks, {new.dtype}, {new.op}, {new.placement}"
+            where = f"{change}: {new.ranks} ranks, {new.dtype}, {new.op}, {new.placement}"
             yield ROW.format(what, format_bytes(new.nbytes), *map(digits, us), f"{ratio(old, new):.2f}", where)
     for name, group in grouped(pairs, lambda pair: _name(pair[1])).items():
         mean = geometric_mean(ratio(*pair) for pair in group)
         verdicts = [verdict(*pair) for pair in group]
         counts = ", ".join(f"{verdicts.count(each)} {each}" for each in ("faster", "even", "slower"))
-        yield f"{name}: {mean:.3f} of the time before, the geometric mean of {len(group)} cases: {counts}"
+        yield f"{name}: after / before = {mean:.3f} (geometric mean of {len(group)} cases): {counts}"
 
 
 def _name(record: Record) -> str:
-    """The algorithm, and of which collective it is where that is no all-reduce."""
+    """Return the algorithm's name, prefixed with the collective unless that is all-reduce."""
     return record.algorithm if record.collective == ALLREDUCE else f"{record.collective} {record.algorithm}"
 
 
 def ratio(old: Record, new: Record) -> float:
-    """The median time after over that before."""
+    """Return the new median time divided by the old one."""
     return new.time_us_p50 / old.time_us_p50
 
 
 def verdict(old: Record, new: Record) -> str:
-    """Whether a case is faster, even or slower, given how its samples scatter."""
+    """Return "faster", "even" or "slower", allowing for the measurement noise of both records."""
     noise = max(old.scatter, new.scatter)
     change = ratio(old, new)
     if 1 / max(noise, 1 + LEAST) <= change <= max(noise, 1 + LEAST):

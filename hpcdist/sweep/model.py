@@ -1,4 +1,4 @@
-"""What a message, a byte and a reduced byte cost here and now: the prices of `cost.Model`."""
+"""Fit the parameters of `cost.Model` (latency, transfer time and reduction time) by measuring the current ranks."""
 
 from __future__ import annotations
 
@@ -18,33 +18,36 @@ from hpcdist.sweep.measure import sample
 from hpcdist.transport.mpi import transport_of
 from hpcdist.util.sampling import order
 
-SMALL, LARGE = 8, 1 << 20  # bytes: the first is all latency, the second nearly all bandwidth
-# Messages of a rank in one step, at most, and to how many peers. Algorithms send several on one connection, too, which
-# costs less: 180 us each instead of 295, on 16 virtual hosts.
+SMALL, LARGE = 8, 1 << 20  # message sizes in bytes: latency-bound and bandwidth-bound
+# Maximum messages per rank in one step, and number of peers. Algorithms also send several messages on one connection,
+# which is cheaper: 180 us each instead of 295 us on 16 virtual hosts.
 SEVERAL, PEERS = 8, 6
-STEPS = 8  # of small messages, one after the other, so that the start of a plan weighs little
+STEPS = 8  # consecutive steps of small messages, to amortize the cost of starting a program
 BATCHES = 9
-SECONDS = 0.02  # how long a batch shall run
+SECONDS = 0.02  # target duration of a batch
 WARM_UP = 1.0  # seconds
-AFTER_LULL = 16, 8, 4, 2, 1  # messages after a lull are so many times smaller than large ones
-LONGEST_LULL = 0.2  # seconds in which a link may become ready for a burst
+AFTER_LULL = 16, 8, 4, 2, 1  # divisors of the large size that give the message sizes of the burst test
+LONGEST_LULL = 0.2  # maximum seconds to wait for a link's burst allowance to refill
 
-Steps = Sequence[Sequence[Ints]]  # to whom each rank sends, for each message of each step
+Steps = Sequence[Sequence[Ints]]  # destination ranks, indexed by step, message and sending rank
 
 
 def fit(comm: MPI.Intracomm, topology: Sequence[int], large: int = LARGE) -> Model:
-    """Fit the price model by exchanges and a local sum, in a few seconds; collective.
+    """Fit the cost model by timing message exchanges and a local reduction. Collective over `comm`.
 
-    All ranks of a node exchange at the same time, as they do in a step of an all-reduce, so that shared
-    cores have their price. Between nodes one rank of each exchanges, since the model itself shares out a
-    node's link: with both neighbours, in pairs (of two nodes the neighbours are one), several messages
-    at once, and one message alone; last large messages after a lull. What exchanges is a program like
-    that of a plan. The slowest rank counts.
+    The fit takes a few seconds. Within a node, all ranks exchange messages at once, as in an all-reduce step, so that
+    the result includes contention for cores. Between nodes, only one rank per node takes part, because the model itself
+    divides a node's link among its ranks. The inter-node patterns are a ring, pairwise exchange, several messages at
+    once, a single message, and large messages after an idle period. The messages are sent by the same kind of program
+    that a plan uses, and each time is that of the slowest rank.
 
     Args:
-        comm: the communicator.
-        topology: node number of each rank.
-        large: bytes of a large message between nodes, and of the sum.
+        comm: The communicator.
+        topology: Node number of each rank.
+        large: Size in bytes of a large inter-node message and of the local reduction.
+
+    Returns:
+        The fitted model, which is identical on all ranks.
     """
     nodes = len(set(topology))
     node = MPI.Intracomm(comm.Split(topology[comm.rank], comm.rank))
@@ -55,7 +58,7 @@ def fit(comm: MPI.Intracomm, topology: Sequence[int], large: int = LARGE) -> Mod
     gamma = _seconds(comm, [lambda: np.add(ours, theirs, out=ours)])[0] / large
     node.Free()
     heads.Free()
-    between = replace(comm.bcast(found), gamma=gamma)  # the heads agree, and rank 0 is one of them
+    between = replace(comm.bcast(found), gamma=gamma)  # all ranks of `heads`, including rank 0, have the same fit
     node_alpha, node_beta = np.max(comm.allgather([node_alpha, node_beta]), axis=0).tolist()
     if nodes == 1:
         return Model(node_alpha, node_beta, between.gamma)
@@ -63,7 +66,7 @@ def fit(comm: MPI.Intracomm, topology: Sequence[int], large: int = LARGE) -> Mod
 
 
 def _between(heads: MPI.Intracomm, large: int) -> Model:
-    """The prices between nodes, of which one rank each calls this; those of a pair are None if there is but one."""
+    """Fit the inter-node parameters on `heads`, which has one rank per node. `pair_beta` is None for two nodes."""
     size, around = heads.size, _neighbours(heads.size)
     _warm_up(heads, STEPS * [[around]])
     small = fit_latencies(heads)
@@ -75,31 +78,32 @@ def _between(heads: MPI.Intracomm, large: int) -> Model:
 
 
 def fit_latencies(heads: MPI.Intracomm) -> Model:
-    """Only the prices of small messages, `alpha`, `lone_alpha` and `gap`; collective over one rank of each node."""
+    """Fit only `alpha`, `lone_alpha` and `gap`. Collective over `heads`, which has one rank per node."""
     size, several = heads.size, min(SEVERAL, heads.size - 1)
     together = [_neighbours(size, 1 + number % PEERS) for number in range(several)]
-    steps = [STEPS * [[_neighbours(size)]], [[to] for to in STEPS // 2 * _to_and_fro(size)], STEPS * [together]]
+    steps = [STEPS * [[_neighbours(size)]], [[to] for to in STEPS // 2 * _ping_pong(size)], STEPS * [together]]
     alpha, lone_alpha, of_several = (each / STEPS for each in _seconds_of(heads, steps, SMALL))
     gap = min(alpha, max(0.0, of_several - alpha) / (several - 1)) if several > 1 else None
     return Model(alpha, 0.0, 0.0, lone_alpha=min(alpha, lone_alpha), gap=gap)
 
 
 def _warm_up(comm: MPI.Intracomm, steps: Steps) -> None:
-    """Pass small messages on for a while: the first ones are slower, where ranks share cores for a second."""
-    program = _passing_on(comm, steps, SMALL)
+    """Exchange small messages for `WARM_UP` seconds; ranks that share cores are slower for about that long."""
+    program = _forwarding_program(comm, steps, SMALL)
     sample(comm, program, _calls(comm, program, WARM_UP))
     program.free()
 
 
 def fit_burst(heads: MPI.Intracomm, alpha: float, beta: float, large: int) -> tuple[float, float]:
-    """(burst, burst_beta): bytes that links have saved up after a while of small messages, and the price of one then.
+    """Return (burst, burst_beta): the bytes that a nearly idle link can send as a burst, and the seconds per such byte.
 
-    Both are 0 if no size up to `large` takes less than half as long as in a row. Collective over one rank of each node.
+    Both are 0 unless some size up to `large` is at least twice as fast after an idle period as in steady state.
+    Collective over `heads`, which has one rank per node.
     """
     around = [[_neighbours(heads.size)]]
-    small, seconds = _passing_on(heads, around, SMALL), {}
+    small, seconds = _forwarding_program(heads, around, SMALL), {}
     for nbytes in (large // times for times in AFTER_LULL):
-        program, batches = _passing_on(heads, around, nbytes), []
+        program, batches = _forwarding_program(heads, around, nbytes), []
         for _ in range(BATCHES):
             sample(heads, small, math.ceil(min(LONGEST_LULL, 2 * nbytes * beta) / alpha))
             batches.append(sample(heads, program, 1))
@@ -113,40 +117,40 @@ def fit_burst(heads: MPI.Intracomm, alpha: float, beta: float, large: int) -> tu
 
 
 def _neighbours(size: int, distance: int = 1) -> Ints:
-    """To whom each rank sends: around the circle."""
+    """Return each rank's destination in a ring: the rank `distance` places ahead."""
     return (np.arange(size) + distance) % size
 
 
 def _partners(size: int) -> Ints:
-    """To whom each rank sends: to each other in pairs; a last one alone sends to nobody, -1."""
+    """Return each rank's partner in a pairwise exchange, or -1 for an unpaired last rank."""
     partner = np.arange(size) ^ 1
     return np.where(partner < size, partner, -1)
 
 
-def _to_and_fro(size: int) -> list[Ints]:
-    """To whom each rank sends in two steps: rank 0 to rank 1, then rank 1 to rank 0; the others to nobody."""
+def _ping_pong(size: int) -> list[Ints]:
+    """Return the destinations for a two-step ping-pong between ranks 0 and 1, with -1 for idle ranks."""
     nobody = np.full(size - 1, -1)
     return [np.insert(nobody, 0, 1), np.insert(nobody, 1, 0)]
 
 
 def _exchange(comm: MPI.Intracomm, receivers: Ints) -> tuple[float, float]:
-    """(alpha, beta) of sending to one rank while receiving from one."""
+    """Measure (alpha, beta) while every rank sends to one rank and receives from one rank."""
     small = _seconds_of(comm, [STEPS * [[receivers]]], SMALL)[0] / STEPS
     large = _seconds_of(comm, [[[receivers]]], LARGE)[0]
     return small, max(0.0, large - small) / (LARGE - SMALL)
 
 
 def _seconds_of(comm: MPI.Intracomm, ways: Sequence[Steps], nbytes: int) -> list[float]:
-    """Seconds in which messages are passed on in each of several ways, which take turns."""
-    programs = [_passing_on(comm, steps, nbytes) for steps in ways]
+    """Return the seconds that each communication pattern in `ways` takes with messages of `nbytes`."""
+    programs = [_forwarding_program(comm, steps, nbytes) for steps in ways]
     seconds = _seconds(comm, programs)
     for program in programs:
         program.free()
     return seconds
 
 
-def _passing_on(comm: MPI.Intracomm, steps: Steps, nbytes: int) -> BoundProgram:
-    """Send what came in the step before, and nothing else, as plans do it; steps say to whom, once for each message."""
+def _forwarding_program(comm: MPI.Intracomm, steps: Steps, nbytes: int) -> BoundProgram:
+    """Build a program in which each step forwards the messages received in the previous step, without reducing."""
     transport = transport_of(comm)
     chunks = 2 * max(map(len, steps))
     schedule = Schedule("passing on", comm.size, chunks, [_step(to, number % 2) for number, to in enumerate(steps)])
@@ -157,7 +161,7 @@ def _passing_on(comm: MPI.Intracomm, steps: Steps, nbytes: int) -> BoundProgram:
 
 
 def _step(receivers: Sequence[Ints], old: int) -> Step:
-    """Every message has two chunks, of which one is sent and the other one filled."""
+    """Build a step in which each message sends one of its two chunks (number `old`) and receives into the other."""
     rows = []
     for first, to in zip(range(0, 2 * len(receivers), 2), receivers, strict=True):
         senders = np.flatnonzero(to >= 0)
@@ -166,7 +170,7 @@ def _step(receivers: Sequence[Ints], old: int) -> Step:
 
 
 def _seconds(comm: MPI.Intracomm, calls: Sequence[Callable[[], object]]) -> list[float]:
-    """Seconds that each of several calls takes within a batch: the median over batches in turn, on the slowest rank."""
+    """Return the seconds per call for each of `calls`: the median of interleaved batches, on the slowest rank."""
     numbers = [_calls(comm, call, SECONDS) for call in calls]
     batches: list[list[float]] = [[] for _ in calls]
     for turn in range(BATCHES):
@@ -176,5 +180,5 @@ def _seconds(comm: MPI.Intracomm, calls: Sequence[Callable[[], object]]) -> list
 
 
 def _calls(comm: MPI.Intracomm, call: Callable[[], object], seconds: float) -> int:
-    """How many take so long, the same on all ranks."""
+    """Return the number of calls (at least 3) that take about `seconds`. The result is identical on all ranks."""
     return max(3, int(seconds / comm.allreduce(sample(comm, call, 3), MPI.MAX)))

@@ -1,4 +1,4 @@
-"""What a sweep is asked to do: the command line, read."""
+"""The parsed options of `hpcdist sweep`, and the algorithms, sizes and files that follow from them."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from hpcdist.sweep.record import figure_paths, of_library
 
 @dataclass(frozen=True)
 class Options:
-    """One field per option; the help of `hpcdist sweep` says what each means."""
+    """The options of a sweep, with one field per command-line option. See `hpcdist sweep --help`."""
 
     algorithms: tuple[str, ...]
     library: bool
@@ -55,20 +55,24 @@ class Options:
     ratios: Path | None = None
     sizes: tuple[int, ...] = ()  # in place of the range from min_bytes to max_bytes
     racks: int = 1  # above 1, the algorithms treat this many blocks of consecutive ranks as nodes
-    parts: int = 1  # of equal length in a buffer
+    parts: int = 1  # number of equal-length shards in a buffer
 
     @property
     def what(self) -> Collective:
-        """What there is to know of the collective."""
+        """The description of the collective to measure."""
         return COLLECTIVES[self.collective]
 
     @property
     def everything(self) -> bool:
-        """Whether all algorithms are to be measured."""
+        """Whether the options list all algorithms of the collective."""
         return set(self.algorithms) == set(self.what.algorithms)
 
     def sensible(self, topology: Sequence[int], slow: Sequence[int] = ()) -> Options:
-        """The same for these ranks: of all algorithms those that make sense here, and one that spares slow ranks."""
+        """Return a copy of the options that is adapted to the ranks in `topology`.
+
+        If all algorithms were requested, drop those that do not apply, and add the straggler-aware algorithm if `slow`
+        lists ranks with slow links.
+        """
         found = replace(self, parts=len(topology)) if self.what.parted else self
         if not self.everything:
             return found
@@ -77,7 +81,7 @@ class Options:
         return replace(found, algorithms=(*names, *spares))
 
     def _fits(self, name: str, topology: Sequence[int]) -> bool:
-        """Whether there is such an algorithm here; hierarchical may be but one of the others."""
+        """Return whether algorithm `name` applies to `topology`. Without a hierarchy, "hierarchical" is redundant."""
         if name == "hierarchical":
             return layered(topology)
         try:
@@ -87,27 +91,27 @@ class Options:
         return True
 
     def schedule(self, name: str, topology: Sequence[int]) -> Schedule:
-        """That of an algorithm. Raises: ValueError if there is none for so many ranks."""
+        """Return the schedule of algorithm `name`. Raises ValueError if it does not support this number of ranks."""
         return schedule_of(Signature(self.collective, 0, "", "", name), len(topology), topology)
 
     @property
     def names(self) -> tuple[str, ...]:
-        """All that is measured: our algorithms, then the library."""
+        """The names to measure: the hpcdist algorithms, followed by the MPI call if enabled."""
         ours = tuple(name for name in self.algorithms if not of_library(name))
         return (*ours, self.what.library) if self.library else ours
 
     @property
     def segments(self) -> tuple[int | None, ...]:
-        """Bytes of a segment to measure with; None is the executor's choice."""
+        """The segment sizes to measure, in bytes. None leaves the size to the executor."""
         return self.segment_bytes or (None,)
 
     @property
     def effort(self) -> Effort:
-        """How much to measure per case."""
+        """The measurement budget per case."""
         return Effort(self.timing, self.samples, self.iterations, self.time_limit, self.warmup)
 
     def points(self) -> list[Point]:
-        """All types, operations and sizes, the sizes of each in ascending order."""
+        """Return every combination of dtype, operation and size, with sizes in ascending order."""
         dtypes = [np.dtype(DTYPES[name]) for name in self.dtype]
         ops = self.op if self.what.reduces else ("none",)
         return [
@@ -115,7 +119,7 @@ class Options:
         ]
 
     def _counts(self, dtype: np.dtype) -> Iterable[int]:
-        """Sizes in whole elements, one at the least in each part."""
+        """Return the element count for each size, rounded down to equal shards of at least one element."""
         nbytes, sizes = self.min_bytes, sorted(self.sizes)
         while not self.sizes and nbytes <= self.max_bytes:
             sizes.append(nbytes)
@@ -124,25 +128,25 @@ class Options:
 
     @property
     def nothing_to_measure(self) -> bool:
-        """Whether no algorithm that was asked for can be measured at any point."""
+        """Whether none of the requested algorithms can be measured at any point."""
         points = self.points()
         names = (*self.names, self.what.library) if self.library_algorithms else self.names
         return all(refused(name, point) for name in names for point in points)
 
     @property
     def files(self) -> list[Path]:
-        """All files to write."""
+        """The paths of all output files."""
         figures = [path for given in (self.figure, self.ratios) if given for path in figure_paths(given)]
         return [*filter(None, (self.json, self.csv, self.tune)), *figures]
 
     @property
     def named_twice(self) -> Path | None:
-        """A file that is to be written twice, the second time over the first, or None."""
+        """A path that is used for more than one output, or None."""
         resolved = [path.resolve() for path in self.files]
         return next((path for path in resolved if resolved.count(path) > 1), None)
 
     def problem_with_files(self) -> str | None:
-        """Why a file that was asked for cannot be written, or None; missing folders are made."""
+        """Create missing output directories. Return an error message if a file cannot be written, or None."""
         for path in self.files:
             try:
                 path.parent.mkdir(parents=True, exist_ok=True)
@@ -153,5 +157,5 @@ class Options:
         return None
 
     def as_json(self) -> dict[str, Any]:
-        """The options as JSON holds them."""
+        """Return the options as a JSON-serializable dictionary."""
         return {name: str(value) if isinstance(value, Path) else value for name, value in asdict(self).items()}

@@ -1,4 +1,4 @@
-"""Over which paths device buffers travel in a sweep: ours by those asked for, the MPI library's by those it knows."""
+"""Determine the data paths (host, staged, aware, peer) on which a sweep can measure each algorithm."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from hpcdist.sweep.record import of_library
 
 @dataclass(frozen=True)
 class Paths:
-    """The paths of a sweep.
+    """The data paths that are available to a sweep.
 
     Attributes:
-        taken: for each path asked for, the one that a plan takes; they differ for "auto".
-        impossible: for each of the others, why not.
-        not_shared: why host buffers cannot pass through memory that all ranks share; "" if they can.
+        taken: Maps each usable requested path to the path that a plan uses. The two differ for "auto".
+        impossible: Maps each unusable requested path to the reason.
+        not_shared: The reason why host buffers cannot use the `shared` algorithm, or "" if they can.
     """
 
     taken: Mapping[str, str]
@@ -32,9 +32,10 @@ class Paths:
     not_shared: str = ""
 
     def of(self, algorithm: str) -> tuple[str, ...]:
-        """The paths on which to measure an algorithm.
+        """Return the paths on which to measure `algorithm`.
 
-        The MPI library gets a copy in host memory, and the device buffer itself where it is known to take it.
+        With device buffers, the MPI library is always measured with staging through host memory, and also on the device
+        buffer directly if the `aware` path is in use.
         """
         taken = self.taken.values()
         if of_library(algorithm) and HOST not in taken:
@@ -45,11 +46,11 @@ class Paths:
         return tuple(self.taken)
 
 
-ON_HOST = Paths({AUTO: HOST}, not_shared="nobody looked")
+ON_HOST = Paths({AUTO: HOST}, not_shared="shared memory support was not checked")
 
 
 def on_host(comm: MPI.Intracomm) -> Paths:
-    """What host buffers can do here, seen by binding a plan; collective."""
+    """Return the paths for host buffers, trying a plan to see whether `shared` works. Collective over `comm`."""
     try:
         calls.plan(comm, np.empty(1, np.float32), algorithm=SHARED).close()
     except ArgumentError as error:
@@ -58,10 +59,10 @@ def on_host(comm: MPI.Intracomm) -> Paths:
 
 
 def find(comm: MPI.Intracomm, accelerator: Accelerator, asked: Sequence[str]) -> Paths:
-    """Which of the paths asked for can be taken by device buffers, seen by binding a plan; collective.
+    """Try a plan on each path in `asked` to see which ones work for device buffers. Collective over `comm`.
 
     Raises:
-        AgreedError: on all ranks, if none can.
+        AgreedError: On all ranks, if none of the paths is available.
     """
     buffer = accelerator.empty(1, np.float32)
     taken, impossible = {}, {}
@@ -74,5 +75,5 @@ def find(comm: MPI.Intracomm, accelerator: Accelerator, asked: Sequence[str]) ->
         taken[path] = plan.path
         plan.close()
     why = "; ".join(f"{path}: {text}" for path, text in impossible.items())
-    agree(comm, bool(taken), f"no path that was asked for can be taken. {why}")
+    agree(comm, bool(taken), f"none of the paths in --path is available. {why}")
     return Paths(taken, impossible)

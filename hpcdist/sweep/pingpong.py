@@ -1,6 +1,6 @@
-"""Messages between two ranks, there and back: what latency and bandwidth all the rest is made of.
+"""Ping-pong benchmark: point-to-point latency and bandwidth between two ranks.
 
-One pair is measured inside a node and one between nodes, where there are such; the other ranks sleep meanwhile.
+The sweep measures one pair within a node and one pair across nodes, if such pairs exist. The other ranks sleep.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ Pair = tuple[int, int]
 
 
 def names(topology: Sequence[int]) -> tuple[str, ...]:
-    """The pairs to measure, as "MPI_Send 0-1".
+    """Return the names of the rank pairs to measure, such as "MPI_Send 0-1".
 
     Raises:
-        AgreedError: if there is but one rank; on all, as all know the topology.
+        AgreedError: If there is only one rank.
     """
     if len(topology) == 1:
-        raise AgreedError("a ping-pong takes two ranks, and there is one: start more, as by hpcdist run -n 2")
+        raise AgreedError("--collective pingpong needs at least 2 ranks, got 1; launch with hpcdist run -n 2")
     first = {node: topology.index(node) for node in set(topology)}
     inside = ((first[node], rank) for rank, node in enumerate(topology) if first[node] != rank)
     between = ((0, rank) for node, rank in sorted(first.items()) if rank)
@@ -32,13 +32,13 @@ def names(topology: Sequence[int]) -> tuple[str, ...]:
 
 
 def pair_of(name: str) -> Pair:
-    """The ranks that a name tells."""
+    """Parse the two ranks from a name such as "MPI_Send 0-1"."""
     first, second = name.split()[1].split("-")
     return int(first), int(second)
 
 
 def call(comm: MPI.Intracomm, pair: Pair, source: NDArray, target: NDArray) -> Callable[[], object]:
-    """A message from the first of a pair to the second and one back; nothing on other ranks."""
+    """Return a function that performs one round trip between the ranks of `pair`, and does nothing on other ranks."""
     if comm.rank not in pair:
         return lambda: None
     leads, peer = comm.rank == pair[0], sum(pair) - comm.rank

@@ -1,6 +1,6 @@
-"""One measured result, and the JSON and CSV files that hold them all.
+"""Sweep results and their JSON and CSV files.
 
-Times are microseconds and bandwidths decimal GB/s, as nccl-tests prints them, since people read these files.
+Because people read these files, times are in microseconds and bandwidths in decimal GB/s, as in nccl-tests.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from hpcdist.util.sizes import format_bytes
 T = TypeVar("T")
 
 VERSION = 1
-WHOLE = 1 << 30  # bytes of a segment from which on messages are whole: no message is larger
-LIBRARY = COLLECTIVES[ALLREDUCE].library  # the name under which the MPI library's own all-reduce stands beside ours
-CALL = "MPI_"  # before the name of any of its calls
-FIXED = "library:"  # and before the names of its algorithms, where each is measured by itself
+WHOLE = 1 << 30  # maximum message size in bytes; a segment size this large means no segmentation
+LIBRARY = COLLECTIVES[ALLREDUCE].library  # algorithm name of the MPI library's default all-reduce
+CALL = "MPI_"  # name prefix of the MPI library's calls
+FIXED = "library:"  # name prefix of the MPI library's individually forced algorithms
 FIGURES = (".png", ".svg")
 
 
@@ -35,7 +35,7 @@ TIMES = tuple(f"time_us_{what}" for what in ("min", "p50", "mean", "p95", "p99",
 
 
 def statistics(seconds: NDArray[np.float64]) -> dict[str, Any]:
-    """`TIMES` of a record, from its samples in seconds; a percentile is a sample that was really measured."""
+    """Return the `TIMES` fields of a record [us] from samples in seconds. Percentiles are not interpolated."""
     us = seconds * 1e6
     p50, p95, p99 = np.percentile(us, (50, 95, 99), method="inverted_cdf").tolist()
     return dict(zip(TIMES, (us.min().item(), p50, us.mean().item(), p95, p99, us.max().item()), strict=True))
@@ -43,19 +43,25 @@ def statistics(seconds: NDArray[np.float64]) -> dict[str, Any]:
 
 @dataclass(frozen=True)
 class Record:
-    """One algorithm at one point in one placement on one path: how long it took, what it sent, whether it was right.
+    """The result of one case: an algorithm at one size, dtype, operation, placement and data path.
 
-    `iterations` operations ran back to back in each of `samples` samples, of which the times tell [us], each that of
-    the slowest rank; bandwidths are of the median time.
-    `sent_bytes` is what a rank sends, the mean over ranks, and `sent_bytes_max` what the busiest one sends,
-    both counted as if chunks were of equal length. These, the prediction and the segment are None for the MPI
-    library, which does not tell; one of its own algorithms may have been given a segment, though. `wrong` counts
-    elements over all ranks, and is None if nothing was checked. `memory` is where the buffers lie, "host" or the kind
-    of device, and `path` how they travel, "host" for host memory; nothing is predicted for device memory. `executor` is
-    who ran the plan, as "compiled" or "bounce_buffers"; None for the MPI library, which has none.
-
-    Of several sweeps in a row there are `runs`, and each statistic is the median over them; the medians of the single
-    runs are from `run_us_min` to `run_us_max` [us], None for one run.
+    Attributes:
+        segment_nbytes: Segment size. None for the MPI library, unless a segmented algorithm was forced.
+        samples: Number of samples. Each is the time per operation on the slowest rank.
+        iterations: Back-to-back operations per sample.
+        time_us_p50: Median of the samples [us]. The other `time_us_*` fields are further statistics of the samples.
+        algbw: Algorithm bandwidth at the median time [GB/s].
+        busbw: Bus bandwidth at the median time [GB/s].
+        sent_bytes: Mean bytes sent per rank, assuming equal-length chunks. None for the MPI library.
+        sent_bytes_max: Bytes sent by the busiest rank, under the same assumption. None for the MPI library.
+        predicted_us: Cost model prediction [us]. None for the MPI library, `shared` and device memory.
+        wrong: Number of wrong elements over all ranks, or None if the result was not checked.
+        memory: "host", or the kind of device that holds the buffers.
+        path: Data path; "host" for host memory.
+        executor: The executor that ran the plan, such as "compiled" or "bounce_buffers". None for the MPI library.
+        runs: Number of runs (--repeat). Each time statistic is the median over the runs.
+        run_us_min: Lowest median of a single run [us], or None if there was one run.
+        run_us_max: Highest median of a single run [us], or None if there was one run.
     """
 
     algorithm: str
@@ -95,7 +101,7 @@ class Record:
 
     @classmethod
     def of_runs(cls, runs: Sequence[Record]) -> Record:
-        """The record of a point that was measured in several runs; what was wrong in one of them stays so."""
+        """Combine the records of repeated runs of one case: take median times, and sum the wrong elements."""
         if len(runs) == 1:
             return runs[0]
         times: dict[str, Any] = {name: float(np.median([getattr(run, name) for run in runs])) for name in TIMES}
@@ -115,7 +121,7 @@ class Record:
 
     @property
     def scatter(self) -> float:
-        """How far a median may be off, as a factor: as runs differ, or in one run from the fastest sample."""
+        """The noise of the median as a factor: the run-to-run spread, or for one run median / fastest sample."""
         p50, (low, high) = self.time_us_p50, self.range
         return max(p50 / low, high / p50) if self.runs > 1 else p50 / self.time_us_min
 
@@ -126,12 +132,12 @@ class Record:
 
 
 def of_library(algorithm: str) -> bool:
-    """Whether this is the MPI library's own, by its own choice of algorithm or by a fixed one."""
+    """Return whether `algorithm` names an MPI call or a forced algorithm of the MPI library."""
     return algorithm.startswith((CALL, FIXED))
 
 
 def point(record: Record) -> tuple:
-    """What tells one measurement from another."""
+    """Return the key that identifies the measured case. Repeated measurements of a case have equal keys."""
     return (
         record.ranks, record.nodes, record.dtype, record.op, record.nbytes,
         record.algorithm, record.segment_nbytes, record.placement, record.timing, record.memory, record.path,
@@ -140,7 +146,7 @@ def point(record: Record) -> tuple:
 
 
 def grouped(records: Iterable[T], key: Callable[[T], Any]) -> dict[Any, list[T]]:
-    """Records, or what else, by key, in the order in which the keys first appear."""
+    """Group items by `key`, in order of first appearance."""
     groups: dict[Any, list[T]] = {}
     for record in records:
         groups.setdefault(key(record), []).append(record)
@@ -148,7 +154,7 @@ def grouped(records: Iterable[T], key: Callable[[T], Any]) -> dict[Any, list[T]]
 
 
 def labels(records: Iterable[Record]) -> dict[tuple[str, int | None], str]:
-    """A name for each (algorithm, segment): the algorithm's, with "/64KiB" where several segments were measured."""
+    """Return a label for each (algorithm, segment size), with a suffix like "/64KiB" if there are several sizes."""
     cases = dict.fromkeys((record.algorithm, record.segment_nbytes) for record in records)
     several = Counter(algorithm for algorithm, _ in cases)
     return {
@@ -158,17 +164,17 @@ def labels(records: Iterable[Record]) -> dict[tuple[str, int | None], str]:
 
 
 def segment_name(segment_nbytes: int | None) -> str:
-    """A segment for people: "64KiB", "whole" for none, "-" where nobody knows."""
+    """Format a segment size for display, such as "64KiB". Return "whole" if unsegmented and "-" if unknown."""
     if segment_nbytes is None:
         return "-"
     return format_bytes(segment_nbytes).replace(" ", "") if 0 < segment_nbytes < WHOLE else "whole"
 
 
 def bandwidths(nbytes: int, seconds: float, ranks: int, collective: str = ALLREDUCE) -> tuple[float, float]:
-    """(algbw, busbw) in GB/s, by nccl-tests' definition: of an all-reduce busbw = algbw * 2(p-1)/p, 0 for a lone rank.
+    """Return (algbw, busbw) in GB/s as nccl-tests defines them.
 
-    busbw is what each link of a flat network must carry where nothing is wasted, so it can be compared with the link's
-    speed for any number of ranks p.
+    For an all-reduce on p ranks, busbw = algbw * 2(p-1)/p, which is 0 for a single rank. busbw is the rate per link of
+    an optimal algorithm on a flat network, so it can be compared with the link speed for any p.
     """
     algbw = nbytes / seconds / 1e9
     return algbw, algbw * COLLECTIVES[collective].carried(ranks)
@@ -176,7 +182,7 @@ def bandwidths(nbytes: int, seconds: float, ranks: int, collective: str = ALLRED
 
 @dataclass
 class Report:
-    """All that a sweep leaves behind, growing point by point: options, fitted prices, what took too long, results."""
+    """The contents of a sweep's JSON file: machine, options, fitted cost model, skipped cases and results so far."""
 
     start_time: str
     command: list[str]
@@ -189,30 +195,30 @@ class Report:
 
 
 def figure_paths(path: Path) -> list[Path]:
-    """The files to write for `--figure path`: that one, or a PNG and an SVG if it names neither."""
+    """Return the files for `--figure path`: `path` if it ends in .png or .svg, otherwise one file of each type."""
     return [path] if path.suffix in FIGURES else [path.with_name(path.name + suffix) for suffix in FIGURES]
 
 
 def write_json(path: Path, report: Report) -> None:
-    """Write the report as JSON, whose list `results` holds a row for each record; the file is whole or absent."""
+    """Write `report` atomically as JSON, with one entry per record in the list `results`."""
     atomic_files.write_text(path, typed_json.text({"version": VERSION, **asdict(report)}))
 
 
-FOREIGN = "not what `hpcdist sweep --json` writes"
+FOREIGN = "not a valid result file of `hpcdist sweep --json`"
 
 
 def read_json(path: Path) -> tuple[dict[str, Any], list[Record]]:
-    """What a sweep wrote: the head of its report, without `results`, and its records.
+    """Read a sweep's JSON file, and return its header (all keys except `results`) and its records.
 
     Raises:
-        OSError: if it cannot be read.
-        ValueError: if it is no report of a sweep.
+        OSError: If the file cannot be read.
+        ValueError: If the file is not a sweep result in a supported format.
     """
     try:
         report = json.loads(path.read_text(encoding="utf-8"))
         refuse_newer(report["version"], VERSION, str(path))
         if report["version"] != VERSION:
-            raise ValueError(f"{path}: version {report['version']} of a sweep's report; this hpcdist reads {VERSION}")
+            raise ValueError(f"{path}: unsupported sweep format version {report['version']}; expected {VERSION}")
         results = report.pop("results")
     except (json.JSONDecodeError, UnicodeDecodeError, KeyError, TypeError, AttributeError) as error:
         raise ValueError(f"{path}: {FOREIGN} ({type(error).__name__}: {error})") from None
@@ -221,5 +227,5 @@ def read_json(path: Path) -> tuple[dict[str, Any], list[Record]]:
 
 
 def write_csv(path: Path, records: Sequence[Record]) -> None:
-    """Write one row per record below a line of names; the file is whole or absent."""
+    """Write `records` atomically as CSV, with a header line and one row per record."""
     atomic_files.write_csv(path, [field.name for field in fields(Record)], map(asdict, records))

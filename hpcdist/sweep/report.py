@@ -1,14 +1,15 @@
-"""A sweep as text: nccl-tests' table, one per algorithm, or one wide table of all."""
+"""Format sweep results as text: one nccl-tests table per algorithm or one wide table, plus header and summary."""
 
 from __future__ import annotations
 
 import math
+import textwrap
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from hpcdist.device.paths import HOST
 from hpcdist.sweep import deviation, tune
-from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, IN_PLACE, OUT_OF_PLACE, PINGPONG
+from hpcdist.sweep.collectives import COLLECTIVES, IN_PLACE, OUT_OF_PLACE, PINGPONG
 from hpcdist.sweep.record import Record, Report, grouped, labels, of_library, segment_name
 from hpcdist.tuning.table import Rule
 from hpcdist.util.sampling import digits
@@ -22,30 +23,43 @@ NCCL_TYPES = {
 PROGRAM = "hpcdist sweep"
 
 BUSBW = "# {words}: busbw = {formula}; algbw = bytes / time, decimal GB/s"
+WIDTH = 100  # columns of a comment line
+PARAMETERS_PER_LINE = 3  # cost model parameters that fit in WIDTH
+
+
+def comment(text: str) -> list[str]:
+    """Wrap `text` into comment lines of at most `WIDTH` columns, without splitting paths or option names."""
+    return textwrap.wrap(
+        text, WIDTH, initial_indent="# ", subsequent_indent="#   ", break_long_words=False, break_on_hyphens=False
+    )
 
 
 def head(report: Report) -> Iterator[str]:
-    """Comment lines: what ran where, what the columns mean, and what to beware of."""
+    """Yield the header comment lines: the machine, definitions of the columns, the cost model and any warnings."""
     machine, config = report.machine, report.config
     yield f"# Collective test starting: {PROGRAM}"
-    yield f"# {machine['mpi']}, {machine['ranks']} ranks on {', '.join(machine['hosts'])} ({machine['cpu']})"
+    hosts = ", ".join(machine["hosts"])
+    yield from comment(f"{machine['mpi']}, {machine['ranks']} ranks on {hosts} ({machine['cpu']})")
     what = COLLECTIVES[config["collective"]]
     yield BUSBW.format(words=what.words, formula=what.formula(machine["ranks"]))
-    unit = "batches of operations back to back" if config["timing"] == "pipelined" else "operations after a barrier"
-    yield f"# time = median over samples ({unit}); a sample is the maximum over ranks"
+    unit = "batches of back-to-back operations" if config["timing"] == "pipelined" else "operations after a barrier"
+    yield f"# time = median over samples ({unit}), each timed on the slowest rank"
     yield f"# executor: {machine['executor']}"
-    yield f"# price model: {prices(report.model)}"
+    parameters = prices(report.model).split(", ")
+    for start in range(0, len(parameters), PARAMETERS_PER_LINE):
+        yield f"# {'' if start else 'cost model:':<11} {', '.join(parameters[start : start + PARAMETERS_PER_LINE])}"
     if machine.get("devices"):
-        yield f"# memory: {devices(machine['devices'])}; times are the host's, from the call until the result is there"
+        yield from comment(f"memory: {devices(machine['devices'])}")
+        yield "# times are measured on the host, from the call until the result is ready"
     if machine["ranks"] == 1:
-        yield "# note: a lone rank sends nothing, so busbw is 0"
+        yield "# note: a single rank sends nothing, so busbw is 0"
     if machine["oversubscribed"]:
         most, cores = max(machine["ranks_per_node"]), machine["cores_per_host"]
-        yield f"# note: {most} ranks share {cores} cores; such timings do not compare with others"
+        yield f"# note: {most} ranks share {cores} cores; these timings are not comparable with other runs"
 
 
 def devices(found: dict[str, Any]) -> str:
-    """The devices in whose memory the buffers lie, and how many ranks share one."""
+    """Describe the devices of a sweep: their kind, models, maximum ranks per device and software versions."""
     most = max(found["ranks_per_device"])
     gpus = [f"{number} x {name}" for name, number in found["names"].items()]
     shared = [f"up to {most} ranks on each"] if most > 1 else []
@@ -54,7 +68,7 @@ def devices(found: dict[str, Any]) -> str:
 
 
 def prices(model: dict[str, float | None]) -> str:
-    """The prices that are set: those of a message in microseconds, those of a byte in nanoseconds."""
+    """Format the cost model parameters that are set, in microseconds per message and nanoseconds per byte."""
     units = {
         "alpha": (1e6, "us/message"),
         "gap": (1e6, "us/message"),
@@ -71,7 +85,7 @@ def prices(model: dict[str, float | None]) -> str:
 
 
 def foot(records: Sequence[Record]) -> Iterator[str]:
-    """nccl-tests' last lines; "out of bounds" counts failed cases, not elements."""
+    """Yield the nccl-tests footer. "Out of bounds values" counts failed cases, not elements."""
     failed, unchecked = (sum(map(of, records)) for of in (lambda r: bool(r.wrong), lambda r: r.wrong is None))
     verdict = "FAILED" if failed else f"in what was checked; {unchecked} NOT CHECKED" if unchecked else "OK"
     mean = sum(record.busbw for record in records) / len(records) if records else 0.0
@@ -84,34 +98,33 @@ def foot(records: Sequence[Record]) -> Iterator[str]:
 
 
 def answer(records: Sequence[Record]) -> Iterator[str]:
-    """Which algorithm of ours is the fastest at each size, beside the library: what one sweeps for.
+    """Yield the closing summary: the fastest hpcdist algorithm at each size, compared with the MPI library.
 
-    Times are geometric means over what was measured of all, as operations and placements.
+    Each time is a geometric mean over the operations and placements that the algorithms have in common.
     """
     groups = grouped(tune.right(records), lambda r: (r.collective, r.ranks, r.nodes, r.dtype, r.memory, r.path))
     for (collective, *where), block in groups.items():
         rows = [_best(nbytes, found) for nbytes, found in grouped(block, lambda r: r.nbytes).items()]
         if any(rows):
             yield "#"
-            what, library = COLLECTIVES[collective].words, f"{COLLECTIVES[collective].library} (us)"
-            yield f"# The fastest of ours, {f'{what}, ' * (collective != ALLREDUCE)}{_where(*where)}"
-            yield ANSWER.format("size", "algorithm", "segment", "time (us)", library, "ours / MPI")
+            yield f"# Fastest hpcdist algorithm: {COLLECTIVES[collective].words}, {_where(*where)}"
+            yield ANSWER.format("size", "algorithm", "segment", "hpcdist (us)", "MPI (us)", "hpcdist / MPI")
             yield from filter(None, rows)
 
 
-ANSWER = "# {:>10}  {:<28}  {:>9}  {:>12}  {:>29}  {:>10}"
+ANSWER = "# {:>10}  {:<28}  {:>9}  {:>12}  {:>12}  {:>13}"
 
 
 def _best(nbytes: int, records: Sequence[Record]) -> str:
-    """The line of a size; nothing without any of ours."""
+    """Return the summary line for one size, or "" if no hpcdist algorithm was measured at that size."""
     times = tune.times_of(records)
     ours = {case: us for case, us in times.items() if not of_library(case[0])}
     if not ours:
         return ""
     name, segment = min(ours, key=ours.__getitem__)
     us, library = ours[name, segment], times.get((COLLECTIVES[records[0].collective].library, None))
-    beside = ("-", "-") if library is None else (digits(library), f"{us / library:.2f}")
-    return ANSWER.format(format_bytes(nbytes), name, segment_name(segment), digits(us), *beside)
+    baseline = ("-", "-") if library is None else (digits(library), f"{us / library:.2f}")
+    return ANSWER.format(format_bytes(nbytes), name, segment_name(segment), digits(us), *baseline)
 
 
 def _where(ranks: int, nodes: int, dtype: str, memory: str, path: str) -> str:
@@ -120,16 +133,17 @@ def _where(ranks: int, nodes: int, dtype: str, memory: str, path: str) -> str:
 
 
 def in_words(rules: Sequence[Rule]) -> Iterator[str]:
-    """What a table takes, for each number of ranks and type; it is of all-reduces only."""
+    """Yield comment lines that list the rules of a selection table, by rank count, dtype and size range."""
     for rule in rules:
-        yield f"# table for all-reduces, {_where(rule.size, rule.nodes, rule.dtype, rule.memory, rule.path)}:"
+        yield f"# Selection table: all-reduce, {_where(rule.size, rule.nodes, rule.dtype, rule.memory, rule.path)}"
+        unbounded = "larger sizes" if len(rule.choose) > 1 else "all sizes"
         for bracket in rule.choose:
-            sizes = "above" if bracket.max_bytes is None else f"up to {format_bytes(bracket.max_bytes)}"
+            sizes = unbounded if bracket.max_bytes is None else f"up to {format_bytes(bracket.max_bytes)}"
             yield f"#   {sizes:<16}  {bracket.algorithm}, segments: {segment_name(bracket.segment_nbytes)}"
 
 
 def nccl(records: Sequence[Record]) -> Iterator[str]:
-    """nccl-tests' header and rows, once for each algorithm, segment and path, type and operation."""
+    """Yield one nccl-tests table for each algorithm, segment size, data path, dtype and operation."""
     blocks = grouped(records, lambda r: (r.algorithm, r.segment_nbytes, r.memory, r.path, r.dtype, r.op, r.collective))
     for (algorithm, *_), block in blocks.items():
         yield from ["#", f"# Algorithm: {', '.join([algorithm, *_how(block[0])])}", "#", *NCCL_HEADER]
@@ -137,7 +151,7 @@ def nccl(records: Sequence[Record]) -> Iterator[str]:
 
 
 def _how(record: Record) -> Iterator[str]:
-    """Between which ranks, in which pieces, by which way and by whom the data was moved."""
+    """Yield the details for a table's title: ping-pong placement, segment size, data path and executor."""
     if record.collective == PINGPONG:
         yield "inside a node" if record.nodes == 1 else "between two nodes"
     if segment_name(record.segment_nbytes) == "whole":
@@ -154,23 +168,23 @@ MODEL_ROW = "# {:<28}  {:>9}  {:>8}  {:>4}  {:>10}  {:>12}  {:>12}"
 
 
 def model(records: Sequence[Record]) -> Iterator[str]:
-    """Predicted beside measured."""
+    """Yield a comment table that compares the measured times with the cost model's predictions."""
     predicted = [record for record in records if deviation.ratio(record) is not None]
-    title = f"Model: predicted time, and how many times as long it took; ! where more than {deviation.SLOW:g} times"
-    yield from _beside(predicted, title, "us", lambda r: digits(r.predicted_us or 0.0), _ratio)
+    title = f"Cost model: predicted time, and measured / predicted time per placement (! if above {deviation.SLOW:g})"
+    yield from _placement_table(predicted, title, "model (us)", lambda r: digits(r.predicted_us or 0.0), _ratio)
 
 
 def runs(records: Sequence[Record]) -> Iterator[str]:
-    """How far the medians of several runs were apart."""
+    """Yield a comment table with the range of the median times over repeated runs."""
     several = [record for record in records if record.runs > 1]
-    title = "Runs: the lowest and the highest median of a run (us)"
-    yield from _beside(several, title, "runs", lambda r: str(r.runs), _range)
+    title = "Repeated runs: range of the median time over the runs (us)"
+    yield from _placement_table(several, title, "runs", lambda r: str(r.runs), _range)
 
 
-def _beside(
+def _placement_table(
     records: Sequence[Record], title: str, column: str, first: Callable[[Record], str], cell: Callable[[Record], str]
 ) -> Iterator[str]:
-    """Comment lines with a cell for each placement, for which nccl-tests' table has no column."""
+    """Yield a comment table with one `cell` per placement, for values that the nccl-tests table has no column for."""
     names = labels(records)
     rows = grouped(records, lambda r: (names[r.algorithm, r.segment_nbytes], r.nbytes, r.dtype, r.op))
     if rows:
@@ -183,17 +197,17 @@ def _beside(
 
 
 def _range(record: Record) -> str:
-    """The medians of the single runs, from the lowest to the highest."""
+    """Format the lowest and highest median of a run, or "-" for a single run."""
     return "-".join(map(digits, record.range)) if record.runs > 1 else "-"
 
 
 def _ratio(record: Record) -> str:
-    """How many times as long as predicted, with a mark if that is slow."""
+    """Format the ratio of measured to predicted time, marked with "!" if the result is slow."""
     found = deviation.ratio(record)
     return "-" if found is None else f"{'! ' if deviation.slow(record) else ''}x{found:.2f}"
 
 
-HALF = "  {:>7}  {:>8}  {:>8}  {:>6}"  # bandwidths two wider than in nccl-tests: 0.000273 GB/s is a number, too
+HALF = "  {:>7}  {:>8}  {:>8}  {:>6}"  # bandwidth columns are 2 wider than in nccl-tests, to fit 0.000273 GB/s
 
 
 def _nccl_header() -> tuple[str, str, str]:
@@ -226,13 +240,13 @@ def _nccl_half(record: Record) -> str:
 
 
 def fit(value: float, width: int) -> str:
-    """A number in `width` characters: as nccl-tests does it from 1 on, below with three digits that say something."""
+    """Format `value` in `width` characters: as nccl-tests does from 1 up, and with three significant digits below 1."""
     decimals = (2 - math.floor(math.log10(value)),) if 0 < value < 1 else (2, 1, 0)
     texts = (f"{value:{width}.{each}f}" for each in decimals)
     return next((text for text in texts if len(text) <= width), f"{value:{width}.{width - 6}e}")
 
 
-# Wide: every record on a line of its own, with what nccl-tests has no column for.
+# Columns of the wide table, which has one line per record: (heading, width, formatter).
 WIDE: tuple[tuple[str, int, Callable[[Record], str]], ...] = (
     ("algorithm", 30, lambda r: r.algorithm),
     ("segment", 8, lambda r: segment_name(r.segment_nbytes)),
@@ -243,12 +257,12 @@ WIDE: tuple[tuple[str, int, Callable[[Record], str]], ...] = (
     ("memory", 6, lambda r: r.memory),
     ("path", 6, lambda r: r.path),
     ("executor", 15, lambda r: r.executor or "-"),
-    ("p50 us", 10, lambda r: digits(r.time_us_p50)),
-    ("runs us", 12, _range),
-    ("min us", 10, lambda r: digits(r.time_us_min)),
-    ("p99 us", 10, lambda r: digits(r.time_us_p99)),
-    ("model us", 10, lambda r: "-" if r.predicted_us is None else digits(r.predicted_us)),
-    ("of model", 8, _ratio),
+    ("p50 (us)", 10, lambda r: digits(r.time_us_p50)),
+    ("run p50s (us)", 13, _range),
+    ("min (us)", 10, lambda r: digits(r.time_us_min)),
+    ("p99 (us)", 10, lambda r: digits(r.time_us_p99)),
+    ("model (us)", 10, lambda r: "-" if r.predicted_us is None else digits(r.predicted_us)),
+    ("p50/model", 9, _ratio),
     ("algbw", 8, lambda r: digits(r.algbw)),
     ("busbw", 8, lambda r: digits(r.busbw)),
     ("sent/rank", 10, lambda r: "-" if r.sent_bytes is None else format_bytes(r.sent_bytes)),
@@ -257,18 +271,19 @@ WIDE: tuple[tuple[str, int, Callable[[Record], str]], ...] = (
 
 
 def wide_row(record: Record) -> str:
-    """One record, with its tail, its predicted time and its bytes on the wire."""
+    """Format `record` as a row of the wide table, which adds the p99 time, the prediction and the bytes sent."""
     return _columns([show(record) for _, _, show in WIDE])
 
 
 def _columns(cells: Sequence[str]) -> str:
-    """Text to the left in the first column, to the right in the others."""
+    """Join the cells of a wide row, with the first left-aligned and the others right-aligned."""
     widths = [width for _, width, _ in WIDE]
     first, *others = zip(cells, widths, strict=True)
     return "  ".join([f"{first[0]:<{first[1]}}", *(f"{cell:>{width}}" for cell, width in others)])
 
 
 WIDE_HEADER = (
-    "# algbw, busbw [GB/s]; sent/rank: mean over ranks; model: predicted from the fitted prices, and p50 / that",
+    "# run p50s: range over --repeat runs; model: time predicted by the fitted cost model",
+    "# algbw and busbw are in GB/s; sent/rank: bytes sent per operation, mean over ranks",
     _columns(["# algorithm", *(name for name, _, _ in WIDE[1:])]),
 )

@@ -1,4 +1,4 @@
-"""One sweep from beginning to end: fit the model, check and time every point, write what was asked for."""
+"""The main loop of a sweep: fit the cost model, check and time every point, and write the outputs."""
 
 from __future__ import annotations
 
@@ -41,12 +41,12 @@ from hpcdist.tuning.table import Choice, Selection
 from hpcdist.util.display import Progress
 from hpcdist.util.sampling import now
 
-CONTENDS = 1.3  # times as long as the fastest that is known, for who may be faster
-RUN_OFF = 3  # times the samples of before
+CONTENDS = 1.3  # with --tune, cases within this factor of the fastest time get extra samples
+RUN_OFF = 3  # the extra samples, as a multiple of the regular number
 
 
 class Sweep:
-    """One run of the command. Every method is called by all ranks alike; rank 0 prints and writes."""
+    """One run of `hpcdist sweep`. All ranks call every method; only rank 0 prints and writes files."""
 
     def __init__(self, comm: MPI.Intracomm, options: Options, accelerator: Accelerator | None = None):
         self.comm, self.accelerator = comm, accelerator
@@ -57,11 +57,11 @@ class Sweep:
         self.library = library.find(comm) if options.library_algorithms else None
         self.notes = machine.sharing(comm, accelerator) if accelerator else []
         if slow:
-            self.notes.append(f"{naming(slow)} on slower links than the others: {SPARING} goes around")
+            self.notes.append(f"slow links detected at {naming(slow)}; also measuring {SPARING}")
         executor = executor_of(comm, accelerator)
         if executor == PythonRunner.name:
             self.notes.append(f"{COST}; {remedy(all(comm.allgather(find_spec('numba') is not None)))}")
-        self.runs: dict[tuple, list[record.Record]] = defaultdict(list)  # of each point and algorithm
+        self.runs: dict[tuple, list[record.Record]] = defaultdict(list)  # per case, one record for each run
         self.paths = paths.find(comm, accelerator, options.path) if accelerator else paths.on_host(comm)
         self.model = model.fit(comm, self.topology)
         self.report = record.Report(
@@ -73,27 +73,28 @@ class Sweep:
         )
 
     def run(self) -> int:
-        """Measure all points and write all that is asked for; returns the exit code.
+        """Measure all points, write the requested outputs and return the exit code.
 
         Raises:
-            AgreedError: on all ranks, before anything is measured, if a file cannot be written or the memory of
-                a node does not hold the largest size.
+            AgreedError: On all ranks, before any point is measured, if an output file cannot be written or a node has
+                too little memory for the largest size.
         """
         problem = self.options.problem_with_files() if self.comm.rank == 0 else None
         agree(self.comm, problem is None, problem or "")
         limits.check(self.comm, self.topology, self.options)
         closed = closing(self.library) if self.library else nullcontext()
         with closed, Interrupt(self.comm, self._mark_interrupted) as interrupt:
-            self._say([*report.head(self.report), *self._notes()])
+            self._echo([*report.head(self.report), *self._notes()])
             self._measure(interrupt)
             self._print()
             self._save()
             self._draw()
+            self._print_summary()
         return interrupt.exit_code or int(any(row.wrong for row in self.report.results))
 
     @property
     def _names(self) -> tuple[str, ...]:
-        """All that is measured: our algorithms, the library by its own choice, each of its algorithms; or pairs."""
+        """The names to measure: hpcdist algorithms, the MPI call and its forced algorithms, or ping-pong pairs."""
         if self.options.collective == PINGPONG:
             return pingpong.names(self.topology)
         return (*self.options.names, *(self.library.names if self.library else ()))
@@ -101,7 +102,7 @@ class Sweep:
     # --- measure ---
 
     def _measure(self, interrupt: Interrupt) -> None:
-        """All points, until a signal: then the point at hand is dropped and those before it are kept."""
+        """Measure all points. On a signal, drop the current point and keep the completed ones."""
         points = self.options.points() * self.options.repeat
         with Progress(self.comm.rank, [self._seconds(point) for point in points]) as progress:
             for number, point in enumerate(points):
@@ -117,7 +118,7 @@ class Sweep:
                 self._stream(results, first=number == 0)
 
     def _point(self, point: Point, interrupt: Interrupt) -> list[record.Record]:
-        """Check and time all algorithms that this point allows."""
+        """Check and time all algorithms that can be measured at `point`."""
         names = [name for name in self._names if not refused(name, point) and self._in_time(name, point)]
         with Bench(
             self.comm,
@@ -133,33 +134,33 @@ class Sweep:
             bench.warm_up(self.options.effort.beyond_bursts(point.nbytes, self.model))
             if self.options.check:
                 bench.check()
-                self._complain(bench)
+                self._report_wrong(bench)
             for _ in chain(bench.rounds(), self._run_off(bench)):
                 if interrupt.agreed():
                     return []
             return [self._record(point, case, bench.seconds(case)) for case in bench.cases]
 
     def _least(self, point: Point) -> float:
-        """Seconds of a call that wastes nothing, by the price of a byte."""
+        """Return the bandwidth lower bound on the seconds per call, according to the fitted model."""
         return self.options.what.carried(self.comm.size) * self.model.beta * point.nbytes
 
     def _seconds(self, point: Point) -> float:
-        """About how long an algorithm is measured."""
+        """Estimate the seconds needed to measure one algorithm at `point`."""
         return max(self.options.time_limit, self.options.effort.fewest * self._least(point))
 
     def _in_time(self, name: str, point: Point) -> bool:
-        """Whether an algorithm will end in time, by what is known of it; the same on all ranks. If not, it is said."""
+        """Return whether algorithm `name` should fit the time limit, and log a note if not. All ranks agree."""
         what = name, point.dtype.name, point.op
         known = (row for row in self.report.results if (row.algorithm, row.dtype, row.op) == what)
         problem = limits.problem(limits.foretold(known, point.nbytes) or self._least(point), self.options.effort)
-        note = f"{name} is left out at {point}: {problem}"
+        note = f"{name} is skipped at {point}: {problem}"
         if problem and note not in self.report.left_out:
             self.report.left_out.append(note)
-            self._say([f"# note: {note}"])
+            self._echo(report.comment(f"note: {note}"))
         return problem is None
 
     def _run_off(self, bench: Bench) -> Iterator[int]:
-        """Time those again that may be the fastest, if there is to be a table: the first of many has had luck."""
+        """With --tune, take more samples of the fastest candidates, because the best of many may be just lucky."""
         if self.options.tune:
             yield from bench.rounds(bench.leaders(CONTENDS), RUN_OFF)
 
@@ -181,7 +182,7 @@ class Sweep:
             **times,
             algbw=algbw,
             busbw=busbw,
-            **self._foreseen(point, case),
+            **self._schedule_fields(point, case),
             wrong=(case.bad.wrong if case.bad else 0) if self.options.check else None,
             library=self.report.machine["mpi"],
             host=self.report.machine["hosts"][0],
@@ -192,18 +193,19 @@ class Sweep:
             collective=point.collective,
         )
 
-    def _foreseen(self, point: Point, case: Case) -> dict[str, Any]:
-        """What the schedule tells without being run; the MPI library has none to look into.
+    def _schedule_fields(self, point: Point, case: Case) -> dict[str, Any]:
+        """Return the record fields that follow from the schedule: segment size, bytes sent and predicted time.
 
-        The prices are those of messages from host memory, so of device memory nothing is predicted.
+        The MPI library exposes no schedule. The cost model covers only messages in host memory, so device buffers and
+        shared-memory algorithms get no prediction.
         """
         if case.plan is None:
-            untold = dict.fromkeys(("sent_bytes", "sent_bytes_max", "predicted_us"))
-            return {"segment_nbytes": case.segment_nbytes, **untold}
+            unknown = dict.fromkeys(("sent_bytes", "sent_bytes_max", "predicted_us"))
+            return {"segment_nbytes": case.segment_nbytes, **unknown}
         schedule = case.plan.schedule
         counts = cost.count(schedule)
         sent = counts.sent_bytes(point.nbytes, schedule.chunks)
-        by_messages = not self.accelerator and not is_shared(case.algorithm)  # of which the prices speak
+        by_messages = not self.accelerator and not is_shared(case.algorithm)
         seconds = cost.predict(schedule, point.nbytes, self.model, self.topology, counts) if by_messages else None
         return {
             "segment_nbytes": case.plan.segment_nbytes,
@@ -212,72 +214,76 @@ class Sweep:
             "predicted_us": None if seconds is None else seconds * 1e6,
         }
 
-    # --- tell ---
+    # --- print ---
 
-    def _complain(self, bench: Bench) -> None:
+    def _report_wrong(self, bench: Bench) -> None:
         for case in bench.cases:
             if case.bad:
                 path = f", path {case.path}" if self.accelerator else ""
-                self._say([f"{case.algorithm}, {bench.point}, {case.placement}{path}: {case.bad}"], err=True)
+                self._echo([f"{case.algorithm}, {bench.point}, {case.placement}{path}: {case.bad}"], err=True)
 
     def _stream(self, results: list[record.Record], first: bool) -> None:
-        """Rows of the wide table as they come; others want all sizes of an algorithm first, and all runs of a size."""
+        """Print rows of the wide table as they complete. The nccl format and --repeat need all results first."""
         if self.options.format == "wide" and self.options.repeat == 1:
-            self._say(report.WIDE_HEADER if first else ())
-            self._say(map(report.wide_row, results))
+            self._echo(report.WIDE_HEADER if first else ())
+            self._echo(map(report.wide_row, results))
 
     def _print(self) -> None:
         results = self.report.results
         if self.options.format == "nccl":
-            self._say(report.nccl(results))
-            self._say(report.model(results))
-            self._say(report.runs(results))
+            self._echo(report.nccl(results))
+            self._echo(report.model(results))
+            self._echo(report.runs(results))
         elif self.options.repeat > 1:
-            self._say([*report.WIDE_HEADER, *map(report.wide_row, results)])
-        self._say(deviation.flags(results, self.report.machine, self.report.model))
-        self._say(report.foot(results))
-        self._say(report.answer(results))
-        if self.options.tune:
-            self._say(report.in_words(tune.rules(results)))
+            self._echo([*report.WIDE_HEADER, *map(report.wide_row, results)])
+        self._echo(deviation.flags(results, self.report.machine, self.report.model))
+        self._echo(report.foot(results))
         if self.options.explain:
-            self._say(self._explanations())
+            self._echo(self._explanations())
         if self.report.interrupted:
-            self._say(["# interrupted: only the sizes above were measured"])
+            self._echo(["# interrupted: only the sizes above were measured"])
+
+    def _print_summary(self) -> None:
+        """Print the fastest algorithms and the tuned rules. Nothing may follow, so that scripts can cut them out."""
+        self._echo(report.answer(self.report.results))
+        if self.options.tune:
+            self._echo(report.in_words(tune.rules(self.report.results)))
 
     def _notes(self) -> Iterator[str]:
-        """What there is to know of this sweep before its rows."""
-        yield from (f"# note: {note}" for note in self.notes)
+        """Yield the notes that precede the results, such as the reasons for skipping algorithms and paths."""
+        for note in self.notes:
+            yield from report.comment(f"note: {note}")
         points = {(point.dtype, point.op): point for point in self.options.points()}.values()
         for name in self.options.names:
             for why in dict.fromkeys(refused(name, point) for point in points):
                 if why:
-                    yield f"# note: {name} is left out where {why}"
+                    yield f"# note: {name} is skipped in some cases: {why}"
             if not self.paths.of(name):
-                why = "it knows the path peer only" if self.accelerator else self.paths.not_shared
-                yield f"# note: {name} is left out: {why}"
+                why = "it requires the peer path" if self.accelerator else self.paths.not_shared
+                yield from report.comment(f"note: {name} is skipped: {why}")
         for path, why in self.paths.impossible.items():
-            yield f"# note: path {path} is left out: {why}"
+            yield from report.comment(f"note: path {path} is skipped: {why}")
 
     def _explanations(self) -> Iterator[str]:
-        """What "auto" takes at each size, by the table of this sweep, or else as a plan would choose now."""
+        """Yield the choice of "auto" at each size, using the table from --tune or else the built-in defaults."""
         table = self._selection() if self.options.tune else None
         for path in dict.fromkeys(self.paths.taken.values()):
             choices = [(self._choice(table, point, path), point) for point in self.options.points()]
             for choice, same in groupby(choices, key=lambda pair: pair[0]):
                 first, *others = (point for _, point in same)
                 last = f" to {others[-1]}" if others else ""
-                yield f"# auto, {first}{last}: {choice.algorithm}, because {choice.why}"
+                yield from report.comment(f"auto, {first}{last}: {choice.algorithm}, because {choice.why}")
 
     def _choice(self, table: Selection | None, point: Point, path: str) -> Choice:
         if path == PEER and self.comm.size > 1:
-            why = f"on the path {path} all ranks share the memory of the buffers, whatever a table says"
+            why = f"all ranks can access each other's buffers on the {path} path, so no table is consulted"
             return Choice(SHARED, None, why)
         memory = HOST if self.accelerator is None else self.accelerator.kind
         bounced = self.accelerator is None and not self.paths.not_shared
         what = (point.dtype.name, point.nbytes, memory, path)
         return resolve(table, self.comm.size, self.topology, *what, bounced=bounced)
 
-    def _say(self, lines: Iterable[str], err: bool = False) -> None:
+    def _echo(self, lines: Iterable[str], err: bool = False) -> None:
         if self.comm.rank == 0:
             for line in lines:
                 click.echo(line, err=err)
@@ -285,7 +291,7 @@ class Sweep:
     # --- write ---
 
     def _save(self) -> None:
-        """Write the files; called after every point, so that even a kill keeps what was measured."""
+        """Write the output files. This runs after every point, so results survive even if the job is killed."""
         if self.comm.rank != 0:
             return
         options = self.options
@@ -297,17 +303,17 @@ class Sweep:
             self._selection().write(options.tune)
 
     def _write_json(self, path: Path) -> None:
-        """Write the report, and once more if a signal came meanwhile: the file must say so."""
+        """Write the JSON file, and rewrite it if a signal arrived during the write so that it is marked as such."""
         interrupted = self.report.interrupted
         record.write_json(path, self.report)
         if interrupted != self.report.interrupted:
             record.write_json(path, self.report)
 
     def _mark_interrupted(self) -> None:
-        """Say in the JSON file that the sweep was interrupted, in the signal handler: a kill may follow."""
+        """Mark the JSON file as interrupted from the signal handler, because a kill may follow immediately."""
         self.report.interrupted = True
         if self.comm.rank == 0 and self.options.json:
-            with suppress(OSError):  # the next file to be written meets it again, outside of a signal handler
+            with suppress(OSError):  # the next regular write raises the error, outside the signal handler
                 record.write_json(self.options.json, self.report)
 
     def _selection(self) -> Selection:
@@ -323,11 +329,11 @@ class Sweep:
         if self.comm.rank == 0 and any(files) and self.report.results:
             from hpcdist.sweep import figure  # matplotlib takes longer to import than a small sweep to run
 
-            self._say(figure.write(self.report.results, *files))
+            self._echo(figure.write(self.report.results, *files))
 
 
 def executor_of(comm: MPI.Intracomm, accelerator: Accelerator | None) -> str:
-    """Who runs plans here, but for those that need no messages; collective."""
+    """Return the name of the executor that runs message-based plans on `comm`. Collective over `comm`."""
     if accelerator:
         return DeviceRunner.name
     return "compiled" if compiled_on_all(transport_of(comm)) else PythonRunner.name

@@ -1,4 +1,4 @@
-"""Which ranks have slower links than the others, so that an algorithm that spares them is worth a try."""
+"""Detect nodes with slow network links, so that a sweep can also measure the straggler-aware algorithm."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from statistics import median
 import numpy as np
 from mpi4py import MPI
 
-NBYTES, TIMES = 1 << 20, 7  # of a message; messages, of which the median counts
-SLOWER = 0.75  # of the usual rate
-FEWEST = 4  # nodes, of which one can be told from the others
+NBYTES, TIMES = 1 << 20, 7  # message size, and number of round trips per pair
+SLOWER = 0.75  # a node is slow below this fraction of the median rate
+FEWEST = 4  # minimum number of nodes for identifying a slow one
 
 
 def slow_ranks(comm: MPI.Intracomm, topology: Sequence[int]) -> list[int]:
-    """Ranks of the nodes whose links are slower than others'. Collective.
+    """Return the ranks on nodes whose links are slower than the other nodes' links. Collective over `comm`.
 
-    One rank of each node exchanges messages with both of its neighbours: a node is slow only if both say so.
+    One rank per node exchanges messages with both of its ring neighbours. A node is slow only if both exchanges are.
     """
     nodes = len(set(topology))
     if nodes < FEWEST:
@@ -30,9 +30,9 @@ def slow_ranks(comm: MPI.Intracomm, topology: Sequence[int]) -> list[int]:
 
 
 def _rates(comm: MPI.Intracomm, heads: Sequence[int]) -> list[float]:
-    """Bytes per second to and from each neighbour, in a ring of which every second pair has its turn."""
+    """Return the round-trip rate to each ring neighbour [bytes/s]. Only disjoint pairs measure at the same time."""
     place, count, found = heads.index(comm.rank), len(heads), []
-    pairs = {place: (place + 1) % count, (place - 1) % count: (place - 1) % count}  # by who comes first -> the other
+    pairs = {place: (place + 1) % count, (place - 1) % count: (place - 1) % count}  # pair's first node -> partner
     for turn in range(2 + count % 2):
         for first, partner in pairs.items():
             if turn == (2 if count % 2 and first == count - 1 else first % 2):
@@ -41,10 +41,13 @@ def _rates(comm: MPI.Intracomm, heads: Sequence[int]) -> list[float]:
 
 
 def _seconds(comm: MPI.Intracomm, peer: int) -> float:
-    """Of a message there and back, as two that cross may take turns, by the clock of who sends first."""
+    """Return the median round-trip time to `peer` in seconds, as measured by the lower rank.
+
+    The two messages are sent one after the other, because simultaneous ones may be serialized unpredictably.
+    """
     message, taken = np.zeros(NBYTES, np.uint8), []
     for _ in range(TIMES):
-        comm.sendrecv(None, peer, source=peer)  # both are ready
+        comm.sendrecv(None, peer, source=peer)  # wait until both ranks are ready
         began = time.perf_counter()
         for sender in sorted((comm.rank, peer)):
             (comm.Send if sender == comm.rank else comm.Recv)(message, peer)

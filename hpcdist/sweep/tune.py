@@ -1,7 +1,7 @@
-"""From measurements to a selection table: the fastest algorithm, in its best segments, for each range of sizes.
+"""Build a selection table from sweep results: the fastest algorithm and segment size for each range of sizes.
 
-The table speaks of what was measured: beyond the largest size its winner goes on, and for a number of ranks or nodes
-that nobody measured `selection` asks the model that the sweep has fitted.
+The winner at the largest measured size also covers all larger sizes. Rank and node counts that were not measured get
+no rule; for those, "auto" falls back to the fitted cost model.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from hpcdist.sweep.collectives import ALLREDUCE
 from hpcdist.sweep.record import Record, grouped, of_library
 from hpcdist.tuning.table import Bracket, Rule
 
-MARGIN = 1.05  # a neighbour's algorithm is kept until another is this much faster: less is noise
+MARGIN = 1.05  # switch algorithms only for a speed-up above this factor; smaller differences are noise
 
-Case = tuple[str, int | None]  # an algorithm and its segment in bytes
+Case = tuple[str, int | None]  # (algorithm, segment size in bytes)
 
 
 def rules(records: Sequence[Record]) -> tuple[Rule, ...]:
-    """One rule for each number of ranks and nodes, type, memory and path, from all-reduces that were never wrong."""
+    """Return one rule per rank count, node count, dtype, memory and path, from the correct hpcdist all-reduces."""
     ours = [r for r in right(records) if not of_library(r.algorithm) and r.collective == ALLREDUCE]
     groups = grouped(ours, lambda r: (r.ranks, r.nodes, r.dtype, r.memory, r.path))
     keys = sorted(groups, key=lambda key: (key[3] != HOST, key))  # host memory first
@@ -33,15 +33,16 @@ def rules(records: Sequence[Record]) -> tuple[Rule, ...]:
 
 
 def right(records: Sequence[Record]) -> list[Record]:
-    """The records of algorithms that were never wrong."""
+    """Return `records` without the algorithms that produced a wrong element in any record."""
     wrong = {(record.collective, record.algorithm) for record in records if record.wrong}
     return [record for record in records if (record.collective, record.algorithm) not in wrong]
 
 
 def brackets(records: Sequence[Record], before: Case = ("", None)) -> tuple[Bracket, ...]:
-    """Neighbouring sizes with the same winner become one bracket; the last one has no bound.
+    """Return the size ranges and their fastest cases, merging adjacent sizes that have the same winner.
 
-    Two winners meet where they cross. `before` has the benefit of the doubt at the smallest size.
+    Each boundary is the crossover of two winners, and the last range is unbounded. The case `before` is preferred at
+    the smallest size unless another is faster by more than `MARGIN`.
     """
     times = {n: times_of([r for r in records if r.nbytes == n]) for n in sorted({r.nbytes for r in records})}
     best = _winners(times, before)
@@ -55,7 +56,7 @@ def brackets(records: Sequence[Record], before: Case = ("", None)) -> tuple[Brac
 
 
 def _winners(times: Mapping[int, Mapping[Case, float]], before: Case) -> dict[int, Case]:
-    """The winner at each size, ascending; the winner at the size before has the benefit of the doubt."""
+    """Return the winner at each size, keeping the previous size's winner unless another beats it by `MARGIN`."""
     winners: dict[int, Case] = {}
     for nbytes, found in times.items():
         fastest = min(found, key=found.__getitem__)
@@ -65,10 +66,10 @@ def _winners(times: Mapping[int, Mapping[Case, float]], before: Case) -> dict[in
 
 
 def crossover(times: Mapping[int, Mapping[Case, float]], size: int, larger: int, first: Case, second: Case) -> int:
-    """Where two winners are equally fast, between the size of one and that of the other.
+    """Return the size in bytes, between `size` and `larger`, at which `first` and `second` are equally fast.
 
-    Their times are taken for straight lines between the two, on logarithmic scales, since sizes grow by factors. If
-    one of them was measured at one of the sizes only, they meet halfway.
+    Times are interpolated linearly on a log-log scale, because sizes grow geometrically. If either case was measured at
+    only one of the two sizes, return their geometric mean.
     """
     small, large = times[size], times[larger]
     if not {first, second} <= small.keys() & large.keys():
@@ -79,10 +80,10 @@ def crossover(times: Mapping[int, Mapping[Case, float]], size: int, larger: int,
 
 
 def times_of(records: Sequence[Record]) -> dict[Case, float]:
-    """For each case of one size the geometric mean of its median times [us], all over the same circumstances.
+    """Return the geometric mean of each case's median times [us], given the records of one size.
 
-    These are the operation, whether it was in place, and how it was timed: those in which most cases were measured.
-    A case that lacks one of them is left out, as its mean would be of other things.
+    All means cover the same conditions (operation, placement and timing mode), namely those in which most cases were
+    measured. A case that lacks one of these conditions is omitted, because its mean would not be comparable.
     """
     found: dict[Case, dict[tuple, float]] = defaultdict(dict)
     for record in records:

@@ -1,1 +1,1 @@
-"""What "auto" means: tables that a sweep wrote, and the price model where there is none."""
+"""Algorithm selection for `algorithm="auto"`: selection tables from a sweep, with the cost model as the fallback."""

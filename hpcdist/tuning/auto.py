@@ -1,4 +1,4 @@
-"""What "auto" means: the algorithm that a table names, or else that of the lowest predicted time."""
+"""Resolve `algorithm="auto"` from a selection table, or else to `shared` or the lowest predicted time."""
 
 from __future__ import annotations
 
@@ -16,20 +16,23 @@ from hpcdist.util.sizes import format_bytes
 
 ENVIRONMENT = "HPCDIST_SELECTION"
 
-# The model would take these for many large buffers. Measured over TCP, circulant was slower than a ring at some
-# megabytes; trees are untried on the hundreds of ranks that they are for. A table may name them.
+# Only a selection table may choose these. The cost model favours them for many large buffers, but circulant measured
+# slower than ring at a few MiB over TCP, and the trees are untested at the hundreds of ranks that they target.
 NOT_BY_PRICE = frozenset({"circulant", "double_binary_trees"})
 
 
 def loaded(table: Selection | str | os.PathLike[str] | None) -> Selection | None:
-    """A table, or the one of a path; for None the one that HPCDIST_SELECTION names, and None if it names none.
+    """Return `table` as a `Selection`, loading it if it is a path.
+
+    If `table` is None, load the file named by HPCDIST_SELECTION, or return None if that variable is not set.
 
     Raises:
-        OSError, ValueError: if the table cannot be read; see `Selection.load`.
-        TypeError: if it is neither a table nor a path.
+        OSError: If the file cannot be read.
+        ValueError: If the file is not a valid selection table.
+        TypeError: If `table` is not a `Selection`, a path or None.
     """
     if not isinstance(table, Selection | str | os.PathLike | None):
-        raise TypeError(f"a selection is a Selection, the path of its file, or None; {table!r:.60} is none of these")
+        raise TypeError(f"selection must be a Selection, a file path or None, got {table!r:.60}")
     if isinstance(table, Selection):
         return table
     path = table or os.environ.get(ENVIRONMENT)
@@ -46,17 +49,20 @@ def resolve(
     path: str = HOST,
     bounced: bool = False,
 ) -> Choice:
-    """What "auto" means in one case; the same on all ranks that have the same table.
+    """Choose the all-reduce algorithm for "auto". Ranks with the same table and arguments get the same result.
 
     Args:
-        selection: the table; None for the default prices.
-        size: number of ranks.
-        topology: node number of each rank.
-        dtype: name of the elements' type.
-        nbytes: bytes of the buffer.
-        memory: where it lies, "host" or the kind of device.
-        path: how it travels, of `PATHS`.
-        bounced: whether it could pass through bounce buffers in shared memory (algorithm "shared").
+        selection: The selection table, or None to use the default cost model.
+        size: Number of ranks.
+        topology: Node number of each rank.
+        dtype: Name of the element type.
+        nbytes: Buffer size in bytes.
+        memory: "host", or the kind of device that holds the buffer.
+        path: Data path, one of `table.PATHS`.
+        bounced: Whether shared-memory bounce buffers (algorithm "shared") are available for the buffer.
+
+    Returns:
+        The algorithm, the segment size and the reason for the choice.
     """
     if selection is None:
         return _without_rule(size, topology, nbytes, cost.DEFAULT, bounced)
@@ -68,38 +74,38 @@ def resolve(
     case = f"{size} ranks on {nodes_in_words(nodes)} and {dtype}{memory_in_words(memory, path)}"
     missing = f"{selection.path} has no rule for {case}"
     if choice:
-        missing = f"{selection.path} says {choice.algorithm}, but there are no bounce buffers here"
+        missing = f"{selection.path} selects {choice.algorithm}, which needs bounce buffers"
     return Choice(other.algorithm, other.segment_nbytes, f"{missing}; {other.why}")
 
 
 def _without_rule(size: int, topology: Sequence[int], nbytes: int, model: cost.Model, bounced: bool) -> Choice:
     if bounced:
-        return Choice(SHARED, None, "all ranks are on one node, and the buffers pass through memory that they share")
+        return Choice(SHARED, None, "all ranks are on one node and can use shared-memory bounce buffers")
     return choose_by_price(size, topology, nbytes, model)
 
 
 def choose_by_price(size: int, topology: Sequence[int] | None, nbytes: int, model: cost.Model) -> Choice:
-    """The algorithm of the lowest predicted time.
+    """Choose the all-reduce algorithm with the lowest predicted time.
 
     Args:
-        size: number of ranks.
-        topology: node number of each rank, or None for one rank per node.
-        nbytes: bytes of the buffer.
-        model: alpha, beta and gamma, fitted by a sweep, or `cost.DEFAULT`.
+        size: Number of ranks.
+        topology: Node number of each rank, or None for one rank per node.
+        nbytes: Buffer size in bytes.
+        model: The cost model, either fitted by a sweep or `cost.DEFAULT`.
 
     Returns:
-        The choice, whose `why` lists the three lowest prices.
+        The choice. Its `why` lists the three lowest predicted times.
     """
     places = None if topology is None else tuple(topology)
     names = set(ALLREDUCE) - NOT_BY_PRICE - (set() if layered(places or ()) else {"hierarchical"})
-    prices = []
+    predictions = []
     for name in sorted(names):
-        with suppress(ValueError):  # an algorithm with too many transfers to price makes no sense at this size
-            prices.append((cost.predict(_schedule(name, size, places), nbytes, model, places), name))
-    prices.sort()
-    best = ", ".join(f"{name} {seconds * 1e6:.4g} us" for seconds, name in prices[:3])
+        with suppress(ValueError):  # skip algorithms that need too many transfers at this rank count
+            predictions.append((cost.predict(_schedule(name, size, places), nbytes, model, places), name))
+    predictions.sort()
+    best = ", ".join(f"{name} {seconds * 1e6:.4g} us" for seconds, name in predictions[:3])
     why = f"lowest predicted time for {format_bytes(nbytes)} over {size} ranks: {best}"
-    return Choice(prices[0][1], None, why)
+    return Choice(predictions[0][1], None, why)
 
 
 @lru_cache(maxsize=256)

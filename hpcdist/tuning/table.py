@@ -1,7 +1,7 @@
-"""The table that a sweep wrote: which algorithm is the fastest for so many ranks and bytes.
+"""Selection tables: the fastest all-reduce algorithm for each rank count, dtype and message size.
 
-It is JSON, made by `hpcdist sweep --tune FILE` and given to a plan by its argument `selection` or by the
-environment variable HPCDIST_SELECTION, which names the file:
+`hpcdist sweep --tune FILE` writes a table as JSON. A plan reads it from its `selection` argument or from the file named
+by the environment variable HPCDIST_SELECTION:
 
     {"hpcdist_selection": 1,
      "rules": [{"size": 7, "nodes": 1, "dtype": "float32",
@@ -10,10 +10,10 @@ environment variable HPCDIST_SELECTION, which names the file:
      "model": {"alpha": 1.2e-06, "beta": 2e-10, "gamma": 1e-10},
      "provenance": {"command": "hpcdist sweep --tune FILE", "machine": {}, "date": "2026-01-31"}}
 
-A rule speaks of `size` ranks on `nodes` nodes; of its choices the first with nbytes <= max_bytes holds, and
-null is no bound. Its members "memory" ("host", or a kind of device such as "cuda") and "path" ("host", "staged",
-"aware" or "peer") say where the buffers lie and how they travel; without them it speaks of host memory. Where no
-rule speaks, the algorithm with the lowest predicted time is taken, by the table's own model if it has one.
+A rule applies to exactly `size` ranks on `nodes` nodes. Its first entry with nbytes <= max_bytes is used, and null
+means no limit. The optional keys "memory" ("host" or a device kind such as "cuda") and "path" ("host", "staged",
+"aware" or "peer") both default to "host". If no rule applies, `auto.resolve` falls back to shared memory or to the
+lowest predicted time, using the table's cost model if it has one.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ Natural = Annotated[int, msgspec.Meta(ge=0)]
 
 @dataclass(frozen=True)
 class Choice:
-    """What "auto" stands for in one case, and why; a segment of None is left to the executor."""
+    """The algorithm that "auto" resolved to, with the reason. A segment size of None is left to the executor."""
 
     algorithm: str
     segment_nbytes: int | None
@@ -51,7 +51,7 @@ class Choice:
 
 
 class Bracket(msgspec.Struct, frozen=True):
-    """One algorithm for all buffers of at most `max_bytes`, or of any size if that is None."""
+    """The algorithm and segment size for buffers of up to `max_bytes` bytes; None means no limit."""
 
     max_bytes: Natural | None
     algorithm: str
@@ -59,12 +59,12 @@ class Bracket(msgspec.Struct, frozen=True):
 
     @property
     def bound(self) -> float:
-        """The largest size it holds for."""
+        """The largest size in bytes that the bracket covers, or infinity."""
         return math.inf if self.max_bytes is None else self.max_bytes
 
 
 class Rule(msgspec.Struct, frozen=True):
-    """The brackets, in ascending order, for one number of ranks and nodes, one type, one kind of memory and path."""
+    """The size brackets, in ascending order, for one rank count, node count, dtype, memory kind and data path."""
 
     size: Natural
     nodes: Natural
@@ -74,12 +74,12 @@ class Rule(msgspec.Struct, frozen=True):
     path: str = HOST
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Where something is wrong, and what: what its types do not tell."""
+        """Yield (field, error message) for each invalid value that the type annotations cannot catch."""
         for name, value, known in (("dtype", self.dtype, DTYPES), ("path", self.path, PATHS)):
             if value not in known:
                 yield name, f"expected one of {', '.join(known)}; found {value!r}"
         if not all(low.bound < high.bound for low, high in pairwise(self.choose)):
-            yield "choose", "expected max_bytes in ascending order, null at the end"
+            yield "choose", "expected max_bytes in ascending order, with null only in the last entry"
         for number, bracket in enumerate(self.choose):
             try:
                 check(bracket.algorithm)
@@ -89,7 +89,14 @@ class Rule(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True)
 class Selection:
-    """A selection table, with the model fitted by the sweep that wrote it and where it comes from."""
+    """A selection table, which tells `algorithm="auto"` the all-reduce algorithm to use in each case.
+
+    Attributes:
+        rules: One rule per rank count, node count, dtype, memory kind and data path.
+        model: Cost model for the cases that no rule covers, or None for the default model.
+        provenance: Free-form description of the sweeps that produced the table.
+        path: The table's file name, for use in messages.
+    """
 
     rules: tuple[Rule, ...]
     model: cost.Model | None = None
@@ -98,11 +105,17 @@ class Selection:
 
     @classmethod
     def load(cls, path: str | os.PathLike[str]) -> Selection:
-        """Read a table.
+        """Read a selection table from a JSON file.
+
+        Args:
+            path: A file written by `hpcdist sweep --tune`, `hpcdist merge --tune` or `write`.
+
+        Returns:
+            The validated table.
 
         Raises:
-            OSError: if there is no such file, or it cannot be read.
-            ValueError: if it is no such table; the message names the file, the key and what it expected.
+            OSError: If the file cannot be read.
+            ValueError: If the file is not a valid table. The message names the file, the key and the expected value.
         """
         text = Path(path).read_bytes()
         try:
@@ -110,10 +123,10 @@ class Selection:
         except NewerFormatError:
             raise
         except ValueError as error:
-            raise ValueError(f"{error}; hpcdist sweep --tune writes such tables") from None
+            raise ValueError(f"{error}; create a valid table with hpcdist sweep --tune") from None
 
     def write(self, path: Path) -> None:
-        """Put the table in a file that `load` reads, whole or not at all."""
+        """Write the table atomically to the JSON file `path`, in the format that `load` reads."""
         model = self.model.as_dict() if self.model else None
         document = msgspec.to_builtins(_Document(1, self.rules, model, self.provenance))
         atomic_files.write_text(path, typed_json.text(document))
@@ -121,10 +134,21 @@ class Selection:
     def choose(
         self, size: int, nodes: int, dtype: str, nbytes: int, memory: str = HOST, path: str = HOST
     ) -> Choice | None:
-        """The choice of the first bracket that holds, or None if no rule speaks of this case.
+        """Look up the algorithm for one all-reduce.
 
-        A rule for the same `size`, `nodes` and `dtype` comes first, then one for a type of the same width,
-        which is no different on the wire. Rules for other memory or another path never count.
+        Rank count, node count, memory and path must match a rule exactly. A rule for `dtype` is preferred, followed by
+        one for a dtype of the same width, which causes the same traffic.
+
+        Args:
+            size: Number of ranks.
+            nodes: Number of nodes.
+            dtype: Name of the element type.
+            nbytes: Buffer size in bytes.
+            memory: "host", or the kind of device that holds the buffer.
+            path: Data path, one of `PATHS`.
+
+        Returns:
+            The choice from the first bracket that covers `nbytes`, or None if no rule applies.
         """
         for rule in self._rules_for(size, nodes, dtype, memory, path):
             for bracket in rule.choose:
@@ -144,16 +168,16 @@ class Selection:
         sizes = "of any size" if bracket.max_bytes is None else f"up to {format_bytes(bracket.max_bytes)}"
         stand_in = "" if rule.dtype == dtype else f", of the same width as {dtype},"
         where, memory = f"{rule.size} ranks on {nodes_in_words(rule.nodes)}", memory_in_words(rule.memory, rule.path)
-        return f"{self.path} says so for {where} and {rule.dtype}{stand_in} buffers {sizes}{memory}"
+        return f"{self.path} selects it for {where} and {rule.dtype}{stand_in} buffers {sizes}{memory}"
 
 
 def nodes_in_words(number: int) -> str:
-    """A number of nodes."""
+    """Format a node count, such as "1 node" or "2 nodes"."""
     return f"{number} node" if number == 1 else f"{number} nodes"
 
 
 def memory_in_words(memory: str, path: str) -> str:
-    """Where buffers lie, said only of those that are not in host memory."""
+    """Return a suffix such as " in cuda memory, path peer" for messages, or "" for host memory."""
     return "" if memory == HOST else f" in {memory} memory, path {path}"
 
 
@@ -167,7 +191,7 @@ class _Header(msgspec.Struct):
 
 
 class _Document(msgspec.Struct):
-    """A table's JSON."""
+    """The JSON schema of a selection table."""
 
     hpcdist_selection: Literal[1]
     rules: tuple[Rule, ...]

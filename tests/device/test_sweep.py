@@ -178,12 +178,12 @@ def test_what_cannot_be_taken_is_left_out_with_the_reason():
     found = paths.find(WORLD, DEVICE, ALL_PATHS)
     assert tuple(found.taken) == POSSIBLE
     if not guarded.AWARE:
-        assert "does not take device memory (HPCDIST_CUDA_AWARE=0)" in found.impossible[AWARE]
+        assert "is not CUDA-aware (HPCDIST_CUDA_AWARE=0)" in found.impossible[AWARE]
 
 
 @pytest.mark.skipif(guarded.AWARE, reason="here, MPI takes device memory")
 def test_a_sweep_of_nothing_but_an_impossible_path_is_refused_on_all_ranks():
-    with pytest.raises(AgreedError, match=r"no path that was asked for can be taken\. aware: .*HPCDIST_CUDA_AWARE=0"):
+    with pytest.raises(AgreedError, match=r"none of the paths in --path is available\. aware: .*HPCDIST_CUDA_AWARE=0"):
         Sweep(WORLD, options(path=(AWARE,)), DEVICE)
 
 
@@ -233,8 +233,8 @@ def test_a_sweep_writes_memory_and_path_of_every_row(folder, capsys):
     assert table.choose(WORLD.size, nodes, "float32", 8, "simulated", STAGED).algorithm == "ring"
     if WORLD.rank == 0:
         assert "# memory: simulated, 1 x simulated device" in text
-        assert "in simulated memory, path staged" in text, "what auto takes, and why"
-        assert ("note: path aware is left out: " in text) == (not guarded.AWARE)
+        assert "in simulated memory, path staged" in text.replace("\n#   ", " "), "what auto takes, and why"
+        assert ("note: path aware is skipped: " in text) == (not guarded.AWARE)
 
 
 def test_plans_on_device_buffers_choose_by_the_table_and_those_on_host_buffers_do_not(folder):
@@ -244,7 +244,7 @@ def test_plans_on_device_buffers_choose_by_the_table_and_those_on_host_buffers_d
     on_device = hpcdist.plan(WORLD, DEVICE.empty(2, "f4"), path=STAGED, selection=folder / "t.json")
     on_host = hpcdist.plan(WORLD, np.zeros(2, "f4"), selection=folder / "t.json")
     assert (on_device.path, on_device.algorithm) == (STAGED, "direct")
-    assert "t.json says so" in on_device.why
+    assert "t.json selects it" in on_device.why
     assert "t.json has no rule" in on_host.why
     for plan in (on_device, on_host):
         plan.close()
@@ -272,7 +272,7 @@ def test_a_wrong_element_fails_the_sweep_and_its_path_is_named(monkeypatch, caps
 def test_without_the_path_peer_shared_is_left_out_with_a_note(capsys):
     assert Sweep(WORLD, options(path=(STAGED,), max_bytes=8), DEVICE).run() == 0
     if WORLD.rank == 0:
-        assert "# note: shared is left out: it knows the path peer only" in capsys.readouterr().out
+        assert "# note: shared is skipped: it requires the peer path" in capsys.readouterr().out
 
 
 def test_all_names_are_measured_on_a_device():

@@ -137,4 +137,4 @@ def test_a_sweep_under_a_tuning_file_is_refused(variables):
     )
     assert done.returncode == 1, done.stdout + done.stderr
     file = next(value for name, value in variables.items() if name.lower().endswith(("filename", "json_file")))
-    assert f"the tuning file {file} is in force" in done.stderr
+    assert f"the tuning file {file} is active" in done.stderr

@@ -130,7 +130,7 @@ def test_a_tuning_file_in_force_is_refused_on_all_ranks(monkeypatch):
     monkeypatch.setattr(Control, "text", "/some/rules.conf")
     monkeypatch.setenv("MPIR_CVAR_COLL_SELECTION_TUNING_JSON_FILE", "/some/rules.conf")
     needed = {Control("coll_tuned_use_dynamic_rules"): 1} if OPEN_MPI else {}
-    with setting(needed), pytest.raises(AgreedError, match=r"/some/rules.conf is in force"):
+    with setting(needed), pytest.raises(AgreedError, match=r"/some/rules.conf is active"):
         library.find(WORLD)
 
 
@@ -143,7 +143,7 @@ def test_a_rule_file_that_is_not_in_force_is_none(monkeypatch):
 @pytest.mark.skipif(WORLD.size < 3, reason="the order of two operands makes no difference")
 def test_a_library_that_does_not_obey_is_found_out(monkeypatch):
     monkeypatch.setattr(Control, "value", property(lambda self: 0, lambda self, value: None))
-    with pytest.raises(AgreedError, match="whatever is chosen, the MPI library runs the same algorithm"):
+    with pytest.raises(AgreedError, match="the MPI library ignores the forced all-reduce algorithm"):
         library.find(WORLD)
 
 

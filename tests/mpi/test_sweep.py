@@ -106,7 +106,7 @@ def test_a_sweep_of_another_collective_is_told_like_one_of_all_reduces(folder, c
     assert all(row["count"] % WORLD.size == 0 and row["wrong"] == 0 for row in rows)
     assert [row["busbw"] for row in rows] == [pytest.approx(r["algbw"] * (1 - 1 / WORLD.size)) for r in rows]
     if WORLD.rank == 0:
-        assert "# The fastest of ours, all-gather" in capsys.readouterr().out
+        assert "# Fastest hpcdist algorithm: all-gather" in capsys.readouterr().out
 
 
 def test_messages_of_two_ranks_are_checked_and_told_one_way(folder, capsys, monkeypatch):
@@ -316,6 +316,11 @@ def test_a_sweep_writes_what_it_measured(folder, capsys):
     assert (folder / "f.svg").exists() == (WORLD.size > 1)
     assert ("Out of bounds values : 0 OK" in text) == (WORLD.rank == 0)
     assert ("auto, 8 B float32 sum" in text) == (WORLD.rank == 0)
+    if WORLD.rank == 0:
+        _, *summary = text.partition("# Fastest hpcdist algorithm")[2].splitlines()
+        assert summary[4].startswith("# Selection table: "), "after the headings and three sizes"
+        assert all("segments: " in line for line in summary[5:]), "only the rules follow"
+        assert max(map(len, summary)) <= 100
 
 
 @pytest.mark.parametrize("form", ["nccl", "wide"])
@@ -343,8 +348,8 @@ def test_what_would_take_too_long_is_left_out_with_a_word(folder, monkeypatch, c
     sizes = {name: {each.nbytes for each in records if each.algorithm == name} for name in ("ring", LIBRARY)}
     assert sizes == {"ring": {8}, LIBRARY: {8, 32}}
     (note,) = head["left_out"]
-    assert note.startswith("ring is left out at 32 B float32 sum: a call would take about 60 s")
-    assert capsys.readouterr().out.count(f"# note: {note}") == (WORLD.rank == 0)
+    assert note.startswith("ring is skipped at 32 B float32 sum: it needs at least 5 calls of about 60 s")
+    assert capsys.readouterr().out.replace("\n#   ", " ").count(f"# note: {note}") == (WORLD.rank == 0)
 
 
 def test_a_first_size_that_takes_too_long_by_the_price_of_a_byte_is_left_out(capsys):
@@ -414,7 +419,7 @@ def test_a_file_that_cannot_be_written_ends_the_sweep_on_all_ranks_before_it_beg
 
 
 def test_what_no_memory_holds_is_refused_on_all_ranks_before_it_begins():
-    with pytest.raises(AgreedError, match=rf"--max-bytes 100 TiB takes at least .* TiB .* {WORLD.size} rank"):
+    with pytest.raises(AgreedError, match=rf"--max-bytes 100 TiB needs at least .* TiB .* {WORLD.size} rank"):
         Sweep(WORLD, options(max_bytes=100 << 40)).run()
 
 
@@ -424,7 +429,7 @@ def test_half_types_are_measured_without_the_library(capsys, folder):
     rows = json.loads((folder / "s.json").read_text())["results"]
     assert {row["algorithm"] for row in rows} == set(options().algorithms)
     if WORLD.rank == 0:
-        assert "MPI_Allreduce is left out" in capsys.readouterr().out
+        assert "MPI_Allreduce is skipped" in capsys.readouterr().out
 
 
 def test_a_wrong_element_fails_the_sweep(monkeypatch, capsys):

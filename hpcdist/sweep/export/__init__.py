@@ -1,4 +1,5 @@
-"""Tuning files of MPI libraries, written from a sweep of their own algorithms: one module per format.
+"""`hpcdist export`: write a tuning file for an MPI library from a sweep of the library's own algorithms.
 
-`table` finds the fastest algorithm for each range of sizes, a format writes that down, `command` is the front door.
+`table` finds the fastest algorithm for each range of sizes. `openmpi`, `mpich_json` and `ucc` write the file formats,
+and `command` is the CLI.
 """

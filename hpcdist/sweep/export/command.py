@@ -1,4 +1,4 @@
-"""`hpcdist export`: what a sweep found out about an MPI library's own algorithms, as its tuning file. Needs no MPI."""
+"""`hpcdist export`: convert sweep results into a tuning file for Open MPI, MPICH or UCC, without starting MPI."""
 
 from __future__ import annotations
 
@@ -21,26 +21,30 @@ FORMATS = {
 
 @click.command()
 @click.argument("sweeps", nargs=-1, required=True, type=REPORT)
+@click.option("--format", "name", type=click.Choice(list(FORMATS)), required=True, help="Format of the tuning file.")
 @click.option(
-    "--format", "name", type=click.Choice(list(FORMATS)), required=True, help="Which library's file to write."
+    "-o", "--out", type=click.Path(dir_okay=False, path_type=Path), required=True, help="Tuning file to write."
 )
-@click.option("-o", "--out", type=click.Path(dir_okay=False, path_type=Path), required=True, help="The file to write.")
-@click.option("--nodes", type=click.IntRange(min=1), help="Of sweeps on several numbers of nodes, take these.")
-@click.option("--base", type=REPORT, help="mpich-json: the table to start from.  [default: the library's own]")
+@click.option("--nodes", type=click.IntRange(min=1), help="Use only results measured on this number of nodes.")
+@click.option(
+    "--base",
+    type=REPORT,
+    help="MPICH selection file to modify (mpich-json only).  [default: the table built into the library]",
+)
 def export(sweeps: tuple[Path, ...], name: str, out: Path, nodes: int | None, base: Path | None) -> None:
-    """Write a tuning file of an MPI library from what sweeps wrote with --json.
+    """Write a tuning file for an MPI library from the --json files of sweeps with --library-algorithms.
 
         hpcdist run -n 4 -- hpcdist sweep --library-algorithms --json sweep.json
 
         hpcdist export sweep.json --format openmpi-classic -o rules.conf
 
-    The library then takes the fastest of its own algorithms, in programs that know nothing of hpcdist. Numbers of
-    ranks that were not measured are left to the library. openmpi-json is read by Open MPI 6 and newer; ucc carries
-    over to UCC what was measured with Open MPI or MPICH.
+    With this file, the library uses its fastest all-reduce algorithm in any MPI program, without hpcdist. Rank counts
+    that were not measured keep the library's own choice. openmpi-json requires Open MPI 6 or newer. ucc translates
+    measurements made with Open MPI or MPICH to UCC's algorithms.
     """
     form = FORMATS[name]
     if base and not form.has_base:
-        raise click.UsageError(f"--base is for mpich-json; a file of {name} needs none")
+        raise click.UsageError(f"--base requires --format mpich-json, got {name}")
     try:
         _, records, _ = collect(sweeps)
         chosen = table(records, form, nodes)
@@ -48,6 +52,6 @@ def export(sweeps: tuple[Path, ...], name: str, out: Path, nodes: int | None, ba
     except (OSError, ValueError) as error:
         raise click.ClickException(f"{', '.join(map(str, sweeps))}: {error}") from None
     atomic_files.write_text(out, text)
-    beside = records if form.maker else []  # times of one library say nothing of another
-    for line in [*summary(chosen, beside, nodes), "to use it:", *form.use(out)]:
+    baseline = records if form.maker else []  # speed-ups measured with one library do not apply to another
+    for line in [*summary(chosen, baseline, nodes), "To use the file, set:", *form.use(out)]:
         click.echo(line)

@@ -1,12 +1,12 @@
-"""MPICH's selection of algorithms, JSON for the variable MPIR_CVAR_COLL_SELECTION_TUNING_JSON_FILE.
+"""Write MPICH's algorithm selection file, the JSON that MPIR_CVAR_COLL_SELECTION_TUNING_JSON_FILE names.
 
-A tree of conditions, each a key, with an algorithm at each leaf. MPICH has no other choice beside the file: a
-collective or a case that is not in it ends the program. So the file is the library's own table, in which only
-all-reduces of the numbers of ranks that were measured are replaced. The table is a text inside of the library itself,
-which need not be installed anywhere else.
+The file is a decision tree with conditions as keys and algorithms as leaves. MPICH has no fallback: a collective or
+case that is missing from the file aborts the program. The output is therefore MPICH's default table, with only the
+all-reduces at the measured rank counts replaced. The default table is extracted from the library binary, because it
+may not be installed as a file.
 
-The variables by which algorithms can be forced fall back to others where an algorithm does not fit; a file is taken
-at its word. So what fits only sometimes stands under a condition, with the library's own choice beside it.
+An algorithm that is forced through a control variable falls back to another where it does not apply, but one named in
+the file does not. Such algorithms are therefore guarded by a condition, with the default table as the alternative.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ _NAMES = (
 )  # fmt: skip
 ALGORITHMS = {AUTO: "", "nb": "MPIR_Allreduce_allcomm_nb"} | {name: f"MPIR_Allreduce_intra_{name}" for name in _NAMES}
 
-# Their parameters, as the library's variables for them have them by default, with which a sweep runs.
+# Algorithm parameters, set to the defaults of MPICH's control variables because a sweep measures with those.
 PARAMETERS = {
     "recursive_multiplying": ("k=2",),
     "tree": ("tree_type=knomial_1", "k=2", "chunk_size=0", "buffer_per_child=0"),
     "recexch": ("k=2", "single_phase_recv=0"),
     "k_reduce_scatter_allgather": ("k=2", "single_phase_recv=0"),
 }
-# Where an algorithm does not fit, and the opposite.
+# For algorithms with restrictions: (condition where it does not apply, condition where it does).
 UNFIT = {
     "reduce_scatter_allgather": ("count<pow2", "count=any"),
     "k_reduce_scatter_allgather": ("count<pow2", "count=any"),
@@ -45,14 +45,14 @@ TABLE = re.compile(rb'\{"collective=[^\0]*algorithm=MPIR_Allreduce_[^\0]*')
 
 
 def write(table: Table, base: Path | None = None) -> str:
-    """The file's text.
+    """Return the text of the MPICH selection file.
 
     Args:
-        table: what to put into it.
-        base: the library's own table, or another file to start from; None looks into the library that mpi4py loads.
+        table: The algorithm to use per rank count and size range.
+        base: Selection file to modify. Default: the table built into the library that mpi4py loads.
 
     Raises:
-        ValueError: if there is no such table.
+        ValueError: If the base table is missing or has no entry for intra-communicator all-reduce.
     """
     document = _read(base) if base else _builtin()
     try:
@@ -66,7 +66,7 @@ def write(table: Table, base: Path | None = None) -> str:
 
 
 def _by_ranks(table: Table, own: Tree) -> Tree:
-    """The first condition that is met holds: fewer ranks than measured, as many, more."""
+    """Return the subtree that branches on communicator size. The first match wins, so sizes are in ascending order."""
     tree: Tree = {}
     for ranks, brackets in sorted(table.items()):
         tree[f"comm_size<{ranks}"] = own
@@ -94,16 +94,16 @@ def _read(path: Path) -> Tree:
     try:
         return json.loads(path.read_text(encoding="utf-8"))
     except (json.JSONDecodeError, UnicodeDecodeError) as error:
-        raise ValueError(f"{path}: no JSON ({error})") from None
+        raise ValueError(f"{path}: invalid JSON ({error})") from None
 
 
 def _builtin() -> Tree:
-    """The table inside of the library that mpi4py loads; MPI is not started.
+    """Extract the default selection table from the MPI library that mpi4py loads, without initializing MPI.
 
     Raises:
-        ValueError: if there is none, as in other libraries than MPICH.
+        ValueError: If the library contains no such table, for example because it is not MPICH.
     """
-    import mpi4py  # here, as only this needs the library
+    import mpi4py  # imported late: only this function needs the MPI library
 
     mpi4py.rc.initialize = False
     from mpi4py import MPI  # noqa: F401 - loads the library
@@ -115,13 +115,13 @@ def _builtin() -> Tree:
         if found:
             return json.loads(found.group())
     raise ValueError(
-        f"no table of MPICH in {', '.join(libraries()) or 'any library loaded'}; run this where mpi4py loads the MPICH "
-        "that was measured, or give its table with --base (src/mpi/coll/coll_selection.json in its source)"
+        f"no MPICH selection table found in {', '.join(libraries()) or 'any loaded library'}; run this command where "
+        "mpi4py loads the measured MPICH, or pass --base with src/mpi/coll/coll_selection.json from its source"
     )
 
 
 def use(path: Path) -> list[str]:
-    """Variables to set; the second keeps away what the device would do instead."""
+    """Return the shell lines that enable the file. The second disables device collectives, which would bypass it."""
     return [
         f"export MPIR_CVAR_COLL_SELECTION_TUNING_JSON_FILE={path.resolve()}",
         "export MPIR_CVAR_ALLREDUCE_DEVICE_COLLECTIVE=0",

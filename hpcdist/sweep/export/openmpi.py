@@ -1,12 +1,13 @@
-"""Open MPI's dynamic rules: the classic text that all releases read, and JSON, which 6.0 reads and newer.
+"""Write Open MPI's dynamic rules file, in the classic text format (all releases) or as JSON (6.0 and newer).
 
-The text has numbers, with comments after a #: of collectives; then for each its number, 2 for MPI_Allreduce, and of
-communicator sizes; for each that size and how many rules; a rule is the first size in bytes it holds for, the
-algorithm, a fan-out and a segment. A rule for a communicator size holds up to the next one that is given, and so does
-one for a size.
-Algorithm 0 is the library's own choice, with which sizes that nobody measured are kept free.
+The classic format is a list of numbers, with comments after "#". It starts with the number of collectives. Each
+collective has its ID (2 for MPI_Allreduce) and the number of communicator sizes. Each communicator size is followed by
+its number of rules. A rule consists of the starting message size in bytes, the algorithm, a fan-out and a segment size.
+An entry applies up to the next communicator size or message size in the file. Algorithm 0 is the library's own choice,
+and is written for the communicator sizes that were not measured.
 
-In JSON the first rule that matches holds. Where none does the library chooses by itself, so its own choice is left out.
+In the JSON format, the first matching rule applies and the library chooses if none matches. Ranges that use the
+library's own choice are therefore omitted.
 """
 
 from __future__ import annotations
@@ -31,11 +32,11 @@ ALGORITHMS = {
     "allgather_reduce": 7,
 }
 OWN_CHOICE = (Bracket(None, AUTO),)
-VERSION = 3  # of the rules in JSON
+VERSION = 3  # version of the JSON rules format
 
 
 def write(table: Table, base: Path | None = None) -> str:
-    """The file's text."""
+    """Return the text of the rules file in the classic format. `base` is ignored."""
     rules = _fenced(table)
     lines = ["1  # collective", f"{ALLREDUCE}  # MPI_Allreduce", f"{len(rules)}  # communicator sizes"]
     for ranks, brackets in rules.items():
@@ -44,11 +45,11 @@ def write(table: Table, base: Path | None = None) -> str:
 
 
 def _fenced(table: Table) -> Table:
-    """The table with the library's own choice below, between and above the numbers of ranks."""
+    """Return `table` with the library's own choice added below, between and above the measured rank counts."""
     rules: Table = {0: OWN_CHOICE}
     for ranks, brackets in sorted(table.items()):
         rules[ranks] = brackets
-        rules[ranks + 1] = OWN_CHOICE  # until the next overwrites it
+        rules[ranks + 1] = OWN_CHOICE  # overwritten if that rank count was measured too
     return rules
 
 
@@ -59,7 +60,7 @@ def _lines(brackets: Sequence[Bracket]) -> Iterator[str]:
 
 
 def use(path: Path) -> list[str]:
-    """Variables to set; the priority lets the rules speak on several nodes, too, where "han" would go before them."""
+    """Return the shell lines that enable the file. The priority stops "han" from taking over on several nodes."""
     return [
         "export OMPI_MCA_coll_tuned_use_dynamic_rules=1",
         f"export OMPI_MCA_coll_tuned_dynamic_rules_filename={path.resolve()}",
@@ -68,7 +69,7 @@ def use(path: Path) -> list[str]:
 
 
 def write_json(table: Table, base: Path | None = None) -> str:
-    """The file's text, likewise."""
+    """Return the text of the rules file in the JSON format. `base` is ignored."""
     rules = [
         {"comm_size_min": ranks, "comm_size_max": ranks, "rules": list(_rules(brackets))}
         for ranks, brackets in sorted(table.items())

@@ -1,4 +1,4 @@
-"""Which of a library's own algorithms is the fastest, by ranks and size: what all formats write down."""
+"""Find the MPI library's fastest algorithm per rank count and message size, as input for all export formats."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ from hpcdist.sweep.record import FIXED, LIBRARY, Record
 from hpcdist.tuning.table import Bracket
 from hpcdist.util.sizes import format_bytes
 
-Table = dict[int, tuple[Bracket, ...]]  # by number of ranks; the algorithms by their names in a sweep, without FIXED
+Table = dict[int, tuple[Bracket, ...]]  # rank count -> brackets; algorithm names lack the FIXED prefix
 AUTO = "auto"  # the library's own choice
 MEASURE = "hpcdist run -n 4 -- hpcdist sweep --library-algorithms --json sweep.json"
 
 
 @dataclass(frozen=True)
 class Format:
-    """A kind of tuning file.
+    """A tuning file format.
 
     Attributes:
-        maker: whose sweeps can be written in it, as `Record.library` begins; "" for anybody's.
-        algorithms: those it can name: their names in a sweep, and in the file.
-        write: the file's text for a table; the path is that of a file to start from, or None.
-        use: how to make the library read the file of that path, a line each.
-        has_base: whether `write` looks at its path.
+        maker: Required prefix of `Record.library`, such as "Open MPI", or "" to accept sweeps of any library.
+        algorithms: Maps the sweep's name of each supported algorithm to its name or ID in the file.
+        write: Returns the file's text, given a table and the path of a base file or None.
+        use: Returns the shell lines that make the library read the file at the given path.
+        has_base: Whether `write` uses the base file.
     """
 
     maker: str
@@ -39,15 +39,17 @@ class Format:
 
 
 def table(records: Sequence[Record], form: Format, nodes: int | None = None) -> Table:
-    """The fastest algorithm that a format can name, for each number of ranks and each size; types and operations alike.
+    """Return the fastest algorithm that `form` supports, per rank count and size range.
+
+    A rule applies to all dtypes and operations.
 
     Args:
-        records: of sweeps.
-        form: the format.
-        nodes: take only sweeps of so many nodes; None takes all.
+        records: Results of one or more sweeps.
+        form: The tuning file format.
+        nodes: Use only results measured on this number of nodes. Default: all results.
 
     Raises:
-        ValueError: if there is nothing to write, or a number of ranks was measured on several numbers of nodes.
+        ValueError: If no result is usable, or if one rank count was measured on several node counts.
     """
     fixed = named(records, form, nodes)
     counts = sorted({record.ranks for record in fixed})
@@ -56,8 +58,8 @@ def table(records: Sequence[Record], form: Format, nodes: int | None = None) -> 
         here = [record for record in fixed if record.ranks == ranks]
         if len(several := sorted({record.nodes for record in here})) > 1:
             raise ValueError(
-                f"{ranks} ranks were measured on {' and on '.join(map(str, several))} nodes, which no such file can "
-                "tell apart; choose with --nodes"
+                f"{ranks} ranks were measured on {' and on '.join(map(str, several))} nodes, but a tuning file "
+                "cannot distinguish node counts; choose one with --nodes"
             )
         brackets = tune.brackets(here, before=(FIXED + AUTO, None))
         found[ranks] = tuple(replace(each, algorithm=each.algorithm.removeprefix(FIXED)) for each in brackets)
@@ -65,31 +67,31 @@ def table(records: Sequence[Record], form: Format, nodes: int | None = None) -> 
 
 
 def named(records: Sequence[Record], form: Format, nodes: int | None) -> list[Record]:
-    """The records that count: of algorithms that were never wrong and that the format can name.
+    """Return the records of forced library algorithms that passed all checks and that `form` supports.
 
     Raises:
-        ValueError: if there are none, saying why.
+        ValueError: If there are no such records. The message gives the reason.
     """
     fixed = [record for record in tune.right(records) if record.algorithm.startswith(FIXED) and record.ranks > 1]
     if not fixed:
         raise ValueError(
-            "no algorithm of the MPI library itself was measured on several ranks, and only such can stand in a "
-            f"library's tuning file; measure them: {MEASURE}"
+            "no usable results for the MPI library's own algorithms on 2 or more ranks, which a tuning file needs; "
+            f"measure them with: {MEASURE}"
         )
     libraries = sorted({record.library for record in fixed})
     if not all(name.startswith(form.maker) for name in libraries):
-        raise ValueError(f"this format is for {form.maker}, and the algorithms measured are those of {libraries}")
+        raise ValueError(f"this format requires a sweep of {form.maker}, but the results are from {libraries}")
     known = [record for record in fixed if record.algorithm.removeprefix(FIXED) in form.algorithms]
     here = [record for record in known if nodes in (None, record.nodes)]
     if not here:
         names = ", ".join(sorted({record.algorithm for record in fixed}))
         where = f" on {nodes} nodes" if nodes else ""
-        raise ValueError(f"this format can name none of what was measured{where}: {names}")
+        raise ValueError(f"this format supports none of the algorithms measured{where}: {names}")
     return here
 
 
 def spans(brackets: Sequence[Bracket]) -> Iterator[tuple[int, Bracket]]:
-    """(the first size in bytes that it holds for, bracket)."""
+    """Yield (smallest size in bytes, bracket) for each bracket."""
     start = 0
     for bracket in brackets:
         yield start, bracket
@@ -97,7 +99,7 @@ def spans(brackets: Sequence[Bracket]) -> Iterator[tuple[int, Bracket]]:
 
 
 def translated(brackets: Sequence[Bracket], names: Mapping[str, str | int]) -> list[tuple[int, int | None, str | int]]:
-    """(first byte, last byte or None, name in the file); neighbours that come to share a name are one."""
+    """Return (first byte, last byte or None, name in the file) per range, merging neighbours with the same name."""
     found: list[tuple[int, int | None, str | int]] = []
     for start, bracket in spans(brackets):
         name = names[bracket.algorithm]
@@ -109,7 +111,7 @@ def translated(brackets: Sequence[Bracket], names: Mapping[str, str | int]) -> l
 
 
 def summary(chosen: Table, records: Sequence[Record], nodes: int | None = None) -> list[str]:
-    """A line per rule, with what it gains, or loses, beside the library's own choice where that was measured."""
+    """Return one line per rule, with its speed-up over the library's default all-reduce if that was measured."""
     lines = []
     for ranks, brackets in chosen.items():
         here = [record for record in records if record.ranks == ranks and nodes in (None, record.nodes)]
@@ -122,7 +124,7 @@ def summary(chosen: Table, records: Sequence[Record], nodes: int | None = None) 
 
 
 def _gain(records: Sequence[Record], bracket: Bracket) -> str:
-    """How many times as fast as the library's own choice, at the worst and at the best size."""
+    """Format the bracket's speed-up over the library's default: the geometric mean and the range over sizes."""
     gains = []
     for nbytes in sorted({record.nbytes for record in records}):
         times = tune.times_of([record for record in records if record.nbytes == nbytes])
@@ -132,7 +134,7 @@ def _gain(records: Sequence[Record], bracket: Bracket) -> str:
     if not gains:
         return ""
     worst, best = min(gains), max(gains)
-    warning = "; SLOWER somewhere than what the library does by itself" if worst < 1 / tune.MARGIN else ""
+    warning = "; SLOWER than the library's default at some sizes" if worst < 1 / tune.MARGIN else ""
     return (
         f", {geometric_mean(gains):.2f} times as fast as the library's own choice ({worst:.2f} to {best:.2f}){warning}"
     )

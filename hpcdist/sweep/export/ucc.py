@@ -1,7 +1,7 @@
-"""UCC's tuning string, for its layer over UCX, as a line of ucc.conf or of a shell.
+"""Write a tuning string for UCC's UCX transport layer, as one line for ucc.conf or a shell.
 
-UCC has two of the families of algorithms that Open MPI and MPICH have, so this carries over the size at which one
-takes over from the other. How fast UCC's own are nobody has measured: try it before you rely on it.
+UCC has two of the algorithm families of Open MPI and MPICH, so the export carries over the size at which one family
+overtakes the other. UCC's own implementations have not been measured: test the result before relying on it.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ ALGORITHMS = {
 
 
 def write(table: Table, base: Path | None = None) -> str:
-    """The file's text: one line, UCC_TL_UCP_TUNE=token#token..., each coll:sizes:memory:[ranks]:@algorithm."""
+    """Return the line UCC_TL_UCP_TUNE=token#token..., where each token is coll:sizes:memory:[ranks]:@algorithm."""
     tokens = [
         f"allreduce:{max(0, low - 1)}-{'inf' if high is None else high}:host:[{ranks}-{ranks}]:@{name}"
         for ranks, brackets in sorted(table.items())
@@ -31,7 +31,7 @@ def write(table: Table, base: Path | None = None) -> str:
 
 
 def use(path: Path) -> list[str]:
-    """Lines for a shell, of an Open MPI with UCC."""
+    """Return the shell lines that enable the tuning string in an Open MPI built with UCC."""
     return [
         "# UCC itself was not measured: compare before you rely on it",
         f'export "$(cat {path.resolve()})"',

@@ -19,7 +19,7 @@ def test_partners_send_to_each_other_and_a_last_one_to_nobody(size, expected):
 
 @pytest.mark.parametrize("size", [2, 3, 5])
 def test_one_message_goes_to_and_one_comes_fro(size):
-    there, back = model._to_and_fro(size)
+    there, back = model._ping_pong(size)
     assert np.flatnonzero(there >= 0).tolist() == [0]
     assert np.flatnonzero(back >= 0).tolist() == [1]
     assert (there[0], back[1], len(there), len(back)) == (1, 0, size, size)

@@ -50,8 +50,8 @@ def test_what_differs_is_told_and_each_algorithm_is_summed_up():
     lines = [*text(list(zip(before, after, strict=True)))]
     assert [line.split()[0] for line in lines[1:4]] == ["ring,", "tree,", "tree,"]
     assert "2.00  slower: 8 ranks, float32, sum, out_of_place" in lines[1]
-    assert lines[4] == "ring: 1.414 of the time before, the geometric mean of 2 cases: 0 faster, 1 even, 1 slower"
-    assert lines[5] == "tree: 0.500 of the time before, the geometric mean of 2 cases: 2 faster, 0 even, 0 slower"
+    assert lines[4] == "ring: after / before = 1.414 (geometric mean of 2 cases): 0 faster, 1 even, 1 slower"
+    assert lines[5] == "tree: after / before = 0.500 (geometric mean of 2 cases): 2 faster, 0 even, 0 slower"
 
 
 def test_collectives_are_told_apart():
@@ -75,4 +75,4 @@ def test_cases_of_one_only_are_counted_and_nothing_in_common_is_said(tmp_path):
     assert done.exit_code == 1
     assert "have no case in common" in done.output
     CliRunner().invoke(main, ["merge", str(a), str(b), "--json", str(c)])
-    assert "2 cases are in one of the two only" in compare(a, c).output
+    assert "2 cases appear in only one of the two sweeps" in compare(a, c).output

@@ -38,10 +38,10 @@ def test_what_has_no_prediction_is_never_slow(predicted_us):
             {"oversubscribed": True, "ranks_per_node": [3, 9], "cores_per_host": 4},
             "9 ranks share 4 cores",
         ),
-        (row([91.0, 200.0, 200.0]), {}, "something else ran meanwhile"),
-        (row([200.0], segment_nbytes=4096), {}, "segments of 4KiB"),
-        (row([200.0], nbytes=64), {}, "what a step costs"),
-        (row([900.0], segment_nbytes=1 << 20), {}, "bytes that move slower"),
+        (row([91.0, 200.0, 200.0]), {}, "interference from other work"),
+        (row([200.0], segment_nbytes=4096), {}, "overhead of 4KiB segments"),
+        (row([200.0], nbytes=64), {}, "per-step overhead"),
+        (row([900.0], segment_nbytes=1 << 20), {}, "lower bandwidth than fitted"),
     ],
 )
 def test_the_cause_is_the_one_that_the_numbers_speak_for(found, machine, words):
@@ -50,6 +50,8 @@ def test_the_cause_is_the_one_that_the_numbers_speak_for(found, machine, words):
 
 def test_rows_with_one_cause_are_told_together():
     rows = [row([200.0 + n], nbytes=n) for n in (8, 16, 32)] + [row([90.0], nbytes=64), row([500.0], nbytes=1 << 20)]
-    first, second = deviation.flags(rows, MACHINE, MODEL)
-    assert first.startswith("# slower than its model: ring, 8 B to 32 B float32 sum: x2.3 to x2.6; likely: what a step")
-    assert second.startswith("# slower than its model: ring, 1 MiB float32 sum: x5.6; likely: ")
+    first, first_cause, second, second_cause = deviation.flags(rows, MACHINE, MODEL)
+    assert first == "# slower than predicted: ring, 8 B to 32 B float32 sum: x2.3 to x2.6"
+    assert first_cause.startswith("#   likely cause: per-step overhead")
+    assert second == "# slower than predicted: ring, 1 MiB float32 sum: x5.6"
+    assert second_cause.startswith("#   likely cause: ")

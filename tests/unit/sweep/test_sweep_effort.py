@@ -45,7 +45,7 @@ def test_what_would_take_far_longer_than_its_limit_is_left_out_with_the_limit_th
     effort = Effort(samples=20, seconds=0.5, warmup=3)
     assert limits.problem(10.4 / 7, effort) is None
     assert limits.problem(2.0, effort) == (
-        "a call would take about 2 s, and 7 are the fewest; --time-limit 14 would measure it"
+        "it needs at least 7 calls of about 2 s each; use --time-limit 14 to measure it"
     )
     assert limits.problem(2.0, replace(effort, seconds=14)) is None
     assert limits.problem(2.0, replace(effort, warmup=1, samples=1)) is None
@@ -70,14 +70,14 @@ class Bucket:
 @pytest.mark.parametrize("burst_beta", [0.0, 1e-9, 3e-9])
 @pytest.mark.parametrize("burst", [1e5, 1 << 18, 5e5])
 def test_bursts_are_found(monkeypatch, burst, burst_beta):
-    monkeypatch.setattr(model, "_passing_on", lambda comm, steps, nbytes: Bucket(burst, burst_beta, nbytes))
+    monkeypatch.setattr(model, "_forwarding_program", lambda comm, steps, nbytes: Bucket(burst, burst_beta, nbytes))
     monkeypatch.setattr(model, "sample", lambda comm, messages, calls: messages.seconds())
     assert model.fit_burst(WORLD, Bucket.alpha, Bucket.beta, model.LARGE) == pytest.approx((burst, burst_beta))
 
 
 @pytest.mark.parametrize(("burst", "burst_beta"), [(0, 0), (1e4, 1e-9), (1 << 20, 5e-9)])
 def test_links_without_a_burst_to_speak_of_have_none(monkeypatch, burst, burst_beta):
-    monkeypatch.setattr(model, "_passing_on", lambda comm, steps, nbytes: Bucket(burst, burst_beta, nbytes))
+    monkeypatch.setattr(model, "_forwarding_program", lambda comm, steps, nbytes: Bucket(burst, burst_beta, nbytes))
     monkeypatch.setattr(model, "sample", lambda comm, messages, calls: messages.seconds())
     assert model.fit_burst(WORLD, Bucket.alpha, Bucket.beta, model.LARGE) == (0, 0)
 

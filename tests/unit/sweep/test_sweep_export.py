@@ -77,11 +77,11 @@ def test_what_a_format_cannot_name_is_left_out():
 @pytest.mark.parametrize(
     ("rows", "form", "message"),
     [
-        ([record(), record("MPI_Allreduce")], openmpi.CLASSIC, r"measure them: .* --library-algorithms --json"),
-        (swept({"library:ring": {8: 1}}, ranks=1), openmpi.CLASSIC, "on several ranks"),
+        ([record(), record("MPI_Allreduce")], openmpi.CLASSIC, r"measure them with: .* --library-algorithms --json"),
+        (swept({"library:ring": {8: 1}}, ranks=1), openmpi.CLASSIC, "on 2 or more ranks"),
         (swept({"library:ring": {8: 1}}, wrong=3), openmpi.CLASSIC, "measure them"),
-        (BOTH, mpich_json.FORMAT, "for MPICH, and the algorithms measured are those of .*Open MPI v5.0.0"),
-        (swept({"library:ring": {8: 1}}), ucc.FORMAT, "can name none of what was measured: library:ring"),
+        (BOTH, mpich_json.FORMAT, "a sweep of MPICH, but the results are from .*Open MPI v5.0.0"),
+        (swept({"library:ring": {8: 1}}), ucc.FORMAT, "supports none of the algorithms measured: library:ring"),
         (
             [*BOTH, *swept({"library:ring": {8: 1}}, nodes=2)],
             openmpi.CLASSIC,
@@ -225,7 +225,7 @@ def test_a_sweep_of_our_algorithms_alone_is_an_error_and_no_file(tmp_path):
     write_json(tmp_path / "s.json", Report("2026-01-02", ["hpcdist"], machine, {}, {}, results=pair()))
     done = export(tmp_path / "s.json", "--format", "ucc", "-o", tmp_path / "rules")
     assert done.exit_code == 1
-    assert "s.json: no algorithm of the MPI library itself" in done.output
+    assert "s.json: no usable results for the MPI library's own algorithms" in done.output
     assert "--library-algorithms" in done.output
     assert not (tmp_path / "rules").exists()
 
@@ -233,7 +233,7 @@ def test_a_sweep_of_our_algorithms_alone_is_an_error_and_no_file(tmp_path):
 def test_a_base_for_a_format_without_one_is_a_usage_error(sweep_file, tmp_path):
     done = export(sweep_file, "--format", "ucc", "-o", tmp_path / "rules", "--base", sweep_file)
     assert done.exit_code == 2
-    assert "--base is for mpich-json" in done.output
+    assert "--base requires --format mpich-json" in done.output
 
 
 def test_the_command_needs_no_mpi(sweep_file, tmp_path):

@@ -37,16 +37,16 @@ def test_a_name_without_suffix_means_both_files(given, made):
 
 def test_both_files_are_written(tmp_path):
     assert figure.write(records(), tmp_path / "busbw", tmp_path / "ratios") == []
-    for name, label in (("busbw", "bus bandwidth"), ("ratios", "time of MPI_Allreduce / ours")):
+    for name, label in (("busbw", "bus bandwidth"), ("ratios", "time of MPI_Allreduce / hpcdist")):
         assert (tmp_path / f"{name}.png").read_bytes().startswith(b"\x89PNG")
         assert label in (tmp_path / f"{name}.svg").read_text()
 
 
 def test_what_cannot_be_drawn_is_said(tmp_path):
     notes = figure.write(records(("ring", "tree"), ranks=1, busbw=0.0), tmp_path / "busbw", tmp_path / "ratios")
-    assert [note.partition(", since ")[2] for note in notes] == [
-        "the bus bandwidth of a lone rank is 0",
-        "nothing of ours was measured beside the MPI library's own",
+    assert [note.partition(" because ")[2] for note in notes] == [
+        "the bus bandwidth of a single rank is 0",
+        "it needs results of both hpcdist and the MPI library",
     ]
     assert not [*tmp_path.iterdir()]
 
@@ -66,7 +66,7 @@ def test_ratios_are_of_those_that_are_the_fastest_somewhere_with_the_range_of_ru
     band = axes.collections[0].get_paths()[0].vertices
     at_8 = band[band[:, 0] == 8][:, 1]
     assert (at_8.min(), at_8.max()) == pytest.approx((0.25, 0.625))
-    assert axes.get_ylabel() == "time of MPI_Allreduce / ours"
+    assert axes.get_ylabel() == "time of MPI_Allreduce / hpcdist"
 
 
 def test_the_same_numbers_make_the_same_svg(tmp_path):

@@ -41,12 +41,14 @@ def test_what_is_no_report_is_refused_by_name(tmp_path, text):
     (tmp_path / "a.json").write_text(text)
     done = merge(tmp_path / "a.json")
     assert done.exit_code == 1
-    assert "a.json: not what `hpcdist sweep --json` writes" in done.output
+    assert "a.json: not a valid result file of `hpcdist sweep --json`" in done.output
 
 
 def test_a_report_of_another_version_is_refused(tmp_path):
     (tmp_path / "a.json").write_text('{"version": 99, "results": []}')
-    assert "version 99" in merge(tmp_path / "a.json").output
+    assert "has format 99, from a newer hpcdist" in merge(tmp_path / "a.json").output
+    (tmp_path / "a.json").write_text('{"version": 0, "results": []}')
+    assert "unsupported sweep format version 0" in merge(tmp_path / "a.json").output
 
 
 def test_all_files_hold_the_results_of_all(tmp_path):

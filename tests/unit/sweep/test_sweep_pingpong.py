@@ -21,5 +21,5 @@ def test_one_pair_is_inside_a_node_and_one_between_nodes_where_there_are_such(to
 
 
 def test_a_lone_rank_has_nobody_to_talk_to():
-    with pytest.raises(AgreedError, match="takes two ranks, and there is one: start more"):
+    with pytest.raises(AgreedError, match="needs at least 2 ranks, got 1; launch with"):
         pingpong.names((0,))

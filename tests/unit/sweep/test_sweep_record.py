@@ -99,5 +99,5 @@ def test_a_row_that_tells_nothing_of_memory_is_one_of_host_buffers(tmp_path):
 
 @pytest.mark.parametrize(("fields", "said"), [({"wrong": None}, "wrong"), ({"ranks": "many"}, "ranks.*'many'")])
 def test_a_row_that_lacks_another_column_or_holds_something_else_is_refused(tmp_path, fields, said):
-    with pytest.raises(ValueError, match=f"sweep.json: not what `hpcdist sweep --json` writes.*{said}"):
+    with pytest.raises(ValueError, match=f"sweep.json: not a valid result file of `hpcdist sweep --json`.*{said}"):
         read_back(tmp_path / "sweep.json", **fields)

@@ -104,7 +104,7 @@ def test_the_wide_table_has_one_width():
 
 @pytest.mark.parametrize(
     ("change", "note"),
-    [({"ranks": 1}, "a lone rank"), ({"oversubscribed": True}, "8 ranks share 2 cores"), ({}, None)],
+    [({"ranks": 1}, "a single rank"), ({"oversubscribed": True}, "8 ranks share 2 cores"), ({}, None)],
 )
 def test_the_head_warns_of_numbers_that_mislead(change, note):
     machine = {
@@ -176,7 +176,7 @@ def test_the_answer_is_the_fastest_of_ours_at_each_size_beside_the_library():
         for each in pair(name, nbytes, (us[number], us[number]), **({"segment_nbytes": None} if "MPI" in name else {}))
     ]
     told = [line.split() for line in report.answer([*records, *pair("direct", 8, (1.0, 1.0), wrong=1)])]
-    assert told[1][1:] == ["The", "fastest", "of", "ours,", "8", "ranks", "on", "2", "nodes,", "float32"]
+    assert " ".join(told[1]) == "# Fastest hpcdist algorithm: all-reduce, 8 ranks on 2 nodes, float32"
     assert told[3] == ["#", "8", "B", "tree", "64KiB", "4", "5", "0.80"]
     assert told[4] == ["#", "1", "MiB", "ring", "64KiB", "80", "160", "0.50"]
 
@@ -187,11 +187,19 @@ def test_without_the_library_the_answer_is_ours_alone_and_without_ours_there_is_
     assert not [*report.answer([])]
 
 
+def test_long_comments_are_wrapped_without_splitting_options():
+    text = "note: " + " ".join(20 * ["use --segment-bytes"])
+    lines = report.comment(text)
+    assert max(map(len, lines)) <= 100
+    assert " ".join(line.removeprefix("#").strip() for line in lines) == text
+    assert all(line.startswith("#") for line in lines)
+
+
 def test_a_table_is_told_in_words():
     us = {("tree", 8): 1.0, ("ring", 8): 9.0, ("ring", 1024): 1.0, ("tree", 1024): 9.0}
     rules = tune.rules([each for (name, nbytes), time in us.items() for each in pair(name, nbytes, (time, time))])
     assert [line.split() for line in report.in_words(rules)] == [
-        ["#", "table", "for", "all-reduces,", "8", "ranks", "on", "2", "nodes,", "float32:"],
+        ["#", "Selection", "table:", "all-reduce,", "8", "ranks", "on", "2", "nodes,", "float32"],
         ["#", "up", "to", "91", "B", "tree,", "segments:", "64KiB"],
-        ["#", "above", "ring,", "segments:", "64KiB"],
+        ["#", "larger", "sizes", "ring,", "segments:", "64KiB"],
     ]

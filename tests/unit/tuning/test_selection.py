@@ -43,7 +43,7 @@ def test_the_first_bracket_that_holds_is_taken(nbytes, algorithm, segment):
 
 def test_a_choice_says_why():
     assert TABLE.choose(4, 2, "float32", 9).why == (
-        "a.json says so for 4 ranks on 2 nodes and float32 buffers up to 1 KiB"
+        "a.json selects it for 4 ranks on 2 nodes and float32 buffers up to 1 KiB"
     )
     assert TABLE.choose(4, 2, "float32", 9999).why.endswith("float32 buffers of any size")
 
@@ -144,7 +144,7 @@ def edited(change):
 @pytest.mark.parametrize(
     ("change", "place", "wanted"),
     [
-        (lambda d: d.update(hpcdist_selection=9), "hpcdist_selection", "9"),
+        (lambda d: d.update(hpcdist_selection=0), "hpcdist_selection", "0"),
         (lambda d: d.update(hpcdist_selection=True), "hpcdist_selection", "Expected `int`, got `bool`; found True"),
         (lambda d: d.update(provenance=7), "provenance", "Expected `object | null`, got `int`; found 7"),
         (lambda d: d["rules"][0].update(choose=[]), "rules[0].choose", "Expected `array` of length >= 1; found []"),
@@ -173,7 +173,13 @@ def test_a_malformed_table_is_refused_with_file_place_and_what_was_expected(chan
         Selection.load(path)
     assert f"{place}: " in str(raised.value)
     assert wanted in str(raised.value)
-    assert str(raised.value).endswith("; hpcdist sweep --tune writes such tables")
+    assert str(raised.value).endswith("; create a valid table with hpcdist sweep --tune")
+
+
+def test_a_table_of_a_newer_format_is_refused(tmp_path):
+    (tmp_path / "new.json").write_text(edited(lambda d: d.update(hpcdist_selection=9)))
+    with pytest.raises(ValueError, match=r"new\.json has format 9, from a newer hpcdist"):
+        Selection.load(tmp_path / "new.json")
 
 
 def test_an_unknown_algorithm_is_refused_with_those_there_are(tmp_path):
@@ -190,7 +196,7 @@ def test_a_malformed_model_is_refused_with_the_file(tmp_path):
 
 def test_what_is_no_json_is_refused(tmp_path):
     (tmp_path / "bad.json").write_text("{")
-    with pytest.raises(ValueError, match=r"bad\.json: no JSON .*; hpcdist sweep --tune"):
+    with pytest.raises(ValueError, match=r"bad\.json: invalid JSON .*; create a valid table with hpcdist sweep --tune"):
         Selection.load(tmp_path / "bad.json")
 
 
@@ -203,7 +209,7 @@ def test_what_is_nested_too_deeply_or_no_text_is_refused(tmp_path, text):
 
 @pytest.mark.parametrize("table", [5, 0, b"a.json", ["a.json"]])
 def test_what_is_neither_table_nor_path_is_refused(table):
-    with pytest.raises(TypeError, match="a selection is a Selection, the path of its file, or None"):
+    with pytest.raises(TypeError, match="selection must be a Selection, a file path or None"):
         loaded(table)
 
 
@@ -237,7 +243,7 @@ def test_rules_for_device_buffers_are_nothing_to_host_buffers_nor_the_other_way_
 
 def test_a_reason_says_where_device_buffers_lie_and_how_they_travel():
     assert Selection(DEVICE_RULES, path="a.json").choose(4, 2, "float32", 9, "cuda", "staged").why == (
-        "a.json says so for 4 ranks on 2 nodes and float32 buffers of any size in cuda memory, path staged"
+        "a.json selects it for 4 ranks on 2 nodes and float32 buffers of any size in cuda memory, path staged"
     )
     missing = resolve(TABLE, 4, (0, 0, 1, 1), "float32", 8, "cuda", "peer").why
     assert missing.startswith("a.json has no rule for 4 ranks on 2 nodes and float32 in cuda memory, path peer; lowest")
