@@ -1,4 +1,4 @@
-"""`hpcdist cluster`: virtual hosts on this machine."""
+"""The `hpcdist cluster` command, which manages virtual hosts on this machine."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from hpcdist.util.parameters import Parsed, reported
 def _host_rate(text: str) -> tuple[str, int]:
     host, equals, rate = text.partition("=")
     if not equals:
-        raise ValueError(f"{text!r} is not HOST=RATE, as in n3=20mbit")
+        raise ValueError(f"expected HOST=RATE, for example n3=20mbit, got {text!r}")
     return host, plan.parse_rate(rate)
 
 
 RATE, HOST_RATE = Parsed("rate", plan.parse_rate), Parsed("host=rate", _host_rate)
-NAME = click.option("--name", default="hpcdist", show_default=True, help="Which cluster, if there are several.")
+NAME = click.option("--name", default="hpcdist", show_default=True, help="Name of the virtual cluster.")
 _reported = reported(StateError, NamespaceError)
 
 
 @click.group()
 def cluster() -> None:
-    """Virtual hosts on this machine, behind links of a chosen rate, with a Slurm if asked for.
+    """Emulate a cluster with virtual hosts on this machine.
 
         hpcdist cluster up --hosts 8 --rate 200mbit
 
@@ -36,27 +36,39 @@ def cluster() -> None:
 
         hpcdist cluster down
 
-    Every host has its own name, network and processes; ranks of different hosts have TCP and nothing else. As root,
-    or as a user where the kernel lets users have namespaces.
+    Each host has its own name, network stack and process IDs. Ranks on different hosts communicate only over TCP,
+    through rate-limited links. Slurm can be started on the hosts. Requires root or unprivileged user namespaces.
     """
 
 
 @cluster.command()
-@click.option("--hosts", "count", type=click.IntRange(min=1), required=True, help="How many: n1, n2, ...")
-@click.option("--rate", type=RATE, required=True, help="Of every host's link, each way, as 200mbit.")
-@click.option("--racks", type=click.IntRange(min=1), default=1, show_default=True, help="Spread hosts over racks.")
-@click.option("--rack-rate", type=RATE, help="Of the link between a rack and the core, each way.")
-@click.option("--slow", type=HOST_RATE, multiple=True, metavar="HOST=RATE", help="A host with a rate of its own.")
-@click.option("--front-rate", type=RATE, help="Of each host's link to a second network, which ranks do not use.")
-@click.option("--lossless", is_flag=True, help="Connections have 256 KiB under way at most, and links drop nothing.")
+@click.option("--hosts", "count", type=click.IntRange(min=1), required=True, help="Number of hosts (n1, n2, ...).")
+@click.option("--rate", type=RATE, required=True, help="Link rate of each host, per direction, e.g. 200mbit.")
+@click.option("--racks", type=click.IntRange(min=1), default=1, show_default=True, help="Number of racks.")
+@click.option("--rack-rate", type=RATE, help="Uplink rate of each rack, per direction. Required if --racks is above 1.")
+@click.option(
+    "--slow",
+    type=HOST_RATE,
+    multiple=True,
+    metavar="HOST=RATE",
+    help="Override the link rate of one host, e.g. n3=20mbit. May be repeated.",
+)
+@click.option(
+    "--front-rate", type=RATE, help="Add a front-end network (eth1) with this link rate. MPI does not use it."
+)
+@click.option(
+    "--lossless",
+    is_flag=True,
+    help="Emulate a lossless fabric: no packet drops, and at most 256 KiB in flight per connection.",
+)
 @click.option(
     "--folder",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="That hosts mount from the head, over each network; wants sshfs and socat.",
+    help="Directory that the hosts mount from the head node, once per network. Requires sshfs and socat.",
 )
-@click.option("--slurm", "with_slurm", is_flag=True, help="Start a Slurm whose nodes are the hosts; wants root.")
-@click.option("--cores", type=click.IntRange(min=1), help="That Slurm thinks each host has.  [default: 4]")
-@click.option("--gpus", type=click.IntRange(min=0), help="That Slurm thinks each host has.  [default: 0]")
+@click.option("--slurm", "with_slurm", is_flag=True, help="Start Slurm with the hosts as its nodes. Requires root.")
+@click.option("--cores", type=click.IntRange(min=1), help="Cores per host to declare to Slurm.  [default: 4]")
+@click.option("--gpus", type=click.IntRange(min=0), help="Dummy GPUs per host to declare to Slurm.  [default: 0]")
 @NAME
 @_reported
 def up(
@@ -73,9 +85,9 @@ def up(
     gpus: int | None,
     name: str,
 ) -> None:
-    """Make hosts and the network between them."""
+    """Create virtual hosts and the network between them."""
     if not with_slurm and (cores or gpus):
-        raise ValueError("--cores and --gpus are what Slurm is told; give --slurm, too")
+        raise ValueError("--cores and --gpus only configure Slurm's nodes; add --slurm or remove them")
     equipment = plan.Equipment(cores or 4, gpus or 0) if with_slurm else None
     where = str(folder.absolute()) if folder else ""
     network = plan.network(count, rate, racks, rack_rate, dict(slow), front_rate, where, lossless)
@@ -86,10 +98,10 @@ def up(
 
 
 @cluster.command()
-@click.option("--name", help="Only this cluster.")
+@click.option("--name", help="Show only the cluster with this name.  [default: all clusters]")
 @_reported
 def status(name: str | None) -> None:
-    """Show clusters and how their hosts are."""
+    """Show the running clusters and the state of each host."""
     shown = [state.load(name)] if name else [found for each in state.names() if (found := state.find(each))]
     for each in shown:
         _show(each)
@@ -111,25 +123,27 @@ def _show(each: Cluster) -> None:
 
 
 def _nodes(each: Cluster) -> dict[str, str]:
-    """What Slurm thinks of each host; if it does not answer, the hosts are shown without."""
+    """Return Slurm's state for each host. If Slurm does not respond, print an error and return an empty dict."""
     try:
         return slurm.states(each)
     except NamespaceError as error:
-        click.echo(f"Error: Slurm does not answer: {error}", err=True)
+        click.echo(f"Error: Slurm is not responding: {error}", err=True)
         return {}
 
 
-# What follows COMMAND is its own, as with `hpcdist run`.
+# Options after COMMAND are passed to COMMAND, as with `hpcdist run`.
 @cluster.command(context_settings={"allow_interspersed_args": False})
-@click.option("-n", "ranks", type=click.IntRange(min=1), required=True, help="How many ranks to start.")
-@click.option("--ppn", type=click.IntRange(min=1), help="Ranks per host, filled in order.  [default: all hosts alike]")
-@click.option("--mpirun", metavar="PATH", help="The Open MPI launcher to use instead of the one found.")
+@click.option("-n", "ranks", type=click.IntRange(min=1), required=True, help="Number of ranks to start.")
+@click.option(
+    "--ppn", type=click.IntRange(min=1), help="Ranks per host; hosts are filled in order.  [default: spread evenly]"
+)
+@click.option("--mpirun", metavar="PATH", help="Path of Open MPI's mpirun.  [default: detected automatically]")
 @click.option(
     "--order",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="File with the host of each rank, such as hpcdist place writes.",
+    help="Host file with one line per rank, as written by `hpcdist place --out`.",
 )
-@click.option("--survive", is_flag=True, help="Let the job outlive ranks that die; see hpcdist run --survive.")
+@click.option("--survive", is_flag=True, help="Keep the job running when ranks die; see `hpcdist run --survive`.")
 @NAME
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, required=True)
 @_reported
@@ -142,36 +156,36 @@ def run(
     name: str,
     command: tuple[str, ...],
 ) -> None:
-    """Start ranks of COMMAND on the hosts.
+    """Run COMMAND as an MPI job on the virtual hosts.
 
-    The exit code is mpirun's, or 1 if a host died under the job, which mpirun may not say.
+    Exits with mpirun's exit code. If a host dies during the job and mpirun still returns 0, exits with 1.
     """
-    from hpcdist.cluster import launch  # here, as it looks for an MPI
+    from hpcdist.cluster import launch  # imported late because it searches for an MPI installation
 
     sys.exit(launch.run(state.load(name), ranks, ppn, mpirun, command, order, survive))
 
 
 @cluster.command("exec", context_settings={"allow_interspersed_args": False})
-@click.option("--host", help="Where: n1, n2, ...  [default: the head]")
+@click.option("--host", help="Host to run on: n1, n2, ...  [default: the head node]")
 @NAME
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, required=True)
 @_reported
 def execute(host: str | None, name: str, command: tuple[str, ...]) -> None:
-    """Run COMMAND on the head, or on a host.
+    """Run COMMAND on the head node or on one host.
 
-    It may be a shell, or a command of Slurm:
+    COMMAND can be any program, for example a shell or a Slurm command:
 
         hpcdist cluster exec -- sbatch --wait job.sbatch
 
-    The exit code is the command's.
+    Exits with the exit code of COMMAND.
     """
-    from hpcdist.cluster import launch  # here, as it looks for an MPI
+    from hpcdist.cluster import launch  # imported late because it searches for an MPI installation
 
     launch.become(state.load(name), host, command)
 
 
-def _verb(act: Callable[[str, str], None], done: str, text: str) -> None:
-    """A command that does something to a HOST."""
+def _add_host_command(act: Callable[[str, str], None], done: str, text: str) -> None:
+    """Register a subcommand that calls `act(cluster_name, host)` and then prints "HOST `done`"."""
 
     @cluster.command(act.__name__, help=text)
     @click.argument("host")
@@ -182,12 +196,16 @@ def _verb(act: Callable[[str, str], None], done: str, text: str) -> None:
         click.echo(f"{host} {done}")
 
 
-_verb(hosts.cut, "is cut off", "Take a HOST's link down. Its processes go on, and nobody hears of it.")
-_verb(hosts.heal, "is up", "Take a HOST's link up again, or start a dead host anew.")
-_verb(
+_add_host_command(
+    hosts.cut,
+    "is cut off",
+    "Take down the network link of HOST.\n\nIts processes keep running, and its peers are not notified.",
+)
+_add_host_command(hosts.heal, "is up", "Restore the network link of HOST, or restart HOST if it is dead.")
+_add_host_command(
     hosts.kill,
     "is dead",
-    "End all processes of a HOST. Cut it first for one that goes without a word, as when power fails.",
+    "Kill all processes on HOST.\n\nTo emulate a power failure, where connections are not closed, cut HOST first.",
 )
 
 
@@ -195,6 +213,6 @@ _verb(
 @NAME
 @_reported
 def down(name: str) -> None:
-    """End a cluster and all that runs in it."""
+    """Shut down a cluster and kill all of its processes."""
     hosts.down(name)
     click.echo(f"cluster {name} is down")

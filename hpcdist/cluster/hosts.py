@@ -1,4 +1,4 @@
-"""A cluster's life: up, cut, heal, kill, down."""
+"""Create and destroy virtual clusters, and inject host and link failures."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from hpcdist.cluster.namespaces import Process
 from hpcdist.cluster.plan import Equipment, Host, Network
 from hpcdist.cluster.state import Cluster, StateError
 
-# What mpirun runs instead of ssh: it is given a host's name and a command line for that host's shell.
+# Launch agent that mpirun runs instead of ssh. Its arguments are a host name and a shell command for that host.
 AGENT = """#!/bin/sh
 host=$1
 shift
 case $host in
 {cases}
-*) echo "there is no host $host in this cluster, or it is dead" >&2; exit 1 ;;
+*) echo "host $host is dead or is not part of this cluster" >&2; exit 1 ;;
 esac
 exec nsenter --target "$first" --preserve-credentials {kinds} -- sh -c "$*"
 """
@@ -25,7 +25,13 @@ exec nsenter --target "$first" --preserve-credentials {kinds} -- sh -c "$*"
 
 @dataclass(frozen=True)
 class Condition:
-    """How a host is: "up", "cut" or "dead"; how many processes it has beside its first."""
+    """Status of a virtual host.
+
+    Attributes:
+        host: The host.
+        state: "up", "cut" (its link is down) or "dead".
+        processes: Number of processes on the host, excluding its init process.
+    """
 
     host: Host
     state: str
@@ -33,14 +39,18 @@ class Condition:
 
 
 def up(name: str, network: Network, equipment: Equipment | None = None) -> Cluster:
-    """Make a cluster. If this fails, or its process ends half-way, the kernel clears away what was made.
+    """Create a virtual cluster and return its state.
+
+    If this call fails or the calling process dies partway, the kernel removes everything that was created.
 
     Args:
-        name: by which other commands will know it.
-        network: of its hosts.
-        equipment: what a Slurm is to think that each host has; None for no Slurm.
+        name: Name by which other commands refer to the cluster.
+        network: The hosts and their links.
+        equipment: Cores and GPUs per host to declare to Slurm, or None to run without Slurm.
 
-    Raises: StateError if there is one of that name; NamespaceError if the machine does not allow it.
+    Raises:
+        StateError: If a cluster with this name is already running.
+        NamespaceError: If a required tool is missing or the kernel does not allow namespaces.
     """
     namespaces.check_tools()
     if equipment:
@@ -49,7 +59,7 @@ def up(name: str, network: Network, equipment: Equipment | None = None) -> Clust
         shared_folder.check_tools()
     with state.lock():
         if state.find(name):
-            raise StateError(f"cluster {name!r} is up already; end it with: hpcdist cluster down --name {name}")
+            raise StateError(f"cluster {name!r} is already up; stop it with: hpcdist cluster down --name {name}")
         state.forget(name)
         try:
             return _build(name, network, equipment)
@@ -81,7 +91,7 @@ def _build(name: str, network: Network, equipment: Equipment | None) -> Cluster:
 
 
 def _boot(cluster: Cluster, host: Host) -> Cluster:
-    """Start a host and plug it in."""
+    """Start a host, connect it to the switch, and return the updated cluster state."""
     first = namespaces.start_host(cluster.switch, host.name, cluster.folder)
     for command in plan.port_commands(cluster.network, host, first.pid):
         namespaces.call(cluster.switch, command)
@@ -99,9 +109,12 @@ def _save(cluster: Cluster) -> None:
 
 
 def down(name: str) -> None:
-    """End a cluster and everything that runs in it; return when it is gone. What a crash left is removed, too.
+    """Kill all processes of a cluster, wait for them to exit, and delete the cluster's files.
 
-    Raises: StateError if there is nothing of that name.
+    Also removes the files that a crashed cluster of this name left behind.
+
+    Raises:
+        StateError: If there is neither a running cluster nor leftover files with this name.
     """
     with state.lock():
         cluster = state.find(name)
@@ -115,26 +128,26 @@ def down(name: str) -> None:
 
 
 def conditions(cluster: Cluster) -> list[Condition]:
-    """How every host is."""
-    lit = {link["ifname"] for link in _links(cluster) if "UP" in link["flags"]}
-    return [_condition(host, cluster.hosts[host.name], host.port in lit) for host in cluster.network.hosts]
+    """Return the status of every host in `cluster`."""
+    ports_up = {link["ifname"] for link in _links(cluster) if "UP" in link["flags"]}
+    return [_condition(host, cluster.hosts[host.name], host.port in ports_up) for host in cluster.network.hosts]
 
 
-def _condition(host: Host, first: Process, lit: bool) -> Condition:
+def _condition(host: Host, first: Process, link_up: bool) -> Condition:
     if not first.alive():
         return Condition(host, "dead", 0)
-    return Condition(host, "up" if lit else "cut", len(namespaces.inhabitants(first, "pid")))
+    return Condition(host, "up" if link_up else "cut", len(namespaces.inhabitants(first, "pid")))
 
 
 def cut(name: str, host_name: str) -> None:
-    """Pull a host's cable: nothing reaches it, and it reaches nobody, but its processes go on."""
+    """Take down a host's network link, as if its cable were unplugged. Its processes keep running."""
     with state.lock():
         cluster = state.load(name)
         namespaces.call(cluster.switch, ("ip", "link", "set", living(cluster, host_name).port, "down"))
 
 
 def heal(name: str, host_name: str) -> None:
-    """Put a host's cable back, or start a dead host again, with none of its processes."""
+    """Restore a host's network link. If the host is dead, restart it without its earlier processes."""
     with state.lock():
         cluster = state.load(name)
         host = cluster.network.host(host_name)
@@ -149,7 +162,7 @@ def heal(name: str, host_name: str) -> None:
 
 
 def kill(name: str, host_name: str) -> None:
-    """End all processes of a host at once. Its peers see their connections closed."""
+    """Kill all processes of a host at once. Its peers see their connections close."""
     with state.lock():
         cluster = state.load(name)
         host = living(cluster, host_name)
@@ -159,9 +172,11 @@ def kill(name: str, host_name: str) -> None:
 
 
 def living(cluster: Cluster, host_name: str) -> Host:
-    """The host of that name.
+    """Return the host named `host_name`, checking that it is alive.
 
-    Raises: StateError if it is dead; ValueError if there is none.
+    Raises:
+        StateError: If the host is dead.
+        ValueError: If the cluster has no such host.
     """
     host = cluster.network.host(host_name)
     if not cluster.hosts[host_name].alive():
@@ -170,12 +185,12 @@ def living(cluster: Cluster, host_name: str) -> Host:
 
 
 def _wait_until_unplugged(cluster: Cluster, host: Host) -> None:
-    """Interfaces go some time after the last process of their namespace has ended."""
+    """Wait until a dead host's switch port disappears; the kernel removes interfaces asynchronously."""
     namespaces.wait_until(
-        lambda: host.port not in [link["ifname"] for link in _links(cluster)], f"the link of {host.name} is gone"
+        lambda: host.port not in [link["ifname"] for link in _links(cluster)], f"the link of {host.name} to be removed"
     )
 
 
 def _links(cluster: Cluster) -> list[dict[str, Any]]:
-    """The interfaces of the switch, as ip says them."""
+    """Return the switch's network interfaces, as reported by `ip -json link show`."""
     return json.loads(namespaces.call(cluster.switch, ("ip", "-json", "link", "show")))

@@ -1,8 +1,9 @@
-"""Namespaces that live as long as their first process, by `unshare` and `nsenter` of util-linux.
+"""Create and enter Linux namespaces with util-linux's `unshare` and `nsenter`.
 
-Nothing is pinned by name anywhere, so nothing can be left behind: the hosts' process namespaces are inside the
-switch's, and when the switch's first process ends, the kernel ends every process of every host, and then takes their
-interfaces away. Until it is told to stay, the switch's first process ends with the process that started it.
+A set of namespaces lives as long as its init process (called `first` in this package). No namespace is bind-mounted
+under a name, so none can leak. The hosts' PID namespaces are nested in the switch's: when the switch's init process
+exits, the kernel kills every process of every host and then removes their interfaces. Until setup is confirmed, the
+switch's init process also exits if the process that started it dies.
 """
 
 from __future__ import annotations
@@ -20,14 +21,14 @@ from typing import IO
 
 EVERY_KIND = ("--mount", "--uts", "--ipc", "--net", "--pid")
 
-EXITING = 0x4  # of the flags in /proc/PID/stat (PF_EXITING)
+EXITING = 0x4  # PF_EXITING in the flags field of /proc/PID/stat
 
-PATIENCE = 20.0  # seconds; everything here takes milliseconds on an idle machine
+PATIENCE = 20.0  # timeout in seconds; each operation takes milliseconds on an idle machine
 
 TOOLS = {"ip": "iproute2", "tc": "iproute2", "nsenter": "util-linux", "unshare": "util-linux",
          "setpriv": "util-linux", "mount": "mount", "hostname": "hostname"}  # fmt: skip
 
-# First processes say their number as the machine counts, before /proc shows the namespace's own count.
+# Init scripts. Each reads its PID from the machine's /proc, before a /proc for the new PID namespace is mounted.
 SWITCH = """
 set -e
 read -r pid rest < /proc/self/stat
@@ -37,7 +38,7 @@ mount -t tmpfs tmpfs "$2/tmp"
 echo "$pid"
 read -r stay
 exec env --ignore-signal=CHLD sleep infinity < /dev/null > /dev/null
-"""  # `read` fails, and ends the shell, when its writer has ended; ignored children need nobody to collect them
+"""  # `read` fails and exits the shell if the writer dies; ignoring SIGCHLD makes the kernel reap orphans
 
 HOST = """
 set -e
@@ -52,21 +53,27 @@ exec env --ignore-signal=CHLD sleep infinity < /dev/null > /dev/null
 
 
 class NamespaceError(RuntimeError):
-    """The machine does not let us make namespaces, or a command in one failed."""
+    """The machine does not allow creating namespaces, a required tool is missing, or a command failed."""
 
 
 @dataclass(frozen=True)
 class Process:
-    """A process of this machine: its number, and when it began [ticks since boot], as numbers are used again."""
+    """A process on this machine, identified by PID and start time because PIDs are reused.
+
+    Attributes:
+        pid: Process ID in the machine's PID namespace.
+        born: Start time, in clock ticks since boot.
+    """
 
     pid: int
     born: int
 
     @classmethod
     def of(cls, pid: int) -> Process:
-        """The process that has the number now.
+        """Return the process that currently has this PID.
 
-        Raises: ProcessLookupError if there is none.
+        Raises:
+            ProcessLookupError: If no process has this PID.
         """
         fields = _stat(pid)
         if fields is None:
@@ -74,21 +81,24 @@ class Process:
         return cls(pid, int(fields[19]))
 
     def alive(self) -> bool:
-        """Whether it goes on; the first process of a namespace is not alive from before the others are ended."""
+        """Return whether the process exists and has not begun to exit.
+
+        For the init process of a namespace, this becomes false before the kernel kills the namespace's other processes.
+        """
         fields = self._fields()
         return fields is not None and not int(fields[6]) & EXITING
 
     def gone(self) -> bool:
-        """Whether nothing is left of it but its exit code, which its parent may not have collected."""
+        """Return whether the process has fully exited. A zombie counts as exited."""
         fields = self._fields()
         return fields is None or fields[0] in "ZX"
 
     def kill(self) -> None:
-        """End it, and with it its process namespace if it is the first of one; return when all that is gone."""
+        """Send SIGKILL and wait for the process to exit. Killing an init process kills its whole PID namespace."""
         if self.alive():
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self.pid, signal.SIGKILL)
-        wait_until(self.gone, f"process {self.pid} ends after SIGKILL")
+        wait_until(self.gone, f"process {self.pid} to exit after SIGKILL")
 
     def _fields(self) -> list[str] | None:
         fields = _stat(self.pid)
@@ -96,7 +106,7 @@ class Process:
 
 
 def _stat(pid: int) -> list[str] | None:
-    """Fields of /proc/PID/stat from the third on, the process's state; None if there is no such process."""
+    """Return the fields of /proc/PID/stat, starting at the third (state), or None if there is no such process."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except (FileNotFoundError, ProcessLookupError):
@@ -104,57 +114,62 @@ def _stat(pid: int) -> list[str] | None:
 
 
 def wait_until(condition: Callable[[], bool], what: str) -> None:
-    """Wait for something that the kernel does in its own time.
+    """Poll until `condition()` is true. `what` completes the error message "timed out ... waiting for".
 
-    Raises: NamespaceError if it takes longer than 20 s.
+    Raises:
+        NamespaceError: If the condition is still false after 20 s.
     """
     give_up = time.monotonic() + PATIENCE
     while not condition():
         if time.monotonic() > give_up:
-            raise NamespaceError(f"waited {PATIENCE:.0f} s in vain until {what}")
+            raise NamespaceError(f"timed out after {PATIENCE:.0f} s waiting for {what}")
         time.sleep(0.01)
 
 
 def check_tools() -> None:
-    """Make sure that all tools are there, and in PATH, where administrators' tools often are not for other users.
+    """Check that the required system tools are installed.
 
-    Raises: NamespaceError, naming what is missing and where it comes from.
+    Appends /usr/sbin and /sbin to PATH, because ordinary users often lack them.
+
+    Raises:
+        NamespaceError: If tools are missing. The message names the packages to install.
     """
     os.environ["PATH"] = os.pathsep.join([os.environ.get("PATH", os.defpath), "/usr/sbin", "/sbin"])
     missing = [tool for tool in TOOLS if shutil.which(tool) is None]
     if missing:
         packages = " ".join(sorted({TOOLS[tool] for tool in missing}))
         raise NamespaceError(
-            f"{', '.join(missing)} not found, which virtual hosts are made with; as root: apt-get install {packages}"
+            f"{', '.join(missing)} not found, but required for virtual hosts; run as root: apt-get install {packages}"
         )
 
 
 def start_switch(name: str, folder: Path) -> tuple[Process, IO[str]]:
-    """Make the namespaces of the switch.
+    """Create the namespaces of the switch, which also serve as the head node.
 
     Args:
-        name: its host name.
-        folder: of the cluster. `hosts` in it is what all see as /etc/hosts; `tmp` is for files that launchers keep
-            while a job runs, and each host sees one of its own.
+        name: Host name to set in the new namespaces.
+        folder: The cluster's state directory. Its `hosts` file is mounted over /etc/hosts. Its `tmp` directory holds
+            the launchers' session files; each host mounts a private tmpfs there.
 
     Returns:
-        (its first process, a pipe): the process stays if a line is written to the pipe, and else ends with the pipe.
+        The init process and a pipe to it. Write a line to the pipe to keep the switch running; if the pipe is closed
+        before that, the init process exits.
     """
     rootless = [] if os.geteuid() == 0 else ["--user", "--map-root-user"]
     return _start(["unshare", *rootless, "--fork", *EVERY_KIND, "sh", "-c", SWITCH, "sh", name, str(folder)], folder)
 
 
 def start_host(switch: Process, name: str, folder: Path) -> Process:
-    """Make the namespaces of a host inside those of the switch; returns its first process."""
-    leave = ["sh", "-c", '"$@" &', "sh"]  # what waits for the host is to be the switch's, not ours
+    """Create a host's namespaces inside those of the switch, and return the host's init process."""
+    detach = ["sh", "-c", '"$@" &', "sh"]  # reparents `unshare` to the switch's init process
     unshare = ["unshare", "--fork", *EVERY_KIND, "sh", "-c", HOST, "sh", name, str(folder)]
-    first, pipe = _start([*enter(switch, *EVERY_KIND), *leave, *unshare], folder)
+    first, pipe = _start([*enter(switch, *EVERY_KIND), *detach, *unshare], folder)
     pipe.close()
     return first
 
 
 def _start(command: list[str], folder: Path) -> tuple[Process, IO[str]]:
-    """Start a first process in a session of its own and read its number, all it prints."""
+    """Start an init process in a new session, and return the process and its stdin. Its only output is its PID."""
     log = folder / "log"
     with log.open("w") as messages:
         started = subprocess.Popen(
@@ -178,21 +193,24 @@ def _start(command: list[str], folder: Path) -> tuple[Process, IO[str]]:
 
 
 def _refused(message: str) -> str:
-    """Why there are no namespaces, and what to do."""
+    """Return the error text, with a remedy, for a failure to create namespaces."""
     if os.geteuid() == 0:
         return (
-            f"the kernel refuses namespaces to root here: {message}. In a container, start it with --privileged, or "
+            f"cannot create namespaces as root: {message}. If this is a container, start it with --privileged, or "
             "with --cap-add SYS_ADMIN --cap-add NET_ADMIN and no seccomp or AppArmor profile"
         )
     return (
-        f"the kernel refuses namespaces to users here: {message}. Run as root, which virtual hosts need for interfaces "
-        "and mounts of their own, or let users have user namespaces: sysctl user.max_user_namespaces, "
+        f"cannot create namespaces as an unprivileged user: {message}. Virtual hosts need their own interfaces and "
+        "mounts. Run as root, or enable unprivileged user namespaces: sysctl user.max_user_namespaces, "
         "kernel.unprivileged_userns_clone=1 (Debian) or kernel.apparmor_restrict_unprivileged_userns=0 (Ubuntu)"
     )
 
 
 def enter(first: Process, *namespaces: str) -> list[str]:
-    """The start of a command line that runs the rest in namespaces of `first`, given as nsenter's options."""
+    """Return the `nsenter` prefix that runs a command in the namespaces of the process `first`.
+
+    `namespaces` selects the namespaces to enter, as nsenter options such as "--net".
+    """
     user = [] if os.geteuid() == 0 else ["--user"]
     return ["nsenter", "--target", str(first.pid), "--preserve-credentials", *user, *namespaces, "--"]
 
@@ -203,22 +221,25 @@ def call(
     kinds: Sequence[str] = ("--net",),
     environment: Mapping[str, str] | None = None,
 ) -> str:
-    """Run a command in namespaces of `first`, by default in its network only, and return what it prints.
+    """Run `command` in the namespaces of the process `first` and return its stdout.
 
-    Raises: NamespaceError if it fails, with what it said, or takes longer than 20 s.
+    `kinds` selects the namespaces to enter; the default is only the network namespace.
+
+    Raises:
+        NamespaceError: If the command fails (the message includes its stderr) or takes longer than 20 s.
     """
     argv = [*enter(first, *kinds), *command]
     try:
         done = subprocess.run(argv, capture_output=True, text=True, timeout=PATIENCE, check=False, env=environment)
     except subprocess.TimeoutExpired:
-        raise NamespaceError(f"`{' '.join(command)}` has not ended after {PATIENCE:.0f} s") from None
+        raise NamespaceError(f"`{' '.join(command)}` timed out after {PATIENCE:.0f} s") from None
     if done.returncode:
-        raise NamespaceError(f"`{' '.join(command)}` failed with {done.returncode}: {done.stderr.strip()}")
+        raise NamespaceError(f"`{' '.join(command)}` failed with exit code {done.returncode}: {done.stderr.strip()}")
     return done.stdout
 
 
 def inhabitants(first: Process, kind: str) -> list[Process]:
-    """All other processes in the same namespace as `first`; `kind` is "pid" or "net"."""
+    """Return all other processes that share the `kind` namespace ("pid" or "net") with the process `first`."""
     home = os.readlink(f"/proc/{first.pid}/ns/{kind}")
     found = []
     for entry in os.listdir("/proc"):

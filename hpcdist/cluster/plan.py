@@ -1,4 +1,4 @@
-"""What a virtual cluster consists of, as data, and the commands that build its network. Nothing is run here."""
+"""Describe a virtual cluster's network and generate the commands that build it. This module runs no commands."""
 
 from __future__ import annotations
 
@@ -6,30 +6,30 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-HEAD = "head"  # the name by which launchers and hosts know the machine that mpirun runs on
+HEAD = "head"  # host name of the head node, where mpirun runs
 HEAD_ADDRESS = "10.77.255.254"
-PREFIX = 16  # one subnet, so that MPI takes every pair of hosts as neighbours
+PREFIX = 16  # a single subnet, so that MPI considers every pair of hosts directly reachable
 CORE = "core"
-FRONT, FRONT_NET = "front", "10.78."  # a second network: its bridge, and how its addresses begin
+FRONT, FRONT_NET = "front", "10.78."  # bridge name and address prefix of the optional front-end network
 MTU = 9000
 MOST_HOSTS = 200
 
-# A bucket holds several of the frames that an interface is handed in one piece (up to 64 KiB); with a smaller one the
-# link reaches two thirds of its rate.
+# The token bucket must hold several segmentation-offload frames (up to 64 KiB each). With a smaller bucket, the link
+# reaches only two thirds of its rate.
 BUCKET = 256 << 10  # bytes
 
-# What a connection may have under way [bytes]. Linux's default fills the queue of a slow link until it drops packets,
-# and lets a rank run whole steps ahead of its link: the same all-reduce then takes now 0.7 s and now 1.0.
+# Bytes in flight per connection. Linux's default (WINDOW) overflows the queue of a slow link and lets a rank run whole
+# steps ahead of its link, so the time of one all-reduce varies between 0.7 and 1.0 s.
 WINDOW, LOSSLESS_WINDOW = 4 << 20, 256 << 10
 
-# BBR, the default of some machines, looks for the rate of a link anew whenever ranks change partners, and an all-reduce
-# took up to 1.4 times as long. Reno fills the link at once; cubic may not be chosen in a namespace.
+# BBR, the default on some machines, probes the link rate again whenever ranks change peers, which makes an all-reduce
+# up to 1.4 times slower. Reno fills the link immediately. CUBIC may not be selectable in a namespace.
 CONGESTION_CONTROL = "reno"
 
 LOSSLESS_TCP = {
     "wmem": f"4096 {LOSSLESS_WINDOW} {LOSSLESS_WINDOW}",
-    "rmem": f"4096 {WINDOW} {WINDOW}",  # while a small receive buffer is still growing, the window closes
-    "early_retrans": "0",  # tail loss probes take packets for lost that only wait in a queue, hundreds in a call
+    "rmem": f"4096 {WINDOW} {WINDOW}",  # a small receive buffer would close the window while it is still growing
+    "early_retrans": "0",  # tail loss probes would retransmit hundreds of queued packets per collective
     "slow_start_after_idle": "0",
 }
 
@@ -41,7 +41,14 @@ _FACTOR = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9}
 
 @dataclass(frozen=True)
 class Host:
-    """A host: its name, IPv4 address, rack (from 1) and the rate of its link each way [bit/s]."""
+    """A virtual host.
+
+    Attributes:
+        name: Host name, such as "n1".
+        address: IPv4 address on the MPI network.
+        rack: Rack number, starting at 1.
+        rate: Link rate per direction, in bit/s.
+    """
 
     name: str
     address: str
@@ -50,26 +57,27 @@ class Host:
 
     @property
     def port(self) -> str:
-        """The switch's end of the host's link."""
+        """Name of the switch-side interface of the host's link."""
         return f"port-{self.name}"
 
     @property
     def front(self) -> str:
-        """Its address on the second network, if there is one."""
+        """The host's IPv4 address on the front-end network, if the cluster has one."""
         return on_front(self.address)
 
 
 @dataclass(frozen=True)
 class Network:
-    """Hosts in racks.
+    """The hosts, racks and link rates of a virtual cluster.
 
     Attributes:
-        hosts: All of them.
-        racks: How many.
-        rack_rate: Of the link from a rack to the core, if there are several [bit/s].
-        front_rate: Of each host's link to a second network, if there is one [bit/s].
-        folder: Of this machine, which hosts mount over each network, if there is one.
-        lossless: Whether connections have little under way and queues hold all of it, as on InfiniBand.
+        hosts: All hosts, in order.
+        racks: Number of racks.
+        rack_rate: Rate of each rack's uplink to the core switch in bit/s, or None if there is only one rack.
+        front_rate: Rate of each host's link to the front-end network in bit/s, or None if there is no such network.
+        folder: Directory on this machine that the hosts mount over each network, or "" for none.
+        lossless: Whether to emulate a lossless fabric such as InfiniBand, with a small TCP window and queues that are
+            large enough never to drop packets.
     """
 
     hosts: tuple[Host, ...]
@@ -81,44 +89,46 @@ class Network:
 
     @property
     def window(self) -> int:
-        """Bytes that a connection may have under way."""
+        """Maximum number of bytes in flight per TCP connection."""
         return LOSSLESS_WINDOW if self.lossless else WINDOW
 
     def host(self, name: str) -> Host:
-        """The host of that name.
+        """Return the host named `name`.
 
-        Raises: ValueError if there is none.
+        Raises:
+            ValueError: If there is no such host.
         """
         for host in self.hosts:
             if host.name == name:
                 return host
-        raise ValueError(f"there is no host {name!r}; the hosts are {self.hosts[0].name} to {self.hosts[-1].name}")
+        raise ValueError(f"unknown host {name!r}; the hosts are {self.hosts[0].name} to {self.hosts[-1].name}")
 
 
 @dataclass(frozen=True)
 class Equipment:
-    """What Slurm is told that every host has: cores, which the machine need not have, and GPUs, which are none."""
+    """Cores and GPUs per host to declare to Slurm. The cores need not exist, and the GPUs are dummy devices."""
 
     cores: int = 4
     gpus: int = 0
 
 
 def parse_rate(text: str) -> int:
-    """Bits per second written as `text`: "200mbit", "1gbit", "2.5 Gbit"; prefixes are powers of 1000.
+    """Parse a link rate such as "200mbit", "1gbit" or "2.5 Gbit" into bit/s. Prefixes are powers of 1000.
 
-    Raises: ValueError if `text` is no rate, or none of at least 1 kbit/s.
+    Raises:
+        ValueError: If `text` is not a rate or is below 1 kbit/s.
     """
     match = _RATE.fullmatch(text.strip())
     if not match:
-        raise ValueError(f"{text!r} is no rate in bits per second; write for example 200mbit or 1gbit")
+        raise ValueError(f"expected a rate in bits per second, such as 200mbit or 1gbit, got {text!r}")
     bits = round(float(match[1]) * _FACTOR[match[2].lower()])
     if bits < 1000:
-        raise ValueError(f"{text!r} is too slow for a link; the least is 1kbit")
+        raise ValueError(f"a link rate must be at least 1kbit, got {text!r}")
     return bits
 
 
 def format_rate(bits: int) -> str:
-    """Write a rate as `parse_rate` reads it: 200000000 -> "200mbit"."""
+    """Format a rate in bit/s in the syntax of `parse_rate`: 200000000 becomes "200mbit"."""
     for prefix in "gmk":
         if bits >= _FACTOR[prefix]:
             return f"{bits / _FACTOR[prefix]:.6g}{prefix}bit"
@@ -135,26 +145,27 @@ def network(
     folder: str = "",
     lossless: bool = False,
 ) -> Network:
-    """Lay out a cluster: hosts n1, n2, ... in racks of equal size, or nearly so.
+    """Return the layout of a cluster with hosts n1, n2, ..., spread evenly over the racks.
 
     Args:
-        hosts: how many, 1 to 200.
-        rate: of every host's link, each way [bit/s].
-        racks: how many; neighbours share one.
-        rack_rate: of the link between a rack and the core [bit/s]; needed with more than one rack.
-        slow: host name -> its own rate [bit/s].
-        front_rate: of every host's link to a second network, if there is to be one [bit/s].
-        folder: of this machine, for hosts to mount.
-        lossless: see `Network`.
+        hosts: Number of hosts, from 1 to 200.
+        rate: Link rate of each host per direction, in bit/s.
+        racks: Number of racks. Each rack holds consecutive hosts.
+        rack_rate: Uplink rate of each rack in bit/s. Required with several racks, and not allowed with one.
+        slow: Link rates in bit/s that override `rate`, by host name.
+        front_rate: Link rate of the front-end network in bit/s, or None for no such network.
+        folder: Directory on this machine for the hosts to mount, or "" for none.
+        lossless: Whether to emulate a lossless fabric; see `Network`.
 
-    Raises: ValueError if that makes no cluster.
+    Raises:
+        ValueError: If a count is out of range, `rack_rate` does not match `racks`, or `slow` names an unknown host.
     """
     if not 1 <= hosts <= MOST_HOSTS:
-        raise ValueError(f"a cluster has 1 to {MOST_HOSTS} hosts, not {hosts}")
+        raise ValueError(f"a cluster must have 1 to {MOST_HOSTS} hosts, got {hosts}")
     if not 1 <= racks <= hosts:
-        raise ValueError(f"{hosts} hosts cannot be spread over {racks} racks")
+        raise ValueError(f"--racks must be between 1 and the number of hosts ({hosts}), got {racks}")
     if (racks > 1) != (rack_rate is not None):
-        raise ValueError("several racks need a rate for the links between them, and only they: --racks and --rack-rate")
+        raise ValueError(f"--rack-rate is required with several racks and not allowed with one, got --racks {racks}")
     rates = dict(slow or {})
     places = [(f"n{i + 1}", i * racks // hosts + 1) for i in range(hosts)]
     laid_out = Network(
@@ -174,17 +185,17 @@ def network(
 
 
 def on_front(address: str) -> str:
-    """What an address of the first network is on the second one."""
+    """Map an IPv4 address on the MPI network to the same host's address on the front-end network."""
     return FRONT_NET + address.split(".", 2)[2]
 
 
 def hardware_address(address: str) -> str:
-    """An interface's, made of its IPv4 address, so that peers still know a host that was started again."""
+    """Derive a MAC address from an IPv4 address, so that ARP entries stay valid when a host restarts."""
     return ":".join(["02", "00", *(f"{int(part):02x}" for part in address.split("."))])
 
 
 def hosts_file(plan: Network) -> str:
-    """The cluster's /etc/hosts."""
+    """Return the contents of the cluster's /etc/hosts."""
     known = {HEAD_ADDRESS: HEAD, **{host.address: host.name for host in plan.hosts}}
     if plan.front_rate:
         known |= {on_front(address): f"{name}-{FRONT}" for address, name in known.items()}
@@ -192,9 +203,10 @@ def hosts_file(plan: Network) -> str:
 
 
 def switch_commands(plan: Network) -> list[Command]:
-    """Inside the switch: the bridges, and the links between racks. The head is the core bridge's own interface.
+    """Return the commands that create the bridges and rack uplinks, to be run in the switch's namespace.
 
-    A bridge takes the hardware address of one of its ports, and changes it with them, unless it was given one.
+    The head node uses the core bridge's own interface. That bridge gets a fixed MAC address; otherwise Linux would take
+    the address of one of its ports and change it when ports come and go.
     """
     commands = [
         ("ip", "link", "set", "lo", "up"),
@@ -216,9 +228,9 @@ def switch_commands(plan: Network) -> list[Command]:
 
 
 def _rack(plan: Network, rack: int, rate: int) -> list[Command]:
-    """A bridge for the rack, and a link from it up to the core that is limited both ways.
+    """Return the commands that create a rack's bridge and its uplink, rate-limited in both directions.
 
-    The bridge does not ask or answer for addresses itself, or it would do so for the head, past the limited link.
+    ARP is disabled on the bridge. Otherwise the bridge would answer for the head node and bypass the limited uplink.
     """
     up, down = f"up{rack}", f"down{rack}"
     return [
@@ -233,12 +245,15 @@ def _rack(plan: Network, rack: int, rate: int) -> list[Command]:
 
 
 def bridge_of(rack: int, racks: int = 2) -> str:
-    """The bridge that the hosts of a rack are plugged into."""
+    """Return the name of the bridge that connects the hosts of `rack`, in a cluster with `racks` racks."""
     return f"rack{rack}" if racks > 1 else CORE
 
 
 def port_commands(plan: Network, host: Host, pid: int) -> list[Command]:
-    """Inside the switch: links to the host whose first process is `pid`; what the host receives is limited here."""
+    """Return the commands that create a host's links and limit its incoming traffic.
+
+    Run them in the switch's namespace. `pid` is the PID of the host's init process.
+    """
     commands = _port(plan, host.port, bridge_of(host.rack, plan.racks), "eth0", host.address, host.rate, pid)
     if plan.front_rate:
         commands += _port(plan, f"{FRONT}-{host.name}", FRONT, "eth1", host.front, plan.front_rate, pid)
@@ -255,7 +270,10 @@ def _port(plan: Network, port: str, bridge: str, device: str, address: str, rate
 
 
 def host_commands(plan: Network, host: Host) -> list[Command]:
-    """Inside the host: its ends of the links; what the host sends is limited here."""
+    """Return the commands that configure a host's interfaces, outgoing rate limit and TCP settings.
+
+    Run them in the host's namespace.
+    """
     ends = [("eth0", host.address, host.rate)] + [("eth1", host.front, rate) for rate in [plan.front_rate] if rate]
     links = [
         command
@@ -272,18 +290,24 @@ def host_commands(plan: Network, host: Host) -> list[Command]:
 
 
 def shape(device: str, rate: int, verb: str = "add", lossless: bool = False) -> Command:
-    """Limit what leaves through `device` to `rate` [bit/s] by a token bucket; "change" one that is there."""
+    """Return the `tc` command that limits the outgoing traffic of `device` to `rate` bit/s with a token bucket.
+
+    Pass `verb="change"` to modify an existing limit.
+    """
     queue = ("limit", "1gb") if lossless else ("latency", "100ms")
     return ("tc", "qdisc", verb, "dev", device, "root", "tbf", "rate", f"{rate}bit", "burst", str(BUCKET), *queue)
 
 
 def place(ranks: int, hosts: int, per_host: int | None = None) -> list[int]:
-    """How many ranks each host gets, in order: `per_host` each until none are left, or else all hosts alike.
+    """Return the number of ranks on each host.
 
-    Raises: ValueError if they do not fit.
+    Hosts are filled in order with `per_host` ranks each. If `per_host` is None, the ranks are spread evenly.
+
+    Raises:
+        ValueError: If the ranks do not fit on the hosts.
     """
     if per_host is None:
         return [ranks // hosts + (i < ranks % hosts) for i in range(hosts)]
     if ranks > hosts * per_host:
-        raise ValueError(f"{ranks} ranks need more than {hosts} hosts with {per_host} ranks each")
+        raise ValueError(f"{ranks} ranks do not fit on {hosts} hosts with {per_host} ranks each; raise --ppn")
     return [min(per_host, max(0, ranks - i * per_host)) for i in range(hosts)]

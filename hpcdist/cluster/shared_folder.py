@@ -1,6 +1,6 @@
-"""A folder that hosts mount over the network, as they would one of NFS: by sshfs, from a server on the head.
+"""Emulate a network file system: the virtual hosts mount a directory from the head node with sshfs.
 
-There is nothing to log in to, for whoever can reach the server is root in the cluster already.
+The SFTP server has no authentication, because any process that can reach it is already root in the cluster.
 """
 
 from __future__ import annotations
@@ -19,18 +19,18 @@ PACKAGES = {"sshfs": "sshfs", "socat": "socat", SERVER: "openssh-sftp-server"}
 
 
 def check_tools() -> None:
-    """Make sure that all tools are there.
+    """Check that sshfs, socat and OpenSSH's SFTP server are installed.
 
     Raises:
-        NamespaceError: naming what is missing.
+        NamespaceError: If any are missing. The message names the packages to install.
     """
     missing = [package for tool, package in PACKAGES.items() if shutil.which(tool) is None]
     if missing:
-        raise NamespaceError(f"to mount a folder on hosts, as root: apt-get install {' '.join(missing)}")
+        raise NamespaceError(f"--folder needs more packages; run as root: apt-get install {' '.join(missing)}")
 
 
 def points(cluster: Cluster) -> dict[str, Path]:
-    """Where hosts have the folder, by the address that they have it from; nothing if there is none."""
+    """Return the mount points of the shared directory by server address; empty if the cluster has none."""
     if not cluster.network.folder:
         return {}
     known = {plan.HEAD_ADDRESS: cluster.folder / "back"}
@@ -40,7 +40,7 @@ def points(cluster: Cluster) -> dict[str, Path]:
 
 
 def serve(cluster: Cluster) -> None:
-    """Start the server, which ends with the head."""
+    """Start the SFTP server on the head node. The server exits when the cluster is shut down."""
     listen = ["socat", f"TCP-LISTEN:{PORT},fork,reuseaddr,nodelay", f"EXEC:{SERVER}"]
     inside = namespaces.enter(cluster.switch, *namespaces.EVERY_KIND)
     quiet = subprocess.DEVNULL
@@ -48,10 +48,10 @@ def serve(cluster: Cluster) -> None:
 
 
 def mount(cluster: Cluster, first: Process) -> None:
-    """Mount the folder on the host whose first process this is.
+    """Mount the shared directory, once per network, on the host whose init process is `first`.
 
     Raises:
-        NamespaceError: it cannot be done.
+        NamespaceError: If sshfs fails.
     """
     for address, point in points(cluster).items():
         point.mkdir(exist_ok=True)

@@ -1,4 +1,4 @@
-"""What is remembered of a cluster from one command to the next: a folder per cluster with one JSON file in it."""
+"""Persistent state of running virtual clusters: one directory per cluster, which holds `cluster.json`."""
 
 from __future__ import annotations
 
@@ -22,14 +22,19 @@ NAME = re.compile(r"[a-z0-9][a-z0-9-]{0,30}")
 
 
 class StateError(RuntimeError):
-    """There is no such cluster, or there is one already."""
+    """The cluster's state does not allow the operation: it is not running, already exists, or has a failed host."""
 
 
 @dataclass(frozen=True)
 class Cluster:
-    """A cluster that is up: its network, and the first processes of its switch and of its hosts, by name.
+    """State of a running virtual cluster.
 
-    `slurm` is what its Slurm thinks that each host has, or None if it has no Slurm.
+    Attributes:
+        name: Name of the cluster.
+        network: The hosts and their links.
+        switch: Init process of the switch's namespaces.
+        hosts: Init process of each host, by host name.
+        slurm: Cores and GPUs per host as declared to Slurm, or None if the cluster runs without Slurm.
     """
 
     name: str
@@ -40,62 +45,72 @@ class Cluster:
 
     @property
     def folder(self) -> Path:
-        """Where the files of this cluster are."""
+        """The cluster's state directory."""
         return folder(self.name)
 
 
 def root() -> Path:
-    """Where clusters are kept, made if need be: /run/hpcdist for root, else in $XDG_RUNTIME_DIR.
+    """Return the directory that holds the state of all clusters, creating it if necessary.
 
-    Where a user has no such folder, it is one of the user's own in the folder for temporary files.
+    This is /run/hpcdist for root and $XDG_RUNTIME_DIR/hpcdist for other users. If XDG_RUNTIME_DIR is not set, it is
+    `hpcdist-UID` in the temporary directory.
     """
     runtime = "/run" if os.geteuid() == 0 else os.environ.get("XDG_RUNTIME_DIR")
     path = Path(runtime) / "hpcdist" if runtime else Path(tempfile.gettempdir()) / f"hpcdist-{os.geteuid()}"
     path.mkdir(mode=0o700, exist_ok=True)
     if path.stat().st_uid != os.geteuid():
-        raise StateError(f"{path} belongs to another user; set XDG_RUNTIME_DIR to a folder of your own")
+        raise StateError(f"{path} belongs to another user; set XDG_RUNTIME_DIR to a directory that you own")
     return path
 
 
 def folder(name: str) -> Path:
-    """Where the files of a cluster are, whether there is one of this name or not.
+    """Return the state directory for the cluster `name`, which need not exist.
 
-    Raises: StateError if no cluster can have that name.
+    Raises:
+        StateError: If `name` is not a valid cluster name.
     """
     if not NAME.fullmatch(name):
-        raise StateError(f"{name!r} cannot be a cluster's name: up to 31 of a-z, 0-9 and -, the first no -")
+        raise StateError(
+            f"a cluster name must be 1 to 31 characters from a-z, 0-9 and '-', and not start with '-', got {name!r}"
+        )
     return root() / name
 
 
 @contextlib.contextmanager
 def lock() -> Iterator[None]:
-    """One command at a time makes, changes or ends clusters; the lock goes when its holder ends, however it does."""
+    """Hold the lock that serializes commands which create, change or destroy clusters.
+
+    The kernel releases the lock if its holder dies.
+    """
     with opened(root()) as handle:
         fcntl.flock(handle, fcntl.LOCK_EX)
         yield
 
 
 def save(cluster: Cluster) -> None:
-    """Write the cluster's file, all or nothing."""
+    """Write the cluster's state file atomically."""
     draft = cluster.folder / "cluster.json.new"
     draft.write_text(json.dumps(asdict(cluster), indent=1) + "\n")
     draft.replace(cluster.folder / "cluster.json")
 
 
 def load(name: str) -> Cluster:
-    """The cluster of that name.
+    """Return the running cluster `name`.
 
-    Raises: StateError if it is not up.
+    Raises:
+        StateError: If the cluster is not running.
     """
     cluster = find(name)
     if cluster is None:
-        others = ", ".join(names()) or "none is"
-        raise StateError(f"no cluster {name!r} is up (up: {others}); start one with: hpcdist cluster up --name {name}")
+        others = ", ".join(names()) or "none"
+        raise StateError(
+            f"no cluster {name!r} is up (running clusters: {others}); start one with: hpcdist cluster up --name {name}"
+        )
     return cluster
 
 
 def find(name: str) -> Cluster | None:
-    """The cluster of that name, or None if it is not up; what a crash left on disk is not up."""
+    """Return the running cluster `name`, or None. Stale files from a crashed cluster do not count as running."""
     path = folder(name) / "cluster.json"
     with contextlib.suppress(FileNotFoundError):
         cluster = typed_json.decode(path.read_bytes(), Cluster, str(path))
@@ -104,10 +119,10 @@ def find(name: str) -> Cluster | None:
 
 
 def names() -> list[str]:
-    """The clusters that are up."""
+    """Return the sorted names of all running clusters."""
     return [name for name in sorted(os.listdir(root())) if NAME.fullmatch(name) and find(name)]
 
 
 def forget(name: str) -> None:
-    """Remove a cluster's files."""
+    """Delete the state directory of the cluster `name`."""
     shutil.rmtree(folder(name), ignore_errors=True)

@@ -1,17 +1,21 @@
-"""A virtual cluster as a topology, for the simulator."""
+"""Convert the network of a virtual cluster to a simulator topology."""
 
 from __future__ import annotations
 
 from hpcdist.cluster.plan import BUCKET, MTU, Network
 from hpcdist.simulate.topology import Tier, Topology
 
-ETHERNET, TCP_IP = 14, 52  # bytes of headers: around the MTU, and within it
-PAYLOAD = (MTU - TCP_IP) / (MTU + ETHERNET) / 8  # bytes of messages for each bit on a link
-EAGER = 60 << 10  # bytes that Open MPI sends at once over TCP; see `quirks.eager_limit`
+ETHERNET, TCP_IP = 14, 52  # header bytes per frame: Ethernet adds to the MTU, TCP/IP counts toward it
+PAYLOAD = (MTU - TCP_IP) / (MTU + ETHERNET) / 8  # payload bytes per bit on the wire
+EAGER = 60 << 10  # Open MPI's eager limit over TCP, in bytes; see `quirks.eager_limit`
 
 
 def topology_of(network: Network) -> Topology:
-    """Hosts with links like the fastest one's, in racks whose links are shared; `fitted` gives them a latency."""
+    """Return the simulator topology of `network`.
+
+    Every host gets the rate of the fastest link (see `slow_links` for the others), and the hosts of a rack share its
+    uplink. The latency is zero; `fitted` sets it.
+    """
     hosts = tuple(host.name for host in network.hosts)
     racks = tuple(host.rack - 1 for host in network.hosts)
     tiers = (Tier(racks, (network.rack_rate or 0) * PAYLOAD),) if network.racks > 1 else ()
@@ -20,6 +24,6 @@ def topology_of(network: Network) -> Topology:
 
 
 def slow_links(network: Network) -> list[tuple[int, float]]:
-    """(number of the host, its share of the fastest one's rate) for each whose link is slower."""
+    """Return (host index, fraction of the fastest link's rate) for each host with a slower link."""
     fastest = max(host.rate for host in network.hosts)
     return [(number, host.rate / fastest) for number, host in enumerate(network.hosts) if host.rate < fastest]

@@ -112,7 +112,7 @@ def test_ranks_go_where_a_file_says(four, tmp_path):
     (tmp_path / "hosts").write_text("n3\nn1\nn3\n")
     assert python(3, program, "--order", str(tmp_path / "hosts")) == ["0 n3", "1 n1", "2 n3"]
     few = hpcdist("run", "-n", "4", "--order", str(tmp_path / "hosts"), "--", "true", check=False)
-    assert "has hosts for 3 ranks, and 4 are to start" in few.stderr
+    assert "lists 3 hosts for 4 ranks" in few.stderr
 
 
 def test_ranks_share_the_memory_of_their_host_only(four):
@@ -322,7 +322,7 @@ def test_nothing_is_left_when_up_is_killed_half_way(own):
 def test_up_refuses_a_name_that_is_taken(four):
     refused = hpcdist("up", "--hosts", "2", "--rate", "1mbit", check=False)
     assert refused.returncode == 1
-    assert "up already" in refused.stderr
+    assert "already up" in refused.stderr
     assert len(states()) == 4
 
 

@@ -52,11 +52,11 @@ def test_the_largest_cluster_has_addresses_and_short_enough_names():
     ("arguments", "complaint"),
     [
         ({"hosts": 0}, "1 to 200"),
-        ({"hosts": 201}, "not 201"),
-        ({"racks": 9, "rack_rate": MBIT}, "over 9 racks"),
+        ({"hosts": 201}, "got 201"),
+        ({"racks": 9, "rack_rate": MBIT}, r"--racks must be .* \(8\), got 9"),
         ({"racks": 2}, "--rack-rate"),
         ({"rack_rate": MBIT}, "--racks"),
-        ({"slow": {"n9": MBIT}}, "no host 'n9'.*n1 to n8"),
+        ({"slow": {"n9": MBIT}}, "unknown host 'n9'.*n1 to n8"),
     ],
 )
 def test_what_makes_no_cluster_is_refused(arguments, complaint):
@@ -135,7 +135,7 @@ def test_ranks_are_placed(ranks, hosts, per_host, placed):
 
 
 def test_ranks_that_do_not_fit_are_refused():
-    with pytest.raises(ValueError, match="9 ranks need more than 4 hosts with 2"):
+    with pytest.raises(ValueError, match="9 ranks do not fit on 4 hosts with 2"):
         plan.place(9, 4, 2)
 
 
@@ -204,10 +204,10 @@ def test_missing_tools_are_named_with_their_package(monkeypatch):
 @pytest.mark.parametrize(
     ("arguments", "complaint"),
     [
-        (["up", "--hosts", "2", "--rate", "200"], "write for example 200mbit"),
-        (["up", "--hosts", "2", "--rate", "1mbit", "--slow", "n1"], "is not HOST=RATE"),
+        (["up", "--hosts", "2", "--rate", "200"], "such as 200mbit"),
+        (["up", "--hosts", "2", "--rate", "1mbit", "--slow", "n1"], "expected HOST=RATE"),
         (["up", "--hosts", "2", "--rate", "1mbit", "--racks", "2"], "--rack-rate"),
-        (["up", "--hosts", "2", "--rate", "1mbit", "--slow", "n3=1mbit"], "no host 'n3'"),
+        (["up", "--hosts", "2", "--rate", "1mbit", "--slow", "n3=1mbit"], "unknown host 'n3'"),
     ],
 )
 def test_the_command_line_refuses_what_cannot_be_before_it_does_anything(arguments, complaint):
@@ -218,4 +218,4 @@ def test_the_command_line_refuses_what_cannot_be_before_it_does_anything(argumen
 
 def test_the_readme_names_every_command():
     text = (ROOT / "docs" / "virtual-hosts.md").read_text()
-    assert all(f"hpcdist cluster {name}" in text for name in command.commands)
+    assert all(f"hpcdist cluster {name}" in text for name, each in command.commands.items() if not each.hidden)

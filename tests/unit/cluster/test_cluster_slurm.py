@@ -127,7 +127,7 @@ def test_a_user_is_told_that_slurm_needs_root(monkeypatch):
 def test_cores_and_gpus_without_a_slurm_are_refused(options):
     result = CliRunner().invoke(command, ["up", "--hosts", "2", "--rate", "1mbit", *options])
     assert result.exit_code == 2
-    assert "give --slurm" in result.output
+    assert "add --slurm" in result.output
 
 
 def test_a_state_is_usable_unless_down_or_silent():
