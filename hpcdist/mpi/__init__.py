@@ -1,1 +1,1 @@
-"""The MPI library at hand: how ranks are started, what it says and can be told, and what must hold among its ranks."""
+"""MPI runtime support: launching ranks, querying and configuring the library, and handling errors across ranks."""

@@ -1,4 +1,7 @@
-"""What fails on some ranks only, such as rank 0's work on the disk, is raised on all: others would wait for ever."""
+"""Turn an error on some ranks into the same exception on all ranks.
+
+If only one rank raises, for example rank 0 while writing a file, the other ranks hang in their next collective.
+"""
 
 from __future__ import annotations
 
@@ -14,10 +17,12 @@ T = TypeVar("T")
 
 
 def on_all(comm: MPI.Intracomm, action: Callable[[], T]) -> T:
-    """Call `action`, which must not communicate, on every rank; returns this rank's result. Collective.
+    """Call `action` on every rank and return this rank's result. Collective over `comm`.
+
+    `action` must not communicate.
 
     Raises:
-        AgreedError: on all ranks, if `action` raised on any.
+        AgreedError: On all ranks, if `action` raised on any rank.
     """
     result, trouble = None, None
     try:
@@ -32,40 +37,42 @@ def on_all(comm: MPI.Intracomm, action: Callable[[], T]) -> T:
 
 
 def on_root(comm: MPI.Intracomm, action: Callable[[], T]) -> T:
-    """Call `action` on rank 0 only and give its result to all ranks. Collective.
+    """Call `action` on rank 0 and broadcast its result to all ranks. Collective over `comm`.
 
     Raises:
-        AgreedError: on all ranks, if `action` raised.
+        AgreedError: On all ranks, if `action` raised.
     """
     result = on_all(comm, action if comm.rank == 0 else lambda: None)
     return comm.bcast(result)
 
 
 def agree(comm: MPI.Intracomm, ok: bool, message: str, error: type[AgreedError] = AgreedError) -> None:
-    """Collective: go on only if every rank is well.
+    """Raise the same error on all ranks if any rank reports a failure. Collective over `comm`.
 
     Args:
-        comm: who must agree.
-        ok: whether this rank is.
-        message: what is wrong here, if it is not.
-        error: what to raise.
+        comm: The participating ranks.
+        ok: Whether this rank succeeded.
+        message: Description of this rank's failure. Ignored if `ok` is true.
+        error: Exception class to raise.
 
-    Raises: `error` on all ranks alike, naming the ranks and what they said.
+    Raises:
+        AgreedError: On all ranks, as an instance of `error` that lists the failed ranks and their messages.
     """
-    with watchdog.waiting(f"rank {comm.rank} of {comm.size} waits for all ranks to say whether they can go on"):
+    with watchdog.waiting(f"rank {comm.rank} of {comm.size} waits for all ranks to report success or failure"):
         problems = comm.allgather(None if ok else message)
     raise_together(problems, error)
 
 
 def agree_on(comm: MPI.Intracomm, named: dict[str, object], error: type[AgreedError] = AgreedError) -> None:
-    """Collective: see that all ranks mean the same.
+    """Check that all ranks pass the same values. Collective over `comm`.
 
     Args:
-        comm: who must agree.
-        named: what each value is called, with the same names on all ranks.
-        error: what to raise.
+        comm: The participating ranks.
+        named: Values by name, compared by their `repr`. All ranks must use the same names.
+        error: Exception class to raise.
 
-    Raises: `error` on all ranks alike, with the values that differ and the ranks that have them.
+    Raises:
+        AgreedError: On all ranks, as an instance of `error` that lists the differing values and their ranks.
     """
     with watchdog.waiting(f"rank {comm.rank} of {comm.size} waits for all ranks to compare {', '.join(named)}"):
         everywhere = comm.allgather({name: repr(value) for name, value in named.items()})
@@ -79,13 +86,19 @@ def agree_on(comm: MPI.Intracomm, named: dict[str, object], error: type[AgreedEr
 
 
 def raise_together(problems: Sequence[str | None], error: type[AgreedError] = AgreedError) -> None:
-    """Raise if any rank has a problem; `problems` is the same everywhere, so all raise alike."""
+    """Raise `error` if any entry of `problems`, which holds one message or None per rank, is not None.
+
+    All ranks must pass the same list, so that all raise the same error. This function does not communicate.
+    """
     if any(problem is not None for problem in problems):
         raise error(who_says(problems))
 
 
 def who_says(texts: Sequence[str | None]) -> str:
-    """What ranks say, each text once, with those who say it: "rank 3: no room; ranks 0-2, 5: ..."."""
+    """Format one message per rank, grouping ranks with equal messages and skipping None.
+
+    Example result: "rank 3: disk full; ranks 0-2, 5: permission denied".
+    """
     ranks_with: dict[str, list[int]] = {}
     for rank, text in enumerate(texts):
         if text is not None:
@@ -94,7 +107,7 @@ def who_says(texts: Sequence[str | None]) -> str:
 
 
 def naming(ranks: Sequence[int]) -> str:
-    """Ranks in words: "rank 3", "ranks 0-2, 5"."""
+    """Format rank numbers for a message, collapsing ranges: "rank 3" or "ranks 0-2, 5"."""
     spans: list[list[int]] = []
     for rank in sorted(ranks):
         if spans and rank == spans[-1][1] + 1:

@@ -1,4 +1,4 @@
-"""The MPI library's control variables, which it reads and lets set while it runs; mpi4py has no binding for MPI_T."""
+"""Read and write MPI control variables (MPI_T cvars) through ctypes, because mpi4py has no binding for MPI_T."""
 
 from __future__ import annotations
 
@@ -10,32 +10,34 @@ from functools import cache
 
 from mpi4py import MPI
 
-TEXT = 1 << 14  # bytes of the longest description
+TEXT = 1 << 14  # buffer size in bytes for names, descriptions and string values
 
 
 @cache
 def _library() -> ctypes.CDLL:
-    """The library that mpi4py has loaded, its MPI_T interface started."""
-    loaded = ctypes.CDLL(MPI.__file__)  # names are looked for in what it was linked with
-    # Open MPI takes the level of threads that is asked for here for that of all of MPI from then on: at a lower one it
-    # would leave out the locks that other threads count on.
+    """Return the MPI library that mpi4py loaded, with its MPI_T interface initialized."""
+    loaded = ctypes.CDLL(MPI.__file__)  # symbol lookup also searches the libraries that mpi4py is linked against
+    # Open MPI applies the thread level requested here to all of MPI. A lower level than the current one would disable
+    # locks that other threads rely on.
     _check(loaded.MPI_T_init_thread(MPI.Query_thread(), byref(c_int())), "MPI_T_init_thread")
     return loaded
 
 
 def _check(code: int, what: str) -> None:
     if code != MPI.SUCCESS:
-        raise OSError(f"{what}: the MPI library answers with error {code}")
+        raise OSError(f"{what}: the MPI library returned error code {code}")
 
 
 class Control:
-    """A control variable that holds an integer, alike on all ranks if all of them set it.
+    """Handle to an MPI_T control variable.
+
+    Writes are local to the process; to keep a variable equal on all ranks, set it on every rank.
 
     Args:
-        name: as the library calls it.
+        name: Name of the variable in the MPI library.
 
     Raises:
-        LookupError: if the library has none of that name, or offers no MPI_T.
+        LookupError: If the library has no such variable or does not provide MPI_T.
     """
 
     def __init__(self, name: str):
@@ -43,7 +45,7 @@ class Control:
         try:
             found = _library().MPI_T_cvar_get_index(name.encode(), byref(index)) == MPI.SUCCESS
         except AttributeError:
-            raise LookupError("this MPI library has no MPI_T interface that can be reached by name") from None
+            raise LookupError("this MPI library does not export the MPI_T functions") from None
         if not found:
             raise LookupError(f"this MPI library has no control variable {name}")
         self.length = c_int()
@@ -64,10 +66,10 @@ class Control:
 
     @property
     def value(self) -> int:
-        """What it is now."""
-        room = (c_int * 2)()  # a library may store a boolean, or more than an int
-        _check(_library().MPI_T_cvar_read(self.handle, room), self.name)
-        return room[0]
+        """The current value of an integer or boolean variable."""
+        buffer = (c_int * 2)()  # the library may write a bool, or a type wider than int
+        _check(_library().MPI_T_cvar_read(self.handle, buffer), self.name)
+        return buffer[0]
 
     @value.setter
     def value(self, value: int) -> None:
@@ -75,28 +77,28 @@ class Control:
 
     @property
     def text(self) -> str:
-        """What it is now, of a variable that holds a text."""
-        room = create_string_buffer(max(TEXT, self.length.value))
-        _check(_library().MPI_T_cvar_read(self.handle, room), self.name)
-        return room.value.decode(errors="replace")
+        """The current value of a string variable."""
+        buffer = create_string_buffer(max(TEXT, self.length.value))
+        _check(_library().MPI_T_cvar_read(self.handle, buffer), self.name)
+        return buffer.value.decode(errors="replace")
 
     def labels(self) -> dict[str, int]:
-        """The names of its values, where the library gives it an enumeration; empty if not."""
+        """Return the variable's enumeration as a mapping from name to value; empty if it has none."""
         if not self._enumeration.value:
             return {}
-        count, room = c_int(), create_string_buffer(TEXT)
-        _check(_library().MPI_T_enum_get_info(self._enumeration, byref(count), room, byref(c_int(TEXT))), self.name)
+        count, buffer = c_int(), create_string_buffer(TEXT)
+        _check(_library().MPI_T_enum_get_info(self._enumeration, byref(count), buffer, byref(c_int(TEXT))), self.name)
         found = {}
         for number in range(count.value):
             value = c_int()
-            code = _library().MPI_T_enum_get_item(self._enumeration, number, byref(value), room, byref(c_int(TEXT)))
+            code = _library().MPI_T_enum_get_item(self._enumeration, number, byref(value), buffer, byref(c_int(TEXT)))
             _check(code, self.name)
-            found[room.value.decode()] = value.value
+            found[buffer.value.decode()] = value.value
         return found
 
 
 def value_of(name: str) -> int | None:
-    """What a control variable is now; None in an MPI of another make, or one that does not tell."""
+    """Return the value of the integer control variable `name`, or None if this MPI library does not expose it."""
     try:
         return Control(name).value
     except (LookupError, OSError):
@@ -104,7 +106,7 @@ def value_of(name: str) -> int | None:
 
 
 def text_of(name: str) -> str | None:
-    """What a control variable that holds a text is now, empty if it is not set; None likewise."""
+    """Return the value of the string control variable `name` ("" if unset), or None if MPI does not expose it."""
     try:
         return Control(name).text
     except (LookupError, OSError):
@@ -113,7 +115,7 @@ def text_of(name: str) -> str | None:
 
 @contextmanager
 def setting(values: Mapping[Control, int]) -> Iterator[None]:
-    """A context in which control variables have these values."""
+    """Set control variables for the duration of a `with` block, then restore their previous values."""
     before = {control: control.value for control in values}
     try:
         for control, value in values.items():

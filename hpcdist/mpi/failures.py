@@ -1,4 +1,4 @@
-"""Whether this MPI lets a job outlive a rank, which of its errors say that one is lost, and how all hear of it."""
+"""Helpers for MPI's User-Level Failure Mitigation (ULFM): detect support, recognize rank failures and revoke."""
 
 from __future__ import annotations
 
@@ -12,13 +12,14 @@ from mpi4py import MPI
 
 from hpcdist.mpi.cvars import value_of
 
-NOTICED = 1.0  # seconds after which MPI knows that a process of its own is gone
+NOTICED = 1.0  # seconds to allow for MPI to detect a dead process
 
 
 def can_revoke() -> bool:
-    """Whether the library itself can revoke a communicator: mpi4py's other ULFM calls have fallbacks that succeed.
+    """Return whether the MPI library implements MPI_Comm_revoke.
 
-    Tried on a duplicate of MPI_COMM_SELF, so that no other rank hears of it.
+    This is the reliable test for ULFM, because mpi4py emulates the other ULFM calls. It revokes a duplicate of
+    MPI_COMM_SELF, so no other rank is affected.
     """
     own = MPI.COMM_SELF.Dup()
     try:
@@ -32,12 +33,15 @@ def can_revoke() -> bool:
 
 @cache
 def survives() -> bool:
-    """Whether the job can outlive a rank, as far as the library can tell."""
+    """Return whether the MPI library supports ULFM and has it enabled, so that the job tolerates rank failures."""
     return can_revoke() and value_of("mpi_ft_enable") != 0
 
 
 def unless_lost(call: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
-    """What a call of MPI returns; None if the other end is lost. A request says so once, and is complete after that."""
+    """Return the result of the MPI function `call`, or None if it reports a rank failure or a revocation.
+
+    A request reports a failure only once, and is complete afterwards.
+    """
     try:
         return call(*arguments, **named)
     except MPI.Exception as error:
@@ -47,18 +51,21 @@ def unless_lost(call: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
 
 
 def has_ended(request: MPI.Request) -> bool:
-    """Whether a message is complete, or never will be, as the other rank is lost."""
+    """Return whether `request` has completed, either normally or because the peer rank failed."""
     return unless_lost(request.Test) is not False
 
 
 def is_failure(error: Exception) -> bool:
-    """Whether an error says that a rank is lost, or that others have heard so."""
+    """Return whether `error` is an MPI error for a failed process or a revoked communicator."""
     classes = MPI.ERR_PROC_FAILED, MPI.ERR_PROC_FAILED_PENDING, MPI.ERR_REVOKED
     return isinstance(error, MPI.Exception) and error.Get_error_class() in classes
 
 
 def has_lost(comm: MPI.Intracomm) -> bool:
-    """Whether a rank of a communicator is lost, or others have heard so; one just lost is noticed within moments."""
+    """Return whether a rank of `comm` has failed or `comm` was revoked.
+
+    Polls for up to one second, because MPI may not have detected a recent failure yet.
+    """
     deadline = time.monotonic() + NOTICED
     while time.monotonic() < deadline:
         failed = comm.Get_failed()
@@ -71,7 +78,10 @@ def has_lost(comm: MPI.Intracomm) -> bool:
 
 
 def acknowledged(comm: MPI.Intracomm) -> frozenset[int]:
-    """Ranks of a communicator that are lost; the library, which now hears that this is known, complains no more."""
+    """Acknowledge the known failures in `comm` and return the failed ranks.
+
+    After the acknowledgement, MPI no longer reports these failures to wildcard receives.
+    """
     failed, here = comm.Get_failed(), comm.Get_group()
     ranks = MPI.Group.Translate_ranks(failed, range(failed.size), here)
     comm.Ack_failed()
@@ -80,24 +90,24 @@ def acknowledged(comm: MPI.Intracomm) -> frozenset[int]:
     return frozenset(ranks)
 
 
-_MADE_FROM = MPI.Comm.Create_keyval()  # of a communicator: weak references to those that were made from it
+_MADE_FROM = MPI.Comm.Create_keyval()  # communicator attribute: weak references to its derived communicators
 
 
 def follow(made: MPI.Intracomm, comm: MPI.Intracomm) -> MPI.Intracomm:
-    """Let a communicator, which is returned, be revoked with the one that it was made from."""
+    """Register `made` as derived from `comm`, so that `revoke(comm)` also revokes `made`. Return `made`."""
     if survives():
         comm.Set_attr(_MADE_FROM, [weakref.ref(each) for each in [*_made_from(comm), made]])
     return made
 
 
 def revoke(comm: MPI.Intracomm) -> None:
-    """Let all that is under way on a communicator fail, on all its ranks, and on those that were made from it."""
+    """Revoke `comm` and the communicators registered with `follow`; their pending operations fail on all ranks."""
     for made in _made_from(comm):
         revoke(made)
     comm.Revoke()
 
 
 def _made_from(comm: MPI.Intracomm) -> list[MPI.Intracomm]:
-    """Those that still are."""
+    """Return the communicators derived from `comm` that have not been freed."""
     found: Any = comm.Get_attr(_MADE_FROM) or []
     return [made for each in found if (made := each()) is not None and made != MPI.COMM_NULL]

@@ -1,4 +1,4 @@
-"""The machine that ranks run on, in the words that a reader of their results needs, and whether each has its GPU."""
+"""Describe the hardware and software of a job for result files, and detect ranks that share a GPU."""
 
 from __future__ import annotations
 
@@ -25,15 +25,18 @@ from hpcdist.mpi.world import topology_of
 
 
 def library_name() -> str:
-    """The MPI library and its version, in a few words."""
+    """Return the name and version of the MPI library, such as "Open MPI v5.0.11"."""
     return " ".join(MPI.Get_library_version().splitlines()[0].split(",")[0].split())
 
 
 def describe(comm: MPI.Intracomm, topology: Sequence[int], accelerator: Accelerator | None = None) -> dict[str, Any]:
-    """Where this ran, the same on all ranks; collective. The environment is left out: it holds secrets."""
+    """Return the job's hosts, CPU, rank placement, devices and software versions. Collective over `comm`.
+
+    `topology` gives the node index of each rank. Environment variables are omitted because they may contain secrets.
+    """
     found = {"devices": devices(comm, accelerator)} if accelerator else {}
     per_node = np.bincount(topology).tolist()
-    usable: dict[str, set[int]] = {}  # a launcher may have bound each rank to cores of its own
+    usable: dict[str, set[int]] = {}  # union over a host's ranks, which may be bound to different cores
     for host, affinity in comm.allgather((MPI.Get_processor_name(), os.sched_getaffinity(0))):
         usable.setdefault(host, set()).update(affinity)
     cores = {host: len(numbers) for host, numbers in usable.items()}
@@ -56,7 +59,7 @@ def describe(comm: MPI.Intracomm, topology: Sequence[int], accelerator: Accelera
 
 
 def devices(comm: MPI.Intracomm, accelerator: Accelerator) -> dict[str, Any]:
-    """The devices of all ranks, and how many ranks use each; the same on all ranks; collective."""
+    """Return the device models in use, the ranks per device and the driver versions. Collective over `comm`."""
     every = comm.allgather((MPI.Get_processor_name(), accelerator.identity, accelerator.name))
     users, names = Counter(every), Counter(name for _, _, name in dict.fromkeys(every))
     return {
@@ -68,15 +71,15 @@ def devices(comm: MPI.Intracomm, accelerator: Accelerator) -> dict[str, Any]:
 
 
 def device_versions() -> dict[str, str]:
-    """The kernel driver and CuPy, of those that there are."""
+    """Return the versions of the NVIDIA kernel driver and of CuPy, omitting any that is not loaded."""
     found = re.search(r"\d+\.\d+(\.\d+)?", driver_version())
     versions = {"driver": found.group()} if found else {}
-    cupy = sys.modules.get("cupy")  # loaded by whoever has made device memory with it
+    cupy = sys.modules.get("cupy")  # already imported if the program uses CuPy arrays
     return {**versions, "cupy": cupy.__version__} if cupy else versions
 
 
 def cpu_model() -> str:
-    """The processor's name as Linux gives it, else the architecture's."""
+    """Return the CPU model name from /proc/cpuinfo, or the architecture name if it is not listed there."""
     try:
         lines = Path("/proc/cpuinfo").read_text().splitlines()
     except OSError:
@@ -86,16 +89,16 @@ def cpu_model() -> str:
 
 
 def sharing(comm: MPI.Intracomm, device: Device) -> list[str]:
-    """Notes on ranks that share a GPU, as there are fewer than ranks. Collective.
+    """Return warnings about ranks that share a GPU because their node has too few. Collective over `comm`.
 
     Raises:
-        AgreedError: on all ranks, if ranks share one though there is one for each.
+        AgreedError: On all ranks, if ranks share a GPU although their node has one for each rank.
     """
     if device.kind != "cuda":
         return []
-    from hpcdist.device.local import booking, crowded, double_booked  # here, as it is of use only with CuPy
+    from hpcdist.device.local import booking, crowded, double_booked  # imported late: only needed with CuPy
 
-    bookings = comm.allgather(on_all(comm, lambda: booking(device)))  # type: ignore[arg-type]  # of this kind
+    bookings = comm.allgather(on_all(comm, lambda: booking(device)))  # type: ignore[arg-type]  # a CUDA device
     nodes = topology_of(comm)
     if problem := double_booked(nodes, bookings):
         raise AgreedError(problem)

@@ -1,7 +1,8 @@
-"""Who keeps the others waiting: ranks ask each other beside MPI, over sockets of their own.
+"""Diagnose hangs by querying ranks over TCP, independently of MPI.
 
-Each rank answers in a thread, whatever its own program does, so that one that is stopped, dead or cut off can be told
-from one that waits. The lowest rank that answers asks all others, and tells what it has found to whoever wants to know.
+Each rank answers status requests in a background thread, whatever its main thread is doing. This distinguishes a rank
+that is stopped, dead or unreachable from one that is merely waiting. The lowest responsive rank acts as coordinator:
+it queries all ranks and returns the diagnosis to every rank that requests it.
 """
 
 from __future__ import annotations
@@ -25,26 +26,26 @@ from hpcdist.mpi.collective_errors import naming
 from hpcdist.util.listener import Contact, Listener, Question, Silent, ask, write
 from hpcdist.util.watchdog import PACKAGE, WATCHDOG, timeout
 
-LIMIT = 2.0  # seconds in which a rank that is well has answered
-AT_ONCE = 64  # ranks that are asked together
-CHIEFS = 3  # that are tried before a rank asks all others itself
-FRESH = 1.0  # seconds in which what was found is not asked for again
+LIMIT = 2.0  # timeout in seconds for a reply from a healthy rank
+AT_ONCE = 64  # maximum number of concurrent status requests
+CHIEFS = 3  # number of coordinators to try before a rank queries all ranks itself
+FRESH = 1.0  # seconds for which a diagnosis is cached
 
-# where code lies that is not the user's: ours, that of Python and of installed packages, and what is built in
+# Path prefixes of non-user code: hpcdist, the standard library, installed packages and frozen modules.
 NOT_THEIRS = (PACKAGE, *map(sysconfig.get_path, ("stdlib", "purelib", "platlib")), "<frozen")
 
 WAITS, BUSY, STOPPED, DEAD, MUTE, CUT = "waits", "busy", "stopped", "dead", "mute", "cut"
 
 
 class Peer(NamedTuple):
-    """Where a rank can be asked.
+    """Contact information for sending status requests to a rank.
 
     Attributes:
-        rank: In the world.
-        space: The numbers of whose processes it shares.
-        process: Its number there.
-        contact: Where it listens.
-        secret: That who asks must know, as hexadecimal digits.
+        rank: Rank in MPI_COMM_WORLD.
+        space: Identifier of the rank's host and PID namespace. Ranks with the same value see each other's processes.
+        process: PID in that namespace.
+        contact: Address of the rank's listener.
+        secret: Shared secret that authenticates requests, in hexadecimal.
     """
 
     rank: int
@@ -55,7 +56,7 @@ class Peer(NamedTuple):
 
     @property
     def host(self) -> str:
-        """By name."""
+        """Name of the rank's host."""
         return self.contact.host
 
     def __str__(self) -> str:
@@ -63,17 +64,23 @@ class Peer(NamedTuple):
 
 
 class State(NamedTuple):
-    """What a rank does: one of the words above, and more of it."""
+    """Status of a rank.
+
+    Attributes:
+        kind: WAITS (waiting in hpcdist), BUSY (running other code), STOPPED (suspended), DEAD, MUTE (accepts
+            connections but does not reply) or CUT (unreachable).
+        text: The operation that the rank is waiting for, or the source location that it is executing.
+    """
 
     kind: str
     text: str = ""
 
 
 class OutOfBand:
-    """This rank, as it is asked by others and asks them.
+    """This rank's endpoint for hang diagnosis: it answers status requests and queries other ranks.
 
     Attributes:
-        known: All ranks that it has ever worked with, by their numbers.
+        known: Contact information of every rank that this process has worked with, by world rank.
     """
 
     def __init__(self) -> None:
@@ -91,19 +98,22 @@ class OutOfBand:
             write(connection, self.answer(**question))
 
     def peer(self, rank: int) -> Peer | None:
-        """Where this rank, which has this number in the world, can be asked; None if nobody is to watch over ranks."""
+        """Return the contact information of this process, whose world rank is `rank`.
+
+        Starts the listener on first use. Returns None, without listening, if the watchdog is off (HPCDIST_TIMEOUT=off).
+        """
         if timeout() == float("inf"):
             return None
         return Peer(rank, _space(), os.getpid(), self._listener.contact, self._secret)
 
     def meet(self, peers: Iterable[Peer | None]) -> None:
-        """Remember who can be asked where."""
+        """Record the contact information of other ranks, skipping None entries."""
         self.known |= {peer.rank: peer for peer in peers if peer}
 
-    # --- answering ---
+    # --- serving requests ---
 
     def answer(self, question: str, about: Mapping[str, Any]) -> Any:
-        """The answer to another rank."""
+        """Handle a request of type `question`, with arguments `about`, and return the reply."""
         match question:
             case "state":
                 return own_state()
@@ -118,14 +128,17 @@ class OutOfBand:
                 os.kill(about["process"], signal.SIGKILL)
         return None
 
-    # --- asking ---
+    # --- querying other ranks ---
 
     def ask(self, peer: Peer, question: str, limit: float = LIMIT, **about: Any) -> tuple[str, Any]:
-        """(how the rank is, its answer): WAITS if it has answered, else DEAD, MUTE or CUT."""
+        """Send a request to `peer` and return (status, reply), waiting up to `limit` seconds for the reply.
+
+        The status is WAITS if the peer replied. Otherwise it is DEAD, MUTE or CUT, and the reply is None.
+        """
         try:
             said = {"question": question, "about": about}
             return WAITS, ask(peer.contact, bytes.fromhex(peer.secret), said, LIMIT, limit)
-        except (Silent, ValueError):  # an answer that is none
+        except (Silent, ValueError):  # no reply, or a malformed one
             return MUTE, None
         except ConnectionRefusedError:
             return DEAD, None
@@ -133,21 +146,25 @@ class OutOfBand:
             return CUT, None
 
     def state(self, peer: Peer) -> State:
-        """What a rank does, or why it does not say."""
+        """Return the status of `peer`. If the peer does not reply, ask ranks on its host to inspect its process."""
         if peer.space == _space() and (found := _process(peer.process)):
             return State(found)
         how, told = self.ask(peer, "state")
         if told:
             return State(*told)
-        answers = (self.ask(other, "process", process=peer.process)[1] for other in self._beside(peer))
+        answers = (self.ask(other, "process", process=peer.process)[1] for other in self._same_host(peer))
         return State(next(filter(None, answers), how) if how == MUTE else how)
 
-    def _beside(self, peer: Peer) -> list[Peer]:
-        """Others that see its process."""
+    def _same_host(self, peer: Peer) -> list[Peer]:
+        """Return the other ranks in the PID namespace of `peer`, which can inspect its process."""
         return [each for each in self.known.values() if each.space == peer.space and each.rank != peer.rank]
 
     def blame(self, evict: bool) -> str:
-        """Who keeps the others waiting, in words: as the first rank that answers has found."""
+        """Return a message that identifies the ranks causing a hang.
+
+        Asks the lowest responsive rank for its diagnosis, and falls back to querying all ranks directly. With `evict`,
+        stopped ranks are also killed.
+        """
         for chief in sorted(self.known)[:CHIEFS]:
             peer = self.known[chief]
             if peer.secret == self._secret:
@@ -158,7 +175,10 @@ class OutOfBand:
         return self.find(evict)
 
     def find(self, evict: bool) -> str:
-        """Ask all ranks, unless that was just done, and say who keeps the others waiting."""
+        """Query all known ranks and return a message that identifies the ranks causing a hang.
+
+        The result is cached for one second. With `evict`, stopped ranks are also killed.
+        """
         with self._lock:
             when, text = self._found
             if time.monotonic() - when >= FRESH:
@@ -172,7 +192,7 @@ class OutOfBand:
             return text
 
     def _reached(self, states: Mapping[Peer, State]) -> dict[Peer, str]:
-        """Of ranks that cannot be reached from here, the host of one that can reach them."""
+        """Map each rank that is unreachable from this host to another host that can reach it, if any."""
         found = {}
         hosts = {peer.host: peer for peer, state in states.items() if state.kind in (WAITS, BUSY)}
         for lost in (peer for peer, state in states.items() if state.kind == CUT):
@@ -183,21 +203,23 @@ class OutOfBand:
         return found
 
     def _evict(self, peers: Iterable[Peer]) -> str:
-        """End ranks that are stopped, so that MPI tells the others they are gone."""
+        """Kill stopped ranks so that MPI reports them as failed. Return text to append to the diagnosis."""
         text = ""
         for peer in peers:
-            ended = any(self.ask(other, "evict", process=peer.process)[0] == WAITS for other in self._beside(peer))
-            text += f"; rank {peer.rank} " + ("is ended" if ended else "cannot be ended: no other rank is on its host")
+            ended = any(self.ask(other, "evict", process=peer.process)[0] == WAITS for other in self._same_host(peer))
+            text += f"; rank {peer.rank} " + (
+                "was killed" if ended else "cannot be killed: no other rank is on its host"
+            )
         return text
 
 
 def _space() -> str:
-    """Which numbers of processes mean the same as here."""
+    """Return an identifier for this host and PID namespace."""
     return f"{socket.gethostname()} {os.stat('/proc/self/ns/pid').st_ino}"
 
 
 def own_state() -> State:
-    """What this rank does."""
+    """Return this rank's status: the operation it is waiting for, or the line of user code it is running."""
     if waits := WATCHDOG.waits():
         return State(WAITS, waits[0])
     frame = sys._current_frames().get(threading.main_thread().ident or 0)
@@ -208,7 +230,7 @@ def own_state() -> State:
 
 
 def _process(number: int) -> str | None:
-    """How a process of this host is, if that says why it does not answer."""
+    """Return STOPPED or DEAD if the local process with PID `number` is in that state, otherwise None."""
     try:
         status = psutil.Process(number).status()
     except psutil.NoSuchProcess:
@@ -218,16 +240,18 @@ def _process(number: int) -> str | None:
 
 
 def verdict(states: Mapping[Peer, State], reached: Mapping[Peer, str]) -> str:
-    """Who keeps the others waiting.
+    """Return a message that names the ranks most likely to be causing a hang.
+
+    Failed, stopped and unreachable ranks take precedence over ranks that are busy with other work.
 
     Args:
-        states: What each rank does.
-        reached: Of ranks that did not answer from here, a host from which they do.
+        states: Status of each rank.
+        reached: For each rank that is unreachable from this host, another host that can reach it, if any.
     """
     of = {kind: [peer for peer, state in states.items() if state.kind == kind] for kind in (DEAD, STOPPED, MUTE, CUT)}
     said = [f"{peer} is gone: it was killed, or has ended" for peer in of[DEAD]]
-    said += [f"{peer} is stopped; kill -CONT {peer.process} lets it go on" for peer in of[STOPPED]]
-    said += [f"{peer} is there and does not answer: it is stopped, or a call holds Python's lock" for peer in of[MUTE]]
+    said += [f"{peer} is stopped; resume it with kill -CONT {peer.process}" for peer in of[STOPPED]]
+    said += [f"{peer} exists but does not answer: it is stopped, or a call is holding the GIL" for peer in of[MUTE]]
     here = socket.gethostname()
     for host in dict.fromkeys(peer.host for peer in of[CUT]):
         ranks = [peer for peer in of[CUT] if peer.host == host]
@@ -236,10 +260,10 @@ def verdict(states: Mapping[Peer, State], reached: Mapping[Peer, str]) -> str:
         said.append(f"{naming([peer.rank for peer in ranks])} on {host} cannot be reached: {cause}")
     if said:
         return "; ".join(said)
-    busy = [f"{peer} is at other work: {state.text}" for peer, state in states.items() if state.kind == BUSY]
+    busy = [f"{peer} is busy in other code: {state.text}" for peer, state in states.items() if state.kind == BUSY]
     if busy:
         return "; ".join(busy[:4]) + f"; and {len(busy) - 4} more" * (len(busy) > 4)
-    return f"all {len(states)} ranks wait, for each other: were all given the same calls, in the same order?"
+    return f"all {len(states)} ranks are waiting for each other: do they all make the same calls in the same order?"
 
 
 OUT_OF_BAND = OutOfBand()

@@ -1,4 +1,4 @@
-"""What single MPI libraries do in their own way, and what they were told."""
+"""Detect settings of specific MPI libraries and work around their quirks."""
 
 from __future__ import annotations
 
@@ -9,38 +9,42 @@ from functools import cache
 
 from hpcdist.mpi.cvars import Control, setting, value_of
 
-# --- ranks that share cores ---
+# --- oversubscription ---
 
-YIELD = ("mpi_yield_when_idle", "MPIR_CVAR_POLLS_BEFORE_YIELD")  # of Open MPI and of MPICH, 1 where told
-YIELD_VARIABLES = ("I_MPI_WAIT_MODE", "I_MPI_THREAD_YIELD")  # of Intel MPI
+YIELD = ("mpi_yield_when_idle", "MPIR_CVAR_POLLS_BEFORE_YIELD")  # cvars of Open MPI and MPICH; 1 means yield
+YIELD_VARIABLES = ("I_MPI_WAIT_MODE", "I_MPI_THREAD_YIELD")  # environment variables of Intel MPI
 
 
 @cache
 def told_to_yield() -> bool:
-    """Whether the library was told that ranks share cores, so that a rank that waits gives its core away.
+    """Return whether the MPI library is configured to yield the CPU while waiting (for oversubscribed cores).
 
-    Its own calls that wait do so then; MPI_Test, by which compiled code waits, does in Open MPI only.
+    The setting applies to blocking MPI calls. MPI_Test, which hpcdist's compiled loops poll, yields only in Open MPI.
     """
     return 1 in map(value_of, YIELD) or any(os.environ.get(name, "0") != "0" for name in YIELD_VARIABLES)
 
 
 # --- the eager limit ---
 
-HEADER = 1 << 12  # bytes of the limit left to what travels before the data; a page, so that pieces are whole pages
-LEAST = 1 << 14  # bytes; pieces that are still smaller cost more as messages than they gain
+HEADER = 1 << 12  # bytes reserved for the message header; one page, so that payloads are whole pages
+LEAST = 1 << 14  # smallest useful payload in bytes; below this, per-message overhead outweighs the gain
 
-SENDS_BY_TCP = ("pml_ob1_unexpected_limit", "btl_tcp_eager_limit")  # what Open MPI knows only while it uses them
+SENDS_BY_TCP = ("pml_ob1_unexpected_limit", "btl_tcp_eager_limit")  # cvars that exist only if ob1 and tcp are in use
 SENDS_OTHERWISE = tuple(f"btl_{name}_eager_limit" for name in ("openib", "usnic", "ugni", "portals4"))
 
 
 def eager_limit(limits: Iterable[int]) -> int | None:
-    """Bytes of the largest message that all ranks send to other hosts at once over Open MPI's TCP.
+    """Return the largest payload in bytes that all ranks send eagerly over Open MPI's TCP transport.
 
-    A larger one is announced, and sent when the receiver answers. Answers wait in their connection behind the data that
-    go the same way, so two hosts that send each other large messages take turns: they move 15 MB/s each way where the
-    link moves 25, and all of it in messages that are sent at once.
+    Larger messages use the rendezvous protocol, whose acknowledgements queue behind data on the same connection. Two
+    hosts that exchange large messages therefore take turns, and reach 15 MB/s per direction on a 25 MB/s link. Eager
+    messages reach the full rate.
 
-    None where messages travel in another way, or the limit is too low to be of use. `limits` are those of all ranks.
+    Args:
+        limits: The result of `own_limit` on each rank.
+
+    Returns:
+        The payload size, or None if a rank uses another transport or the limit is too small to be useful.
     """
     least = min(limits) - HEADER
     return least if least >= LEAST else None
@@ -48,7 +52,7 @@ def eager_limit(limits: Iterable[int]) -> int | None:
 
 @cache
 def own_limit() -> int:
-    """Bytes with their header; 0 where messages do not travel over Open MPI's TCP."""
+    """Return this rank's TCP eager limit in bytes, including the header, or 0 if it does not use Open MPI's TCP."""
     by_tcp, otherwise = ([value_of(name) for name in names] for names in (SENDS_BY_TCP, SENDS_OTHERWISE))
     only_by_tcp = None not in by_tcp and set(otherwise) == {None}
     return (by_tcp[-1] or 0) if only_by_tcp else 0
@@ -59,10 +63,10 @@ def own_limit() -> int:
 
 @contextmanager
 def without_ucx_complaint() -> Iterator[None]:
-    """Keep one message of Open MPI from the terminal while the block runs; does nothing in other libraries.
+    """Suppress a harmless Open MPI warning during window creation. Has no effect with other libraries.
 
-    Where Open MPI was built with UCX and finds no network for it, each rank says so when its first window is made: "OSC
-    UCX component priority set inside component query failed". Nothing is wrong: another component makes the window.
+    If Open MPI was built with UCX but finds no network for it, each rank prints "OSC UCX component priority set inside
+    component query failed" when it creates its first window. Another component then creates the window.
     """
     try:
         silence = {Control("opal_common_ucx_verbose"): -1}

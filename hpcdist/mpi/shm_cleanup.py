@@ -1,9 +1,9 @@
-"""Open MPI's files in shared memory: what killed ranks leave, and a folder for each job, so that no two share a file.
+"""Remove stale Open MPI shared-memory segments, and give each job a private directory for its segments.
 
-Each rank has a file /dev/shm/sm_segment.HOST.USER.JOB.RANK, named by 16 bits that are drawn from the launcher's process
-number. Two jobs of a host that draw the same ones write to each other's messages and die of SIGSEGV, and so does a job
-that finds the file of a rank that was killed (seen in Open MPI 5.0.11). It is rare, one pair of jobs in 65,536, but
-a machine that starts thousands meets it.
+Each rank creates /dev/shm/sm_segment.HOST.USER.JOB.RANK, where JOB holds 16 bits derived from the launcher's PID. Two
+jobs on a host that get the same value overwrite each other's messages and crash with SIGSEGV. So does a job that finds
+the file of a killed rank (observed with Open MPI 5.0.11). Only one pair of jobs in 65,536 collides, but a machine that
+starts thousands of jobs will hit it.
 """
 
 from __future__ import annotations
@@ -18,23 +18,26 @@ from pathlib import Path
 
 SHM = Path("/dev/shm")
 OWN = "hpcdist-run-"
-YOUNG = 60.0  # seconds: a job that is starting may not have mapped its files, or locked its folder
+YOUNG = 60.0  # grace period in seconds: a starting job may not have mapped its files or locked its directory yet
 
 
 def find(folder: Path = SHM) -> list[Path]:
-    """Segments of this user that no process of theirs has mapped; empty where there are none, or no such folder."""
+    """Return this user's stale segment files: those in `folder` that no process maps and that are over 60 s old."""
     found = [path for path in folder.glob(f"sm_segment.*.{os.geteuid()}.*") if _old(path)]
     used = _mapped() if found else set()
     return [path for path in found if str(path) not in used]
 
 
 def killed(folder: Path = SHM) -> int:
-    """How many of them are of ranks that a launcher started, and that others therefore map."""
+    """Return the number of stale segments left by launcher-started ranks, which other ranks would map.
+
+    Segments of singleton processes are not counted.
+    """
     return sum(not path.name.split(".")[-2].endswith("0000") for path in find(folder))
 
 
 def remove(folder: Path = SHM) -> int:
-    """Remove them, and folders of jobs that have ended; returns how many files there were."""
+    """Delete stale segments and the directories of finished jobs. Return the number of stale segments."""
     found = find(folder)
     for path in found:
         path.unlink(missing_ok=True)
@@ -46,7 +49,10 @@ def remove(folder: Path = SHM) -> int:
 
 
 def own_folder(folder: Path = SHM) -> Path:
-    """A new folder for the files of one job, until this process, or the launcher that it becomes, has ended."""
+    """Create and return a private directory for one job's segments.
+
+    The directory is locked against `remove` until this process exits. The lock is inherited across exec.
+    """
     made = Path(tempfile.mkdtemp(prefix=OWN, dir=folder))
     if (lock := _lock(made)) is not None:
         os.set_inheritable(lock, True)
@@ -54,10 +60,10 @@ def own_folder(folder: Path = SHM) -> Path:
 
 
 def _lock(path: Path) -> int | None:
-    """Keep a folder from being removed until the descriptor that comes back is closed; None if another keeps it."""
+    """Lock a directory against removal until the returned descriptor is closed. Return None if that fails."""
     try:
         descriptor = os.open(path, os.O_RDONLY)
-    except OSError:  # another user's, or just removed
+    except OSError:  # owned by another user, or just removed
         return None
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -75,10 +81,10 @@ def _old(path: Path) -> bool:
 
 
 def _mapped() -> set[str]:
-    """Paths of all files that processes which we may look at have mapped."""
+    """Return the paths of all segment files mapped by processes that this user can inspect."""
     found = set()
     for process in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):  # it has ended, or is another user's
+        with suppress(OSError):  # the process has exited or belongs to another user
             lines = (process / "maps").read_text().splitlines()
             found |= {line.split(maxsplit=5)[5] for line in lines if "sm_segment" in line}
     return found

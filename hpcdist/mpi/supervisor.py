@@ -1,14 +1,15 @@
-"""Stands in for a rank: starts it as a child, and stays when that is killed, so that the launcher does not end the job.
+"""Run a rank as a child process and hide its death from the launcher, which would otherwise abort the job.
 
-`hpcdist run --survive` puts it before the command where the MPI has no User-Level Failure Mitigation. It runs as a file
-of its own, before anything is imported that would start MPI. A rank can leave a will with it: a datagram that is sent
-when the rank is killed.
+`hpcdist run --survive` inserts this wrapper when the MPI library has no User-Level Failure Mitigation (ULFM). It runs
+as a standalone script, so that no import initializes MPI. A rank can register a "will": a UDP datagram that the
+supervisor sends if the rank is killed.
 """
 
 from __future__ import annotations
 
 import ctypes
 import json
+import logging
 import os
 import signal
 import socket
@@ -18,50 +19,55 @@ from collections.abc import Sequence
 from contextlib import suppress
 from types import FrameType
 
-VARIABLE = "HPCDIST_STAND_IN"  # the file descriptor of a pipe to it
-LONGEST = 1 << 16  # bytes of a will, which the pipe has room for
-PR_SET_PDEATHSIG = 1  # of Linux
+logger = logging.getLogger(__name__)
+
+VARIABLE = "HPCDIST_STAND_IN"  # holds the file descriptor of the pipe to the supervisor
+LONGEST = 1 << 16  # maximum size of a will in bytes, equal to the pipe's capacity
+PR_SET_PDEATHSIG = 1  # from <linux/prctl.h>
 PASSED_ON = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR2)
 
 
 def is_supervised() -> bool:
-    """Whether this process has one."""
+    """Return whether this process was started by the supervisor."""
     return VARIABLE in os.environ
 
 
 def leave(will: bytes, addresses: Sequence[tuple[str, int]]) -> None:
-    """Have a datagram sent to addresses if this process is killed; the last that is left counts."""
-    with suppress(BlockingIOError):  # the pipe is full of others
+    """Ask the supervisor to send the UDP datagram `will` to `addresses` if this process is killed.
+
+    Each call replaces the previous request.
+    """
+    with suppress(BlockingIOError):  # the pipe is full of earlier requests
         os.write(int(os.environ[VARIABLE]), json.dumps([will.hex(), addresses]).encode() + b"\n")
 
 
-def _execute(said: bytes) -> None:
-    """Send what a rank has left to be sent."""
-    for line in said.splitlines()[-1:]:
+def _send_will(requests: bytes) -> None:
+    """Send the last datagram that the rank registered; `requests` is the content of the pipe."""
+    for line in requests.splitlines()[-1:]:
         will, addresses = json.loads(line)
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as out:
             for address in addresses:
-                with suppress(OSError):  # no way leads there now
+                with suppress(OSError):  # the address is unreachable
                     out.sendto(bytes.fromhex(will), tuple(address))
 
 
 def run(command: list[str]) -> int:
-    """Start a command and wait for its end; its exit code, and 0 if it was killed."""
-    signal.signal(signal.SIGUSR1, signal.SIG_IGN)  # by which MPICH says that another rank has died
+    """Run `command` as a child process and return its exit code, or 0 if a signal killed it."""
+    signal.signal(signal.SIGUSR1, signal.SIG_IGN)  # MPICH sends SIGUSR1 when another rank dies
     libc = ctypes.CDLL(None)
 
     def prepare() -> None:
         signal.signal(signal.SIGUSR1, signal.SIG_DFL)
         libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 
-    heard, told = os.pipe()
-    for end in (heard, told):
+    read_end, write_end = os.pipe()
+    for end in (read_end, write_end):
         os.set_blocking(end, False)
-    os.set_inheritable(told, True)
+    os.set_inheritable(write_end, True)
     child = subprocess.Popen(
         command,
-        close_fds=False,  # by one of them MPI reaches its launcher
-        env={**os.environ, VARIABLE: str(told)},
+        close_fds=False,  # MPI talks to its launcher through an inherited descriptor
+        env={**os.environ, VARIABLE: str(write_end)},
         preexec_fn=prepare,
     )
 
@@ -72,10 +78,10 @@ def run(command: list[str]) -> int:
         signal.signal(number, pass_on)
     code = child.wait()
     if code < 0:
-        with suppress(BlockingIOError):  # it has left none
-            _execute(os.read(heard, LONGEST))
+        with suppress(BlockingIOError):  # the rank registered no will
+            _send_will(os.read(read_end, LONGEST))
         rank, how = os.environ.get("PMI_RANK", "?"), signal.Signals(-code).name
-        print(f"hpcdist: rank {rank} has ended by {how}; the others go on", file=sys.stderr)
+        logger.warning("hpcdist: rank %s was killed by %s; the other ranks continue", rank, how)
     return max(0, code)
 
 

@@ -1,8 +1,9 @@
-"""What must hold before ranks work together: one world, a job that ends when one rank fails or the launcher dies."""
+"""Start-up checks for MPI_COMM_WORLD, job termination on errors, and discovery of which ranks share a node."""
 
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import sys
 import threading
@@ -21,21 +22,26 @@ from hpcdist.mpi.failures import follow, survives
 from hpcdist.mpi.launcher import started
 from hpcdist.mpi.supervisor import is_supervised
 
+logger = logging.getLogger(__name__)
+
 ALLOW = "HPCDIST_ALLOW_SINGLETON"
-PAUSE = 0.001  # seconds between two looks whether others have come
+PAUSE = 0.001  # polling interval of `sleeping_barrier`, in seconds
 
 
 def world() -> MPI.Intracomm:
-    """MPI.COMM_WORLD, for a command that is about to use it.
+    """Check the launch, install the job's failure handlers, and return MPI.COMM_WORLD.
 
-    Raises: LaunchError if a launcher started several processes and each is a world of its own, or if it lets ranks wait
-        for one that has died.
+    With more than one rank, an uncaught exception then aborts the whole job, and each rank exits if its launcher dies.
+
+    Raises:
+        LaunchError: If the launcher started several processes but each has a world of size 1, or if the job was started
+            with `--survive` and the MPI library has no ULFM.
     """
     check_launcher(MPI.COMM_WORLD.size, dict(os.environ))
     if is_supervised() and not survives():
         raise LaunchError(
-            "commands go on without ranks that die by ULFM, which Open MPI 5 has. Leave out --survive: the job then "
-            "ends with the first of them, and a run can be resumed."
+            "this command needs an MPI library with ULFM, such as Open MPI 5, to tolerate rank failures. Leave out "
+            "--survive: the job then ends at the first failure, and a training run can be resumed."
         )
     abort_on_error()
     if MPI.COMM_WORLD.size > 1:
@@ -44,9 +50,10 @@ def world() -> MPI.Intracomm:
 
 
 def run_on_world(work: Callable[[MPI.Intracomm], int]) -> NoReturn:
-    """Do the work of a command on all ranks, and exit with the code that it returns.
+    """Run `work(MPI.COMM_WORLD)` as the body of a CLI command, and exit with the code it returns. Collective.
 
-    If the ranks cannot go on, or were not all given the same options, rank 0 says so in a line, and all exit with 1.
+    If the ranks received different options or `work` raises `AgreedError`, rank 0 prints the error and all ranks exit
+    with code 1.
     """
     try:
         comm = world()
@@ -65,26 +72,27 @@ def run_on_world(work: Callable[[MPI.Intracomm], int]) -> NoReturn:
 
 
 def check_launcher(size: int, environment: dict[str, str]) -> None:
-    """Compare the size of the world with what the launcher says it started.
+    """Check that the world `size` is consistent with the launcher's variables in `environment`.
 
-    `srun` with the wrong --mpi, or the mpirun of another MPI, starts n worlds of size 1, which would all write the
-    same files.
+    `srun` with the wrong `--mpi`, or the mpirun of another MPI library, starts n independent worlds of size 1, which
+    would all write the same files.
 
-    Raises: LaunchError, saying what to do.
+    Raises:
+        LaunchError: If the launcher started several processes but `size` is 1, unless HPCDIST_ALLOW_SINGLETON=1.
     """
     found = started(environment)
     if size == 1 and environment.get(ALLOW) != "1" and found and found.processes > 1:
         library = MPI.Get_library_version().split(",")[0].split("\n")[0].strip()
         raise LaunchError(
             f"{found.launcher} started {found.processes} processes ({found.variable}), but each is a world of size 1 "
-            f"of its own: the launcher does not belong to the MPI library in use, {library}. Every process would do "
-            f"the whole work and write the same files. To mend it, {found.advice}. If single processes are meant, set "
-            f"{ALLOW}=1."
+            f"of its own: the launcher does not match the MPI library in use, {library}. Every process would repeat "
+            f"all the work and write the same files. To fix this, {found.advice}. To run independent processes on "
+            f"purpose, set {ALLOW}=1."
         )
 
 
 def abort_on_error() -> None:
-    """Make an uncaught exception on one rank end the whole job, after its traceback, instead of hanging the rest."""
+    """Install an exception hook that logs the traceback and calls MPI_Abort, so that other ranks do not hang."""
     if sys.excepthook is _abort or MPI.COMM_WORLD.size == 1:
         return
     sys.excepthook = _abort
@@ -94,35 +102,41 @@ def _abort(kind: type[BaseException], error: BaseException, trace: TracebackType
     rank = MPI.COMM_WORLD.rank
     text = "".join(traceback.format_exception(kind, error, trace))
     try:
-        print(f"hpcdist: rank {rank} ends the job:\n{text}", file=sys.stderr, flush=True)
+        logger.error("hpcdist: rank %d ends the job:\n%s", rank, text)
         sys.stdout.flush()
-    finally:  # also where the output goes nowhere
+    finally:  # abort even if the output streams are closed
         MPI.COMM_WORLD.Abort(130 if issubclass(kind, KeyboardInterrupt) else 1)
 
 
 def exit_with_launcher(every: float = 0.5) -> None:
-    """Exit soon after the process that started this rank is gone, so that no orphan goes on writing."""
+    """Start a thread that exits this process when its parent dies, polling every `every` seconds.
+
+    This stops orphaned ranks from continuing to write files.
+    """
     launcher = os.getppid()
 
-    def look() -> None:
+    def watch() -> None:
         while os.getppid() == launcher:
             time.sleep(every)
-        with contextlib.suppress(OSError):  # what it read our output with is gone as well
-            print("hpcdist: the launcher is gone; this rank exits.", file=sys.stderr, flush=True)
+        with contextlib.suppress(OSError):  # the launcher's end of the stderr pipe is closed too
+            logger.error("hpcdist: the launcher has exited, so this rank is exiting too.")
         os._exit(70)
 
-    threading.Thread(target=look, name="hpcdist launcher watch", daemon=True).start()
+    threading.Thread(target=watch, name="hpcdist launcher watch", daemon=True).start()
 
 
 def sleeping_barrier(comm: MPI.Intracomm) -> None:
-    """Wait for all ranks as a barrier does, but leave the core to those that are still at work. Collective."""
+    """Wait for all ranks, sleeping between polls to leave the CPU to busy ranks. Collective over `comm`."""
     request = comm.Ibarrier()
-    while not request.Test():  # not watched, as nobody can say how long a disk may take
+    while not request.Test():  # no watchdog: other ranks may be doing file I/O of unknown duration
         time.sleep(PAUSE)
 
 
 def topology_of(comm: MPI.Intracomm) -> tuple[int, ...]:
-    """Collective: the node of every rank; nodes are numbered by their lowest rank's order."""
+    """Return the node index of every rank. Collective over `comm`.
+
+    Nodes are numbered in the order of their lowest ranks.
+    """
     node = node_of(comm)
     leaders = comm.allgather(leader_of(comm, node))
     node.Free()
@@ -130,13 +144,13 @@ def topology_of(comm: MPI.Intracomm) -> tuple[int, ...]:
 
 
 def node_of(comm: MPI.Intracomm) -> MPI.Intracomm:
-    """Collective: the ranks of this node, in their order."""
+    """Return a new communicator of the ranks on this node, in their original order. Collective over `comm`."""
     node: Any = comm.Split_type(MPI.COMM_TYPE_SHARED, comm.rank)
     return follow(node, comm)
 
 
 def leader_of(comm: MPI.Intracomm, node: MPI.Intracomm) -> int:
-    """The first rank of this node."""
+    """Return the rank in `comm` of the first member of the node communicator `node`."""
     groups = node.Get_group(), comm.Get_group()
     (leader,) = groups[0].Translate_ranks([0], groups[1])
     for group in groups:
@@ -145,6 +159,6 @@ def leader_of(comm: MPI.Intracomm, node: MPI.Intracomm) -> int:
 
 
 def numbered(leaders: Sequence[int]) -> tuple[int, ...]:
-    """The node of every rank, from the first rank of each one's node."""
+    """Return each rank's node index, given the lowest rank on each rank's node."""
     number = {leader: i for i, leader in enumerate(dict.fromkeys(leaders))}
     return tuple(number[leader] for leader in leaders)

@@ -28,11 +28,11 @@ WAITING = {peer(rank): State(WAITS, "a sum") for rank in range(3)}
     ("other", "said"),
     [
         (State(DEAD), "rank 7 (process 107 on n2) is gone"),
-        (State(STOPPED), "rank 7 (process 107 on n2) is stopped; kill -CONT 107 lets it go on"),
-        (State(MUTE), "rank 7 (process 107 on n2) is there and does not answer"),
-        (State(BUSY, "a.py, line 3, in f"), "rank 7 (process 107 on n2) is at other work: a.py, line 3, in f"),
+        (State(STOPPED), "rank 7 (process 107 on n2) is stopped; resume it with kill -CONT 107"),
+        (State(MUTE), "rank 7 (process 107 on n2) exists but does not answer"),
+        (State(BUSY, "a.py, line 3, in f"), "rank 7 (process 107 on n2) is busy in other code: a.py, line 3, in f"),
         (State(CUT), "rank 7 on n2 cannot be reached: it is down, or cut off from all"),
-        (State(WAITS), "all 4 ranks wait, for each other"),
+        (State(WAITS), "all 4 ranks are waiting for each other"),
     ],
 )
 def test_who_keeps_the_others_waiting(other, said):
@@ -77,7 +77,7 @@ def test_processes_are_seen_to_stop_and_to_end(own):
         other.send_signal(signal.SIGSTOP)
         os.waitpid(other.pid, os.WUNTRACED)
         assert own.state(there).kind == STOPPED
-        assert "rank 1 is ended" in own.blame(evict=True)
+        assert "rank 1 was killed" in own.blame(evict=True)
         other.wait(10)
         assert own.state(there).kind == DEAD
 
@@ -88,7 +88,7 @@ def test_one_that_only_does_not_answer_is_left_alone(own, monkeypatch):
         monkeypatch.setattr(own, "state", lambda peer: State(MUTE if peer.rank else WAITS))
         said = own.blame(evict=True)
         assert "does not answer" in said
-        assert "is ended" not in said
+        assert "was killed" not in said
         assert other.poll() is None
 
 

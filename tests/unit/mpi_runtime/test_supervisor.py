@@ -45,7 +45,7 @@ def test_what_a_killed_rank_has_left_is_sent_and_nobody_else_ends(heir):
         child_of(job).kill()
         assert heir.recv(100) == b"the last word"
         assert job.wait(20) == 0
-        assert "has ended by SIGKILL; the others go on" in job.stderr.read()
+        assert "was killed by SIGKILL; the other ranks continue" in job.stderr.read()
 
 
 def test_with_it_its_child_dies(heir):
