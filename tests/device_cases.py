@@ -21,7 +21,7 @@ from hpcdist.kernels.reduce import DTYPES, OPS
 from hpcdist.mpi.library import libraries
 from hpcdist.tuning.table import Bracket, Rule, Selection
 
-NEVER_DIRECT = {STAGED: "staged through host memory", AWARE: "this MPI takes device memory (HPCDIST_CUDA_AWARE=1)"}
+NEVER_DIRECT = {STAGED: "staged through host memory", AWARE: "this MPI is CUDA-aware (HPCDIST_CUDA_AWARE=1)"}
 
 
 @pytest.fixture
@@ -78,14 +78,14 @@ def test_a_plan_says_which_path_it_takes_and_why(comm, memory):
 
 def test_auto_is_peer_and_shared_on_one_node(comm, memory, auto):
     plan = reduced(comm, memory, memory.zeros(1000, "int64"))
-    assert (plan.path, plan.why_path) == (PEER, "the ranks of one node, which can open each other's device memory")
+    assert (plan.path, plan.why_path) == (PEER, "all ranks are on one node and can map each other's device memory")
     assert plan.algorithm == ("shared" if SIZE > 1 else plan.algorithm)
 
 
 def test_a_path_that_was_asked_for_counts_more_than_the_environment(comm, memory):
     plan = reduced(comm, memory, memory.zeros(1000, "int64"), path=STAGED, algorithm="ring")
     assert plan.path == STAGED
-    assert plan.why_path == ("HPCDIST_PATH=staged" if memory.path == STAGED else "it was asked for")
+    assert plan.why_path == ("HPCDIST_PATH=staged" if memory.path == STAGED else "requested by the caller")
 
 
 @pytest.mark.every_size
@@ -128,9 +128,9 @@ def test_peer_and_aware_are_refused_for_memory_that_cannot_be_opened(memory):
 @pytest.mark.every_size
 def test_aware_is_refused_where_it_is_not_known_that_mpi_takes_device_memory(comm, memory, unknown, monkeypatch):
     buffer = memory.zeros(12)
-    assert_same_error(lambda: hpcdist.plan(comm, buffer, path=AWARE), "it is not known that", "hpcdist doctor")
+    assert_same_error(lambda: hpcdist.plan(comm, buffer, path=AWARE), "not known to be CUDA-aware", "hpcdist doctor")
     monkeypatch.setenv(paths.ENVIRONMENT, AWARE)
-    assert_same_error(lambda: hpcdist.allreduce(comm, buffer), "it is not known that", "hpcdist doctor")
+    assert_same_error(lambda: hpcdist.allreduce(comm, buffer), "not known to be CUDA-aware", "hpcdist doctor")
     monkeypatch.setenv(cuda_aware.ENVIRONMENT, "0")
     assert_same_error(lambda: hpcdist.plan(comm, buffer, path=AWARE), "HPCDIST_CUDA_AWARE=0")
     monkeypatch.setenv(cuda_aware.ENVIRONMENT, "yes")
@@ -151,11 +151,9 @@ def test_a_verdict_of_the_doctor_is_believed(comm, memory, unknown):
 
 def test_a_path_that_there_is_not_is_refused(memory, monkeypatch):
     buffer = memory.zeros(12)
-    assert_same_error(
-        lambda: hpcdist.plan(COMM, buffer, path="fast"), "there is no path 'fast'; choose from auto, staged"
-    )
+    assert_same_error(lambda: hpcdist.plan(COMM, buffer, path="fast"), "unknown path 'fast'; choose from auto, staged")
     monkeypatch.setenv(paths.ENVIRONMENT, "fast")
-    assert_same_error(lambda: hpcdist.allreduce(COMM, buffer), "there is no path 'fast' (HPCDIST_PATH)")
+    assert_same_error(lambda: hpcdist.allreduce(COMM, buffer), "unknown path 'fast' (HPCDIST_PATH)")
 
 
 def test_host_memory_has_no_path_to_choose(memory):
@@ -254,8 +252,8 @@ def test_shared_is_refused_where_ranks_do_not_read_each_others_memory(memory, mo
     for call in (hpcdist.plan, hpcdist.allreduce):
         assert_same_error(
             lambda: call(COMM, buffer, algorithm="shared"),  # noqa: B023
-            "algorithm='shared' works in memory that the ranks of a node share, but the path of the data is ",
-            "Name another algorithm.",
+            "algorithm='shared' requires shared memory within a node, but the data path is ",
+            "Choose another algorithm.",
         )
 
 

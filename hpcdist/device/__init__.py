@@ -1,4 +1,4 @@
-"""Where arrays live, and all that is known of device memory."""
+"""Device (GPU) memory support: the accelerator interface, its CuPy implementation, and buffer validation."""
 
 import sys
 from typing import Any
@@ -19,7 +19,7 @@ __all__ = [
 
 
 def _gpu_of(array: Any) -> Accelerator | None:
-    """The GPU on which an array of CuPy's lies. Before CuPy is imported there is none, so it is never imported here."""
+    """Return the GPU that holds `array`, or None if it is not a CuPy array. Never imports CuPy."""
     cupy = sys.modules.get("cupy")
     if cupy is None or not isinstance(array, cupy.ndarray):
         return None

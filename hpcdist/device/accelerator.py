@@ -1,7 +1,7 @@
-"""What the rest of the package asks of a device: memory, streams of work in it, events, and memory of other processes.
+"""The interface that a device backend implements: memory, streams, events and inter-process memory sharing.
 
-Work is submitted to a stream and done later, in the order of that stream; a call returns at once. What one stream does
-after another's work, and what the host may touch, is said with events, never by stopping the whole device.
+Stream operations are asynchronous and run in submission order. Ordering between streams, and between a stream and the
+host, uses events and never a device-wide synchronization.
 """
 
 from __future__ import annotations
@@ -13,56 +13,65 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-DeviceArray = Any  # contiguous, with the attributes of a NumPy array: dtype, size, nbytes, reshape, view, slices
+DeviceArray = Any  # a contiguous array with NumPy's dtype, size, nbytes, reshape, view and slicing
 
 
 class Event(Protocol):
-    """The point in a stream where all work submitted before it is done."""
+    """A marker in a stream that completes when all work submitted before it has finished."""
 
     def done(self) -> bool:
-        """Whether it is reached; raises what the device says is wrong."""
+        """Return whether the event has completed, without blocking. Raises if the device reports an error."""
 
     def wait(self) -> None:
-        """Block this thread until it is reached."""
+        """Block the calling thread until the event completes."""
 
 
 class Stream(Protocol):
-    """Work on a device in the order in which it was submitted. Arrays must stay alive until it is done."""
+    """An in-order queue of asynchronous device work. Callers must keep arrays alive until their work finishes."""
 
     def record(self) -> Event:
-        """An event after everything submitted so far."""
+        """Record and return an event that completes after all work submitted so far."""
 
     def follow(self, event: Event) -> None:
-        """Let all that is submitted from now on wait for the event, on the device."""
+        """Make all later work on this stream wait for `event`, without blocking the host."""
 
     def copy(self, target: Any, source: Any) -> None:
-        """Copy bytes between arrays of equal nbytes, each in device memory or page-locked host memory."""
+        """Enqueue a copy from `source` to `target`.
+
+        Both arrays must have the same `nbytes` and be in device memory or pinned host memory.
+        """
 
     def combine(self, op: str, targets: Sequence[Any], sources: Sequence[Any]) -> None:
-        """Put `sources` combined, first with second, the result with the third, ..., into all `targets`.
+        """Enqueue an elementwise reduction of `sources`, from left to right, into every array in `targets`.
 
-        Arrays have one dtype and size. A target may be one of the sources. 16-bit types are combined in float32 and
-        rounded once. "avg" only sums; see `average`. Sources may lie in page-locked host memory.
+        Args:
+            op: Name of the reduction. "avg" only sums; call `average` afterwards.
+            targets: Output arrays. A target may also be a source.
+            sources: Input arrays, in device memory or pinned host memory. All arrays must have the same dtype and size.
+                16-bit types are accumulated in float32 and rounded once.
         """
 
     def average(self, out: Any, total: Any, size: float) -> None:
-        """Put a sum of floats over `size` into `out`, the same array or one of another type; see `kernels.average`."""
+        """Enqueue `out = total / size` for float arrays. `out` may be `total`, or have another float dtype."""
 
     def split(self, parts: Any, array: Any) -> None:
-        """Put integers into two parts each, whose sums over `size` ranks have room; see `kernels.average`."""
+        """Enqueue splitting each integer of `array` into its upper and lower bit halves, stored in `parts`.
+
+        The halves can be summed over ranks without overflow; see `hpcdist.kernels.average`.
+        """
 
     def join(self, out: Any, parts: Any, size: int) -> None:
-        """Put the mean of integers into `out`, from the sums of their parts."""
+        """Enqueue computing the integer mean `out` from `parts`, the output of `split` summed over `size` ranks."""
 
 
 @dataclass(frozen=True)
 class Share:
-    """Memory of another process on this host, so that it can be opened there; small, and sent in messages.
+    """A small, serializable handle with which another process on the same host can map a device buffer.
 
     Attributes:
-        allocation: what the device calls the whole allocation, unique as long as it lives; bytes.
-        offset: bytes from its beginning.
-        nbytes: bytes of the part.
+        allocation: Backend-specific identifier of the enclosing allocation, unique during the allocation's lifetime.
+        offset: Offset of the buffer in the allocation, in bytes.
+        nbytes: Size of the buffer in bytes.
     """
 
     allocation: bytes
@@ -71,12 +80,12 @@ class Share:
 
 
 class Accelerator(Protocol):
-    """A device in the hands of this process.
+    """A device, such as a GPU, as used by this process.
 
     Attributes:
-        kind: "cuda".
-        identity: which physical device, the same text in all processes that use it, such as its PCI address.
-        name: what its maker calls it.
+        kind: Device type, such as "cuda".
+        identity: Identifier of the physical device that is equal in all processes, such as its PCI address.
+        name: The vendor's model name.
     """
 
     kind: str
@@ -84,50 +93,59 @@ class Accelerator(Protocol):
     name: str
 
     def use(self) -> None:
-        """Make it the current device of this thread, as MPI wants it that is handed its memory."""
+        """Make this the calling thread's current device, which MPI requires before it is given device memory."""
 
     def problem_with(self, name: str, array: DeviceArray, writable: bool) -> str | None:
-        """Why `array` cannot be a communication buffer, in words; None if it can."""
+        """Return the reason why `array` cannot be a communication buffer, or None if it can.
+
+        `name` is the argument name to use in the message, and `writable` is whether the buffer will be written.
+        """
 
     def dtype_of(self, array: DeviceArray) -> np.dtype:
-        """The element type under hpcdist's name: uint16 stands for bfloat16, which CuPy does not have."""
+        """Return the dtype of `array` as hpcdist interprets it: uint16 means bfloat16, which CuPy lacks."""
 
     def empty(self, count: int, dtype: DTypeLike) -> DeviceArray:
-        """Flat device memory from a plain allocation, which MPI and other processes can use."""
+        """Allocate an uninitialized 1-D device array that MPI and other processes can access."""
 
     def put(self, values: NDArray) -> DeviceArray:
-        """A copy of a host array in device memory; complete when this returns."""
+        """Copy a host array to a new device array. Blocks until the copy is complete."""
 
     def get(self, array: DeviceArray) -> NDArray:
-        """A copy of a device array in host memory; complete when this returns."""
+        """Copy a device array to a new host array. Blocks until the copy is complete."""
 
     def pinned(self, count: int, dtype: DTypeLike) -> NDArray:
-        """Flat page-locked host memory, which copies of streams need."""
+        """Allocate a 1-D array in pinned (page-locked) host memory, as `Stream.copy` requires."""
 
     def stream(self) -> Stream:
-        """A new stream, which waits for no other by itself."""
+        """Create a stream that does not implicitly synchronize with any other stream."""
 
     def current(self) -> Stream:
-        """The stream in which the caller's own work goes: it makes what is sent, and uses what is received."""
+        """Return the caller's current stream, which produces a collective's input and consumes its output."""
 
     def unshareable(self, array: DeviceArray) -> str | None:
-        """Why other processes on this host cannot open this memory (a stream-ordered pool, managed), or None."""
+        """Return the reason why other processes on this host cannot map `array`, or None if they can.
+
+        For example, managed memory and memory from a stream-ordered pool cannot be mapped.
+        """
 
     def share(self, array: DeviceArray) -> Share:
-        """What another process needs to open it."""
+        """Return a handle that another process on this host can pass to `opened` to map `array`."""
 
     def opened(self, share: Share, dtype: DTypeLike) -> DeviceArray:
-        """Memory of another process, flat; each allocation is opened once, and open as long as an array is of it."""
+        """Map another process's buffer and return it as a 1-D array.
+
+        Each allocation is mapped once, and stays mapped while any array refers to it.
+        """
 
     def close(self) -> None:
-        """Close all memory of other processes; nothing that refers to it may be used again."""
+        """Unmap all memory of other processes. Arrays returned by `opened` must not be used afterwards."""
 
 
 def idle(accelerator: Accelerator, count: int, dtype: DTypeLike) -> DeviceArray:
-    """Flat device memory as of `empty`, that nothing uses any more, so that all streams and MPI may write it at once.
+    """Allocate a 1-D device array that any stream, or MPI, may write immediately.
 
-    A pool gives memory away that queued work still reads, since it takes it that what comes next goes behind that in
-    the current stream. For a message or another stream that is not so.
+    A memory pool may return a block that queued work is still reading, because it assumes that the next use is on the
+    same stream. This function therefore waits for the current stream before returning.
     """
     memory = accelerator.empty(count, dtype)
     if count:
@@ -139,12 +157,17 @@ _FINDERS: list[Callable[[Any], Accelerator | None]] = []
 
 
 def register(finder: Callable[[Any], Accelerator | None]) -> None:
-    """Add a kind of device: a function that says on which device of that kind an array lies, or None."""
+    """Register a device backend.
+
+    Args:
+        finder: Function that takes an array and returns the device that holds it, or None if the array does not belong
+            to this backend.
+    """
     _FINDERS.append(finder)
 
 
 def accelerator_of(array: Any) -> Accelerator | None:
-    """The device on which an array lies; None for host memory and for what is no array."""
-    if type(array) is np.ndarray:  # the usual case
+    """Return the device that holds `array`, or None for host arrays and objects that are not arrays."""
+    if type(array) is np.ndarray:  # fast path for the common case
         return None
     return next((found for finder in _FINDERS if (found := finder(array))), None)

@@ -1,4 +1,4 @@
-"""What can be a communication buffer: NumPy arrays, and arrays of the devices that are known."""
+"""Validate communication buffers, which may be NumPy arrays or arrays of a registered device backend."""
 
 from __future__ import annotations
 
@@ -11,11 +11,17 @@ from hpcdist.kernels.reduce import DTYPES
 
 
 def problem_with(name: str, array: Any, writable: bool) -> str | None:
-    """Why `array` cannot be a communication buffer, in words; None if it can."""
+    """Return the reason why `array` cannot be a communication buffer, or None if it can.
+
+    Args:
+        name: Argument name to use in the message.
+        array: The object to check. It must be a C-contiguous host or device array with a supported dtype.
+        writable: Whether the buffer must be writable.
+    """
     if not isinstance(array, np.ndarray):
         return _problem_elsewhere(name, array, writable)
     if type(array) not in (np.ndarray, np.memmap):
-        return f"{name} is a {type(array).__name__}, which may behave otherwise; pass numpy.asarray({name})"
+        return f"{name} is a {type(array).__name__}, which may behave differently; pass numpy.asarray({name})"
     if array.dtype not in DTYPES.values():
         return f"{name} has dtype {array.dtype}; supported are {', '.join(DTYPES)}, in native byte order"
     if not array.flags.c_contiguous:
@@ -40,7 +46,7 @@ def _problem_elsewhere(name: str, array: Any, writable: bool) -> str | None:
 
 
 def address_of(array: Any) -> int:
-    """Where the elements of an array begin, in host memory or a device's."""
+    """Return the address of the first element of a host or device array."""
     try:
         return array.__array_interface__["data"][0]
     except AttributeError:

@@ -1,4 +1,4 @@
-"""GPUs by CuPy: arrays, streams and events are CuPy's, and memory that is allocated here comes from cudaMalloc."""
+"""The CUDA backend, built on CuPy's arrays, streams and events. It allocates device memory with cudaMalloc."""
 
 from __future__ import annotations
 
@@ -22,59 +22,70 @@ from hpcdist.kernels.device import CUDA, Device, cupy_with_gpu, element
 from hpcdist.kernels.reduce import DTYPES
 
 SUCCESS, ALREADY_MAPPED, NOT_READY = 0, 208, 600  # cudaError_t
-PORTABLE = 1  # cudaHostAllocPortable: page-locked for all devices
+PORTABLE = 1  # cudaHostAllocPortable: pinned for all devices
 BFLOAT16 = DTYPES["bfloat16"]
 
 
 @cache
 def accelerator(number: int) -> CudaAccelerator:
-    """The GPU of this number among those that the process may use; RuntimeError if there is no CuPy or no GPU."""
+    """Return the accelerator for the visible GPU with index `number`.
+
+    Raises:
+        RuntimeError: If CuPy is not installed or finds no GPU.
+    """
     return CudaAccelerator(number, cupy_with_gpu())
 
 
 class CudaEvent:
-    """An event without times."""
+    """A CUDA event with timing disabled."""
 
     def __init__(self, raw: Any, runtime: Any) -> None:
         self.raw, self._runtime = raw, runtime
 
     def done(self) -> bool:
-        """Whether it is reached; CUDARuntimeError if work on the device has failed, which CuPy's own `done` hides."""
+        """Return whether the event has completed, without blocking.
+
+        Raises:
+            CUDARuntimeError: If work on the device failed. CuPy's `Event.done` would hide this error.
+        """
         status = self._runtime.eventQuery(self.raw.ptr)
         if status not in (SUCCESS, NOT_READY):
             raise self._runtime.CUDARuntimeError(status)
         return status == SUCCESS
 
     def wait(self) -> None:
-        """Block this thread until it is reached."""
+        """Block the calling thread until the event completes."""
         self.raw.synchronize()
 
 
 class CudaStream:
-    """A stream of CuPy's. Threads that submit need not have the device current."""
+    """A `Stream` backed by a CuPy stream. It can be used from threads that have another current device."""
 
     def __init__(self, raw: Any, device: Any, cupy: Any, kernels: Device) -> None:
         self.raw, self._device, self._cupy, self._kernels = raw, device, cupy, kernels
 
     def record(self) -> CudaEvent:
-        """An event after everything submitted so far."""
+        """Record and return an event that completes after all work submitted so far."""
         with self._device:
             event = self._cupy.cuda.Event(disable_timing=True)
             self.raw.record(event)
         return CudaEvent(event, self._cupy.cuda.runtime)
 
     def follow(self, event: Any) -> None:
-        """Let all that is submitted from now on wait for the event, on the device."""
+        """Make all later work on this stream wait for `event`, without blocking the host."""
         with self._device:
             self.raw.wait_event(event.raw)
 
     def copy(self, target: Any, source: Any) -> None:
-        """Copy bytes between arrays of equal nbytes, each in device memory or page-locked host memory.
+        """Enqueue a copy from `source` to `target`, each in device memory or pinned host memory.
 
-        Raises: ValueError if sizes differ, an array has gaps, or host memory is not page-locked.
+        Raises:
+            ValueError: If the sizes in bytes differ, an array is not contiguous, or a host array is not pinned.
         """
         if target.nbytes != source.nbytes:
-            raise ValueError(f"{source.nbytes} bytes cannot be copied to {target.nbytes}")
+            raise ValueError(
+                f"source and target must have the same size, got {source.nbytes} and {target.nbytes} bytes"
+            )
         if target.nbytes:
             runtime = self._cupy.cuda.runtime
             into, out_of = self._address("target", target), self._address("source", source)
@@ -82,14 +93,17 @@ class CudaStream:
                 runtime.memcpyAsync(into, out_of, target.nbytes, runtime.memcpyDefault, self.raw.ptr)
 
     def combine(self, op: str, targets: Sequence[Any], sources: Sequence[Any]) -> None:
-        """Put `sources` combined, in their order, into all `targets`; see `hpcdist.kernels.combine`.
+        """Enqueue an elementwise reduction of `sources`, from left to right, into every array in `targets`.
 
-        Raises: ValueError if arrays differ in type or size, there are too many, one has gaps, or is in host memory that
-            is not page-locked.
+        See `hpcdist.kernels.combine`.
+
+        Raises:
+            ValueError: If the arrays differ in dtype or size, there are too many of them, one is not contiguous, or a
+                host array is not pinned.
         """
         kinds = {(array.size, element(array)) for array in (*targets, *sources)}
         if len(kinds) != 1:
-            raise ValueError(f"arrays of one size and type must be combined, not {sorted(kinds)}")
+            raise ValueError(f"arrays to reduce must have the same size and dtype, got {sorted(kinds)}")
         (count, kind) = kinds.pop()
         into = [self._address(f"targets[{row}]", array) for row, array in enumerate(targets)]
         out_of = [self._address(f"sources[{row}]", array) for row, array in enumerate(sources)]
@@ -97,24 +111,24 @@ class CudaStream:
             combine_at("sum" if op == "avg" else op, kind, into, out_of, count, on=self._kernels)
 
     def average(self, out: Any, total: Any, size: float) -> None:
-        """Put a sum of floats over `size` into `out`; see `hpcdist.kernels.average`."""
+        """Enqueue `out = total / size` for float arrays; see `hpcdist.kernels.average`."""
         with self._device, self.raw:
             average(out, total, size, on=self._kernels)
 
     def split(self, parts: Any, array: Any) -> None:
-        """Put integers into two parts each, whose sums over `size` ranks have room."""
+        """Enqueue splitting each integer of `array` into two bit halves, whose sums cannot overflow."""
         with self._device, self.raw:
             split(parts, array, on=self._kernels)
 
     def join(self, out: Any, parts: Any, size: int) -> None:
-        """Put the mean of integers into `out`, from the sums of their parts."""
+        """Enqueue computing the integer mean `out` from `parts`, the output of `split` summed over `size` ranks."""
         with self._device, self.raw:
             join(out, parts, size, on=self._kernels)
 
     def _address(self, name: str, array: Any) -> int:
-        """Where a device array or a page-locked host array begins."""
+        """Return the address of a contiguous device array or pinned host array, or raise `ValueError`."""
         if not array.flags.c_contiguous:
-            raise ValueError(f"{name} of shape {array.shape} has gaps, so that it cannot be moved as one piece")
+            raise ValueError(f"{name} of shape {array.shape} is not contiguous; streams need contiguous arrays")
         if not isinstance(array, np.ndarray):
             return int(array.data.ptr)
         at, runtime = int(array.__array_interface__["data"][0]), self._cupy.cuda.runtime
@@ -122,18 +136,18 @@ class CudaStream:
             with self._device:
                 kind = runtime.pointerGetAttributes(at).type
             if kind != runtime.memoryTypeHost:
-                raise ValueError(f"{name} is in host memory that is not page-locked; streams need memory of pinned()")
+                raise ValueError(f"{name} is in host memory that is not page-locked; allocate it with pinned()")
         return at
 
 
 class CudaAccelerator:
-    """A GPU of this process.
+    """An `Accelerator` for one NVIDIA GPU.
 
     Attributes:
-        kind: "cuda".
-        number: among the devices that this process may use.
-        identity: its PCI address, and the UUID of an instance of MIG behind it.
-        name: what its maker calls it.
+        kind: Always "cuda".
+        number: Index of the GPU among those visible to this process.
+        identity: PCI address of the GPU, followed by the UUID for a MIG instance.
+        name: The vendor's model name.
     """
 
     kind = "cuda"
@@ -142,23 +156,26 @@ class CudaAccelerator:
         self.number = number
         self._cupy, self._kernels, self._driver, self._runtime = cupy, kernels, driver, cupy.cuda.runtime
         self._device = cupy.cuda.Device(number)
-        self._pool = cupy.cuda.MemoryPool()  # by cudaMalloc, whatever allocator CuPy has been given
+        self._pool = cupy.cuda.MemoryPool()  # uses cudaMalloc, regardless of CuPy's configured allocator
         self.name = self._runtime.getDeviceProperties(number)["name"].decode()
         self.identity = identity(cupy, number, driver)
-        self._names: dict[cuda_driver.Allocation, bytes] = {}  # of this process's allocations, for others
+        self._names: dict[cuda_driver.Allocation, bytes] = {}  # packed IPC handles of local allocations
         self._opened = Opened(self._open, self._close)
 
     def use(self) -> None:
-        """Make it the current device of this thread, as MPI wants it that is handed its memory."""
+        """Make this GPU the calling thread's current device, which CUDA-aware MPI requires."""
         self._device.use()
-        self._runtime.setDevice(self.number)  # for a context, which CuPy does not make where it is current already
+        self._runtime.setDevice(self.number)  # creates a context; CuPy skips this if the device is already current
 
     def problem_with(self, name: str, array: DeviceArray, writable: bool) -> str | None:
-        """Why `array` cannot be a communication buffer, in words; None if it can. All of CuPy's arrays are writable."""
+        """Return the reason why `array` cannot be a communication buffer, or None if it can.
+
+        `name` is the argument name to use in the message. `writable` is ignored: CuPy arrays are always writable.
+        """
         if self._runtime.is_hip:
-            return f"{name} is on a GPU of AMD's, of which this version knows nothing; pass host memory, {name}.get()"
+            return f"{name} is on an AMD GPU, which hpcdist does not support; pass a host copy, {name}.get()"
         if type(array) is not self._cupy.ndarray:
-            return f"{name} is a {type(array).__name__}, which may behave otherwise; pass {name}.view(cupy.ndarray)"
+            return f"{name} is a {type(array).__name__}, which may behave differently; pass {name}.view(cupy.ndarray)"
         if self.dtype_of(array) not in DTYPES.values():
             return f"{name} has dtype {array.dtype}; supported are {', '.join(DTYPES)}, with uint16 for bfloat16"
         if not array.flags.c_contiguous:
@@ -169,23 +186,23 @@ class CudaAccelerator:
         current = self._runtime.getDevice()
         if current != self.number:
             return (
-                f"{name} is on GPU {self.number}, and the current one of this thread is {current}; call "
+                f"{name} is on GPU {self.number}, but this thread's current GPU is {current}; call "
                 f"cupy.cuda.Device({self.number}).use() first"
             )
         return None
 
     def dtype_of(self, array: DeviceArray) -> np.dtype:
-        """The element type under hpcdist's name: uint16 stands for bfloat16."""
+        """Return the dtype of `array` as hpcdist interprets it: uint16 means bfloat16."""
         return BFLOAT16 if array.dtype == np.uint16 else array.dtype
 
     def empty(self, count: int, dtype: DTypeLike) -> DeviceArray:
-        """Flat device memory from a plain allocation, which MPI and other processes can use."""
+        """Allocate an uninitialized 1-D array from a cudaMalloc pool, usable by MPI and CUDA IPC."""
         stored = _stored(dtype)
         with self._device:
             return self._cupy.ndarray((count,), stored, self._pool.malloc(count * stored.itemsize))
 
     def put(self, values: NDArray) -> DeviceArray:
-        """A copy of a host array in device memory; complete when this returns."""
+        """Copy a host array to a new device array. Blocks until the copy is complete."""
         array = self.empty(values.size, values.dtype)
         with self._device:
             array.set(values.reshape(-1).view(array.dtype))
@@ -193,36 +210,36 @@ class CudaAccelerator:
         return array.reshape(values.shape)
 
     def get(self, array: DeviceArray) -> NDArray:
-        """A copy of a device array in host memory, after what the current stream has to do; complete on return."""
+        """Copy a device array to a new host array, after the current stream's work. Blocks until complete."""
         with self._device:
             return array.get()
 
     def pinned(self, count: int, dtype: DTypeLike) -> NDArray:
-        """Flat page-locked host memory; the array keeps it allocated."""
+        """Allocate a 1-D array in pinned (page-locked) host memory, which is freed with the array."""
         kind = np.dtype(dtype)
         if count == 0:
             return np.empty(0, kind)
-        cuda = self._cupy.cuda  # whose pool takes powers of two, and gives nothing back
+        cuda = self._cupy.cuda  # bypass CuPy's pinned pool, which rounds up to powers of two and never frees
         with self._device:
             memory = cuda.PinnedMemoryPointer(cuda.PinnedMemory(count * kind.itemsize, PORTABLE), 0)
         return np.frombuffer(memory, np.uint8, count * kind.itemsize).view(kind)
 
     def stream(self) -> CudaStream:
-        """A new stream, which does not wait for the default stream either."""
+        """Create a non-blocking stream, which does not synchronize with the default stream."""
         with self._device:
             return self._wrapped(self._cupy.cuda.Stream(non_blocking=True))
 
     def current(self) -> CudaStream:
-        """CuPy's current stream of this thread on this device."""
+        """Return the calling thread's current CuPy stream on this GPU."""
         return self._wrapped(self._cupy.cuda.get_current_stream(self.number))
 
     def _wrapped(self, raw: Any) -> CudaStream:
         return CudaStream(raw, self._device, self._cupy, self._kernels)
 
-    # --- memory of other processes ---
+    # --- CUDA IPC ---
 
     def unshareable(self, array: DeviceArray) -> str | None:
-        """Why other processes on this host cannot open this memory, in words; None if they can."""
+        """Return the reason why `array` cannot be shared through CUDA IPC, or None if it can."""
         if array.nbytes == 0:
             return None
         if isinstance(getattr(array.data.mem, "_owner", None), Mapping):
@@ -232,7 +249,11 @@ class CudaAccelerator:
         return kind and f"it is {kind}, which CUDA IPC cannot share; allocate it from cupy.cuda.MemoryPool()"
 
     def share(self, array: DeviceArray) -> Share:
-        """What another process needs to open it, until it is freed; ValueError if it cannot be shared."""
+        """Return a CUDA IPC handle for `array`, which is valid until the memory is freed.
+
+        Raises:
+            ValueError: If the memory cannot be shared; see `unshareable`.
+        """
         if array.nbytes == 0:
             return Share(b"", 0, 0)
         if reason := self.unshareable(array):
@@ -246,17 +267,18 @@ class CudaAccelerator:
         return Share(self._names[whole], array.data.ptr - whole.base, array.nbytes)
 
     def opened(self, share: Share, dtype: DTypeLike) -> DeviceArray:
-        """Memory of another process, flat; each allocation is opened once, and closed with the last array of it.
+        """Map another process's buffer through CUDA IPC and return it as a 1-D array.
 
-        Memory of this very process is a view of it. The owner must not free what others have open.
+        Each allocation is mapped once, and is unmapped when its last array is released. A handle from this same process
+        yields a view. The owner must not free memory while other processes have it mapped.
 
         Raises:
-            ValueError: if the bytes are no number of elements.
-            RuntimeError: if CUDA does not open it, saying why it may not.
+            ValueError: If the buffer's size is not a multiple of the item size of `dtype`.
+            RuntimeError: If CUDA cannot open the handle. The message lists likely causes.
         """
         stored = _stored(dtype)
         if share.nbytes % stored.itemsize:
-            raise ValueError(f"{share.nbytes} bytes are no number of elements of {stored.itemsize} bytes")
+            raise ValueError(f"a buffer of {share.nbytes} bytes is not a multiple of the item size, {stored.itemsize}")
         if share.nbytes == 0:
             return self.empty(0, stored)
         whole = Foreign.unpack(share.allocation)
@@ -267,9 +289,9 @@ class CudaAccelerator:
         return self._cupy.ndarray((share.nbytes // stored.itemsize,), stored, pointer)
 
     def unreachable(self, other: str) -> str | None:
-        """Why this device cannot read the memory of the one of this identity, in words; None if it can.
+        """Return the reason why this GPU has no peer access to the GPU with identity `other`, or None.
 
-        Of a device that this process does not see nothing is known, so None; opening its memory shows.
+        Also returns None if `other` is not visible to this process; only opening its memory can then tell.
         """
         if other == self.identity:
             return None
@@ -279,15 +301,18 @@ class CudaAccelerator:
             return None
         if self._runtime.deviceCanAccessPeer(self.number, number):
             return None
-        return f"GPU {self.identity} cannot read the memory of GPU {other}; `nvidia-smi topo -p2p r` shows which can"
+        return f"GPU {self.identity} cannot read the memory of GPU {other}; `nvidia-smi topo -p2p r` shows peer access"
 
     def close(self) -> None:
-        """Close all memory of other processes; nothing that refers to it may be used again."""
+        """Unmap all memory of other processes. Arrays returned by `opened` must not be used afterwards."""
         self._opened.close()
 
     @contextmanager
     def _context(self) -> Iterator[None]:
-        """A context in this thread, which the driver wants; CuPy makes none where the device is current already."""
+        """Ensure that this thread has a CUDA context for this GPU, which driver API calls require.
+
+        CuPy does not create one if the device is already current.
+        """
         with self._device:
             self._runtime.setDevice(self.number)
             yield
@@ -295,18 +320,18 @@ class CudaAccelerator:
     def _open(self, allocation: Foreign) -> int:
         if reason := self.unreachable(allocation.device):
             raise RuntimeError(reason)
-        with self._device:  # who opens is who reads; the memory may be on a device that this process does not even see
+        with self._device:  # open on the reading GPU; the owning GPU may not be visible to this process
             try:
                 return self._open_handle(allocation.handle)
             except self._runtime.CUDARuntimeError as error:
                 raise RuntimeError(
                     f"GPU {self.identity} cannot open memory of another process on GPU {allocation.device}: {error}. "
-                    "With --gpus-per-task or --gpu-bind GPUs are in separate control groups: use --gpus-per-node=N "
+                    "With --gpus-per-task or --gpu-bind GPUs are in separate cgroups: use --gpus-per-node=N "
                     "--gpu-bind=none; containers need --ipc=host"
                 ) from error
 
     def _open_handle(self, handle: bytes) -> int:
-        """Open it, if need be once more when Python has let go of arrays that nobody can reach, and closed theirs."""
+        """Open an IPC handle. If it is still mapped, collect garbage to unmap it, and retry once."""
         try:
             return self._runtime.ipcOpenMemHandle(handle)
         except self._runtime.CUDARuntimeError as error:
@@ -321,7 +346,7 @@ class CudaAccelerator:
 
 
 def identity(cupy: Any, number: int, driver: ModuleType | Any = cuda_driver) -> str:
-    """Which physical device this is, for all processes alike: PCI addresses, and UUIDs where a GPU is cut by MIG."""
+    """Return an identifier of GPU `number` that is equal in all processes: its PCI address, plus a UUID for MIG."""
     address = cupy.cuda.runtime.deviceGetPCIBusId(number)
     if b" MIG " not in cupy.cuda.runtime.getDeviceProperties(number)["name"]:
         return address
@@ -329,6 +354,6 @@ def identity(cupy: Any, number: int, driver: ModuleType | Any = cuda_driver) -> 
 
 
 def _stored(dtype: DTypeLike) -> np.dtype:
-    """The type of elements in device memory: CuPy has no bfloat16."""
+    """Return the dtype that stores `dtype` on the device: uint16 for bfloat16, which CuPy lacks."""
     kind = np.dtype(dtype)
     return np.dtype(np.uint16) if kind == BFLOAT16 else kind

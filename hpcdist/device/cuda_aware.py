@@ -1,7 +1,8 @@
-"""What is known of whether MPI takes device memory, without trying it: where it does not, it crashes.
+"""Look up and cache whether the MPI library is CUDA-aware.
 
-`hpcdist doctor` tries it in a child process and keeps the verdict in a file of the user's, by the library, the driver,
-and whatever of the environment tells the library how to move data. Here that file is read and written.
+A rank cannot test this itself, because an MPI without CUDA support crashes on a device pointer. `hpcdist doctor` runs
+the test in a child process and stores the result in a per-user cache file, keyed by the MPI library, the driver version
+and the transport-related environment variables. This module reads and writes that file.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from hpcdist.util.caches import user_cache
 ENVIRONMENT = "HPCDIST_CUDA_AWARE"
 VERSION = Path("/proc/driver/nvidia/version")
 
-# What tells a library whether and how to move device memory: a verdict holds only for the same settings.
+# Prefixes of variables that affect how MPI moves device memory. A probe result is valid only for the same settings.
 TRANSPORTS = (
     "MPICH_GPU", "MPIR_CVAR_ENABLE_GPU", "MPIR_CVAR_CH4", "I_MPI_OFFLOAD", "FI_", "UCX_", "PSM2_CUDA", "MV2_USE_CUDA",
     "OMPI_MCA_pml", "OMPI_MCA_btl", "OMPI_MCA_mtl", "OMPI_MCA_opal", "OMPI_MCA_accelerator", "OMPI_MCA_smsc",
@@ -28,23 +29,29 @@ TRANSPORTS = (
 
 @dataclass(frozen=True)
 class Awareness:
-    """Whether MPI takes device memory, None if that is not known, and who says so."""
+    """Whether the MPI library is CUDA-aware.
+
+    Attributes:
+        aware: Whether MPI accepts device pointers, or None if that is unknown.
+        source: Where the information came from, for use in messages.
+    """
 
     aware: bool | None
     source: str
 
 
-UNKNOWN = Awareness(None, "no verdict of a probe; `hpcdist doctor` makes one")
+UNKNOWN = Awareness(None, "not probed yet; run `hpcdist doctor`")
 
 
 def known(library: str, environment: Mapping[str, str]) -> Awareness:
-    """What the environment says, or else the verdict of a probe.
+    """Return whether MPI is CUDA-aware, from HPCDIST_CUDA_AWARE or, if that is unset, from the cached probe result.
 
     Args:
-        library: path of the MPI library.
-        environment: of this process.
+        library: Path of the MPI library.
+        environment: Environment variables of this process.
 
-    Raises: ValueError if HPCDIST_CUDA_AWARE is neither 0 nor 1.
+    Raises:
+        ValueError: If HPCDIST_CUDA_AWARE is set to a value other than 0 or 1.
     """
     said = environment.get(ENVIRONMENT)
     if said:
@@ -52,31 +59,31 @@ def known(library: str, environment: Mapping[str, str]) -> Awareness:
             raise ValueError(f"{ENVIRONMENT} must be 0 or 1, not {said!r}")
         return Awareness(said == "1", f"{ENVIRONMENT}={said}")
     found = verdict(library, environment)
-    return UNKNOWN if found is None else Awareness(found, "as a probe in a process of its own has found")
+    return UNKNOWN if found is None else Awareness(found, "probed by `hpcdist doctor`")
 
 
 def verdict(library: str, environment: Mapping[str, str]) -> bool | None:
-    """What a probe has found, or None if there was none."""
+    """Return the cached probe result for this MPI library and environment, or None if there is none."""
     try:
         return read(cache_file(environment)).get(key(library, environment))
-    except OSError:  # of a user without a home
+    except OSError:  # for example, the user has no home directory
         return None
 
 
 def least(known_by: Iterable[Awareness]) -> Awareness:
-    """What is known of all of them: nothing can be handed to an MPI that does not take it everywhere."""
+    """Return the most conservative of the ranks' results: not CUDA-aware, then unknown, then CUDA-aware."""
     return min(known_by, key=lambda each: (False, None, True).index(each.aware))
 
 
 def key(library: str, environment: Mapping[str, str]) -> str:
-    """What a verdict holds for."""
+    """Return the cache key: the library's path and modification time, the driver version and the transport settings."""
     settings = [f"{name}={environment[name]}" for name in sorted(environment) if name.startswith(TRANSPORTS)]
     built = os.stat(library).st_mtime_ns if library else 0
     return " ".join([library, str(built), driver_version(), *settings])
 
 
 def driver_version() -> str:
-    """The kernel driver's version as it tells it; empty if there is none."""
+    """Return the version line of the NVIDIA kernel driver, or "" if the driver is not loaded."""
     try:
         return VERSION.read_text().splitlines()[0].strip()
     except (OSError, IndexError):
@@ -84,12 +91,12 @@ def driver_version() -> str:
 
 
 def cache_file(environment: Mapping[str, str]) -> Path:
-    """Where verdicts are kept, for this user."""
+    """Return the path of this user's cache of probe results."""
     return user_cache(environment) / "cuda-aware.json"
 
 
 def read(cache: Path) -> dict[str, bool]:
-    """The verdicts that are known; none if the file is not there or broken."""
+    """Return the probe results in the file `cache`, by key. A missing or corrupt file gives an empty dict."""
     try:
         verdicts = json.loads(cache.read_text(encoding="utf-8"))
     except (OSError, ValueError):
@@ -100,6 +107,6 @@ def read(cache: Path) -> dict[str, bool]:
 
 
 def remember(library: str, environment: Mapping[str, str], aware: bool) -> None:
-    """Keep a verdict."""
+    """Store a probe result in the cache, for this MPI library and environment."""
     cache = cache_file(environment)
     write_text(cache, typed_json.text({**read(cache), key(library, environment): aware}))

@@ -1,7 +1,7 @@
-"""What the CUDA driver is asked directly.
+"""Direct ctypes calls to the CUDA driver API.
 
-Which GPUs this process may use, without a context that would take memory; and what CuPy does not ask of an address: the
-allocation around it, and who may open that.
+They list the visible GPUs without creating a context, which would use device memory. They also answer two pointer
+queries that CuPy lacks: which allocation contains an address, and whether CUDA IPC can share it.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pathlib import Path
 
 LIBRARY = "libcuda.so.1"
 FILES = Path("/proc/driver/nvidia")
-NO_DEVICE = "CUDA_ERROR_NO_DEVICE"  # there are GPUs, but none that this process may use
+NO_DEVICE = "CUDA_ERROR_NO_DEVICE"  # the driver is loaded, but no GPU is visible to this process
 
 # CUpointer_attribute
 BUFFER_ID, IS_MANAGED, IS_LEGACY_CUDA_IPC_CAPABLE, MEMPOOL_HANDLE = 7, 8, 10, 17
@@ -23,11 +23,11 @@ BUFFER_ID, IS_MANAGED, IS_LEGACY_CUDA_IPC_CAPABLE, MEMPOOL_HANDLE = 7, 8, 10, 17
 
 @dataclass(frozen=True)
 class Devices:
-    """What a process sees.
+    """The GPUs visible to a process.
 
     Attributes:
-        bus_ids: PCI address of each visible device, in its order.
-        peers: pairs of visible devices (i, j), i != j, where i can read j's memory.
+        bus_ids: PCI address of each GPU, by device index.
+        peers: Pairs of device indices (i, j), i != j, where GPU i has peer access to GPU j.
     """
 
     bus_ids: tuple[str, ...]
@@ -35,16 +35,16 @@ class Devices:
 
 
 def likely() -> bool:
-    """Whether this host has NVIDIA GPUs, without loading anything."""
+    """Return whether this host appears to have NVIDIA GPUs, judging by /dev and /proc. Loads no library."""
     return Path("/dev/nvidia0").exists() or any((FILES / "gpus").glob("*")) or Path("/dev/nvhost-gpu").exists()
 
 
 def devices() -> Devices:
-    """The devices that this process may use.
+    """Return the GPUs visible to this process and their peer access.
 
     Raises:
-        OSError: there is no driver library.
-        RuntimeError: the driver refuses, with its error number.
+        OSError: If the driver library cannot be loaded.
+        RuntimeError: If a driver call fails.
     """
     try:
         _call("cuInit", ctypes.c_uint(0))
@@ -79,12 +79,12 @@ def _can_access(one: ctypes.c_int, other: ctypes.c_int) -> bool:
 
 @dataclass(frozen=True)
 class Allocation:
-    """One allocation of this process.
+    """A device memory allocation of this process.
 
     Attributes:
-        base: where it begins.
-        nbytes: how large it is.
-        number: that of no other allocation of this process, before or after.
+        base: Start address.
+        nbytes: Size in bytes.
+        number: CUDA buffer ID, which is never reused within a process.
     """
 
     base: int
@@ -93,14 +93,18 @@ class Allocation:
 
 
 def allocation(address: int) -> Allocation:
-    """The allocation that an address lies in; RuntimeError if the driver knows of none."""
+    """Return the device allocation that contains `address`.
+
+    Raises:
+        RuntimeError: If the driver does not know the address.
+    """
     base, nbytes = ctypes.c_uint64(), ctypes.c_size_t()
     _call("cuMemGetAddressRange_v2", ctypes.byref(base), ctypes.byref(nbytes), ctypes.c_uint64(address))
     return Allocation(base.value, nbytes.value, _attribute(address, BUFFER_ID))
 
 
 def unshareable(address: int) -> str | None:
-    """What kind of memory this is that CUDA IPC cannot share, in words; None if it can."""
+    """Return a description of the memory type at `address` if CUDA IPC cannot share it, otherwise None."""
     if _attribute(address, IS_LEGACY_CUDA_IPC_CAPABLE):
         return None
     if _attribute(address, IS_MANAGED):
@@ -111,14 +115,14 @@ def unshareable(address: int) -> str | None:
 
 
 def unique_name(number: int) -> str:
-    """The UUID of a device of this process; instances of MIG have their own."""
+    """Return the UUID of the visible GPU with index `number`. Each MIG instance has its own UUID."""
     found = (ctypes.c_ubyte * 16)()
     _call("cuDeviceGetUuid_v2", ctypes.byref(found), _handle(number))
     return str(uuid.UUID(bytes=bytes(found)))
 
 
 def _attribute(address: int, which: int) -> int:
-    value = ctypes.c_uint64()  # as large as the largest of them; of smaller ones the driver writes the lower bytes
+    value = ctypes.c_uint64()  # fits the widest attribute; for narrower ones the driver writes the low bytes
     _call("cuPointerGetAttribute", ctypes.byref(value), ctypes.c_int(which), ctypes.c_uint64(address))
     return value.value
 

@@ -1,4 +1,4 @@
-"""Host memory by the calls of a device, for code that works in either."""
+"""The CPU behind the same memory interface as an accelerator, for code that runs on either."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ CPU = "cpu"
 
 
 class Host:
-    """The processor and its memory: arrays are where they are put, and where they are got from."""
+    """The CPU as a device. Its arrays are NumPy arrays, so `put` and `get` do not copy."""
 
     kind, name = CPU, "the processor"
 
     def empty(self, count: int, dtype: DTypeLike) -> NDArray:
-        """Flat memory."""
+        """Allocate an uninitialized 1-D NumPy array."""
         return np.empty(count, dtype)
 
     def put(self, values: NDArray) -> NDArray:
-        """The array itself."""
+        """Return `values` unchanged, because it is already in host memory."""
         return values
 
     def get(self, array: NDArray) -> NDArray:
-        """The array itself."""
+        """Return `array` unchanged, because it is already in host memory."""
         return array

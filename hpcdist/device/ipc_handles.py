@@ -1,4 +1,4 @@
-"""Allocations of other processes: what they are called, and which of them this process has opened."""
+"""Identify device allocations across processes, and track the CUDA IPC mappings of this process."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ _HEADER = struct.Struct("<16sQQQ64s")
 
 @cache
 def token(process: int) -> bytes:
-    """A name for a process of this host, drawn when it first asks; numbers of processes repeat across containers."""
+    """Return a random identifier for the process with this PID. PIDs alone are not unique across containers."""
     return os.urandom(16)
 
 
 @dataclass(frozen=True)
 class Foreign:
-    """An allocation under a name that no other allocation has, in any process of this host.
+    """A CUDA IPC handle, with the metadata that identifies its allocation uniquely on this host.
 
     Attributes:
-        process: the token of the process that made it.
-        number: which of that process's allocations it is.
-        base: where it begins there.
-        nbytes: how large it is.
-        handle: what CUDA opens it by [64].
-        device: identity of the device it is on.
+        process: `token` of the owning process.
+        number: CUDA buffer ID of the allocation in the owning process.
+        base: Start address in the owning process.
+        nbytes: Size of the allocation in bytes.
+        handle: The 64-byte CUDA IPC memory handle.
+        device: Identity of the GPU that holds the allocation.
     """
 
     process: bytes
@@ -40,53 +40,53 @@ class Foreign:
     device: str
 
     def pack(self) -> bytes:
-        """It as bytes."""
+        """Serialize the handle and its metadata to bytes."""
         head = _HEADER.pack(self.process, self.number, self.base, self.nbytes, self.handle)
         return head + self.device.encode()
 
     @classmethod
     def unpack(cls, data: bytes) -> Foreign:
-        """It from bytes; ValueError if there are too few."""
+        """Deserialize the output of `pack`. Raises `ValueError` if `data` is too short."""
         if len(data) < _HEADER.size:
-            raise ValueError(f"{len(data)} bytes name no allocation; it takes at least {_HEADER.size}")
+            raise ValueError(f"a packed IPC handle must have at least {_HEADER.size} bytes, got {len(data)}")
         process, number, base, nbytes, handle = _HEADER.unpack_from(data)
         return cls(process, number, base, nbytes, handle, data[_HEADER.size :].decode())
 
     @property
     def own(self) -> bool:
-        """Whether this very process made it, which CUDA refuses to open again."""
+        """Whether the allocation belongs to this process. CUDA cannot open a handle in the process that created it."""
         return self.process == token(os.getpid())
 
     def replaces(self, other: Foreign) -> bool:
-        """Whether it lies where `other` did, which its process must then have freed."""
+        """Return whether this allocation overlaps `other` in the same process, which means `other` was freed."""
         apart = self.base + self.nbytes <= other.base or other.base + other.nbytes <= self.base
         return (self.process, self.device) == (other.process, other.device) and not apart
 
 
 class Mapping:
-    """An allocation that is open in this process, as long as something refers to this.
+    """An open CUDA IPC mapping, which is closed when this object is garbage-collected.
 
     Attributes:
-        address: where it begins here.
+        address: Start address of the mapping in this process.
     """
 
     def __init__(self, address: int, close: Callable[[int], None]) -> None:
-        """`close`: what closes an address."""
+        """Wrap the mapping at `address`; `close(address)` must unmap it."""
         self.address = address
-        self.close = weakref.finalize(self, close, address)  # is done once, whoever asks for it
-        self.close.atexit = False  # a process that ends closes everything, and CUDA may have gone before
+        self.close = weakref.finalize(self, close, address)  # runs at most once, explicitly or on collection
+        self.close.atexit = False  # process exit unmaps everything, and CUDA may already be shut down
 
 
 class Opened:
-    """Allocations that are open in this process, each once."""
+    """Cache of this process's open CUDA IPC mappings, which ensures that each allocation is mapped only once."""
 
     def __init__(self, open_: Callable[[Foreign], int], close: Callable[[int], None]) -> None:
-        """Make it of what opens an allocation, returning its address here, and what closes an address."""
+        """Create the cache. `open_` maps an allocation and returns its address; `close` unmaps an address."""
         self._open, self._close = open_, close
         self._mappings: WeakValueDictionary[Foreign, Mapping] = WeakValueDictionary()
 
     def mapping(self, allocation: Foreign) -> Mapping:
-        """It, open; opens it if it is not open, and closes what it has replaced."""
+        """Return the mapping of `allocation`, opening it if needed after closing any stale mapping it overlaps."""
         found = self._mappings.get(allocation)
         if found is None:
             self._close_replaced(allocation)
@@ -99,7 +99,7 @@ class Opened:
                 mapping.close()
 
     def close(self) -> None:
-        """Close them all."""
+        """Close all mappings."""
         for mapping in list(self._mappings.values()):
             mapping.close()
         self._mappings.clear()

@@ -1,4 +1,4 @@
-"""Kinds of devices by name, for commands that are told on which to compute."""
+"""Look up this rank's device by type name, as given to the `--device` option."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ Device = Accelerator | Host
 
 
 def _cuda() -> Accelerator:
-    from hpcdist.device.local import choose  # here, since CuPy is imported only by those who ask for it
+    from hpcdist.device.local import choose  # imported late, so that CPU-only runs never load the CUDA backend
 
     return choose()
 
 
-KINDS: dict[str, Callable[[], Device]] = {CPU: Host, "cuda": _cuda}  # name -> this rank's device of that kind
+KINDS: dict[str, Callable[[], Device]] = {CPU: Host, "cuda": _cuda}  # device type -> factory for this rank's device
 
 
 def by_name(kind: str) -> Device:
-    """This rank's device of a kind.
+    """Return this rank's device of type `kind`, such as "cpu" or "cuda".
 
     Raises:
-        ValueError: there is no such kind.
-        RuntimeError: this rank has no such device, saying why.
+        ValueError: If `kind` is not a known device type.
+        RuntimeError: If this rank has no device of that type.
     """
     if kind not in KINDS:
-        raise ValueError(f"there is no kind of device {kind!r}; choose from {', '.join(KINDS)}")
+        raise ValueError(f"unknown device type {kind!r}; choose from {', '.join(KINDS)}")
     return KINDS[kind]()

@@ -1,7 +1,7 @@
-"""Which GPU a rank takes: the one with the rank's number on its node, chosen before MPI starts, looked at afterwards.
+"""Select each rank's GPU from its local rank, and detect ranks that share a GPU.
 
-Some MPI libraries allocate memory on the current GPU as they start; chosen later, all ranks of a node have some on its
-first one. And a launcher's variables are known before the ranks are.
+The GPU is selected before MPI is initialized, using the launcher's environment variables. Some MPI libraries allocate
+memory on the current GPU during initialization, so selecting later would leave memory from every rank on GPU 0.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from hpcdist.device.cuda import CudaAccelerator, accelerator, identity
 from hpcdist.kernels.device import cupy_with_gpu
 
 VISIBLE = "CUDA_VISIBLE_DEVICES"
-CHOSEN = "HPCDIST_GPU"  # the number of this rank's device among those it may use, for scripts that have chosen already
+CHOSEN = "HPCDIST_GPU"  # index among the visible GPUs, for scripts that assign GPUs themselves
 
-# Where launchers say which rank of its node this is. The innermost comes first: an mpirun is itself a step of Slurm's.
+# Variables in which launchers publish the local rank. Slurm comes last, because mpirun may run inside a Slurm step.
 LOCAL_RANK = (
     "OMPI_COMM_WORLD_LOCAL_RANK",  # Open MPI
     "MPI_LOCALRANKID",  # MPICH, Intel MPI
@@ -31,13 +31,12 @@ LOCAL_RANK = (
 
 
 def choose(environment: MutableMapping[str, str] = os.environ) -> CudaAccelerator:
-    """This rank's GPU, which is CuPy's current one in this thread from now on.
+    """Select this rank's GPU, make it CuPy's current device in this thread, and return it.
 
-    Of the devices that the rank may use it is the one with its number on the node; where there are fewer, ranks take
-    them in turn. A rank without a launcher takes the first. HPCDIST_GPU names another.
+    The index is the local rank modulo the number of visible GPUs, or 0 without a launcher. HPCDIST_GPU overrides it.
 
-    Raises: RuntimeError if there is no CuPy or no GPU, or CUDA_VISIBLE_DEVICES or HPCDIST_GPU name one that is not
-        there.
+    Raises:
+        RuntimeError: If CuPy or a GPU is missing, or CUDA_VISIBLE_DEVICES or HPCDIST_GPU names a nonexistent GPU.
     """
     rank = local_rank(environment)
     keep_own_instance(environment, rank)
@@ -51,31 +50,35 @@ def choose(environment: MutableMapping[str, str] = os.environ) -> CudaAccelerato
 
 
 def local_rank(environment: Mapping[str, str]) -> int:
-    """The number of this rank on its node, as the launcher says; 0 if there was no launcher.
+    """Return this process's rank within its node from the launcher's variables, or 0 without a launcher.
 
-    Raises: RuntimeError if what it says is no number.
+    Raises:
+        RuntimeError: If the variable is not a non-negative integer.
     """
     variable = next((name for name in LOCAL_RANK if name in environment), None)
     if variable is None:
         return 0
     if not environment[variable].isdecimal():
-        raise RuntimeError(f"{variable}={environment[variable]!r} is no number, by which this rank could take a GPU")
+        raise RuntimeError(
+            f"cannot select a GPU: {variable} must be a non-negative integer, got {environment[variable]!r}"
+        )
     return int(environment[variable])
 
 
 def chosen(environment: Mapping[str, str], rank: int, count: int) -> int:
-    """Which of `count` devices the rank of this number on its node takes.
+    """Return the GPU index for local rank `rank`: HPCDIST_GPU if set, otherwise `rank` modulo `count`.
 
-    Raises: RuntimeError if HPCDIST_GPU names none of them.
+    Raises:
+        RuntimeError: If HPCDIST_GPU is not an index below `count`, the number of visible GPUs.
     """
     text = environment.get(CHOSEN, str(rank % count))
     if not text.isdecimal() or int(text) >= count:
-        raise RuntimeError(f"{CHOSEN}={text!r} names none of the {count} GPUs that this rank may use, from 0 on")
+        raise RuntimeError(f"{CHOSEN} must be the index of a visible GPU, from 0 to {count - 1}, got {text!r}")
     return int(text)
 
 
 def named(environment: Mapping[str, str]) -> list[str] | None:
-    """What CUDA_VISIBLE_DEVICES names, up to what ends the list; None if it is not set."""
+    """Return the entries of CUDA_VISIBLE_DEVICES up to the first terminator, such as -1, or None if it is unset."""
     if VISIBLE not in environment:
         return None
     names = [name.strip() for name in environment[VISIBLE].split(",")]
@@ -84,20 +87,26 @@ def named(environment: Mapping[str, str]) -> list[str] | None:
 
 
 def keep_own_instance(environment: MutableMapping[str, str], rank: int) -> None:
-    """Leave one instance of MIG visible, this rank's: of several that are named CUDA takes the first alone."""
+    """Narrow a list of MIG instances in CUDA_VISIBLE_DEVICES to the one for local rank `rank`.
+
+    CUDA uses only the first MIG instance in the list, so all ranks would otherwise share it.
+    """
     names = named(environment) or []
     if len(names) > 1 and all(name.startswith("MIG-") for name in names):
         environment[VISIBLE] = names[rank % len(names)]
 
 
 def missing(environment: Mapping[str, str], count: int) -> str | None:
-    """What is wrong if CUDA finds fewer devices than are named: it stops at the first that is not there."""
+    """Return an error message if CUDA_VISIBLE_DEVICES lists more than the `count` GPUs that CUDA found, or None.
+
+    CUDA silently ignores the first invalid entry and all entries after it.
+    """
     names = named(environment)
     if names is None or count >= len(names):
         return None
     return (
-        f"{VISIBLE}={environment[VISIBLE]} names {len(names)} GPUs, of which CUDA finds {count}: {names[count]!r} is "
-        "not there, or named twice; `nvidia-smi -L` shows which there are"
+        f"{VISIBLE}={environment[VISIBLE]} lists {len(names)} GPUs, but CUDA finds {count}: {names[count]!r} does not "
+        "exist or is listed twice; `nvidia-smi -L` lists the available GPUs"
     )
 
 
@@ -117,43 +126,51 @@ def _cupy(environment: Mapping[str, str]) -> Any:
 
 @dataclass(frozen=True)
 class Booking:
-    """What a rank tells the others: the device that it took, and all that it may use, by their identities."""
+    """A rank's GPU assignment, which ranks exchange to detect sharing.
+
+    Attributes:
+        taken: Identity of the GPU that the rank selected.
+        visible: Identities of all GPUs visible to the rank.
+    """
 
     taken: str
     visible: tuple[str, ...]
 
 
 def booking(device: CudaAccelerator) -> Booking:
-    """This rank's."""
+    """Return this rank's GPU assignment, given the `device` that it selected."""
     cupy = cupy_with_gpu()
     count = cupy.cuda.runtime.getDeviceCount()
     return Booking(device.identity, tuple(identity(cupy, number) for number in range(count)))
 
 
 def double_booked(node: Sequence[int], bookings: Sequence[Booking]) -> str | None:
-    """Which ranks share a GPU though their node has one for each, in words, or None; the same on all ranks.
+    """Return an error message if ranks share a GPU although their node has one per rank, otherwise None.
 
     Args:
-        node: the node of every rank.
-        bookings: what every rank has told.
+        node: Node index of each rank.
+        bookings: GPU assignment of each rank.
     """
     texts = [text for ranks, gpus, text in _shared(node, bookings) if gpus >= ranks]
     if not texts:
         return None
     return (
-        f"{'; '.join(texts)}. They would take turns on it. Start the ranks with a launcher that numbers those of a "
-        f"node, as srun does with --gpus-per-node=N --ntasks-per-node=N --gpu-bind=none; {VISIBLE} must name all GPUs "
-        "of the node, or another one for each rank"
+        f"{'; '.join(texts)}. They would time-share that GPU. Use a launcher that sets the local rank, such as "
+        f"srun with --gpus-per-node=N --ntasks-per-node=N --gpu-bind=none; {VISIBLE} must list all GPUs of the node, "
+        "or a different GPU for each rank"
     )
 
 
 def crowded(node: Sequence[int], bookings: Sequence[Booking]) -> str | None:
-    """Which ranks share a GPU since they see too few, in words, or None; not wrong, but slow. Arguments as above."""
+    """Return a warning if ranks share a GPU because their node has too few, otherwise None.
+
+    Such sharing is valid but slow. The arguments are the same as for `double_booked`.
+    """
     return "; ".join(text for ranks, gpus, text in _shared(node, bookings) if gpus < ranks) or None
 
 
 def _shared(node: Sequence[int], bookings: Sequence[Booking]) -> Iterator[tuple[int, int, str]]:
-    """(ranks of the node, GPUs that they see together, in words) of each GPU that several ranks have taken."""
+    """Yield (ranks on the node, GPUs visible on the node, message) for each GPU that several ranks selected."""
     for place in sorted(set(node)):
         ranks = [rank for rank in range(len(node)) if node[rank] == place]
         gpus = {gpu for rank in ranks for gpu in bookings[rank].visible}
@@ -161,4 +178,4 @@ def _shared(node: Sequence[int], bookings: Sequence[Booking]) -> Iterator[tuple[
             users = [rank for rank in ranks if bookings[rank].taken == gpu]
             if len(users) > 1:
                 who = ", ".join(map(str, users))
-                yield len(ranks), len(gpus), f"ranks {who} share GPU {gpu}, of {len(gpus)} for {len(ranks)} ranks"
+                yield len(ranks), len(gpus), f"ranks {who} share GPU {gpu} ({len(gpus)} visible for {len(ranks)} ranks)"

@@ -1,8 +1,10 @@
-"""How data in device memory travels: the paths there are, and which of them is taken and why, in words.
+"""Choose the data path for collectives on device buffers, and explain the choice.
 
-staged: through page-locked host memory, in segments; works with every MPI. aware: MPI is handed device memory. peer:
-the ranks of one node read each other's device memory. The decision is a function of what all ranks together know, so
-that all of them take the same path; they are asked in `hpcdist.collectives.decide`.
+- `peer`: ranks on one node read each other's device memory through CUDA IPC.
+- `aware`: device pointers are passed to a CUDA-aware MPI.
+- `staged`: data is copied through pinned host memory in segments. This works with any MPI.
+
+The choice depends only on facts gathered from all ranks (in `hpcdist.collectives.decide`), so all ranks agree on it.
 """
 
 from __future__ import annotations
@@ -22,14 +24,14 @@ IN_HOST_MEMORY = "the buffers are in host memory"
 
 @dataclass(frozen=True)
 class Facts:
-    """What all ranks together know.
+    """The inputs to the choice of data path, gathered from all ranks.
 
     Attributes:
-        nodes: on how many nodes they are.
-        unshareable: why memory of some buffers cannot be opened by another process, naming ranks; None if all can.
-        unopened: why opening the others' buffers has failed, naming ranks; None if it has not, or was not tried.
-        aware: whether MPI takes device memory; None if that is not known.
-        source: who says so, or why it is not known.
+        nodes: Number of nodes that the ranks run on.
+        unshareable: Reason why some ranks' buffers cannot be shared with other processes, or None if all can.
+        unopened: Reason why some ranks failed to map their peers' buffers, or None if mapping worked or was not tried.
+        aware: Whether MPI is CUDA-aware, or None if that is unknown.
+        source: Where `aware` came from, or why it is unknown.
     """
 
     nodes: int
@@ -40,12 +42,12 @@ class Facts:
 
 
 def asked_for(path: str) -> str:
-    """The path that an argument stands for: with "auto", the one that HPCDIST_PATH names if it is set."""
+    """Resolve a `path` argument: "auto" is replaced by HPCDIST_PATH if that variable is set."""
     return current_name((os.environ.get(ENVIRONMENT) or AUTO) if path == AUTO else path)
 
 
 def current_name(path: str, *, warn: bool = True) -> str:
-    """Return today's name of a path; `peer` used to be called `direct`. Readers of stored files pass `warn=False`."""
+    """Map the deprecated path name "direct" to "peer". Readers of stored files pass `warn=False`."""
     if path != "direct":
         return path
     if warn:
@@ -54,54 +56,58 @@ def current_name(path: str, *, warn: bool = True) -> str:
 
 
 def decide(asked: str, facts: Facts) -> tuple[str, str]:
-    """(path, why): the one that was asked for, or the first of peer, aware and staged that nothing forbids.
+    """Return the data path to use and the reason for choosing it.
 
-    Raises: ArgumentError if the path that was asked for is not possible.
+    If `asked` is "auto", this is the first usable path among peer, aware and staged.
+
+    Raises:
+        ArgumentError: If the requested path is unknown or cannot be used.
     """
     if asked not in ASKABLE:
         who = f" ({ENVIRONMENT})" if os.environ.get(ENVIRONMENT) == asked else ""
-        raise ArgumentError(f"there is no path {asked!r}{who}; choose from {', '.join(ASKABLE)}")
+        raise ArgumentError(f"unknown path {asked!r}{who}; choose from {', '.join(ASKABLE)}")
     forbidden = {PEER: against_peer(facts), AWARE: against_aware(facts), STAGED: None}
     if asked == AUTO:
         path = next(path for path, reason in forbidden.items() if reason is None)
         return path, _why(path, facts, forbidden)
     if forbidden[asked]:
         raise ArgumentError(f"path={asked!r} is not possible: {forbidden[asked]}. {_instead(asked, facts)}")
-    return asked, f"{ENVIRONMENT}={asked}" if os.environ.get(ENVIRONMENT) == asked else "it was asked for"
+    return asked, f"{ENVIRONMENT}={asked}" if os.environ.get(ENVIRONMENT) == asked else "requested by the caller"
 
 
 def against_peer(facts: Facts) -> str | None:
-    """Why the ranks cannot read each other's device memory, or None if they can."""
+    """Return the reason why the ranks cannot read each other's device memory, or None if they can."""
     if facts.nodes > 1:
         return f"the ranks are on {facts.nodes} nodes"
     return facts.unshareable or facts.unopened
 
 
 def against_aware(facts: Facts) -> str | None:
-    """Why MPI is not handed device memory, or None if it may be; one that does not take it crashes.
+    """Return the reason why device pointers must not be passed to MPI, or None if that is safe.
 
-    Many that do crash on memory that cannot be shared, since they share it themselves; and where the ranks of a node
-    cannot open each other's, which a probe that sends to itself does not show.
+    An MPI without CUDA support crashes on device pointers. Many CUDA-aware libraries use CUDA IPC internally, so they
+    also crash on unshareable memory, or when ranks on a node cannot map each other's memory. The probe misses the last
+    case, because it only sends to itself.
     """
     if facts.aware is None:
-        return f"it is not known that this MPI takes device memory ({facts.source})"
+        return f"this MPI is not known to be CUDA-aware ({facts.source})"
     if not facts.aware:
-        return f"this MPI does not take device memory ({facts.source})"
+        return f"this MPI is not CUDA-aware ({facts.source})"
     return facts.unshareable or (facts.unopened if facts.nodes == 1 else None)
 
 
 def _why(path: str, facts: Facts, forbidden: dict[str, str | None]) -> str:
     if path == PEER:
-        return "the ranks of one node, which can open each other's device memory"
-    taken = f"this MPI takes device memory ({facts.source})"
+        return "all ranks are on one node and can map each other's device memory"
+    taken = f"this MPI is CUDA-aware ({facts.source})"
     said = taken if path == AWARE else f"staged through host memory: {forbidden[AWARE]}"
-    return said if forbidden[AWARE] == forbidden[PEER] else f"{said}; not by memory of peers: {forbidden[PEER]}"
+    return said if forbidden[AWARE] == forbidden[PEER] else f"{said}; no peer path: {forbidden[PEER]}"
 
 
 def _instead(path: str, facts: Facts) -> str:
     if path == AWARE and not facts.aware:
         return (
-            "Run `hpcdist doctor` in a job on these nodes, which finds out in a process of its own; or set "
-            "HPCDIST_CUDA_AWARE=1 if you know that it does; or leave the path to 'auto'."
+            "Run `hpcdist doctor` in a job on these nodes to probe for CUDA support, set HPCDIST_CUDA_AWARE=1 if you "
+            "know that this MPI has it, or use path='auto'."
         )
-    return "Leave the path to 'auto', or take 'staged', which always works."
+    return "Use path='auto', or path='staged', which always works."

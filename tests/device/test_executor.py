@@ -369,7 +369,7 @@ def test_ranks_with_different_counts_hear_of_it(path):
     if RANK == 0 and path != PEER:
         program()
         return
-    said = "rank 0 sent 32 bytes where 40 were due" if RANK else "rank 1 does not take 32 bytes where 40 are due"
+    said = "rank 0 sent 32 bytes but 40 were expected" if RANK else "rank 1 rejected 32 bytes because it expects 40"
     with pytest.raises(TransferError, match=said):
         program()
     with pytest.raises(RuntimeError, match="cannot run: its last run ended with"):
@@ -384,7 +384,7 @@ def test_a_sender_hears_that_its_bytes_are_refused(transport):
     memory, carrier = guarded.put(np.zeros(4 + RANK)), IpcTransport(transport, DEVICE)
     request = carrier.receive(memory, 0, 7) if RANK else carrier.send(memory, 1, 7)
     request.start()
-    said = "rank 0 sent 32 bytes where 40 were due" if RANK else "rank 1 does not take 32 bytes where 40 are due"
+    said = "rank 0 sent 32 bytes but 40 were expected" if RANK else "rank 1 rejected 32 bytes because it expects 40"
     with pytest.raises(TransferError, match=said):
         request.wait()
 
@@ -642,5 +642,5 @@ def test_who_is_waited_for_in_shared_memory_is_told(transport, tmp_path, topolog
 
 
 def test_peer_memory_is_for_device_memory(transport):
-    with pytest.raises(ValueError, match="this array is in host memory"):
+    with pytest.raises(ValueError, match="out is in host memory"):
         shared_program(transport, np.zeros(4), np.zeros(4))

@@ -105,10 +105,10 @@ def test_which_arrays_are_no_buffers(gpu, cupy):
     ):
         assert_matches(gpu.problem_with("x", wrong, True), text)
     with cupy.cuda.Device(1):
-        text = r"x is on GPU 0, and the current one of this thread is 1; call cupy.cuda.Device\(0\).use\(\) first"
+        text = r"x is on GPU 0, but this thread's current GPU is 1; call cupy.cuda.Device\(0\).use\(\) first"
         assert_matches(gpu.problem_with("x", x, True), text)
     cupy.cuda.runtime.is_hip = True
-    assert_matches(gpu.problem_with("x", x, True), "on a GPU of AMD's.*pass host memory, x.get()")
+    assert_matches(gpu.problem_with("x", x, True), "on an AMD GPU.*pass a host copy, x.get()")
 
 
 def assert_matches(said, text):
@@ -166,9 +166,9 @@ def test_host_memory_is_asked_for_on_the_device_of_the_stream(gpu, cupy):
 def test_what_cannot_be_copied_is_refused(gpu):
     stream, there = gpu.stream(), gpu.empty(8, np.float32)
     for target, source, text in (
-        (there, there[:4], "16 bytes cannot be copied to 32"),
-        (there[:4], there[::2], r"source of shape \(4,\) has gaps"),
-        (there, np.zeros(8, np.float32), "source is in host memory that is not page-locked; streams need .* pinned()"),
+        (there, there[:4], "must have the same size, got 16 and 32 bytes"),
+        (there[:4], there[::2], r"source of shape \(4,\) is not contiguous"),
+        (there, np.zeros(8, np.float32), "source is in host memory that is not page-locked; allocate it with pinned()"),
         (np.zeros(8, np.float32), there, "target is in host memory that is not page-locked"),
     ):
         with pytest.raises(ValueError, match=text):
@@ -217,11 +217,11 @@ def test_an_average_has_the_bits_of_numpy(gpu):
 def test_what_cannot_be_combined_is_refused(gpu):
     x, stream = gpu.empty(8, np.float32), gpu.stream()
     for targets, sources, text in (
-        ([x], [x, x[:4]], r"one size and type must be combined, not \[\(4, 'float32'\), \(8, 'float32'\)\]"),
+        ([x], [x, x[:4]], r"same size and dtype, got \[\(4, 'float32'\), \(8, 'float32'\)\]"),
         ([x], [x, gpu.empty(8, np.int32)], "int32"),
         ([x], [], "there are 0 sources; a kernel takes from 1 to 64"),
         ([x], [x] * 65, "there are 65 sources; a kernel takes from 1 to 64"),
-        ([], [], "one size and type"),
+        ([], [], "same size and dtype"),
         ([x], [x, np.zeros(8, np.float32)], r"sources\[1\] is in host memory that is not page-locked"),
     ):
         with pytest.raises(ValueError, match=text):
@@ -325,9 +325,9 @@ def test_memory_that_ipc_cannot_share_is_refused(gpu, cupy):
 
 def test_what_cannot_be_opened_says_why(gpu, other, cupy):
     share = other.share(other.put(np.arange(7.0)))
-    with pytest.raises(ValueError, match="55 bytes are no number of elements of 8 bytes"):
+    with pytest.raises(ValueError, match="55 bytes is not a multiple of the item size, 8"):
         gpu.opened(replace(share, nbytes=55), np.float64)
-    with pytest.raises(ValueError, match="5 bytes name no allocation"):
+    with pytest.raises(ValueError, match=r"IPC handle must have at least \d+ bytes, got 5"):
         gpu.opened(replace(share, allocation=b"never"), np.float64)
     cupy.cuda.runtime.refuses = 201
     with pytest.raises(RuntimeError, match=r"0000:3B:00.0 cannot open .* cudaError 201. With --gpus-per-task"):

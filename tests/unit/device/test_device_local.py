@@ -75,7 +75,7 @@ def test_a_gpu_that_is_named_and_not_there_is_an_error(cupy):
     assert missing(environment, 4) is None
     cupy.cuda.runtime.count = 2
     with pytest.raises(
-        RuntimeError, match="=0,1,7,2 names 4 GPUs, of which CUDA finds 2: '7' is not there, or named tw"
+        RuntimeError, match="=0,1,7,2 lists 4 GPUs, but CUDA finds 2: '7' does not exist or is listed tw"
     ):
         choose(environment)
 
@@ -93,7 +93,7 @@ def test_no_gpu_is_an_error_that_says_why(monkeypatch):
 
 
 def test_a_rank_that_is_no_number_is_an_error(cupy):
-    with pytest.raises(RuntimeError, match="SLURM_LOCALID='n1' is no number"):
+    with pytest.raises(RuntimeError, match="SLURM_LOCALID must be a non-negative integer, got 'n1'"):
         choose({"SLURM_LOCALID": "n1"})
 
 
@@ -116,20 +116,20 @@ def test_two_ranks_on_one_gpu_though_there_is_another_are_wrong():
     for bookings in ([Booking(A, (A, B))] * 2, [Booking(A, (A,)), Booking(B, (B,)), Booking(A, (A, B, "C"))]):
         node = [4] * len(bookings)
         said = double_booked(node, bookings)
-        assert said.startswith(f"ranks 0, {len(node) - 1} share GPU {A}, of {len(node)} for {len(node)} ranks. They")
+        assert said.startswith(f"ranks 0, {len(node) - 1} share GPU {A} ({len(node)} visible for {len(node)} ranks). ")
         assert crowded(node, bookings) is None
 
 
 def test_more_ranks_than_gpus_are_told_and_not_wrong():
     bookings = [Booking(A, (A,))] * 3
     assert double_booked([0, 0, 0], bookings) is None
-    assert crowded([0, 0, 0], bookings) == f"ranks 0, 1, 2 share GPU {A}, of 1 for 3 ranks"
+    assert crowded([0, 0, 0], bookings) == f"ranks 0, 1, 2 share GPU {A} (1 visible for 3 ranks)"
 
 
 def test_a_script_may_have_chosen(cupy):
     assert choose({"SLURM_LOCALID": "3", "HPCDIST_GPU": "1"}) == "GPU 1"
     for text in ("4", "-1", "GPU-1", ""):
-        with pytest.raises(RuntimeError, match=rf"HPCDIST_GPU='{text}' names none of the 4 GPUs"):
+        with pytest.raises(RuntimeError, match=rf"HPCDIST_GPU must be .* from 0 to 3, got '{text}'"):
             choose({"HPCDIST_GPU": text})
 
 

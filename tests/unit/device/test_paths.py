@@ -15,7 +15,7 @@ from hpcdist.errors import ArgumentError
 
 POOL = "rank 1: it lies in a stream-ordered pool"
 BLIND = "rank 1: cannot open the memory of rank 0"
-ASK_THE_DOCTOR = "no verdict of a probe; `hpcdist doctor` makes one"
+ASK_THE_DOCTOR = "not probed yet; run `hpcdist doctor`"
 
 
 def facts(nodes=1, unshareable=None, unopened=None, aware=None, source=ASK_THE_DOCTOR):
@@ -56,21 +56,21 @@ def test_auto_prefers_peer_then_aware_then_staged(known, path):
 @pytest.mark.parametrize(
     ("known", "why"),
     [
-        (facts(), "the ranks of one node, which can open each other's device memory"),
+        (facts(), "all ranks are on one node and can map each other's device memory"),
         (
             facts(nodes=2, aware=True, source="HPCDIST_CUDA_AWARE=1"),
-            "this MPI takes device memory (HPCDIST_CUDA_AWARE=1); not by memory of peers: the ranks are on 2 nodes",
+            "this MPI is CUDA-aware (HPCDIST_CUDA_AWARE=1); no peer path: the ranks are on 2 nodes",
         ),
         (
             facts(unopened=BLIND),
-            f"staged through host memory: it is not known that this MPI takes device memory ({ASK_THE_DOCTOR}); "
-            f"not by memory of peers: {BLIND}",
+            f"staged through host memory: this MPI is not known to be CUDA-aware ({ASK_THE_DOCTOR}); "
+            f"no peer path: {BLIND}",
         ),
         (facts(unshareable=POOL, aware=True), f"staged through host memory: {POOL}"),
         (
             facts(nodes=3, aware=False, source="as a probe has found"),
-            "staged through host memory: this MPI does not take device memory (as a probe has found); not by "
-            "memory of peers: the ranks are on 3 nodes",
+            "staged through host memory: this MPI is not CUDA-aware (as a probe has found); "
+            "no peer path: the ranks are on 3 nodes",
         ),
     ],
 )
@@ -91,7 +91,7 @@ def test_a_path_that_is_asked_for_is_taken_or_refused_and_never_replaced(nodes, 
     }
     for path, can_be in possible.items():
         if can_be:
-            assert decide(path, case) == (path, "it was asked for")
+            assert decide(path, case) == (path, "requested by the caller")
         else:
             with pytest.raises(ArgumentError, match=f"path='{path}' is not possible: "):
                 decide(path, case)
@@ -100,17 +100,17 @@ def test_a_path_that_is_asked_for_is_taken_or_refused_and_never_replaced(nodes, 
 @pytest.mark.parametrize(
     ("path", "case", "said"),
     [
-        (PEER, facts(nodes=2), "the ranks are on 2 nodes. Leave the path to 'auto', or take 'staged'"),
-        (PEER, facts(unshareable=POOL), f"{POOL}. Leave"),
-        (PEER, facts(unopened=BLIND), f"{BLIND}. Leave"),
-        (AWARE, facts(unshareable=POOL, aware=True), f"{POOL}. Leave"),
-        (AWARE, facts(unopened=BLIND, aware=True), f"{BLIND}. Leave"),
-        (AWARE, facts(), "it is not known that this MPI takes device memory"),
-        (AWARE, facts(), "set HPCDIST_CUDA_AWARE=1 if you know that it does"),
+        (PEER, facts(nodes=2), "the ranks are on 2 nodes. Use path='auto', or path='staged'"),
+        (PEER, facts(unshareable=POOL), f"{POOL}. Use path="),
+        (PEER, facts(unopened=BLIND), f"{BLIND}. Use path="),
+        (AWARE, facts(unshareable=POOL, aware=True), f"{POOL}. Use path="),
+        (AWARE, facts(unopened=BLIND, aware=True), f"{BLIND}. Use path="),
+        (AWARE, facts(), "this MPI is not known to be CUDA-aware"),
+        (AWARE, facts(), "set HPCDIST_CUDA_AWARE=1 if you know that this MPI has it"),
         (
             AWARE,
             facts(aware=False, source="HPCDIST_CUDA_AWARE=0"),
-            "does not take device memory (HPCDIST_CUDA_AWARE=0)",
+            "is not CUDA-aware (HPCDIST_CUDA_AWARE=0)",
         ),
     ],
 )
@@ -131,10 +131,10 @@ def test_auto_is_what_the_environment_names(monkeypatch):
 
 
 def test_a_path_that_there_is_not_is_refused_with_those_that_there_are(monkeypatch):
-    with pytest.raises(ArgumentError, match="there is no path 'fast'; choose from auto, staged, aware, peer"):
+    with pytest.raises(ArgumentError, match="unknown path 'fast'; choose from auto, staged, aware, peer"):
         decide("fast", facts())
     monkeypatch.setenv(paths.ENVIRONMENT, "fast")
-    with pytest.raises(ArgumentError, match=r"there is no path 'fast' \(HPCDIST_PATH\)"):
+    with pytest.raises(ArgumentError, match=r"unknown path 'fast' \(HPCDIST_PATH\)"):
         decide(paths.asked_for(AUTO), facts())
 
 
@@ -157,7 +157,7 @@ def test_without_a_verdict_nothing_is_known(library):
 def test_a_verdict_is_known_from_then_on(library, found):
     cuda_aware.remember(*library, found)
     known = cuda_aware.known(*library)
-    assert (known.aware, known.source) == (found, "as a probe in a process of its own has found")
+    assert (known.aware, known.source) == (found, "probed by `hpcdist doctor`")
 
 
 def test_the_environment_counts_more_than_a_verdict(library):
@@ -247,13 +247,13 @@ def test_the_doctor_tries_once_and_plans_read_what_it_found(monkeypatch, tmp_pat
 @pytest.mark.parametrize(
     ("asked", "known", "level", "said"),
     [
-        (AUTO, facts(), OK, "peer: the ranks of one node"),
-        (AUTO, facts(nodes=2, aware=True, source="probe"), OK, "aware: this MPI takes device memory (probe)"),
-        (AUTO, facts(nodes=2), WARN, "staged through host memory: it is not known"),
-        (AUTO, facts(unopened="GPU peers: 0"), WARN, "not by memory of peers: GPU peers: 0"),
+        (AUTO, facts(), OK, "peer: all ranks are on one node"),
+        (AUTO, facts(nodes=2, aware=True, source="probe"), OK, "aware: this MPI is CUDA-aware (probe)"),
+        (AUTO, facts(nodes=2), WARN, "staged through host memory: this MPI is not known"),
+        (AUTO, facts(unopened="GPU peers: 0"), WARN, "no peer path: GPU peers: 0"),
         (STAGED, facts(), OK, "staged: "),
         (AWARE, facts(), FAIL, "HPCDIST_PATH=aware: path='aware' is not possible"),
-        ("fast", facts(), FAIL, "there is no path 'fast'"),
+        ("fast", facts(), FAIL, "unknown path 'fast'"),
     ],
 )
 def test_the_doctor_tells_which_path_would_be_taken(monkeypatch, asked, known, level, said):
