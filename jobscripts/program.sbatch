@@ -1,10 +1,10 @@
 #!/bin/bash
-# Start a program of your own on all ranks of one allocation.
+# Run your own program on all ranks of one allocation.
 #
-#     sbatch program.sbatch python my_training.py [its arguments]
+#     sbatch program.sbatch python my_training.py [ARGUMENTS]
 #
-# PyTorch scripts with hpcdist.adapters.torch start like any other; for GPUs see train-gpu.sbatch. The job's exit code is
-# that of the ranks.
+# PyTorch scripts that use hpcdist.adapters.torch are started the same way. For GPUs, see train-gpu.sbatch.
+# The job exits with the launcher's exit code.
 
 #SBATCH --account=YOUR_ACCOUNT
 #SBATCH --job-name=program
@@ -17,7 +17,7 @@
 
 set -euo pipefail
 
-# --- environment: HPCDIST_VENV=/path/to/venv, or whatever was active at sbatch ---
+# Python environment: HPCDIST_VENV=/path/to/venv, or the one that was active when sbatch was called.
 if [ -n "${HPCDIST_VENV:-}" ]; then
     # shellcheck source=/dev/null
     source "$HPCDIST_VENV/bin/activate"
@@ -27,15 +27,15 @@ if ! command -v hpcdist >/dev/null; then
     exit 1
 fi
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-${SLURM_CPUS_PER_TASK:-1}}
-export SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1} # srun does not take over --cpus-per-task by itself
+export SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1} # srun does not inherit --cpus-per-task from sbatch
 
-# --- Open MPI 5 over TCP may crash in MPI_Init unless all ranks leave its fence in order; others do not look at this ---
+# Open MPI 5 over TCP can crash in MPI_Init unless PMIx uses a ring fence. Launches without PMIx ignore this.
 export SLURM_PMIX_FENCE=${SLURM_PMIX_FENCE:-ring}
 
-# --- what starts the ranks; -K ends the step as soon as one rank fails ---
+# Launcher; override it with LAUNCH. -K terminates the step as soon as one rank fails.
 read -ra launch <<<"${LAUNCH:-srun -K --mpi=pmix}"
 if [ "$#" -eq 0 ]; then
-    echo "which program? sbatch program.sbatch python my_training.py" >&2
+    echo "no program given; usage: sbatch program.sbatch python my_training.py" >&2
     exit 2
 fi
 echo "$(date +%FT%T) job $SLURM_JOB_ID on $SLURM_JOB_NODELIST: ${launch[*]} $*"

@@ -1,14 +1,15 @@
 #!/bin/bash
-# Check and time every all-reduce algorithm on several numbers of nodes, and merge that into one report.
+# Validate and time every all-reduce algorithm at several node counts, and merge the results into one report.
 #
-#     sbatch sweep.sbatch [flags of hpcdist sweep]
+#     sbatch sweep.sbatch [OPTIONS OF hpcdist sweep]
 #     sbatch --nodes=16 --array=2,4,8,16%1 --ntasks-per-node=4 sweep.sbatch
 #
-# A job array: the number of a task is the number of nodes it uses, out of the --nodes that every task is given.
-# %1 runs one task at a time, so that none disturbs another. They leave in sweep-JOBID/:
-# N-nodes.json and .png, .svg of each task; sweep.json, sweep.csv, busbw.png, busbw.svg of all together; and
-# selection.json, from which algorithm="auto" learns what is best here: export HPCDIST_SELECTION=.../selection.json
-# A task succeeds only if every element of every result was right.
+# This is a job array. Every task is allocated --nodes nodes, and its array index is the number of nodes it uses.
+# %1 runs one task at a time, so that the measurements do not interfere. Output in sweep-JOBID/:
+#   N-nodes.json, .png, .svg                     results of each task
+#   sweep.json, sweep.csv, busbw.png, busbw.svg  merged results of all tasks
+#   selection.json                               table for algorithm="auto": export HPCDIST_SELECTION=.../selection.json
+# A task succeeds only if every element of every result was correct.
 
 #SBATCH --account=YOUR_ACCOUNT
 #SBATCH --job-name=sweep
@@ -22,7 +23,7 @@
 
 set -euo pipefail
 
-# --- environment: HPCDIST_VENV=/path/to/venv, or whatever was active at sbatch ---
+# Python environment: HPCDIST_VENV=/path/to/venv, or the one that was active when sbatch was called.
 if [ -n "${HPCDIST_VENV:-}" ]; then
     # shellcheck source=/dev/null
     source "$HPCDIST_VENV/bin/activate"
@@ -32,45 +33,45 @@ if ! command -v hpcdist >/dev/null; then
     exit 1
 fi
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-${SLURM_CPUS_PER_TASK:-1}}
-export SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1} # srun does not take over --cpus-per-task by itself
+export SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1} # srun does not inherit --cpus-per-task from sbatch
 
-# --- how many nodes: the number of this array task, or all if this is no array ---
+# Number of nodes to use: the array index, or all allocated nodes if this is not a job array.
 nodes=${SLURM_ARRAY_TASK_ID:-$SLURM_JOB_NUM_NODES}
 if [ "$nodes" -gt "$SLURM_JOB_NUM_NODES" ]; then
-    echo "array task $nodes wants as many nodes, but the job has $SLURM_JOB_NUM_NODES: raise --nodes" >&2
+    echo "array task $nodes needs that many nodes, but the job has $SLURM_JOB_NUM_NODES: raise --nodes" >&2
     exit 1
 fi
 ranks=$((nodes * SLURM_NTASKS_PER_NODE))
 
-# --- Open MPI 5 over TCP may crash in MPI_Init unless all ranks leave its fence in order; others do not look at this ---
+# Open MPI 5 over TCP can crash in MPI_Init unless PMIx uses a ring fence. Launches without PMIx ignore this.
 export SLURM_PMIX_FENCE=${SLURM_PMIX_FENCE:-ring}
 
-# --- what starts the ranks; -K ends the step as soon as one rank fails ---
+# Launcher; override it with LAUNCH. -K terminates the step as soon as one rank fails.
 read -ra launch <<<"${LAUNCH:-srun -K --mpi=pmix}"
 case ${launch[0]##*/} in
 srun) launch+=(--nodes="$nodes" --ntasks="$ranks") ;;
-*) launch+=(-n "$ranks") ;; # an mpirun fills the nodes in order
+*) launch+=(-n "$ranks") ;; # mpirun fills the nodes in order
 esac
 out=${OUT:-sweep-${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}}
 here=$out/$nodes-nodes
 
 mkdir -p "$out"
-rm -f "$here".png "$here".svg # written last, they are the sign that a sweep is complete
+rm -f "$here".png "$here".svg # written last, so they mark a complete sweep
 echo "$(date +%FT%T) job $SLURM_JOB_ID on $SLURM_JOB_NODELIST: ${launch[*]} hpcdist sweep $*"
 
 code=0
 "${launch[@]}" hpcdist sweep --json "$here.json" --figure "$here" "$@" || code=$?
 
-# --- a launcher may return 0 though ranks were lost, so its code alone proves nothing ---
-if [ "$code" -eq 0 ] && [ ! -e "$here.png" ] && [ "$ranks" -gt 1 ]; then # a lone rank has no bandwidth to draw
+# A launcher may return 0 after losing ranks, so also check for the last output file.
+if [ "$code" -eq 0 ] && [ ! -e "$here.png" ] && [ "$ranks" -gt 1 ]; then # a single rank produces no figure
     code=1
 fi
 if [ "$code" -ne 0 ]; then
-    echo "$(date +%FT%T) failed with code $code; the reason stands above" >&2
+    echo "$(date +%FT%T) failed with code $code; see the messages above" >&2
     exit "$code"
 fi
 
-# --- one report of all tasks so far; the last one to end has them all ---
+# Merge the results of all finished tasks. The last task to finish writes the complete report.
 hpcdist merge "$out"/*-nodes.json --json "$out/sweep.json" --csv "$out/sweep.csv" --figure "$out/busbw" \
     --tune "$out/selection.json"
 echo "$(date +%FT%T) complete; results are in $out"

@@ -1,11 +1,11 @@
 #!/bin/bash
-# Train data-parallel on all ranks of one allocation.
+# Run data-parallel training on all ranks of one allocation.
 #
-#     sbatch train.sbatch [flags of hpcdist train]
+#     sbatch train.sbatch [OPTIONS OF hpcdist train]
 #
-# leaves its results in train-JOBID/ and succeeds only if summary.json is there in the end. A checkpoint is written
-# every 500 steps, and when the time limit or scancel ends the job; `OUT=train-JOBID sbatch train.sbatch` goes on from
-# the newest. resume.sbatch does that by itself, over as many allocations as it takes.
+# Results are written to train-JOBID/. The job succeeds only if summary.json exists there at the end. A checkpoint is
+# written every 500 steps, and when the time limit or scancel stops the job. `OUT=train-JOBID sbatch train.sbatch`
+# resumes from the latest checkpoint; resume.sbatch does this automatically.
 
 #SBATCH --account=YOUR_ACCOUNT
 #SBATCH --job-name=train
@@ -18,7 +18,7 @@
 
 set -euo pipefail
 
-# --- environment: HPCDIST_VENV=/path/to/venv, or whatever was active at sbatch ---
+# Python environment: HPCDIST_VENV=/path/to/venv, or the one that was active when sbatch was called.
 if [ -n "${HPCDIST_VENV:-}" ]; then
     # shellcheck source=/dev/null
     source "$HPCDIST_VENV/bin/activate"
@@ -28,31 +28,31 @@ if ! command -v hpcdist >/dev/null; then
     exit 1
 fi
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-${SLURM_CPUS_PER_TASK:-1}}
-export SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1} # srun does not take over --cpus-per-task by itself
+export SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1} # srun does not inherit --cpus-per-task from sbatch
 
-# --- Open MPI 5 over TCP may crash in MPI_Init unless all ranks leave its fence in order; others do not look at this ---
+# Open MPI 5 over TCP can crash in MPI_Init unless PMIx uses a ring fence. Launches without PMIx ignore this.
 export SLURM_PMIX_FENCE=${SLURM_PMIX_FENCE:-ring}
 
-# --- where nodes have two networks, ranks belong on the fast one alone; hpcdist doctor says which leads to your files ---
+# If the nodes have two networks, restrict MPI to the fast one. `hpcdist doctor` reports which one storage uses.
 # export UCX_NET_DEVICES=mlx5_0:1            # MPI over UCX
 # export OMPI_MCA_btl_tcp_if_include=ib0     # Open MPI over TCP
 
-# --- what starts the ranks; -K ends the step as soon as one rank fails ---
+# Launcher; override it with LAUNCH. -K terminates the step as soon as one rank fails.
 read -ra launch <<<"${LAUNCH:-srun -K --mpi=pmix}"
 out=${OUT:-train-$SLURM_JOB_ID}
 
 mkdir -p "$out"
-rm -f "$out/summary.json" # an earlier run's success is not this one's
+rm -f "$out/summary.json" # remove the success marker of an earlier run
 echo "$(date +%FT%T) job $SLURM_JOB_ID on $SLURM_JOB_NODELIST: ${launch[*]} hpcdist train $*"
 
 code=0
 "${launch[@]}" hpcdist train --out "$out" --resume auto --checkpoint-every 500 --explain "$@" || code=$?
 
-# --- the summary decides; a launcher may return 0 though ranks were lost ---
+# Judge the run by summary.json, because a launcher may return 0 after losing ranks.
 if [ -e "$out/summary.json" ]; then
     echo "$(date +%FT%T) complete; results are in $out"
     exit 0
 fi
-echo "$(date +%FT%T) ended with code $code and without $out/summary.json; the reason stands above." \
-    "To go on from the newest checkpoint: OUT=$out sbatch train.sbatch" >&2
+echo "$(date +%FT%T) ended with code $code and without $out/summary.json; see the messages above." \
+    "To resume from the latest checkpoint: OUT=$out sbatch train.sbatch" >&2
 exit $((code == 0 ? 1 : code))

@@ -1,13 +1,13 @@
 #!/bin/bash
-# Find out which all-reduce algorithm is best for each size on these nodes, for a training job that follows.
+# Measure the fastest all-reduce algorithm for each message size, and write a selection table for a later training job.
 #
 #     tune=$(sbatch --parsable tune.sbatch)
 #     HPCDIST_SELECTION=tune-$tune/selection.json \
 #         sbatch --dependency=afterok:$tune --kill-on-invalid-dep=yes train.sbatch
 #
-# Give both the same --nodes and --ntasks-per-node: a table speaks of the numbers it was measured with.
-# Flags after the script go to hpcdist sweep. The job succeeds only if the sweep came to its end with every
-# element right; otherwise the training job is cancelled.
+# Use the same --nodes and --ntasks-per-node for both jobs: the table applies only to the layout it was measured on.
+# Options after the script name are passed to hpcdist sweep. The job succeeds only if the sweep completes and every
+# result is correct; otherwise the dependent training job is cancelled.
 
 #SBATCH --account=YOUR_ACCOUNT
 #SBATCH --job-name=tune
@@ -19,7 +19,7 @@
 
 set -euo pipefail
 
-# --- environment: HPCDIST_VENV=/path/to/venv, or whatever was active at sbatch ---
+# Python environment: HPCDIST_VENV=/path/to/venv, or the one that was active when sbatch was called.
 if [ -n "${HPCDIST_VENV:-}" ]; then
     # shellcheck source=/dev/null
     source "$HPCDIST_VENV/bin/activate"
@@ -29,30 +29,30 @@ if ! command -v hpcdist >/dev/null; then
     exit 1
 fi
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-${SLURM_CPUS_PER_TASK:-1}}
-export SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1} # srun does not take over --cpus-per-task by itself
+export SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1} # srun does not inherit --cpus-per-task from sbatch
 
-# --- Open MPI 5 over TCP may crash in MPI_Init unless all ranks leave its fence in order; others do not look at this ---
+# Open MPI 5 over TCP can crash in MPI_Init unless PMIx uses a ring fence. Launches without PMIx ignore this.
 export SLURM_PMIX_FENCE=${SLURM_PMIX_FENCE:-ring}
 
-# --- what starts the ranks; -K ends the step as soon as one rank fails ---
+# Launcher; override it with LAUNCH. -K terminates the step as soon as one rank fails.
 read -ra launch <<<"${LAUNCH:-srun -K --mpi=pmix}"
 out=${OUT:-tune-$SLURM_JOB_ID}
 
 mkdir -p "$out"
-rm -f "$out/busbw.png" # written last, it is the sign that the sweep is complete
+rm -f "$out/busbw.png" # written last, so it marks a complete sweep
 echo "$(date +%FT%T) job $SLURM_JOB_ID on $SLURM_JOB_NODELIST: ${launch[*]} hpcdist sweep $*"
 
-# --- gradients are float32 sums in place; every size up to 64 MiB, by factors of 4 ---
+# Measure in-place float32 sums, as used for gradients, from 1 KiB to 64 MiB in steps of 4x.
 code=0
 "${launch[@]}" hpcdist sweep --min-bytes 1KiB --max-bytes 64MiB --step-factor 4 --format wide --explain \
     --json "$out/sweep.json" --figure "$out/busbw" --tune "$out/selection.json" "$@" || code=$?
 
-# --- a launcher may return 0 though ranks were lost, so its code alone proves nothing ---
+# A launcher may return 0 after losing ranks, so also check for the last output file.
 if [ "$code" -eq 0 ] && [ ! -e "$out/busbw.png" ]; then
     code=1
 fi
 if [ "$code" -ne 0 ]; then
-    echo "$(date +%FT%T) failed with code $code; the reason stands above" >&2
+    echo "$(date +%FT%T) failed with code $code; see the messages above" >&2
     exit "$code"
 fi
 echo "$(date +%FT%T) complete; export HPCDIST_SELECTION=$out/selection.json"

@@ -92,7 +92,7 @@ def test_training_waits_for_tuning_and_uses_its_table(slurm):
     train = submit(slurm, "train.sbatch", *TWO, *after, arguments=quick, env={"HPCDIST_SELECTION": table})
     complete(slurm, tune)
     complete(slurm, train)
-    assert f"{table} says so" in (slurm.folder / f"train-{train}.out").read_text()
+    assert f"{table} selects it" in (slurm.folder / f"train-{train}.out").read_text()
     assert json.loads((slurm.folder / f"train-{train}" / "summary.json").read_text())["completed"]
 
 

@@ -40,4 +40,4 @@ def test_device_buffers_are_swept_over_every_path_that_works_and_merged_into_one
     assert ours == {(2, 1, "staged"), (2, 1, "peer"), (4, 2, "staged")}
     rules = json.loads((out / "selection.json").read_text())["rules"]
     assert {(rule["nodes"], rule["path"]) for rule in rules} == {(1, "staged"), (1, "peer"), (2, "staged")}
-    assert "path peer is left out: " in (slurm.folder / f"sweep-gpu-{job}_2.out").read_text()
+    assert "path peer is skipped: " in (slurm.folder / f"sweep-gpu-{job}_2.out").read_text()
