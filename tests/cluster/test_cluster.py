@@ -363,7 +363,7 @@ def test_a_second_network_and_a_folder_over_both(own, tmp_path):
     hpcdist(*train, "--data", f"{front}/data.h5", "--out", f"{front}/run", "--dry-run", name=own)
     for data, out, more in ((back, front, ()), (front, back, ("--preset", "server"))):
         said = hpcdist(*train, "--data", f"{data}/data.h5", "--out", f"{out}/run", *more, name=own, check=False)
-        assert said.stderr.count("over eth0, the back end; give a path behind the front end") == 1, said.stderr
+        assert said.stderr.count("--back-end interface eth0; use a path on the front-end network") == 1, said.stderr
         assert not {"run", "saved"} & {each.name for each in tmp_path.iterdir()}
     hpcdist("kill", "n2", name=own)
     hpcdist("heal", "n2", name=own)
