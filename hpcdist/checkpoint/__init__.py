@@ -1,17 +1,17 @@
-"""Checkpoints in HDF5: one directory each, committed by an atomic rename. See docs/checkpoint-format.md.
+"""Distributed checkpoints in HDF5. Each checkpoint is a directory that is committed by an atomic rename.
 
     checkpoints/
-      OWNER                    the run that may commit here: its fencing token
-      LOCK                     held while the token is checked and a name is changed
-      HISTORY                  with copies in memory: which starts went on from which step
-      step-00000120/           committed, never changed again
-        state.h5               all arrays; with several writers, an index of the shards
-        shard-0000-of-0004.h5  the rows that one writer wrote
-        manifest.json          step, facts, and for every piece of an array its place and its digest
-      step-00000140.tmp-TOKEN/     being written, or left over from a run that was killed
-      step-00000100.damaged-TOKEN/ found damaged and set aside; for a person to look at
+      OWNER                    fencing token of the only run that may commit here
+      LOCK                     locked while a run checks its token and renames a directory
+      HISTORY                  with partner copies: the step from which each restart resumed
+      step-00000120/           committed checkpoint; immutable
+        state.h5               all arrays, or an index of the shards if there are several writers
+        shard-0000-of-0004.h5  the rows written by one writer
+        manifest.json          step, user metadata (facts), and the location and checksum of every piece of an array
+      step-00000140.tmp-TOKEN/     draft directory: being written, or left over from a killed run
+      step-00000100.damaged-TOKEN/ damaged checkpoint, set aside for inspection
 
-Nothing in a checkpoint depends on the number of ranks.
+A checkpoint can be restored on any number of ranks. See docs/checkpoints.md and docs/checkpoint-format.md.
 """
 
 from typing import TYPE_CHECKING
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from hpcdist.checkpoint.restoring import restore
     from hpcdist.checkpoint.store import Store, Timing
 
-# Imported when first asked for: some need MPI, and whoever uses it must load it before HDF5, which reading loads.
+# Import lazily: some modules need MPI, and a program that uses MPI must load it before `reader` loads HDF5.
 __getattr__ = lazy(
     __name__,
     fence=("Fence", "FencedOut"),

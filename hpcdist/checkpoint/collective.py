@@ -1,21 +1,21 @@
-"""One file written by all ranks together, through parallel HDF5: h5py's mpio driver.
+"""The collective checkpoint layout: all ranks write one file through parallel HDF5 (h5py's mpio driver).
 
-Rank 0 lays the file out and reserves its room; then all ranks open it, write their rows in collective transfers, and
-close it. An error within a transfer cannot be shared: HDF5 and the MPI libraries leave the other ranks in it for ever.
-So what can fail is tried before, and a rank whose transfer fails all the same ends the job.
+Rank 0 lays out the file and preallocates it. All ranks then open it, write their rows in collective transfers, and
+close it. If a transfer fails on one rank, HDF5 and the MPI libraries leave the other ranks blocked in it. Everything
+that can fail is therefore tried beforehand, and a rank whose transfer still fails aborts the job.
 
-Transfers are collective so that the MPI library can gather rows into the stripes of a parallel file system, unless a
-hint (romio_cb_write=disable) forbids it. A rank without rows takes part with an empty selection: h5py's slicing would
-leave its call out, and the others would wait for ever.
+Collective transfers let the MPI library aggregate rows into the stripes of a parallel file system, unless the hint
+romio_cb_write=disable forbids it. A rank without rows takes part with an empty selection. This needs h5py's low-level
+API, because its slicing skips empty writes and the other ranks would hang.
 """
 
 from __future__ import annotations
 
 import ctypes
 import errno
+import logging
 import math
 import os
-import sys
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 # isort: split
-import h5py  # after mpi4py: a parallel HDF5 would load the MPI it was built with, beside the one in use
+import h5py  # after mpi4py: otherwise parallel HDF5 loads the MPI it was built with as a second library
 
 from hpcdist.checkpoint import hdf5, layout, part
 from hpcdist.checkpoint.hdf5 import ALIGNMENT, Layout
@@ -39,26 +39,30 @@ from hpcdist.mpi.library import libraries
 from hpcdist.util import watchdog
 from hpcdist.util.atomic_files import fsync
 
+logger = logging.getLogger(__name__)
+
 
 def unavailable() -> str | None:
-    """Why ranks cannot write one file together here, and what to do; None if they can."""
+    """Return why parallel HDF5 cannot be used in this process and how to fix it, or None if it can be used."""
     if not h5py.get_config().mpi:
         return (
-            f"h5py {h5py.__version__} was built without MPI, as PyPI's is. Build it on a parallel HDF5: "
-            "HDF5_MPI=ON CC=mpicc pip install --no-binary=h5py h5py (see README), or take the layout shards"
+            f"h5py {h5py.__version__} was built without MPI, as the PyPI wheels are. Rebuild it with MPI: "
+            "HDF5_MPI=ON CC=mpicc pip install --no-binary=h5py h5py (see docs/checkpoints.md), "
+            "or use the shards layout"
         )
     if len(found := libraries()) > 1:
         return (
-            f"two MPI libraries are loaded, {' and '.join(found)}. Import mpi4py.MPI before h5py; if both stay, "
-            "build h5py on an HDF5 of the MPI in use"
+            f"two MPI libraries are loaded, {' and '.join(found)}. Import mpi4py.MPI before h5py; if both remain, "
+            "build h5py against an HDF5 that uses the same MPI library as mpi4py"
         )
     return None
 
 
 def shares_of(arrays: Mapping[str, NDArray], count: int) -> list[Share]:
-    """The rows of each of `count` ranks: every array is cut for itself, since all write one array at a time.
+    """Return the row ranges that each of `count` ranks writes in the collective layout.
 
-    An array goes to no more ranks than it has stripes.
+    Each array is partitioned separately, because all ranks write one array at a time. An array is split over at most as
+    many ranks as it has 1 MiB stripes.
     """
     found: list[Share] = [{} for _ in range(count)]
     for name, values in arrays.items():
@@ -75,29 +79,30 @@ def write_collective(
     share: Share,
     hints: Mapping[str, str] | None = None,
 ) -> Part:
-    """Write one new file with all arrays, durably, each rank its rows, and read them back. Collective.
+    """Write all arrays to one new HDF5 file, fsync it, and verify it by reading it back. Collective over `comm`.
+
+    If a transfer fails and `comm` has more than one rank, the job is aborted and the file is never committed.
 
     Args:
-        path: The file.
-        comm: Ranks that write, on nodes that all see `path`.
+        path: The file to create. It must be visible to all ranks.
+        comm: The ranks that write.
         arrays: Arrays by name, equal on all ranks.
-        share: Rows that this rank writes; together the ranks' are every row once.
-        hints: For MPI's files, such as striping_factor and striping_unit (bytes), which count when a file is made.
+        share: The rows that this rank writes. The shares of all ranks must cover every row exactly once.
+        hints: MPI-IO hints, such as striping_factor and striping_unit (bytes), which apply when the file is created.
 
     Returns:
-        This rank's pieces; rank 0's part has the size of the file.
+        The pieces that this rank wrote. Rank 0's result also holds the file size.
 
     Raises:
-        AgreedError: on all ranks, if there is no room, or one cannot open the file or read its rows back; on a rank
-            alone, if a transfer fails. One that fails on one of several ends the job, and the file is part of no
-            checkpoint.
+        AgreedError: On all ranks, if the disk is full or a rank cannot open the file or read its rows back. With a
+            single rank, also if a transfer fails.
     """
     info = MPI.Info.Create(dict(hints or {}))
     with ExitStack() as stack:
         stack.callback(info.Free)
         placed: Layout = on_root(comm, lambda: _prepare(path, hdf5.lay_out(arrays), info))
         file = on_all(comm, lambda: h5py.File(path, "r+", driver="mpio", comm=comm, info=info))
-        with _ending_job(comm, path, file):
+        with _abort_on_error(comm, path, file):
             _write_rows(comm, file, arrays, share)
     on_all(comm, lambda: _make_durable(path, placed.nbytes))
     pieces = on_all(comm, lambda: {name: _read_back(path, placed, name, arrays[name], *share[name]) for name in share})
@@ -105,7 +110,7 @@ def write_collective(
 
 
 def _prepare(path: Path, placed: Layout, info: MPI.Info) -> Layout:
-    """Make the file, with HDF5's structures and with room for the arrays."""
+    """Create the file, preallocate it and write the HDF5 metadata. Return the layout without the metadata bytes."""
     MPI.File.Open(MPI.COMM_SELF, str(path), MPI.MODE_CREATE | MPI.MODE_EXCL | MPI.MODE_WRONLY, info).Close()
     with open(path, "r+b") as file:
         _reserve(file.fileno(), path, placed.nbytes)
@@ -117,7 +122,7 @@ def _prepare(path: Path, placed: Layout, info: MPI.Info) -> Layout:
 
 
 def _reserve(descriptor: int, path: Path, nbytes: int) -> None:
-    """Take room on the disk. Python's own call would write into every block where the file system cannot do it."""
+    """Preallocate disk space. Avoids `os.posix_fallocate`, which writes to every block where fallocate is missing."""
     fallocate = ctypes.CDLL(None, use_errno=True).fallocate
     fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
     code = ctypes.get_errno() if fallocate(descriptor, 0, 0, nbytes) else 0
@@ -125,22 +130,22 @@ def _reserve(descriptor: int, path: Path, nbytes: int) -> None:
         disk = os.statvfs(path)
         code = errno.ENOSPC if disk.f_bavail * disk.f_frsize < nbytes else 0
     if code:
-        why = f"{os.strerror(code)}; there is no room for {nbytes} bytes, earlier checkpoints are as they were"
+        why = f"{os.strerror(code)}; cannot allocate {nbytes} bytes; earlier checkpoints are unaffected"
         raise OSError(code, why, str(path))
 
 
 @contextmanager
-def _ending_job(comm: MPI.Intracomm, path: Path, file: h5py.File) -> Iterator[None]:
-    """End the job if the block fails, as ranks that are in the same transfer cannot be called back from it."""
+def _abort_on_error(comm: MPI.Intracomm, path: Path, file: h5py.File) -> Iterator[None]:
+    """Abort the job if the block raises, because the other ranks cannot be released from a collective transfer."""
     try:
         yield
     except Exception as error:
-        text = f"{path} cannot be written: {error}; earlier checkpoints are as they were"
+        text = f"{path} cannot be written: {error}; earlier checkpoints are unaffected"
         if comm.size == 1:
-            with suppress(Exception):  # it may fail in the same way
+            with suppress(Exception):  # closing may fail for the same reason
                 file.close()
             raise AgreedError(text) from error
-        print(f"hpcdist: rank {comm.rank} ends the job, as others wait for it: {text}", file=sys.stderr, flush=True)
+        logger.critical("hpcdist: rank %d aborts the job because other ranks are waiting for it: %s", comm.rank, text)
         MPI.COMM_WORLD.Abort(1)
 
 
@@ -157,7 +162,7 @@ def _write_rows(comm: MPI.Intracomm, file: h5py.File, arrays: Mapping[str, NDArr
 
 
 def _transfers(comm: MPI.Intracomm, arrays: Mapping[str, NDArray], share: Share) -> Iterator[tuple[str, int, int]]:
-    """Array, first row and row after the last of every transfer; all ranks have as many of each array."""
+    """Yield (array name, start row, stop row) per transfer, padded so that all ranks make equally many. Collective."""
     most = {name: max(1, layout.PIECE // max(1, row_nbytes(values))) for name, values in arrays.items()}
     own = {name: share.get(name, (0, 0)) if values.size else (0, 0) for name, values in arrays.items()}
     counts = np.array([math.ceil((end - first) / most[name]) for name, (first, end) in own.items()], np.int64)
@@ -168,7 +173,7 @@ def _transfers(comm: MPI.Intracomm, arrays: Mapping[str, NDArray], share: Share)
 
 
 def _write(data: h5py.h5d.DatasetID, values: NDArray, start: int, stop: int, how: h5py.h5p.PropDXID) -> None:
-    """Write rows start .. stop - 1, if any, in a transfer of all ranks."""
+    """Write rows [start, stop) in one collective transfer. The range may be empty."""
     own = np.asarray(rows_of(values, start, stop), order="C")
     there = data.get_space()
     here = h5py.h5s.create_simple(own.shape) if own.ndim else there.copy()
@@ -181,16 +186,16 @@ def _write(data: h5py.h5d.DatasetID, values: NDArray, start: int, stop: int, how
 
 
 def _make_durable(path: Path, nbytes: int) -> None:
-    """Have what this node wrote on disk. It may be other ranks' rows, given to it by MPI, so every rank does this."""
+    """Fsync the file and check its size. All ranks must call this, since MPI-IO may route rows through any rank."""
     fsync(path)
     if (found := path.stat().st_size) != nbytes:
-        raise OSError(errno.EIO, f"it has {found} bytes, {nbytes} were written", str(path))
+        raise OSError(errno.EIO, f"the file has {found} bytes, but {nbytes} were written", str(path))
 
 
 def _read_back(
     path: Path, placed: Layout, name: str, values: NDArray, first: int, end: int
 ) -> tuple[layout.Piece, ...]:
-    """The pieces of this rank's rows, seen to be in the file, as Open MPI's own file layer loses errors of a write."""
+    """Verify this rank's rows in the file and return their pieces. Open MPI's ompio layer can lose write errors."""
     own = np.asarray(rows_of(values, first, end), order="C")
     pieces = tuple(part.pieces_of(path.name, own, first, end))
     if name in placed.offsets:

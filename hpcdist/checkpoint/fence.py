@@ -1,8 +1,8 @@
-"""Fencing: only the run that took a directory last may change what is in it.
+"""Fencing: only the run that most recently claimed a checkpoint directory may modify it.
 
-A rank can outlive its killed launcher and still be writing when the next job has begun. So each run leaves a
-token in the directory when it starts, and whoever wants to commit must find its own token there, under a
-lock. This is the fencing token of M. Kleppmann, "How to do distributed locking", 2016.
+A rank can survive its killed launcher and still be writing after the next job has started. Each run therefore writes
+a token into the directory at start-up, and checks under a lock that the token is still its own before it commits.
+This is the fencing token of M. Kleppmann, "How to do distributed locking", 2016.
 """
 
 from __future__ import annotations
@@ -20,15 +20,26 @@ from pathlib import Path
 from hpcdist.util.atomic_files import fsync, opened, write_text
 
 OWNER, LOCK = "OWNER", "LOCK"
-PATIENCE = 60.0  # seconds; the lock is held only for a rename
+PATIENCE = 60.0  # lock timeout in seconds; the lock is normally held only for a rename
 
 
 class FencedOut(RuntimeError):
-    """Another run has taken the directory; this one may no longer change it."""
+    """Raised when another run has claimed the checkpoint directory, so this run may no longer modify it."""
 
 
 class Fence:
-    """A run's claim on a checkpoint directory; making one takes the directory from whoever had it."""
+    """A run's exclusive claim on a checkpoint directory. Creating a fence revokes the previous owner's claim.
+
+    Args:
+        directory: The checkpoint directory. It is created if missing, and its file system must support flock.
+
+    Attributes:
+        token: The random fencing token that this run wrote to the OWNER file.
+
+    Raises:
+        TimeoutError: Another process held the directory's lock for 60 s.
+        OSError: The directory cannot be written or locked.
+    """
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -40,31 +51,31 @@ class Fence:
 
     @contextmanager
     def held(self) -> Iterator[None]:
-        """Hold the directory: within the block it is ours, and no other run can take it.
+        """Lock the directory and check that this run still owns it. No other run can claim it inside the block.
 
         Raises:
-            FencedOut: another run has taken it.
+            FencedOut: Another run has claimed the directory.
         """
         with lock(self.directory):
             owner = json.loads((self.directory / OWNER).read_text(encoding="utf-8"))
             if owner["token"] != self.token:
                 raise FencedOut(
                     f"{self.directory} has been taken over by another run (process {owner['process']} on "
-                    f"{owner['host']}, job {owner['job']}, since {owner['time']}), so this one must end; "
-                    "if both are wanted, give each its own --checkpoint-dir"
+                    f"{owner['host']}, job {owner['job']}, since {owner['time']}), so this run must stop; "
+                    "to run both, give each its own --checkpoint-dir"
                 )
             yield
 
 
 def job_of(environment: Mapping[str, str]) -> str:
-    """The number of the Slurm job, or "none"; of a task of an array the one that means no other task, "12_3"."""
+    """Return the Slurm job ID, or "none" outside Slurm. An array task gets its unambiguous form, such as "12_3"."""
     if "SLURM_ARRAY_JOB_ID" in environment:
         return f"{environment['SLURM_ARRAY_JOB_ID']}_{environment['SLURM_ARRAY_TASK_ID']}"
     return environment.get("SLURM_JOB_ID", "none")
 
 
 def identity() -> dict[str, str | int]:
-    """Who we are, for people to read."""
+    """Return this process's host, PID, Slurm job ID and the current time, for the OWNER file."""
     return {
         "host": socket.gethostname(),
         "process": os.getpid(),
@@ -75,26 +86,26 @@ def identity() -> dict[str, str | int]:
 
 @contextmanager
 def lock(directory: Path, patience: float = PATIENCE) -> Iterator[None]:
-    """Hold the lock of `directory`; the kernel gives it back if we die.
+    """Hold the flock on the directory's LOCK file. The kernel releases it if the process dies.
 
     Raises:
-        TimeoutError: another process has held it for `patience` seconds.
-        OSError: the file system knows no locks.
+        TimeoutError: The lock was not acquired within `patience` seconds.
+        OSError: The file system does not support locks.
     """
     with opened(directory / LOCK, os.O_RDWR | os.O_CREAT) as descriptor:
         deadline = time.monotonic() + patience
         while not acquired(descriptor, directory):
             if time.monotonic() > deadline:
                 raise TimeoutError(
-                    f"{directory / LOCK}: another process has held this lock for {patience:g} s, though it "
-                    "is needed only for moments; is a run stopped or stuck? fuser -v shows which"
+                    f"{directory / LOCK}: another process has held this lock for {patience:g} s; "
+                    "a run may be suspended or hung. Run fuser -v on the file to find the process"
                 )
             time.sleep(0.02)
         yield
 
 
 def acquired(descriptor: int, directory: Path) -> bool:
-    """Try once to lock."""
+    """Try to take the lock without blocking, and return whether that succeeded."""
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -102,7 +113,7 @@ def acquired(descriptor: int, directory: Path) -> bool:
     except OSError as error:
         raise OSError(
             error.errno,
-            f"{directory}: the file system cannot lock files ({error.strerror}), so two runs could not be "
-            "kept apart; put --checkpoint-dir on one that can (Lustre: mounted with -o flock)",
+            f"{directory}: the file system cannot lock files ({error.strerror}), so concurrent runs cannot be "
+            "excluded; put --checkpoint-dir on a file system that supports flock (Lustre: mount with -o flock)",
         ) from error
     return True

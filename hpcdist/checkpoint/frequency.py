@@ -1,29 +1,28 @@
-"""How often to save: every so many steps, or as their measured cost and the failures of the machine ask for.
+"""The checkpoint interval: fixed, or derived from the measured cost of a save and the mean time between failures.
 
 J. W. Young, "A first order approximation to the optimum checkpoint interval", Communications of the ACM 17 (1974): with
-failures every M seconds on average and checkpoints that each cost C seconds, the least time is lost if there are
-sqrt(2 C M) seconds between them. J. T. Daly (2006) has higher orders, which matter only where C is no longer small
-beside M.
+a failure every M seconds on average and a cost of C seconds per checkpoint, an interval of sqrt(2 C M) seconds loses
+the least time. The higher-order terms of J. T. Daly (2006) matter only when C is not small compared with M.
 """
 
 from __future__ import annotations
 
 import math
 
-FIRST = 10  # steps until the first checkpoint, while nothing is known of their cost
+FIRST = 10  # steps until the first checkpoint of an adaptive interval, before any cost has been measured
 
 
 class Frequency:
-    """When a run saves; all ranks must tell it the same.
+    """Decides at which steps a run saves a checkpoint. All ranks must call it with the same values.
 
     Args:
-        every: Steps between checkpoints; 0 if the next two are to decide.
-        budget: Share of the run's time that checkpoints may take, 0 for any.
-        mtbf: Seconds between failures, 0 if there are none.
+        every: Steps between checkpoints, or 0 to derive the interval from `budget` and `mtbf`.
+        budget: Maximum fraction of the run time to spend on checkpoints, or 0 for no limit.
+        mtbf: Mean time between failures in seconds, or 0 to ignore failures.
 
     Attributes:
-        on: Whether it saves at all before the run is asked to stop.
-        adapts: Whether it wants to be told what a save took.
+        on: Whether periodic checkpoints are enabled.
+        adapts: Whether the interval is adaptive, so that the caller should call `adapt` after each save.
     """
 
     def __init__(self, every: int = 0, budget: float = 0.0, mtbf: float = 0.0) -> None:
@@ -34,29 +33,29 @@ class Frequency:
         self._saved = 0
 
     def begin(self, step: int) -> None:
-        """The run begins with `step` steps done."""
+        """Set the step at which the run starts or resumes."""
         self._saved = step - step % self._every if not self.adapts else step
 
     def due(self, step: int) -> bool:
-        """Whether to save after `step` steps."""
+        """Return whether a checkpoint is due after `step` steps."""
         return self.on and step >= self._saved + self._every
 
     def saved(self, step: int) -> None:
-        """Note a save after `step` steps."""
+        """Record that a checkpoint was saved after `step` steps."""
         self._saved = step
 
     def adapt(self, cost: float, seconds_per_step: float, least: float = 0.0) -> None:
-        """Choose anew how many steps lie between two checkpoints.
+        """Recompute the number of steps between checkpoints from the latest measurements.
 
         Args:
-            cost: Seconds for which the last save held the run up.
-            seconds_per_step: Of the steps since the one before.
-            least: Seconds until a save is committed, before which the next had to wait.
+            cost: Seconds for which the last save blocked training.
+            seconds_per_step: Mean step time since the previous save.
+            least: Minimum interval in seconds: the time a save takes to commit, since the next save would wait for it.
         """
         self._every = max(1, math.ceil(max(self.interval(cost), least) / seconds_per_step))
 
     def interval(self, cost: float) -> float:
-        """Seconds between two checkpoints that each cost `cost` seconds; the budget is kept whatever may fail."""
+        """Return the interval in seconds for saves that cost `cost` seconds: Young's, or longer to meet the budget."""
         within_budget = cost / self.budget if self.budget else 0.0
         young = math.sqrt(2 * cost * self.mtbf)
         return max(within_budget, young)

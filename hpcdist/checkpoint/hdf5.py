@@ -1,9 +1,8 @@
-"""HDF5 files that are laid out by HDF5 and written by us.
+"""Write HDF5 files with plain system calls, using the HDF5 library only to compute their layout.
 
-HDF5 crashes the process if a disk becomes full while it has a file open on it, and it holds Python's lock while it
-writes. So it only ever sees a file that is kept in memory, into which it writes its own structures, a few kilobytes;
-of the arrays it says at which byte of the file they belong. Structures and arrays are then written by plain calls of
-the operating system, at the speed of the file system, beside other threads.
+HDF5 crashes the process if the disk fills up while a file is open, and it holds the GIL while it writes. It therefore
+only sees an in-memory file, into which it writes a few kilobytes of metadata and in which it assigns each array an
+offset. Metadata and arrays are then written with pwrite, at file system speed and concurrently with other threads.
 """
 
 from __future__ import annotations
@@ -30,18 +29,18 @@ from hpcdist.util.atomic_files import opened
 
 ALIGNMENT = 1 << 20  # bytes: arrays start on stripes of a parallel file system
 OPTIONS: dict[str, Any] = {
-    "libver": ("v108", "v110"),  # HDF5 1.10 can read it
+    "libver": ("v108", "v110"),  # readable by HDF5 1.10
 }
 ALIGNED: dict[str, Any] = {"alignment_threshold": ALIGNMENT >> 4, "alignment_interval": ALIGNMENT}
-CHUNK = 1 << 20  # bytes of a chunk that is compressed as a whole, or one row
-BLOCK = 4 << 20  # bytes written by one call: in the processor's cache still if they were just read, and few calls
-SLICE, LEAST = 0.02, 4096  # seconds, and bytes at least, that are written at a time at a given rate
-BEHIND = 0.1  # seconds that are caught up with
-WINDOW = 4  # blocks of a file on their way to the disk, enough to keep it busy
+CHUNK = 1 << 20  # maximum bytes per compressed chunk; a chunk holds at least one row
+BLOCK = 4 << 20  # bytes per write call: few calls, yet still in the CPU cache after checksumming
+SLICE, LEAST = 0.02, 4096  # a rate-limited write covers SLICE seconds, and at least LEAST bytes
+BEHIND = 0.1  # seconds of backlog that a rate-limited writer may catch up in a burst
+WINDOW = 4  # blocks under writeback at a time, enough to keep the disk busy
 
 
 class Structures(io.RawIOBase):
-    """A file in memory that holds what was written to it, and nothing in between."""
+    """A sparse in-memory file that captures the HDF5 metadata. Only the written byte ranges are stored."""
 
     def __init__(self) -> None:
         self.written: dict[int, bytes] = {}  # offset -> bytes
@@ -49,24 +48,24 @@ class Structures(io.RawIOBase):
         self._at = 0
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        """Move; see io.RawIOBase."""
+        """Move the file position, as `io.RawIOBase.seek` does."""
         self._at = offset + {os.SEEK_SET: 0, os.SEEK_CUR: self._at, os.SEEK_END: self.nbytes}[whence]
         return self._at
 
     def tell(self) -> int:
-        """The position."""
+        """Return the file position."""
         return self._at
 
     def write(self, raw: Any) -> int:
-        """Keep `raw`, on top of what was there."""
-        before = self.written.pop(self._at, b"")  # the later of two is to be written later
+        """Store `raw` at the current position, overwriting earlier data."""
+        before = self.written.pop(self._at, b"")  # reinsert, so that dict order is write order
         self.written[self._at] = bytes(raw) + before[len(raw) :]
         self._at += len(raw)
         self.nbytes = max(self.nbytes, self._at)
         return len(raw)
 
     def readinto(self, buffer: Any) -> int:
-        """Fill `buffer` from what was written; in between there are zeros."""
+        """Fill `buffer` from the current position. Unwritten ranges read as zeros."""
         view = memoryview(buffer)
         view[:] = bytes(len(view))
         for offset, raw in self.written.items():
@@ -77,25 +76,32 @@ class Structures(io.RawIOBase):
         return len(view)
 
     def truncate(self, nbytes: int | None = None) -> int:
-        """Set the length."""
+        """Set the file size to `nbytes`, or to the current position."""
         self.nbytes = self._at if nbytes is None else nbytes
         return self.nbytes
 
 
 @dataclass(frozen=True)
 class Layout:
-    """Where all bytes of a file belong: HDF5's own, and the first byte of each array that is stored as it is."""
+    """The byte layout of an HDF5 file: metadata by offset, the offset of each uncompressed array, and the file size."""
 
     structures: Mapping[int, bytes]
     offsets: Mapping[str, int]
     nbytes: int
 
 
-def lay_out(arrays: Mapping[str, NDArray], compression: str = "none") -> Layout:
-    """The layout of a file that holds these arrays, contiguous and aligned, or compressed among the structures."""
+def lay_out(
+    arrays: Mapping[str, Any], compression: str = "none", attributes: Mapping[str, Any] | None = None
+) -> Layout:
+    """Compute the layout of an HDF5 file that holds `arrays`.
+
+    Uncompressed arrays are contiguous and aligned. Compressed arrays are included in `Layout.structures`, and so
+    are the file's `attributes`. Of uncompressed arrays, only `shape` and `dtype` are used.
+    """
     memory = Structures()
     offsets = {}
     with h5py.File(memory, "w", **OPTIONS, **(ALIGNED if compression == "none" else {})) as file:
+        file.attrs.update(attributes or {})
         for name, values in arrays.items():
             if compression == "gzip" and values.ndim and values.size:
                 _compress(file, name, values)
@@ -105,7 +111,7 @@ def lay_out(arrays: Mapping[str, NDArray], compression: str = "none") -> Layout:
 
 
 def _reserve(file: h5py.File, name: str, values: NDArray) -> int | None:
-    """Make a data set and let HDF5 find room for it, but write nothing into it; its first byte, if it has any."""
+    """Create and allocate a dataset without writing to it. Return its file offset, or None if it is empty."""
     how = h5py.h5p.create(h5py.h5p.DATASET_CREATE)
     how.set_layout(h5py.h5d.CONTIGUOUS)
     how.set_alloc_time(h5py.h5d.ALLOC_TIME_EARLY)
@@ -118,13 +124,13 @@ def _reserve(file: h5py.File, name: str, values: NDArray) -> int | None:
 
 
 def _compress(file: h5py.File, name: str, values: NDArray) -> None:
-    """Make a data set of chunks, which are shuffled and deflated here, since zlib lets other threads run."""
+    """Create a chunked gzip dataset. Chunks are shuffled and deflated here, because zlib releases the GIL."""
     row = values[:1].nbytes
     shape = (max(1, min(len(values), CHUNK // row)), *values.shape[1:])
     data = file.create_dataset(name, values.shape, values.dtype, chunks=shape, shuffle=True, compression=1)
     for start in range(0, len(values), shape[0]):
         chunk = values[start : start + shape[0]]
-        if len(chunk) < shape[0]:  # HDF5 wants the last one whole
+        if len(chunk) < shape[0]:  # HDF5 requires the last chunk to be full size
             chunk = np.concatenate([chunk, np.zeros((shape[0] - len(chunk), *shape[1:]), values.dtype)])
         shuffled = np.ascontiguousarray(chunk).reshape(-1, 1).view(np.uint8).T.tobytes()
         data.id.write_direct_chunk((start, *[0] * (values.ndim - 1)), zlib.compress(shuffled, 1))
@@ -134,23 +140,23 @@ Block = tuple[int, memoryview]  # offset in the file, bytes
 
 
 def write(path: Path, layout: Layout, arrays: Mapping[str, NDArray]) -> None:
-    """Write a new HDF5 file of this layout with the arrays that it was made for, durably.
+    """Write and fsync a new HDF5 file. `layout` must have been computed for `arrays`.
 
     Raises:
-        OSError: naming the file.
+        OSError: The file cannot be written. The error includes the path.
     """
     write_blocks(path, layout, (block for name, at in layout.offsets.items() for block in blocks_of(arrays[name], at)))
 
 
 def blocks_of(values: NDArray, offset: int) -> Iterator[Block]:
-    """An array's bytes in C order, in blocks that lie one after the other from `offset` on."""
+    """Yield an array's bytes in C order as consecutive (file offset, bytes) blocks, starting at `offset`."""
     raw = np.ascontiguousarray(values).reshape(-1).view(np.uint8).data
     for start in range(0, len(raw), BLOCK):
         yield offset + start, raw[start : start + BLOCK]
 
 
 def _paced(blocks: Iterable[Block], rate: int) -> Iterator[Block]:
-    """Blocks at so many bytes a second, evenly, in small parts; as they are if that is 0."""
+    """Yield the blocks in small slices, throttled to `rate` bytes per second. A rate of 0 means no limit."""
     if not rate:
         yield from blocks
         return
@@ -164,14 +170,14 @@ def _paced(blocks: Iterable[Block], rate: int) -> Iterator[Block]:
 
 
 def write_blocks(path: Path, layout: Layout, blocks: Iterable[Block], rate: int = 0) -> None:
-    """Write a new HDF5 file of this layout, durably; `blocks` are the bytes of its arrays.
+    """Write and fsync a new HDF5 file from its layout and the `blocks` of its array data.
 
-    At most `rate` bytes are written in a second, unless that is 0.
+    `rate` limits the write rate in bytes per second; 0 means no limit.
 
     Raises:
-        OSError: naming the file.
+        OSError: The file cannot be written. The error includes the path.
     """
-    structures = ((offset, memoryview(raw)) for offset, raw in layout.structures.items())  # with what was compressed
+    structures = ((offset, memoryview(raw)) for offset, raw in layout.structures.items())  # includes compressed data
     with _named(path, layout.nbytes), opened(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL) as descriptor:
         window = _Window(descriptor)
         for offset, raw in _paced(chain(blocks, structures), rate):
@@ -181,38 +187,38 @@ def write_blocks(path: Path, layout: Layout, blocks: Iterable[Block], rate: int 
         os.fsync(descriptor)
 
 
-Range = tuple[int, int]  # first byte of a file, and the first behind
+Range = tuple[int, int]  # byte range [start, end) of a file
 
 
 class _Window:
-    """The last of what was written of a file is on its way to the disk; what came before has left the page cache.
+    """A sliding writeback window: recent blocks are being flushed, and older blocks are dropped from the page cache.
 
-    So the disk is busy all the time; by itself it would begin at the fsync. And the cache holds little of a file that
-    nobody is going to read: to find memory for all of it can take longer than to write it.
+    Early writeback keeps the disk busy, which would otherwise idle until the fsync. Dropping pages matters because
+    allocating page cache for a whole file can take longer than writing it.
     """
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
-        self._collected: Range | None = None  # written, but too little to begin with
-        self._on_their_way: deque[Range] = deque()
+        self._collected: Range | None = None  # written, but still too small to start writeback
+        self._in_flight: deque[Range] = deque()
 
     def add(self, offset: int, nbytes: int) -> None:
-        """Let the disk begin with bytes that were written, and wait for those of some time ago."""
+        """Start writeback of a written range, and wait for the oldest range if the window is full."""
         first, end = self._collected or (offset, offset)
         part = min(first, offset), max(end, offset + nbytes)
         self._collected = part if part[1] - part[0] < BLOCK else None
         if self._collected:
             return
         self._sync(part, SYNC_FILE_RANGE_WRITE)
-        self._on_their_way.append(part)
-        if len(self._on_their_way) > WINDOW:
-            self._finish(self._on_their_way.popleft())
+        self._in_flight.append(part)
+        if len(self._in_flight) > WINDOW:
+            self._finish(self._in_flight.popleft())
 
     def _finish(self, part: Range) -> None:
-        """Wait until a part is on the disk, and drop it from the cache."""
+        """Wait until a range is on disk, then drop it from the page cache."""
         self._sync(part, SYNC_FILE_RANGE_WAIT_BEFORE | SYNC_FILE_RANGE_WRITE | SYNC_FILE_RANGE_WAIT_AFTER)
         first, end = part
-        with suppress(OSError):  # it is no more than advice
+        with suppress(OSError):  # fadvise is only a hint
             os.posix_fadvise(self._descriptor, first, end - first, os.POSIX_FADV_DONTNEED)
 
     def _sync(self, part: Range, how: int) -> None:
@@ -220,7 +226,7 @@ class _Window:
         if _sync_file_range(self._descriptor, first, end - first, how) == 0:
             return
         number = ctypes.get_errno()
-        if number in OF_THE_DISK:  # which is told once: not again by fsync
+        if number in OF_THE_DISK:  # the kernel reports a write error once, so fsync would not repeat it
             raise OSError(number, os.strerror(number))
 
 
@@ -231,16 +237,16 @@ def _write_at(descriptor: int, offset: int, raw: memoryview) -> None:
 
 
 SYNC_FILE_RANGE_WAIT_BEFORE, SYNC_FILE_RANGE_WRITE, SYNC_FILE_RANGE_WAIT_AFTER = 1, 2, 4
-OF_THE_DISK = (errno.EIO, errno.ENOSPC, errno.EDQUOT)  # and not of a system where sync_file_range cannot be called
+OF_THE_DISK = (errno.EIO, errno.ENOSPC, errno.EDQUOT)  # real I/O errors; others mean sync_file_range is unavailable
 _sync_file_range = ctypes.CDLL(None, use_errno=True).sync_file_range
 _sync_file_range.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
 
 
 @contextmanager
 def _named(path: Path, nbytes: int) -> Iterator[None]:
-    """Name the file, which Python leaves out if it was open already when the disk became full."""
+    """Add the path to an `OSError`. Python omits it from errors on an open file, such as a full disk."""
     try:
         yield
     except OSError as error:
-        why = f"{error.strerror}; {nbytes} bytes could not be written, earlier checkpoints are as they were"
+        why = f"{error.strerror}; {nbytes} bytes could not be written; earlier checkpoints are unaffected"
         raise OSError(error.errno or errno.EIO, why, str(path)) from error

@@ -1,7 +1,7 @@
-"""Which history the checkpoints of a directory belong to, and which start of the run began at which step.
+"""The HISTORY file: a log of a run's restarts, used to recognize stale partner copies.
 
-Copies of a state are kept outside the directory, too, on nodes that a later start may not have seen. What a start has
-left there counts only if no later one has gone another way since; and what is begun anew is another history.
+Partner copies live on nodes that a later restart may not have included. A copy is stale if a later restart resumed
+from an earlier step, because the run has diverged from it. A run that starts from scratch gets a new history ID.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ HISTORY = "HISTORY"
 
 
 def history_of(fence: Fence, anew: bool) -> tuple[str, str]:
-    """The name of the history before, empty if there was none, and of the one from now on.
+    """Return the directory's previous history ID (empty if it had none) and the ID to use from now on.
 
     Args:
-        fence: The claim on the directory.
-        anew: Whether a run is begun, instead of going on.
+        fence: The claim on the checkpoint directory.
+        anew: Whether to start a new history instead of continuing the existing one.
 
     Raises:
-        FencedOut: another run has taken the directory.
+        FencedOut: Another run has claimed the directory.
     """
     with fence.held():
         before = _read(fence.directory / HISTORY)
@@ -37,10 +37,10 @@ def history_of(fence: Fence, anew: bool) -> tuple[str, str]:
 
 
 def note_start(fence: Fence, step: int) -> None:
-    """Note that this start goes on from `step`.
+    """Record in the HISTORY file, if it exists, that this launch of the run resumes from `step`.
 
     Raises:
-        FencedOut: another run has taken the directory.
+        FencedOut: Another run has claimed the directory.
     """
     with fence.held():
         history = _read(fence.directory / HISTORY)
@@ -50,7 +50,10 @@ def note_start(fence: Fence, step: int) -> None:
 
 
 def given_up(fence: Fence, token: str, step: int) -> bool:
-    """Whether a start that came after the one with this token went on from before `step`, so that it counts no more."""
+    """Return whether the state that launch `token` saved at `step` is stale.
+
+    It is stale if a later launch resumed from an earlier step, or if the HISTORY file does not list the token.
+    """
     history = _read(fence.directory / HISTORY) or {"starts": []}
     tokens = [start[0] for start in history["starts"]]
     if token not in tokens:

@@ -1,4 +1,4 @@
-"""Arrays on a device, on their way to and from host memory; arrays that are there already are used where they are."""
+"""Staging of device arrays through host memory for saving and restoring. Host arrays are restored in place."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ from hpcdist.device import Event, accelerator_of
 
 
 def raw(values: NDArray) -> NDArray[np.uint8]:
-    """The bytes of a contiguous array, as a view."""
+    """Return a flat uint8 view of a contiguous array."""
     return values.reshape(-1).view(np.uint8)
 
 
 def in_host(values: Any) -> NDArray:
-    """The array, or a copy of it if it is on a device; of the same dtype."""
+    """Return a host copy of a device array, with the same dtype. A host array is returned unchanged."""
     device = accelerator_of(values)
     return device.get(values).view(values.dtype) if device else values
 
 
 class Snapshot:
-    """Copies of rows in host memory, which is kept for the next ones, as new memory takes twice as long.
+    """Host copies of the arrays to save. The buffers are reused, because copying to fresh memory takes twice as long.
 
     Attributes:
-        memory: the last copies, by name.
+        memory: The most recent copies, by array name.
     """
 
     def __init__(self) -> None:
@@ -35,7 +35,7 @@ class Snapshot:
         self.memory: dict[str, NDArray] = {}
 
     def take(self, rows: Mapping[str, Any]) -> Mapping[str, NDArray]:
-        """Copies of these rows; complete when this returns, and good until the next are taken."""
+        """Copy `rows` to host memory and wait for the copies. They stay valid until the next call."""
         kinds = [(name, values.shape, values.dtype, accelerator_of(values)) for name, values in rows.items()]
         if kinds != self._kinds:
             self.memory = {name: _memory_for(values) for name, values in rows.items()}
@@ -47,7 +47,7 @@ class Snapshot:
 
 
 def _memory_for(values: Any) -> NDArray:
-    """Host memory for a copy; a device copies by itself where it is page-locked."""
+    """Allocate a host buffer for a copy of `values`. For a device array it is pinned, which allows DMA."""
     device = accelerator_of(values)
     if device is None or not values.size:
         return np.empty(values.shape, values.dtype)
@@ -55,13 +55,13 @@ def _memory_for(values: Any) -> NDArray:
 
 
 def _copy(name: str, memory: NDArray, values: Any) -> Event | None:
-    """Copy an array; from a device, behind what the caller has it do, and until the event."""
+    """Copy `values` into `memory`. For a device array, enqueue the copy on the current stream and return its event."""
     device = accelerator_of(values)
     if device is None:
         np.copyto(memory, values)
         return None
     if not values.flags.c_contiguous:
-        raise ValueError(f"{name} is on a device and has gaps; save a contiguous copy of it")
+        raise ValueError(f"{name} is a device array that is not C-contiguous; save a contiguous copy of it")
     stream = device.current()
     if values.size:
         stream.copy(memory, values)
@@ -69,25 +69,25 @@ def _copy(name: str, memory: NDArray, values: Any) -> Event | None:
 
 
 class Landing:
-    """Host memory in which pieces of arrays arrive, and out of which those on a device are filled."""
+    """Destination buffers for restored pieces: the target array itself, or a host staging buffer for a device array."""
 
     def __init__(self, into: Mapping[str, Any]) -> None:
         self._into = into
         self._held: dict[tuple[str, int], NDArray] = {}
 
     def memory(self, name: str, piece: Piece) -> NDArray:
-        """Where to put the rows of a piece; the same memory until they are delivered."""
+        """Return the host buffer for a piece's rows. The buffer stays the same until `deliver` is called."""
         rows = rows_of(self._into[name], piece.start, piece.stop)
         if accelerator_of(rows) is None:
             return rows
         return self._held.setdefault((name, piece.start), np.empty(rows.shape, rows.dtype))
 
     def nbytes(self, name: str, piece: Piece) -> int:
-        """Bytes of a piece."""
+        """Return the size of a piece in bytes."""
         return int(rows_of(self._into[name], piece.start, piece.stop).nbytes)
 
     def deliver(self, name: str, piece: Piece) -> None:
-        """Let the array have the rows that have arrived."""
+        """Copy a staged piece to its device array and release the buffer. Does nothing for a host array."""
         held = self._held.pop((name, piece.start), None)
         rows = rows_of(self._into[name], piece.start, piece.stop)
         device = accelerator_of(rows)
@@ -96,5 +96,5 @@ class Landing:
 
 
 def writable(values: Any) -> bool:
-    """Whether an array can be read into: contiguous, and not read-only, which no array on a device is."""
+    """Return whether an array is C-contiguous and writable. Device arrays are never read-only."""
     return values.flags.c_contiguous and (accelerator_of(values) is not None or values.flags.writeable)

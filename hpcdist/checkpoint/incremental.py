@@ -1,8 +1,7 @@
-"""Pieces that have not changed since the last checkpoint are not written again, where that pays.
+"""Incremental checkpoints: pieces that are unchanged since the previous checkpoint are hard-linked, not rewritten.
 
-The file that holds them gets a second name, by a hard link in the new checkpoint. So a checkpoint still has all its
-files in its own directory, and an older one can be removed at any time; but damage to such a file is damage to all
-checkpoints that share it.
+The file that holds them is linked into the new checkpoint. Every checkpoint thus has all its files in its own
+directory, and older ones can be removed at any time. Damage to a linked file affects all checkpoints that share it.
 """
 
 from __future__ import annotations
@@ -19,33 +18,33 @@ from numpy.typing import NDArray
 
 from hpcdist.checkpoint.layout import Piece, digest
 
-MOST = 2  # bytes of files that are kept, for each byte of a piece: so much of what has changed may be kept along
-PAYS = 0.5  # share of a writer's bytes that must be unchanged
-SLACK = 4 << 20  # bytes that HDF5 may take itself, for alignment
-HEAD = 64 << 10  # bytes of a piece that are looked at first: where they have changed, no more needs to be known
+MOST = 2  # maximum linked file bytes per reused byte; bounds the stale data that a link keeps on disk
+PAYS = 0.5  # minimum fraction of a writer's bytes that must be unchanged
+SLACK = 4 << 20  # bytes allowed on top of that for HDF5 metadata and alignment
+HEAD = 64 << 10  # leading bytes of a piece that are compared first; if they differ, the piece has changed
 
 Pieces = Mapping[str, tuple[Piece, ...]]
 Heads = Mapping[str, tuple[str, ...]]  # array -> digest of the first bytes of each of its pieces
-Kept = dict[tuple[str, int], Piece]  # array, first row -> where these rows lie already
+Kept = dict[tuple[str, int], Piece]  # (array, first row) -> existing piece that holds these rows
 
 
 @dataclass(frozen=True)
 class Previous:
-    """The last checkpoint, and which pieces in it were this writer's."""
+    """The previous checkpoint's path, and the pieces and files that this writer has in it."""
 
     path: Path
     pieces: Pieces
-    files: Mapping[str, int]  # bytes by name
-    heads: Heads  # of these pieces
+    files: Mapping[str, int]  # file name -> size in bytes
+    heads: Heads  # digests of the pieces' leading bytes
 
 
 def head(values: NDArray) -> str:
-    """Digest of the first bytes of a piece, which is contiguous."""
+    """Return the digest of the first `HEAD` bytes of a piece."""
     return digest(np.ascontiguousarray(values).reshape(-1).view(np.uint8)[:HEAD])
 
 
 def maybe_unchanged(pieces: Pieces, heads: Heads, previous: Previous) -> set[tuple[str, int]]:
-    """Array and first row of the pieces that begin as they did before."""
+    """Return (array name, first row) of each piece whose leading bytes match the previous checkpoint."""
     same = _beginnings(pieces, heads) & _beginnings(previous.pieces, previous.heads)
     return {(name, start) for name, start, _ in same}
 
@@ -55,22 +54,22 @@ def _beginnings(pieces: Pieces, heads: Heads) -> set[tuple[str, int, str]]:
 
 
 def keep_unchanged(folder: Path, pieces: Pieces, row_nbytes: Mapping[str, int], previous: Previous) -> Kept:
-    """Link the files with unchanged pieces into a new checkpoint.
+    """Hard-link the files that hold unchanged pieces into a new checkpoint.
 
     Args:
-        folder: The new checkpoint.
-        pieces: This writer's, as they would be written.
-        row_nbytes: Bytes of a row of each array.
-        previous: Where they may lie already.
+        folder: The draft directory of the new checkpoint.
+        pieces: The pieces that this writer would write.
+        row_nbytes: Bytes per row of each array.
+        previous: This writer's part of the previous checkpoint.
 
     Returns:
-        Nothing if too few are unchanged, or if the file system has no hard links.
+        The reused pieces by (array name, first row). Empty if too little is unchanged or linking fails.
     """
     same = {(name, piece.start): old for name, piece, old in _same(pieces, previous)}
     total = sum(_nbytes(piece, row_nbytes[name]) for name in pieces for piece in pieces[name])
     useful = sum(_nbytes(old, row_nbytes[name]) for (name, _), old in same.items())
     files = {old.file for old in same.values()}
-    # once a file that is kept has a name, it stays the same
+    # A file gets the step prefix when it is first linked, and keeps that name in later checkpoints.
     names = {file: file if file.startswith("step-") else f"{previous.path.name}.{file}" for file in files}
     if not same or useful < PAYS * total or sum(previous.files[file] for file in names) > MOST * useful + SLACK:
         return {}
@@ -80,7 +79,7 @@ def keep_unchanged(folder: Path, pieces: Pieces, row_nbytes: Mapping[str, int], 
 
 
 def _same(pieces: Pieces, previous: Previous) -> Iterator[tuple[str, Piece, Piece]]:
-    """Pieces that hold the rows of one that was written before, and have its digest."""
+    """Yield (array name, new piece, old piece) for each piece whose rows and digest match the previous checkpoint."""
     for name, new in pieces.items():
         before = {(old.start, old.stop, old.digest): old for old in previous.pieces.get(name, ())}
         for piece in new:
@@ -94,13 +93,13 @@ def _nbytes(piece: Piece, row_nbytes: int) -> int:
 
 
 def _link(previous: Previous, folder: Path, names: Mapping[str, str]) -> bool:
-    """Give all files their second names, or none; one that has lost its size is not worth it."""
+    """Hard-link all files or none, and return whether they were linked. A file of the wrong size is a failure."""
     try:
         for file, name in names.items():
             os.link(previous.path / file, folder / name)
             if (folder / name).stat().st_size != previous.files[file]:
-                raise OSError(f"{file} has another size than was written")
-    except OSError:  # the new checkpoint can do without
+                raise OSError(f"{file} does not have the size that was written")
+    except OSError:  # fall back to writing all pieces
         for name in names.values():
             with suppress(OSError):
                 (folder / name).unlink()

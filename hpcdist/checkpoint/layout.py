@@ -20,38 +20,38 @@ FORMAT = 2
 STATE, MANIFEST = "state.h5", "manifest.json"
 LAYOUTS = ("shards", "single", "collective")  # how the files of a checkpoint are written
 COMPRESSIONS = ("none", "gzip")
-PIECE = 64 << 20  # bytes of a piece at most, or one row: what is checked, and found damaged, as a whole
+PIECE = 64 << 20  # maximum bytes per piece, the unit of checksumming; a piece is never smaller than one row
 COMMITTED = re.compile(r"step-(\d{8,})")
 
 
 def directory_name(step: int) -> str:
-    """Name of the committed checkpoint after `step` steps."""
+    """Return the directory name of the committed checkpoint after `step` steps."""
     return f"step-{step:08d}"
 
 
 def step_of(name: str) -> int:
-    """The steps done before a checkpoint, by its name or by that of its draft."""
+    """Return the step number in the name of a checkpoint directory, committed or not."""
     return int(name.removeprefix("step-").partition(".")[0])
 
 
 def draft_suffix(token: str) -> str:
-    """What is appended to the name while the run with this token writes, or deletes, the directory."""
+    """Return the suffix that marks a directory as being written or deleted by the run with this fencing token."""
     return f".tmp-{token}"
 
 
 def shard_name(number: int, writers: int) -> str:
-    """The file of one of several writers."""
+    """Return the file name of shard `number` out of `writers` shards."""
     return f"shard-{number:04d}-of-{writers:04d}.h5"
 
 
 def digest(values: np.ndarray | bytes) -> str:
-    """Checksum of an array's bytes in C order; it finds damage, not malice."""
+    """Return the xxh3 checksum of an array's bytes in C order. It detects corruption, but not deliberate tampering."""
     raw = np.ascontiguousarray(values).reshape(-1).view(np.uint8).data if isinstance(values, np.ndarray) else values
     return f"xxh3:{xxhash.xxh3_64_hexdigest(raw)}"
 
 
 class Kind(NamedTuple):
-    """What an array is, with dtypes as NumPy writes them."""
+    """The shape and dtype of an array. The dtype is a NumPy type string, such as "<f4"."""
 
     shape: tuple[int, ...]
     dtype: str
@@ -61,21 +61,21 @@ Shapes = Mapping[str, Kind]
 
 
 def shapes_of(arrays: Mapping[str, NDArray]) -> Shapes:
-    """Shapes and dtypes of arrays."""
+    """Return the shape and dtype of each array, by name."""
     return {name: Kind(values.shape, values.dtype.str) for name, values in arrays.items()}
 
 
 class Piece(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Rows of an array, where they lie, and how to know that they are whole.
+    """A contiguous range of an array's rows, with its location on disk and its checksum.
 
-    A row is what one index of the first axis selects; an array without axes is one row.
+    A row is one index of the first axis. A 0-d array counts as one row.
 
     Attributes:
-        file: Name of the file, in which the data set has the array's name.
-        at: Row of the data set at which the piece begins.
-        start: Row of the array at which it begins.
-        stop: Row of the array before which it ends.
-        digest: Of its bytes.
+        file: The file that holds the rows, in a dataset named after the array.
+        at: The piece's first row in that dataset.
+        start: The piece's first row in the full array.
+        stop: The row of the full array at which the piece ends (exclusive).
+        digest: Checksum of the piece's bytes.
     """
 
     file: str
@@ -86,7 +86,7 @@ class Piece(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Entry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One array; its pieces, in order, hold every row once."""
+    """The manifest entry of one array: shape, dtype, and the pieces that cover its rows in order."""
 
     shape: tuple[int, ...]
     dtype: str
@@ -94,41 +94,41 @@ class Entry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def complete(self) -> bool:
-        """Whether the pieces, in their order, hold every row once."""
+        """Whether the pieces are in order and cover every row exactly once."""
         ends = [0, *(piece.stop for piece in self.pieces)]
         starts = [piece.start for piece in self.pieces]
         return bool(starts) and starts == ends[:-1] and ends[-1] == rows(self) and ends == sorted(ends)
 
 
 def rows(like: Kind | Entry) -> int:
-    """Rows of an array: the length of its first axis."""
+    """Return the length of an array's first axis, or 1 for a 0-d array."""
     return like.shape[0] if like.shape else 1
 
 
 def rows_of(values: NDArray, start: int, stop: int) -> NDArray:
-    """Rows of an array as a view; one without axes is one row."""
+    """Return a view of rows [start, stop). A 0-d array is returned unchanged."""
     return values[start:stop] if values.ndim else values
 
 
 def row_nbytes(like: Kind | Entry | NDArray) -> int:
-    """Bytes of a row."""
+    """Return the size in bytes of one row of an array."""
     return math.prod(like.shape[1:]) * np.dtype(like.dtype).itemsize
 
 
 def piece_nbytes(entry: Entry, piece: Piece) -> int:
-    """Bytes of a piece of an array."""
+    """Return the size in bytes of one piece of an array."""
     return (piece.stop - piece.start) * row_nbytes(entry)
 
 
 class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What a checkpoint holds.
+    """The contents of a checkpoint's manifest.json.
 
     Attributes:
-        step: Steps done.
-        token: Fencing token of the run that wrote it.
-        facts: Whatever else the writer wants back, as JSON.
-        files: Size in bytes by name.
-        arrays: Entry by name.
+        step: Number of completed steps.
+        token: Fencing token of the run that wrote the checkpoint.
+        facts: JSON-serializable user metadata.
+        files: Size in bytes of each file, by name.
+        arrays: Shape, dtype and pieces of each array, by name.
     """
 
     step: int
@@ -138,14 +138,14 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     arrays: dict[str, Entry]
 
     def to_json(self) -> str:
-        """Text with its own digest, so that damage to the manifest shows as well."""
+        """Serialize the manifest with its format number and a checksum of its own contents."""
         body = msgspec.to_builtins(self)
         outer = {"format": FORMAT, "digest": digest(canonical(body)), "manifest": body}
         return json.dumps(outer, indent=1) + "\n"
 
     @classmethod
     def from_json(cls, text: str) -> Manifest:
-        """Inverse of `to_json`.
+        """Parse the output of `to_json` and verify its checksum.
 
         Raises:
             NewerFormatError: A later release wrote the manifest.
@@ -158,7 +158,7 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             raise ValueError(f"not a manifest of format {FORMAT}")
         body = outer["manifest"]
         if digest(canonical(body)) != outer["digest"]:
-            raise ValueError("the manifest does not fit its digest")
+            raise ValueError("the manifest does not match its digest")
         return typed_json.convert(body, cls, "manifest")
 
 
@@ -175,5 +175,5 @@ def stored_facts(facts: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def canonical(body: dict[str, Any]) -> bytes:
-    """The one spelling of `body` of which the digest is taken."""
+    """Return the canonical JSON encoding of `body`, over which the manifest's checksum is computed."""
     return json.dumps(body, sort_keys=True).encode()

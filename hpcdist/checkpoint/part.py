@@ -1,4 +1,4 @@
-"""The part that one writer has in a checkpoint: a file with its rows of the arrays, and what it says of them."""
+"""Write one writer's shard file, and combine the writers' results into the manifest and the state.h5 index."""
 
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ from hpcdist.checkpoint.layout import (
 from hpcdist.checkpoint.partition import Share
 from hpcdist.util.atomic_files import opened
 
-READ_BACK = 4 << 20  # bytes read back by one call
+READ_BACK = 4 << 20  # bytes per read call when verifying a file
 
 
 class Part(msgspec.Struct, frozen=True):
-    """Files that were written, with their bytes; the pieces of the arrays that are in them, and the pieces' heads."""
+    """One writer's result: file sizes in bytes, the pieces of each array, and digests of the pieces' leading bytes."""
 
     files: Mapping[str, int]
     pieces: Pieces
@@ -54,19 +54,19 @@ def write_part(
     previous: Previous | None = None,
     rate: int = 0,
 ) -> Part:
-    """Write a writer's rows into a new file, durably.
+    """Write one writer's rows to a new HDF5 file, fsync it, and return its pieces.
 
     Args:
-        folder: Where.
-        file: Name of the file.
+        folder: The draft directory.
+        file: The file name.
         arrays: The writer's rows of each array, contiguous.
-        share: Which rows of the whole array they are.
+        share: The range that these rows occupy in each full array.
         compression: One of `layout.COMPRESSIONS`.
-        previous: The checkpoint before, for what has not changed since.
-        rate: Bytes that are written in a second at most; 0 for no limit.
+        previous: The previous checkpoint, if unchanged pieces may be hard-linked from it.
+        rate: Maximum write rate in bytes per second, or 0 for no limit.
 
     Raises:
-        OSError: it cannot be written.
+        OSError: The file cannot be written.
     """
     pieces = {name: tuple(_cut(file, values, *share[name])) for name, values in arrays.items()}
     heads = {name: tuple(head(values) for values in _rows_of(pieces[name], arrays[name])) for name in arrays}
@@ -79,28 +79,28 @@ def write_part(
 
 
 def pieces_of(file: str, values: NDArray, first: int, end: int) -> Iterator[Piece]:
-    """Cut rows first .. end - 1, which are all of `values`, into pieces; no rows are one empty piece."""
+    """Split `values`, which are rows [first, end) of an array, into pieces with digests. Zero rows give one piece."""
     pieces = list(_cut(file, values, first, end))
     for piece, own in zip(pieces, _rows_of(pieces, values), strict=True):
         yield replace(piece, digest=digest(own))
 
 
 def _cut(file: str, values: NDArray, first: int, end: int) -> Iterator[Piece]:
-    """The same, not yet with their digests."""
+    """Split rows [first, end) into pieces of at most `layout.PIECE` bytes, leaving their digests empty."""
     most = max(1, layout.PIECE // max(1, row_nbytes(values)))
     for start in range(first, end, most) or [first]:
         yield Piece(file, start - first, start, min(end, start + most), digest="")
 
 
 def _rows_of(pieces: Sequence[Piece], values: NDArray) -> Iterator[NDArray]:
-    """The rows of each of the pieces that `values` are made of."""
+    """Yield a view of `values` for each piece."""
     return (rows_of(values, piece.at, piece.at + piece.stop - piece.start) for piece in pieces)
 
 
 def _keep_unchanged(
     folder: Path, arrays: Mapping[str, NDArray], pieces: Pieces, heads: Heads, previous: Previous
 ) -> Kept:
-    """Keep what has not changed; the digests that say so are only needed where the heads are the same."""
+    """Hard-link unchanged pieces. Only pieces whose leading bytes match the previous checkpoint are fully hashed."""
     same = maybe_unchanged(pieces, heads, previous)
     known = {
         name: tuple(
@@ -113,7 +113,7 @@ def _keep_unchanged(
 
 
 def _write(folder: Path, file: str, arrays: Mapping[str, NDArray], pieces: Pieces, compression: str, rate: int) -> Part:
-    """Write all rows; the pieces get their digests on the way, so that memory is read once."""
+    """Write all rows, hashing each block just before it is written so that memory is read only once."""
     placed = hdf5.lay_out(arrays, compression)
     digests: dict[str, list[str]] = {name: [] for name in arrays}
     blocks = (
@@ -122,14 +122,14 @@ def _write(folder: Path, file: str, arrays: Mapping[str, NDArray], pieces: Piece
         for piece, own in zip(pieces[name], _rows_of(pieces[name], arrays[name]), strict=True)
     )
     hdf5.write_blocks(folder / file, placed, chain.from_iterable(blocks), rate)
-    for name in arrays.keys() - placed.offsets.keys():  # compressed, or without bytes
+    for name in arrays.keys() - placed.offsets.keys():  # compressed or empty arrays
         digests[name] = [digest(own) for own in _rows_of(pieces[name], arrays[name])]
     found = {name: zip(pieces[name], digests[name], strict=True) for name in arrays}
     return Part({file: placed.nbytes}, {name: tuple(replace(p, digest=d) for p, d in found[name]) for name in arrays})
 
 
 def _digested(blocks: Iterable[Block], digests: list[str]) -> Iterator[Block]:
-    """Pass a piece's blocks on, then add its digest."""
+    """Yield a piece's blocks unchanged, then append the piece's digest to `digests`."""
     state = xxhash.xxh3_64()
     for offset, raw in blocks:
         state.update(raw)
@@ -140,15 +140,15 @@ def _digested(blocks: Iterable[Block], digests: list[str]) -> Iterator[Block]:
 def _write_changed(
     folder: Path, file: str, arrays: Mapping[str, NDArray], pieces: Pieces, kept: Kept, compression: str, rate: int
 ) -> Part:
-    """Write the rows that are not kept, one after the other; the part then has several files."""
-    file = shard_name(0, 1) if file == STATE else file  # which is the index of these files now
+    """Write only the changed pieces, packed together. The result refers to both the new file and the linked files."""
+    file = shard_name(0, 1) if file == STATE else file  # with several files, state.h5 is needed for the index
     changed: dict[str, NDArray] = {}
     written: dict[str, tuple[Piece, ...]] = {}
     for name, values in arrays.items():
         new = [piece for piece in pieces[name] if (name, piece.start) not in kept]
         if new:
             changed[name] = np.concatenate(list(_rows_of(new, values))) if values.ndim else values
-            written[name] = tuple(_one_after_the_other(file, new))
+            written[name] = tuple(_packed(file, new))
     part = _write(folder, file, changed, written, compression, rate)
     whole = {
         name: tuple(
@@ -163,7 +163,7 @@ def _write_changed(
     return Part({**part.files, **sizes}, whole)
 
 
-def _one_after_the_other(file: str, pieces: Sequence[Piece]) -> Iterator[Piece]:
+def _packed(file: str, pieces: Sequence[Piece]) -> Iterator[Piece]:
     at = 0
     for piece in pieces:
         yield replace(piece, file=file, at=at)
@@ -171,10 +171,10 @@ def _one_after_the_other(file: str, pieces: Sequence[Piece]) -> Iterator[Piece]:
 
 
 def read_back(path: Path, offset: int, name: str, pieces: Sequence[Piece], values: NDArray) -> None:
-    """See that a file that another library wrote for us holds what it was given.
+    """Verify that a file written by another library holds `pieces`, stored contiguously from byte `offset`.
 
     Raises:
-        OSError: it does not.
+        OSError: A piece does not match its digest.
     """
     buffer = memoryview(bytearray(min(READ_BACK, values.nbytes)))
     with opened(path) as descriptor:
@@ -186,7 +186,7 @@ def read_back(path: Path, offset: int, name: str, pieces: Sequence[Piece], value
 
 
 def _digest_of(descriptor: int, offset: int, nbytes: int, buffer: memoryview) -> str:
-    """Digest of bytes of a file."""
+    """Return the digest of `nbytes` bytes of a file, starting at `offset`."""
     state, done = xxhash.xxh3_64(), 0
     while done < nbytes:
         got = os.preadv(descriptor, [buffer[: nbytes - done]], offset + done)
@@ -198,25 +198,26 @@ def _digest_of(descriptor: int, offset: int, nbytes: int, buffer: memoryview) ->
 
 
 def assemble(step: int, token: str, facts: dict[str, Any], shapes: Shapes, parts: Sequence[Part]) -> Manifest:
-    """The manifest of a checkpoint that is made of these parts.
+    """Build a checkpoint's manifest from the results of all writers.
 
     Raises:
-        ValueError: the parts are not the whole.
+        ValueError: The pieces do not cover every row of an array exactly once.
     """
     arrays = {}
     for name, kind in shapes.items():
         pieces = sorted((p for part in parts for p in part.pieces.get(name, ())), key=lambda piece: piece.start)
         entry = arrays[name] = Entry(*kind, tuple(pieces))
         if not entry.complete:
-            raise ValueError(f"the parts hold rows up to {[p.stop for p in pieces]} of {name}, which has {rows(entry)}")
+            spans = [(piece.start, piece.stop) for piece in pieces]
+            raise ValueError(f"the writers supplied rows {spans} of {name}, which has {rows(entry)} rows")
     return Manifest(step, token, facts, {name: n for part in parts for name, n in part.files.items()}, arrays)
 
 
 def write_index(folder: Path, arrays: Mapping[str, Entry]) -> int:
-    """Write state.h5 beside the files that hold the pieces; returns its size in bytes.
+    """Write state.h5 as an index of the shard files in `folder`, and return its size in bytes.
 
     Raises:
-        OSError: naming the file.
+        OSError: The file cannot be written. The error includes the path.
     """
     memory = hdf5.Structures()
     with h5py.File(memory, "w", libver=hdf5.OPTIONS["libver"]) as file:
@@ -227,8 +228,8 @@ def write_index(folder: Path, arrays: Mapping[str, Entry]) -> int:
 
 
 def _add(file: h5py.File, name: str, entry: Entry) -> None:
-    """Link an array that lies whole in one file, or has nothing to be cut; make a virtual data set of another."""
-    # alike for pieces that follow each other both in the array and in a file
+    """Add an array to the index: an external link if it is stored contiguously in one file, else a virtual dataset."""
+    # The key is equal for pieces that are consecutive both in the array and in a file.
     runs = groupby(entry.pieces, key=lambda piece: (piece.file, piece.at - piece.start))
     spans = [_merged(list(pieces)) for _, pieces in runs]
     if len(spans) == 1:
@@ -244,6 +245,6 @@ def _add(file: h5py.File, name: str, entry: Entry) -> None:
 
 
 def _merged(pieces: list[Piece]) -> Piece:
-    """Pieces that follow each other in one file, as one."""
+    """Merge consecutive pieces of one file into a single piece without a digest."""
     first, last = pieces[0], pieces[-1]
     return Piece(first.file, first.at, first.start, last.stop, digest="")

@@ -1,4 +1,4 @@
-"""Which rank writes which rows of which array: equal parts of the bytes, so that each byte is written once."""
+"""Partition the rows of the arrays among the writer ranks, so that each writes about the same number of bytes."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from numpy.typing import NDArray
 
 from hpcdist.checkpoint.layout import STATE, Shapes, row_nbytes, rows, rows_of, shapes_of, shard_name
 
-LEAST = 4 << 20  # bytes for a writer: below, another file costs more than it saves
-PER_NODE = 4  # writers on a node: a few are enough to fill its link to the file system
+LEAST = 4 << 20  # minimum bytes per writer; below this, an extra file costs more than it saves
+PER_NODE = 4  # default maximum of writers per node; a few saturate its link to the file system
 
 Share = dict[str, tuple[int, int]]  # array -> [first row, row after the last)
 
 
 @dataclass(frozen=True)
 class Writer:
-    """A rank that writes, the file it writes to, and the rows."""
+    """A rank that writes part of a checkpoint, with its file name and its row range of each array."""
 
     rank: int
     file: str
@@ -26,12 +26,12 @@ class Writer:
 
 
 def writers_of(arrays: Mapping[str, NDArray], ranks: Sequence[int], count: int) -> list[Writer]:
-    """Who writes what.
+    """Choose the writer ranks and assign each a file and row ranges.
 
     Args:
         arrays: Arrays by name.
-        ranks: Those that may write, the best first.
-        count: How many shall; 0 for as many as there are `LEAST` bytes for each.
+        ranks: Candidate ranks, in order of preference.
+        count: Number of writers, or 0 for as many as get at least `LEAST` bytes each.
     """
     nbytes = sum(values.nbytes for values in arrays.values())
     number = min(len(ranks), count or max(1, nbytes // LEAST))
@@ -41,7 +41,7 @@ def writers_of(arrays: Mapping[str, NDArray], ranks: Sequence[int], count: int) 
 
 
 def spread(topology: Sequence[int], per_node: int) -> list[int]:
-    """Up to `per_node` ranks of each node: first one of every node, then another of every node, and so on."""
+    """Return up to `per_node` ranks of each node, in round-robin order over the nodes."""
     seen: dict[int, int] = {}
     places = []
     for rank, node in enumerate(topology):
@@ -51,10 +51,11 @@ def spread(topology: Sequence[int], per_node: int) -> list[int]:
 
 
 def shares(shapes: Shapes, count: int) -> list[Share]:
-    """Cut the arrays, laid end to end, into `count` parts of equal bytes, at the ends of rows.
+    """Split the concatenated arrays at row boundaries into `count` parts of about equal size in bytes.
 
     Returns:
-        The parts; arrays of which a part has no row are left out of it. An array without rows is the first's.
+        One mapping from array name to row range per part. A part omits the arrays of which it has no rows. An array
+        with zero rows goes to the first part.
     """
     total = sum(rows(kind) * row_nbytes(kind) for kind in shapes.values())
     cuts = [total * i / count for i in range(count + 1)]
@@ -74,10 +75,10 @@ def shares(shapes: Shapes, count: int) -> list[Share]:
 
 
 def _row(offset: float, nbytes: int, most: int) -> int:
-    """The row at whose beginning to cut for an offset in bytes from the array's beginning."""
+    """Return the index of the row that contains byte `offset`, for rows of `nbytes` bytes, clamped to [0, most]."""
     return most if nbytes == 0 else min(most, max(0, math.floor(offset / nbytes)))
 
 
 def own_rows(arrays: Mapping[str, NDArray], share: Share) -> dict[str, NDArray]:
-    """The rows of a share, as views."""
+    """Return views of the rows that `share` selects from each array."""
     return {name: rows_of(arrays[name], first, end) for name, (first, end) in share.items()}

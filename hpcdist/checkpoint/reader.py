@@ -1,4 +1,4 @@
-"""Find and read checkpoints, in one process. Reading is checking: a piece comes back only if it fits its digest."""
+"""Find and read checkpoints in a single process, without MPI. Every piece that is read is verified by its checksum."""
 
 from __future__ import annotations
 
@@ -17,7 +17,12 @@ from hpcdist.compat.formats import NewerFormatError
 
 
 class DamagedCheckpoint(RuntimeError):
-    """A checkpoint does not hold what was written to it."""
+    """Raised when a checkpoint is incomplete, unreadable or corrupt.
+
+    Args:
+        path: The damaged checkpoint.
+        why: A description of the damage.
+    """
 
     def __init__(self, path: Path, why: str) -> None:
         super().__init__(path, why)
@@ -30,53 +35,82 @@ class DamagedCheckpoint(RuntimeError):
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """A committed checkpoint: where it is and what its manifest says. Its arrays have not been read."""
+    """A handle to a committed checkpoint. It holds no array data; use `read` or `restore` to load the arrays.
+
+    Attributes:
+        path: The checkpoint's directory.
+        manifest: The parsed manifest.json. `manifest.arrays` has the shape and dtype of each array.
+    """
 
     path: Path
     manifest: Manifest
 
     @property
     def step(self) -> int:
-        """Steps done."""
+        """The number of steps completed when the checkpoint was saved."""
         return self.manifest.step
 
     @property
     def facts(self) -> dict[str, Any]:
-        """Whatever else the writer wanted back."""
+        """The user metadata that was passed to `Store.save`."""
         return self.manifest.facts
 
 
 def committed(directory: Path) -> list[Path]:
-    """Committed checkpoints below `directory`, oldest first; their contents are not looked at."""
+    """List the committed checkpoints in a directory, without checking their contents.
+
+    Args:
+        directory: The directory that holds the step-N directories.
+
+    Returns:
+        Their paths, oldest first. Empty if `directory` does not exist.
+    """
     found = {path: COMMITTED.fullmatch(path.name) for path in directory.glob("step-*")}
     steps = {path: int(match[1]) for path, match in found.items() if match}
     return sorted(steps, key=steps.__getitem__)
 
 
 def newest(directory: Path) -> tuple[Checkpoint | None, list[DamagedCheckpoint]]:
-    """The newest checkpoint below `directory` that looks whole, and the damaged ones that are newer."""
+    """Find the newest checkpoint with a valid manifest and correct file sizes. Array data is not read.
+
+    Args:
+        directory: The directory that holds the step-N directories. It is not modified.
+
+    Returns:
+        The checkpoint, or None if there is none, and one error for each newer checkpoint that is damaged.
+
+    Raises:
+        NewerFormatError: The checkpoint was written by a newer hpcdist.
+    """
     damaged: list[DamagedCheckpoint] = []
     for path in reversed(committed(directory)):
         try:
             return inspect(path), damaged
         except (DamagedCheckpoint, FileNotFoundError) as error:
-            if not os.path.lexists(path):  # a run that is still going removed it, and so has newer ones
+            if not os.path.lexists(path):  # a running job pruned it, so newer checkpoints exist
                 return newest(directory)
             damaged.append(error if isinstance(error, DamagedCheckpoint) else DamagedCheckpoint(path, str(error)))
     return None, damaged
 
 
 def inspect(path: Path) -> Checkpoint:
-    """The checkpoint in the directory `path`: its manifest is read, and its files are seen to have their sizes.
+    """Open a checkpoint: read its manifest and check the size of every file. Array data is not read.
+
+    Args:
+        path: The directory of one checkpoint, such as checkpoints/step-00000120.
+
+    Returns:
+        A handle for `read` or `restore`.
 
     Raises:
-        FileNotFoundError: there is nothing of this name.
-        DamagedCheckpoint: something is missing or cannot be read.
+        FileNotFoundError: `path` does not exist.
+        DamagedCheckpoint: The manifest is invalid, or a file is missing or has the wrong size.
+        NewerFormatError: The checkpoint was written by a newer hpcdist.
     """
     if not path.exists():
         raise FileNotFoundError(f"there is no checkpoint {path}")
     if not path.is_dir():
-        raise DamagedCheckpoint(path, "it is not a directory")
+        raise DamagedCheckpoint(path, "the path is not a directory")
     manifest = read_manifest(path)
     for name, nbytes in manifest.files.items():
         check_size(path, name, nbytes)
@@ -84,11 +118,11 @@ def inspect(path: Path) -> Checkpoint:
 
 
 def read_manifest(path: Path) -> Manifest:
-    """The manifest of the checkpoint `path`, checked."""
+    """Read and verify the manifest of the checkpoint at `path`. Raises `DamagedCheckpoint` if it is invalid."""
     try:
         return Manifest.from_json((path / MANIFEST).read_text(encoding="utf-8"))
     except FileNotFoundError as error:
-        raise DamagedCheckpoint(path, f"it has no {MANIFEST}") from error
+        raise DamagedCheckpoint(path, f"{MANIFEST} is missing") from error
     except NewerFormatError as error:
         raise NewerFormatError(f"{path}: {error}") from None
     except (OSError, ValueError, KeyError, TypeError) as error:
@@ -96,7 +130,7 @@ def read_manifest(path: Path) -> Manifest:
 
 
 def check_size(path: Path, name: str, nbytes: int) -> None:
-    """Compare the size of a file with the manifest's."""
+    """Raise `DamagedCheckpoint` unless the file `name` of the checkpoint at `path` has exactly `nbytes` bytes."""
     try:
         found = (path / name).stat().st_size
     except FileNotFoundError as error:
@@ -104,19 +138,19 @@ def check_size(path: Path, name: str, nbytes: int) -> None:
     except OSError as error:
         raise DamagedCheckpoint(path, f"{name}: {error}") from error
     if found != nbytes:
-        raise DamagedCheckpoint(path, f"{name} has {found} bytes, {nbytes} were written")
+        raise DamagedCheckpoint(path, f"{name} has {found} bytes, but {nbytes} were written")
 
 
-UNREADABLE = (OSError, KeyError, RuntimeError, ValueError, TypeError)  # what h5py raises for a torn file
+UNREADABLE = (OSError, KeyError, RuntimeError, ValueError, TypeError)  # h5py raises any of these for a corrupt file
 
 
 def open_state(path: Path) -> h5py.File:
-    """A file of a checkpoint: nobody writes to it any more, and not every file system can lock."""
+    """Open a checkpoint's HDF5 file read-only, without locking: it is immutable, and some file systems cannot lock."""
     return h5py.File(path, "r", locking=False)
 
 
 def read_into(rows: NDArray, data: h5py.Dataset, start: int) -> None:
-    """Read rows from `start` on, as many as there is room for; an array without axes is one."""
+    """Fill `rows` from the dataset, beginning at row `start`. A scalar dataset counts as one row."""
     if not data.shape:
         rows[...] = data[()]
     elif rows.size:
@@ -124,12 +158,12 @@ def read_into(rows: NDArray, data: h5py.Dataset, start: int) -> None:
 
 
 def named(name: str, entry: Entry, piece: Piece) -> str:
-    """What a piece holds, in words."""
+    """Describe a piece for an error message, such as "rows 0 to 99 of weights"."""
     return f"rows {piece.start} to {piece.stop - 1} of {name}" if entry.shape else name
 
 
 class Contents(ExitStack):
-    """The arrays of a checkpoint, to be read piece by piece; its files stay open until the block ends."""
+    """A context manager that reads a checkpoint piece by piece and keeps its files open until exit."""
 
     def __init__(self, checkpoint: Checkpoint) -> None:
         super().__init__()
@@ -138,10 +172,10 @@ class Contents(ExitStack):
         self._files: dict[str, h5py.File] = {}
 
     def read(self, name: str, piece: Piece, rows: NDArray) -> None:
-        """Read a piece of an array into `rows`, contiguous memory of the piece's rows, and check it.
+        """Read one piece of the array `name` into the contiguous buffer `rows`, and verify its checksum.
 
         Raises:
-            DamagedCheckpoint: it cannot be read, or is not as it was written.
+            DamagedCheckpoint: The piece cannot be read or does not match its checksum.
         """
         entry = self.entries[name]
         try:
@@ -150,10 +184,10 @@ class Contents(ExitStack):
             raise DamagedCheckpoint(self.path, f"{piece.file}: {name} cannot be read: {error}") from error
         if digest(rows) != piece.digest:
             which = named(name, entry, piece)
-            raise DamagedCheckpoint(self.path, f"{piece.file}: {which} does not fit its digest {piece.digest}")
+            raise DamagedCheckpoint(self.path, f"{piece.file}: checksum mismatch in {which}, expected {piece.digest}")
 
     def check(self, name: str, piece: Piece) -> None:
-        """Read a piece for damage, likewise."""
+        """Read one piece into a temporary buffer to verify it. Raises `DamagedCheckpoint` if it is damaged."""
         entry = self.entries[name]
         shape = (piece.stop - piece.start, *entry.shape[1:]) if entry.shape else ()
         self.read(name, piece, np.empty(shape, entry.dtype))
@@ -161,7 +195,8 @@ class Contents(ExitStack):
     def _transfer(self, name: str, entry: Entry, piece: Piece, rows: NDArray) -> None:
         data = self._file(piece.file)[name]
         if (data.dtype.str, data.shape[1:]) != (entry.dtype, entry.shape[1:]):
-            raise ValueError(f"it is {data.dtype}{list(data.shape)}, {entry.dtype}{list(entry.shape)} was written")
+            found = f"{data.dtype}{list(data.shape)}"
+            raise ValueError(f"the dataset is {found}, but the manifest has {entry.dtype}{list(entry.shape)}")
         read_into(rows, data, piece.at)
 
     def _file(self, name: str) -> h5py.File:
@@ -171,10 +206,16 @@ class Contents(ExitStack):
 
 
 def read(checkpoint: Checkpoint) -> dict[str, NDArray]:
-    """All arrays by name, checked; in one process.
+    """Load all arrays of a checkpoint in this process and verify their checksums. Needs no MPI.
+
+    Args:
+        checkpoint: A checkpoint from `inspect` or `newest`.
+
+    Returns:
+        New NumPy arrays, by name.
 
     Raises:
-        DamagedCheckpoint: something cannot be read, or is not as it was written.
+        DamagedCheckpoint: A piece cannot be read or does not match its checksum.
     """
     entries = checkpoint.manifest.arrays
     arrays = {name: np.empty(entry.shape, entry.dtype) for name, entry in entries.items()}
@@ -186,10 +227,10 @@ def read(checkpoint: Checkpoint) -> dict[str, NDArray]:
 
 
 def check(checkpoint: Checkpoint) -> None:
-    """Read all of a checkpoint, a piece at a time, for damage.
+    """Verify all checksums of a checkpoint, holding one piece in memory at a time.
 
     Raises:
-        DamagedCheckpoint: the first that is found.
+        DamagedCheckpoint: A piece is damaged. Only the first is reported.
     """
     with Contents(checkpoint) as contents:
         for name in contents.entries:

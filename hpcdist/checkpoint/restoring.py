@@ -1,4 +1,4 @@
-"""Restore a checkpoint on any number of ranks: each reads and checks its part of the pieces, and all get all."""
+"""Restore a checkpoint on any number of ranks. Each rank reads and verifies some pieces and sends them to all ranks."""
 
 from __future__ import annotations
 
@@ -21,23 +21,23 @@ from hpcdist.graph.graph import Form, Graph
 from hpcdist.mpi.collective_errors import agree, agree_on, on_all
 from hpcdist.schedule.layout import Layout
 
-AT_ONCE = 256 << 20  # bytes that travel together; those of arrays on a device need as much host memory
-LARGE = 1 << 20  # bytes of a piece that travels by itself, from its place to its place
+AT_ONCE = 256 << 20  # bytes exchanged per batch; device arrays need as much host staging memory
+LARGE = 1 << 20  # pieces of at least this many bytes are broadcast in place instead of being packed
 
 
 def restore(comm: MPI.Intracomm, checkpoint: Checkpoint, into: Mapping[str, NDArray]) -> None:
-    """Read a checkpoint into arrays on all ranks. Collective.
+    """Load a checkpoint into existing arrays, so that every rank has the full arrays. Collective over `comm`.
 
     Args:
-        comm: Ranks, any number.
-        checkpoint: The same on all ranks, which all must be able to read.
-        into: C-contiguous arrays of the shapes and dtypes in the manifest, in host memory or on a device; those that
-            are left out are not read.
+        comm: The ranks that restore. Their number may differ from the number that saved.
+        checkpoint: The checkpoint. It must be the same on all ranks and readable by all of them.
+        into: Destination arrays by name, in host or device memory. They must be C-contiguous and have the stored
+            shapes and dtypes. Stored arrays that are not named are skipped. All ranks must pass the same names.
 
     Raises:
-        ArgumentError: on all ranks, if an array does not fit.
-        DamagedCheckpoint: on all ranks, if a piece cannot be read or is not as it was written; `into` then
-            holds rubbish.
+        ArgumentError: On all ranks, if an array in `into` does not match the checkpoint.
+        DamagedCheckpoint: On all ranks, if a piece cannot be read or does not match its checksum. The contents of
+            `into` are then undefined.
     """
     entries = checkpoint.manifest.arrays
     agree_on_arrays(comm, entries, into, str(checkpoint.path))
@@ -49,12 +49,12 @@ def restore(comm: MPI.Intracomm, checkpoint: Checkpoint, into: Mapping[str, NDAr
 
 
 def give_to_all(comm: MPI.Intracomm, landing: Landing, read: Sequence[tuple[int, str, Piece]]) -> None:
-    """Let all ranks have what each has read. Collective.
+    """Send each piece from the rank that read it to all other ranks. Collective over `comm`.
 
     Args:
-        comm: Ranks.
-        landing: Where each has put the pieces that it has read, and where all of them go.
-        read: (reader, array, piece) for all pieces, the same on all ranks.
+        comm: The ranks that restore.
+        landing: The buffers that hold this rank's pieces and receive all other pieces.
+        read: (reader rank, array name, piece) for every piece, the same on all ranks.
     """
     while read and comm.size > 1:
         sizes = [landing.nbytes(name, piece) for _, name, piece in read]
@@ -66,7 +66,7 @@ def give_to_all(comm: MPI.Intracomm, landing: Landing, read: Sequence[tuple[int,
 
 
 def _give(comm: MPI.Intracomm, landing: Landing, read: Sequence[tuple[int, str, Piece]]) -> None:
-    """Large pieces go from where they were read to where they belong; small ones are gathered together."""
+    """Exchange one batch: broadcast large pieces in place, and pack small pieces into one all-gather."""
     everyone, rank = range(comm.size), comm.rank
     graph, arrays = Graph("restored pieces"), {}
     pieces = sorted(((reader, raw(landing.memory(name, piece))) for reader, name, piece in read), key=itemgetter(0))
@@ -98,10 +98,10 @@ def _give(comm: MPI.Intracomm, landing: Landing, read: Sequence[tuple[int, str, 
 
 
 def agree_on_arrays(comm: MPI.Intracomm, entries: Mapping[str, Entry], into: Mapping[str, NDArray], where: str) -> None:
-    """See that all ranks read the same arrays, and that what is to be read fits into theirs. Collective.
+    """Check that all ranks request the same arrays and that these match the stored entries. Collective over `comm`.
 
     Raises:
-        ArgumentError: on all ranks, if it is not so; says what, and `where` it is.
+        ArgumentError: On all ranks, if the check fails. `where` names the checkpoint in the message.
     """
     problem = _misfit(entries, into, where)
     agree(comm, problem is None, problem or "", ArgumentError)
@@ -112,17 +112,17 @@ def _misfit(entries: Mapping[str, Entry], into: Mapping[str, NDArray], where: st
     for name, values in into.items():
         entry = entries.get(name)
         if entry is None:
-            return f"there is no array {name} in {where}; there are {', '.join(entries)}"
+            return f"there is no array {name} in {where}; available arrays: {', '.join(entries)}"
         if (values.shape, values.dtype.str) != (entry.shape, entry.dtype):
             found = f"{values.dtype.str}{list(values.shape)}"
-            return f"{name} is {entry.dtype}{list(entry.shape)} in {where}, and {found} here"
+            return f"{name} is {entry.dtype}{list(entry.shape)} in {where}, but the destination array is {found}"
         if not writable(values):
             return f"{name} cannot be read into an array that is not C-contiguous and writable"
     return None
 
 
 def _read(checkpoint: Checkpoint, pieces: list[tuple[str, Piece]], landing: Landing) -> DamagedCheckpoint | None:
-    """Read and check pieces; the first damage."""
+    """Read and verify `pieces`. Return the first `DamagedCheckpoint` error, or None."""
     try:
         with Contents(checkpoint) as contents:
             for name, piece in pieces:
@@ -133,7 +133,7 @@ def _read(checkpoint: Checkpoint, pieces: list[tuple[str, Piece]], landing: Land
 
 
 def _raise_together(comm: MPI.Intracomm, checkpoint: Checkpoint, trouble: DamagedCheckpoint | None) -> None:
-    said = comm.allgather(trouble and (socket.gethostname(), trouble.why))
-    found = [f"{each[1]} (read by rank {rank} on {each[0]})" for rank, each in enumerate(said) if each]
+    reports = comm.allgather(trouble and (socket.gethostname(), trouble.why))
+    found = [f"{each[1]} (read by rank {rank} on {each[0]})" for rank, each in enumerate(reports) if each]
     if found:
         raise DamagedCheckpoint(checkpoint.path, "; ".join(found))

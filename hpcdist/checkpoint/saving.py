@@ -1,7 +1,7 @@
-"""One checkpoint on its way to the disk, seen from one rank: in a thread of its own, so that the run can go on.
+"""One rank's side of a save in progress, which runs in a background thread so that training can continue.
 
-A writer announces its part by a small file in the draft; when rank 0 has seen those of all writers, it commits. The
-thread makes no MPI call, since not every MPI allows that beside the run's own.
+Each writer signals completion with a small marker file in the draft directory. Rank 0 commits once it has seen the
+markers of all writers. The thread makes no MPI calls, because not every MPI library allows them from a second thread.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from hpcdist.checkpoint.writer import commit, prune
 from hpcdist.util import typed_json
 from hpcdist.util.atomic_files import write_text
 
-LOOK_FIRST, LOOK_EVERY = 0.001, 0.02  # seconds between two looks for the announcements of others, doubled each time
-FENCE_EVERY = 50  # looks
+LOOK_FIRST, LOOK_EVERY = 0.001, 0.02  # polling for marker files backs off exponentially between these seconds
+FENCE_EVERY = 50  # polls between checks that this run still owns the directory
 
 
 @dataclass(frozen=True)
 class Order:
-    """What is to be saved, as all ranks know it."""
+    """The description of one save, known to all ranks: step, metadata, array shapes, writers and settings."""
 
     fence: Fence
     draft: Path
@@ -49,22 +49,22 @@ class Order:
     began: float = field(default_factory=time.perf_counter)
 
     def writer(self, rank: int) -> Writer | None:
-        """What a rank writes, if it does."""
+        """Return the writer assignment of `rank`, or None if the rank does not write."""
         return next((each for each in self.writers if each.rank == rank), None)
 
     def share(self, rank: int) -> Share:
-        """Which rows a rank writes."""
+        """Return the row range of each array that `rank` writes. Empty if the rank does not write."""
         writer = self.writer(rank)
         return writer.share if writer else {}
 
     @property
     def nbytes(self) -> int:
-        """Bytes of all arrays."""
+        """The total size of all arrays in bytes."""
         return sum(math.prod(shape) * np.dtype(dtype).itemsize for shape, dtype in self.shapes.values())
 
 
 def conclude(order: Order, parts: Sequence[Part]) -> Path:
-    """Commit the checkpoint that is made of these parts and remove old ones. On rank 0; returns its directory."""
+    """Commit the checkpoint made of `parts`, prune old checkpoints, and return the new path. Call on rank 0 only."""
     manifest = assemble(order.step, order.fence.token, order.facts, order.shapes, parts)
     if STATE not in manifest.files:
         manifest.files[STATE] = write_index(order.draft, manifest.arrays)
@@ -74,11 +74,11 @@ def conclude(order: Order, parts: Sequence[Part]) -> Path:
 
 
 class Saving:
-    """This rank's side of a save: its part, if it is a writer, and the commit, if it is rank 0.
+    """The background thread of one save on one rank. A writer rank writes its shard, and rank 0 also commits.
 
     Attributes:
-        part: What this rank wrote, when it has.
-        trouble: What went wrong here, if anything has so far.
+        part: The result of this rank's write, or None until it has finished.
+        trouble: The exception raised in the thread, or None.
     """
 
     def __init__(self, order: Order, rank: int, previous: Previous | None = None) -> None:
@@ -88,12 +88,12 @@ class Saving:
         self._path: Path | None = None
         self._ended = time.perf_counter()
         self._written, self._cancelled = threading.Event(), threading.Event()
-        # A daemon, as a run that ends by an error is not to wait for a checkpoint; what it leaves is a draft.
+        # A daemon thread, so that a failing run exits without waiting. It leaves at most a draft directory.
         self._thread = threading.Thread(target=self._run, name="hpcdist checkpoint", daemon=True)
         self._rows: Mapping[str, NDArray] = {}
 
     def start(self, rows: Mapping[str, NDArray]) -> None:
-        """Begin to write these rows, which are this rank's share and must not change until it is done."""
+        """Start the thread that writes this rank's `rows`. They must not be modified until the write has finished."""
         self._rows = rows
         self._thread.start()
 
@@ -112,7 +112,7 @@ class Saving:
             self._written.set()
 
     def _write(self) -> list[Part]:
-        """Write this rank's part, if it has one, and announce it to rank 0."""
+        """Write this rank's shard, if it has one, and create the marker file for rank 0."""
         order, writer = self.order, self.order.writer(self.rank)
         if writer is None:
             return []
@@ -125,23 +125,23 @@ class Saving:
         return [self.part]
 
     def _others(self) -> Iterator[Part]:
-        """The parts of the other writers, waited for."""
+        """Wait for the marker file of each other writer and yield its result."""
         for writer in self.order.writers:
             if writer.rank != 0:
                 path = announcement(self.order.draft, writer.rank)
-                for look in itertools.count(1):
+                for poll in itertools.count(1):
                     if path.exists():
                         break
-                    if self._cancelled.wait(min(LOOK_EVERY, LOOK_FIRST * 2 ** min(look, 10))):
+                    if self._cancelled.wait(min(LOOK_EVERY, LOOK_FIRST * 2 ** min(poll, 10))):
                         raise Cancelled
-                    if look % FENCE_EVERY == 0:
-                        with self.order.fence.held():  # a run that takes the directory removes what we wait for
+                    if poll % FENCE_EVERY == 0:
+                        with self.order.fence.held():  # a new owner deletes the draft, so the marker would never come
                             pass
                 yield typed_json.decode(path.read_bytes(), Part, str(path))
                 path.unlink()
 
     def _reason(self, error: Exception) -> Exception:
-        """Why something went wrong: if another run has taken the directory, it is that."""
+        """Return the root cause of `error`: `FencedOut` if another run has claimed the directory, else `error`."""
         try:
             with self.order.fence.held():
                 return error
@@ -151,19 +151,21 @@ class Saving:
             return error
 
     def wait_written(self) -> None:
-        """Wait until this rank's part is written, or has failed."""
+        """Block until this rank's write has finished or failed."""
         self._written.wait()
 
     def check(self) -> None:
-        """Raise what kept this rank's part from being written."""
+        """Raise the exception from the background thread, if there was one."""
         if self.trouble:
             raise self.trouble
 
     def outcome(self) -> tuple[Path, float]:
-        """On rank 0, when all parts are known to be written: the committed checkpoint, and the seconds until it was.
+        """Wait for the commit, and return the checkpoint's path and the seconds since the save began.
+
+        Call on rank 0 only, after all writers have finished.
 
         Raises:
-            Exception: whatever kept it from being committed.
+            Exception: The error that prevented the commit.
         """
         self._thread.join()
         if self.trouble or not self._path:
@@ -171,11 +173,11 @@ class Saving:
         return self._path, self._ended - self.order.began
 
     def cancel(self) -> None:
-        """See that nothing is committed that is not yet: rows are about to change, or other parts will not come."""
+        """Stop the save from being committed, because the rows are about to change or another writer has failed."""
         self._cancelled.set()
 
     def abandon(self) -> None:
-        """On rank 0: wait no longer for parts that will not come, and remove the draft."""
+        """Cancel the save, join the thread and remove the draft directory. Call on rank 0 only."""
         self.cancel()
         if self._thread.ident is not None:  # it was started
             self._thread.join()
@@ -183,9 +185,9 @@ class Saving:
 
 
 class Cancelled(Exception):
-    """This is not to be committed."""
+    """Raised inside the background thread to stop a cancelled save before its commit."""
 
 
 def announcement(draft: Path, rank: int) -> Path:
-    """The file by which a writer says that its part is done."""
+    """Return the path of the marker file by which writer `rank` reports that its shard is complete."""
     return draft / f"part-{rank:04d}.json"

@@ -1,4 +1,4 @@
-"""A run's view of its checkpoint directory: take it, find the newest, restore, save in the background, keep a few."""
+"""`Store`, the main checkpoint API: save in the background, find and restore the newest checkpoint, prune old ones."""
 
 from __future__ import annotations
 
@@ -32,12 +32,18 @@ from hpcdist.mpi.collective_errors import on_all, on_root
 from hpcdist.mpi.failures import follow
 from hpcdist.mpi.world import sleeping_barrier, topology_of
 
-STORABLE = "biufc"  # kinds of dtypes that every HDF5 library knows
+STORABLE = "biufc"  # NumPy dtype kinds that every HDF5 library supports
 
 
 @dataclass(frozen=True)
 class Timing:
-    """What a save took: bytes of the state, seconds for which the caller was held up, seconds until the commit."""
+    """The size and duration of one save.
+
+    Attributes:
+        nbytes: Total size of the saved arrays in bytes.
+        blocking: Seconds for which `Store.save` and `Store.wait` blocked the caller.
+        total: Seconds from the start of the save to its commit.
+    """
 
     nbytes: int
     blocking: float
@@ -45,27 +51,31 @@ class Timing:
 
 
 class Store:
-    """The checkpoints of one run; making one fences out every earlier run. All methods are collective.
+    """Saves and restores checkpoints of arrays that are replicated on all ranks.
+
+    Creating a store claims the directory, so that earlier runs can no longer commit to it. The constructor and all
+    methods are collective over `comm`. Use the store as a context manager, or call `close`, to wait for the last save.
 
     Args:
-        comm: The ranks of the run. It is duplicated.
-        directory: Made if it is missing; on a file system that all ranks see.
-        keep: How many committed checkpoints to keep, at least 1.
-        layout: "shards", a file for each of several writers and an index; "single", one file by one writer;
-            "collective", one file by all ranks through parallel HDF5, in the foreground.
-        writers: How many ranks write shards; 0 for up to 4 on a node, with at least 4 MiB each.
-        background: Whether `save` returns as soon as the state is copied.
-        compression: "none" or "gzip".
-        incremental: Whether a writer most of whose pieces are as they were in the checkpoint before links to them.
-        rate: Bytes that a writer writes in a second at most, so that others who use the network are not held up; 0 for
-            no limit.
-        fence: The claim on the directory, if it was made before.
+        comm: The ranks of the run. The communicator is duplicated.
+        directory: The checkpoint directory, on a file system that all ranks share. It is created if missing.
+        keep: Number of committed checkpoints to keep, at least 1.
+        layout: "shards" writes one file per writer rank and an index. "single" writes one file from one rank.
+            "collective" writes one file from all ranks through parallel HDF5, and always blocks until the commit.
+        writers: Number of ranks that write shards. With 0, up to 4 ranks per node write at least 4 MiB each.
+        background: Whether `save` returns as soon as the arrays are copied, instead of waiting for the commit.
+        compression: "none" or "gzip". The collective layout cannot compress.
+        incremental: Whether a writer hard-links its unchanged data from the previous checkpoint, if at least half of
+            its bytes are unchanged.
+        rate: Maximum write rate per writer in bytes per second, or 0 for no limit. A limit leaves bandwidth for other
+            traffic on a shared network.
+        fence: An existing claim on `directory`, to use instead of making a new one.
 
     Raises:
-        AgreedError: on all ranks, if an argument or the directory cannot be used.
+        AgreedError: On all ranks, if an argument is invalid or differs between ranks, or the directory is unusable.
 
     Attributes:
-        last: What the last finished save took.
+        last: The `Timing` of the last save that was waited for, or None.
     """
 
     def __init__(
@@ -83,7 +93,8 @@ class Store:
         fence: Fence | None = None,
     ) -> None:
         on_all(comm, lambda: check_arguments(keep, layout, writers, comm.size, compression))
-        _agree_on(comm, "makes another store", (str(directory), keep, layout, writers, background, compression))
+        settings = (str(directory), keep, layout, writers, background, compression)
+        _agree_on(comm, "the Store's directory, keep, layout, writers, background and compression", settings)
         self.fence: Fence = fence or on_root(comm, lambda: claim(directory))
         self.comm = follow(comm.Dup(), comm)
         self.directory, self.keep, self.layout, self.compression = directory, keep, layout, compression
@@ -103,13 +114,23 @@ class Store:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if error is None:  # closing is collective, and an exception may be this rank's alone
+        if error is None:  # close() is collective, and the exception may have been raised on this rank only
             self.close()
 
     # --- reading ---
 
     def newest(self) -> tuple[Checkpoint | None, list[DamagedCheckpoint]]:
-        """The newest checkpoint that looks whole, and the damaged ones that were newer, which are set aside."""
+        """Find the newest checkpoint with a valid manifest and correct file sizes. Collective.
+
+        Newer checkpoints that fail this check are renamed to step-N.damaged-TOKEN. Checksums of the array data are
+        verified later, by `restore`.
+
+        Returns:
+            The checkpoint, or None if there is none, and one error for each checkpoint that was set aside.
+
+        Raises:
+            AgreedError: On all ranks, if the checkpoint is from a newer hpcdist, or a damaged one cannot be renamed.
+        """
 
         def find() -> tuple[Checkpoint | None, list[DamagedCheckpoint]]:
             checkpoint, damaged = newest(self.directory)
@@ -120,14 +141,31 @@ class Store:
         return on_root(self.comm, find)
 
     def restore(self, checkpoint: Checkpoint, into: Mapping[str, NDArray]) -> None:
-        """Read a checkpoint into arrays on all ranks; see `restoring.restore`."""
+        """Load a checkpoint into existing arrays, so that every rank has the full arrays. Collective.
+
+        Args:
+            checkpoint: A checkpoint from `newest` or `inspect`. It may have been saved by any number of ranks.
+            into: Destination arrays by name, in host or device memory. They must be C-contiguous and have the stored
+                shapes and dtypes. Stored arrays that are not named are skipped.
+
+        Raises:
+            ArgumentError: On all ranks, if an array in `into` does not match the checkpoint.
+            DamagedCheckpoint: On all ranks, if a piece cannot be read or does not match its checksum. The contents of
+                `into` are then undefined. Call `put_aside` and `newest` to fall back to an older checkpoint.
+        """
         restore(self.comm, checkpoint, into)
 
     def put_aside(self, damaged: DamagedCheckpoint) -> None:
-        """Rename a checkpoint that turned out to be damaged; it is not deleted.
+        """Rename a damaged checkpoint to step-N.damaged-TOKEN, so that `newest` skips it. Collective.
+
+        Rank 0 first reads the checkpoint to confirm the damage. Nothing is deleted.
+
+        Args:
+            damaged: The error that `restore` raised.
 
         Raises:
-            AgreedError: rank 0 finds it whole, so that the trouble is with another rank's node; it keeps its name.
+            AgreedError: On all ranks, if rank 0 finds the checkpoint intact. The fault is then on another rank's node,
+                and the checkpoint is not renamed.
         """
 
         def confirm() -> None:
@@ -136,32 +174,35 @@ class Store:
             except DamagedCheckpoint:
                 set_aside(self.fence, damaged.path)
             else:
-                raise OSError(f"{damaged}; but rank 0 reads it whole, so look at that node and its file systems")
+                raise OSError(f"{damaged}; but the checkpoint is intact on rank 0, so check that node's file systems")
 
         on_root(self.comm, confirm)
 
     # --- writing ---
 
     def save(self, step: int, arrays: Mapping[str, NDArray], facts: dict[str, Any]) -> None:
-        """Save the state after `step` steps; then checkpoints that are no longer kept are removed.
+        """Save a checkpoint, then remove all but the newest `keep` checkpoints. Collective.
 
-        When this returns, the arrays may be changed: in the background, the checkpoint is written from a copy, and
-        committed by rank 0 as soon as all parts are there. A save that finds the one before unfinished waits for it.
+        The arrays may be modified as soon as this returns. In background mode, a thread writes a copy of them and rank
+        0 commits once all writers have finished. If the previous save is still in progress, this waits for it first.
+
+        The arrays must be equal on all ranks, and their values are not compared. Each writer saves a different range of
+        rows, so arrays that differ between ranks silently give a checkpoint that mixes their values.
 
         Args:
-            step: Steps done; there must be no checkpoint of this step.
-            arrays: Arrays by name, equal on all ranks; in host memory, or contiguous on a device.
-            facts: Anything that JSON can hold; rank 0's are saved.
+            step: Number of completed steps. It must be greater than the step of every checkpoint in the directory.
+            arrays: Boolean or numeric arrays by name, in host memory or C-contiguous on a device.
+            facts: JSON-serializable metadata, returned as `Checkpoint.facts`. Only rank 0's value is saved.
 
         Raises:
-            AgreedError: on all ranks, what went wrong on any, in this save or in the one before: another run has
-                taken the directory, it cannot be written, the ranks do not save the same arrays.
+            AgreedError: On all ranks, if this save or the previous one failed on any rank. Causes include a write
+                error, another run claiming the directory, and a step, name, shape or dtype that differs between ranks.
         """
         self.wait()
         began = time.perf_counter()
         on_all(self.comm, lambda: _check_dtypes(arrays))
         shapes = shapes_of(arrays)
-        _agree_on(self.comm, "saves another step, or arrays of other names, shapes or dtypes,", (step, shapes))
+        _agree_on(self.comm, "the step and the names, shapes and dtypes of the saved arrays", (step, shapes))
         facts, draft = on_root(self.comm, lambda: (stored_facts(facts), begin(self.fence, step)))
         if together := self.layout == "collective":
             writers = [Writer(rank, STATE, share) for rank, share in enumerate(shares_of(arrays, self.comm.size))]
@@ -184,16 +225,16 @@ class Store:
             self.wait()
 
     def _give_up(self) -> None:
-        """Leave the save under way, such as one that Ctrl-C interrupts, to its thread, which will not commit it.
+        """Cancel the save in progress, for example after Ctrl-C, without waiting for its thread.
 
-        Arrays, and their copies, may now change while it writes.
+        The thread will not commit, so the arrays and their copies may change while it is still writing.
         """
         if self._saving:
             self._saving.cancel()
         self._saving = None
 
     def _start_writing(self, order: Order, arrays: Mapping[str, NDArray]) -> None:
-        """Have this rank's rows written beside the caller; copies, unless it waits and they are in host memory."""
+        """Start the thread that writes this rank's rows. They are copied first in background mode or from a device."""
         own = own_rows(arrays, order.share(self.comm.rank))
         copied = self.background or any(map(accelerator_of, own.values()))
         rows = on_all(self.comm, lambda: (self._snapshot.take if copied else _contiguous)(own))
@@ -202,7 +243,7 @@ class Store:
         on_all(self.comm, lambda: saving.start(rows))
 
     def _write_together(self, order: Order, arrays: Mapping[str, NDArray]) -> None:
-        """Write and commit now, as parallel HDF5 needs all ranks at once."""
+        """Write and commit in the foreground, because parallel HDF5 needs all ranks at once."""
         arrays = on_all(self.comm, lambda: {name: in_host(values) for name, values in arrays.items()})
         part = write_collective(order.draft / STATE, self.comm, arrays, order.share(self.comm.rank))
         parts = self.comm.gather(part)
@@ -212,14 +253,17 @@ class Store:
 
     @property
     def failed(self) -> bool:
-        """Whether the save under way has failed on this rank; the next `save` or `wait` then raises why, on all."""
+        """Whether the save in progress has failed on this rank. The next `save` or `wait` then raises everywhere."""
         return bool(self._saving and self._saving.trouble)
 
     def wait(self) -> Path | None:
-        """Wait until the save under way is committed; returns its directory, None if none is under way.
+        """Block until the save in progress is committed. Collective.
+
+        Returns:
+            The new checkpoint's directory, or None if no save was in progress.
 
         Raises:
-            AgreedError: on all ranks, what went wrong on any.
+            AgreedError: On all ranks, if the save failed on any rank.
         """
         if self._saving is None:
             return None
@@ -245,27 +289,27 @@ class Store:
         return path
 
     def close(self) -> None:
-        """Wait for the save under way, and give the communicator back."""
+        """Wait for the save in progress, then free the duplicated communicator. Collective."""
         self.wait()
         self.comm.Free()
 
 
 def check_arguments(keep: int, layout: str, writers: int, size: int, compression: str) -> None:
-    """See that a store can be made on `size` ranks.
+    """Validate the arguments of a `Store` on `size` ranks.
 
     Raises:
-        ValueError: it cannot.
+        ValueError: An argument is invalid, or the collective layout is requested without parallel HDF5.
     """
     if keep < 1:
         raise ValueError(f"keep must be at least 1, got {keep}: the newest checkpoint is never removed")
     if layout not in LAYOUTS:
-        raise ValueError(f"there is no checkpoint layout {layout!r}; choose from {', '.join(LAYOUTS)}")
+        raise ValueError(f"unknown checkpoint layout {layout!r}; choose from {', '.join(LAYOUTS)}")
     if not 0 <= writers <= size:
-        raise ValueError(f"{writers} of {size} ranks cannot write; give 0 to have it chosen, or 1 to {size}")
+        raise ValueError(f"checkpoint writers must be 0 (auto) to the world size ({size}), got {writers}")
     if compression not in COMPRESSIONS:
-        raise ValueError(f"there is no compression {compression!r}; choose from {', '.join(COMPRESSIONS)}")
+        raise ValueError(f"unknown checkpoint compression {compression!r}; choose from {', '.join(COMPRESSIONS)}")
     if layout == "collective" and compression != "none":
-        raise ValueError(f"the collective layout cannot compress: {compression!r} asks for what is not done")
+        raise ValueError(f"the collective layout cannot compress: compression must be 'none', got {compression!r}")
     if layout == "collective" and (why := unavailable()):
         raise ValueError(f"the collective layout cannot be used: {why}")
 
@@ -278,14 +322,14 @@ def _check_dtypes(arrays: Mapping[str, NDArray]) -> None:
     for name, values in arrays.items():
         if values.dtype.kind not in STORABLE:
             raise TypeError(
-                f"{name} is of dtype {values.dtype}, which HDF5 does not know; save it as another, for example "
+                f"{name} has dtype {values.dtype}, which HDF5 does not support; save it as another dtype, for example "
                 "bfloat16 as a view of uint16"
             )
 
 
-def _agree_on(comm: MPI.Intracomm, what: str, said: Any) -> None:
-    """See that all ranks say the same."""
-    numbers = comm.allgather(zlib.crc32(repr(said).encode()))
+def _agree_on(comm: MPI.Intracomm, what: str, value: Any) -> None:
+    """Raise `AgreedError` on all ranks if `value` differs between ranks. `what` names the value in the message."""
+    numbers = comm.allgather(zlib.crc32(repr(value).encode()))
     other = next((rank for rank, number in enumerate(numbers) if number != numbers[0]), None)
     if other is not None:
-        raise AgreedError(f"rank {other} {what} than rank 0")
+        raise AgreedError(f"{what} must be the same on all ranks, but rank {other} differs from rank 0")

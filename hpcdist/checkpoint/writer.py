@@ -1,7 +1,7 @@
-"""Give a checkpoint that was written aside its name; remove old ones.
+"""Create, commit and remove checkpoint directories, safely against a kill at any moment.
 
-At any moment a process may be killed. So whatever bears the name of a committed checkpoint is whole: it gets
-that name when everything is on disk, and loses it before its first file is deleted.
+A directory with a committed name (step-N) is always complete. It gets that name only after all its files are on
+disk, and it is renamed again before its first file is deleted.
 """
 
 from __future__ import annotations
@@ -18,22 +18,23 @@ from hpcdist.util.atomic_files import drafts_of, fsync, write_text
 
 
 def claim(directory: Path) -> Fence:
-    """Take a directory from whoever had it, and remove what earlier runs left half done."""
+    """Claim a checkpoint directory, fencing out its previous owner, and remove the unfinished saves of earlier runs."""
     fence = Fence(directory)
     remove_leftovers(fence)
     return fence
 
 
 def begin(fence: Fence, step: int) -> Path:
-    """Make the directory in which the checkpoint after `step` steps is written.
+    """Create and return the draft directory in which the checkpoint for `step` is written before its commit.
 
     Raises:
-        FencedOut: another run has taken the directory.
-        FileExistsError: there is a checkpoint of this step, or of a later one.
+        ValueError: `step` is negative.
+        FencedOut: Another run has claimed the directory.
+        FileExistsError: A checkpoint of this step or a later one exists.
     """
     final = fence.directory / directory_name(step)
     if step < 0:
-        raise ValueError(f"a step is a number of steps done, not {step}")
+        raise ValueError(f"step must be non-negative, got {step}")
     with fence.held():
         _refuse_to_replace(final)
         _refuse_to_go_back(fence, step)
@@ -43,18 +44,20 @@ def begin(fence: Fence, step: int) -> Path:
 
 
 def _unused(fence: Fence, name: str) -> Path:
-    """A draft's name: somebody may still be writing to the draft of a save of the same step that was given up."""
+    """Return an unused draft path. An interrupted save of the same step may still be writing to its own draft."""
     suffix = draft_suffix(fence.token)
     drafts = (fence.directory / f"{name}{again}{suffix}" for again in chain([""], (f".{n}" for n in count(2))))
     return next(draft for draft in drafts if not draft.exists())
 
 
 def commit(fence: Fence, draft: Path, manifest: Manifest) -> Path:
-    """Add the manifest to a draft whose files are durable, and give it its name, if the directory is still ours.
+    """Write the manifest and atomically rename the draft directory to its final path, which is returned.
+
+    The data files in `draft` must already be fsynced.
 
     Raises:
-        FencedOut: another run has taken the directory; nothing was committed.
-        OSError: it cannot be written.
+        FencedOut: Another run has claimed the directory. Nothing was committed.
+        OSError: The manifest cannot be written, or the rename fails.
     """
     final = fence.directory / directory_name(manifest.step)
     write_text(draft / MANIFEST, manifest.to_json(), parents=False)
@@ -68,20 +71,23 @@ def commit(fence: Fence, draft: Path, manifest: Manifest) -> Path:
 
 def _refuse_to_replace(final: Path) -> None:
     if final.exists():
-        raise FileExistsError(f"{final} exists already; a committed checkpoint is never written over")
+        raise FileExistsError(f"{final} already exists; a committed checkpoint is never overwritten")
 
 
 def _refuse_to_go_back(fence: Fence, step: int) -> None:
-    """A checkpoint that is older than others would be the first to be removed, and never found as the newest."""
+    """Raise if a later checkpoint exists. An older one would be pruned first and never found as the newest."""
     newest = max((step_of(path.name) for path in committed(fence.directory)), default=-1)
     if newest > step:
-        raise FileExistsError(f"{fence.directory} holds a checkpoint of step {newest}, which is later than {step}")
+        raise FileExistsError(
+            f"{fence.directory} holds a checkpoint of step {newest}, which is later than {step}; "
+            "resume from it, or save to another directory"
+        )
 
 
 def prune(fence: Fence, keep: int) -> list[Path]:
-    """Remove all but the newest `keep` checkpoints; returns those removed.
+    """Remove all but the newest `keep` checkpoints, and return the removed paths.
 
-    The caller knows the newest to be whole: it has just been made durable, or was read.
+    The caller must know that a kept checkpoint is intact, because it has just written or verified it.
     """
     whole = committed(fence.directory)
     old = [path for path in whole[:-keep] if path.is_dir()]
@@ -89,32 +95,32 @@ def prune(fence: Fence, keep: int) -> list[Path]:
         with fence.held():
             os.rename(path, path.with_name(path.name + draft_suffix(fence.token)))
     if old:
-        fsync(fence.directory)  # or a power cut could bring a name back without its files
-    for grave in fence.directory.glob(f"step-*{draft_suffix(fence.token)}"):
-        if whole and step_of(grave.name) <= step_of(whole[-1].name):  # a later one is being written
-            shutil.rmtree(grave, ignore_errors=True)  # what somebody still reads on NFS goes the next time
+        fsync(fence.directory)  # otherwise a power failure could restore a committed name without its files
+    for stale in fence.directory.glob(f"step-*{draft_suffix(fence.token)}"):
+        if whole and step_of(stale.name) <= step_of(whole[-1].name):  # later drafts are still being written
+            shutil.rmtree(stale, ignore_errors=True)  # files still open on NFS are removed by the next prune
     return old
 
 
 def leftovers(directory: Path, token: str = "") -> list[Path]:
-    """The drafts of runs that have not the token: killed, or fenced out."""
+    """Return the draft directories of all runs except the one with `token`, and any temporary OWNER files."""
     drafts = [path for path in directory.glob("step-*.tmp-*") if not path.name.endswith(draft_suffix(token))]
     return [*drafts, *drafts_of(directory / OWNER)]
 
 
 def remove_leftovers(fence: Fence) -> list[Path]:
-    """Remove the drafts of runs that no longer own the directory; returns them."""
+    """Remove the draft directories of runs that were killed or fenced out, and return their paths."""
     found = leftovers(fence.directory, fence.token)
     for path in found:
         if path.is_dir():
-            shutil.rmtree(path, ignore_errors=True)  # its writer may still be at it, in vain
+            shutil.rmtree(path, ignore_errors=True)  # a fenced-out writer may still be adding files
         else:
             path.unlink(missing_ok=True)
     return found
 
 
 def set_aside(fence: Fence, path: Path) -> Path:
-    """Rename a damaged checkpoint, so that the run can come to its step again; returns its new name."""
+    """Rename a damaged checkpoint so that its step can be saved again, and return the new path."""
     aside = path.with_name(f"{path.name}.damaged-{fence.token}")
     with fence.held():
         os.rename(path, aside)

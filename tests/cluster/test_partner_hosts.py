@@ -167,5 +167,5 @@ def test_what_is_missing_is_said_when_partners_are_lost_together(four, tmp_path)
     finish(log, 4, 3)
     assert len(lines(log, "from the beginning")) == 2
     notes = " ".join(lines(log, "note"))
-    assert "2 of 4 shares: share-0000-of-0004, which rank 0 on n1 and rank 2 on n3 kept; share-0002-of-0004" in notes
+    assert "2 of 4 shards: share-0000-of-0004, stored by rank 0 on n1 and rank 2 on n3; share-0002-of-0004" in notes
     assert said > 3

@@ -272,7 +272,7 @@ def test_what_is_missing_is_said_when_two_nodes_are_lost(shared: Path, name: str
         step, notes = again(shared, topology, names=names)
         assert step == (None if gone else 5)
         assert len(notes) == bool(gone)
-        assert all(f"share-{rank:04d}-of-{SIZE:04d}, which rank" in notes[0] for rank in gone[:4])
+        assert all(f"share-{rank:04d}-of-{SIZE:04d}, stored by rank" in notes[0] for rank in gone[:4])
         fatal += bool(gone)
     assert fatal == (len(nodes) // 2 if len(nodes) % 2 == 0 else len(nodes))
 
@@ -288,10 +288,10 @@ def flip(path: Path) -> None:
 
 DAMAGES: dict[str, tuple[Callable[[Path], Any], str]] = {
     "torn": (lambda path: os.truncate(path, path.stat().st_size - 1), "bytes, .* were written"),
-    "emptied": (lambda path: os.truncate(path, 0), "it has 0 bytes"),
-    "a bit flipped": (flip, "do not fit their digest"),
+    "emptied": (lambda path: os.truncate(path, 0), "the file has 0 bytes"),
+    "a bit flipped": (flip, "checksum mismatch"),
     "lost": (lambda path: path.unlink(), ""),
-    "a directory": (lambda path: (path.unlink(), path.mkdir()), "it has|Is a directory"),
+    "a directory": (lambda path: (path.unlink(), path.mkdir()), "the file has|Is a directory"),
 }
 
 
@@ -321,7 +321,7 @@ def test_both_copies_damaged_are_no_state(shared: Path, damage: str) -> None:
     once(lambda: [DAMAGES[damage][0](path) for path in copies_of(shared, SIZE - 1)])
     step, notes = again(shared, topology)
     assert step is None
-    assert f"1 of {SIZE} shares: share-{SIZE - 1:04d}-of-{SIZE:04d}, which rank" in notes[-1]
+    assert f"1 of {SIZE} shards: share-{SIZE - 1:04d}-of-{SIZE:04d}, stored by rank" in notes[-1]
     assert f"rank {SIZE - 1} on {MPI.Get_processor_name()}" in notes[-1]
 
 
@@ -350,7 +350,7 @@ def test_a_manifest_in_the_wrong_place_is_none(shared: Path) -> None:
     once(lambda: [path.rename(path.with_name("step-00000009.mine")) for path in shared.glob(f"node*/*/{KEY}/step-*")])
     step, notes = again(shared, [0] * SIZE)
     assert step is None
-    assert "is that of step-00000005.mine" in notes[0]
+    assert "belongs to step-00000005.mine" in notes[0]
 
 
 def test_damage_between_finding_and_restoring_is_an_error_everywhere(shared: Path) -> None:
@@ -359,7 +359,7 @@ def test_damage_between_finding_and_restoring_is_an_error_everywhere(shared: Pat
     found = started.newest()
     assert found
     once(lambda: [flip(path) for path in copies_of(shared, 0)])
-    with pytest.raises(AgreedError, match=r"share-0000.*do not fit their digest"):
+    with pytest.raises(AgreedError, match=r"share-0000.*checksum mismatch"):
         check_restored(started, found)
     started.close()
 
@@ -386,7 +386,7 @@ def test_a_state_that_is_not_whole_everywhere_is_passed_over(shared: Path, monke
     def check_room(self: memory.NodeMemory, needed: int) -> None:
         there.append(self.names())
 
-    monkeypatch.setattr(memory.NodeMemory, "_check_room", check_room)
+    monkeypatch.setattr(memory.NodeMemory, "_check_free_space", check_room)
     started = begin(shared, topology)
     assert recovered(started) == 5
     started.save(7, arrays(7), FACTS)
@@ -435,9 +435,7 @@ def test_too_little_room_is_refused_with_numbers(little: Path, monkeypatch: pyte
     started = PartnerCopies(COMM, KEY, little)
     started.save(1, arrays(1), FACTS)
     needed = "512 KiB" if SIZE == 1 else r"1(\.0\d*)? MiB"
-    with pytest.raises(
-        AgreedError, match=rf"need {needed} on this node.*there are \d+ KiB free of 512 KiB in {little}"
-    ):
+    with pytest.raises(AgreedError, match=rf"need {needed} on this node.*only \d+ KiB are free of 512 KiB in {little}"):
         started.save(2, LARGE, {})
     assert recovered(started) == 1
     started.save(3, arrays(3), FACTS)
@@ -446,10 +444,10 @@ def test_too_little_room_is_refused_with_numbers(little: Path, monkeypatch: pyte
 
 
 def test_memory_that_others_take_meanwhile_is_an_error(little: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(memory.NodeMemory, "_check_room", lambda self, needed: None)
+    monkeypatch.setattr(memory.NodeMemory, "_check_free_space", lambda self, needed: None)
     started = PartnerCopies(COMM, KEY, little)
     started.save(1, arrays(1), FACTS)
-    with pytest.raises(AgreedError, match=r"No space left on device; no room for .* those before are as they were"):
+    with pytest.raises(AgreedError, match=r"No space left on device; cannot allocate .* earlier copies are unaffected"):
         started.save(2, LARGE, {})
     assert recovered(started) == 1
     assert not list(little.rglob("*.tmp"))
@@ -471,7 +469,7 @@ def test_what_is_changed_on_its_way_is_not_kept(shared: Path, monkeypatch: pytes
         return trouble
 
     monkeypatch.setattr(copies, "exchange", badly)
-    with pytest.raises(AgreedError, match="is not what rank 1 has received"):
+    with pytest.raises(AgreedError, match="corrupted in transfer to rank 1"):
         started.save(2, arrays(2), FACTS)
     monkeypatch.undo()
     assert_kept(shared, topology, 1)
@@ -490,7 +488,7 @@ def test_a_message_of_another_length_is_an_error_everywhere(shared: Path, monkey
         return placement.exchange(transport, {peer: each[:-1] for peer, each in outgoing.items()}, incoming)
 
     monkeypatch.setattr(copies, "exchange", too_little)
-    with pytest.raises(AgreedError, match=r"bytes where .* were due"):
+    with pytest.raises(AgreedError, match=r"sent \d+ bytes but \d+ were expected"):
         started.save(2, arrays(2), FACTS)
     assert_kept(shared, topology, 1)
     started.close()
@@ -528,7 +526,7 @@ def test_memory_that_nodes_share_is_refused(shared: Path) -> None:
     if SIZE == 1:
         pytest.skip("there is one node")
     started = PartnerCopies(COMM, KEY, shared, range(SIZE))
-    with pytest.raises(AgreedError, match="has just been made by another node"):
+    with pytest.raises(AgreedError, match="was just created by another node"):
         started.save(1, arrays(1), FACTS)
     started.close()
 
@@ -560,14 +558,14 @@ def test_bad_arguments_are_refused_by_all_ranks_alike(shared: Path) -> None:
     last = RANK == SIZE - 1
     started = begin(shared, [0] * SIZE)
     started.save(3, arrays(3), FACTS)
-    assert_refused(lambda: started.save(3, arrays(3), FACTS), "after step 3 is kept already")
-    assert_refused(lambda: started.save(-1 if last else 4, arrays(3), FACTS), "step must be a number")
+    assert_refused(lambda: started.save(3, arrays(3), FACTS), "greater than the last saved step .3., got 3")
+    assert_refused(lambda: started.save(-1 if last else 4, arrays(3), FACTS), "step must be a non-negative integer")
     assert_refused(lambda: started.save(4, {"x": np.array([None])}, FACTS), "x: arrays of Python objects")
-    assert_refused(lambda: started.save(4, arrays(4), {"x": object()} if last else {}), "JSON can hold")
+    assert_refused(lambda: started.save(4, arrays(4), {"x": object()} if last else {}), "JSON-serializable")
     if SIZE > 1:
-        assert_refused(lambda: started.save(5 if last else 4, arrays(4), FACTS), f"rank {SIZE - 1} keeps another step")
+        assert_refused(lambda: started.save(5 if last else 4, arrays(4), FACTS), f"rank {SIZE - 1} differs from rank 0")
         other = {"weights": np.zeros(3)} if last else arrays(4)
-        assert_refused(lambda: started.save(4, other, FACTS), "names, shapes or dtypes")
+        assert_refused(lambda: started.save(4, other, FACTS), "names, shapes and dtypes")
     assert recovered(started) == 3
     started.close()
 
@@ -579,8 +577,11 @@ def test_arrays_that_do_not_fit_are_refused(shared: Path) -> None:
     found = started.newest()
     assert found
     wrong: list[tuple[NDArray, str]] = [
-        (np.zeros((37, 6), np.float32), "weights is <f4.37, 5. in the partner copies, and <f4.37, 6. here"),
-        (np.zeros((37, 5), np.float64), "and <f8"),
+        (
+            np.zeros((37, 6), np.float32),
+            "weights is <f4.37, 5. in the partner copies, but the destination array is <f4.37, 6.",
+        ),
+        (np.zeros((37, 5), np.float64), "array is <f8"),
         (np.zeros((37, 5), np.float32, order="F"), "not C-contiguous"),
     ]
     for values, why in wrong:
@@ -588,7 +589,7 @@ def test_arrays_that_do_not_fit_are_refused(shared: Path) -> None:
         assert_refused(lambda into=into: started.restore(found, into), why)
     assert_refused(
         lambda: started.restore(found, {"bias": np.zeros(1)}),
-        "no array bias in the partner copies; there are weights",
+        "no array bias in the partner copies; available arrays: weights",
     )
     if SIZE > 1:
         into = {"scalar": np.zeros(())} if last else {}
@@ -600,10 +601,10 @@ def test_arrays_that_do_not_fit_are_refused(shared: Path) -> None:
 @pytest.mark.parametrize(
     ("arguments", "why"),
     [
-        ({"key": "../up"}, "not '../up'"),
-        ({"key": ""}, "not ''"),
+        ({"key": "../up"}, "got '../up'"),
+        ({"key": ""}, "got ''"),
         ({"key": "good", "topology": [0] * (SIZE + 1)}, "one per rank"),
-        ({"key": "good", "token": "a/b"}, "not 'a/b'"),
+        ({"key": "good", "token": "a/b"}, "got 'a/b'"),
     ],
 )
 def test_a_bad_key_topology_or_token_is_refused(arguments: dict[str, Any], why: str) -> None:
@@ -618,7 +619,7 @@ def test_ranks_must_give_the_same_key() -> None:
 def test_a_folder_that_is_not_there_is_an_error(shared: Path) -> None:
     started = PartnerCopies(COMM, KEY, shared / "none")
     assert started.newest() is None
-    with pytest.raises(AgreedError, match="no such folder for partner copies"):
+    with pytest.raises(AgreedError, match="directory for partner copies does not exist"):
         started.save(1, arrays(1), FACTS)
     started.close()
 
@@ -629,7 +630,7 @@ def test_a_folder_of_somebody_else_is_not_used(shared: Path) -> None:
     once(lambda: (user.mkdir(), os.chown(user, 12345, -1)))
     started = PartnerCopies(COMM, KEY, shared)
     for call in (started.newest, lambda: started.save(1, arrays(1), FACTS), started.forget):
-        with pytest.raises(AgreedError, match="is not a directory of user 0, but of 12345"):
+        with pytest.raises(AgreedError, match=r"owned by user 0, but .* with owner 12345"):
             call()
     started.close()
 

@@ -326,7 +326,7 @@ def test_trouble_with_one_node_is_not_damage(shared: Path, monkeypatch: pytest.M
         path = store.wait()
         assert path
         damaged = DamagedCheckpoint(path, "cannot be read there")
-        with pytest.raises(AgreedError, match="rank 0 reads it whole"):
+        with pytest.raises(AgreedError, match="intact on rank 0"):
             store.put_aside(damaged)
         assert committed(shared) == [path]
 
@@ -353,7 +353,7 @@ def test_ranks_must_restore_the_same(shared: Path) -> None:
 
 def test_ranks_must_make_the_same_store(shared: Path) -> None:
     if COMM.size > 1:
-        with pytest.raises(AgreedError, match="makes another store"):
+        with pytest.raises(AgreedError, match=r"the Store's directory, .* must be the same on all ranks"):
             Store(COMM, shared, background=COMM.rank == 0)
 
 
@@ -362,10 +362,10 @@ def test_ranks_must_save_the_same(shared: Path) -> None:
         state = arrays(1)
         if COMM.rank == COMM.size - 1 > 0:
             state["parameters"] = state["parameters"][1:]
-            with pytest.raises(AgreedError, match=f"rank {COMM.size - 1} saves another step"):
+            with pytest.raises(AgreedError, match=f"the step and .* rank {COMM.size - 1} differs"):
                 store.save(1, state, {})
         elif COMM.size > 1:
-            with pytest.raises(AgreedError, match=f"rank {COMM.size - 1} saves another step"):
+            with pytest.raises(AgreedError, match=f"the step and .* rank {COMM.size - 1} differs"):
                 store.save(1, state, {})
         store.save(1, arrays(1), {})
 
@@ -377,16 +377,16 @@ def test_what_does_not_fit_is_said(shared: Path) -> None:
         assert path
         with pytest.raises(AgreedError, match="parameters is <f4"):
             store.restore(inspect(path), {"parameters": np.zeros(3)})
-        with pytest.raises(AgreedError, match=r"there is no array other in .*; there are parameters,"):
+        with pytest.raises(AgreedError, match=r"there is no array other in .*; available arrays: parameters,"):
             store.restore(inspect(path), {"other": np.zeros(3)})
-        with pytest.raises(AgreedError, match="bfloat16, which HDF5 does not know"):
+        with pytest.raises(AgreedError, match="bfloat16, which HDF5 does not support"):
             store.save(2, {"half": np.zeros(3, ml_dtypes.bfloat16)}, {})
 
 
 WRONG: list[tuple[dict[str, Any], str]] = [
     ({"keep": 0}, "at least 1, got 0"),
     ({"layout": "other"}, "choose from shards, single, collective"),
-    ({"writers": COMM.size + 1}, f"{COMM.size + 1} of {COMM.size} ranks cannot write"),
+    ({"writers": COMM.size + 1}, f"world size .{COMM.size}., got {COMM.size + 1}"),
     ({"compression": "lzma"}, "choose from none, gzip"),
 ]
 

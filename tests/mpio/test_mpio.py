@@ -192,7 +192,7 @@ def test_without_room_for_the_file_all_ranks_raise_and_nothing_is_left(tmp_path)
     code, output = job(3, "-c", NO_ROOM, tmp_path, 2, "collective")
     assert code == 0, output
     assert output.count("raised") == 3
-    assert output.count("there is no room for") == 3
+    assert output.count("cannot allocate") == 3
     assert [path.name for path in tmp_path.glob("step-*")] == ["step-00000001"]
 
 
@@ -231,7 +231,7 @@ collective._write = write
 save(*sys.argv[1:])
 """
 NO_GROWTH = "resource.setrlimit(resource.RLIMIT_FSIZE, (4096, 4096))"
-ENDS = "ends the job, as others wait for it"
+ENDS = "aborts the job because other ranks are waiting for it"
 # Fault, variables, what the job then says. Open MPI's own layer loses the error, so that it is found by reading back.
 FAULTS = {
     "no growth, ompio": (NO_GROWTH, {"OMPI_MCA_io": "ompio"}, "does not read back as it was written"),
@@ -271,7 +271,7 @@ def test_a_rank_alone_raises_and_leaves_nothing(tmp_path):
     failing = FAILING.format(fault="1 / 0").replace("save(*sys.argv[1:])\n", LISTED)
     code, output = job(1, "-c", failing, tmp_path, 2, "collective")
     assert code == 0, output
-    assert "cannot be written: division by zero; earlier checkpoints are as they were" in output
+    assert "cannot be written: division by zero; earlier checkpoints are unaffected" in output
     assert f"left {' '.join(before)}" in output
 
 

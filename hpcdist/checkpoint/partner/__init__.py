@@ -1,15 +1,15 @@
-"""Partner copies: the newest state in the memory of the nodes, each share of it on two of them.
+"""Partner copies: in-memory checkpoints of the newest state, with each shard stored on two nodes.
 
-    /dev/shm/hpcdist-1000/                   the user's, closed to others
-      checkpoints-3fa9c1d2e0b4a687/          the key: one run, started any number of times
-        step-00000120.9f0c2a7be514/          committed: step and token of the run that wrote it
-          share-0001-of-0004                 rows of the arrays, end to end: a rank's own share
-          share-0003-of-0004.copy            that of a rank on another node
-          manifest.json                      the whole state: equal on all nodes
-        step-00000140.9f0c2a7be514.tmp/      being written, or left over from a run that was killed
+    /dev/shm/hpcdist-1000/                   one directory per user ID, mode 0700
+      checkpoints-3fa9c1d2e0b4a687/          the key: identifies one run across its restarts
+        step-00000120.9f0c2a7be514/          a committed generation: step, and token of the launch that wrote it
+          share-0001-of-0004                 a local rank's shard: its rows of the arrays, concatenated
+          share-0003-of-0004.copy            a copy of the shard of a rank on another node
+          manifest.json                      describes the full state; identical on all nodes
+        step-00000140.9f0c2a7be514.tmp/      being written, or left over from a killed run
 
-The files lie in memory, but belong to no process: they outlive the job, and die with the node. So a job that has lost
-a node is started again on the others, finds every share on one of them, and has not touched the file system.
+The files are in tmpfs, so they survive the job but not the node. A job that has lost a node can restart on the
+remaining nodes and find every shard there, without reading a checkpoint from the shared file system.
 """
 
 from hpcdist.checkpoint.partner.copies import PartnerCopies

@@ -1,4 +1,4 @@
-"""What is in the file of a share: its rows of the arrays, end to end, cut into pieces with a digest each."""
+"""The format of a partner-copy shard file: its rows of all arrays, concatenated and split into checksummed pieces."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Bytes = NDArray[np.uint8]
 
 
 class Cut(NamedTuple):
-    """Rows `start` to `stop - 1` of the array `name`, and the bytes of the share that they are."""
+    """One piece of a shard: rows [start, stop) of the array `name`, stored at the byte range `where` of the file."""
 
     name: str
     start: int
@@ -31,17 +31,17 @@ class Cut(NamedTuple):
 
 
 def share_name(number: int, count: int) -> str:
-    """The file of a share."""
+    """Return the file name of shard `number` out of `count` shards."""
     return f"share-{number:04d}-of-{count:04d}"
 
 
 def nbytes_of(share: Share, shapes: Shapes) -> int:
-    """Bytes of a share."""
+    """Return the total size in bytes of the rows that `share` selects."""
     return sum((end - first) * row_nbytes(shapes[name]) for name, (first, end) in share.items())
 
 
 def cut(share: Share, shapes: Shapes) -> Iterator[Cut]:
-    """The pieces of a share; an array without rows is one empty piece."""
+    """Split a shard into pieces of at most `layout.PIECE` bytes. An array with zero rows gives one empty piece."""
     at = 0
     for name, (first, end) in share.items():
         nbytes = row_nbytes(shapes[name])
@@ -54,13 +54,13 @@ def cut(share: Share, shapes: Shapes) -> Iterator[Cut]:
 
 
 def fill(memory: Bytes, arrays: Mapping[str, NDArray], share: Share, shapes: Shapes) -> None:
-    """Copy the rows of a share."""
+    """Pack the rows that `share` selects from `arrays` into the shard buffer `memory`."""
     for name, start, stop, where in cut(share, shapes):
         memory[where] = raw(np.ascontiguousarray(in_host(rows_of(arrays[name], start, stop))))
 
 
 def describe(memory: Bytes, file: str, share: Share, shapes: Shapes) -> Part:
-    """The pieces in the memory of a share."""
+    """Checksum the shard buffer `memory` and return its pieces, for the manifest."""
     pieces: dict[str, tuple[Piece, ...]] = dict.fromkeys(share, ())
     for name, start, stop, where in cut(share, shapes):
         pieces[name] += (Piece(file, start - share[name][0], start, stop, digest(memory[where])),)
@@ -68,33 +68,33 @@ def describe(memory: Bytes, file: str, share: Share, shapes: Shapes) -> Part:
 
 
 def read(path: Path, manifest: Manifest, share: str, memory_of: Callable[[str, Piece], Bytes | None]) -> None:
-    """Read a share and check it.
+    """Read a shard file and verify its size and checksums.
 
     Args:
-        path: Of the file.
-        manifest: Of the state.
-        share: Name of the share.
-        memory_of: Where a piece of an array is to be put; None to leave it out.
+        path: The shard file or its partner copy.
+        manifest: The manifest of the saved state.
+        share: The shard's name in the manifest.
+        memory_of: Maps an array name and a piece to its destination buffer, or to None to skip the piece.
 
     Raises:
-        DamagedCheckpoint: the file is not as it was written.
+        DamagedCheckpoint: The file is unreadable, has the wrong size or fails a checksum.
     """
     try:
         with opened(path) as descriptor:
             found = os.fstat(descriptor).st_size
             if found != manifest.files[share]:
-                raise DamagedCheckpoint(path, f"it has {found} bytes, {manifest.files[share]} were written")
+                raise DamagedCheckpoint(path, f"the file has {found} bytes, but {manifest.files[share]} were written")
             for name, piece, offset in _places(manifest, share):
                 memory = memory_of(name, piece)
                 if memory is not None and (_read_at(descriptor, offset, memory) or digest(memory) != piece.digest):
                     which = f"rows {piece.start} to {piece.stop - 1} of {name}"
-                    raise DamagedCheckpoint(path, f"{which} do not fit their digest {piece.digest}")
+                    raise DamagedCheckpoint(path, f"checksum mismatch in {which}, expected {piece.digest}")
     except OSError as error:
         raise DamagedCheckpoint(path, str(error.strerror)) from error
 
 
 def _places(manifest: Manifest, share: str) -> Iterator[tuple[str, Piece, int]]:
-    """The pieces of a share, and the byte at which each begins."""
+    """Yield (array name, piece, byte offset in the file) for each piece of a shard."""
     at = 0
     for name, entry in manifest.arrays.items():
         for piece in entry.pieces:
@@ -104,7 +104,7 @@ def _places(manifest: Manifest, share: str) -> Iterator[tuple[str, Piece, int]]:
 
 
 def _read_at(descriptor: int, offset: int, memory: Bytes) -> int:
-    """Fill `memory` from a file; returns how many bytes are missing."""
+    """Fill `memory` from the file at `offset`. Return the number of bytes left unfilled if the file ends early."""
     view = memory.data
     while view:
         got = os.preadv(descriptor, [view], offset)

@@ -1,4 +1,4 @@
-"""Keep the newest state in the memory of the nodes: save, find, restore, forget."""
+"""`PartnerCopies`: save, find, restore and delete in-memory checkpoints that are replicated on a partner node."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.mpi.collective_errors import agree, agree_on, on_all, raise_together
 from hpcdist.transport.mpi import MpiTransport
 
-ALONE = "there is one rank, so its memory is the only copy: a restarted job finds it, but not after the node was lost"
+ALONE = "there is only one rank and thus one copy: it survives a restart of the job, but not the loss of the node"
 ONE_NODE = (
-    "all ranks are on one node, so both copies of a share are: a restarted job finds them, also if one is damaged, but "
-    "not after the node was lost"
+    "all ranks are on one node, which holds both copies of each shard: the state survives a restart of the job or "
+    "damage to one copy, but not the loss of the node"
 )
 
 
 @dataclass(frozen=True)
 class Order:
-    """What is to be kept, the same on all ranks."""
+    """The description of one in-memory save, the same on all ranks: generation name, step, metadata and sharding."""
 
     name: str
     step: int
@@ -45,34 +45,34 @@ class Order:
     shares: list[Share]
 
     def file(self, rank: int) -> str:
-        """Name of the share of a rank."""
+        """Return the file name of the shard of `rank`."""
         return share_name(rank, len(self.shares))
 
     def nbytes(self, rank: int) -> int:
-        """Bytes of it."""
+        """Return the size in bytes of the shard of `rank`."""
         return nbytes_of(self.shares[rank], self.shapes)
 
 
 class PartnerCopies:
-    """Copies of a run's state in the memory of its nodes, each share on two of them. All methods are collective.
+    """In-memory checkpoints that survive a restart of the job and the loss of a node.
 
-    Each rank keeps its share of the state, an equal part of the bytes, and that of a partner on another node. The state
-    of one step is kept; while the next is written, both are. So of a state of n bytes on m alike nodes, each keeps
-    2 n / m bytes, and 4 n / m while a save is under way.
+    The state is split into one equal shard per rank. Each rank stores its own shard and a copy of a partner's shard
+    from another node. Only the newest state is kept, except during a save. A state of n bytes on m equal nodes thus
+    needs 2n/m bytes per node, and 4n/m during a save. The constructor and all methods are collective over `comm`.
 
     Args:
-        comm: The ranks of the run. It is duplicated.
-        key: Which run; only copies of the same key are found. See `key_of`.
-        folder: In memory that each node has of its own, and that outlives the job.
-        topology: The node of each rank; by default they are found.
-        token: Of this start of the run, on rank 0, such as that of its `Fence`; by default a random one.
+        comm: The ranks of the run. The communicator is duplicated.
+        key: Identifies the run across restarts. Only copies with the same key are found. See `key_of`.
+        folder: A directory in node-local memory (tmpfs) that persists after the job ends.
+        topology: The node number of each rank. Detected by default.
+        token: Identifies this launch of the run, such as `Fence.token`. Rank 0's value is used. Random by default.
 
     Raises:
-        ArgumentError: on all ranks, if an argument cannot be used.
+        ArgumentError: On all ranks, if an argument is invalid.
 
     Attributes:
-        note: What these copies do not guard against beyond the usual, or None.
-        notes: What the last `newest` found wrong.
+        note: A warning if the copies cannot survive a node loss because the job has only one node, else None.
+        notes: Messages about damaged or missing copies from the last call of `newest`.
     """
 
     def __init__(
@@ -85,13 +85,13 @@ class PartnerCopies:
     ) -> None:
         self._transport = MpiTransport(comm)
         nodes = self._transport.topology if topology is None else tuple(topology)
-        self.token: str = self._transport.from_rank_0(token or uuid.uuid4().hex[:12], "hear the run's token")
+        self.token: str = self._transport.from_rank_0(token or uuid.uuid4().hex[:12], "receive the run's token")
         self._agree_on_arguments(key, nodes)
         self._place = Place(comm.rank, nodes)
         self._node = NodeMemory(Path(folder), key)
-        self._hosts = self._transport.exchange(socket.gethostname(), "say their hosts")
-        self._old: set[str] | None = None  # what goes when the next state is whole; None until it is known
-        self._useless: set[str] = set()  # what goes before
+        self._hosts = self._transport.exchange(socket.gethostname(), "exchange host names")
+        self._old: set[str] | None = None  # generations to remove after the next commit; None until listed
+        self._useless: set[str] = set()  # generations to remove before the next save
         self._step: int | None = None
         self.note = ALONE if comm.size == 1 else ONE_NODE if len(set(nodes)) == 1 else None
         self.notes: list[str] = []
@@ -99,27 +99,29 @@ class PartnerCopies:
     def _agree_on_arguments(self, key: str, nodes: tuple[int, ...]) -> None:
         problem, size = None, self._transport.size
         if not KEY.fullmatch(key):
-            problem = f"a key of partner copies is of letters, digits, - and _, not {key!r}; key_of() makes one"
+            problem = f"key must consist of letters, digits, - and _, got {key!r}; use key_of() to create one"
         if not TOKEN.fullmatch(self.token):
-            problem = f"a token is of letters, digits, - and _, not {self.token!r}"
+            problem = f"token must consist of letters, digits, - and _, got {self.token!r}"
         if len(nodes) != size or not all(isinstance(node, int) for node in nodes):
-            problem = f"the topology must be {size} node numbers, one per rank, not {nodes!r}"
+            problem = f"the topology must be {size} node numbers, one per rank, got {nodes!r}"
         agree(self._comm, problem is None, problem or "", ArgumentError)
         agree_on(self._comm, {"the key of partner copies": key, "their topology": nodes}, ArgumentError)
 
     # --- save ---
 
     def save(self, step: int, arrays: Mapping[str, NDArray], facts: dict[str, Any]) -> None:
-        """Keep the state after `step` steps; when this returns, it is kept on all nodes, and the one before is gone.
+        """Save the state to node memory, then delete the previous state. Blocks until all nodes have committed.
 
         Args:
-            step: Steps done, more than at the last save.
-            arrays: Arrays by name, equal on all ranks.
-            facts: Anything that JSON can hold; rank 0's are kept.
+            step: Number of completed steps. It must be greater than at the previous save.
+            arrays: Arrays by name. They must be equal on all ranks; their values are not compared.
+            facts: JSON-serializable metadata. Only rank 0's value is saved.
 
         Raises:
-            ArgumentError: on all ranks, if the ranks do not save the same, or what cannot be saved.
-            AgreedError: on all ranks, what went wrong on any, such as too little room; the state before is still kept.
+            ArgumentError: On all ranks, if an argument is invalid, or the step, names, shapes or dtypes differ between
+                ranks.
+            AgreedError: On all ranks, if the save failed on any rank, for example for lack of memory. The previous
+                state is then still available.
         """
         order = self._agree_on(step, arrays, facts)
         files: dict[int, Bytes] = {}
@@ -130,12 +132,12 @@ class PartnerCopies:
             manifest = self._exchange(order, files)
             on_all(self._comm, lambda: self._commit(order, manifest))
         except AgreedError:
-            self._useless.add(order.name)  # where it was committed, as it was not everywhere
+            self._useless.add(order.name)  # it may have been committed on some nodes only
             if self._place.leads:
                 shutil.rmtree(self._node.draft(order.name), ignore_errors=True)
             raise
         finally:
-            files.clear()  # an exception that is kept would keep them, and their memory with them
+            files.clear()  # a stored traceback would otherwise keep the mapped memory alive
         self._step = step
         on_all(self._comm, lambda: self._remove_old(order))
 
@@ -146,25 +148,26 @@ class PartnerCopies:
     def _agree_on(self, step: int, arrays: Mapping[str, NDArray], facts: dict[str, Any]) -> Order:
         problem = self._problem_of(step, arrays, facts)
         shapes = shapes_of(arrays) if problem is None else {}
-        said = zlib.crc32(repr((step, list(shapes.items()))).encode())
-        answers = self._transport.exchange((problem, said), "keep partner copies of the same arrays")
+        checksum = zlib.crc32(repr((step, list(shapes.items()))).encode())
+        answers = self._transport.exchange((problem, checksum), "compare the arguments of PartnerCopies.save")
         raise_together([answer[0] for answer in answers], ArgumentError)
         other = next((rank for rank, answer in enumerate(answers) if answer[1] != answers[0][1]), None)
         if other is not None:
             raise ArgumentError(
-                f"rank {other} keeps another step, or arrays of other names, shapes or dtypes, than rank 0"
+                "the step and the names, shapes and dtypes of the saved arrays must be the same on all ranks, "
+                f"but rank {other} differs from rank 0"
             )
-        facts = self._transport.from_rank_0(stored_facts(facts), "hear what rank 0 keeps")
+        facts = self._transport.from_rank_0(stored_facts(facts), "receive the checkpoint metadata from rank 0")
         return Order(generation(step, self.token), step, facts, shapes, shares(shapes, self._transport.size))
 
     def _problem_of(self, step: int, arrays: Mapping[str, NDArray], facts: dict[str, Any]) -> str | None:
         if not isinstance(step, int) or step < 0:
-            return f"step must be a number of steps done, not {step!r}"
+            return f"step must be a non-negative integer, got {step!r}"
         if self._step is not None and step <= self._step:
-            return f"the state after step {self._step} is kept already; the next must be of a later one, not of {step}"
+            return f"step must be greater than the last saved step ({self._step}), got {step}"
         wrong = [name for name, values in arrays.items() if values.dtype.hasobject]
         if wrong:
-            return f"{', '.join(wrong)}: arrays of Python objects cannot be kept"
+            return f"{', '.join(wrong)}: arrays of Python objects cannot be saved"
         try:
             stored_facts(facts)
         except ValueError as error:
@@ -172,34 +175,34 @@ class PartnerCopies:
         return None
 
     def _begin(self, order: Order) -> None:
-        """Make room for a draft."""
+        """Remove unusable generations and create the draft directory, on the first rank of each node."""
         if not self._place.leads:
             return
         if self._old is None:
             self._old = self._node.names()
-        self._node.remove(self._useless | {order.name})  # of its own name, if others could not commit it before
+        self._node.remove(self._useless | {order.name})  # a failed attempt may have left this name behind
         self._useless = set()
         self._node.begin(order.name, self._needed(order))
 
     def _needed(self, order: Order) -> int:
-        """Bytes of this node's files; each takes whole pages."""
+        """Return the bytes that this node's shard files need, each rounded up to whole pages."""
         shares = [share for rank in self._place.neighbours for share in (rank, *self._place.kept(rank))]
         return sum(-(-order.nbytes(share) // mmap.PAGESIZE) * mmap.PAGESIZE for share in shares)
 
     def _reserve(self, order: Order, files: dict[int, Bytes]) -> None:
-        """Make files for this rank's share and for those of others that are to come."""
+        """Create and map the files for this rank's shard and for the partner shards that it will receive."""
         rank, draft = self._place.rank, self._node.draft(order.name)
         files[rank] = reserve(draft / order.file(rank), order.nbytes(rank))
         for other in self._place.kept(rank):
             files[other] = reserve(draft / (order.file(other) + COPY), order.nbytes(other))
 
     def _fill(self, order: Order, files: Mapping[int, Bytes], arrays: Mapping[str, NDArray]) -> None:
-        """Copy this rank's share."""
+        """Copy this rank's rows into its mapped shard file."""
         rank = self._place.rank
         fill(files[rank], arrays, order.shares[rank], order.shapes)
 
     def _exchange(self, order: Order, files: Mapping[int, Bytes]) -> Manifest:
-        """Send and receive, and see that both copies of every share are equal; all ranks return the same."""
+        """Exchange shards with the partners, check that both copies of each match, and return the manifest."""
         rank = self._place.rank
         partner = self._place.partners[rank]
         outgoing = {partner: files[rank]} if partner != rank else {}
@@ -210,23 +213,23 @@ class PartnerCopies:
         everywhere: list[dict[int, Part]] = self._transport.exchange(found, "compare their partner copies")
         for owner, partner in enumerate(self._place.partners):
             if everywhere[owner][owner] != everywhere[partner][owner]:
-                raise AgreedError(f"what rank {owner} sent of its share is not what rank {partner} has received")
+                raise AgreedError(f"the shard of rank {owner} was corrupted in transfer to rank {partner}")
         parts = [each[owner] for owner, each in enumerate(everywhere)]
         facts = {"facts": order.facts, "holders": self._holders(order)}
         return assemble(order.step, self.token, facts, order.shapes, parts)
 
     def _holders(self, order: Order) -> dict[str, list[tuple[int, str]]]:
-        """For people: who keeps each share."""
+        """Return the (rank, host) pairs that store each shard, for error messages."""
         pairs = enumerate(self._place.partners)
         return {order.file(own): [(rank, self._hosts[rank]) for rank in sorted({own, other})] for own, other in pairs}
 
     def _commit(self, order: Order, manifest: Manifest) -> None:
         if self._place.leads:
-            self._old = (self._old or set()) | {order.name}  # if others cannot commit, it goes with the next
+            self._old = (self._old or set()) | {order.name}  # if another node fails, the next save removes it
             self._node.commit(order.name, manifest)
 
     def _remove_old(self, order: Order) -> None:
-        """Remove what was here before; never what another start of the run has put here since."""
+        """Remove the generations that preceded this save, but none that another launch has written since."""
         if self._place.leads:
             self._node.remove((self._old or set()) - {order.name})
             self._old = {order.name}
@@ -234,11 +237,14 @@ class PartnerCopies:
     # --- restore ---
 
     def newest(self) -> Recovery | None:
-        """The newest state of which every share is whole on some node of this job; None if there is none.
+        """Find the newest state for which this job's nodes hold an intact copy of every shard.
 
-        The ranks may be other than those that saved, in number and place. Whether the state is newer than the newest
-        checkpoint on the file system, and so to be preferred, its `step` says. What was found damaged or missing is in
-        `notes`. Nothing is changed; what is of no use goes with the first save.
+        The number and placement of the ranks may differ from the job that saved. Damaged or missing copies are
+        reported in `notes`. Nothing is modified; unusable copies are removed by the first `save`.
+
+        Returns:
+            The state, or None if there is none. Compare its `step` with that of the newest checkpoint on disk to choose
+            between them.
         """
         search = Search(self._transport, self._place, self._node)
         found = search.newest()
@@ -248,26 +254,28 @@ class PartnerCopies:
         return found
 
     def restore(self, recovery: Recovery, into: Mapping[str, NDArray]) -> None:
-        """Give the state to all ranks, bit by bit. After the loss of a node, save again, as some shares are single.
+        """Load a saved state into existing arrays on all ranks.
+
+        After the loss of a node, call `save` again, because some shards have only one copy left.
 
         Args:
-            recovery: What `newest` has found.
-            into: C-contiguous arrays of its shapes and dtypes, in host memory or on a device; those that are left out
-                are not read.
+            recovery: The result of `newest`.
+            into: Destination arrays by name, in host or device memory. They must be C-contiguous and have the stored
+                shapes and dtypes. Stored arrays that are not named are skipped.
 
         Raises:
-            ArgumentError: on all ranks, if an array does not fit.
-            AgreedError: on all ranks, if a share has been damaged since; `into` then holds rubbish.
+            ArgumentError: On all ranks, if an array in `into` does not match the saved state.
+            AgreedError: On all ranks, if a shard was damaged after `newest`. The contents of `into` are then undefined.
         """
         recovering.restore(self._transport, recovery, into)
 
-    # --- the end ---
+    # --- cleanup ---
 
     def forget(self) -> None:
-        """Remove all copies of this key from the nodes of this job: when the run is complete, or is begun anew."""
+        """Delete all copies with this key from this job's nodes. Call it when the run completes or starts over."""
         on_all(self._comm, lambda: self._node.forget() if self._place.leads else None)
         self._old, self._useless, self._step = None, set(), None
 
     def close(self) -> None:
-        """Give the communicator back; the copies stay."""
+        """Free the duplicated communicator. The copies stay in node memory."""
         self._comm.Free()

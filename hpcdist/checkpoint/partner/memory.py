@@ -1,4 +1,4 @@
-"""What one node keeps for a run: files in its memory. A directory of them is written aside and renamed when whole."""
+"""One node's partner-copy files in tmpfs. Each saved state (a generation) is a directory, committed by a rename."""
 
 from __future__ import annotations
 
@@ -24,15 +24,18 @@ from hpcdist.util.sizes import format_bytes
 SHARED_MEMORY = Path("/dev/shm")
 KEY = TOKEN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
 GENERATION = re.compile(r"step-(\d{8,})\.([A-Za-z0-9_-]+)(\.tmp)?")
-COPY = ".copy"  # after the name of a share that is another rank's
+COPY = ".copy"  # file name suffix of a shard that is stored for another rank
 
 
 def key_of(directory: Path, history: str = "") -> str:
-    """The key for the run that keeps its checkpoints in `directory`, which need not exist.
+    """Return the `PartnerCopies` key for the run that stores its checkpoints in `directory`.
 
     Args:
-        directory: Of the checkpoints.
-        history: Tells apart what was begun anew in the same directory.
+        directory: The run's checkpoint directory. It need not exist.
+        history: An ID that distinguishes independent runs in the same directory.
+
+    Returns:
+        The directory's name, followed by a hash of its absolute path and `history`.
     """
     place = directory.resolve()
     name = re.sub(r"[^A-Za-z0-9_-]+", "-", place.name).strip("-_") or "run"
@@ -40,95 +43,98 @@ def key_of(directory: Path, history: str = "") -> str:
 
 
 def generation(step: int, token: str) -> str:
-    """Name of the directory with the copies that the run with this token made after `step` steps."""
+    """Return the directory name for the partner copies that the launch with `token` saved at `step`."""
     return f"{directory_name(step)}.{token}"
 
 
 class NodeMemory:
-    """The files of one run on one node. One rank of the node calls all methods but `reserve`."""
+    """The directory with one run's partner copies on one node. Only one rank per node may modify it with this class."""
 
     def __init__(self, folder: Path, key: str) -> None:
         self.user = folder / f"hpcdist-{os.getuid()}"
         self.path = self.user / key
 
     def draft(self, name: str) -> Path:
-        """Where a generation is written."""
+        """Return the directory in which the generation `name` is written before its commit."""
         return self.path / f"{name}.tmp"
 
     def names(self) -> set[str]:
-        """All generations, and the drafts of such, that are here."""
+        """Return the directory names of all committed and uncommitted generations on this node."""
         self._check_owner()
         with suppress(FileNotFoundError):
             return {path.name for path in self.path.iterdir() if GENERATION.fullmatch(path.name)}
         return set()
 
     def begin(self, name: str, needed: int) -> None:
-        """Make an empty draft, if there is room.
+        """Create an empty draft directory, after checking that the node has enough free memory.
 
         Args:
-            name: Of the generation.
-            needed: Bytes that it will take.
+            name: The generation's name.
+            needed: Bytes that the generation will occupy on this node.
 
         Raises:
-            OSError: there is not; nothing has changed.
-            FileExistsError: another node has made it, so this is no memory of the node's own.
-            PermissionError: the folder is somebody else's.
+            OSError: Memory or tmpfs space is insufficient. Existing copies are unchanged.
+            FileExistsError: Another node created the draft, so the directory is not node-local.
+            PermissionError: The per-user directory belongs to another user.
         """
         self._open()
-        self._check_room(needed)
+        self._check_free_space(needed)
         try:
             self.draft(name).mkdir(mode=0o700)
         except FileExistsError:
             raise FileExistsError(
-                f"{self.draft(name)} has just been made by another node: partner copies must lie in memory that each "
-                f"node has of its own, such as {SHARED_MEMORY}"
+                f"{self.draft(name)} was just created by another node: partner copies need a directory in node-local "
+                f"memory, such as {SHARED_MEMORY}"
             ) from None
 
     def _open(self) -> None:
-        """Make the run's folder."""
+        """Create the per-user and per-run directories if they are missing."""
         if not self.user.parent.is_dir():
-            raise FileNotFoundError(errno.ENOENT, "no such folder for partner copies", str(self.user.parent))
+            raise FileNotFoundError(
+                errno.ENOENT, "the directory for partner copies does not exist", str(self.user.parent)
+            )
         with suppress(FileExistsError):
             self.user.mkdir(mode=0o700)
         self._check_owner()
         self.path.mkdir(mode=0o700, exist_ok=True)
 
     def _check_owner(self) -> None:
-        """See that the user's folder is the user's: where it lies, anybody may have made one of that name."""
+        """Check that this user owns the per-user directory, since any user can create that name in /dev/shm."""
         with suppress(FileNotFoundError):
             found = self.user.lstat()
             if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid():
                 raise PermissionError(
-                    f"{self.user} is not a directory of user {os.getuid()}, but of {found.st_uid}; have it removed"
+                    f"{self.user} must be a directory owned by user {os.getuid()}, "
+                    f"but it is {stat.filemode(found.st_mode)} with owner {found.st_uid}; have it removed"
                 )
 
-    def _check_room(self, needed: int) -> None:
+    def _check_free_space(self, needed: int) -> None:
         disk = os.statvfs(self.path)
-        limits = {"free memory": available_memory()}
-        if disk.f_blocks:  # a tmpfs may be without a limit
-            limits[f"free of {format_bytes(disk.f_blocks * disk.f_frsize)} in {self.path.parent.parent}"] = (
+        limits = {"of memory are available": available_memory()}
+        if disk.f_blocks:  # a tmpfs without a size limit reports 0 blocks
+            limits[f"are free of {format_bytes(disk.f_blocks * disk.f_frsize)} in {self.path.parent.parent}"] = (
                 disk.f_bavail * disk.f_frsize
             )
         for what, free in limits.items():
             if free < needed:
                 raise OSError(
                     errno.ENOSPC,
-                    f"partner copies need {format_bytes(needed)} on this node, beside those that are kept until they "
-                    f"are whole; there are {format_bytes(free)} {what}: use more nodes, make it larger (mount -o "
-                    "remount,size=...), or do without partner copies",
+                    f"partner copies need {format_bytes(needed)} on this node in addition to the previous copies, "
+                    f"but only {format_bytes(free)} {what}; use more nodes, enlarge the tmpfs (mount -o "
+                    "remount,size=...), or disable partner copies",
                     str(self.path),
                 )
 
     def commit(self, name: str, manifest: Manifest) -> None:
-        """Give the finished draft its name. Nothing is flushed: what is in memory outlives a process, not the node."""
+        """Write the manifest and rename the draft to its final name. No fsync is needed, as the files are in memory."""
         (self.draft(name) / MANIFEST).write_text(manifest.to_json(), encoding="utf-8")
         os.rename(self.draft(name), self.path / name)
 
     def look(self, name: str) -> Manifest:
-        """The manifest of a committed generation.
+        """Read and return the manifest of the committed generation `name`.
 
         Raises:
-            DamagedCheckpoint: it cannot be read, or is of another.
+            DamagedCheckpoint: The manifest is unreadable or belongs to a different generation.
         """
         path = self.path / name
         try:
@@ -136,35 +142,37 @@ class NodeMemory:
         except (OSError, ValueError, KeyError, TypeError) as error:
             raise DamagedCheckpoint(path, f"{MANIFEST}: {error}") from error
         if generation(manifest.step, manifest.token) != name:
-            raise DamagedCheckpoint(path, f"{MANIFEST} is that of {generation(manifest.step, manifest.token)}")
+            raise DamagedCheckpoint(path, f"{MANIFEST} belongs to {generation(manifest.step, manifest.token)}")
         return manifest
 
     def files(self, name: str) -> list[str]:
-        """The shares that are here of a generation; their contents are not looked at."""
+        """Return the names of a generation's shard files on this node, without checking their contents."""
         with suppress(FileNotFoundError, NotADirectoryError):
             return sorted(path.name for path in (self.path / name).iterdir() if path.name != MANIFEST)
         return []
 
     def remove(self, names: Iterable[str]) -> None:
-        """Remove generations and drafts; what another process has removed meanwhile is no error."""
+        """Remove the named generations and drafts, ignoring any that no longer exist."""
         for name in names:
             with suppress(FileNotFoundError):
                 shutil.rmtree(self.path / name)
 
     def forget(self) -> None:
-        """Remove all that is here of the run."""
+        """Remove all of this run's partner copies from this node."""
         self._check_owner()
         with suppress(FileNotFoundError):
             shutil.rmtree(self.path)
-        with suppress(OSError):  # other runs of the user have theirs in it
+        with suppress(OSError):  # not empty if the user's other runs have copies
             self.user.rmdir()
 
 
 def reserve(path: Path, nbytes: int) -> NDArray[np.uint8]:
-    """A new file as an array. All its memory is taken now: none could be refused later but by a signal that kills.
+    """Create a file of `nbytes` bytes and return it as a memory-mapped array.
+
+    All pages are allocated now, because running out of tmpfs space during a later write would raise SIGBUS.
 
     Raises:
-        OSError: there is not as much.
+        OSError: The space cannot be allocated.
     """
     with opened(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600) as descriptor:
         if not nbytes:
@@ -173,6 +181,6 @@ def reserve(path: Path, nbytes: int) -> NDArray[np.uint8]:
             os.posix_fallocate(descriptor, 0, nbytes)
             return np.frombuffer(mmap.mmap(descriptor, nbytes), np.uint8)
         except OSError as error:
-            room = f"{error.strerror}; no room for {format_bytes(nbytes)} of partner copies"
-            why = f"{room}, those before are as they were"
+            failure = f"{error.strerror}; cannot allocate {format_bytes(nbytes)} for partner copies"
+            why = f"{failure}; earlier copies are unaffected"
             raise OSError(error.errno or errno.EIO, why, str(path)) from error

@@ -1,6 +1,7 @@
-"""Which rank keeps the second copy of which rank's share, what a rank is on its node, and how shares get there.
+"""Assign each rank a partner that stores the second copy of its shard, and transfer the shards to the partners.
 
-They go by our own point-to-point: in segments, receives first, counts compared.
+Transfers use hpcdist's point-to-point transport. Shards are sent in segments, receives are posted first, and message
+lengths are checked.
 """
 
 from __future__ import annotations
@@ -18,33 +19,33 @@ from hpcdist.util import watchdog
 
 @dataclass(frozen=True)
 class Place:
-    """A rank among the nodes; `topology` has the node of every rank."""
+    """A rank's position in the job, and the partner assignment. `topology` holds the node number of every rank."""
 
     rank: int
     topology: tuple[int, ...]
 
     @cached_property
     def neighbours(self) -> list[int]:
-        """The ranks of this node."""
+        """The ranks on this rank's node, including itself."""
         return [rank for rank, node in enumerate(self.topology) if node == self.topology[self.rank]]
 
     @property
     def leads(self) -> bool:
-        """Whether this rank looks after the node's files."""
+        """Whether this is the lowest rank on its node, which manages the node's directories."""
         return self.rank == self.neighbours[0]
 
     @cached_property
     def partners(self) -> list[int]:
-        """See `partners`."""
+        """For each rank, the partner rank that stores the second copy of its shard."""
         return partners(self.topology)
 
     def kept(self, rank: int) -> list[int]:
-        """The ranks whose shares `rank` keeps beside its own."""
+        """Return the other ranks whose shards `rank` stores as their partner."""
         return [other for other, partner in enumerate(self.partners) if partner == rank != other]
 
 
 def members(topology: Sequence[int]) -> list[list[int]]:
-    """The ranks of every node, nodes in the order of their lowest ranks."""
+    """Return the list of ranks on each node, with the nodes ordered by their lowest rank."""
     nodes: dict[int, list[int]] = {}
     for rank, node in enumerate(topology):
         nodes.setdefault(node, []).append(rank)
@@ -52,10 +53,10 @@ def members(topology: Sequence[int]) -> list[list[int]]:
 
 
 def partners(topology: Sequence[int]) -> list[int]:
-    """For each rank the one that keeps a copy of its share: on another node if there is one, else the next rank.
+    """Return each rank's partner, which stores a copy of its shard: on another node if possible, else the next rank.
 
-    The other node is half the nodes away: what fails together, such as a rack, mostly has neighbouring numbers.
-    With an even number of nodes they are partners in pairs, so that fewest pairs of lost nodes lose a share.
+    The partner node is half the node count away, because nodes that fail together, such as a rack, usually have
+    adjacent numbers. An even number of nodes forms mutual pairs, so that the fewest two-node failures lose a shard.
     """
     nodes = members(topology)
     found = list(range(len(topology)))
@@ -66,12 +67,12 @@ def partners(topology: Sequence[int]) -> list[int]:
     return found
 
 
-SEGMENT = 16 << 20  # bytes of a message at most; more at once would not be faster, and some MPI count in 32 bits
-TAG = 0  # of a communicator that nobody else uses
+SEGMENT = 16 << 20  # maximum bytes per message; larger ones are no faster, and some MPI libraries have 32-bit counts
+TAG = 0  # the communicator is private, so one tag is enough
 
 
 def segments(memory: NDArray[np.uint8]) -> Iterator[NDArray[np.uint8]]:
-    """Bytes in parts that go in one message."""
+    """Split a byte buffer into views of at most `SEGMENT` bytes, one per message."""
     for start in range(0, memory.nbytes, SEGMENT):
         yield memory[start : start + SEGMENT]
 
@@ -81,10 +82,10 @@ def exchange(
     outgoing: Mapping[int, NDArray[np.uint8]],
     incoming: Mapping[int, NDArray[np.uint8]],
 ) -> TransferError | None:
-    """Send and receive bytes by peer.
+    """Send the `outgoing` buffers and receive into the `incoming` buffers, both keyed by peer rank.
 
     Returns:
-        The first message that came with another length than was due; all have come to an end nevertheless.
+        The error for the first message with an unexpected length, or None. All requests complete in either case.
     """
     receives = [transport.receive(part, peer, TAG) for peer, memory in incoming.items() for part in segments(memory)]
     sends = [transport.send(part, peer, TAG) for peer, memory in outgoing.items() for part in segments(memory)]

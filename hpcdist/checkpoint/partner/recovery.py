@@ -1,4 +1,4 @@
-"""Find the newest state that the nodes of this job still hold whole, and give it to all ranks."""
+"""Find the newest complete state among the partner copies on this job's nodes, and restore it on all ranks."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from hpcdist.compat.deprecation import warn_deprecated
 from hpcdist.mpi.collective_errors import on_all
 from hpcdist.transport.mpi import MpiTransport
 
-NAMED = 4  # shares that a message names
+NAMED = 4  # maximum number of missing shards listed in a message
 
 
 class Reader(NamedTuple):
-    """The rank that has seen a share to be whole, and the file it has seen."""
+    """A rank that has verified a copy of a shard, and the name of that file."""
 
     rank: int
     file: str
@@ -33,19 +33,20 @@ class Reader(NamedTuple):
 
 @dataclass(frozen=True)
 class Recovery(Checkpoint):
-    """A state of which every share was found whole, the same on all ranks; its arrays are still where they were.
+    """A handle to an in-memory checkpoint whose shards have all been verified. It is the same on all ranks.
 
-    It lies at `path` on each node that has something of it, and the files of its manifest are the shares.
+    Pass it to `PartnerCopies.restore` to load the arrays. `path` is its directory on each node that holds a shard, and
+    the files in `manifest` are the shards.
 
     Attributes:
-        readers: Who reads each share.
+        readers: For each shard, the rank that will read it and the file to read.
     """
 
     readers: Mapping[str, Reader]
 
     @property
     def facts(self) -> dict[str, Any]:
-        """Whatever else the writer wanted back."""
+        """The user metadata that was passed to `PartnerCopies.save`."""
         return self.manifest.facts["facts"]
 
     @property
@@ -63,18 +64,18 @@ class Recovery(Checkpoint):
 
 @dataclass(frozen=True)
 class Seen:
-    """A generation as one node has it: its manifest, or what is wrong with that, and the shares that lie there."""
+    """One saved generation as found on one node: its manifest or the error from reading it, and its shard files."""
 
     manifest: Manifest | None
     trouble: str | None
     files: list[str]
 
 
-Listed = tuple[str | None, list[str]]  # what is wrong with a node's manifest, and the shares that lie there
+Listed = tuple[str | None, list[str]]  # a node's manifest error, if any, and its shard files
 
 
 class Search:
-    """The search for the newest whole state, on all ranks at once; `notes` has what was found wrong on the way."""
+    """A collective search for the newest complete partner copies. `notes` collects the damage found along the way."""
 
     def __init__(self, transport: MpiTransport, place: Place, node: NodeMemory) -> None:
         self.transport, self.place, self.node = transport, place, node
@@ -82,8 +83,8 @@ class Search:
         self._seen: dict[str, Seen] = {}
 
     def newest(self) -> Recovery | None:
-        """The newest state that is whole. Collective."""
-        self._seen = on_all(self.transport.comm, self._look)
+        """Return the newest state with an intact copy of every shard, or None. Collective."""
+        self._seen = on_all(self.transport.comm, self._scan_node)
         mine = {name: (seen.trouble, seen.files) for name, seen in self._seen.items()}
         listed: list[dict[str, Listed]] = self.transport.exchange(mine, "list their partner copies")
         names = {name for each in listed for name in each}
@@ -93,19 +94,19 @@ class Search:
                 return recovery
         return None
 
-    def _look(self) -> dict[str, Seen]:
-        """What lies on this node, if this rank looks after it."""
+    def _scan_node(self) -> dict[str, Seen]:
+        """Return the committed generations on this node. Empty on all but the node's first rank."""
         names = self.node.names() if self.place.leads else set()
-        return {name: self._look_at(name) for name in names if not name.endswith(".tmp")}
+        return {name: self._read_generation(name) for name in names if not name.endswith(".tmp")}
 
-    def _look_at(self, name: str) -> Seen:
+    def _read_generation(self, name: str) -> Seen:
         try:
             return Seen(self.node.look(name), None, self.node.files(name))
         except DamagedCheckpoint as error:
             return Seen(None, str(error), self.node.files(name))
 
     def _examine(self, name: str, listed: Mapping[int, Listed]) -> Recovery | None:
-        """Collective: the state, if there is a manifest of it and a whole copy of every share."""
+        """Return generation `name` if it has a manifest and an intact copy of every shard, else None. Collective."""
         self.notes += [trouble for trouble, _ in listed.values() if trouble]
         good = [rank for rank, (trouble, _) in listed.items() if trouble is None]
         if not good:
@@ -120,14 +121,14 @@ class Search:
         return None
 
     def _all_among(self, manifest: Manifest, found: Container[str]) -> bool:
-        """Whether all shares are among those found; if not, a note says which are missing."""
+        """Return whether `found` contains every shard, and add a note that lists the missing shards if not."""
         missing = [share for share in manifest.files if share not in found]
         if missing:
-            self.notes.append(_say_missing(manifest, missing))
+            self.notes.append(_missing_message(manifest, missing))
         return not missing
 
     def _check(self, name: str, manifest: Manifest, listed: Mapping[int, Listed]) -> dict[str, Reader]:
-        """Collective: read all copies, each by one rank of its node, and share out the good ones."""
+        """Verify each shard file on one rank of its node, and assign a reader to every intact shard. Collective."""
         ranks = self.place.neighbours
         files = listed[ranks[0]][1] if ranks[0] in listed else []
         part = files[ranks.index(self.place.rank) :: len(ranks)]
@@ -137,7 +138,7 @@ class Search:
         return share_out(manifest, everywhere)
 
     def _check_files(self, name: str, manifest: Manifest, files: Sequence[str]) -> dict[str, str | None]:
-        """What is wrong with each file, None if nothing is."""
+        """Verify shard files. Return an error message per file, or None for an intact file."""
         sizes = {(name, piece): piece_nbytes(manifest.arrays[name], piece) for name, piece in _pieces(manifest)}
         scratch = np.empty(max(sizes.values(), default=0), np.uint8)
         found: dict[str, str | None] = {}
@@ -155,36 +156,36 @@ class Search:
 
 
 def share_out(manifest: Manifest, everywhere: Sequence[Mapping[str, str | None]]) -> dict[str, Reader]:
-    """Who reads which share: of those that have seen it whole, the one that reads least so far.
+    """Assign each shard to a reader: the rank with the fewest bytes so far among those that verified a copy.
 
     Args:
-        manifest: Of the state.
-        everywhere: By rank, the files it has looked at and what is wrong with them.
+        manifest: The manifest of the saved state.
+        everywhere: For each rank, the files that it checked, mapped to an error message or None if intact.
     """
-    whole: dict[str, list[Reader]] = defaultdict(list)
+    intact: dict[str, list[Reader]] = defaultdict(list)
     for rank, each in enumerate(everywhere):
         for file, why in each.items():
             if why is None:
-                whole[file.removesuffix(COPY)].append(Reader(rank, file))
+                intact[file.removesuffix(COPY)].append(Reader(rank, file))
     load = [0] * len(everywhere)
     readers = {}
     for share, nbytes in manifest.files.items():
-        if whole[share]:
-            readers[share] = min(whole[share], key=lambda reader: (load[reader.rank], reader))
+        if intact[share]:
+            readers[share] = min(intact[share], key=lambda reader: (load[reader.rank], reader))
             load[readers[share].rank] += nbytes
     return readers
 
 
-def _say_missing(manifest: Manifest, missing: Sequence[str]) -> str:
+def _missing_message(manifest: Manifest, missing: Sequence[str]) -> str:
     holders = manifest.facts["holders"]
     named = [
-        f"{share}, which {' and '.join(f'rank {rank} on {host}' for rank, host in holders[share])} kept"
+        f"{share}, stored by {' and '.join(f'rank {rank} on {host}' for rank, host in holders[share])}"
         for share in missing[:NAMED]
     ]
     more = f"; and {len(missing) - NAMED} more" if len(missing) > NAMED else ""
     return (
-        f"partner copies of step {manifest.step} (run {manifest.token}) cannot be used: no node of this job has a "
-        f"whole copy of {len(missing)} of {len(manifest.files)} shares: {'; '.join(named)}{more}"
+        f"partner copies of step {manifest.step} (run {manifest.token}) cannot be used: this job's nodes have no "
+        f"intact copy of {len(missing)} of {len(manifest.files)} shards: {'; '.join(named)}{more}"
     )
 
 
@@ -193,7 +194,7 @@ def _pieces(manifest: Manifest) -> list[tuple[str, Piece]]:
 
 
 def restore(transport: MpiTransport, recovery: Recovery, into: Mapping[str, NDArray]) -> None:
-    """Read every share once and give it to all ranks; see `PartnerCopies.restore`. Collective."""
+    """Read every shard on one rank and send it to all ranks. Collective. Implements `PartnerCopies.restore`."""
     agree_on_arrays(transport.comm, recovery.manifest.arrays, into, "the partner copies")
     landing = Landing(into)
     on_all(transport.comm, lambda: _read_own(transport.rank, recovery, into, landing))
@@ -202,7 +203,7 @@ def restore(transport: MpiTransport, recovery: Recovery, into: Mapping[str, NDAr
 
 
 def _read_own(rank: int, recovery: Recovery, into: Container[str], landing: Landing) -> None:
-    """Read the shares that are this rank's to read, right to their places."""
+    """Read the shards assigned to this rank directly into their destination buffers."""
     manifest = recovery.manifest
 
     def memory_of(name: str, piece: Piece) -> Bytes | None:

@@ -1,1 +1,1 @@
-"""`hpcdist checkpoint`: look at checkpoints, check, compare, convert, export and remove them; one process, no MPI."""
+"""`hpcdist checkpoint`: list, verify, compare, convert, export and prune checkpoints in one process, without MPI."""

@@ -1,4 +1,4 @@
-"""`hpcdist checkpoint`: what a person does with checkpoints between two runs."""
+"""The `hpcdist checkpoint` command and its subcommands."""
 
 from __future__ import annotations
 
@@ -25,45 +25,51 @@ from hpcdist.util.parameters import reported
 from hpcdist.util.sizes import format_bytes
 
 DIRECTORY = click.Path(exists=True, file_okay=False, path_type=Path)
-FORCE = click.option("--force", is_flag=True, help="Take the directory even from a run that may still go on.")
+FORCE = click.option(
+    "--force",
+    is_flag=True,
+    help="Claim the directory even if a run may still be using it. That run stops at its next checkpoint.",
+)
 
 
-def _what_happened(error: Exception) -> str:
-    """The error, unless a checkpoint is gone because a run that goes on keeps newer ones."""
+def _error_text(error: Exception) -> str:
+    """Format an error. A checkpoint that was pruned while it was being read is reported as removed, not as damaged."""
     if not isinstance(error, DamagedCheckpoint) or error.path.exists():
         return str(error)
-    return f"{error.path} was removed while it was read, as a run that goes on keeps only its newest; try again"
+    return f"{error.path} was removed while it was read, probably by a running job that prunes old ones; try again"
 
 
 _reported = reported(
-    DamagedCheckpoint, NewerFormatError, FencedOut, Owned, pruning.NoneWhole, OSError, words=_what_happened
+    DamagedCheckpoint, NewerFormatError, FencedOut, Owned, pruning.NoneWhole, OSError, words=_error_text
 )
 
 
 @click.group()
 def checkpoint() -> None:
-    """Look at checkpoints: list, show, verify, compare, convert, export, and prune them.
+    """List, verify, compare, convert, export and prune checkpoints.
 
         hpcdist checkpoint list out/checkpoints
 
         hpcdist checkpoint verify out/checkpoints
 
-    One process is enough, without MPI. Where a checkpoint is wanted, a directory of checkpoints stands for the
-    newest in it.
+    These commands run in one process, without MPI. Where a command expects one checkpoint, a directory of checkpoints
+    selects the newest in it.
     """
 
 
 @checkpoint.command("list")
 @click.argument("directory", type=DIRECTORY)
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@click.option("--json", "as_json", is_flag=True, help="Print the listing as JSON.")
 @_reported
 def list_(directory: Path, as_json: bool) -> None:
-    """List a DIRECTORY of checkpoints, and say whose it is.
+    """List the checkpoints in DIRECTORY and the run that owns it.
 
-    Sizes of files are compared with the manifests, nothing is read: what looks whole has yet to be verified.
+    Only manifests and file sizes are checked. Use `hpcdist checkpoint verify` to check the array data.
     """
     if is_checkpoint(directory):
-        raise click.UsageError(f"{directory} is a checkpoint; give the directory above, or see hpcdist checkpoint show")
+        raise click.UsageError(
+            f"{directory} is a checkpoint; pass its parent directory, or use hpcdist checkpoint show"
+        )
     found = listing.listing(directory)
     for line in [json.dumps(found.to_json(), indent=1)] if as_json else listing.text(found):
         click.echo(line)
@@ -73,11 +79,12 @@ def list_(directory: Path, as_json: bool) -> None:
 @click.argument("path", type=DIRECTORY)
 @_reported
 def show(path: Path) -> None:
-    """Print what the checkpoint PATH says of itself.
+    """Print the manifest of the checkpoint PATH.
 
-    That is step, facts, files and arrays. Of the files only sizes are looked at; the exit code is 1 if they are wrong.
+    The output has the step, metadata (facts), files and arrays. Array data is not read. The exit code is 1 if a file is
+    missing or has the wrong size.
     """
-    taken = _taken(path)
+    taken = _resolve(path)
     for line in listing.manifest_text(taken, read_manifest(taken)):
         click.echo(line)
     whole(taken)
@@ -85,29 +92,30 @@ def show(path: Path) -> None:
 
 @checkpoint.command()
 @click.argument("path", type=DIRECTORY)
-@click.option("--all", "every", is_flag=True, help="All checkpoints in the directory PATH.")
+@click.option("--all", "every", is_flag=True, help="Verify all checkpoints in the directory PATH, not only the newest.")
 @_reported
 def verify(path: Path, every: bool) -> None:
-    """Read the checkpoint PATH and name all that is damaged.
+    """Verify the checkpoint PATH and report all damage.
 
-    Every piece is compared with its digest, and state.h5 with the pieces. The exit code is 1 if anything is damaged.
+    Every piece of every array is compared with its checksum, and the state.h5 index is compared with the pieces. The
+    exit code is 1 if anything is damaged.
     """
     wrong = False
-    for each in all_below(path) if every else [_taken(path)]:
+    for each in all_below(path) if every else [_resolve(path)]:
         try:
             wrong |= _verify(each)
-        except DamagedCheckpoint as error:  # raised only if it is gone
+        except DamagedCheckpoint as error:  # raised only if the checkpoint was removed meanwhile
             if not every:
                 raise
-            click.echo(_what_happened(error), err=True)
+            click.echo(_error_text(error), err=True)
     sys.exit(int(wrong))
 
 
 def _verify(path: Path) -> bool:
-    """Verify one checkpoint and say how it is; whether it is damaged.
+    """Verify one checkpoint, print the result, and return whether it is damaged.
 
     Raises:
-        DamagedCheckpoint: it was removed meanwhile.
+        DamagedCheckpoint: The checkpoint was removed while it was being read.
     """
     try:
         found = Checkpoint(path, read_manifest(path))
@@ -124,22 +132,23 @@ def _verify(path: Path) -> bool:
             shown.say(f"{path}: {problem}")
             count += 1
     if not count:
-        click.echo(f"{path}: whole, {_size(found)}")
+        click.echo(f"{path}: intact, {_size(found)}")
     return count > 0
 
 
 @checkpoint.command()
 @click.argument("one", metavar="A", type=DIRECTORY)
 @click.argument("other", metavar="B", type=DIRECTORY)
-@click.option("--facts", is_flag=True, help="Facts count, too.")
+@click.option("--facts", is_flag=True, help="Also exit with status 1 if the metadata (facts) differs.")
 @_reported
 def compare(one: Path, other: Path, facts: bool) -> None:
-    """Say whether A and B hold the same state bit for bit.
+    """Check whether checkpoints A and B are bitwise equal.
 
-    Their layouts may differ. Step, names, shapes, dtypes and bytes count; facts, such as the configuration, are only
-    printed. The exit code is 1 if something that counts differs, or is damaged.
+    The step and the arrays' names, shapes, dtypes and bytes are compared; the file layouts may differ. Differences in
+    metadata, such as the configuration, are printed but count only with --facts. The exit code is 1 if the checkpoints
+    differ or one is damaged.
     """
-    a, b = whole(_taken(one)), whole(_taken(other))
+    a, b = whole(_resolve(one)), whole(_resolve(other))
     count = 0
     with Bar("comparing", state_nbytes(a) + state_nbytes(b)) as shown:
         for difference in state_differences(a, b, shown.told):
@@ -156,77 +165,98 @@ def compare(one: Path, other: Path, facts: bool) -> None:
 @checkpoint.command()
 @click.argument("source", metavar="SRC", type=DIRECTORY)
 @click.argument("directory", metavar="DST_DIR", type=click.Path(file_okay=False, path_type=Path))
-@click.option("--layout", type=click.Choice(("shards", "single")), default="shards", show_default=True)
-@click.option("--writers", type=click.IntRange(min=1), help="Files for arrays.  [default: by size, 4 at most]")
-@click.option("--compression", type=click.Choice(COMPRESSIONS), default="none", show_default=True)
+@click.option(
+    "--layout",
+    type=click.Choice(("shards", "single")),
+    default="shards",
+    show_default=True,
+    help="File layout of the copy: several shard files with an index, or a single state.h5.",
+)
+@click.option(
+    "--writers", type=click.IntRange(min=1), help="Number of shard files.  [default: one per 4 MiB, at most 4]"
+)
+@click.option(
+    "--compression",
+    type=click.Choice(COMPRESSIONS),
+    default="none",
+    show_default=True,
+    help="Compression of the arrays in the copy.",
+)
 @FORCE
 @_reported
 def convert(source: Path, directory: Path, layout: str, writers: int | None, compression: str, force: bool) -> None:
-    """Write the checkpoint SRC into DST_DIR in another layout.
+    """Copy the checkpoint SRC into DST_DIR with another layout or compression.
 
-    DST_DIR is another directory of checkpoints, which is taken from its owner, as by prune. Nothing is ever written
-    over. One file's content is in memory at a time: with more --writers, less.
+    DST_DIR is a directory of checkpoints. It is claimed in the same way as by `prune`, and existing checkpoints are
+    never overwritten. One output file is held in memory at a time, so more --writers need less memory.
     """
     if layout == "single" and (writers or 1) > 1:
-        raise ValueError(f"--layout single is one file, --writers {writers} are {writers}")
-    found = whole(_taken(source))
+        raise ValueError(f"--layout single writes one file, so --writers must be 1, got {writers}")
+    found = whole(_resolve(source))
     count = 1 if layout == "single" else writers or 0
-    with Bar("converting", 2 * state_nbytes(found)) as shown:  # read, and read back
+    with Bar("converting", 2 * state_nbytes(found)) as shown:  # the source and the copy are both read
         path = conversion.convert(found, directory, count, compression, force, shown.told)
-    click.echo(f"{path}: written and read back, {_size(found)}")
+    click.echo(f"{path}: written and verified, {_size(found)}")
 
 
 @checkpoint.command()
 @click.argument("directory", type=DIRECTORY)
-@click.option("--keep", type=click.IntRange(min=1), required=True, help="How many of the newest to keep.")
-@click.option("--damaged", is_flag=True, help="Remove those that were found damaged and set aside, too.")
+@click.option("--keep", type=click.IntRange(min=1), required=True, help="Number of newest checkpoints to keep.")
+@click.option("--damaged", is_flag=True, help="Also remove checkpoints that were set aside as damaged.")
 @FORCE
 @_reported
 def prune(directory: Path, keep: int, damaged: bool, force: bool) -> None:
-    """Remove old checkpoints of a DIRECTORY that no run uses.
+    """Remove old checkpoints from a DIRECTORY that no run is using.
 
-    The newest stay, and one of them must be whole: they are read, the newest first, until one is. Drafts that killed
-    runs have left go, too, however few checkpoints there are.
+    The checkpoints to keep are verified first, newest first, until an intact one is found. If none is intact, nothing
+    is removed. Unfinished saves of killed runs are removed as well, regardless of --keep.
 
-    A run still uses the directory if the process that took it is alive on this host, or if Slurm knows its job. If it
-    ran elsewhere without Slurm, that cannot be known, and --force is needed. A run that goes on and loses the
-    directory ends at its next checkpoint; no checkpoint is broken by that.
+    The directory is in use if the process that claimed it is alive on this host, or if Slurm lists its job. If the run
+    was on another host without Slurm, its state is unknown and --force is required. A run that loses its directory
+    stops at its next checkpoint, without damaging any checkpoint.
     """
     if is_checkpoint(directory):
-        raise click.UsageError(f"{directory} is a checkpoint; give the directory above")
+        raise click.UsageError(f"{directory} is a checkpoint; pass its parent directory")
     done = pruning.prune(directory, keep, force, damaged)
     for error in done.damaged:
         click.echo(f"Warning: {error}", err=True)
     for path in done.removed:
         click.echo(f"{path}: removed")
-    read = f", {done.read.name} was read and is whole" if done.read else ", none is too many"
+    read = f", {done.read.name} was verified" if done.read else ", no old checkpoints to remove"
     click.echo(f"{directory}: kept {', '.join(path.name for path in done.kept) or 'none'}{read}")
 
 
 @checkpoint.command()
 @click.argument("path", type=DIRECTORY)
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
-@click.option("--only", metavar="PATTERN", default="parameters*", show_default=True, help="Names of arrays; '*': all.")
+@click.option(
+    "--only",
+    metavar="PATTERN",
+    default="parameters*",
+    show_default=True,
+    help="Arrays to export: a name, a group such as optimizer, or a shell pattern. Use '*' for all arrays.",
+)
 @_reported
 def export(path: Path, file: Path, only: str) -> None:
-    """Write arrays of the checkpoint PATH into one plain FILE.
+    """Export arrays of the checkpoint PATH to a standalone FILE.
 
-    Its ending says what it is: .h5, .npz, or .pt for torch. A FILE of that name is replaced when the new one is whole.
+    The extension selects the format: .h5 (HDF5), .npz (NumPy) or .pt (PyTorch). An existing FILE is replaced only after
+    the new one is complete.
     """
     if file.suffix not in exporting.WRITERS:
-        raise ValueError(f"{file} does not end in {', '.join(exporting.WRITERS)}, which say what to write")
+        raise ValueError(f"FILE must end in one of {', '.join(exporting.WRITERS)} to select the format, got {file}")
     if file.suffix == ".pt" and (why := exporting.torch_missing()):
         raise click.ClickException(why)
-    found = whole(_taken(path))
+    found = whole(_resolve(path))
     names = exporting.matching(found, only)
     nbytes = exporting.nbytes_of(found, names)
     with Bar("exporting", nbytes) as shown:
         exporting.export(found, names, file, shown.told)
-    click.echo(f"{file}: {', '.join(names)}, {format_bytes(nbytes)}, of step {found.step}")
+    click.echo(f"{file}: {', '.join(names)}, {format_bytes(nbytes)}, from step {found.step}")
 
 
-def _taken(path: Path) -> Path:
-    """The checkpoint that is meant; said on stderr if it is not the one that was named."""
+def _resolve(path: Path) -> Path:
+    """Resolve a path argument to one checkpoint. If it selects the newest in a directory, report which on stderr."""
     found = meant(path)
     if found != path:
         click.echo(f"{path}: the newest is {found.name}", err=True)

@@ -1,4 +1,4 @@
-"""The same content in another layout, as a committed checkpoint of another directory."""
+"""Copy a checkpoint into another checkpoint directory, with a different number of shards or different compression."""
 
 from __future__ import annotations
 
@@ -19,27 +19,27 @@ from hpcdist.checkpoint.writer import begin, commit
 
 
 def convert(source: Checkpoint, directory: Path, writers: int, compression: str, force: bool, advance: Advance) -> Path:
-    """Write the content of `source` into `directory`, read it back, and commit it; returns the new checkpoint.
+    """Copy `source` into `directory`, verify the copy, commit it, and return its path.
 
-    One file's content is in memory at a time.
+    One output file is held in memory at a time.
 
     Args:
-        source: Every piece is checked while it is read.
-        directory: Made if it is missing; taken from its owner.
-        writers: How many files hold the arrays: 1 for state.h5 alone, 0 to choose by size.
+        source: The checkpoint to copy. Its checksums are verified as it is read.
+        directory: The destination directory. It is created if missing, and claimed from its owner.
+        writers: Number of shard files. 1 writes only state.h5, and 0 chooses by size.
         compression: One of `layout.COMPRESSIONS`.
-        force: Whether to take the directory from an owner that may still go on.
-        advance: Told of bytes read from `source`, and of those read back.
+        force: Whether to claim the directory even if its owner may still be running.
+        advance: Progress callback, called with the bytes read from `source` and the bytes read back.
 
     Raises:
-        FileExistsError: there is a checkpoint of that step.
-        Owned: the owner of the directory may still go on.
-        DamagedCheckpoint: the source is damaged.
-        OSError: it cannot be written, or does not read back.
+        FileExistsError: The directory holds a checkpoint of this step or a later one.
+        Owned: The directory's owner may still be running.
+        DamagedCheckpoint: The source is damaged.
+        OSError: The copy cannot be written or fails verification.
     """
     final = directory / directory_name(source.step)
     if final.exists():
-        raise FileExistsError(f"{final} exists already; a committed checkpoint is never written over")
+        raise FileExistsError(f"{final} already exists; a committed checkpoint is never overwritten")
     if not force:
         refuse_if_owned(directory)
     parts = shares(_shapes(source), writers or max(1, min(PER_NODE, state_nbytes(source) // LEAST)))
@@ -48,7 +48,7 @@ def convert(source: Checkpoint, directory: Path, writers: int, compression: str,
     try:
         manifest = _write(source, draft, fence.token, parts, compression, advance)
         if problem := next(damages(Checkpoint(draft, manifest), advance), None):
-            raise OSError(errno.EIO, f"it does not read back as it was written: {problem}", str(draft))
+            raise OSError(errno.EIO, f"the copy does not read back as it was written: {problem}", str(draft))
         return commit(fence, draft, manifest)
     except BaseException:
         shutil.rmtree(draft, ignore_errors=True)
@@ -62,7 +62,7 @@ def _shapes(source: Checkpoint) -> Shapes:
 def _write(
     source: Checkpoint, draft: Path, token: str, parts: list[Share], compression: str, advance: Advance
 ) -> Manifest:
-    """Write all files into a draft; returns the manifest, which is not written yet."""
+    """Write all data files into the draft directory, and return the manifest without writing it."""
     names = [STATE] if len(parts) == 1 else [shard_name(k, len(parts)) for k in range(len(parts))]
     with Contents(source) as contents:
         written = [

@@ -1,4 +1,4 @@
-"""Arrays of a checkpoint as one plain file, for programs that know nothing of checkpoints."""
+"""Export arrays of a checkpoint to one standalone HDF5, NumPy or PyTorch file."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from hpcdist.util.atomic_files import replacing
 
 
 class Arrays(Mapping[str, NDArray]):
-    """Some arrays of a checkpoint, each read and checked when it is asked for, and not kept."""
+    """A lazy mapping of selected checkpoint arrays. Each access reads and verifies the array; nothing is cached."""
 
     def __init__(self, contents: Contents, names: list[str], advance: Advance) -> None:
         self._contents, self._names, self._advance = contents, names, advance
@@ -39,7 +39,7 @@ class Arrays(Mapping[str, NDArray]):
         return len(self._names)
 
     def stand_ins(self) -> dict[str, NDArray]:
-        """Arrays of the same shapes and dtypes, without memory."""
+        """Return placeholder arrays with the same shapes and dtypes that take no memory."""
         return {name: stand_in(self._contents.entries[name]) for name in self._names}
 
 
@@ -49,43 +49,43 @@ def matching(checkpoint: Checkpoint, pattern: str) -> list[str]:
     `*` matches slashes too.
 
     Raises:
-        ValueError: there is none.
+        ValueError: No array matches.
     """
     names = list(checkpoint.manifest.arrays)
     found = [name for name in names if fnmatchcase(name, pattern)]
     found = found or [name for name in names if fnmatchcase(name, f"{pattern}/*")]
     if not found:
-        raise ValueError(f"no array of {checkpoint.path} fits --only {pattern!r}; there are {', '.join(names)}")
+        raise ValueError(f"no array of {checkpoint.path} matches --only {pattern!r}; available: {', '.join(names)}")
     return found
 
 
 def nbytes_of(checkpoint: Checkpoint, names: list[str]) -> int:
-    """Bytes of these arrays."""
+    """Return the total size in bytes of the named arrays."""
     return sum(entry_nbytes(checkpoint.manifest.arrays[name]) for name in names)
 
 
 def export(checkpoint: Checkpoint, names: list[str], file: Path, advance: Advance) -> None:
-    """Write these arrays into `file`, in the form that its ending says, atomically and durably.
+    """Write the named arrays to `file` atomically and durably, in the format that its extension selects.
 
     Raises:
-        DamagedCheckpoint: a piece of them is damaged; nothing was written.
-        OSError: the file cannot be written.
+        DamagedCheckpoint: One of the arrays is damaged. `file` is unchanged.
+        OSError: The file cannot be written.
     """
     with Contents(checkpoint) as contents, replacing(file) as draft:
         try:
             WRITERS[file.suffix](draft, Arrays(contents, names, advance))
         except OSError as error:
-            error.filename = error.filename or str(file)  # which Python leaves out if the disk becomes full
+            error.filename = error.filename or str(file)  # Python omits the file name when the disk is full
             raise
 
 
 def _write_hdf5(draft: Path, arrays: Arrays) -> None:
-    """One array is in memory at a time."""
+    """Write an HDF5 file, holding one array in memory at a time."""
     hdf5.write(draft, hdf5.lay_out(arrays.stand_ins()), arrays)
 
 
 def _write_npz(draft: Path, arrays: Arrays) -> None:
-    """As numpy.savez does it, which wants all arrays at once, and none of them named "file"."""
+    """Write an .npz file one array at a time. `numpy.savez` needs all arrays at once and rejects the name "file"."""
     with zipfile.ZipFile(draft, "x") as archive:
         for name, values in arrays.items():
             with archive.open(f"{name}.npy", "w", force_zip64=True) as member:
@@ -93,18 +93,18 @@ def _write_npz(draft: Path, arrays: Arrays) -> None:
 
 
 def _write_torch(draft: Path, arrays: Arrays) -> None:
-    """A dictionary of tensors, as a model's load_state_dict takes it; all arrays are in memory at once."""
+    """Write a dictionary of tensors for `load_state_dict`. All arrays are in memory at once."""
     torch = importlib.import_module("torch")
     native = {name: values.astype(values.dtype.newbyteorder("="), copy=False) for name, values in arrays.items()}
     tensors = {name: torch.from_numpy(values) for name, values in native.items()}
     try:
         torch.save(tensors, draft)
-    except RuntimeError as error:  # as which torch reports a full disk
-        raise OSError(errno.EIO, f"torch could not write it: {error}") from error
+    except RuntimeError as error:  # torch reports a full disk as a RuntimeError
+        raise OSError(errno.EIO, f"torch could not write the file: {error}") from error
 
 
 def torch_missing() -> str | None:
-    """Why .pt files cannot be written here, if they cannot."""
+    """Return an error message if PyTorch, which .pt files need, cannot be imported. Otherwise return None."""
     try:
         importlib.import_module("torch")
     except ImportError as error:

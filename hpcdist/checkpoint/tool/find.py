@@ -1,4 +1,4 @@
-"""Which checkpoint a path on the command line means."""
+"""Resolve command-line paths to checkpoints, and check that a checkpoint's manifest is consistent."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, committed, 
 
 
 def meant(path: Path) -> Path:
-    """The checkpoint `path`, or, if it is a directory of checkpoints, the newest in it, damaged or not.
+    """Return `path` if it is a checkpoint, or else the newest checkpoint in the directory `path`.
 
-    An older one is never taken in place of a damaged one: whoever checks the newest wants to know of it.
+    The newest is returned even if it is damaged, so that the damage is reported instead of hidden by a fallback.
 
     Raises:
-        click.UsageError: there is none.
+        click.UsageError: `path` neither is nor contains a checkpoint.
     """
     if is_checkpoint(path):
         return path
@@ -25,30 +25,30 @@ def meant(path: Path) -> Path:
 
 
 def all_below(path: Path) -> list[Path]:
-    """The committed checkpoints in the directory `path`, oldest first.
+    """Return the committed checkpoints in the directory `path`, oldest first.
 
     Raises:
-        click.UsageError: there is none.
+        click.UsageError: `path` contains no checkpoints, or is itself a checkpoint.
     """
     if is_checkpoint(path):
-        raise click.UsageError(f"{path} is a checkpoint; give the directory above, in which there may be several")
+        raise click.UsageError(f"{path} is a checkpoint; pass its parent directory to select all checkpoints")
     below = committed(path)
     if not below:
-        raise click.UsageError(f"{path} is no checkpoint (it has no {MANIFEST}), and there is none in it (no step-*)")
+        raise click.UsageError(f"{path} is not a checkpoint (no {MANIFEST}) and contains no checkpoints (no step-*)")
     return below
 
 
 def is_checkpoint(path: Path) -> bool:
-    """Whether `path` is itself a checkpoint, if perhaps a damaged, unfinished or renamed one."""
+    """Return whether `path` is the directory of one checkpoint, including a damaged, unfinished or renamed one."""
     name = path.absolute().name.split(".")[0]
     return (path / MANIFEST).exists() or COMMITTED.fullmatch(name) is not None
 
 
 def whole(path: Path) -> Checkpoint:
-    """The checkpoint in the directory `path`, of which all is there and says that it fits together.
+    """Open the checkpoint at `path`, checking its file sizes, name and row coverage. Array data is not read.
 
     Raises:
-        DamagedCheckpoint: saying what does not.
+        DamagedCheckpoint: A check failed. The first problem is reported.
     """
     checkpoint = inspect(path)
     if problem := next(chain(misnamed(checkpoint), incomplete(checkpoint)), None):
@@ -57,20 +57,20 @@ def whole(path: Path) -> Checkpoint:
 
 
 def misnamed(checkpoint: Checkpoint) -> list[str]:
-    """What is wrong with the name of the directory: a step that is not the manifest's."""
+    """Return one message if the directory name and the manifest disagree on the step, else an empty list."""
     match = COMMITTED.fullmatch(checkpoint.path.absolute().name)
     if match is None or int(match[1]) == checkpoint.step:
         return []
-    return [f"its manifest is of step {checkpoint.step}, its name says {int(match[1])}"]
+    return [f"the manifest has step {checkpoint.step}, but the directory name has step {int(match[1])}"]
 
 
 def incomplete(checkpoint: Checkpoint) -> list[str]:
-    """What is wrong with the pieces: rows that are in none or in several, or files that the manifest does not list."""
+    """Return a message for each array whose pieces miss or repeat rows, or refer to a file that is not listed."""
     manifest, found = checkpoint.manifest, []
     for name, entry in manifest.arrays.items():
         if not entry.complete:
             spans = ", ".join(f"{piece.start}..{piece.stop}" for piece in entry.pieces) or "none"
-            found.append(f"the pieces of {name} ({spans}) do not hold each of its {rows(entry)} rows once")
+            found.append(f"the pieces of {name} ({spans}) do not cover each of its {rows(entry)} rows exactly once")
         unlisted = {piece.file for piece in entry.pieces} - set(manifest.files)
-        found += [f"{name} lies in {file}, which the manifest does not list" for file in sorted(unlisted)]
+        found += [f"{name} is stored in {file}, which the manifest does not list" for file in sorted(unlisted)]
     return found

@@ -1,4 +1,4 @@
-"""What is in a directory of checkpoints, and what the manifest of one says, without reading any array."""
+"""The output of `hpcdist checkpoint list` and `show`, built from manifests and file sizes without reading arrays."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ from hpcdist.util.sizes import format_bytes
 
 @dataclass(frozen=True)
 class Line:
-    """A committed checkpoint.
+    """One committed checkpoint in a directory listing.
 
     Attributes:
-        name: Of its directory.
-        step: Steps done.
-        written: When, in ISO 8601.
-        nbytes: Of all its files, as they are.
-        files: How many files hold arrays; 0 if the manifest cannot be read.
-        damage: What is seen to be damaged at a glance, if anything; its digests have not been checked.
+        name: The checkpoint's directory name.
+        step: Number of completed steps.
+        written: The commit time in ISO 8601.
+        nbytes: Total size in bytes of its files on disk.
+        files: Number of files that hold array data, or 0 if the checkpoint is damaged.
+        damage: The damage found from the manifest and file sizes, or None. Array checksums are not verified.
     """
 
     name: str
@@ -42,7 +42,7 @@ class Line:
 
 @dataclass(frozen=True)
 class Listing:
-    """A directory of checkpoints: those that are committed, those set aside, those unfinished, and whose it is."""
+    """The contents of a checkpoint directory: its owner, and its committed, set-aside and unfinished checkpoints."""
 
     directory: Path
     owner: Owner | None
@@ -51,12 +51,12 @@ class Listing:
     drafts: list[str]
 
     def to_json(self) -> dict[str, Any]:
-        """For other programs."""
+        """Return the listing as a JSON-serializable dictionary."""
         return {**asdict(self), "directory": str(self.directory)}
 
 
 def listing(directory: Path) -> Listing:
-    """Look at `directory`; what a run that goes on removes meanwhile is left out."""
+    """List the checkpoints in `directory`, skipping any that a running job removes during the scan."""
     lines = [line for path in committed(directory) if (line := _line(path))]
     damaged = sorted(path.name for path in directory.glob("step-*.damaged-*"))
     drafts = sorted(path.name for path in directory.glob("step-*.tmp-*"))
@@ -79,26 +79,29 @@ def _line(path: Path) -> Line | None:
 
 
 def committed_at(path: Path) -> str:
-    """When a checkpoint was committed: its manifest is written right before, and goes along in a copy."""
+    """Return a checkpoint's commit time in ISO 8601, from the modification time of its manifest.
+
+    The manifest is written just before the commit, and a copy that preserves times keeps the value.
+    """
     manifest = path / MANIFEST
     moment = (manifest if manifest.exists() else path).stat().st_mtime
     return datetime.fromtimestamp(moment).astimezone().isoformat(" ", "seconds")
 
 
 def writers(checkpoint: Checkpoint | None) -> int:
-    """How many files hold arrays, each by a writer of its own, but for a file written collectively."""
+    """Return the number of files that hold the checkpoint's array data, or 0 for None."""
     entries = checkpoint.manifest.arrays.values() if checkpoint else ()
     return len({piece.file for entry in entries for piece in entry.pieces})
 
 
 def text(found: Listing) -> list[str]:
-    """A listing for people, in lines."""
-    owner = f"owned by {found.owner.who}: {found.owner.why}" if found.owner else "owned by nobody"
+    """Format a listing as lines of human-readable text."""
+    owner = f"owned by {found.owner.who}: {found.owner.why}" if found.owner else "no owner"
     lines = [f"{found.directory}: {owner}"]
     if found.checkpoints:
         lines.append(f"  {'name':<15}{'committed':<27}{'size':>10}{'files':>7}  state")
     for line in found.checkpoints:
-        state = f"damaged: {line.damage}" if line.damage else "looks whole"
+        state = f"damaged: {line.damage}" if line.damage else "sizes ok"
         size = format_bytes(line.nbytes)
         lines.append(f"  {line.name:<15}{line.written:<27}{size:>10}{line.files or '?':>7}  {state}")
     lines += [f"  {name}  set aside as damaged" for name in found.damaged]
@@ -108,13 +111,13 @@ def text(found: Listing) -> list[str]:
 
 def _draft(name: str, owner: Owner | None) -> str:
     if owner and owner.running is not False and name.endswith(f".tmp-{owner.token}"):
-        return "draft: being written, if its run goes on"
+        return "draft: being written, if its run is still active"
     return "draft: left over"
 
 
 def manifest_text(path: Path, manifest: Manifest) -> Iterator[str]:
-    """The manifest of the checkpoint `path`, in lines."""
-    yield f"step {manifest.step}, committed {committed_at(path)} by the run with the token {manifest.token}"
+    """Format the manifest of the checkpoint at `path` as lines of human-readable text."""
+    yield f"step {manifest.step}, committed {committed_at(path)} by the run with token {manifest.token}"
     yield from _section("facts", list(flat(manifest.facts).items()))
     yield from _section("files", [(name, format_bytes(nbytes)) for name, nbytes in manifest.files.items()])
     heads = ("array", "shape", "dtype", "size", "pieces", "in")
@@ -130,7 +133,7 @@ def _array(name: str, entry: Entry) -> tuple[str, ...]:
 
 
 def _section(title: str, rows: list[tuple[str, ...]]) -> Iterator[str]:
-    """Rows in columns under a title."""
+    """Yield a title, followed by `rows` in aligned columns."""
     yield title
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
@@ -138,7 +141,7 @@ def _section(title: str, rows: list[tuple[str, ...]]) -> Iterator[str]:
 
 
 def flat(facts: dict[str, Any], before: str = "") -> dict[str, str]:
-    """Every fact as JSON, by its path: {"data": {"path": "x"}} -> {"data.path": '"x"'}."""
+    """Flatten nested metadata to dotted keys and JSON values: {"data": {"path": "x"}} -> {"data.path": '"x"'}."""
     found: dict[str, str] = {}
     for name, value in facts.items():
         if isinstance(value, dict) and value:

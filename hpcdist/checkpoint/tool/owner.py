@@ -1,7 +1,7 @@
-"""Who owns a directory of checkpoints, and whether that run still goes on, as far as can be known from here.
+"""Find the run that owns a checkpoint directory, and determine whether it is still running.
 
-Taking the directory of a run that goes on never breaks a checkpoint: that run finds its token gone at its next commit
-and ends. But it ends, so nothing here takes a directory unless its owner is known to have ended, or is told to.
+Claiming the directory of an active run damages no checkpoint, but that run stops at its next commit. The commands
+therefore claim a directory only if its owner is known to have ended, or if --force is given.
 """
 
 from __future__ import annotations
@@ -19,23 +19,23 @@ import psutil
 
 from hpcdist.checkpoint.fence import OWNER, job_of
 
-SLACK = 2.0  # seconds by which a process may seem to have begun after it took the directory
+SLACK = 2.0  # tolerance in seconds when comparing a process's start time with the time of its claim
 TIME = "%Y-%m-%d %H:%M:%S %z"
 
 
 class Owned(RuntimeError):
-    """A run that may still go on owns the directory."""
+    """Raised when the checkpoint directory belongs to a run that may still be active."""
 
 
 @dataclass(frozen=True)
 class Owner:
-    """Whoever took the directory last.
+    """The run that most recently claimed a checkpoint directory.
 
     Attributes:
-        who: In words.
-        token: Its fencing token; empty if it cannot be read.
-        running: Whether it goes on; None if that cannot be known from here.
-        why: How `running` was decided.
+        who: A description with its process ID, host, job and claim time.
+        token: Its fencing token, or "" if the OWNER file is unreadable.
+        running: Whether the run is still active, or None if this host cannot tell.
+        why: The evidence for `running`.
     """
 
     who: str
@@ -45,12 +45,12 @@ class Owner:
 
 
 def owner_of(directory: Path) -> Owner | None:
-    """Who owns `directory`; None if nobody ever did."""
+    """Return the run that owns `directory`, or None if the directory has never been claimed."""
     try:
-        said = json.loads((directory / OWNER).read_text(encoding="utf-8"))
-        running, why = _running(said)
-        who = f"process {said['process']} on {said['host']}, job {said['job']}, since {said['time']}"
-        return Owner(who, said["token"], running, why)
+        record = json.loads((directory / OWNER).read_text(encoding="utf-8"))
+        running, why = _running(record)
+        who = f"process {record['process']} on {record['host']}, job {record['job']}, since {record['time']}"
+        return Owner(who, record["token"], running, why)
     except FileNotFoundError:
         return None
     except (OSError, ValueError, KeyError, TypeError) as error:
@@ -58,34 +58,34 @@ def owner_of(directory: Path) -> Owner | None:
 
 
 def refuse_if_owned(directory: Path) -> None:
-    """See that no run would end if `directory` were taken from its owner.
+    """Check that `directory` can be claimed without stopping an active run.
 
     Raises:
-        Owned: its owner goes on, or nobody here can tell.
+        Owned: The owner is still running, or this host cannot tell.
     """
     owner = owner_of(directory)
     if owner is not None and owner.running is not False:
         state = "is in use by" if owner.running else "may be in use by"
         raise Owned(
-            f"{directory} {state} {owner.who}: {owner.why}. Taking it would end that run at its next checkpoint; "
-            "wait for its end, or give --force if it has ended or shall end"
+            f"{directory} {state} {owner.who}: {owner.why}. Claiming it would stop that run at its next checkpoint; "
+            "wait for the run to finish, or pass --force if it has ended or should be stopped"
         )
 
 
-def _running(said: dict[str, Any]) -> tuple[bool | None, str]:
-    """Whether the run of an OWNER file goes on, and how that is known."""
-    here, job = said["host"] == socket.gethostname(), str(said["job"])
-    if here and _alive(int(said["process"]), datetime.strptime(said["time"], TIME).timestamp()):
+def _running(record: dict[str, Any]) -> tuple[bool | None, str]:
+    """Return whether the run in an OWNER record is active (None if unknown), and the evidence."""
+    here, job = record["host"] == socket.gethostname(), str(record["job"])
+    if here and _alive(int(record["process"]), datetime.strptime(record["time"], TIME).timestamp()):
         return True, "that process is alive on this host"
-    if job != "none" and not (here and job == job_of(os.environ)):  # a job may tidy up after its own run
+    if job != "none" and not (here and job == job_of(os.environ)):  # a job may clean up after its own run
         return _known_to_slurm(job)
     if here:
         return False, "that process is gone from this host"
-    return None, f"whether it has ended can be seen on {said['host']} only"
+    return None, f"its status can only be checked on {record['host']}"
 
 
 def _alive(process: int, taken: float) -> bool:
-    """Whether a process lives that was there when the directory was taken; its number may be another's by now."""
+    """Return whether `process` is alive and started before the claim time `taken`, which guards against PID reuse."""
     try:
         found = psutil.Process(process)
         return found.status() != psutil.STATUS_ZOMBIE and found.create_time() <= taken + SLACK
@@ -94,15 +94,15 @@ def _alive(process: int, taken: float) -> bool:
 
 
 def _known_to_slurm(job: str) -> tuple[bool | None, str]:
-    """Whether Slurm, as seen from this host, has a job that waits, runs or is being ended."""
+    """Ask squeue whether `job` is pending, running or completing. Return the answer (None if unknown) and why."""
     command = ["squeue", "--noheader", "--format=%T", f"--jobs={job}"]
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     except (OSError, subprocess.TimeoutExpired) as error:
-        return None, f"Slurm cannot be asked here for job {job}: {error}"
+        return None, f"cannot run squeue to check job {job}: {error}"
     if done.returncode == 0 and done.stdout.strip():
         return True, f"Slurm says that job {job} is {done.stdout.split()[0]}"
     if done.returncode == 0 or "Invalid job id" in done.stderr:
-        return False, f"Slurm has no job {job} any more"
-    reason = (done.stderr.strip().splitlines() or [f"squeue ended with {done.returncode}"])[-1]
-    return None, f"Slurm does not answer for job {job}: {reason}"
+        return False, f"Slurm no longer lists job {job}"
+    reason = (done.stderr.strip().splitlines() or [f"exit status {done.returncode}"])[-1]
+    return None, f"squeue failed for job {job}: {reason}"

@@ -1,4 +1,4 @@
-"""How far a command has read, on a terminal."""
+"""The terminal progress bar of the `hpcdist checkpoint` subcommands."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ import click
 from rich.console import Console
 from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeRemainingColumn, TransferSpeedColumn
 
-Advance = Callable[[int], None]  # told of bytes done
+Advance = Callable[[int], None]  # progress callback; takes the number of bytes just processed
 
 
 class Bar(Progress):
-    """A bar on stderr while its block runs, if that is a terminal.
+    """A context manager that shows a progress bar on stderr, if stderr is a terminal.
 
     Attributes:
-        told: Takes bytes that are done.
+        told: Callback that advances the bar by a number of bytes.
     """
 
     def __init__(self, what: str, nbytes: int) -> None:
@@ -32,12 +32,12 @@ class Bar(Progress):
         self.told: Advance = partial(self.advance, self.add_task(what, total=nbytes))
 
     def stop(self) -> None:
-        """Take it away."""
-        if not self.disable:  # or some releases of rich would print an empty line
+        """Remove the bar from the terminal."""
+        if not self.disable:  # some releases of rich print an empty line when a disabled bar stops
             super().stop()
 
     def say(self, text: str) -> None:
-        """Print a line on stdout, with the bar out of its way."""
+        """Print a line to stdout, hiding the bar meanwhile."""
         self.stop()
         click.echo(text)
         self.start()

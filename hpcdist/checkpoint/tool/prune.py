@@ -1,4 +1,4 @@
-"""Remove old checkpoints of a directory that no run uses."""
+"""Remove old checkpoints from a directory that no run is using."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from hpcdist.checkpoint.tool.verify import damages
 
 
 class NoneWhole(RuntimeError):
-    """Of the checkpoints that would stay, all are damaged."""
+    """Raised when pruning is refused because every checkpoint that would be kept is damaged."""
 
 
 @dataclass(frozen=True)
 class Pruned:
-    """What was done.
+    """The result of pruning a checkpoint directory.
 
     Attributes:
-        removed: Directories that were removed.
-        kept: Those that stay, oldest first.
-        read: Of those, the one that was read whole.
-        damaged: Damage that was seen in newer ones.
+        removed: The removed paths.
+        kept: The remaining checkpoints, oldest first.
+        read: The kept checkpoint that was verified to be intact, or None if no verification was needed.
+        damaged: The errors of kept checkpoints that are newer than `read`.
     """
 
     removed: list[Path]
@@ -37,18 +37,18 @@ class Pruned:
 
 
 def prune(directory: Path, keep: int, force: bool, damaged: bool = False) -> Pruned:
-    """Remove all but the newest `keep` checkpoints, if one of those that stay is whole, and drafts left over.
+    """Remove all but the newest `keep` checkpoints, and the unfinished saves of earlier runs.
 
     Args:
-        directory: Of the checkpoints.
-        keep: How many stay.
-        force: Whether to take it even from an owner that may still go on.
-        damaged: Whether those that were found damaged and set aside go, too.
+        directory: The checkpoint directory.
+        keep: Number of checkpoints to keep. At least one of them must be intact.
+        force: Whether to claim the directory even if its owner may still be running.
+        damaged: Whether to also remove checkpoints that were set aside as damaged.
 
     Raises:
-        Owned: the owner of the directory may still go on, and `force` is not given.
-        NoneWhole: none that would stay is whole; nothing was removed.
-        FencedOut: a run has taken the directory meanwhile.
+        Owned: The directory's owner may still be running, and `force` is false.
+        NoneWhole: Every checkpoint to keep is damaged. Nothing was removed.
+        FencedOut: A run claimed the directory during pruning.
     """
     too_many = len(committed(directory)) > keep
     aside = [*directory.glob("step-*.damaged-*")] if damaged else []
@@ -60,17 +60,19 @@ def prune(directory: Path, keep: int, force: bool, damaged: bool = False) -> Pru
     kept = committed(directory)[-keep:]
     whole, seen, removed = None, list[DamagedCheckpoint](), list[Path]()
     if too_many:
-        whole, seen = _newest_whole(kept)
+        whole, seen = _newest_intact(kept)
         if whole is None:
-            raise NoneWhole(f"nothing is removed, as none that would stay is whole: {'; '.join(map(str, seen))}")
+            raise NoneWhole(
+                f"nothing was removed, because all checkpoints to keep are damaged: {'; '.join(map(str, seen))}"
+            )
         removed = writer.prune(fence, keep)
     for path in aside:
         shutil.rmtree(path)
     return Pruned([*removed, *aside, *writer.remove_leftovers(fence)], kept, whole, seen)
 
 
-def _newest_whole(paths: list[Path]) -> tuple[Path | None, list[DamagedCheckpoint]]:
-    """The newest of these checkpoints that is whole, all of it read, and the damage of those that are newer."""
+def _newest_intact(paths: list[Path]) -> tuple[Path | None, list[DamagedCheckpoint]]:
+    """Verify checkpoints from newest to oldest. Return the first intact one, or None, and the errors before it."""
     damaged = []
     for path in reversed(paths):
         try:
@@ -83,10 +85,10 @@ def _newest_whole(paths: list[Path]) -> tuple[Path | None, list[DamagedCheckpoin
 
 
 def read_whole(path: Path) -> None:
-    """Read all of a checkpoint.
+    """Read and verify the entire checkpoint at `path`, showing a progress bar.
 
     Raises:
-        DamagedCheckpoint: with the first damage.
+        DamagedCheckpoint: The checkpoint is damaged. The first problem is reported.
     """
     checkpoint = Checkpoint(path, read_manifest(path))
     with Bar(f"reading {path.name}", state_nbytes(checkpoint)) as shown:

@@ -1,4 +1,4 @@
-"""Arrays of a checkpoint by their rows, with no more than a piece in memory beside what was asked for."""
+"""Read row ranges of a checkpoint's arrays, using at most one piece of memory in addition to the result."""
 
 from __future__ import annotations
 
@@ -13,30 +13,30 @@ from hpcdist.checkpoint.reader import Checkpoint, Contents
 
 
 def stand_in(entry: Entry) -> NDArray:
-    """An array like the entry's, without memory of its own."""
+    """Return a read-only placeholder array with the entry's shape and dtype that takes no memory."""
     return np.broadcast_to(np.empty((), entry.dtype), entry.shape)
 
 
 def entry_nbytes(entry: Entry) -> int:
-    """Bytes of an array."""
+    """Return the size in bytes of the array that a manifest entry describes."""
     return math.prod(entry.shape) * np.dtype(entry.dtype).itemsize
 
 
 def state_nbytes(checkpoint: Checkpoint) -> int:
-    """Bytes of all arrays of a checkpoint."""
+    """Return the total uncompressed size in bytes of a checkpoint's arrays."""
     return sum(entry_nbytes(entry) for entry in checkpoint.manifest.arrays.values())
 
 
 def empty_rows(entry: Entry, count: int) -> NDArray:
-    """Memory for rows of an array; an array without axes is one row."""
+    """Allocate an uninitialized buffer for `count` rows of an array. A 0-d array counts as one row."""
     return np.empty((count, *entry.shape[1:]) if entry.shape else (), entry.dtype)
 
 
 def read_rows(contents: Contents, name: str, first: int, end: int) -> NDArray:
-    """Rows first .. end - 1 of an array, checked, whatever pieces they lie in.
+    """Read and verify rows [first, end) of the array `name`. The range may span several pieces.
 
     Raises:
-        DamagedCheckpoint: one of the pieces is damaged.
+        DamagedCheckpoint: One of the pieces is damaged.
     """
     entry = contents.entries[name]
     values = empty_rows(entry, end - first)
@@ -51,10 +51,10 @@ def read_rows(contents: Contents, name: str, first: int, end: int) -> NDArray:
 
 
 def in_step(one: Contents, other: Contents, name: str) -> Iterator[tuple[int, NDArray, NDArray]]:
-    """Rows of an array of one shape and dtype in two checkpoints that may have cut it differently.
+    """Iterate over one array in two checkpoints in lockstep. Shape and dtype must match; piece boundaries may differ.
 
     Yields:
-        The first row, and that row and those after it of both, as far as they lie in one piece in both.
+        (first row, rows of `one`, rows of `other`) for each range that lies within one piece in both checkpoints.
     """
     mine, theirs = Cursor(one, name), Cursor(other, name)
     start = 0
@@ -64,7 +64,7 @@ def in_step(one: Contents, other: Contents, name: str) -> Iterator[tuple[int, ND
 
 
 class Cursor:
-    """The pieces of an array, each read once, in order."""
+    """A sequential reader over one array that loads each piece once."""
 
     def __init__(self, contents: Contents, name: str) -> None:
         self._contents, self._name = contents, name
@@ -73,10 +73,10 @@ class Cursor:
         self._start = self._stop = -1
 
     def rows(self, start: int, stop: int) -> NDArray:
-        """Rows start .. stop - 1, which lie in one piece, not before those asked for earlier."""
+        """Return rows [start, stop). They must lie within one piece and must not precede earlier requests."""
         while self._stop < stop:
             piece = next(self._left)
             self._start, self._stop = piece.start, piece.stop
-            self._values = np.empty(0)  # gives the memory back before more is asked for
+            self._values = np.empty(0)  # free the previous piece before allocating the next
             self._values = read_rows(self._contents, self._name, piece.start, piece.stop)
         return self._values[start - self._start : stop - self._start] if self._values.ndim else self._values

@@ -1,6 +1,6 @@
-"""Read all of a checkpoint and name everything that is damaged, or of two, and say where their states differ.
+"""Verify a checkpoint and report all damage, or compare two checkpoints and report their differences.
 
-However each is laid out, a piece at a time is in memory.
+Only one piece of each checkpoint is in memory at a time, whatever its layout.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from hpcdist.checkpoint.tool.rows import empty_rows, in_step
 
 
 def damages(checkpoint: Checkpoint, advance: Advance = lambda nbytes: None) -> Iterator[str]:
-    """Everything that is wrong with a checkpoint of which the manifest has been read; goes on after each.
+    """Read an entire checkpoint and yield a message for every problem found.
 
     Args:
-        checkpoint: Its files need not have been looked at.
-        advance: Told of every piece's bytes.
+        checkpoint: The checkpoint. Its file sizes need not have been checked.
+        advance: Progress callback, called with the size in bytes of each piece.
     """
     yield from misnamed(checkpoint)
     yield from incomplete(checkpoint)
@@ -44,27 +44,27 @@ def damages(checkpoint: Checkpoint, advance: Advance = lambda nbytes: None) -> I
         try:
             check_size(checkpoint.path, name, nbytes)
         except DamagedCheckpoint as error:
-            yield error.why + _victims(checkpoint, name)
+            yield error.why + _affected_arrays(checkpoint, name)
     with Contents(checkpoint) as contents, View(checkpoint) as view:
         for name, entry in checkpoint.manifest.arrays.items():
             yield from _array(contents, view, name, entry, advance)
 
 
-def _victims(checkpoint: Checkpoint, file: str) -> str:
-    """Which arrays are in a file."""
+def _affected_arrays(checkpoint: Checkpoint, file: str) -> str:
+    """Return a message suffix that lists the arrays stored in `file`."""
     arrays = checkpoint.manifest.arrays.items()
     names = [name for name, entry in arrays if any(piece.file == file for piece in entry.pieces)]
-    return f"; in it: {', '.join(names)}" if names else ""
+    return f"; affected arrays: {', '.join(names)}" if names else ""
 
 
 def _array(contents: Contents, view: View, name: str, entry: Entry, advance: Advance) -> Iterator[str]:
-    """What is wrong with an array's pieces, or, where a piece is whole, with how state.h5 shows it."""
-    said = set()
+    """Yield a message for each damaged piece of an array, and for each intact piece that state.h5 maps incorrectly."""
+    reported = set()
     for piece in entry.pieces:
-        if (contents.path / piece.file).exists():  # else it has been said that the file is missing
+        if (contents.path / piece.file).exists():  # a missing file has already been reported
             problem = _piece(contents, view, name, entry, piece)
-            if problem and problem not in said:
-                said.add(problem)
+            if problem and problem not in reported:
+                reported.add(problem)
                 yield problem
         advance(piece_nbytes(entry, piece))
 
@@ -75,13 +75,13 @@ def _piece(contents: Contents, view: View, name: str, entry: Entry, piece: Piece
         contents.read(name, piece, rows)
     except DamagedCheckpoint as error:
         return error.why
-    if piece.file == STATE and piece.at == piece.start:  # state.h5 shows the very data that were read just now
+    if piece.file == STATE and piece.at == piece.start:  # the piece was read from state.h5 itself
         return None
     return view.problem(name, entry, piece, rows)
 
 
 class View(ExitStack):
-    """state.h5 as whoever knows only HDF5 sees it."""
+    """Reads arrays through state.h5 as a plain HDF5 reader would, to check the index against the manifest."""
 
     def __init__(self, checkpoint: Checkpoint) -> None:
         super().__init__()
@@ -89,21 +89,21 @@ class View(ExitStack):
         self._file: h5py.File | None = None
 
     def problem(self, name: str, entry: Entry, piece: Piece, rows: NDArray) -> str | None:
-        """How a piece is shown wrongly, if it is; `rows` is overwritten."""
+        """Return a message if state.h5 does not give the piece's data, else None. Overwrites the buffer `rows`."""
         if not self._path.exists():
-            return None  # it has been said that it is missing
+            return None  # already reported as missing
         try:
             data = self._data(name)
             if (data.shape, data.dtype.str) != (entry.shape, entry.dtype):
                 return (
-                    f"{STATE} shows {name} as {data.dtype.str}{list(data.shape)}, not {entry.dtype}{list(entry.shape)}"
+                    f"{STATE} holds {name} as {data.dtype.str}{list(data.shape)}, not {entry.dtype}{list(entry.shape)}"
                 )
             read_into(rows, data, piece.start)
         except UNREADABLE as error:
-            return f"{STATE} does not show {name}: {error}"
+            return f"{name} cannot be read through {STATE}: {error}"
         if digest(rows) == piece.digest:
             return None
-        return f"{STATE} does not show {named(name, entry, piece)} as they are in {piece.file}"
+        return f"{STATE} disagrees with {piece.file} on {named(name, entry, piece)}"
 
     def _data(self, name: str) -> h5py.Dataset:
         if self._file is None:
@@ -111,14 +111,14 @@ class View(ExitStack):
         return self._file[name]
 
 
-# --- two of them ---
+# --- comparing two checkpoints ---
 
 
 def state_differences(one: Checkpoint, other: Checkpoint, advance: Advance) -> Iterator[str]:
-    """Every difference of two states, in words: step, names, shapes, dtypes, bytes. All is read and checked.
+    """Yield a message for every difference in step, array names, shapes, dtypes or bytes. All data is verified.
 
     Raises:
-        DamagedCheckpoint: a piece of one of them is damaged.
+        DamagedCheckpoint: A piece of either checkpoint is damaged.
     """
     if one.step != other.step:
         yield f"step: {one.step} and {other.step}"
@@ -137,14 +137,14 @@ def _difference(mine: Contents, theirs: Contents, name: str, advance: Advance) -
         return
     yield f"{name}: {kinds[0]} and {kinds[1]}"
     for contents in (mine, theirs):
-        if entry := contents.entries.get(name):  # there is nothing to compare it with
+        if entry := contents.entries.get(name):  # not comparable, but still verify its checksums
             for piece in entry.pieces:
                 contents.check(name, piece)
                 advance(piece_nbytes(entry, piece))
 
 
 def _values(mine: Contents, theirs: Contents, name: str, entry: Entry, advance: Advance) -> Iterator[str]:
-    """How the elements of two arrays of one shape and dtype differ."""
+    """Yield a message with the count and the first position of unequal elements, if the two arrays differ."""
     count, first = 0, ""
     for start, here, there in in_step(mine, theirs, name):
         unequal = unequal_elements(here, there)
@@ -158,7 +158,7 @@ def _values(mine: Contents, theirs: Contents, name: str, entry: Entry, advance: 
 
 
 def unequal_elements(one: NDArray, other: NDArray) -> NDArray[np.bool_]:
-    """Which elements of two arrays of one shape and dtype have other bytes, flat: -0.0 is not 0.0, a NaN is itself."""
+    """Return a flat mask of the elements that differ bitwise: -0.0 differs from 0.0, and identical NaNs are equal."""
     word = math.gcd(one.itemsize, 8)  # bytes compared at once
     a, b = (np.ascontiguousarray(values).reshape(-1).view(f"u{word}") for values in (one, other))
     unequal = a != b
@@ -166,7 +166,7 @@ def unequal_elements(one: NDArray, other: NDArray) -> NDArray[np.bool_]:
 
 
 def _first(entry: Entry, start: int, unequal: NDArray[np.bool_], here: NDArray, there: NDArray) -> str:
-    """Index of the first unequal element, and both values."""
+    """Format the index of the first unequal element and its two values."""
     at = int(np.argmax(unequal))
     values = f"{here.reshape(-1)[at]} and {there.reshape(-1)[at]}"
     if not entry.shape:
@@ -176,7 +176,7 @@ def _first(entry: Entry, start: int, unequal: NDArray[np.bool_], here: NDArray, 
 
 
 def fact_differences(one: Mapping[str, Any], other: Mapping[str, Any]) -> Iterator[str]:
-    """Every difference of two sets of facts, in words."""
+    """Yield a message for every key whose value differs between the metadata of two checkpoints."""
     mine, theirs = flat(dict(one)), flat(dict(other))
     for name in dict.fromkeys([*mine, *theirs]):
         if mine.get(name) != theirs.get(name):

@@ -165,7 +165,7 @@ def test_only_the_newest_are_kept(tmp_path: Path, writers: int) -> None:
 def test_a_committed_step_is_never_written_over(tmp_path: Path) -> None:
     owner = claim(tmp_path)
     save(owner, 5)
-    with pytest.raises(FileExistsError, match="never written over"):
+    with pytest.raises(FileExistsError, match="never overwritten"):
         save(owner, 5)
     assert steps(tmp_path) == [5]
 
@@ -393,17 +393,17 @@ DAMAGES: dict[str, tuple[Callable[[Path], Any], str]] = {
         lambda path: os.truncate(path / STATE, (path / STATE).stat().st_size - 1),
         "bytes, .* were written",
     ),
-    "bit flipped": (flip_value, "parameters does not fit its digest"),
+    "bit flipped": (flip_value, "checksum mismatch in .*parameters"),
     "header flipped": (lambda path: flip(path / STATE, 9), "cannot be read"),
-    "page zeroed": (zero_page, "does not fit its digest|cannot be read"),
+    "page zeroed": (zero_page, "checksum mismatch|cannot be read"),
     "state lost": (lambda path: (path / STATE).unlink(), "is missing"),
-    "manifest lost": (lambda path: (path / MANIFEST).unlink(), "has no manifest.json"),
+    "manifest lost": (lambda path: (path / MANIFEST).unlink(), "manifest.json is missing"),
     "manifest cut": (lambda path: os.truncate(path / MANIFEST, 100), "manifest.json"),
     "manifest emptied": (lambda path: os.truncate(path / MANIFEST, 0), "manifest.json"),
-    "facts edited": (edit_facts, "does not fit its digest"),
+    "facts edited": (edit_facts, "does not match its digest"),
     "a file": (lambda path: (shutil.rmtree(path), path.touch()), "is not a directory"),
     "manifest a directory": (lambda path: ((path / MANIFEST).unlink(), (path / MANIFEST).mkdir()), "Is a directory"),
-    "emptied": (lambda path: [file.unlink() for file in path.iterdir()], "has no manifest.json"),
+    "emptied": (lambda path: [file.unlink() for file in path.iterdir()], "manifest.json is missing"),
 }
 
 
@@ -439,7 +439,7 @@ def test_what_reached_the_file_changed_is_found_when_it_is_read(
     monkeypatch.setattr(os, "pwrite", write_badly)
     path = save(claim(tmp_path), 2, writers=writers)
     monkeypatch.undo()
-    with pytest.raises(DamagedCheckpoint, match="does not fit its digest"):
+    with pytest.raises(DamagedCheckpoint, match="checksum mismatch"):
         read(inspect(path))
 
 
@@ -453,7 +453,7 @@ def test_nothing_old_is_removed_if_the_new_one_cannot_be_written(
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
     monkeypatch.setattr(os, "fsync", fail)
-    with pytest.raises(OSError, match="could not be written, earlier checkpoints are as they were"):
+    with pytest.raises(OSError, match="could not be written; earlier checkpoints are unaffected"):
         save(owner, 2, keep=1, writers=writers)
     monkeypatch.undo()
     assert steps(tmp_path) == [1]
@@ -520,7 +520,7 @@ def test_a_full_disk_is_an_error_and_leaves_what_was_there(
         return pwrite(descriptor, raw, offset)
 
     monkeypatch.setattr(os, "pwrite", fill)
-    with pytest.raises(OSError, match=r"No space left.*are as they were.*\.h5"):
+    with pytest.raises(OSError, match=r"No space left.*are unaffected.*\.h5"):
         save(owner, 2, writers=writers)
     monkeypatch.undo()
     assert steps(tmp_path) == [1]
@@ -732,7 +732,7 @@ def test_what_comes_earlier_than_others_is_not_saved(tmp_path: Path) -> None:
     save(owner, 5)
     with pytest.raises(FileExistsError, match="step 5, which is later than 4"):
         save(owner, 4)
-    with pytest.raises(ValueError, match="not -1"):
+    with pytest.raises(ValueError, match="non-negative, got -1"):
         writer.begin(owner, -1)
     assert steps(tmp_path) == [5]
 

@@ -150,10 +150,10 @@ def test_list_shows_what_is_there(tmp_path: Path) -> None:
         "step-00000050.damaged-abc",
         "step-00000120.tmp-abc",
     ]
-    assert lines["step-00000020"].endswith("1  looks whole")
-    assert lines["step-00000100"].endswith("3  looks whole")
+    assert lines["step-00000020"].endswith("1  sizes ok")
+    assert lines["step-00000100"].endswith("3  sizes ok")
     assert "damaged: state.h5 has 100 bytes" in lines["step-00000030"]
-    assert "?  damaged: it has no manifest.json" in lines["step-00000040"]
+    assert "?  damaged: manifest.json is missing" in lines["step-00000040"]
     assert lines["step-00000050.damaged-abc"].endswith("set aside as damaged")
     assert lines["step-00000120.tmp-abc"].endswith("left over")
 
@@ -181,11 +181,11 @@ def test_list_knows_a_draft_that_is_being_written(tmp_path: Path) -> None:
 
 
 def test_list_of_an_empty_directory(tmp_path: Path) -> None:
-    assert good("list", tmp_path).splitlines() == [f"{tmp_path}: owned by nobody", "  no checkpoints"]
+    assert good("list", tmp_path).splitlines() == [f"{tmp_path}: no owner", "  no checkpoints"]
 
 
 def test_list_of_a_checkpoint_is_a_wrong_use(tmp_path: Path) -> None:
-    assert "give the directory above" in failed("list", save(tmp_path), code=2)
+    assert "pass its parent directory" in failed("list", save(tmp_path), code=2)
 
 
 # --- show and which checkpoint is meant ---------------------------------------------------------------------
@@ -219,13 +219,13 @@ def test_the_newest_is_meant_even_if_it_is_damaged(tmp_path: Path, verb: str) ->
     save(tmp_path, 1)
     (save(tmp_path, 2) / MANIFEST).unlink()
     text = failed(verb, tmp_path)
-    assert "step-00000002: it has no manifest.json" in text
+    assert "step-00000002: manifest.json is missing" in text
     good(verb, tmp_path / "step-00000001")
 
 
 @pytest.mark.parametrize("verb", [["show"], ["verify"], ["verify", "--all"]])
 def test_where_no_checkpoint_is_the_use_is_wrong(tmp_path: Path, verb: list[str]) -> None:
-    assert "there is none in it" in failed(*verb, tmp_path, code=2)
+    assert "contains no checkpoints" in failed(*verb, tmp_path, code=2)
     assert "does not exist" in failed(*verb, tmp_path / "lost", code=2)
 
 
@@ -236,7 +236,7 @@ def test_where_no_checkpoint_is_the_use_is_wrong(tmp_path: Path, verb: list[str]
 @pytest.mark.parametrize("compression", ["none", "gzip"])
 def test_whole_checkpoints_of_all_layouts_are_whole(tmp_path: Path, writers: int, compression: str) -> None:
     path = save(tmp_path, writers=writers, compression=compression)
-    assert good("verify", path) == f"{path}: whole, 6 arrays, 5.242 KiB\n"
+    assert good("verify", path) == f"{path}: intact, 6 arrays, 5.242 KiB\n"
 
 
 def test_every_damage_is_named(tmp_path: Path) -> None:
@@ -248,11 +248,11 @@ def test_every_damage_is_named(tmp_path: Path) -> None:
     (path / shard_name(3, 4)).unlink()
     lines = failed("verify", path).splitlines()
     assert len(lines) == 4
-    assert "shard-0003-of-0004.h5 is missing; in it: " in lines[0]
+    assert "shard-0003-of-0004.h5 is missing; affected arrays: " in lines[0]
     assert "optimizer/velocity" in lines[0]
-    assert f"{first}: rows 0 to {pieces[0].stop - 1} of parameters does not fit" in lines[1]
-    assert f"{second}: rows {pieces[1].start} to {pieces[1].stop - 1} of parameters does not fit" in lines[2]
-    assert "layers/0/weight does not fit its digest" in lines[3]
+    assert f"{first}: checksum mismatch in rows 0 to {pieces[0].stop - 1} of parameters" in lines[1]
+    assert f"{second}: checksum mismatch in rows {pieces[1].start} to {pieces[1].stop - 1} of parameters" in lines[2]
+    assert re.search(r"checksum mismatch in .* of layers/0/weight,", lines[3])
 
 
 def test_a_truncated_file_loses_only_what_was_in_its_end(tmp_path: Path) -> None:
@@ -278,8 +278,8 @@ def test_damage_in_what_is_compressed_is_named_and_the_rest_is_read(tmp_path: Pa
         offset = file["x"].id.get_chunk_info(0).byte_offset
     flip(path / STATE, offset + 20)
     text = failed("verify", path)
-    assert "state.h5: x cannot be read" in text or "of x does not fit its digest" in text
-    assert " y " not in text
+    assert "state.h5: x cannot be read" in text or re.search(r"checksum mismatch in .* of x,", text)
+    assert not re.search(r" y\b", text)
 
 
 def test_all_checkpoints_are_verified_after_a_damaged_one(tmp_path: Path) -> None:
@@ -291,7 +291,7 @@ def test_all_checkpoints_are_verified_after_a_damaged_one(tmp_path: Path) -> Non
     assert [line.split(": ")[0].removeprefix(f"{tmp_path}/") for line in lines] == [
         directory_name(step) for step in (1, 2, 3)
     ]
-    assert "whole" in lines[2]
+    assert "intact" in lines[2]
     shutil.rmtree(tmp_path / "step-00000002")
     shutil.rmtree(tmp_path / "step-00000001")
     good("verify", tmp_path, "--all")
@@ -310,7 +310,7 @@ def test_what_a_run_removes_meanwhile_is_not_damaged(tmp_path: Path, monkeypatch
     assert "was removed while it was read" in failed("verify", tmp_path / "step-00000001")
     done = call("verify", "--all", tmp_path)
     assert done.exit_code == 0
-    assert done.stdout == f"{tmp_path}/step-00000003: whole, 6 arrays, 5.242 KiB\n"
+    assert done.stdout == f"{tmp_path}/step-00000003: intact, 6 arrays, 5.242 KiB\n"
     assert done.stderr.startswith(f"{tmp_path}/step-00000002 was removed while it was read")
 
 
@@ -319,7 +319,7 @@ def test_an_index_without_an_array_is_damage(tmp_path: Path, name: str) -> None:
     path = save(tmp_path, writers=3)
     entries = read_manifest(path).arrays
     replace_index(path, {n: entry for n, entry in entries.items() if n != name})
-    assert f"state.h5 does not show {name}: " in failed("verify", path)
+    assert f"{name} cannot be read through state.h5: " in failed("verify", path)
 
 
 def test_an_index_that_shows_other_rows_is_damage(tmp_path: Path) -> None:
@@ -330,15 +330,15 @@ def test_an_index_that_shows_other_rows_is_damage(tmp_path: Path) -> None:
     moved = [layout.Piece(p.file, p.at + 1, p.start, p.stop, p.digest) for p in x.pieces]
     replace_index(path, {**entries, "x": layout.Entry(x.shape, x.dtype, tuple(moved))})
     text = failed("verify", path)
-    assert "state.h5 does not show rows 50 to 65 of x as they are in shard-0000-of-0003.h5" in text
-    assert " of y " not in text
+    assert "state.h5 disagrees with shard-0000-of-0003.h5 on rows 50 to 65 of x" in text
+    assert " of y" not in text
 
 
 def test_an_index_of_another_dtype_is_damage(tmp_path: Path) -> None:
     path = save(tmp_path, writers=2, values={"x": np.arange(100.0), "y": np.arange(4.0)})
     entries = read_manifest(path).arrays
     replace_index(path, {**entries, "x": layout.Entry((100,), "<f4", entries["x"].pieces)})
-    assert failed("verify", path).count("state.h5 shows x as <f4[100], not <f8[100]") == 1
+    assert failed("verify", path).count("state.h5 holds x as <f4[100], not <f8[100]") == 1
 
 
 def replace_index(path: Path, entries: Mapping[str, layout.Entry]) -> None:
@@ -358,13 +358,13 @@ def test_pieces_that_leave_rows_out_are_damage(tmp_path: Path) -> None:
     entry = entries["parameters"]
     rewrite(path, arrays={**entries, "parameters": layout.Entry(entry.shape, entry.dtype, entry.pieces[:-1])})
     for verb in ("verify", "show"):
-        assert "do not hold each of its 500 rows once" in failed(verb, path)
+        assert "do not cover each of its 500 rows exactly once" in failed(verb, path)
 
 
 def test_a_renamed_checkpoint_is_damage(tmp_path: Path) -> None:
     path = save(tmp_path, 5).rename(tmp_path / "step-00000006")
     for verb in ("verify", "show"):
-        assert "manifest is of step 5, its name says 6" in failed(verb, path)
+        assert "manifest has step 5, but the directory name has step 6" in failed(verb, path)
 
 
 def test_a_checkpoint_set_aside_can_be_verified_by_its_name(tmp_path: Path) -> None:
@@ -481,7 +481,7 @@ def test_damage_in_either_is_an_error(tmp_path: Path, damaged: int, name: str) -
     flip_row(paths[damaged], name, 250)
     text = failed("compare", *paths)
     assert f"Error: damaged checkpoint {paths[damaged]}" in text
-    assert f"of {name} does not fit its digest" in text
+    assert re.search(rf"checksum mismatch in .* of {name},", text)
 
 
 def test_a_wrong_call_of_compare(tmp_path: Path) -> None:
@@ -527,8 +527,8 @@ def test_compressed_files_are_smaller(tmp_path: Path) -> None:
 def test_nothing_is_converted_over_a_checkpoint(tmp_path: Path) -> None:
     source, other = save(tmp_path / "a"), save(tmp_path / "b", values={"x": np.arange(3)})
     token = (tmp_path / "b" / OWNER).read_text()
-    assert "never written over" in failed("convert", source, tmp_path / "b")
-    assert "never written over" in failed("convert", source, tmp_path / "a")
+    assert "never overwritten" in failed("convert", source, tmp_path / "b")
+    assert "never overwritten" in failed("convert", source, tmp_path / "a")
     assert list(read(inspect(other))) == ["x"]
     assert (tmp_path / "b" / OWNER).read_text() == token  # nobody was fenced out for nothing
 
@@ -536,7 +536,7 @@ def test_nothing_is_converted_over_a_checkpoint(tmp_path: Path) -> None:
 def test_a_damaged_checkpoint_is_not_converted(tmp_path: Path) -> None:
     source = save(tmp_path / "a", writers=2)
     flip_row(source, "layers/0/weight", 11)
-    assert "does not fit its digest" in failed("convert", source, tmp_path / "b", "--writers", 2)
+    assert "checksum mismatch" in failed("convert", source, tmp_path / "b", "--writers", 2)
     assert sorted(file.name for file in (tmp_path / "b").iterdir()) == [LOCK, OWNER]
 
 
@@ -547,13 +547,13 @@ def test_what_does_not_read_back_is_not_committed(tmp_path: Path, monkeypatch: p
     source = save(tmp_path / "a")
     monkeypatch.setattr(conversion, "write_index", forgetful)
     text = failed("convert", source, tmp_path / "b", "--writers", 2)
-    assert "does not read back as it was written: state.h5 does not show parameters" in text
+    assert "does not read back as it was written: parameters cannot be read through state.h5" in text
     assert sorted(file.name for file in (tmp_path / "b").iterdir()) == [LOCK, OWNER]
 
 
 def test_a_layout_that_cannot_be(tmp_path: Path) -> None:
     text = failed("convert", save(tmp_path), tmp_path / "b", "--layout", "single", "--writers", 2, code=2)
-    assert "--layout single is one file" in text
+    assert "--layout single writes one file" in text
 
 
 def test_the_directory_of_a_run_that_goes_on_is_not_converted_into(tmp_path: Path) -> None:
@@ -603,7 +603,7 @@ def test_drafts_and_damaged_ones_go_however_few_checkpoints_there_are(tmp_path: 
 def test_prune_with_nothing_to_remove_takes_nothing(tmp_path: Path) -> None:
     save(tmp_path)
     token = (tmp_path / OWNER).read_text()
-    assert "none is too many" in good("prune", tmp_path, "--keep", 1)
+    assert "no old checkpoints to remove" in good("prune", tmp_path, "--keep", 1)
     assert (tmp_path / OWNER).read_text() == token
     failed("prune", tmp_path, "--keep", 0, code=2)
     failed("prune", tmp_path, code=2)
@@ -613,13 +613,13 @@ def test_the_last_good_checkpoint_is_never_removed(tmp_path: Path) -> None:
     for step in (1, 2, 3):
         save(tmp_path, step)
     flip_row(tmp_path / "step-00000003", "parameters", 5)
-    assert "none that would stay is whole" in failed("prune", tmp_path, "--keep", 1)
+    assert "all checkpoints to keep are damaged" in failed("prune", tmp_path, "--keep", 1)
     assert steps(tmp_path) == [1, 2, 3]
     own(tmp_path, process=ended())
     done = call("prune", tmp_path, "--keep", 2)
     assert done.exit_code == 0
     assert "Warning: damaged checkpoint" in done.stderr
-    assert "step-00000002 was read and is whole" in done.stdout
+    assert "step-00000002 was verified" in done.stdout
     assert steps(tmp_path) == [2, 3]
 
 
@@ -666,7 +666,7 @@ def test_a_dead_process_that_nobody_has_waited_for_is_not_alive(three: Path) -> 
 
 def test_of_a_process_elsewhere_nothing_is_known(three: Path) -> None:
     own(three, host="elsewhere", process=os.getpid(), time=time.strftime("%Y-%m-%d %H:%M:%S %z"))
-    refused(three, "can be seen on elsewhere only")
+    refused(three, "can only be checked on elsewhere")
 
 
 def test_an_owner_that_cannot_be_read_may_be_running(three: Path) -> None:
@@ -713,7 +713,7 @@ def put_squeue(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, body: str) -> No
 def test_without_slurm_nothing_is_known_of_a_job(three: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     own(three, job="77")
-    refused(three, "Slurm cannot be asked here for job 77")
+    refused(three, "cannot run squeue to check job 77")
 
 
 def test_a_job_may_prune_after_its_own_run(three: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -730,7 +730,7 @@ def test_a_job_may_prune_after_its_own_run(three: Path, tmp_path: Path, monkeypa
 def test_parameters_are_exported_to_hdf5(tmp_path: Path, writers: int) -> None:
     path = save(tmp_path, writers=writers)
     text = good("export", path, tmp_path / "out" / "p.h5")
-    assert text.endswith("p.h5: parameters, 1.953 KiB, of step 1\n")
+    assert text.endswith("p.h5: parameters, 1.953 KiB, from step 1\n")
     with h5py.File(tmp_path / "out" / "p.h5", locking=False) as file:
         assert list(file) == ["parameters"]
         np.testing.assert_array_equal(file["parameters"][:], arrays()["parameters"], strict=True)
@@ -772,7 +772,7 @@ def test_what_cannot_be_exported(tmp_path: Path) -> None:
     text = failed("export", path, tmp_path / "p.h5", "--only", "weights", code=2)
     assert "no array of" in text
     assert "layers/0/weight" in text
-    assert "does not end in .h5, .npz, .pt" in failed("export", path, tmp_path / "p.txt", code=2)
+    assert "must end in one of .h5, .npz, .pt" in failed("export", path, tmp_path / "p.txt", code=2)
 
 
 @pytest.mark.parametrize("suffix", [".h5", ".npz"])
@@ -851,11 +851,12 @@ def test_the_short_script_of_the_format_page_reads_parameters(tmp_path: Path) ->
     script = blocks("python")[0]
     assert sum(bool(line) for line in script.splitlines()) <= 5
     assert "hpcdist" not in script
+    layers = {"parameters/bias": np.arange(3, dtype="<f4"), "parameters/weight": np.ones((40, 3), "<f4")}
     for writers in (1, 3):
-        save(tmp_path / str(writers) / "checkpoints", 120, writers)
+        save(tmp_path / str(writers) / "checkpoints", 120, writers, layers | {"optimizer/steps": np.array([120])})
         folder = tmp_path / str(writers)
         printed = subprocess.run([sys.executable, "-c", script], cwd=folder, capture_output=True, text=True, check=True)
-        assert printed.stdout.startswith(f"(500,) float32 {arrays(120)['parameters'][:3]}")
+        assert printed.stdout == "bias (3,) 3.0\nweight (40, 3) 120.0\n"
 
 
 def test_the_checking_script_of_the_format_page_reads_and_checks(tmp_path: Path) -> None:
