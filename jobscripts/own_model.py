@@ -1,4 +1,4 @@
-"""A model of one's own: each rank takes its part of the samples, and all of them the average of the gradients.
+"""Data-parallel training of a custom NumPy model: each rank has a data shard, and an all-reduce averages gradients.
 
 hpcdist run -n 4 -- python jobscripts/own_model.py
 """
@@ -17,7 +17,7 @@ x = rng.standard_normal((SAMPLES, FEATURES))[comm.rank :: comm.size]
 y = x @ truth + 0.1 * rng.standard_normal(len(x))
 
 weights = np.zeros(FEATURES)
-gradient = hpcdist.empty(FEATURES, weights.dtype, comm)  # ranks of a node add it up where it lies
+gradient = hpcdist.empty(FEATURES, weights.dtype, comm)  # shared memory, for a zero-copy all-reduce within a node
 average = hpcdist.plan(comm, gradient, op="avg")
 for _ in range(STEPS):
     error = x @ weights - y

@@ -94,12 +94,13 @@ def test_resuming_elsewhere_is_equal_to_rounding_and_said(
     after = train(shared / "after", console=Console(), device=second, epochs=1, resume=str(checkpoint))
     assert close(after, whole[5:])
     if COMM.rank == 0:
-        assert f"on the device {second} after {first}: equal to rounding, not bit for bit" in capsys.readouterr().out
+        note = f"the device changed from {first} to {second}: results match up to rounding, not bit for bit"
+        assert note in capsys.readouterr().out
 
 
 def test_going_on_elsewhere_must_be_meant(shared: Path, kind: str) -> None:
     train(shared, device=kind, **BRIEF)
-    with pytest.raises(AgreedError, match=f"was computed with --device {kind}: give that again, or --device cpu"):
+    with pytest.raises(AgreedError, match=f"trained with --device {kind}: pass that flag again, or pass --device cpu"):
         train(shared, resume="auto", epochs=1)
 
 
@@ -142,7 +143,7 @@ def test_a_checkpoint_is_of_the_moment_when_it_was_asked_for(
 def test_an_array_with_gaps_is_everybodys_error(shared: Path, kind: str) -> None:
     whole = by_name(kind).put(np.arange(12.0).reshape(3, 4))
     with Store(COMM, shared) as store:
-        with pytest.raises(AgreedError, match="ValueError: part is on a device and has gaps"):
+        with pytest.raises(AgreedError, match="ValueError: part is a device array that is not C-contiguous"):
             store.save(1, {"part": whole[:, :2]}, {})
         store.save(1, {"part": whole}, {})
         checkpoint, _ = store.newest() if store.wait() else (None, [])

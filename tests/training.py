@@ -1,4 +1,4 @@
-"""Training runs for tests: how one is started, and what it leaves."""
+"""Helpers that run short training jobs in tests and read their logs."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ SHORT: dict[str, Any] = {"epochs": 2, "batch": 100, "warmup": 5, "seed": 5}  # 3
 
 
 def rows(out: Path) -> list[Row]:
-    """The log without the times."""
+    """Return the log of the run in `out`, with the timing columns set to zero."""
     return [replace(row, **dict.fromkeys(TIMES, 0.0)) for row in read(out / "log.csv")]
 
 
 def losses(log: list[Row]) -> list[float]:
-    """Those of all steps, then those on the test set."""
+    """Return the training losses of all steps, followed by the test losses."""
     return [row.loss for row in log] + [row.test_loss for row in log if row.test_loss is not None]
 
 
 def close(log: list[Row], other: list[Row], rel: float = 2e-5) -> bool:
-    """Whether two runs are one but for rounding."""
+    """Return whether two logs have the same steps and learning rates, and losses that match up to rounding."""
     steps = [[(row.step, row.learning_rate) for row in each] for each in (log, other)]
     return steps[0] == steps[1] and losses(log) == pytest.approx(losses(other), rel=rel)
 
@@ -49,7 +49,7 @@ def train(
     figure: bool = False,
     **settings: Any,
 ) -> list[Row]:
-    """A run to its end; the log of what it did. Without its figure, which takes longer than the run."""
+    """Run training to completion and return its log. The plot is skipped by default, because it is slow."""
     with pytest.MonkeyPatch.context() as patch:
         if not figure:
             draw_nothing(patch)
@@ -59,14 +59,14 @@ def train(
 
 
 def alone(folder: Path, **settings: Any) -> list[Row]:
-    """The log of a run on one rank; all ranks call it."""
+    """Train on rank 0 alone and return the log on all ranks. Collective."""
     log = train(folder / "alone", MPI.COMM_SELF, **settings) if MPI.COMM_WORLD.rank == 0 else None
     found: list[Row] = MPI.COMM_WORLD.bcast(log)
     return found
 
 
 def die_after(steps: int, out: Path, **settings: Any) -> None:
-    """Train, and end by an error on all ranks."""
+    """Simulate a crash by raising an error on all ranks after `steps` training steps."""
     step = Trainer.step
 
     def fail(trainer: Trainer, stop: bool) -> tuple[Row, bool]:

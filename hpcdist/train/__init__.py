@@ -1,1 +1,1 @@
-"""Synchronous data-parallel training. Read `loop` first: it is the whole of it; the other files serve it."""
+"""The `hpcdist train` and `hpcdist evaluate` commands. Start reading at `loop`, the synchronous training loop."""

@@ -1,4 +1,4 @@
-"""`hpcdist train`."""
+"""The `hpcdist train` command."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from hpcdist.train.loop import Outcome
 
-Ending = tuple[int, str]  # exit code and last words
+Ending = tuple[int, str]  # exit code and final message
 
 
 @click.command(cls=GroupedCommand)
@@ -33,22 +33,22 @@ Ending = tuple[int, str]  # exit code and last words
     "--config",
     "file",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="TOML file with settings, named as the flags are; flags win.",
+    help="Read settings from this TOML file, whose keys are the flag names. Flags override the file.",
 )
-@click.option("--explain", is_flag=True, help="Say why this all-reduce algorithm was chosen.")
-@click.option("--dry-run", is_flag=True, help="Say which settings, data and model it would be, and start nothing.")
+@click.option("--explain", is_flag=True, help="Print why the all-reduce algorithm was chosen.")
+@click.option("--dry-run", is_flag=True, help="Validate and print the settings, data set and model without training.")
 def train(file: Path | None, explain: bool, dry_run: bool, **flags: Any) -> None:
-    """Train a model data-parallel on all ranks, with checkpoints.
+    """Train a model on all ranks, with data parallelism and checkpoints.
 
-    Start it with mpirun or srun; alone it trains on one rank. Results go to OUT: config.toml, log.csv,
-    training.png, and last summary.json, which is there only if the run is complete.
+    Launch it with hpcdist run, mpirun or srun; without a launcher it trains on one rank. The --out directory receives
+    config.toml, log.csv, training.png and summary.json. The run is complete only if summary.json exists.
 
-    SIGUSR1, SIGTERM and Ctrl-C make it write a checkpoint and stopped.json, and exit with code 85, "run me again"; a
-    second Ctrl-C ends it at once. A launcher may report another code: Open MPI's mpirun 1 if it got the SIGTERM
-    itself, srun -K that of a rank that it ended because another was sooner.
+    On SIGUSR1, SIGTERM or Ctrl-C, the run writes a checkpoint and stopped.json and exits with code 85; continue it with
+    --resume auto. A second Ctrl-C exits immediately. The launcher may report another exit code: Open MPI's mpirun
+    returns 1 if it received the SIGTERM itself, and srun -K may return the code of a rank that it killed.
     """
     flags = without_old_flags(flags)
-    with StopRequest() as stop:  # before all else: a signal may come while MPI starts
+    with StopRequest() as stop:  # installed first, because a signal may arrive during MPI initialization
         choose_device(file, flags)
         together(partial(_train, file, explain, dry_run, stop, flags))
 
@@ -58,7 +58,7 @@ def _train(
 ) -> Ending:
     from hpcdist.mpi.collective_errors import agree_on, on_root
     from hpcdist.train import loop
-    from hpcdist.train.asynchronous import driver  # here, as they start MPI, which --help must not need
+    from hpcdist.train.asynchronous import driver  # imported late: these initialize MPI, which --help must not do
     from hpcdist.train.asynchronous.startup import preset_of
     from hpcdist.train.dry_run import report_dry_run
     from hpcdist.train.setup import settings_of_all
@@ -70,7 +70,7 @@ def _train(
         in_file = {name: value for name, value in in_file.items() if name not in FREQUENCIES}
     settings = in_file | given
     agree_on(comm, settings_of_all(comm, settings))
-    if places_of(settings).resume == "never":  # others are checked with those of the checkpoint
+    if places_of(settings).resume == "never":  # a resumed run is validated after merging the checkpoint's settings
         Config(**settings)
     preset = on_root(comm, lambda: preset_of(settings))
     if dry_run:
@@ -88,7 +88,10 @@ def _train(
 
 
 def together(work: Callable[[MPI.Intracomm], Ending]) -> None:
-    """Do what all ranks do together, and exit alike; what goes wrong is said in one line."""
+    """Run `work` on the world communicator and exit with the same code on all ranks. Collective.
+
+    A `ConfigError` (exit code 2) or an `AgreedError` (exit code 1) is printed once, as a single line.
+    """
     from hpcdist.mpi.world import world
 
     try:
@@ -105,9 +108,9 @@ def together(work: Callable[[MPI.Intracomm], Ending]) -> None:
 
 
 def choose_device(file: Path | None, flags: dict[str, Any]) -> None:
-    """Choose this rank's device before MPI starts, as MPI libraries that know devices look at which is current then.
+    """Select this rank's device before MPI is initialized, when CUDA-aware MPI libraries read the current device.
 
-    What is wrong is told later, by all ranks alike.
+    Errors are ignored here. They are reported later, on all ranks together.
     """
     with suppress(OSError, ValueError, RuntimeError):
         given = load(file, file.read_bytes()) if file else {}
@@ -115,14 +118,14 @@ def choose_device(file: Path | None, flags: dict[str, Any]) -> None:
 
 
 def closing_words(outcome: Outcome) -> str:
-    """How it ended, in a line."""
+    """Return the final output line of a run that completed or was stopped."""
     if outcome.test_accuracy is None:
-        return f"stopped on request after {outcome.steps} steps, with a checkpoint; go on with --resume auto"
+        return f"stopped on request after {outcome.steps} steps, with a checkpoint; continue with --resume auto"
     return f"complete after {outcome.steps} steps: test accuracy {100 * outcome.test_accuracy:.2f} %"
 
 
 def leave(comm: MPI.Intracomm, code: int, words: str) -> None:
-    """Rank 0, or the first that is left, has the last word, then all ranks exit alike."""
+    """Print the message `words` on the lowest surviving rank, then exit with `code` on all ranks. Collective."""
     from mpi4py import MPI
 
     from hpcdist.mpi.failures import survives

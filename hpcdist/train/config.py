@@ -1,4 +1,4 @@
-"""The settings of a run: one frozen record, from which the flags, the TOML file and their checks are made."""
+"""The settings of a training run. `Config` defines the command-line flags, the TOML keys and their validation."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import difflib
 import json
 import math
 import tomllib
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import asdict, dataclass, field, fields
 from functools import partial
 from pathlib import Path
@@ -29,15 +29,16 @@ from hpcdist.parallel.pipeline.schedules import NAMES as SCHEDULES
 from hpcdist.util.sizes import parse_bytes
 
 AUTO = "auto"
-MOE = "moe"  # the model whose ranks can share out experts
+MOE = "moe"  # the mixture-of-experts model, the only one that supports expert parallelism
 NAMES = (*MODELS, MOE)
-PHASED = ("ring", "direct", "halving_doubling")  # algorithms of which a rank can own its part between the phases
+PHASED = ("ring", "direct", "halving_doubling")  # all-reduces with separable reduce-scatter and all-gather phases
 SHARED_MEMORY = "/dev/shm"
 FREQUENCIES = ("checkpoint_every", "checkpoint_budget", "checkpoint_mtbf")
-SIZE = ("_bytes", "checkpoint_rate")  # ends of the names of settings that are written as 1MiB
+SIZE = ("_bytes", "checkpoint_rate")  # name suffixes of the settings that accept sizes such as 1MiB
 # Settings whose flag has another name than their key in config files and checkpoints. The old flags still work.
 RENAMED_FLAGS = {"split": "--shard-optimizer", "policy": "--lr-schedule"}
 BACKGROUND, WAIT = "background", "wait"
+# Settings of one launch. They are not stored in checkpoints and may change on resume.
 PLACES = (
     "out",
     "checkpoint_dir",
@@ -49,312 +50,390 @@ PLACES = (
     "back_end",
     "spares",
     "replay",
-)  # which may change from start to start
+)
 
 
 class ConfigError(ValueError):
-    """A setting is unknown, or has a value that cannot be used."""
+    """A setting is unknown, has an invalid value, or conflicts with another setting."""
 
 
 def setting(default: Any, text: str) -> Any:
-    """A field with its default, whose type is the setting's type, and its line in the help."""
+    """Return a `Config` field with a default value and a help text. The default's type is the setting's type."""
     return field(default=default, metadata={"help": text})
 
 
 @dataclass(frozen=True)
 class Config:
-    """All settings of a run, checked. What each means stands in its help text.
+    """The validated settings of a training run. Each field is documented by its help text.
 
     Raises:
-        ConfigError: naming every setting with a bad value.
+        ConfigError: A value is invalid or two settings conflict. The message lists all problems.
     """
 
     data: str = setting(
         "digits",
-        "Data set: digits, teacher, text; an HDF5 file (see hpcdist data); .npz or .csv, which is imported first.",
+        "Data set to train on: digits, teacher, text, an HDF5 file (see hpcdist data), or an .npz or .csv file, which "
+        "is converted to HDF5 first.",
     )
-    model: str = setting("mlp", f"Model: {', '.join(NAMES)}.")
-    experts: int = setting(8, f"Of {MOE}, in each block.")
-    top_k: int = setting(2, f"Of {MOE}, experts of a token.")
-    dp: int = setting(0, "Copies of the model; 0 for as many as the ranks make.")
-    pp: int = setting(1, "Stages of a pipeline, into which its layers are cut, each for a rank.")
-    ep: int = setting(1, f"Ranks that share out the experts of {MOE}, each with samples of its own.")
-    schedule: str = setting("1f1b", f"Of a pipeline: {', '.join(SCHEDULES)}.")
-    epochs: int = setting(6, "Passes over the training set.")
-    batch: int = setting(32, "Samples per step, over all ranks together.")
-    seed: int = setting(0, "Seed of the first parameters and of the order of the samples.")
-    optimizer: str = setting("momentum", f"Optimizer: {', '.join(OPTIMIZERS)}.")
-    learning_rate: float = setting(0.0, "Peak learning rate; 0 for that of the optimizer.")
-    reference_batch: int = setting(0, "Scale the learning rate with the batch, from one of so many samples; 0: do not.")
-    policy: str = setting("cosine", f"Learning rate, and batch, after the warm-up: {', '.join(POLICIES)}.")
-    largest_batch: int = setting(0, "Samples per step at most, where the policy grows the batch; 0 for 16 times BATCH.")
-    warmup: int = setting(40, "Steps of linear warm-up.")
-    momentum: float = setting(-1.0, "Of optimizers that have one, of Adam's kind the first beta; -1 for the usual.")
-    weight_decay: float = setting(1e-4, "Weight decay, from which biases are exempt.")
-    clip: float = setting(0.0, "Largest norm of the gradient, which is scaled down to it; 0 for any.")
-    precision: str = setting("float32", f"Type to compute and send in: {', '.join(TYPES)}.")
-    loss_scale: float = setting(0.0, "Of half types; 0 for one that adapts.")
+    model: str = setting("mlp", f"Model to train: {', '.join(NAMES)} (a mixture-of-experts transformer).")
+    experts: int = setting(8, f"Number of experts in each transformer block of --model {MOE}.")
+    top_k: int = setting(2, f"Number of experts that each token is routed to in --model {MOE}.")
+    dp: int = setting(0, "Data-parallel degree, used with --pp or --ep. 0 means world size / (pp x ep).")
+    pp: int = setting(1, "Pipeline-parallel degree: the number of ranks that the model's layers are split across.")
+    ep: int = setting(
+        1, f"Expert-parallel degree: the number of ranks that the experts of --model {MOE} are sharded over."
+    )
+    schedule: str = setting("1f1b", f"Pipeline schedule, used with --pp: {', '.join(SCHEDULES)}.")
+    epochs: int = setting(6, "Number of passes over the training set.")
+    batch: int = setting(32, "Global batch size: the number of samples per step, summed over all ranks.")
+    seed: int = setting(0, "Random seed for parameter initialization and data shuffling.")
+    optimizer: str = setting("momentum", f"Optimizer that updates the parameters: {', '.join(OPTIMIZERS)}.")
+    learning_rate: float = setting(0.0, "Peak learning rate. 0 uses the optimizer's default.")
+    reference_batch: int = setting(
+        0, "Scale the learning rate linearly, by --batch divided by this batch size. 0 disables scaling."
+    )
+    policy: str = setting(
+        "cosine", f"Schedule of the learning rate and batch size after the warm-up: {', '.join(POLICIES)}."
+    )
+    largest_batch: int = setting(
+        0, "Maximum global batch size for an --lr-schedule that grows the batch. 0 means 16 times --batch."
+    )
+    warmup: int = setting(40, "Number of steps over which the learning rate rises linearly to its peak.")
+    momentum: float = setting(
+        -1.0, "Optimizer momentum (beta1 for adam, adamw and lamb; ignored by sgd). -1 uses the optimizer's default."
+    )
+    weight_decay: float = setting(1e-4, "Weight decay coefficient. Biases are not decayed.")
+    clip: float = setting(0.0, "Clip the gradient to this global L2 norm. 0 disables clipping.")
+    precision: str = setting(
+        "float32",
+        f"Data type for the forward and backward pass and the gradient all-reduce: {', '.join(TYPES)}. The optimizer "
+        "always updates float32 parameters.",
+    )
+    loss_scale: float = setting(0.0, "Static loss scale for float16 and bfloat16. 0 uses dynamic loss scaling.")
     accumulate: int = setting(
-        0, "Parts in which a rank computes its samples of a step, one after the other; 0 for 1, or 4 for each of PP."
+        0, "Number of micro-batches per step, for gradient accumulation and pipelines. 0 means 1, or 4 x pp with --pp."
     )
     bucket_bytes: int = setting(
-        DEFAULT, "Gradients that travel together, beside the backward pass, such as 1MiB; 0 for all."
+        DEFAULT,
+        "Size of the gradient buckets that are all-reduced during the backward pass, such as 1MiB. 0 puts all "
+        "gradients into one bucket.",
     )
     codec: str = setting(
-        "", f"What makes gradients smaller on their way: {', '.join(methods.METHODS)}, such as topk:0.001."
+        "",
+        f"Compress gradients with this method: {', '.join(methods.METHODS)}. Some take an argument, as in topk:0.001.",
     )
-    split: bool = setting(False, "Share out the optimizer's state; gather parameters under the next forward pass.")
-    preset: str = setting("", f"Who waits for whom, instead of all for all: {', '.join(PRESETS)}.")
-    rules: str = setting("", "Rules of the preset to change, such as steps=50,quorum=0.5.")
-    servers: int = setting(1, "With a preset, ranks that have the parameters, and let others learn.")
-    replay: str = setting("", "File decisions.jsonl of a run with a preset, to be repeated bit for bit.")
-    algorithm: str = setting(AUTO, f"All-reduce algorithm: {AUTO}, {', '.join(ALLREDUCE)}.")
-    segment: str = setting(AUTO, f"Pipeline segment, such as 64KiB; 0 for none, {AUTO} to have it chosen.")
-    selection: str = setting("", "Table, written by hpcdist sweep --tune, that auto is looked up in.")
-    device: str = setting(CPU, f"Where to compute: {', '.join(KINDS)}.")
-    path: str = setting(AUTO, f"How gradients on a device travel: {', '.join(paths.ASKABLE)}.")
-    shadow: bool = setting(False, "Let the last rank take no samples, but write the checkpoints; others never wait.")
-    spares: int = setting(0, "Ranks that wait to take the places of lost ones; see hpcdist run --survive.")
-    threads: int = setting(0, "BLAS threads per rank; 0 for this rank's share of the cores.")
-    out: str = setting("run", "Directory for results.")
-    back_end: str = setting("", "Interface kept for ranks and checkpoints, such as ib0: data and logs must not use it.")
-    profile: bool = setting(False, "Write where the time of the last steps went: a timeline, and a line at the end.")
-    checkpoint_dir: str = setting("", "Directory for checkpoints; empty for OUT/checkpoints.")
-    checkpoint_every: int = setting(0, "Steps between checkpoints; 0 for none, but when asked to stop.")
-    checkpoint_budget: float = setting(0.0, "Instead: save as often as this share of the time allows, such as 0.01.")
-    checkpoint_mtbf: float = setting(0.0, "Instead: save as is best if the run fails every so many hours.")
-    checkpoint_layout: str = setting("shards", f"How checkpoints are written: {', '.join(LAYOUTS)}.")
-    checkpoint_writers: int = setting(0, "Ranks that write shards; 0 for up to 4 on a node.")
-    checkpoint_mode: str = setting(BACKGROUND, f"Whether training goes on meanwhile: {BACKGROUND}, or {WAIT}.")
-    checkpoint_compression: str = setting("none", f"Of the arrays in a checkpoint: {', '.join(COMPRESSIONS)}.")
-    checkpoint_rate: int = setting(0, "Bytes that each writer writes in a second at most; 0 for no limit.")
-    partner_every: int = setting(0, "Steps between copies of the state in the memory of two nodes; 0 for none.")
-    partner_dir: str = setting(SHARED_MEMORY, "Where they lie, in memory that each node has of its own.")
-    keep: int = setting(3, "Checkpoints to keep.")
-    resume: str = setting("never", "auto: from the newest good checkpoint if any; never; or a PATH of one.")
+    split: bool = setting(
+        False,
+        "Shard the optimizer state across ranks (ZeRO stage 1). Updated parameters are all-gathered during the next "
+        "forward pass.",
+    )
+    preset: str = setting("", f"Train asynchronously, using this synchronization preset: {', '.join(PRESETS)}.")
+    rules: str = setting("", "Comma-separated overrides for the rules of --preset, such as steps=50,quorum=0.5.")
+    servers: int = setting(1, "Number of ranks that act as parameter servers with --preset. Servers do not train.")
+    replay: str = setting("", "Reproduce an earlier --preset run bit for bit from this decisions.jsonl file.")
+    algorithm: str = setting(
+        AUTO, f"All-reduce algorithm for gradients: {AUTO}, {', '.join(ALLREDUCE)}, or a custom FILE.py:FUNCTION."
+    )
+    segment: str = setting(
+        AUTO,
+        f"Split all-reduce messages into pipelined segments of this size, such as 64KiB. 0 disables segmentation, and "
+        f"{AUTO} chooses a size.",
+    )
+    selection: str = setting("", "Selection table from hpcdist sweep --tune, which --algorithm auto chooses from.")
+    device: str = setting(CPU, f"Device to train on: {', '.join(KINDS)}.")
+    path: str = setting(
+        AUTO,
+        "Data path for gradients in GPU memory: auto, staged (through host memory), aware (CUDA-aware MPI) or peer "
+        "(CUDA IPC).",
+    )
+    shadow: bool = setting(
+        False,
+        "Reserve the last rank for writing checkpoints. It processes no samples but applies the same updates, so the "
+        "other ranks do not pause to save.",
+    )
+    spares: int = setting(0, "Number of ranks kept idle to replace failed ranks. Requires hpcdist run --survive.")
+    threads: int = setting(0, "Number of BLAS threads per rank. 0 divides the cores of a node among its ranks.")
+    out: str = setting("run", "Output directory for the log, settings, plot and summary.")
+    back_end: str = setting(
+        "",
+        "Network interface reserved for MPI and checkpoint traffic, such as ib0. The run fails at start-up if --data "
+        "or --out is mounted over this interface.",
+    )
+    profile: bool = setting(
+        False, "Write a timeline of the last steps to profile.json and profile.png, and print a step-time breakdown."
+    )
+    checkpoint_dir: str = setting("", "Directory for checkpoints. If not set, checkpoints/ in --out is used.")
+    checkpoint_every: int = setting(
+        0, "Write a checkpoint every this many steps, and at the end. 0 sets no fixed interval."
+    )
+    checkpoint_budget: float = setting(
+        0.0,
+        "Write checkpoints as often as this fraction of the run time allows, such as 0.01. An alternative to "
+        "--checkpoint-every; 0 disables it.",
+    )
+    checkpoint_mtbf: float = setting(
+        0.0,
+        "Write checkpoints at the optimal interval for this mean time between failures, in hours. An alternative to "
+        "--checkpoint-every; 0 disables it.",
+    )
+    checkpoint_layout: str = setting(
+        "shards",
+        "File layout of checkpoints: shards (one file per writer), single (one file) or collective (one file, written "
+        "by all ranks with parallel HDF5).",
+    )
+    checkpoint_writers: int = setting(0, "Number of ranks that write checkpoint shards. 0 uses up to 4 per node.")
+    checkpoint_mode: str = setting(
+        BACKGROUND,
+        f"Whether training continues while a checkpoint is written ({BACKGROUND}) or blocks until it is done ({WAIT}).",
+    )
+    checkpoint_compression: str = setting("none", f"Compression of checkpoint arrays: {', '.join(COMPRESSIONS)}.")
+    checkpoint_rate: int = setting(
+        0, "Maximum bytes per second that each checkpoint writer writes, such as 200MiB. 0 means no limit."
+    )
+    partner_every: int = setting(
+        0, "Write an in-memory checkpoint, replicated on two nodes, every this many steps. 0 disables it."
+    )
+    partner_dir: str = setting(
+        SHARED_MEMORY, "Node-local, memory-backed directory for the in-memory checkpoints of --partner-every."
+    )
+    keep: int = setting(3, "Number of most recent checkpoints to keep. Older ones are deleted.")
+    resume: str = setting(
+        "never",
+        "Checkpoint to resume from: auto (the newest intact one, if there is any), never, or the path of a checkpoint.",
+    )
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "path", paths.current_name(self.path))
-        # no TOML file can hold bytes that are no characters, as a path may have
-        bytes_in = [name for name, value in asdict(self).items() if not _reads(str.encode, str(value))]
-        no_text = [(name, "text in UTF-8") for name in bytes_in]
-        wrong = [f"{name} must be {what}, got {getattr(self, name)!r}" for name, what in _wrong(self) + no_text]
-        if wrong:
-            raise ConfigError("; ".join(wrong))
+        # A path may contain undecodable bytes, which config.toml cannot represent.
+        undecodable = [name for name, value in asdict(self).items() if not _parses(str.encode, str(value))]
+        invalid = _invalid_values(self) + [(name, "valid UTF-8 text") for name in undecodable]
+        problems = [
+            f"{RENAMED_FLAGS.get(name, name)} must be {rule}, got {getattr(self, name)!r}" for name, rule in invalid
+        ]
+        problems += _conflicts(self)
+        if problems:
+            raise ConfigError("; ".join(problems))
 
     @property
     def parts(self) -> int:
-        """In which a rank computes its samples of a step: micro-batches."""
+        """The number of micro-batches that each rank processes per step."""
         return self.accumulate or (4 * self.pp if self.pp > 1 else 1)
 
     @property
     def meshed(self) -> bool:
-        """Whether ranks have different parts of the model."""
+        """Whether the run uses pipeline or expert parallelism, so that ranks hold different parts of the model."""
         return self.pp * self.ep > 1
 
     @property
     def waits(self) -> Rules:
-        """Who waits for whom, with a preset."""
+        """The synchronization rules of `preset`, with the overrides in `rules` applied."""
         return rules_of(self.preset, self.rules)
 
     @property
     def checkpoints(self) -> Path:
-        """Directory of the checkpoints."""
+        """The checkpoint directory: `checkpoint_dir`, or `checkpoints` inside `out` by default."""
         return Path(self.checkpoint_dir) if self.checkpoint_dir else Path(self.out) / "checkpoints"
 
     @property
     def segment_nbytes(self) -> int | None:
-        """Segment in bytes, None to have it chosen."""
+        """The all-reduce segment size in bytes, or None to choose it automatically."""
         return None if self.segment == AUTO else parse_bytes(self.segment)
 
     def policy_for(self, samples: int) -> Policy:
-        """Rate, batch and momentum over a run, for a training set of so many samples."""
+        """Return the learning-rate, batch-size and momentum schedule for a training set of size `samples`."""
         scale = self.batch / self.reference_batch if self.reference_batch else 1.0
         rate = scale * (self.learning_rate or OPTIMIZERS[self.optimizer].rate)
         most = self.largest_batch or 16 * self.batch
         return Policy(self.policy, rate, self.batch, self.epochs * samples, self.warmup, most)
 
     def momentum_of_optimizer(self) -> dict[str, Any]:
-        """The momentum as the optimizer takes it; nothing for one without, or for the usual."""
+        """Return the optimizer's keyword arguments for `momentum`. They are empty for SGD and for the default."""
         if self.momentum < 0 or self.optimizer == "sgd":
             return {}
         adaptive = self.optimizer in ("adam", "adamw", "lamb")
         return {"betas": (self.momentum, 0.999)} if adaptive else {"momentum": self.momentum}
 
     def lasting(self) -> dict[str, Any]:
-        """The settings that a checkpoint takes along: all but places."""
+        """Return the settings that are stored in a checkpoint: all except the per-launch settings in `PLACES`."""
         return {name: value for name, value in asdict(self).items() if name not in PLACES}
 
     @classmethod
     def after(cls, stored: dict[str, Any], settings: dict[str, Any]) -> Config:
-        """The settings of a run that goes on: those that are given, then those of a checkpoint, then the defaults.
+        """Return the configuration of a resumed run: `settings` override `stored`, which overrides the defaults.
 
-        Of how often to save there are several ways, of which one that is given replaces what was stored.
+        If `settings` has any of the checkpoint frequency options, all stored frequency options are dropped, because
+        they are alternatives to each other.
         """
         known = {item.name for item in fields(cls)}
-        given_up = FREQUENCIES if any(name in settings for name in FREQUENCIES) else ()
-        kept = {name: value for name, value in stored.items() if name in known and name not in given_up}
+        dropped = FREQUENCIES if any(name in settings for name in FREQUENCIES) else ()
+        kept = {name: value for name, value in stored.items() if name in known and name not in dropped}
         return cls(**{**kept, **settings})
 
     def to_toml(self) -> str:
-        """The effective configuration, to be given to `--config` again."""
+        """Return all settings as TOML text that `--config` accepts."""
         return "".join(f"{name} = {_toml(value)}\n" for name, value in asdict(self).items())
 
 
 def places_of(settings: dict[str, Any]) -> Config:
-    """Just the places of a run; its other settings may have to be checked with those of a checkpoint."""
+    """Return a `Config` with only the per-launch settings (`PLACES`) of `settings`.
+
+    The other settings are left out because they may be valid only together with those stored in a checkpoint.
+    """
     return Config(**{name: value for name, value in settings.items() if name in PLACES})
 
 
-def _wrong(config: Config) -> list[tuple[str, str]]:
-    """Names of the settings with bad values, and what they must be."""
-    apart = config.meshed or config.model == MOE
-    dense = not (config.split or apart)
-    unknown = _trouble(methods.check, config.codec) if config.codec else ""
-    against = _against_preset(config) if config.preset in PRESETS else ""
-    unruly = _trouble(partial(rules_of, config.preset), config.rules) if config.preset in PRESETS else ""
-    unusable = "" if config.algorithm == AUTO else _trouble(check, config.algorithm)
-    if config.shadow and config.algorithm not in (AUTO, *SCATTER_REDUCE):
-        unusable = f"--shadow wants one of {', '.join(SCATTER_REDUCE)}"
+def _invalid_values(config: Config) -> list[tuple[str, str]]:
+    """Return the name and the violated rule of each setting whose value is out of range or unknown."""
+    codec_error = _parse_error(methods.check, config.codec) if config.codec else ""
+    rules_error = _parse_error(partial(rules_of, config.preset), config.rules) if config.preset in PRESETS else ""
+    algorithm_error = "" if config.algorithm == AUTO else _parse_error(check, config.algorithm)
+    finite = (lambda value: 0 <= value < math.inf, "a finite number of at least 0")
     checks: dict[str, tuple[Callable[[Any], bool], str]] = {
-        "model": (lambda value: value in MODELS or value == MOE, f"one of {', '.join(NAMES)}"),
+        "model": _one_of((*MODELS, MOE)),
         "experts": _at_least(1),
-        "top_k": (lambda value: 1 <= value <= config.experts, f"from 1 to {config.experts}, all experts"),
+        "top_k": (lambda value: 1 <= value <= config.experts, f"between 1 and --experts ({config.experts})"),
         "dp": _at_least(0),
         "pp": _at_least(1),
-        "ep": (lambda value: value == 1 or (value > 1 and config.model == MOE), f"at least 1, and 1 without {MOE}"),
+        "ep": _at_least(1),
         "schedule": (lambda value: value.partition(":")[0] in SCHEDULES, f"one of {', '.join(SCHEDULES)}"),
         "epochs": _at_least(1),
         "batch": _at_least(1),
         "seed": _at_least(0),
-        "optimizer": (OPTIMIZERS.__contains__, f"one of {', '.join(OPTIMIZERS)}"),
-        "learning_rate": (lambda value: 0 <= value < math.inf, "a positive number, or 0 for that of the optimizer"),
+        "optimizer": _one_of(OPTIMIZERS),
+        "learning_rate": (lambda value: 0 <= value < math.inf, "a positive number, or 0 for the optimizer's default"),
         "reference_batch": _at_least(0),
-        "largest_batch": (
-            lambda value: value == 0 or value >= config.batch,
-            f"0, or at least the batch, {config.batch}",
-        ),
-        "clip": (lambda value: 0 <= value < math.inf, "at least 0"),
-        "precision": (
-            lambda value: value in TYPES and (value != "bfloat16" or config.device == CPU),
-            f"one of {', '.join(TYPES)}, and not bfloat16 on a device",
-        ),
-        "loss_scale": (
-            lambda value: 0 <= value < math.inf and (value == 0 or config.precision != "float32"),
-            "at least 0, and 0 where the precision is float32",
-        ),
+        "largest_batch": (lambda value: value == 0 or value >= config.batch, f"0 or at least --batch ({config.batch})"),
+        "clip": finite,
+        "precision": _one_of(TYPES),
+        "loss_scale": finite,
         "accumulate": _at_least(0),
         "bucket_bytes": _at_least(0),
-        "codec": (
-            lambda value: not value or (not unknown and dense and config.device == CPU),
-            unknown or f"left out with --split, devices, {MOE}, --pp or --ep",
-        ),
-        "split": (
-            lambda value: not value or (config.algorithm in (AUTO, *PHASED) and not apart),
-            f"off with {MOE}, --pp or --ep" if apart else f"off, or the algorithm one of {AUTO}, {', '.join(PHASED)}",
-        ),
-        "preset": (
-            lambda value: not value or (value in PRESETS and not against),
-            f"left out with {against}" if against else f"one of {', '.join(PRESETS)}",
-        ),
-        "rules": (
-            lambda value: not value or (bool(config.preset) and not unruly),
-            f"such as steps=50 ({unruly})" if unruly else "left out without --preset",
-        ),
+        "codec": (lambda value: not codec_error, f"a valid compression method ({codec_error})"),
+        "preset": (lambda value: not value or value in PRESETS, f"one of {', '.join(PRESETS)}"),
+        "rules": (lambda value: not rules_error, f"valid overrides such as steps=50 ({rules_error})"),
         "servers": _at_least(1),
-        "policy": (
-            lambda value: value in POLICIES and not (value == MEASURED and apart),
-            f"one of {', '.join(POLICIES)}" + f", and not {MEASURED} with {MOE}, --pp or --ep" * apart,
-        ),
+        "policy": _one_of(POLICIES),
         "warmup": _at_least(0),
-        "momentum": (lambda value: 0 <= value < 1 or value == -1, "at least 0 and below 1, or -1"),
-        "weight_decay": (lambda value: 0 <= value < math.inf, "at least 0"),
+        "momentum": (
+            lambda value: 0 <= value < 1 or value == -1,
+            "at least 0 and below 1, or -1 for the optimizer's default",
+        ),
+        "weight_decay": finite,
         "algorithm": (
-            lambda value: not unusable,
-            f"one of {AUTO}, {', '.join(ALLREDUCE)}, or FILE.py:FUNCTION of yours ({unusable})",
+            lambda value: not algorithm_error,
+            f"one of {AUTO}, {', '.join(ALLREDUCE)}, or a custom FILE.py:FUNCTION ({algorithm_error})",
         ),
-        "segment": (lambda value: value == AUTO or _reads(parse_bytes, value), f"{AUTO} or a size such as 64KiB"),
-        "device": (
-            lambda value: value in KINDS and not (value != CPU and apart),
-            f"{CPU} with {MOE}, --pp or --ep" if apart else f"one of {', '.join(KINDS)}",
-        ),
-        "path": (
-            lambda value: value in paths.ASKABLE and (value == AUTO or config.device != CPU),
-            f"one of {', '.join(paths.ASKABLE)}, and {AUTO} where the device is {CPU}",
-        ),
-        "shadow": (
-            lambda value: (
-                not value or (dense and not (config.codec or config.checkpoint_budget or config.checkpoint_mtbf))
-            ),
-            f"off with --split, --codec, {MOE}, --pp, --ep, --checkpoint-budget and --checkpoint-mtbf",
-        ),
+        "segment": (lambda value: value == AUTO or _parses(parse_bytes, value), f"{AUTO} or a size such as 64KiB"),
+        "device": _one_of(KINDS),
+        "path": _one_of(paths.ASKABLE),
         "spares": _at_least(0),
         "threads": _at_least(0),
         "out": (bool, "a path"),
         "checkpoint_every": _at_least(0),
-        "checkpoint_budget": (
-            lambda value: 0 <= value < 1 and not (value and config.checkpoint_every),
-            "at least 0 and below 1, and 0 if checkpoint_every is given",
-        ),
-        "checkpoint_mtbf": (
-            lambda value: 0 <= value < math.inf and not (value and config.checkpoint_every),
-            "at least 0, and 0 if checkpoint_every is given",
-        ),
-        "checkpoint_layout": (LAYOUTS.__contains__, f"one of {', '.join(LAYOUTS)}"),
+        "checkpoint_budget": (lambda value: 0 <= value < 1, "at least 0 and below 1"),
+        "checkpoint_mtbf": finite,
+        "checkpoint_layout": _one_of(LAYOUTS),
         "checkpoint_writers": _at_least(0),
-        "checkpoint_mode": ((BACKGROUND, WAIT).__contains__, f"{BACKGROUND} or {WAIT}"),
-        "checkpoint_compression": (
-            lambda value: value in COMPRESSIONS and (value == "none" or config.checkpoint_layout != "collective"),
-            f"one of {', '.join(COMPRESSIONS)}, and none with the collective layout",
-        ),
-        "checkpoint_rate": (
-            lambda value: value >= 0 and not (value and config.checkpoint_layout == "collective"),
-            "at least 0, and 0 with the collective layout",
-        ),
+        "checkpoint_mode": _one_of((BACKGROUND, WAIT)),
+        "checkpoint_compression": _one_of(COMPRESSIONS),
+        "checkpoint_rate": _at_least(0),
         "partner_every": _at_least(0),
         "partner_dir": (bool, "a path"),
-        "keep": (lambda value: value >= 1, "at least 1, as the newest checkpoint is never removed"),
+        "keep": (lambda value: value >= 1, "at least 1, because the newest checkpoint is never removed"),
         "resume": (bool, "auto, never or a path"),
     }
-    return [(name, what) for name, (good, what) in checks.items() if not good(getattr(config, name))]
+    return [(name, rule) for name, (valid, rule) in checks.items() if not valid(getattr(config, name))]
 
 
-def _against_preset(config: Config) -> str:
-    """Settings that have no meaning where ranks do not step together, by their flags."""
-    usual = {item.name: item.default for item in fields(Config)}
-    others = ["pp", "ep", "dp", "split", "shadow", "accumulate", "clip", "precision", "device", "path"]
-    others += ["algorithm", "segment", "selection", "bucket_bytes", "profile"]
-    others += ["checkpoint_budget", "checkpoint_mtbf", "partner_every"]
-    found = [flag(name) for name in others if getattr(config, name) != usual[name]]
+def _conflicts(config: Config) -> Iterator[str]:
+    """Yield an error message for each unsupported combination of settings; see docs/feature-combinations.md."""
+
+    def given(*names: str) -> list[str]:
+        return [name for name in names if getattr(config, name) != getattr(Config, name)]
+
+    model_parallel = [name for name in ("pp", "ep") if getattr(config, name) > 1] + ["model"] * (config.model == MOE)
+    collective = ["checkpoint_layout"] * (config.checkpoint_layout == "collective")
+    # Each entry is a setting, the settings of this run that exclude it, and advice.
+    exclusions = [
+        ("codec", given("split", "device") + model_parallel, ""),
+        ("split", model_parallel, ""),
+        ("split", given("algorithm") * (config.algorithm not in PHASED), f"use one of {AUTO}, {', '.join(PHASED)}"),
+        ("device", model_parallel, f"use --device {CPU}"),
+        ("shadow", given("split", "codec", "checkpoint_budget", "checkpoint_mtbf") + model_parallel, ""),
+        (
+            "shadow",
+            given("algorithm") * (config.algorithm not in SCATTER_REDUCE),
+            f"use one of {AUTO}, {', '.join(SCATTER_REDUCE)}",
+        ),
+        ("policy", model_parallel * (config.policy == MEASURED), "choose another schedule"),
+        ("precision", given("device") * (config.precision == "bfloat16"), "use float16 or float32"),
+        ("preset", _excluded_by_preset(config) if config.preset in PRESETS else [], ""),
+        ("checkpoint_budget", given("checkpoint_every"), ""),
+        ("checkpoint_mtbf", given("checkpoint_every"), ""),
+        ("checkpoint_compression", collective, "use the shards or single layout"),
+        ("checkpoint_rate", collective, "use the shards or single layout"),
+    ]
+    for name, others, advice in exclusions:
+        if given(name) and others:
+            conflicting = " or ".join(_as_flag(config, other) for other in others)
+            yield f"{_as_flag(config, name)} cannot be combined with {conflicting}: {advice or 'remove one of the two'}"
+    requirements = [
+        ("ep", config.model == MOE, f"--model {MOE}", "model"),
+        ("loss_scale", config.precision != "float32", "--precision float16 or bfloat16", "precision"),
+        ("path", config.device != CPU, "a GPU (--device cuda)", "device"),
+    ]
+    for name, satisfied, required, other in requirements:
+        if given(name) and not satisfied:
+            yield f"{_as_flag(config, name)} requires {required}, got {_as_flag(config, other)}"
+    if config.rules and not config.preset:
+        yield f"{_as_flag(config, 'rules')} requires --preset"
+
+
+def _excluded_by_preset(config: Config) -> list[str]:
+    """Return the names of the settings whose values asynchronous training does not support."""
+    synchronous_only = ["pp", "ep", "dp", "split", "shadow", "accumulate", "clip", "precision", "device", "path"]
+    synchronous_only += ["algorithm", "segment", "selection", "bucket_bytes", "profile"]
+    synchronous_only += ["checkpoint_budget", "checkpoint_mtbf", "partner_every"]
+    names = [name for name in synchronous_only if getattr(config, name) != getattr(Config, name)]
     if config.policy in (*GROWTHS, MEASURED):
-        found.append(f"{flag('policy')} {config.policy}")
-    if config.codec and not _trouble(methods.check, config.codec) and not makes_up(config.codec):
-        found.append(f"{flag('codec')} {config.codec}")
+        names.append("policy")
+    if config.codec and _parses(methods.check, config.codec) and not makes_up(config.codec):
+        names.append("codec")
     if config.optimizer in ("lars", "lamb") and config.waits.sends == GRADIENTS:
-        found.append(f"{flag('optimizer')} {config.optimizer}")
-    return ", ".join(found)
+        names.append("optimizer")
+    return names
+
+
+def _as_flag(config: Config, name: str) -> str:
+    """Format a setting as it is written on the command line, such as `--pp 2` or `--shadow`."""
+    value = getattr(config, name)
+    return flag(name) if value is True else f"{flag(name)} {value}"
+
+
+def _one_of(choices: Collection[str]) -> tuple[Callable[[Any], bool], str]:
+    return lambda value: value in choices, f"one of {', '.join(choices)}"
 
 
 def _at_least(least: int) -> tuple[Callable[[Any], bool], str]:
     return lambda value: value >= least, f"at least {least}"
 
 
-def _reads(read: Callable[[str], object], text: str) -> bool:
-    """Whether a text can be read."""
-    return not _trouble(read, text)
+def _parses(read: Callable[[str], object], text: str) -> bool:
+    """Return whether `read(text)` succeeds without a ValueError."""
+    return not _parse_error(read, text)
 
 
-def _trouble(read: Callable[[str], object], text: str) -> str:
-    """Why a text cannot be read; nothing if it can."""
+def _parse_error(read: Callable[[str], object], text: str) -> str:
+    """Return the message of the ValueError that `read(text)` raises, or "" if it succeeds."""
     try:
         read(text)
     except ValueError as error:
-        return str(error) or "it cannot be read"
+        return str(error) or "invalid value"
     return ""
 
 
 def _toml(value: str | int | float) -> str:
-    """One value as TOML writes it; its strings are JSON's, but for surrogate pairs and a bare DEL."""
+    """Format a value as TOML. Strings use JSON escapes, except that TOML forbids surrogate pairs and a raw DEL."""
     if isinstance(value, bool):
         return str(value).lower()
     if not isinstance(value, str):
@@ -363,10 +442,10 @@ def _toml(value: str | int | float) -> str:
 
 
 def load(path: Path, raw: bytes) -> dict[str, Any]:
-    """Settings from `raw`, which was read from the TOML file `path`.
+    """Parse settings from `raw`, the contents of the TOML file `path`.
 
     Raises:
-        ConfigError: as `parse`, naming the file.
+        ConfigError: The contents are not UTF-8, or `parse` rejects them. The message names the file.
     """
     try:
         return parse(raw.decode("utf-8"))
@@ -377,12 +456,13 @@ def load(path: Path, raw: bytes) -> dict[str, Any]:
 
 
 def parse(text: str) -> dict[str, Any]:
-    """Settings from the text of a TOML file, `checkpoint-every = 20` or `checkpoint_every = 20`.
+    """Parse settings from TOML text. Keys may use hyphens or underscores: `checkpoint-every`, `checkpoint_every`.
 
-    Settings may stand in tables of any name; `name` in one means the setting that is called as the table.
+    Settings may be grouped in tables of any name. The key `name` sets the setting that its table is named after, so
+    `name = "adam"` in `[optimizer]` means `optimizer = "adam"`.
 
     Raises:
-        ConfigError: no TOML, an unknown setting, or a value of the wrong type.
+        ConfigError: The text is not valid TOML, or a setting is unknown, duplicated or of the wrong type.
     """
     try:
         table = tomllib.loads(text)
@@ -395,19 +475,19 @@ def parse(text: str) -> dict[str, Any]:
     keys = {option.removeprefix("--"): name for name, option in RENAMED_FLAGS.items()}
     given = {keys.get(name.replace("_", "-"), name.replace("-", "_")): value for name, value in plain}
     if len(given) < len(plain):
-        raise ConfigError("a setting is given twice")
+        raise ConfigError("a setting is given twice; check for the same key in two tables or in two spellings")
     types = {item.name: type(item.default) for item in fields(Config)}
     return {name: _typed(name, value, types) for name, value in given.items()}
 
 
 def _typed(name: str, value: Any, types: dict[str, type]) -> Any:
-    """`value`, if it is of the setting's type; an int will do for a float."""
+    """Check `value` against the setting's type and return it, converting integers to floats and sizes to bytes."""
     if name not in types:
         near = difflib.get_close_matches(name, types, n=1)
         raise ConfigError(f"unknown setting {name}" + (f"; did you mean {near[0]}?" if near else ""))
     if types[name] is float and type(value) is int:
         return float(value)
-    if name.endswith(SIZE) and type(value) is str and _reads(parse_bytes, value):
+    if name.endswith(SIZE) and type(value) is str and _parses(parse_bytes, value):
         return parse_bytes(value)
     if type(value) is not types[name]:
         raise ConfigError(f"{name} must be of type {types[name].__name__}, got {value!r}")
@@ -415,5 +495,5 @@ def _typed(name: str, value: Any, types: dict[str, type]) -> Any:
 
 
 def flag(name: str) -> str:
-    """The flag of a setting."""
+    """Return the command-line flag of the setting `name`, such as `--checkpoint-every` for `checkpoint_every`."""
     return RENAMED_FLAGS.get(name, f"--{name.replace('_', '-')}")

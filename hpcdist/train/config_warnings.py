@@ -1,4 +1,4 @@
-"""Settings that have no effect, or another than it seems: each is said, with its numbers, before the first step."""
+"""Warnings about settings that have no effect or a surprising one. They are printed before the first step."""
 
 from __future__ import annotations
 
@@ -8,56 +8,57 @@ from typing import Any
 from hpcdist.optim.policy import MEASURED
 from hpcdist.train.config import AUTO, FREQUENCIES, Config, flag
 
-JUMP = 1.5  # times the learning rate before, or over it, above which a resumed run is told of the change
+JUMP = 1.5  # warn if resuming raises or lowers the learning rate by more than this factor
 
 
 def doubts(config: Config, total: int, samples: int, messages: bool = True, ranks: int = 2) -> Iterator[str]:
-    """What is odd about the settings.
+    """Yield a warning for each setting that has no effect or a surprising one.
 
     Args:
-        config: The settings.
-        total: Steps of the whole run.
-        samples: Of the training set.
-        messages: Whether gradients travel in messages.
-        ranks: How many train together.
+        config: The run's settings.
+        total: Number of steps in the whole run.
+        samples: Size of the training set.
+        messages: Whether gradients are sent as messages, rather than reduced only in shared memory.
+        ranks: Number of training ranks.
     """
     if config.policy == MEASURED and ranks == 1:
-        yield f"--policy {MEASURED} has no effect on one rank: noise is what gradients of several ranks differ by"
+        yield f"--lr-schedule {MEASURED} has no effect on one rank: measuring gradient noise needs at least two ranks"
     if config.segment != AUTO and not messages:
-        yield f"--segment {config.segment} has no effect, as no messages are sent: the ranks of a node share memory"
+        yield f"--segment {config.segment} has no effect: gradients are reduced in shared memory, without messages"
     if config.warmup >= total:
         policy = config.policy_for(samples)
         yield (
-            f"--warmup {config.warmup}, but the run has {total} steps: the learning rate ends at "
-            f"{policy.at(total - 1, 0).rate:.4g} and never comes to {policy.rate:g}, nor to --policy {config.policy}"
+            f"--warmup {config.warmup} covers the whole run of {total} steps: the learning rate ends at "
+            f"{policy.at(total - 1, 0).rate:.4g} (peak {policy.rate:g}), "
+            f"and --lr-schedule {config.policy} never applies"
         )
     if config.batch > samples:
-        yield f"--batch {config.batch}, but the training set has {samples} samples: each step takes all {samples}"
+        yield f"--batch {config.batch} exceeds the training set of {samples} samples: each step uses all {samples}"
     if config.selection and config.algorithm != AUTO:
-        yield f"--selection {config.selection} has no effect, as --algorithm {config.algorithm} was asked for"
+        yield f"--selection {config.selection} has no effect, because --algorithm {config.algorithm} is set"
     if config.checkpoint_compression != "none" and not any(getattr(config, name) for name in FREQUENCIES):
         flags = ", ".join(map(flag, FREQUENCIES))
         yield (
-            f"--checkpoint-compression {config.checkpoint_compression}, but no checkpoint is written unless the run is "
-            f"asked to stop; see {flags}"
+            f"--checkpoint-compression {config.checkpoint_compression} is set, but no checkpoint is written unless "
+            f"the run is stopped by a signal; set one of {flags}"
         )
 
 
 def jump(config: Config, stored: dict[str, Any], step: int, seen: int, samples: int) -> Iterator[str]:
-    """Whether the learning rate jumps where a run goes on.
+    """Yield a warning if the settings of a resumed run change the learning rate by more than a factor of `JUMP`.
 
     Args:
-        config: The settings now.
-        stored: Those of the checkpoint.
-        step: Steps done.
-        seen: Samples seen.
-        samples: Of the training set.
+        config: The settings of the resumed run.
+        stored: The settings stored in the checkpoint.
+        step: Number of completed steps.
+        seen: Number of samples processed so far.
+        samples: Size of the training set.
     """
     before = Config.after(stored, {})
     then, now = (each.policy_for(samples).at(step, seen).rate for each in (before, config))
     if seen < before.epochs * samples and not 1 / JUMP <= now / max(then, 1e-300) <= JUMP:
         yield (
             f"the learning rate of step {step + 1} is {now:.4g}, and would have been {then:.4g} with the settings of "
-            f"the checkpoint: it follows from --epochs ({before.epochs} -> {config.epochs}), --learning-rate, --policy "
-            "and --warmup"
+            f"the checkpoint: it depends on --epochs ({before.epochs} -> {config.epochs}), --learning-rate, "
+            "--lr-schedule and --warmup"
         )

@@ -1,4 +1,4 @@
-"""What a start would be, without starting: the settings and where each comes from, the data and the model."""
+"""`hpcdist train --dry-run`: print the data set, the model, and each setting with its source, without training."""
 
 from __future__ import annotations
 
@@ -14,39 +14,39 @@ from hpcdist.train.trainer import Trainer
 
 
 def report_dry_run(comm: MPI.Intracomm, settings: dict[str, Any], given: Mapping[str, str], console: Console) -> None:
-    """Prepare all, print it on rank 0, and throw it away. Collective.
+    """Set up a run, print its description on rank 0, and discard it without training. Collective over `comm`.
 
     Args:
-        comm: All ranks.
-        settings: Fields of `Config` that are not to have their defaults.
-        given: Where each of them comes from.
-        console: Where rank 0 prints.
+        comm: All ranks of the run.
+        settings: The `Config` fields that the user set.
+        given: The source of each of these settings: a file name, or "given" for a flag.
+        console: The console that rank 0 prints to.
 
     Raises:
-        AgreedError: on all ranks, for whatever would keep the run from starting.
+        AgreedError: On all ranks, if the run could not start.
     """
     console = console if comm.rank == 0 else Console(quiet=True)
 
     def show(trainer: Trainer, start: resume.Start) -> None:
         setup.describe(trainer, start, console, [], explain=True)
-        for line in (*_found(trainer), *_settings(start, given)):
+        for line in (*_data_and_layer_lines(trainer), *_settings(start, given)):
             console.print(line, highlight=False, soft_wrap=True, markup=False)
 
     setup.preflight(comm, settings, show)
 
 
-def _found(trainer: Trainer) -> Iterator[str]:
-    """The data and the layers."""
+def _data_and_layer_lines(trainer: Trainer) -> Iterator[str]:
+    """Yield one line that describes the data set and one that lists the model's layers."""
     data, sizes = trainer.data, trainer.data.sizes
     yield (
-        f"data: {data.path}, {sizes['train']} samples to learn from and {sizes['test']} to judge by, "
+        f"data: {data.path}, {sizes['train']} samples for training and {sizes['test']} for testing, "
         f"of shape {list(data.sample_shape)}, in {data.classes} classes"
     )
     yield "layers: " + ", ".join(f"{name} {list(shape)}" for name, shape in trainer.model.shapes.items())
 
 
 def _settings(start: resume.Start, given: Mapping[str, str]) -> Iterator[str]:
-    """A line of TOML for each setting, to be given to --config, and whence it has its value."""
+    """Yield a TOML line for each setting, with the source of its value as a comment."""
     default = Config().to_toml().splitlines()
     for line, usual in zip(start.config.to_toml().splitlines(), default, strict=True):
         name = line.partition(" = ")[0]

@@ -1,4 +1,4 @@
-"""`hpcdist evaluate`: how good the model of a checkpoint is on a data set."""
+"""`hpcdist evaluate`: compute the test loss and accuracy of a checkpointed model."""
 
 from __future__ import annotations
 
@@ -26,11 +26,13 @@ LAYERS = f"{PARAMETERS}/"  # prefix of the per-layer arrays
 
 @click.command()
 @click.argument("path", type=click.Path(path_type=Path))
-@click.option("--data", help="Data set, as for hpcdist train; by default the one that the model was trained on.")
+@click.option(
+    "--data", help="Data set to evaluate on, as for hpcdist train. Default: the one the model was trained on."
+)
 def evaluate(path: Path, data: str | None) -> None:
-    """Judge the model of the checkpoint PATH by the test part of a data set.
+    """Compute the test loss and accuracy of the model in the checkpoint PATH.
 
-    Any number of ranks share the samples. A directory of checkpoints stands for the newest in it.
+    If PATH is a directory of checkpoints, the newest one is used. The test set is sharded across any number of ranks.
     """
     together(partial(_evaluate, path, data))
 
@@ -47,12 +49,12 @@ def _evaluate(path: Path, data: str | None, comm: MPI.Intracomm) -> Ending:
     found, weights = on_root(comm, lambda: _read(path))
     config = Config.after(found.facts["configuration"], {} if data is None else {"data": data})
     if data is None:
-        on_root(comm, lambda: _see_there(config.data))
+        on_root(comm, lambda: _require_data(config.data))
     with open_data(comm, config) as opened, threadpool_limits(share(comm), "blas"):
         if data is None and not on_root(comm, lambda: was_trained_on(found, opened)):
             raise AgreedError(
-                f"{config.data} is not what it was when {found.path} was trained on it; to judge by what it is now, "
-                f"give --data {config.data}"
+                f"{config.data} has changed since {found.path} was trained on it; to evaluate on the current data, "
+                f"pass --data {config.data}"
             )
         model = on_all(comm, lambda: _model(config, opened, weights))
         loss, accuracy = judge(comm, model, np.concatenate([each.reshape(-1) for each in weights.values()]), opened)
@@ -61,19 +63,19 @@ def _evaluate(path: Path, data: str | None, comm: MPI.Intracomm) -> Ending:
     return 0, f"{where}: test loss {loss:.4f}, test accuracy {100 * accuracy:.2f} %"
 
 
-def _see_there(data: str) -> None:
+def _require_data(data: str) -> None:
     from hpcdist.train.setup import MADE
 
     if data not in MADE and not Path(data).exists():
-        raise FileNotFoundError(f"the model was trained on {data}, which is not there from here; say where with --data")
+        raise FileNotFoundError(f"the model was trained on {data}, which was not found; pass its location with --data")
 
 
 def _read(path: Path) -> tuple[Checkpoint, dict[str, np.ndarray]]:
-    """The checkpoint that is meant, and its layers by name, checked.
+    """Return the checkpoint that `path` refers to, and its verified parameters by layer name.
 
     Raises:
-        ValueError: it is none of `hpcdist train`.
-        DamagedCheckpoint: it cannot be read.
+        ValueError: The checkpoint was not written by `hpcdist train`.
+        DamagedCheckpoint: The checkpoint cannot be read.
     """
     from hpcdist.checkpoint.reader import Contents
     from hpcdist.checkpoint.tool.export import Arrays
@@ -83,17 +85,17 @@ def _read(path: Path) -> tuple[Checkpoint, dict[str, np.ndarray]]:
     found = whole(meant(path))
     layers = [PARAMETERS] if is_flat(found) else [name for name in found.manifest.arrays if name.startswith(LAYERS)]
     if not layers or "configuration" not in found.facts:
-        raise ValueError(f"{found.path} holds no model of hpcdist train")
+        raise ValueError(f"{found.path} does not contain a model saved by hpcdist train")
     with Contents(found) as contents:
         arrays = Arrays(contents, layers, lambda nbytes: None)
         return found, {name.removeprefix(LAYERS): values for name, values in arrays.items()}
 
 
 def _model(config: Config, data: Dataset, weights: dict[str, np.ndarray]) -> Model:
-    """The model, if it takes samples like these.
+    """Build the checkpoint's model for `data`.
 
     Raises:
-        ValueError: it does not.
+        ValueError: The stored weights do not fit the data set's sample shape and number of classes.
     """
     from hpcdist.train.models import model_for
 

@@ -1,4 +1,4 @@
-"""The figure of a run: loss and accuracy over the epochs."""
+"""The training plot: loss and accuracy per epoch."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from hpcdist.util.atomic_files import replacing
 
 
 def draw(rows: Sequence[Row], path: Path, *, title: str, samples: int) -> None:
-    """Draw the log `rows` to the file `path`, whose suffix chooses the format; an epoch has so many samples."""
+    """Plot the log `rows` to `path`, whose suffix selects the image format. `samples` is the size of one epoch."""
     figure = Figure(figsize=(8, 3.4), layout="constrained")
     FigureCanvasAgg(figure)  # draws without a display
     figure.suptitle(title, parse_math=False)  # a path may hold a $
@@ -33,5 +33,5 @@ def draw(rows: Sequence[Row], path: Path, *, title: str, samples: int) -> None:
     for axes in (losses, accuracies):
         axes.grid(alpha=0.3)
         axes.legend()
-    with replacing(path) as draft, rc_context({"text.usetex": False}):  # whatever the user's matplotlibrc wants
+    with replacing(path) as draft, rc_context({"text.usetex": False}):  # overrides the user's matplotlibrc
         figure.savefig(draft, dpi=150)

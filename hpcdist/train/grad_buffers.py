@@ -1,4 +1,4 @@
-"""Memory for what the ranks add up: where those of a node can work in each other's, or memory of their own."""
+"""Allocation of gradient buffers, in node-shared memory where possible and in private memory otherwise."""
 
 from __future__ import annotations
 
@@ -24,39 +24,42 @@ from hpcdist.tuning.auto import ENVIRONMENT
 def room_for(
     comm: MPI.Intracomm, device: Device, config: Config, algorithm: str, wanted: Sequence[tuple[int, DTypeLike]]
 ) -> tuple[list[Any], str]:
-    """Flat arrays of (count, dtype), and why the ranks of a node cannot share them, if that is news. Collective.
+    """Allocate flat all-reduce buffers, in shared memory if the algorithm can use it. Collective over `comm`.
 
     Args:
-        comm: The ranks.
-        device: Where this rank computes.
-        config: The settings.
-        algorithm: How the arrays are added up: as the settings say, or as before the checkpoint.
-        wanted: The arrays.
+        comm: The training ranks.
+        device: This rank's compute device.
+        config: The run's settings.
+        algorithm: The all-reduce algorithm, from the settings or from the checkpoint.
+        wanted: The (element count, dtype) of each buffer.
+
+    Returns:
+        The buffers, and the reason for falling back to private memory ("" unless a shared allocation failed).
 
     Raises:
-        AgreedError: on all ranks, if the algorithm that was asked for needs shared memory and there is no room.
+        AgreedError: On all ranks, if `config.algorithm` requires shared memory and not enough is available.
     """
     why = ""
-    if comm.bcast(_may_share(comm, device, config, algorithm)):  # rank 0's environment counts, as its table does
+    if comm.bcast(_may_share(comm, device, config, algorithm)):  # rank 0 decides, as it does for the selection table
         try:
             return _shared(comm, wanted), ""
         except AgreedError as error:
             if is_shared(config.algorithm):
                 raise
             why = str(error)
-        calls.release(comm)  # what was there before the room ended; not sooner, as the error refers to it
+        calls.release(comm)  # free the partial allocation; inside `except`, the traceback still references it
     return [device.empty(*each) for each in wanted], why
 
 
 def _shared(comm: MPI.Intracomm, wanted: Sequence[tuple[int, DTypeLike]]) -> list[Any]:
-    """Arrays that the ranks of a node share, and the flags by which they wait for each other. Collective."""
+    """Allocate node-shared arrays and the flags that ranks synchronize on. Collective."""
     arrays = [calls.empty(*each, comm) for each in wanted]
-    home_of(transport_of(comm)).flag(0)  # on the page where those of the plans will be
+    home_of(transport_of(comm)).flag(0)  # allocates the page that will hold the plans' flags
     return arrays
 
 
 def _may_share(comm: MPI.Intracomm, device: Device, config: Config, algorithm: str) -> bool:
-    """Whether an all-reduce may come to work in shared host memory: that is known, or nobody says otherwise."""
+    """Return whether the all-reduce may use shared host memory: it was requested, or `auto` has no selection table."""
     if device.kind != CPU or config.codec or survives():
         return False
     table = config.selection or os.environ.get(ENVIRONMENT)

@@ -1,4 +1,4 @@
-"""The log of a run: a CSV file with a row per step, as if the run had never been interrupted."""
+"""The training log, `log.csv`. It has exactly one row per step, even if the run was interrupted and resumed."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ from hpcdist.util.atomic_files import replacing
 
 @dataclass(frozen=True)
 class Row:
-    """What is known after a step. Losses are means in nats; floats are written to be read back bit for bit.
+    """The metrics of one training step. Losses are means in nats.
 
     Attributes:
-        step: Steps done, from 1.
-        epoch: Epoch the step belongs to, from 1.
-        loss: Mean over the batch, before the step.
-        accuracy: Share of the batch that was classified right, before the step.
-        learning_rate: As used in the step; 0 if the gradient had overflown, so that none was taken.
-        batch: Samples of the step, over all ranks.
-        seconds: Wall time of the step, evaluation and checkpoint not included.
-        test_loss: Mean over the test set, after the last step of an epoch only.
-        test_accuracy: Likewise.
-        samples_per_second: Mean since this start, by the wall clock: evaluation and checkpoints included.
-        elapsed: Seconds of the run so far, likewise, without the time between a stop and the next start.
-        left: Seconds to its end, if it goes on as fast.
+        step: Step number, starting at 1.
+        epoch: Epoch number, starting at 1.
+        loss: Mean loss over the global batch, before the update.
+        accuracy: Fraction of the batch that was classified correctly, before the update.
+        learning_rate: Learning rate of the step, or 0 if the step was skipped because its gradient overflowed.
+        batch: Global batch size of the step.
+        seconds: Wall time of the step, excluding evaluation and checkpointing.
+        test_loss: Mean loss on the test set. Set only for the last step of an epoch.
+        test_accuracy: Accuracy on the test set. Set only for the last step of an epoch.
+        samples_per_second: Mean throughput since the latest launch, including evaluation and checkpointing.
+        elapsed: Wall time of the run so far in seconds, excluding the time between launches.
+        left: Estimated remaining time in seconds, at the current throughput.
     """
 
     step: int
@@ -49,15 +49,14 @@ class Row:
 
 COLUMNS = [item.name for item in fields(Row)]
 COUNTS = ("step", "epoch", "batch")
-LAST = "last step"  # in the facts of a checkpoint: a row that the log may lack
-TIMES = ("seconds", "samples_per_second", "elapsed", "left")  # all that differs between runs of one seed
+LAST = "last step"  # checkpoint metadata key for the last row, which may be missing from the log
+TIMES = ("seconds", "samples_per_second", "elapsed", "left")  # the only columns that differ between equal runs
 
 
 def read(path: Path, last: int | None = None) -> list[Row]:
-    """Rows of the log `path` up to step `last`; a log that is not there has none.
+    """Return the rows of the log `path` up to step `last`, or an empty list if the file does not exist.
 
-    What follows that step is not looked at, and neither is a last line without its end: a crash may have torn
-    it.
+    Later rows and an unterminated last line are ignored, because a crash may have left them incomplete.
     """
     if not path.exists():
         return []
@@ -83,11 +82,11 @@ def fixed_batch(batch: int, epoch_samples: int, step: int) -> int:
 
 
 class Stopwatch:
-    """How fast a run goes, since this start.
+    """Measures the throughput since this launch and estimates the remaining time.
 
     Args:
-        left: Samples to come.
-        elapsed: Seconds of earlier starts.
+        left: Number of samples still to be processed.
+        elapsed: Seconds that earlier launches of the run took.
     """
 
     def __init__(self, left: int, elapsed: float) -> None:
@@ -95,7 +94,7 @@ class Stopwatch:
         self._began = time.perf_counter()
 
     def timed(self, row: Row) -> Row:
-        """A row of now, with its times."""
+        """Return the row of a step that just finished, with throughput, elapsed and remaining time filled in."""
         passed = time.perf_counter() - self._began
         self._seen += row.batch
         return replace(
@@ -107,10 +106,10 @@ class Stopwatch:
 
 
 class Log:
-    """The log, open for appending.
+    """The training log, open for appending.
 
-    The file is begun anew, with the earlier rows up to step `done`, rather than cut: a rank of a killed run
-    that still has the old file open cannot write into ours.
+    The rows up to step `done` are copied to a new file instead of truncating the old one. A leftover process of a
+    killed run that still has the old file open therefore cannot write to the new log.
 
     Args:
         path: The CSV file.
@@ -118,7 +117,7 @@ class Log:
         batch_of: Returns the batch size of a step, for rows of an old log that lack it.
 
     Attributes:
-        elapsed: Seconds of the run in the earlier rows.
+        elapsed: Seconds of run time recorded in the kept rows.
     """
 
     def __init__(self, path: Path, done: int, batch_of: Callable[[int], int] = lambda step: 0) -> None:
@@ -133,11 +132,11 @@ class Log:
 
     @property
     def failed(self) -> bool:
-        """Whether a row could not be written; `sync` then raises why."""
+        """Whether writing a row has failed. `sync` raises the error."""
         return self._trouble is not None
 
     def append(self, row: Row) -> None:
-        """Write a row. If that fails, no more are written, as a log with a gap would be worse than a short one."""
+        """Append a row. After a write error, later rows are dropped so that the log has no gaps."""
         if self.failed:
             return
         try:
@@ -146,10 +145,10 @@ class Log:
             self._trouble = OSError(error.errno, error.strerror, self._file.name)
 
     def sync(self) -> None:
-        """Make all rows durable; a checkpoint must not be newer than the log.
+        """Flush all rows to disk. Call this before saving a checkpoint, which must not be ahead of the log.
 
         Raises:
-            OSError: a row could not be written, now or earlier.
+            OSError: The flush or an earlier `append` failed.
         """
         if self._trouble:
             raise self._trouble
@@ -157,11 +156,11 @@ class Log:
         os.fsync(self._file.fileno())
 
     def close(self) -> None:
-        """Close the file; what was worth it has been made durable by `sync`, so trouble is no news."""
+        """Close the file, ignoring errors: `sync` has already persisted the rows that matter."""
         with suppress(OSError):
             self._file.close()
 
 
 def _cells(row: Row) -> list[str]:
-    """repr() is the shortest text from which a float comes back bit for bit."""
+    """Format a row as CSV cells. repr() gives the shortest text from which a float is parsed back exactly."""
     return ["" if value is None else repr(value) for value in asdict(row).values()]

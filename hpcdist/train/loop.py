@@ -1,4 +1,4 @@
-"""The loop: step, log, save, until all is done or somebody asks to stop."""
+"""The synchronous training loop: step, log and checkpoint until the run completes or is asked to stop."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from hpcdist.train.setup import Run, open_results, preflight, started
 from hpcdist.train.signals import StopRequest
 from hpcdist.util import interfaces
 
-FAR = 10  # times the loss of guessing, above which a run that is complete is told that it has learnt nothing
+FAR = 10  # warn if the final test loss is more than this multiple of the loss of random guessing
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """How a run ended: complete, or stopped on request after a checkpoint."""
+    """The result of a training run. `completed` is False if the run saved a checkpoint and stopped on request."""
 
     completed: bool
     steps: int
@@ -42,17 +42,20 @@ def train(
     explain: bool = False,
     stop: StopRequest | None = None,
 ) -> Outcome:
-    """Train a model on all ranks of `comm`. Collective.
+    """Train a model synchronously on all ranks. Collective over `comm`.
 
     Args:
-        comm: All ranks that train together.
-        settings: Fields of `Config` that are not to have their defaults; the same on all ranks.
-        console: Where rank 0 reports; by default it does not.
-        explain: Whether rank 0 says why this algorithm was chosen.
-        stop: Asks to stop after a checkpoint; by default nothing does.
+        comm: All ranks of the run.
+        settings: The `Config` fields to override. They must be the same on all ranks.
+        console: The console that rank 0 reports progress to. By default nothing is printed.
+        explain: Whether to print why the all-reduce algorithm was chosen.
+        stop: When this is set on any rank, the run saves a checkpoint and stops.
+
+    Returns:
+        The number of steps taken and, if the run completed, its test loss and accuracy.
 
     Raises:
-        AgreedError: on all ranks, whatever went wrong on any.
+        AgreedError: On all ranks, if the run fails on any rank.
     """
     stop = stop or StopRequest()
 
@@ -66,7 +69,7 @@ def train(
 def _train(
     comm: MPI.Intracomm, settings: dict[str, Any], console: Console, explain: bool, stop: StopRequest, memory: Memory
 ) -> Outcome:
-    """Train, from the beginning, a checkpoint, or what ranks remember after others were lost. Collective."""
+    """Run one training attempt: from scratch, from a checkpoint, or from a surviving rank's state. Collective."""
     examined = None if memory.lost else preflight(comm, settings)
     fence = on_root(comm, lambda: claim(places_of(settings).checkpoints))
     with started(comm, settings, fence, console, explain, examined, memory) as run:
@@ -80,9 +83,9 @@ def _train(
 
 
 def steps(run: Run, results: Results | None, stop: StopRequest) -> Outcome:
-    """Step until all is done or a rank was asked to stop. Collective.
+    """Run training steps until the last epoch ends or any rank is asked to stop. Collective.
 
-    A checkpoint is written every so many steps, at the end if they are written at all, and before stopping.
+    Checkpoints are written at the configured frequency, at the end if a frequency is set, and before stopping.
     """
     trainer, saver, before = run.trainer, Saver(run, results), interfaces.traffic()
     tested = None
@@ -101,7 +104,7 @@ def steps(run: Run, results: Results | None, stop: StopRequest) -> Outcome:
     if run.unlogged:
         log(run.unlogged)
     while trainer.seen < trainer.samples:
-        # A log or checkpoint that cannot be written is one rank's trouble: it asks all to save, where they hear of it.
+        # A rank whose log or checkpoint write failed requests a stop; the save then raises the error on all ranks.
         row, stopping = trainer.step(stop.requested or saver.failed)
         log(row)
 
@@ -121,27 +124,27 @@ def steps(run: Run, results: Results | None, stop: StopRequest) -> Outcome:
     trainer.check_progress()
     outcome = Outcome(True, trainer.done, *(tested or trainer.evaluate()))
     if results and trainer.left_out:
-        results.note(f"{trainer.left_out} of {trainer.done} steps were left out, as their gradients overflowed")
+        results.note(f"{trainer.left_out} of {trainer.done} steps were skipped because their gradients overflowed")
     guess = math.log(max(2, trainer.data.classes))
     if results and outcome.test_loss and outcome.test_loss > FAR * guess:
         results.note(
-            f"the test loss is {outcome.test_loss:.4g}, and guessing gives {guess:.3g}: nothing was learnt; is "
-            f"--learning-rate {trainer.policy.rate:g} too large, or the data not scaled to about 1?"
+            f"the test loss is {outcome.test_loss:.4g}, but random guessing gives {guess:.3g}: "
+            f"the model did not learn; lower --learning-rate ({trainer.policy.rate:g}) or normalize the data"
         )
     if trainer.profile:
-        said = trainer.profile.write(Path(trainer.config.out))
+        breakdown = trainer.profile.write(Path(trainer.config.out))
         if results:
-            results.note(said)
+            results.note(breakdown)
     if results and trainer.noise and math.isfinite(trainer.noise.samples):
         results.note(
-            f"the gradient noise scale was {trainer.noise.samples:.3g} samples in the last steps: a step of many more "
-            "hardly learns more"
+            f"the gradient noise scale was {trainer.noise.samples:.3g} samples in the last steps: much larger batches "
+            "give diminishing returns"
         )
     payload = sum(each.payload for each in trainer.reducer.sums)
     numbers = {**asdict(outcome), "payload_bytes": payload, "network": interfaces.since(before)}
     on_all(
         trainer.comm, lambda: results.finish(numbers, trainer.metadata(), trainer.sampler.count) if results else None
     )
-    if run.copies:  # not sooner, as they may be all there is
+    if run.copies:  # deleted last, because they may be the only saved state until the summary is written
         run.copies.forget()
     return outcome

@@ -1,8 +1,8 @@
-"""A step for which ranks share out the model as well: its layers, as stages of a pipeline, and its experts.
+"""The trainer for pipeline and expert parallelism, combined with data parallelism.
 
-A rank's parameters, gradients and what its optimizer keeps lie where they would lie in the whole model. Memory that is
-never touched is never taken, so each rank needs room for its part only. Checkpoints hold the whole model, and do not
-show how it was shared out.
+Parameters and gradients keep their offsets in the full model. Untouched pages are never allocated, so a training step
+needs memory only for the rank's own layers. Checkpoints store the full model, independent of the parallel layout, so
+saving or loading one needs memory for the full model on every rank.
 """
 
 from __future__ import annotations
@@ -35,19 +35,19 @@ from hpcdist.train.trainer import Execution, Trainer
 
 
 class MeshTrainer(Trainer):
-    """As `Trainer`. It makes the model itself, as ranks have different parts of it.
+    """A `Trainer` whose ranks hold different pipeline stages or experts. It builds this rank's part of the model.
 
     Args:
-        comm: All ranks that train together.
-        config: The settings.
-        data: Open on every rank.
-        execution: How to add up gradients.
-        mesh: Where this rank is among them.
-        order: In which a pipeline takes the parts of a batch.
+        comm: All training ranks.
+        config: The run's settings.
+        data: The data set, open on every rank.
+        execution: The all-reduce configuration.
+        mesh: This rank's position in the data x pipeline x expert mesh.
+        order: The pipeline schedule.
 
     Attributes:
-        mesh: The same.
-        pipeline: Of this rank's stages.
+        mesh: This rank's position in the mesh.
+        pipeline: Runs this rank's pipeline stages.
     """
 
     def __init__(
@@ -56,14 +56,14 @@ class MeshTrainer(Trainer):
         self.mesh = mesh
         self._line = mesh.split(comm, "copy", "sharer")
         self._sharers = mesh.split(comm, "copy", "stage")
-        self._stage = mesh.split(comm, "stage")  # with whom most gradients are summed
-        self._copies = mesh.split(comm, "stage", "sharer")  # and those of experts, who see the tokens of all sharers
+        self._stage = mesh.split(comm, "stage")  # reduces the gradients of dense layers
+        self._copies = mesh.split(comm, "stage", "sharer")  # reduces the gradients of experts
         model = on_all(comm, lambda: model_for(config, data.sample_shape, data.classes, self._sharers))
         parts = on_all(comm, lambda: parts_of(model, order, mesh.stage))
         layers = [layer for own in parts.values() for layer in model.layers[own]]
         self._names = {name for layer in layers for name in layer.shapes} - model.elsewhere
         model.elsewhere = model.shapes.keys() - self._names
-        # what layers of several stages share is summed over all of these
+        # The gradient of a tied parameter is reduced over all ranks that hold it, across stages.
         self._tied: dict[str, Any] = {name: comm.Split(name in self._names, comm.rank) for name in sorted(model.tied)}
         super().__init__(comm, config, model, data, execution)
         self._so_far = self.noise = None
@@ -71,23 +71,23 @@ class MeshTrainer(Trainer):
         self.pipeline = Pipeline(self._line, order, stages)
         if self.profile:
             self.pipeline.watch = self._watch
-        self._gradients: dict[str, list[NDArray]] = {name: [] for name in model.shapes}  # of this rank's stages
+        self._gradients: dict[str, list[NDArray]] = {name: [] for name in model.shapes}  # one per local stage
         for stage in stages.values():
             for name, gradient in stage.gradients.items():
                 self._gradients[name].append(gradient)
-        self._lacking: dict[str, int] = {}  # how many parts of the batch have not added to a gradient yet
+        self._pending: dict[str, int] = {}  # outstanding micro-batch contributions to each gradient
 
-    # --- who has what ---
+    # --- partitioning ---
 
     def _place(self) -> tuple[int, int]:
         return self.mesh.samples
 
-    def _room(self, algorithm: str, wanted: Sequence[tuple[int, DTypeLike]]) -> list[Any]:
+    def _allocate_buffers(self, algorithm: str, wanted: Sequence[tuple[int, DTypeLike]]) -> list[Any]:
         return [np.zeros(*each) for each in wanted]
 
     @cached_property
     def _buckets(self) -> list[tuple[MPI.Intracomm, Bucket]]:
-        """Neighbouring layers of this rank that are summed over the same ranks, and these; the last layers first."""
+        """This rank's gradient buckets, last layers first, each with the communicator that it is reduced over."""
         runs: list[list[Layer]] = []
         comms = {layer.name: self._stage for layer in self.layers} | dict.fromkeys(self.model.experts, self._copies)
         comms |= self._tied
@@ -120,7 +120,7 @@ class MeshTrainer(Trainer):
         return calls.plan(self.comm, self.scores)
 
     @property
-    def _shared_out(self) -> bool:
+    def _sharded(self) -> bool:
         return True
 
     def _total(self, numbers: np.ndarray) -> np.ndarray:
@@ -128,27 +128,27 @@ class MeshTrainer(Trainer):
 
     @cached_property
     def _holders(self) -> NDArray[np.float64]:
-        """How many ranks have each layer."""
+        """The number of ranks that hold each layer."""
         found = np.ones(len(self.layers))
         for comm, bucket in self._buckets:
             found[[layer.number for layer in bucket.layers]] = comm.size
         return found
 
-    # --- a step ---
+    # --- training step ---
 
     def _backward(self, mine: np.ndarray, scale: float) -> tuple[float, float]:
         self._fresh.clear()
         for name in self._names:
             self._need(name)
         parts = self.config.parts
-        self._lacking = {name: parts * len(self._gradients[name]) for name in self._names}
+        self._pending = {name: parts * len(self._gradients[name]) for name in self._names}
         batch = [self.ahead.read(mine[part(len(mine), number, parts)]) for number in range(parts)]
         return self._pass(self.pipeline, batch, scale)
 
     def _pass(
         self, run: Any, batch: Sequence[tuple[np.ndarray, np.ndarray]], scale: float = 1.0
     ) -> tuple[float, float]:
-        """Take the parts of a batch through the pipeline: (sum of the losses, right answers) that this rank sees."""
+        """Run micro-batches through the pipeline and return this rank's loss sum and count of correct predictions."""
         right = []
 
         def loss(number: int, logits: NDArray) -> tuple[float, NDArray]:
@@ -163,9 +163,9 @@ class MeshTrainer(Trainer):
         self.profile.note(" and ".join(f"{WORDS[kind]}, stage {stage}" for stage, kind, _ in cell), COMPUTES, began)
 
     def _added(self, name: str) -> None:
-        """A part of the batch has added to a gradient, which is complete after the last."""
-        self._lacking[name] -= 1
-        if not self._lacking[name]:
+        """Record one micro-batch's contribution to a layer's gradient, and mark the layer ready after the last."""
+        self._pending[name] -= 1
+        if not self._pending[name]:
             layer = self._layer[name]
             self.gradient[layer.start : layer.stop] = np.sum(self._gradients[name], axis=0).reshape(-1)
             for gradient in self._gradients[name]:
@@ -181,16 +181,14 @@ class MeshTrainer(Trainer):
         parts = [part(len(x), number, self.config.parts) for number in range(self.config.parts)]
         return self._pass(self.pipeline.evaluate, [(x[each], y[each]) for each in parts])
 
-    # --- its state ---
+    # --- checkpoint state ---
 
     @cached_property
     def _owners(self) -> Layout:
-        """Who brings which layers into a checkpoint: of the ranks that have the same, the first."""
+        """The rank that supplies each range of parameters to a checkpoint: the lowest rank that holds the range."""
         mine = [(bucket.start, bucket.stop) for comm, bucket in self._buckets if comm.rank == 0]
-        everybody = self.comm.allgather(mine)
-        return Layout(
-            self.model.size, tuple(Piece(rank, *ends) for rank, each in enumerate(everybody) for ends in each)
-        )
+        ranges = self.comm.allgather(mine)
+        return Layout(self.model.size, tuple(Piece(rank, *ends) for rank, each in enumerate(ranges) for ends in each))
 
     def _whole_parameters(self) -> np.ndarray:
         return self._gathered(np.concatenate([self.parameters[start:stop] for start, stop in self.reducer.owned(0)]))
@@ -202,7 +200,7 @@ class MeshTrainer(Trainer):
         return super()._gathered(np.concatenate([kept[:0], *brought]))
 
     def load_state_dict(self, step: int, facts: Mapping[str, Any], arrays: Mapping[str, np.ndarray]) -> None:
-        """See `Trainer`."""
+        """Restore the training state as `Trainer` does, and copy this rank's layers out of the full parameters."""
         super().load_state_dict(step, facts, arrays)
         at, mine = 0, self._mine(arrays, "parameters")
         for start, stop in self.reducer.owned(self.comm.rank):
@@ -210,7 +208,7 @@ class MeshTrainer(Trainer):
             at += stop - start
 
     def close(self) -> None:
-        """See `Trainer`."""
+        """Release the trainer's resources, the pipeline and the sub-communicators. Collective."""
         super().close()
         self.pipeline.close()
         for comm in (self._line, self._sharers, self._stage, self._copies, *self._tied.values()):

@@ -1,4 +1,4 @@
-"""The model that the settings ask for."""
+"""Construction of the model that `--model` selects."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from hpcdist.train.config import MOE, Config
 
 
 def model_for(config: Config, sample_shape: Shape, classes: int, comm: MPI.Intracomm = MPI.COMM_SELF) -> Model:
-    """Make it; collective over `comm`, whose ranks share out its experts, if it has any.
+    """Build the configured model. For `moe`, the experts are sharded over `comm` and the call is collective.
 
     Raises:
-        ValueError: it does not take such samples.
+        ValueError: The model does not support this sample shape.
     """
     if config.model == MOE:
         dtype = TYPES[config.precision]

@@ -1,4 +1,4 @@
-"""Where the time of steps goes: what each rank computes, sends and waits for, as a timeline and in words."""
+"""`hpcdist train --profile`: a per-rank timeline of computation, communication and waiting, and its summary."""
 
 from __future__ import annotations
 
@@ -15,32 +15,32 @@ from hpcdist.collectives.plan import Plan
 from hpcdist.simulate.timeline import COMPUTES, MESSAGES, WAITS, Event, write_chrome_trace
 from hpcdist.transport.keyed import Key
 
-STEPS = 20  # the last ones, of which a timeline is kept
-SHOWN = 3  # of them, in the picture
+STEPS = 20  # number of most recent steps kept in the timeline
+SHOWN = 3  # number of steps drawn in profile.png
 FORWARD = "forward and backward"
 
 
 class Profile:
-    """What a rank did in the last steps.
+    """Records this rank's timeline of the most recent training steps. Construction is collective.
 
     Args:
-        comm: All ranks.
+        comm: All training ranks.
     """
 
     def __init__(self, comm: MPI.Intracomm) -> None:
         self.comm = comm
         comm.Barrier()
-        self._zero = time.perf_counter()  # much the same on all ranks
+        self._zero = time.perf_counter()  # the barrier roughly aligns this across ranks
         self._steps: deque[list[Event]] = deque(maxlen=STEPS)
         self._started: dict[Plan, float] = {}
 
     def begin(self) -> None:
-        """A step begins."""
+        """Start recording a new step."""
         self._steps.append([])
 
     @contextmanager
     def span(self, name: str, lane: str = COMPUTES) -> Iterator[None]:
-        """Note how long the block takes."""
+        """Record the duration of the `with` block as an event in the timeline lane `lane`."""
         began = time.perf_counter()
         try:
             yield
@@ -48,33 +48,37 @@ class Profile:
             self.note(name, lane, began)
 
     def watch(self, plan: Plan, ends: bool) -> None:
-        """Hear that a bucket has started, or that it was seen to be complete."""
+        """Record the start of a bucket's all-reduce or, if `ends` is true, its observed completion."""
         if ends:
             self.note(plan.schedule.name, MESSAGES, self._started.pop(plan))
         else:
             self._started[plan] = time.perf_counter()
 
     def note(self, name: str, lane: str, began: float) -> None:
-        """Note what has gone on since `began`, by `time.perf_counter()`."""
+        """Record an event that lasted from `began`, a `time.perf_counter()` value, until now."""
         if self._steps:
             rank, step = self.comm.rank, len(self._steps)
             times = began - self._zero, time.perf_counter() - self._zero
             self._steps[-1].append(Event(rank, name, lane, Key(0, step, 0, 0, 0, 0, rank), *times))
 
     def write(self, folder: Path) -> str:
-        """Collective: write profile.json, for Perfetto, and profile.png; what they say, on rank 0, or why not."""
+        """Write profile.json (for Perfetto) and profile.png to `folder`. Collective.
+
+        Returns:
+            On rank 0, a one-line summary or the reason why no profile was written. On other ranks, "".
+        """
         everywhere = self.comm.gather([event for step in self._steps for event in step])
         if everywhere is None:
             return ""
         if not self._steps:
-            return "there is no profile, as there were no steps"
+            return "no profile was written because no steps were run"
         try:
             return self._write(everywhere, folder)
-        except OSError as error:  # it is no reason to lose the run
-            return f"there is no profile: {error}"
+        except OSError as error:  # a missing profile must not fail the run
+            return f"could not write the profile: {error}"
 
     def _write(self, everywhere: Sequence[Sequence[Event]], folder: Path) -> str:
-        from hpcdist.simulate.draw_timeline import draw  # Matplotlib has many files; one rank needs them
+        from hpcdist.simulate.draw_timeline import draw  # imported late, so that only rank 0 loads Matplotlib
 
         events = [event for events in everywhere for event in events]
         write_chrome_trace(events, folder / "profile.json")
@@ -85,7 +89,7 @@ class Profile:
 
 
 def in_words(everywhere: Sequence[Sequence[Event]], steps: int) -> str:
-    """The mean time of a step on a rank, what it went into, and how much of the messages it hid."""
+    """Summarize all ranks' events in one line: mean step time, its breakdown, and the communication overlap."""
     parts: dict[str, float] = defaultdict(float)
     lanes: dict[str, float] = defaultdict(float)
     each = 1 / (len(everywhere) * steps)
@@ -97,16 +101,17 @@ def in_words(everywhere: Sequence[Sequence[Event]], steps: int) -> str:
                 lanes[event.lane] += each * (event.end - event.start)
     total, messages, waits = sum(parts.values()), lanes[MESSAGES], lanes[WAITS]
     shares = sorted(parts.items(), key=itemgetter(1), reverse=True)
-    said = f"a step takes {total * 1e3:.3g} ms: " + ", ".join(f"{name} {part / total:.0%}" for name, part in shares)
+    summary = f"a step takes {total * 1e3:.3g} ms: " + ", ".join(f"{name} {part / total:.0%}" for name, part in shares)
     if messages <= waits:
-        return said
+        return summary
     return (
-        f"{said}; gradients travelled for {messages * 1e3:.3g} ms, {1 - waits / messages:.0%} of it beside other work"
+        f"{summary}; the gradient all-reduce took {messages * 1e3:.3g} ms, "
+        f"{1 - waits / messages:.0%} of it overlapped with computation"
     )
 
 
 def covered(events: Sequence[Event]) -> float:
-    """Seconds in which any of some events went on."""
+    """Return the number of seconds during which at least one of the events was in progress."""
     seconds = until = 0.0
     for event in sorted(events, key=lambda event: event.start):
         seconds += max(0.0, event.end - max(event.start, until))

@@ -1,4 +1,4 @@
-"""What rank 0 shows while it trains: a line per epoch, and below them a bar if there is a terminal."""
+"""Progress output on rank 0: one line per epoch, and a progress bar on interactive terminals."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from hpcdist.train.log import Row
 
 
 def watched(console: Console) -> bool:
-    """Whether there is a screen: mpirun gives rank 0 a terminal in any case, but else one of no size."""
+    """Return whether `console` is interactive. Without a real terminal, mpirun gives rank 0 one of zero width."""
     return console.is_terminal and os.get_terminal_size(console.file.fileno()).columns > 0
 
 
 def clock(seconds: float | None) -> str:
-    """Hours, minutes and seconds: 1:02:03."""
+    """Format a duration in seconds as H:MM:SS."""
     return str(timedelta(seconds=round(seconds or 0)))
 
 
 class Display:
-    """Progress on a console; a quiet console shows nothing."""
+    """Prints training progress to a console. A quiet console prints nothing."""
 
     def __init__(self, console: Console, total: int, done: int) -> None:
         columns = (TextColumn("step"), MofNCompleteColumn(), BarColumn(), TimeRemainingColumn())
@@ -33,7 +33,7 @@ class Display:
         self._bar.start()
 
     def show(self, row: Row) -> None:
-        """Show a step."""
+        """Advance the progress bar, and print a summary line if `row` ends an epoch."""
         self._bar.update(self._task, completed=row.step, loss=f"{row.loss:.4f}")
         if row.test_accuracy is not None:
             self._console.print(
@@ -45,9 +45,9 @@ class Display:
             )
 
     def note(self, text: str) -> None:
-        """Say what there is to know."""
+        """Print `text` with the prefix "note:"."""
         self._console.print(f"note: {text}", highlight=False, soft_wrap=True, markup=False)
 
     def close(self) -> None:
-        """Take the bar away."""
+        """Remove the progress bar."""
         self._bar.stop()

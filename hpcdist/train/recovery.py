@@ -1,9 +1,9 @@
-"""Training that goes on without ranks that die, where MPI lets it.
+"""Recovery from rank failures during synchronous training, using ULFM (`hpcdist run --survive`).
 
-After each step all ranks have the same parameters. So those that are left lose nothing: one that has taken the most
-steps gives its state to the others, and each takes a larger part of the batches to come. Ranks that were spared till
-then take the places of lost ones. What each rank has only a part of, such as a sharded optimizer, is lost with a rank,
-and the run goes back to the last checkpoint, or to the copies in the memory of the nodes.
+All ranks hold the same parameters after each step, so no progress is lost: the survivor with the most completed steps
+broadcasts its state, and each rank then processes a larger share of the global batch. Spare ranks replace failed ones.
+Sharded state, such as a sharded optimizer, is lost with its rank. Such runs resume from the last checkpoint or from the
+in-memory partner copies.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ T = TypeVar("T")
 
 @dataclass
 class Memory:
-    """What a rank remembers of a run while others are lost.
+    """The state that a rank keeps across recovery attempts.
 
     Attributes:
-        rank: This one, at the beginning.
-        lost: Others, likewise.
-        trainer: With the newest state that this rank had; None if it had none.
+        rank: This rank's number in the original communicator.
+        lost: The failed ranks, numbered as in the original communicator.
+        trainer: This rank's most recent trainer, or None if it has not trained yet.
     """
 
     rank: int = 0
@@ -43,21 +43,21 @@ class Memory:
 
     @property
     def notes(self) -> list[str]:
-        """What to say of those that were lost."""
-        return [f"{naming(self.lost)} lost, the others go on"] if self.lost else []
+        """The message that reports the failed ranks to the user, or an empty list if none failed."""
+        return [f"{naming(self.lost)} failed; continuing with the surviving ranks"] if self.lost else []
 
 
 @dataclass(frozen=True)
 class Living:
-    """A state in the memory of a rank, from which all go on.
+    """A training state in a surviving rank's memory, which is resumed from in place of a checkpoint.
 
     Attributes:
-        holder: The rank, among those that are left.
-        name: Its rank at the beginning.
-        step: Steps done.
-        facts: As in a checkpoint.
-        config: The settings.
-        last: What the log should have of the last step.
+        holder: The rank that holds the state, in the communicator of survivors.
+        name: The holder's rank in the original communicator.
+        step: Number of completed steps.
+        facts: The metadata that a checkpoint of this state would contain.
+        config: The run's settings.
+        last: The log row of the last completed step.
     """
 
     holder: int
@@ -69,11 +69,11 @@ class Living:
 
     @property
     def path(self) -> str:
-        """Where it is, in words."""
+        """A description of where the state is, used in messages in place of a checkpoint path."""
         return f"the memory of rank {self.name}"
 
     def give(self, comm: MPI.Intracomm, memory: Memory, arrays: Mapping[str, np.ndarray]) -> None:
-        """Fill the arrays of all ranks with the holder's. Collective."""
+        """Broadcast the holder's state into `arrays` on all ranks. Collective over `comm`."""
         if comm.rank == self.holder:
             assert memory.trainer
             own = memory.trainer.state_dict()
@@ -84,7 +84,7 @@ class Living:
 
 
 def newest(comm: MPI.Intracomm, memory: Memory) -> Living | None:
-    """The state that is furthest, if any rank has all of one. Collective."""
+    """Return the most advanced complete state that any rank holds in memory, or None. Collective over `comm`."""
     trainer = memory.trainer
     whole = trainer and not (trainer.config.split or trainer.config.codec or trainer.config.meshed)
     done = comm.allgather(trainer.done if trainer and whole else -1)
@@ -99,25 +99,27 @@ def newest(comm: MPI.Intracomm, memory: Memory) -> Living | None:
 
 
 def train_with_recovery(comm: MPI.Intracomm, spares: int, train: Callable[[MPI.Intracomm, Memory], T]) -> T:
-    """Train together until that is done, whoever is lost meanwhile. Collective.
+    """Call `train`, and call it again on the surviving ranks after each rank failure. Collective over `comm`.
+
+    Without `hpcdist run --survive`, `train` is called once.
 
     Args:
-        comm: All ranks.
-        spares: How many of them wait until they are needed.
-        train: Called with those that train, again after each loss.
+        comm: All ranks, including spares.
+        spares: Number of ranks that stay idle until they replace a failed rank.
+        train: Runs one attempt, given the communicator of the active ranks and this rank's `Memory`.
 
     Returns:
-        What `train` does, on all ranks that are left.
+        The result of `train`, on all surviving ranks.
 
     Raises:
-        AgreedError: on all ranks, as `train` does, or if it cannot be done.
+        AgreedError: On all ranks, if `train` raises it or `spares` is invalid.
     """
     agree_on(comm, {"--spares": spares})
     if spares >= comm.size:
-        raise ArgumentError(f"of {comm.size} ranks {spares} cannot be spared: one at least must train")
+        raise ArgumentError(f"--spares must be less than the number of ranks ({comm.size}), got {spares}")
     if not survives():
         if spares:
-            raise ArgumentError("spare ranks are of use only where a job outlives others: hpcdist run --survive")
+            raise ArgumentError("--spares requires a fault-tolerant job; launch it with hpcdist run --survive")
         return train(comm, Memory())
     world, memory = Resilient(comm), Memory(comm.rank)
     found: list[T | AgreedError] = []
@@ -131,7 +133,7 @@ def train_with_recovery(comm: MPI.Intracomm, spares: int, train: Callable[[MPI.I
         if trains:
             try:
                 found.append(train(team, memory))
-            except AgreedError as error:  # for those that wait, too
+            except AgreedError as error:  # broadcast below, so that idle spares raise it too
                 found.append(error)
         sleeping_barrier(world.comm)
 

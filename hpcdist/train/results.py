@@ -1,6 +1,7 @@
-"""What a run leaves in its directory: settings, log, figure, and last the summary, which means success.
+"""The output directory of a training run: settings, log, plot and summary.
 
-Or, if it was asked to stop and has written a checkpoint, a note of that.
+`summary.json` marks a completed run. A run that saved a checkpoint and stopped on request writes `stopped.json`
+instead.
 """
 
 from __future__ import annotations
@@ -28,19 +29,19 @@ LOG, SETTINGS, FIGURE, SUMMARY, STOPPED = "log.csv", "config.toml", "training.pn
 
 
 class Results:
-    """The results directory of a run, and its display; used on rank 0.
+    """Writes the output files of a run and displays its progress. Used on rank 0 only.
 
     Args:
         config: The effective settings.
-        fence: The run's claim; a run that has lost it writes no summary.
-        console: Where progress is shown.
-        done: Steps done before this start.
-        total: Steps of the whole run, at most.
-        samples: To come.
+        fence: The run's ownership of the checkpoint directory. A run that was taken over writes no summary.
+        console: The console that shows progress.
+        done: Number of steps completed before this launch.
+        total: Upper bound on the number of steps in the whole run.
+        samples: Number of samples still to be processed.
         epoch_samples: Size of the training set, from which the batch sizes that an old log lacks are computed.
 
     Attributes:
-        log: A row for each step.
+        log: The CSV log, with one row per step.
     """
 
     def __init__(
@@ -57,10 +58,10 @@ class Results:
         self._fence = fence
         self._done = done
         with fence.held():
-            for end in (SUMMARY, STOPPED):  # an earlier run's end is not ours
+            for end in (SUMMARY, STOPPED):  # remove the end markers of an earlier launch
                 (self.directory / end).unlink(missing_ok=True)
             for name in (LOG, SETTINGS, FIGURE, SUMMARY, STOPPED):
-                for draft in drafts_of(self.directory / name):  # of starts that were killed
+                for draft in drafts_of(self.directory / name):  # temporary files left by killed launches
                     draft.unlink(missing_ok=True)
             write_text(self.directory / SETTINGS, config.to_toml())
             self.log = Log(self.directory / LOG, done, partial(fixed_batch, config.batch, epoch_samples))
@@ -69,33 +70,33 @@ class Results:
         self._notes: deque[str] = deque(maxlen=100)
 
     def add(self, row: Row) -> None:
-        """Log and show a step, with the times."""
+        """Add timing information to a step's row, append it to the log and display it."""
         row = self._stopwatch.timed(row)
         self.log.append(row)
         self._display.show(row)
 
     def note(self, text: str) -> None:
-        """Say what there is to know, and keep it for the summary, which has the last hundred."""
+        """Print a note and keep it for `summary.json`, which stores the last 100 notes."""
         self._notes.append(text)
         self._display.note(text)
 
     def close(self) -> None:
-        """Close the log and take the progress bar away."""
+        """Close the log and remove the progress bar."""
         self._display.close()
         self.log.close()
 
     def stop(self, outcome: dict[str, Any]) -> None:
-        """Note that the run ended before its time, with a checkpoint: job scripts run it again then."""
+        """Write `stopped.json`, which tells job scripts that the run stopped early and can be resumed."""
         with self._fence.held():
             write_text(self.directory / STOPPED, typed_json.text(outcome, None))
 
     def finish(self, outcome: dict[str, Any], facts: dict[str, Any], samples: int) -> None:
-        """Write the summary, then draw the figure; if that fails, it is noted.
+        """Write `summary.json`, then draw the plot. A plotting failure only adds a note to the summary.
 
         Args:
-            outcome: Final numbers.
-            facts: What a last checkpoint would hold, the settings among them.
-            samples: Of an epoch, for the axis of the figure.
+            outcome: The final metrics.
+            facts: The checkpoint metadata of the final state, including the settings.
+            samples: Number of samples per epoch, for the plot's x axis.
         """
         self.log.sync()
         rows = read(self.directory / LOG)
@@ -114,7 +115,7 @@ class Results:
         }
         self._summarise(summary)
         try:
-            from hpcdist.train.figure import draw  # Matplotlib has many files; let it not be loaded by every rank
+            from hpcdist.train.figure import draw  # imported late, so that only rank 0 loads Matplotlib
 
             draw(rows, self.directory / FIGURE, title=title, samples=samples)
         except Exception as error:
@@ -127,6 +128,6 @@ class Results:
 
 
 def versions() -> dict[str, str]:
-    """Releases on which the bits of a run may depend."""
+    """Return the versions of the libraries that can affect bitwise reproducibility."""
     library = MPI.Get_library_version().rstrip("\0").split("\n")[0].split(",")[0]
     return {"hpcdist": __version__, "numpy": np.__version__, "h5py": h5py.__version__, "mpi": library}

@@ -1,4 +1,4 @@
-"""Starting a run: find where to go on, see that it fits, and only then take the checkpoint directory."""
+"""Selection and validation of the checkpoint that a training run resumes from."""
 
 from __future__ import annotations
 
@@ -17,24 +17,24 @@ from hpcdist.train.config import AUTO, Config, flag, places_of
 from hpcdist.train.recovery import Living
 from hpcdist.train.trainer import Execution, Trainer
 
-Saved = Checkpoint | Recovery | Living  # a state on the file system, in the memory of the nodes, or of a rank
+Saved = Checkpoint | Recovery | Living  # a state on disk, in partner copies, or in a surviving rank's memory
 
-# With another value, the steps done and the steps to come would not be of the same run.
+# Settings that define a run and must not change on resume.
 SAME = ("model", "experts", "top_k", "batch", "seed", "preset")
 
 
 class ResumeError(ValueError):
-    """The run cannot go on from there, or would mix two histories in one directory."""
+    """The run cannot resume from the checkpoint, or would mix checkpoints of two runs in one directory."""
 
 
 @dataclass(frozen=True)
 class Start:
-    """How a run starts.
+    """The starting point of a synchronous training run.
 
     Attributes:
         config: The effective settings.
-        checkpoint: Where to go on, or None from the beginning.
-        notes: What the user should know.
+        checkpoint: The state to resume from, or None to start from scratch.
+        notes: Messages for the user.
     """
 
     config: Config
@@ -43,16 +43,17 @@ class Start:
 
 
 def begin(settings: dict[str, Any], fence: Fence | None = None) -> Start:
-    """Start, or start again, a run with these settings; others come from the checkpoint. On one rank.
+    """Find the checkpoint to resume from, if any, and merge its settings with `settings`. Call on one rank only.
 
     Args:
-        settings: Fields of `Config` that are not to have their defaults.
-        fence: The claim by which damaged checkpoints are set aside; without it, nothing is changed on the disk.
+        settings: The `Config` fields that the user set.
+        fence: Ownership of the checkpoint directory, needed to set damaged checkpoints aside. If None, nothing on disk
+            is modified.
 
     Raises:
-        ResumeError: it would mix two histories.
-        DamagedCheckpoint: the checkpoint asked for by its path is damaged.
-        ConfigError: a setting is wrong.
+        ResumeError: The checkpoint cannot be resumed, or the directory holds newer checkpoints of another run.
+        DamagedCheckpoint: The checkpoint that `resume` names by path is damaged.
+        ConfigError: A setting is invalid.
     """
     config = places_of(settings)
     asked = None if config.resume in ("auto", "never") else look_asked(Path(config.resume))
@@ -67,10 +68,10 @@ def begin(settings: dict[str, Any], fence: Fence | None = None) -> Start:
 
 
 def continue_from(settings: dict[str, Any], checkpoint: Saved, notes: list[str]) -> Start:
-    """Start from a checkpoint, with its settings where others are not given.
+    """Return a `Start` that resumes from `checkpoint`, using its stored settings for those not in `settings`.
 
     Raises:
-        ResumeError: it is of another run, or was computed elsewhere and nobody says that this is meant.
+        ResumeError: A setting that defines the run has changed, or the device differs and was not set explicitly.
     """
     if migration.is_flat(checkpoint):
         checkpoint, notes = migration.with_current_facts(checkpoint), [*notes, migration.NOTE]
@@ -80,35 +81,36 @@ def continue_from(settings: dict[str, Any], checkpoint: Saved, notes: list[str])
 
 
 def refuse_to_move(settings: dict[str, Any], checkpoint: Saved, config: Config) -> None:
-    """See that a run does not come to another device, for which it may take a hundred times as long, by a slip.
+    """Raise `ResumeError` if the run would resume on another device type without an explicit `--device`.
 
-    The device is not taken from the checkpoint, as it must be chosen before MPI starts.
+    The device must be selected before MPI is initialized, so it cannot be taken from the checkpoint. A forgotten flag
+    could otherwise make a GPU run a hundred times slower.
     """
     before = stored_execution(checkpoint).device
     if "device" not in settings and before != config.device:
         raise ResumeError(
-            f"{checkpoint.path} was computed with --device {before}: give that again, or --device {config.device} to "
-            "go on there"
+            f"{checkpoint.path} was trained with --device {before}: pass that flag again, or pass --device "
+            f"{config.device} to switch devices"
         )
 
 
 def refuse_to_forget(config: Config, checkpoint: Checkpoint | None, damaged: list[DamagedCheckpoint]) -> None:
-    """See that a run whose checkpoints are all damaged is not begun again from nothing without a word."""
+    """Raise `ResumeError` if `--resume auto` finds only damaged checkpoints, instead of restarting from scratch."""
     lost = [error.path.name for error in damaged] + sorted(
         path.name for path in config.checkpoints.glob("step-*.damaged-*")
     )
     if config.resume == AUTO and checkpoint is None and lost:
         raise ResumeError(
-            f"no checkpoint in {config.checkpoints} is whole: {', '.join(lost)} are damaged, or could not be read from "
-            "here; hpcdist checkpoint verify says what is wrong. To begin anew, remove them, or give --resume never"
+            f"no intact checkpoint in {config.checkpoints}: {', '.join(lost)} are damaged or unreadable on this host. "
+            "Run hpcdist checkpoint verify for details. To start from scratch, remove them or pass --resume never"
         )
 
 
 def look_asked(path: Path) -> Checkpoint:
-    """The checkpoint that was asked for by its path.
+    """Open the checkpoint given as `--resume PATH`.
 
     Raises:
-        ResumeError: it is the directory above.
+        ResumeError: `path` is a directory of checkpoints rather than a single checkpoint.
     """
     below = committed(path)
     if below:
@@ -120,7 +122,7 @@ def look_asked(path: Path) -> Checkpoint:
 
 
 def refuse_to_mix(config: Config, asked: Checkpoint | None) -> None:
-    """See that no checkpoint of another history would be newer than this run's first."""
+    """Raise `ResumeError` if the checkpoint directory holds other checkpoints at or after the starting step."""
     if config.resume == "auto":
         return
     done = asked.step if asked else 0
@@ -129,30 +131,34 @@ def refuse_to_mix(config: Config, asked: Checkpoint | None) -> None:
     if newer:
         raise ResumeError(
             f"{config.checkpoints} holds checkpoints of a run that went further than step {done}: "
-            f"{', '.join(newer)}; go on with --resume auto, give another --checkpoint-dir, or "
+            f"{', '.join(newer)}; continue that run with --resume auto, use another --checkpoint-dir, or "
             "remove them"
         )
 
 
 def changes(checkpoint: Saved, config: Config) -> list[str]:
-    """Settings that differ from the checkpoint's, for the user.
+    """Return a note that lists the settings that differ from the checkpoint's, or an empty list.
 
     Raises:
-        ResumeError: one that must not.
+        ResumeError: One of the settings in `SAME` has changed.
     """
     before, now = stored_settings(checkpoint), config.lasting()
     changed = {name: f"{name} {before[name]!r} -> {now[name]!r}" for name in now if before[name] != now[name]}
     wrong = [text for name, text in changed.items() if name in SAME]
     if wrong:
         raise ResumeError(
-            f"{checkpoint.path} is of another run: {', '.join(wrong)}; use its settings, or start anew in "
-            "another --checkpoint-dir"
+            f"{checkpoint.path} cannot be resumed with these changes: {', '.join(wrong)}; keep the checkpoint's "
+            "settings, or start a new run in another --checkpoint-dir"
         )
     return [f"changed since the checkpoint: {', '.join(changed.values())}"] if changed else []
 
 
 def execution(config: Config, ranks: int, threads: int, checkpoint: Saved | None) -> Execution:
-    """How to add up gradients: as before the checkpoint, if ranks, device and wishes are the same."""
+    """Return the all-reduce configuration for a run.
+
+    The checkpoint's configuration is reused if the rank count, device and communication settings are unchanged. This
+    keeps the reduction order, so that the run resumes bit for bit.
+    """
     algorithm = "ring" if (config.split or config.shadow) and config.algorithm == AUTO else config.algorithm
     if config.shadow and ranks > 1:
         algorithm = f"{SHADOWED}:{algorithm}"
@@ -161,19 +167,19 @@ def execution(config: Config, ranks: int, threads: int, checkpoint: Saved | None
     if checkpoint is None:
         return fresh
     before, now = stored_settings(checkpoint), config.lasting()
-    wishes = ("algorithm", "segment", "selection", "threads", "bucket_bytes", "split", "precision", "codec", "shadow")
+    relevant = ("algorithm", "segment", "selection", "threads", "bucket_bytes", "split", "precision", "codec", "shadow")
     stored = stored_execution(checkpoint)
     same = (stored.ranks, stored.device) == (ranks, config.device)
-    return stored if same and all(before[name] == now[name] for name in wishes) else fresh
+    return stored if same and all(before[name] == now[name] for name in relevant) else fresh
 
 
 def stored_settings(checkpoint: Saved) -> dict[str, Any]:
-    """The settings of `checkpoint`, with the defaults of those that it does not know."""
+    """Return the settings stored in `checkpoint`, with defaults for those that it lacks."""
     return {**Config().lasting(), **checkpoint.facts["configuration"]}
 
 
 def stored_execution(checkpoint: Saved) -> Execution:
-    """How the gradients were added up before `checkpoint`."""
+    """Return the all-reduce configuration stored in `checkpoint`."""
     stored = checkpoint.facts["execution"]
     plans = tuple((algorithm, segment) for algorithm, segment in stored["plans"])
     return Execution(**{**stored, "topology": tuple(stored["topology"]), "plans": plans})
@@ -191,10 +197,10 @@ def keep_sample_order(data: Dataset, checkpoint: Saved) -> None:
 
 
 def check(trainer: Trainer, checkpoint: Checkpoint | Recovery) -> None:
-    """See that `checkpoint` fits the trainer's model, data and random numbers.
+    """Verify that `checkpoint` matches the trainer's data set, state arrays, run length and sample order.
 
     Raises:
-        ResumeError: saying what does not.
+        ResumeError: The checkpoint does not match. The message names the mismatch.
     """
     facts = checkpoint.facts
     if not migration.was_trained_on(checkpoint, trainer.data):
@@ -209,41 +215,42 @@ def check(trainer: Trainer, checkpoint: Checkpoint | Recovery) -> None:
         for name in ("optimizer", "precision", "policy", "codec"):
             if before[name] != now[name]:
                 raise ResumeError(
-                    f"{checkpoint.path} was trained with {flag(name)} {before[name]}, and not {now[name]}: give that "
-                    "again, or start anew in another --checkpoint-dir"
+                    f"{checkpoint.path} was trained with {flag(name)} {before[name]}, not {now[name]}: keep the "
+                    "original value, or start a new run in another --checkpoint-dir"
                 )
         raise ResumeError(f"{checkpoint.path} holds {stored}, the model needs {shapes}")
     seen = trainer.seen_at(facts)
     if seen > trainer.samples:
         raise ResumeError(
-            f"{checkpoint.path} is {seen} samples along, and --epochs {trainer.config.epochs} ends after "
-            f"{trainer.samples}"
+            f"{checkpoint.path} has already processed {seen} samples, but --epochs {trainer.config.epochs} ends after "
+            f"{trainer.samples}; increase --epochs"
         )
     drawn = trainer.sampler.random_state(seen)
     if drawn != facts["random"]:
         raise ResumeError(
-            f"{checkpoint.path}: the order of the samples would be another than before, {drawn} instead of "
-            f"{facts['random']}; is it another release of NumPy?"
+            f"{checkpoint.path}: the sample order cannot be reproduced (random state {drawn}, expected "
+            f"{facts['random']}); check that the NumPy version is the same"
         )
 
 
 def placement_notes(checkpoint: Saved, used: Execution, found: tuple[int, ...]) -> list[str]:
-    """What differs in the machine, and what that means for the bits.
+    """Return a note if the ranks, device or all-reduce differ from the checkpoint's, which affects reproducibility.
 
     Args:
-        checkpoint: Where the run goes on.
-        used: How the gradients are added up now.
-        found: Node of every rank as it is now.
+        checkpoint: The state that the run resumes from.
+        used: The all-reduce configuration of this launch.
+        found: The node of each rank in this launch.
     """
     before = stored_execution(checkpoint)
+    inexact = "results match up to rounding, not bit for bit"
     if used.ranks != before.ranks:
-        return [f"on {used.ranks} ranks after {before.ranks}: equal to rounding, not bit for bit"]
+        return [f"the number of ranks changed from {before.ranks} to {used.ranks}: {inexact}"]
     if used.device != before.device:
-        return [f"on the device {used.device} after {before.device}: equal to rounding, not bit for bit"]
+        return [f"the device changed from {before.device} to {used.device}: {inexact}"]
     if used != before:
         old, new = asdict(before), asdict(used)
         changed = ", ".join(f"{name} {old[name]} -> {new[name]}" for name in old if old[name] != new[name])
-        return [f"gradients are added up in another order ({changed}): equal to rounding, not bit for bit"]
+        return [f"the gradient reduction order changed ({changed}): {inexact}"]
     if found != before.topology:
-        return [f"nodes of the ranks are {found}, were {before.topology}: adding up in the old order"]
+        return [f"the rank-to-node mapping changed from {before.topology} to {found}: keeping the old reduction order"]
     return []

@@ -1,4 +1,4 @@
-"""Saving in the course of a run: when, and in which order with the log."""
+"""Checkpoint scheduling during training, ordered so that a checkpoint is never ahead of the log."""
 
 from __future__ import annotations
 
@@ -19,45 +19,45 @@ HOUR = 3600.0  # seconds
 
 
 class Saver:
-    """Saves a run's state; its methods but `failed` and `due` are collective.
+    """Saves the state of a training run. All methods except `failed` and `due` are collective.
 
-    Where the last rank is a shadow, it writes checkpoints by itself: it has the state as the others do.
+    With `--shadow`, the last rank holds the same state as the others and writes the checkpoints alone.
 
     Args:
-        run: Trainer, and where to save its state.
-        results: The run's results, on rank 0.
+        run: The trainer and its checkpoint stores.
+        results: The output files on rank 0, and None on other ranks.
     """
 
     def __init__(self, run: Run, results: Results | None) -> None:
         trainer, config = run.trainer, run.trainer.config
         self._shadowed = config.shadow and trainer.comm.size > 1
         self._writes = trainer.comm.rank == trainer.comm.size - 1
-        self._trouble: AgreedError | None = None  # of a shadow, until all hear of it
+        self._trouble: AgreedError | None = None  # the shadow rank's error, until `wait` raises it on all ranks
         self._trainer, self._store, self._copies, self._results = trainer, run.store, run.copies, results
         if self._shadowed and self._writes:
             self._store = open_store(MPI.COMM_SELF, config, run.store.fence)
         self._copied = trainer.done
         self._frequency = Frequency(config.checkpoint_every, config.checkpoint_budget, config.checkpoint_mtbf * HOUR)
         self._frequency.begin(trainer.done)
-        self._since = (trainer.done, time.perf_counter())  # the last save, or the beginning
+        self._since = (trainer.done, time.perf_counter())  # step and time of the last save, or of the launch
 
     @property
     def failed(self) -> bool:
-        """Whether the log, or a checkpoint under way, cannot be written by this rank; `save` then raises why."""
+        """Whether this rank failed to write the log or a checkpoint. The next `save` or `wait` raises the error."""
         return self._store.failed or self._trouble is not None or bool(self._results and self._results.log.failed)
 
     def due(self, finished: bool) -> bool:
-        """Whether to save now; the end of the run is always saved if anything is."""
+        """Return whether a checkpoint is due. The final step is saved if any checkpoint frequency is set."""
         return self._frequency.on and (finished or self._frequency.due(self._trainer.done))
 
     def save(self, last: bool = False) -> None:
-        """Save, after the log, which must not be the older of the two.
+        """Flush the log, then save a checkpoint.
 
         Args:
-            last: Whether the run is about to stop; then only this save counts, not how the one before ended.
+            last: Whether the run is about to stop. A failure of the previous background save is then ignored.
 
         Raises:
-            AgreedError: on all ranks, whatever went wrong on any, now or with the checkpoint before.
+            AgreedError: On all ranks, if this save or the previous one failed on any rank.
         """
         if self._shadowed:
             self._save_by_shadow()
@@ -72,7 +72,7 @@ class Saver:
         self._measure(began)
 
     def _save_by_shadow(self) -> None:
-        """Let the shadow save, which waits for nobody; if it cannot, it asks all to stop."""
+        """Save on the shadow rank without synchronizing. A failure sets `failed`, which stops the run."""
         trainer = self._trainer
         self._frequency.saved(trainer.done)
         if self._writes and trainer.last and not self._trouble:
@@ -84,10 +84,10 @@ class Saver:
                 self._trouble = error
 
     def wait(self) -> None:
-        """Wait until the last save is committed.
+        """Wait until the most recent checkpoint is committed.
 
         Raises:
-            AgreedError: on all ranks, what went wrong on any.
+            AgreedError: On all ranks, if the save failed on any rank.
         """
         if not self._shadowed:
             self._store.wait()
@@ -102,10 +102,10 @@ class Saver:
         on_all(self._trainer.comm, end)
 
     def copy(self, stopping: bool) -> None:
-        """Copy the state to the memory of the nodes, if that is wanted and due, or if it is the last before a stop.
+        """Write in-memory partner copies if they are enabled, and either due or the run is `stopping`.
 
-        Where there is no room, or a node's memory cannot be written, that is said, and the run goes on: it has lost
-        nothing, the copies before are kept, and the next are tried again.
+        A failed copy (for example, out of memory) only produces a note. The previous copies are kept, and the next copy
+        is attempted as scheduled.
         """
         trainer = self._trainer
         due = trainer.config.partner_every and trainer.done >= self._copied + trainer.config.partner_every
@@ -121,13 +121,13 @@ class Saver:
                     self._results.note(f"partner copies of step {trainer.done} failed: {error}")
 
     def _prepare(self) -> None:
-        """See that the state is worth saving, and that the log is not the older of the two."""
+        """Check that the parameters are finite and flush the log, so that the saved state is not ahead of it."""
         results = self._results
-        self._trainer.check_parameters()  # from a diverged state there would be no going on
+        self._trainer.check_parameters()  # a diverged state is useless for resuming
         on_all(self._trainer.comm, lambda: results.log.sync() if results else None)
 
     def _measure(self, began: float) -> None:
-        """Let the frequency know what was measured, by rank 0, as all must choose the same."""
+        """Update the checkpoint interval from rank 0's timings, so that all ranks choose the same interval."""
         now, (step, since) = time.perf_counter(), self._since
         done = self._trainer.done
         self._frequency.saved(done)

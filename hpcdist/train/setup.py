@@ -1,4 +1,4 @@
-"""Everything that must stand before the first step: data, model, plan, the state of a checkpoint, results."""
+"""Start-up of a training run: open the data, build the trainer, restore a checkpoint and open the output files."""
 
 from __future__ import annotations
 
@@ -43,13 +43,14 @@ from hpcdist.train.trainer import Trainer
 from hpcdist.train.validate_data import examine
 from hpcdist.util import interfaces
 
-MADE = {"digits": digits, "teacher": teacher, "text": text}  # data sets by name
+MADE = {"digits": digits, "teacher": teacher, "text": text}  # the built-in data sets
 
 
 def open_data(comm: MPI.Intracomm, config: Config, before: Dataset | None = None) -> Dataset:
-    """Open the data set on every rank, and look at all of it, unless that was done before. Collective.
+    """Open and validate the data set on every rank. Collective over `comm`.
 
-    Rank 0 converts it first if need be.
+    Rank 0 first generates or converts the HDF5 file if necessary. Validation is skipped if `before` is the same data
+    set and has already been validated.
     """
     path = on_root(comm, lambda: _file_of(config.data))
     if config.back_end:
@@ -64,7 +65,7 @@ def open_data(comm: MPI.Intracomm, config: Config, before: Dataset | None = None
 
 
 def _file_of(data: str) -> Path:
-    """The HDF5 file of a data set by name or path; made first where there is none yet."""
+    """Return the HDF5 file for a data set name or path, generating or converting it on first use."""
     if data in MADE:
         return MADE[data].cached()
     return importing.cached(Path(data)) if Path(data).suffix in (".npz", ".csv") else Path(data)
@@ -72,15 +73,15 @@ def _file_of(data: str) -> Path:
 
 @dataclass(frozen=True)
 class Run:
-    """What works together in a run."""
+    """The components of a training run: the trainer, the checkpoint store and the optional partner copies."""
 
     trainer: Trainer
     store: Store
     copies: PartnerCopies | None
-    unlogged: Row | None = None  # of the last step, which a rank that is lost may not have written
+    unlogged: Row | None = None  # the last step's row, which a failed rank 0 may not have logged
 
     def close(self) -> None:
-        """Give back what is MPI's. Collective."""
+        """Release the MPI resources of all components. Collective."""
         self.trainer.close()
         self.store.close()
         if self.copies:
@@ -97,10 +98,10 @@ def started(
     examined: Dataset | None = None,
     memory: Memory | None = None,
 ) -> Iterator[Run]:
-    """A run in its newest state, if it has one. Collective.
+    """Set up a run, restore its newest saved state if it is resuming, and yield it. Collective over `comm`.
 
-    Whether a checkpoint is whole shows only when it is read. One that is not is set aside, and all begins again from
-    the one before.
+    Some corruption is detected only while a checkpoint is read. Such a checkpoint is set aside, and start-up is
+    repeated with the previous one.
     """
     memory = memory or Memory()
     notes = memory.notes
@@ -120,29 +121,29 @@ def started(
             damage = restore(run, start, memory)
             if damage is None:
                 memory.trainer = run.trainer
-                # what earlier starts left in memory may not count any more
+                # Record this launch, so that partner copies of an abandoned history are not used later.
                 on_root(comm, partial(note_start, fence, run.trainer.done))
                 notes += copy_again(run, start)
                 describe(run.trainer, start, console, notes, explain)
                 yield run
-            run.close()  # not in a finally: closing is collective, and an exception may be this rank's alone
+            run.close()  # not in a finally: closing is collective, and only this rank may have raised
         if damage is None:
             return
         notes.append(damage)
 
 
 def unlogged_in(checkpoint: resume.Saved | None) -> Row | None:
-    """Of the last step of a checkpoint that a shadow has written, for which rank 0 may not have been quick enough."""
+    """Return the log row stored in a shadow rank's checkpoint, if any. Rank 0 may have died before logging it."""
     return Row(**checkpoint.facts[LAST]) if checkpoint and LAST in checkpoint.facts else None
 
 
 def open_copies(comm: MPI.Intracomm, config: Config, fence: Fence) -> PartnerCopies | None:
-    """The copies that the settings ask for, if any. Collective."""
+    """Open the in-memory partner copies, or return None if `--partner-every` is 0. Collective."""
     if not config.partner_every:
         return None
     folder, directory = Path(config.partner_dir), config.checkpoints
     before, history = on_root(comm, lambda: history_of(fence, anew=config.resume != AUTO))
-    if before not in ("", history):  # nobody will ask for those again
+    if before not in ("", history):  # copies of an abandoned history will never be read again
         abandoned = PartnerCopies(comm, key_of(directory, before), folder)
         abandoned.forget()
         abandoned.close()
@@ -152,7 +153,7 @@ def open_copies(comm: MPI.Intracomm, config: Config, fence: Fence) -> PartnerCop
 def newest_start(
     comm: MPI.Intracomm, settings: dict[str, Any], start: resume.Start, fence: Fence, copies: PartnerCopies | None
 ) -> resume.Start:
-    """The start, from the copies if what they hold is newer than the newest checkpoint. Collective."""
+    """Return `start`, or a start from the partner copies if they are newer than its checkpoint. Collective."""
     if copies is None:
         return start
     if copies.note:
@@ -162,13 +163,13 @@ def newest_start(
     if found is None or (start.checkpoint and found.step <= start.checkpoint.step):
         return start
     if on_root(comm, lambda: given_up(fence, found.manifest.token, found.step)):
-        start.notes.append(f"partner copies of step {found.step}: a later start went another way; not taken")
+        start.notes.append(f"partner copies of step {found.step} ignored: a later launch resumed from an earlier step")
         return start
     return on_root(comm, lambda: resume.continue_from(settings, found, start.notes))
 
 
 def restore(run: Run, start: resume.Start, memory: Memory) -> str | None:
-    """Bring a run into the state that it starts from; says what is wrong with that, if anything is. Collective."""
+    """Load the starting state into `run`. Return None, or an error message if the state is damaged. Collective."""
     if isinstance(start.checkpoint, Recovery):
         return restore_from_copies(run, start.checkpoint)
     if start.checkpoint:
@@ -180,7 +181,7 @@ def restore(run: Run, start: resume.Start, memory: Memory) -> str | None:
         try:
             migration.read_state(start.checkpoint, run.trainer, arrays, run.store.restore)
         except DamagedCheckpoint as error:
-            # If it was asked for by its path, there is none before it.
+            # A checkpoint that was requested by path has no fallback.
             agree(run.trainer.comm, start.config.resume == AUTO, str(error))
             run.store.put_aside(error)
             return f"{error}; set aside"
@@ -189,7 +190,7 @@ def restore(run: Run, start: resume.Start, memory: Memory) -> str | None:
 
 
 def restore_from_copies(run: Run, recovery: Recovery) -> str | None:
-    """The same, from the memory of the nodes."""
+    """Load the starting state from in-memory partner copies. Return None, or an error message. Collective."""
     assert run.copies
     arrays = run.trainer.state_dict()
     try:
@@ -203,18 +204,21 @@ def restore_from_copies(run: Run, recovery: Recovery) -> str | None:
 
 
 def copy_again(run: Run, start: resume.Start) -> list[str]:
-    """Copy a state that came from the memory of the nodes: where one was lost, some shares are single. Collective."""
+    """Rewrite the partner copies after restoring from them, and return a note if that fails. Collective.
+
+    After a node failure, some shards have only one copy left.
+    """
     if not (run.copies and isinstance(start.checkpoint, Recovery)):
         return []
     try:
         run.copies.save(run.trainer.done, run.trainer.state_dict(), run.trainer.metadata())
-    except AgreedError as error:  # it is no reason to give the state up
+    except AgreedError as error:  # the restored state is still valid
         return [f"partner copies: {error}"]
     return []
 
 
 def open_store(comm: MPI.Intracomm, config: Config, fence: Fence) -> Store:
-    """The checkpoints of the run. Collective."""
+    """Open the run's checkpoint store. Collective over `comm`."""
     return Store(
         comm,
         config.checkpoints,
@@ -229,7 +233,7 @@ def open_store(comm: MPI.Intracomm, config: Config, fence: Fence) -> Store:
 
 
 def prepare(comm: MPI.Intracomm, start: resume.Start, data: Dataset) -> Trainer:
-    """Make the trainer, and see that the checkpoint fits, which is not read yet. Collective."""
+    """Build the trainer and check that the checkpoint matches it, without reading its arrays. Collective."""
     config = start.config
     how = resume.execution(config, comm.size, share(comm), start.checkpoint)
     device = on_all(comm, lambda: by_name(config.device))
@@ -245,30 +249,37 @@ def prepare(comm: MPI.Intracomm, start: resume.Start, data: Dataset) -> Trainer:
     on_all(comm, lambda: trainer.model.check(trainer.test[0]))
     trainer.notes += [*data.notes, *notes]
     checkpoint = start.checkpoint
-    if checkpoint and not isinstance(checkpoint, Living):  # which is of this very run
+    if checkpoint and not isinstance(checkpoint, Living):  # a survivor's state needs no check
         on_all(comm, lambda: resume.check(trainer, checkpoint))
     return trainer
 
 
 def order_of(config: Config) -> Order:
-    """That in which each rank of a pipeline takes the parts of a batch.
+    """Return the pipeline schedule for the configured numbers of stages and micro-batches.
 
     Raises:
-        ValueError: the schedule does not fit.
+        ValueError: The schedule does not support these numbers, or needs two replicas of each stage.
     """
     order = make(config.schedule, config.pp, config.parts)
     if len(order.rank_of) > order.depth:
-        raise ValueError(f"--schedule {order.name} wants two copies of each stage; choose another, such as dualpipev")
+        raise ValueError(
+            f"--schedule {order.name} needs two replicas of each stage, which hpcdist train does not support; "
+            "use another schedule, such as dualpipev"
+        )
     return order
 
 
 def preflight(
     comm: MPI.Intracomm, settings: dict[str, Any], show: Callable[[Trainer, resume.Start], object] | None = None
 ) -> Dataset:
-    """Prepare as for a start, and change nothing: a mistyped start must not end a run that is going well. Collective.
+    """Validate a launch by setting it up without touching the output or checkpoint directory. Collective.
 
-    What is prepared is thrown away, as the other run may write a checkpoint before we take its directory; the data
-    set, closed, is returned, as what was found in it holds. `show` is called with what is prepared, on all ranks.
+    This runs before the checkpoint directory is taken over, so that a mistyped command cannot end a healthy run. The
+    trainer is then discarded, because that run may still write a newer checkpoint. If `show` is given, it is called
+    with the trainer on all ranks.
+
+    Returns:
+        The closed data set, whose validation results can be reused.
     """
     agree_on(comm, settings_of_all(comm, settings))
     start = on_root(comm, lambda: resume.begin(settings))
@@ -283,52 +294,52 @@ def preflight(
 
 
 def settings_of_all(comm: MPI.Intracomm, settings: dict[str, Any]) -> dict[str, Any]:
-    """The settings that any rank was given, by the names of their flags, with this rank's values. Collective."""
+    """Return this rank's value of every setting that any rank was given, keyed by flag. Collective."""
     names = sorted(set().union(*comm.allgather(set(settings))))
     return {flag(name): settings.get(name, "not given") for name in names}
 
 
 def check_folders(config: Config) -> None:
-    """See that results and checkpoints have a folder, or can have one.
+    """Check that the output and checkpoint directories are writable or can be created.
 
     Raises:
-        ValueError: they cannot.
+        ValueError: One of them is not writable.
     """
     for name, folder in (("out", Path(config.out)), ("checkpoint_dir", config.checkpoints)):
         there = next(each for each in (folder.absolute(), *folder.absolute().parents) if each.exists())
         if not (there.is_dir() and os.access(there, os.W_OK | os.X_OK)):
-            raise ValueError(f"{flag(name)}: {there} is no folder in which one can write")
+            raise ValueError(f"{flag(name)}: {there} is not a writable directory")
 
 
 def check_places(config: Config, size: int) -> None:
-    """See that checkpoints can be written and copied as the settings say.
+    """Check the checkpoint and partner-copy settings for a run on `size` ranks.
 
     Raises:
-        ValueError: they cannot.
+        ValueError: The checkpoint options are invalid, or the partner directory does not exist.
     """
     writers = min(config.checkpoint_writers, size)
     check_arguments(config.keep, config.checkpoint_layout, writers, size, config.checkpoint_compression)
     if config.partner_every and not Path(config.partner_dir).is_dir():
-        raise ValueError(f"there is no folder {config.partner_dir} for partner copies; give one with --partner-dir")
+        raise ValueError(f"--partner-dir must be an existing directory on every node, got {config.partner_dir}")
 
 
 def check_planes(back_end: str, paths: dict[str, Path]) -> None:
-    """See that front-end traffic, to the paths of these settings, stays off the back end's interface.
+    """Check that none of `paths` is on a network file system that is reached over the interface `back_end`.
 
     Raises:
-        ValueError: it does not, or that cannot be told.
+        ValueError: The interface does not exist, a path uses it, or the route to a file server is unknown.
     """
     if back_end not in (names := interfaces.names()):
         raise ValueError(f"--back-end: there is no interface {back_end}; choose from {', '.join(names)}")
     for name, path in paths.items():
         server = mount_of(path).server
         if server and (way := interfaces.leading_to(server)) in (back_end, ""):
-            how = f"over {back_end}, the back end" if way else "by an unknown way"
-            raise ValueError(f"{flag(name)} {path} is mounted from {server} {how}; give a path behind the front end")
+            how = f"over the --back-end interface {back_end}" if way else "over an unknown interface"
+            raise ValueError(f"{flag(name)} {path} is mounted from {server} {how}; use a path on the front-end network")
 
 
 def describe(trainer: Trainer, start: resume.Start, console: Console, notes: list[str], explain: bool) -> None:
-    """Say what is about to run, and what there is to know about it. Collective."""
+    """Print a summary of the run that is about to start, followed by notes and warnings. Collective."""
     config, how = trainer.config, trainer.execution
     where = "" if how.device == CPU else f" on {trainer.device.name}, gradients {trainer.plan.path}"
     notes = notes + start.notes + trainer.notes
@@ -355,7 +366,7 @@ def describe(trainer: Trainer, start: resume.Start, console: Console, notes: lis
 
 
 def open_results(run: Run, console: Console) -> Results | None:
-    """The results directory on rank 0, None elsewhere."""
+    """Open the output directory on rank 0. Return None on other ranks."""
     trainer, to_log = run.trainer, run.unlogged
     if trainer.comm.rank:
         return None

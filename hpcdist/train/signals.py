@@ -1,4 +1,4 @@
-"""Being asked to stop: Slurm's --signal and --time, a user's kill, or Ctrl-C."""
+"""Graceful shutdown on signals from Slurm (--signal, --time), `kill` or Ctrl-C."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from typing import Self
 
 from hpcdist.util.signals import handled
 
-STOPPED = 85  # exit code: "checkpointed, run me again", as job scripts expect it
+STOPPED = 85  # exit code that tells job scripts that the run saved a checkpoint and should be restarted
 SIGNALS = (signal.SIGUSR1, signal.SIGTERM, signal.SIGINT)
 
 
 class StopRequest(ExitStack):
-    """While entered, SIGUSR1, SIGTERM and SIGINT only set `requested`; the loop looks at it once a step.
+    """A context manager in which SIGUSR1, SIGTERM and SIGINT set `requested` instead of ending the process.
 
-    A second SIGINT ends it at once.
+    The training loop polls `requested` once per step. A SIGINT after an earlier request raises KeyboardInterrupt.
     """
 
     def __init__(self) -> None:

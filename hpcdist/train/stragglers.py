@@ -1,4 +1,4 @@
-"""Ranks that set the pace of all: in a step they wait for nobody, and the others wait for them."""
+"""Straggler detection. A straggler barely waits for the gradient all-reduce, while the other ranks wait for it."""
 
 from __future__ import annotations
 
@@ -7,40 +7,44 @@ from statistics import median
 
 from mpi4py import MPI
 
-LEAST = 10.0  # seconds that must have passed
-WAITED = 0.25  # share of their time that others wait, at least
-HARDLY = 0.25  # of that share, what a straggler waits at most
+LEAST = 10.0  # minimum measurement window in seconds
+WAITED = 0.25  # minimum median fraction of the step time spent waiting
+HARDLY = 0.25  # a straggler waits at most this fraction of the median
 
 
 class Waits:
-    """How much of its time each rank waits for the others; `remark` is collective."""
+    """Tracks the fraction of time that each rank waits for the gradient all-reduce, to detect stragglers."""
 
     def __init__(self, comm: MPI.Intracomm) -> None:
         self._comm, self._waited, self._seconds = comm, 0.0, 0.0
-        self._said = ""
+        self._reported = ""
 
     def add(self, waited: float, seconds: float) -> None:
-        """A step of so many seconds, in which this rank waited for the sums of all."""
+        """Record a step that took `seconds`, of which this rank spent `waited` seconds waiting for the all-reduce."""
         self._waited, self._seconds = self._waited + waited, self._seconds + seconds
 
     def remark(self) -> str:
-        """Who sets the pace, in words, once; nothing if nobody does or too little time has passed."""
-        told = self._comm.allgather((self._waited, self._seconds, MPI.Get_processor_name()))
-        if min(seconds for _, seconds, _ in told) < LEAST:
+        """Return a message that names the stragglers. Collective.
+
+        The message is empty if there are none, they were just reported, or the measurement window is too short.
+        """
+        timings = self._comm.allgather((self._waited, self._seconds, MPI.Get_processor_name()))
+        if min(seconds for _, seconds, _ in timings) < LEAST:
             return ""
         self._waited = self._seconds = 0.0
-        shares = [waited / seconds for waited, seconds, _ in told]
-        names = [f"rank {rank} on {told[rank][2]}" for rank in stragglers(shares)]
-        said = f"{', '.join(names)}: the others wait for it {100 * median(shares):.0f} % of their time" if names else ""
-        self._said, before = said and ", ".join(names), self._said
-        return said if self._said != before else ""
+        shares = [waited / seconds for waited, seconds, _ in timings]
+        names = [f"rank {rank} on {timings[rank][2]}" for rank in stragglers(shares)]
+        waiting = f"the other ranks spend {100 * median(shares):.0f} % of their time waiting"
+        message = f"straggler detected: {', '.join(names)}; {waiting}" if names else ""
+        self._reported, before = message and ", ".join(names), self._reported
+        return message if self._reported != before else ""
 
 
 def stragglers(shares: Sequence[float]) -> list[int]:
-    """Ranks that hardly wait where most others wait much.
+    """Return the ranks that barely wait although the median rank waits a lot.
 
     Args:
-        shares: Of the time of each rank, in which it waits.
+        shares: The fraction of its time that each rank spends waiting.
     """
     usual = median(shares)
     return [rank for rank, share in enumerate(shares) if usual >= WAITED and share <= HARDLY * usual]

@@ -1,4 +1,4 @@
-"""How many BLAS threads a rank may use, so that the ranks of a node do not fight for its cores."""
+"""Choice of the BLAS thread count, so that the ranks of a node do not oversubscribe its cores."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from hpcdist.mpi.world import node_of
 
 
 def share(comm: MPI.Intracomm) -> int:
-    """Threads per rank: this rank's share of the cores, at most what BLAS would use by itself. Collective.
+    """Return the number of BLAS threads per rank: the smallest share of cores of any rank. Collective over `comm`.
 
-    A core that k ranks of the node may run on counts 1 / k for each of them; so ranks that are bound to cores
-    and ranks that are not both get what is theirs. The smallest share of all ranks is everybody's.
+    A core in the affinity mask of k ranks counts 1/k for each of them, which handles both bound and unbound ranks. The
+    result is at least 1 and at most the BLAS library's current thread count.
     """
     mine = os.sched_getaffinity(0)
     node = node_of(comm)

@@ -1,8 +1,8 @@
-"""One step of synchronous data-parallel training, and the state that it changes.
+"""The synchronous data-parallel training step and its state.
 
-Every rank computes the gradients of its part of the batch, which are added up, bucket by bucket, while the backward
-pass goes on; then every rank takes the same step with the same numbers, so that the parameters stay equal on all ranks,
-bit for bit, without being sent. Split, a rank steps only the parameters that it owns, and all gather them.
+Each rank computes gradients for its shard of the global batch. They are all-reduced in buckets during the backward
+pass. Every rank then applies the same update, so the parameters stay bitwise identical without being sent. With
+`--shard-optimizer`, each rank updates only its own shard of the parameters, and the shards are all-gathered.
 """
 
 from __future__ import annotations
@@ -51,21 +51,22 @@ from hpcdist.train.profile import FORWARD, Profile
 from hpcdist.train.stragglers import Waits
 from hpcdist.transport.mpi import transport_of
 
-LOSS, CORRECT, STOP, SQUARES, SCORES = 0, 1, 2, 3, 4  # what the ranks add up beside their gradients
-CODEC = "codec/"  # begins the names of what codecs keep, in checkpoints
+LOSS, CORRECT, STOP, SQUARES, SCORES = 0, 1, 2, 3, 4  # indices into the all-reduced `scores`, and its length
+CODEC = "codec/"  # prefix of the checkpoint arrays that hold codec state
 
 
 @dataclass(frozen=True)
 class Execution:
-    """How gradients come about. Fixing it fixes the order of all additions, and so every bit of a run.
+    """The execution parameters that fix the order of floating-point operations, and so make a run reproducible.
 
     Attributes:
-        ranks: How many.
-        algorithm: By which gradients are added up, in words.
-        plans: Of each bucket, or of all if there is one: the algorithm, and bytes of a segment, None to have it chosen.
-        topology: The node of each rank.
-        threads: Of each rank.
-        device: On which it computes.
+        ranks: Number of ranks.
+        algorithm: Name of the gradient all-reduce algorithm, or a comma-separated list if the buckets differ.
+        plans: The (algorithm, segment size in bytes) of each bucket, or one entry for all buckets. A segment size of
+            None is chosen automatically.
+        topology: The node of each rank, or None to detect it.
+        threads: Number of BLAS threads per rank.
+        device: The device type, such as "cpu" or "cuda".
     """
 
     ranks: int
@@ -77,21 +78,21 @@ class Execution:
 
 
 class Trainer:
-    """A model in training: `step()` by step.
+    """Trains a model with synchronous data parallelism, one `step()` at a time. Construction is collective.
 
     Args:
-        comm: All ranks that train together.
-        config: The settings.
-        model: What to train.
-        data: Open on every rank.
-        execution: How to add up gradients; its algorithm may be "auto".
-        device: Where this rank computes; by default its processor, in host memory.
+        comm: All training ranks.
+        config: The run's settings.
+        model: The model to train.
+        data: The data set, open on every rank.
+        execution: The all-reduce configuration. Its algorithm may be "auto".
+        device: This rank's compute device. The default is the CPU.
 
     Attributes:
-        done: Steps.
-        last: What the log has of the last one, or is about to have.
-        seen: Samples, over all ranks.
-        notes: What to know of where it runs.
+        done: Number of completed steps.
+        last: The log row of the most recent step.
+        seen: Number of samples processed, summed over all ranks.
+        notes: Start-up messages for the user, such as a fallback from shared memory.
     """
 
     def __init__(
@@ -119,9 +120,11 @@ class Trainer:
         dtype = TYPES[config.precision]
         self.layers = layers_of(model.shapes)
         self._layer = {layer.name: layer for layer in self.layers}
-        self.gradient, self.scores = self._room(execution.algorithm, [(model.size, dtype), (SCORES, np.float64)])
+        self.gradient, self.scores = self._allocate_buffers(
+            execution.algorithm, [(model.size, dtype), (SCORES, np.float64)]
+        )
         self.loss_scale = LossScale(config.loss_scale) if dtype.itemsize < 4 else None
-        # what the model computes with and the optimizer steps along: the same arrays, unless these differ in type
+        # Mixed precision needs half-precision parameters (`low`) and a float32 gradient (`mean`); float32 uses aliases.
         self.low = np.empty_like(self.parameters, dtype=dtype) if self.loss_scale else self.parameters
         self.mean = np.empty_like(self.parameters) if self.loss_scale else self.gradient
         self.reducer = self._reducer(execution)
@@ -129,17 +132,17 @@ class Trainer:
         self.optimizer = OPTIMIZERS[config.optimizer].make(
             self.parameters,
             self.layers,
-            ranges=self.reducer.owned(comm.rank) if self._shared_out else None,
+            ranges=self.reducer.owned(comm.rank) if self._sharded else None,
             weight_decay=config.weight_decay,
             total=self._total,
             **config.momentum_of_optimizer(),
         )
         self._so_far = np.empty_like(self.mean) if config.parts > 1 else None
         self.noise = NoiseScale() if config.profile or config.policy == MEASURED else None
-        self._squares: Any = 0.0  # of the gradient of this rank's samples
-        self._fresh: set[str] = set()  # layers whose parameters are in `low`
-        self._taken = 0  # samples of the step in hand, over all ranks
-        self._factor = 1.0  # of its gradient, for the mean over them
+        self._squares: Any = 0.0  # squared norm of this rank's local gradient
+        self._fresh: set[str] = set()  # layers whose copy in `low` is up to date
+        self._taken = 0  # global batch size of the current step
+        self._factor = 1.0  # converts the summed, loss-scaled gradient to the batch mean
         how = tuple((plan.algorithm, plan.segment_nbytes) for plan in (each.plan for each in self.reducer.sums))
         names = ", ".join(dict.fromkeys(algorithm for algorithm, _ in how))
         self.execution = replace(
@@ -149,22 +152,22 @@ class Trainer:
         self.test = self._read("test", tested[part(len(tested), *self.place)])
 
     def _place(self) -> tuple[int, int]:
-        """Whose part of the samples this rank takes, and of how many; a shadow has none, as it comes after them all."""
+        """Return this rank's batch shard as (index, count). A shadow rank has index == count: an empty shard."""
         return self.comm.rank, self.comm.size - (self.config.shadow and self.comm.size > 1)
 
-    def _room(self, algorithm: str, wanted: Sequence[tuple[int, DTypeLike]]) -> list[Any]:
-        """Memory for what the ranks add up. Collective."""
-        found, apart = room_for(self.comm, self.device, self.config, algorithm, wanted)
-        if apart:
-            self.notes.append(f"gradients are not added up in shared memory: {apart}")
+    def _allocate_buffers(self, algorithm: str, wanted: Sequence[tuple[int, DTypeLike]]) -> list[Any]:
+        """Allocate the all-reduce buffers. Collective."""
+        found, reason = room_for(self.comm, self.device, self.config, algorithm, wanted)
+        if reason:
+            self.notes.append(f"gradients are not reduced in shared memory: {reason}")
         return found
 
     def _reducer(self, execution: Execution) -> Reducer:
-        """How to add up gradients; chosen anew if it was in memory that the ranks cannot share any more. Collective."""
+        """Create the gradient reducer, choosing a new algorithm if shared memory is no longer usable. Collective."""
         config = self.config
-        # A segment was chosen for a network, which another placement of the ranks does not have.
+        # A stored segment size was tuned for the old rank placement, so it is discarded if the placement changed.
         moved = execution.topology not in (None, transport_of(self.comm).topology)
-        sent = self.gradient.itemsize * share_of(config.codec, self.comm.size)  # for each number
+        sent = self.gradient.itemsize * share_of(config.codec, self.comm.size)  # bytes sent per element
         buckets = buckets_of(self.layers, sent, config.bucket_bytes)
         plans = execution.plans if len(execution.plans) in (1, len(buckets)) else execution.plans[:1]
         how = [
@@ -188,7 +191,7 @@ class Trainer:
                 method=method_of(config.codec, config.warmup, config.clip),
             )
             if self.loss_scale:
-                reducer.remember()  # as steps may be left out
+                reducer.remember()  # codec state must be rolled back when a step overflows
             return reducer
         except ArgumentError:
             wished = ((config.algorithm, config.segment_nbytes),)
@@ -198,41 +201,41 @@ class Trainer:
             return self._reducer(fresh)
 
     def _score_plan(self) -> calls.Plan:
-        """How to add up what there is beside gradients. Collective."""
+        """Create the all-reduce plan for `scores`: loss, correct count, stop flag and squared norm. Collective."""
         first = self.plan
         return calls.plan(
             self.comm, self.scores, algorithm=first.algorithm, topology=first.topology, path=self.config.path
         )
 
     def _read(self, split: str, indices: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """Samples where the model computes."""
+        """Read samples and labels and move them to the compute device."""
         x, y = self.data.read(split, indices)
         return self.device.put(x), self.device.put(y)
 
     @property
-    def _shared_out(self) -> bool:
-        """Whether a rank steps only a part of the model."""
+    def _sharded(self) -> bool:
+        """Whether each rank updates only a shard of the parameters."""
         return self.config.split
 
     def _total(self, numbers: np.ndarray) -> np.ndarray:
-        """Numbers of the ranks that own parts of the model, added up."""
-        return calls.allreduce(self.comm, numbers) if self._shared_out else numbers
+        """Sum `numbers` over all ranks if the optimizer is sharded; otherwise return them unchanged."""
+        return calls.allreduce(self.comm, numbers) if self._sharded else numbers
 
-    # --- how far it is ---
+    # --- progress ---
 
     @property
     def plan(self) -> calls.Plan:
-        """That of the first bucket."""
+        """The all-reduce plan of the first gradient bucket."""
         return self.reducer.sums[0].plan
 
     @property
     def samples(self) -> int:
-        """Of the whole run."""
+        """The number of samples that the whole run processes, over all epochs."""
         return self.config.epochs * self.sampler.count
 
     @cached_property
     def total(self) -> int:
-        """Steps of the whole run; at most so many where the batch grows as is measured."""
+        """The number of steps in the whole run. With the noise-scale schedule, this is an upper bound."""
         done, seen = self.done, self.seen
         if self.config.policy not in GROWTHS:
             epoch, place = self.sampler.position(seen)
@@ -247,36 +250,36 @@ class Trainer:
 
     @property
     def sends_messages(self) -> bool:
-        """Whether gradients travel in messages, and not only through memory that ranks share."""
-        apart = not (self.plan.executor == "bounce_buffers" or self.plan.in_shared_memory)
-        return len(set(self.score_plan.topology)) > 1 or (apart and self.comm.size > 1)
+        """Whether the gradient all-reduce sends messages, rather than using only shared memory."""
+        uses_messages = not (self.plan.executor == "bounce_buffers" or self.plan.in_shared_memory)
+        return len(set(self.score_plan.topology)) > 1 or (uses_messages and self.comm.size > 1)
 
-    # --- a step ---
+    # --- training step ---
 
-    def _pace(self, done: int, seen: int) -> StepParams:
-        """Of the step after so many, as far as it is known now."""
+    def _step_params(self, done: int, seen: int) -> StepParams:
+        """Return the learning rate, batch size and momentum after `done` steps and `seen` samples."""
         return self.policy.at(done, seen, self.noise.samples if self.noise else math.nan)
 
     def step(self, stop: bool = False) -> tuple[Row, bool]:
-        """Take one step. Collective.
+        """Run one training step: forward pass, backward pass, gradient all-reduce and update. Collective.
 
         Args:
             stop: Whether this rank was asked to stop.
 
         Returns:
-            The row for the log, and whether any rank was asked to stop.
+            The step's log row, and whether any rank was asked to stop.
 
         Raises:
-            AgreedError: on all ranks, if the loss is no longer a number.
+            AgreedError: On all ranks, if training has diverged.
         """
         began = time.perf_counter()
         if self.profile:
             self.profile.begin()
-        pace = self._pace(self.done, self.seen)
+        pace = self._step_params(self.done, self.seen)
         batch = self.sampler.indices(self.seen, pace.batch)
         self._taken = len(batch)
-        with np.errstate(all="ignore"):  # what comes of it is looked at
-            scale = self.loss_scale.scale / len(batch) if self.loss_scale else 1.0  # half types hold means better
+        with np.errstate(all="ignore"):  # non-finite results are detected below
+            scale = self.loss_scale.scale / len(batch) if self.loss_scale else 1.0  # a mean is less likely to overflow
             self._factor, momentum = 1 / (len(batch) * scale), self._prepare(pace.momentum)
             loss, correct = self._backward(batch[part(len(batch), *self.place)], scale)
             self.scores[LOSS], self.scores[CORRECT], self.scores[STOP] = loss, correct, stop
@@ -317,7 +320,7 @@ class Trainer:
         return row, stops > 0
 
     def _prepare(self, momentum: float | None) -> float | None:
-        """Let codecs make ready for a step; the momentum that is left to the optimizer, None for its own."""
+        """Prepare the codecs for a step, and return the optimizer's momentum (None for its own, 0 under DGC)."""
         own = self.optimizer.momentum if isinstance(self.optimizer, Momentum) else None
         taken = own if momentum is None else momentum
         for each in self.reducer.sums:
@@ -325,11 +328,11 @@ class Trainer:
         return 0.0 if own is not None and self.reducer.sums[0].corrects else momentum
 
     def _span(self, name: str, lane: str = COMPUTES) -> AbstractContextManager[None]:
-        """Note how long the block takes, if anybody wants to know."""
+        """Return a context manager that times its block if profiling is enabled."""
         return self.profile.span(name, lane) if self.profile else nullcontext()
 
     def _backward(self, mine: np.ndarray, scale: float) -> tuple[float, float]:
-        """Compute the gradient of this rank's samples, in several parts if asked to: (sum of losses, right answers)."""
+        """Compute the gradient of the samples `mine` in micro-batches. Return the loss sum and correct count."""
         self._fresh.clear()
         self._squares = 0.0
         loss, correct, parts = 0.0, 0.0, self.config.parts
@@ -348,16 +351,16 @@ class Trainer:
         return loss, correct
 
     def _announce(self, mine: np.ndarray, number: int) -> None:
-        """Say what will be read next: part `number` of this rank's samples, or the first part of the next step."""
+        """Prefetch micro-batch `number` of this step, or the next step's first micro-batch after the last one."""
         parts = self.config.parts
         if number == parts:
             number, seen = 0, self.seen + self._taken
-            batch = self.sampler.indices(seen, self._pace(self.done + 1, seen).batch)
+            batch = self.sampler.indices(seen, self._step_params(self.done + 1, seen).batch)
             mine = batch[part(len(batch), *self.place)]
         self.ahead.announce(mine[part(len(mine), number, parts)])
 
     def _need(self, name: str) -> None:
-        """The parameters of a layer are about to be used."""
+        """Wait for a layer's updated parameters and, in mixed precision, refresh its half-precision copy."""
         self.reducer.need(name)
         if self.loss_scale and name not in self._fresh:
             self._fresh.add(name)
@@ -365,19 +368,19 @@ class Trainer:
             self.low[layer.start : layer.stop] = self.parameters[layer.start : layer.stop]
 
     def _ready(self, name: str) -> None:
-        """The gradient of a layer is there."""
+        """Finish accumulating a layer's gradient and hand it to the reducer."""
         layer = self._layer[name]
         gradient = self.gradient[layer.start : layer.stop]
         if self._so_far is not None:
             gradient += self._so_far[layer.start : layer.stop]
         if self.noise:
             self._squares += np.square(gradient.astype(np.float32, copy=False), dtype=np.float64).sum()
-        if self.config.codec:  # what it keeps from step to step is of means, whatever the batch and the scale
+        if self.config.codec:  # codecs get means, so that their state is independent of batch size and loss scale
             np.multiply(gradient, np.float32(self._factor), out=self.mean[layer.start : layer.stop])
         self.reducer.ready(name)
 
     def _average(self) -> float:
-        """Make the sum over the batch its mean, in float32, no larger than allowed; its norm, if that was looked at."""
+        """Convert the summed gradient to a clipped float32 mean. Return its norm, or NaN if it is not needed."""
         for start, stop in [] if self.config.codec else self.reducer.owned(self.comm.rank):
             if self.loss_scale:
                 self.mean[start:stop] = self.gradient[start:stop]
@@ -391,7 +394,7 @@ class Trainer:
         return norm
 
     def _counts(self, norm: float) -> bool:
-        """Whether a step of a scaled loss is taken, on all ranks alike, as they have the same norm."""
+        """Update the loss scale and return whether to apply the step. All ranks agree, since `norm` is equal."""
         assert self.loss_scale
         try:
             return self.loss_scale.take(math.isfinite(norm))
@@ -399,45 +402,45 @@ class Trainer:
             raise self._diverged(str(error)) from error
 
     def check_parameters(self) -> None:
-        """See that all parameters are numbers. Collective.
+        """Check that all parameters are finite. Collective.
 
         Raises:
-            AgreedError: on all ranks, if they are not.
+            AgreedError: On all ranks, if a parameter is NaN or infinite.
         """
         self.reducer.settle()
         if not self._finite():
             raise self._diverged(f"parameters are not finite after step {self.done}")
 
     def _finite(self) -> bool:
-        """Whether all parameters are numbers, on all ranks alike."""
+        """Return whether all parameters are finite. The result is the same on all ranks."""
         return bool(np.isfinite(self.parameters).all())
 
     @property
     def left_out(self) -> int:
-        """Steps whose gradients overflowed a half type, so that they changed nothing."""
+        """The number of steps that were skipped because their half-precision gradients overflowed."""
         return self.done - int(self.optimizer.steps[0])
 
     def check_progress(self) -> None:
-        """See that any step counted. Collective.
+        """Check that at least one step updated the parameters. Collective.
 
         Raises:
-            AgreedError: on all ranks, if none did.
+            AgreedError: On all ranks, if every step was skipped because of overflow.
         """
         if self.done and self.left_out == self.done:
-            raise self._diverged(f"none of {self.done} steps counted, as all their gradients overflowed")
+            raise self._diverged(f"all {self.done} steps were skipped because their gradients overflowed")
 
     def _diverged(self, what: str) -> AgreedError:
-        """For all ranks at once, as what is checked is the same on all."""
+        """Build the divergence error. All ranks raise it together, because they check the same values."""
         return AgreedError(
             f"{what}: training diverged; lower --learning-rate ({self.policy.rate:g}), raise "
-            f"--warmup ({self.config.warmup} steps), or scale the data to about 1"
+            f"--warmup ({self.config.warmup} steps), or normalize the data"
         )
 
     def evaluate(self) -> tuple[float, float]:
-        """Mean loss and accuracy on the test set, of which every rank takes its part. Collective.
+        """Return the mean loss and the accuracy on the test set, which is sharded across ranks. Collective.
 
         Raises:
-            AgreedError: on all ranks, if the loss is no longer a number.
+            AgreedError: On all ranks, if the loss is not finite.
         """
         self.reducer.settle()
         with np.errstate(all="ignore"):
@@ -449,20 +452,21 @@ class Trainer:
         return loss / self.data.sizes["test"], correct / self.data.sizes["test"]
 
     def _tested(self) -> tuple[Any, Any]:
-        """Sum of the losses, and right answers, of this rank's part of the test set."""
+        """Return the loss sum and the number of correct predictions on this rank's shard of the test set."""
         return self.model.loss(self.parameters, *self.test)
 
-    # --- its state ---
+    # --- checkpoint state ---
 
     def state_dict(self) -> dict[str, np.ndarray]:
-        """The arrays that a checkpoint holds, the same on all ranks: each layer by its name. Collective.
+        """Return the arrays to checkpoint, under names such as `parameters/weight1`. Collective.
 
-        They are where they are, but for what a rank keeps of its own part only: of that they are copies.
+        The values are the same on all ranks. Replicated state is returned as views of the live arrays, and sharded
+        state as gathered copies.
         """
         self.reducer.settle()
         state = {"parameters": self._whole_parameters()}
         state |= {f"optimizer/{name}": values for name, values in self.optimizer.state().items()}
-        if self._shared_out:
+        if self._sharded:
             state |= {f"optimizer/{name}": self._gathered(values) for name, values in self.optimizer.kept.items()}
         if self.noise and self.config.policy == MEASURED:
             state["noise scale"] = self.noise.state
@@ -481,22 +485,22 @@ class Trainer:
     arrays = Renamed("state_dict")
 
     def _whole_parameters(self) -> np.ndarray:
-        """Those of all layers. Collective."""
+        """Return the parameters of the full model. Collective."""
         return self.parameters
 
     def _gathered(self, kept: np.ndarray) -> np.ndarray:
-        """What each rank keeps of its part of the model, as a whole on all ranks. Collective."""
+        """All-gather this rank's shard `kept` into an array that covers the full model. Collective."""
         return reshard(self.comm, kept, self._owners, Layout.replicated(self.model.size, range(self.comm.size)))
 
     @cached_property
     def _owners(self) -> Layout:
-        """Who keeps what of the optimizer's state, where that is shared out."""
+        """The layout of the sharded optimizer state: which rank owns which range."""
         ranks = range(self.comm.size)
         pieces = tuple(Piece(rank, *ends) for rank in ranks for ends in self.reducer.owned(rank))
         return Layout(self.model.size, pieces)
 
     def metadata(self) -> dict[str, Any]:
-        """The rest that a checkpoint holds."""
+        """Return the checkpoint metadata: data position, random state, data digest, settings and `Execution`."""
         epoch, place = self.sampler.position(self.seen)
         return {
             "position": {"epoch": epoch, "samples_in_epoch": place},
@@ -509,17 +513,23 @@ class Trainer:
     facts = Renamed("metadata")
 
     def seen_at(self, facts: Mapping[str, Any]) -> int:
-        """Samples seen before a checkpoint with these facts."""
+        """Return the number of samples processed before the checkpoint whose metadata is `facts`."""
         position = facts["position"]
         return int(position["epoch"] * self.sampler.count + position["samples_in_epoch"])
 
     def load_state_dict(self, step: int, facts: Mapping[str, Any], arrays: Mapping[str, np.ndarray]) -> None:
-        """Go on after so many steps, with arrays that were made by `arrays` and filled from a checkpoint."""
+        """Resume from a checkpoint.
+
+        Args:
+            step: Number of completed steps.
+            facts: The checkpoint's metadata.
+            arrays: The arrays returned by this trainer's `state_dict()`, filled in place from the checkpoint.
+        """
         self.done, self.seen = step, self.seen_at(facts)
         self.__dict__.pop("total", None)
         if self.loss_scale:
             self.loss_scale.go_on()
-        if self._shared_out:
+        if self._sharded:
             for name, values in self.optimizer.kept.items():
                 values[...] = self._mine(arrays, f"optimizer/{name}")
         found = {name.removeprefix(CODEC): values for name, values in arrays.items() if name.startswith(CODEC)}
@@ -528,12 +538,12 @@ class Trainer:
     go_on = Renamed("load_state_dict")
 
     def _mine(self, arrays: Mapping[str, np.ndarray], name: str) -> np.ndarray:
-        """This rank's part of what a checkpoint has of all layers."""
+        """Return this rank's shard of the per-layer checkpoint arrays under the prefix `name`."""
         whole = np.concatenate([arrays[f"{name}/{layer.name}"].reshape(-1) for layer in self.layers])
         return np.concatenate([whole[start:stop] for start, stop in self.reducer.owned(self.comm.rank)])
 
     def close(self) -> None:
-        """Close the plans, and give shared memory back. Collective."""
+        """Close the prefetcher, the plans and the model, and release shared memory. Collective."""
         self.ahead.close()
         shared = self.plan.in_shared_memory
         self.score_plan.close()

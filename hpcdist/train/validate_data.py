@@ -1,4 +1,4 @@
-"""Looking at all of a data set before the first step: each rank a share, and all see the same."""
+"""Distributed validation of the whole data set before the first training step."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from hpcdist.mpi.collective_errors import agree_on, on_all
 
 
 def examine(comm: MPI.Intracomm, data: Dataset, before: Dataset | None = None) -> None:
-    """Look at every sample and label once; collective.
+    """Validate every sample and label, and check that all ranks see the same data. Collective over `comm`.
 
-    Ranks that have opened the same file share it out. Those that have copies of their own, as on local disks, look at
-    these, and all compare what they have found.
+    Ranks that opened the same file split the work. Separate copies, such as on node-local disks, are each validated,
+    and their digests are compared.
 
     Args:
         comm: All ranks.
-        data: Open on each.
-        before: What was examined before; if the files are still the same, nothing is read again.
+        data: The data set, open on every rank.
+        before: A data set that was already validated. If the files are unchanged, its results are reused.
 
     Raises:
-        AgreedError: On all ranks, if there is something that cannot be learnt from, or if not all see the same.
+        AgreedError: On all ranks, if a sample or label is invalid, or the data differs between ranks.
     """
     agree_on(comm, {"the data set": data.form})
     known = before.found if before and before.identity == data.identity else ()
@@ -32,7 +32,7 @@ def examine(comm: MPI.Intracomm, data: Dataset, before: Dataset | None = None) -
 
 
 def _share(comm: MPI.Intracomm, data: Dataset) -> Sequence[Found]:
-    """What all ranks with this file have found together, by block."""
+    """Scan the data set's blocks, split among the ranks that opened the same file, and return all results."""
     owners = comm.allgather(data.identity)
     together = [rank for rank, identity in enumerate(owners) if identity == data.identity]
     blocks = data.blocks()

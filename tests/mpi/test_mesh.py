@@ -98,14 +98,17 @@ def test_a_checkpoint_holds_all_layers_by_name(shared: Path) -> None:
 @pytest.mark.parametrize(
     ("settings", "says"),
     [
-        ({"pp": SIZE + 1}, f"--dp 1 x --pp {SIZE + 1} x --ep 1 are {SIZE + 1} ranks, and there are {SIZE}"),
-        ({"pp": SIZE, "dp": 2}, f"--dp 2 x --pp {SIZE} x --ep 1 are {2 * SIZE} ranks"),
+        (
+            {"pp": SIZE + 1},
+            f"--dp 1 x --pp {SIZE + 1} x --ep 1 requires {SIZE + 1} ranks, but the world size is {SIZE}",
+        ),
+        ({"pp": SIZE, "dp": 2}, f"--dp 2 x --pp {SIZE} x --ep 1 requires {2 * SIZE} ranks"),
         ({"pp": SIZE, "model": "softmax"}, f"1 layers with parameters are too few for {SIZE} stages"),
         ({"pp": SIZE, "schedule": "dualpipe", "accumulate": 8}, "dualpipe"),
         ({"pp": SIZE, "schedule": "1f2b"}, "schedule must be one of gpipe"),
-        ({"ep": SIZE}, "ep must be at least 1, and 1 without moe"),
-        ({"model": "moe", "split": True}, "split must be off"),
-        ({"model": "moe", "top_k": 9}, "top_k must be from 1 to 8, all experts, got 9"),
+        ({"ep": SIZE}, f"--ep {SIZE} requires --model moe, got --model mlp"),
+        ({"model": "moe", "split": True}, "--shard-optimizer cannot be combined with --model moe"),
+        ({"model": "moe", "top_k": 9}, r"top_k must be between 1 and --experts \(8\), got 9"),
     ],
     ids=str,
 )
@@ -128,7 +131,7 @@ def test_a_profile_shows_the_passes_of_all_stages(shared: Path) -> None:
 def test_where_its_model_is_is_said(shared: Path) -> None:
     said = io.StringIO()
     train(shared, pp=SIZE, epochs=1, model="transformer", console=Console(file=said, width=500))
-    assert (f"in {SIZE} stages" in said.getvalue()) == (COMM.rank == 0)
+    assert (f"x {SIZE} pipeline stages" in said.getvalue()) == (COMM.rank == 0)
 
 
 def test_neighbours_share_experts_then_come_stages_then_copies() -> None:

@@ -123,7 +123,7 @@ def test_a_profile_says_where_the_time_went(shared: Path) -> None:
         (shared / "profile.json").mkdir()
     COMM.Barrier()
     train(shared, console=Console(file=said, width=500), epochs=1, profile=True)  # which is not lost for that
-    assert ("there is no profile: " in said.getvalue()) == (COMM.rank == 0)
+    assert ("could not write the profile: " in said.getvalue()) == (COMM.rank == 0)
 
 
 def test_the_same_run_gives_the_same_bits(shared: Path) -> None:
@@ -166,7 +166,7 @@ def test_what_cannot_be_judged_is_refused_by_all(shared: Path) -> None:
     COMM.Barrier()
     with pytest.raises(AgreedError, match=r"the checkpoint has layers .*; samples \[5\] in 3 classes, as in"):
         evaluate._evaluate(shared / "checkpoints", str(other), COMM)
-    with pytest.raises(AgreedError, match="is no checkpoint"):
+    with pytest.raises(AgreedError, match="is not a checkpoint"):
         evaluate._evaluate(shared / "nothing", None, COMM)
 
 
@@ -178,14 +178,14 @@ def test_data_that_changed_since_are_not_judged_unsaid(shared: Path) -> None:
         COMM.Barrier()
         if number == 0:
             train(shared, data=str(data), batch=9, epochs=1, checkpoint_every=8)
-    with pytest.raises(AgreedError, match=r"mine\.npz is not what it was when .*give --data"):
+    with pytest.raises(AgreedError, match=r"mine\.npz has changed since .*pass --data"):
         evaluate._evaluate(shared / "checkpoints", None, COMM)
     assert evaluate._evaluate(shared / "checkpoints", str(data), COMM)[0] == 0
     COMM.Barrier()
     if COMM.rank == 0:
         data.unlink()
     COMM.Barrier()
-    with pytest.raises(AgreedError, match=r"mine\.npz, which is not there from here; say where with --data"):
+    with pytest.raises(AgreedError, match=r"mine\.npz, which was not found; pass its location with --data"):
         evaluate._evaluate(shared / "checkpoints", None, COMM)
 
 
@@ -195,7 +195,7 @@ def test_a_start_that_cannot_write_its_results_ends_no_other_run(shared: Path) -
     if COMM.rank == 0:
         (shared / "file").touch()
     COMM.Barrier()
-    with pytest.raises(AgreedError, match=r"--out: .*file is no folder in which one can write"):
+    with pytest.raises(AgreedError, match=r"--out: .*file is not a writable directory"):
         train(shared / "file", checkpoint_dir=str(shared / "live" / "checkpoints"), resume="auto")
     assert (shared / "live" / "checkpoints" / OWNER).read_bytes() == owner
 
@@ -205,15 +205,15 @@ def test_settings_are_checked_with_those_of_the_checkpoint(shared: Path) -> None
     die_after(4, shared, checkpoint_every=4, **half)
     console = Console(file=io.StringIO(), width=500)
     settings = {"out": str(shared), "resume": "auto", "loss_scale": 128.0, "largest_batch": 30}
-    dry_run.dry_run(COMM, settings, {}, console)
-    with pytest.raises(AgreedError, match="was trained with --optimizer momentum, and not adam: give that again"):
-        dry_run.dry_run(COMM, {**settings, "optimizer": "adam"}, {}, console)
-    with pytest.raises(AgreedError, match="was trained with --policy cosine, and not noise-scale: give that again"):
-        dry_run.dry_run(COMM, {**settings, "policy": "noise-scale"}, {}, console)
+    dry_run.report_dry_run(COMM, settings, {}, console)
+    with pytest.raises(AgreedError, match="was trained with --optimizer momentum, not adam: keep the original value"):
+        dry_run.report_dry_run(COMM, {**settings, "optimizer": "adam"}, {}, console)
+    with pytest.raises(AgreedError, match="was trained with --lr-schedule cosine, not noise-scale: keep the original"):
+        dry_run.report_dry_run(COMM, {**settings, "policy": "noise-scale"}, {}, console)
 
 
 def test_a_run_in_which_no_step_counted_fails(shared: Path) -> None:
-    with pytest.raises(AgreedError, match="none of 15 steps counted, as all their gradients overflowed"):
+    with pytest.raises(AgreedError, match="all 15 steps were skipped because their gradients overflowed"):
         train(shared, epochs=1, precision="float16", loss_scale=1e30)
 
 
@@ -234,7 +234,7 @@ def test_a_dry_run_says_what_it_would_be_and_starts_nothing(shared: Path) -> Non
     before = sorted(path.name for path in shared.rglob("*"))
     settings = {"out": str(shared), "resume": "auto", "epochs": 3}
     console = Console(file=io.StringIO(), width=200)
-    dry_run.dry_run(COMM, settings, {**dict.fromkeys(settings, "given"), "epochs": "my.toml"}, console)
+    dry_run.report_dry_run(COMM, settings, {**dict.fromkeys(settings, "given"), "epochs": "my.toml"}, console)
     lines = console.file.getvalue().splitlines()  # type: ignore[attr-defined]
     assert sorted(path.name for path in shared.rglob("*")) == before
     if COMM.rank:
@@ -282,6 +282,7 @@ def test_resuming_uses_the_stored_algorithm_instead_of_choosing_again(shared: Pa
     chosen = json.loads((shared / "summary.json").read_text())["execution"]
     path = committed(shared / "checkpoints")[0]
     stored = inspect(path).facts["execution"]
+    assert chosen.pop("segment_nbytes") == stored["plans"][0][1]  # only the summary has this key
     assert {**stored, "threads": 0} == {**chosen, "threads": 0}
     assert stored["algorithm"] in (*ALLREDUCE, SHARED)
     assert len(stored["topology"]) == COMM.size
@@ -346,7 +347,7 @@ def test_what_was_shared_before_the_room_ended_is_given_back(
     comm = COMM.Dup()
     trainer = make_trainer(data, comm)
     assert trainer.plan.algorithm in ALLREDUCE
-    assert trainer.notes == ["gradients are not added up in shared memory: no room"]
+    assert trainer.notes == ["gradients are not reduced in shared memory: no room"]
     assert transport_of(comm).home.windows == []
     trainer.close()
     with pytest.raises(AgreedError, match="no room"):
@@ -367,9 +368,9 @@ def test_without_room_to_share_messages_are_sent_and_that_is_said(
     assert [row.loss for row in rows(shared / "next")] == pytest.approx([row.loss for row in whole[10:]], rel=2e-5)
     if COMM.rank == 0:
         said = capsys.readouterr().out
-        assert "note: gradients are not added up in shared memory: " in said
+        assert "note: gradients are not reduced in shared memory: " in said
         assert "of shared memory, but" in said
-        assert f"gradients are added up in another order (algorithm {SHARED} -> " in said
+        assert f"the gradient reduction order changed (algorithm {SHARED} -> " in said
     with pytest.raises(AgreedError, match="of shared memory, but"):
         train(shared / "asked", algorithm=SHARED)
 
@@ -444,9 +445,9 @@ def test_ranks_that_share_a_gpu_are_named(monkeypatch: pytest.MonkeyPatch, seen:
         assert machine.sharing(COMM, gpu) == []
     elif len(seen) == 1:
         assert len(machine.sharing(COMM, gpu)) == 1
-        assert "share GPU gpu 0, of 1 for" in machine.sharing(COMM, gpu)[0]
+        assert "share GPU gpu 0 (1 visible for" in machine.sharing(COMM, gpu)[0]
     else:
-        with pytest.raises(AgreedError, match=f"share GPU gpu 0, of {COMM.size} for {COMM.size} ranks"):
+        with pytest.raises(AgreedError, match=rf"share GPU gpu 0 \({COMM.size} visible for {COMM.size} ranks\)"):
             machine.sharing(COMM, gpu)
     assert machine.sharing(COMM, Host()) == []
 
@@ -472,7 +473,7 @@ def test_a_new_run_does_not_mix_with_an_old_one(shared: Path) -> None:
         train(shared)
     with pytest.raises(AgreedError, match="seed 5 -> 6"):
         train(shared, resume="auto", seed=6)
-    with pytest.raises(AgreedError, match="is 2876 samples along, and --epochs 1 ends after 1438"):
+    with pytest.raises(AgreedError, match="has already processed 2876 samples, but --epochs 1 ends after 1438"):
         train(shared, resume="auto", epochs=1)
     with pytest.raises(AgreedError, match="went further than step 10"):
         train(shared, resume=str(shared / "checkpoints" / "step-00000010"))
@@ -526,7 +527,7 @@ def test_a_checkpoint_that_turns_out_to_be_damaged_is_set_aside_for_the_one_befo
     assert len(list(directory.glob("step-00000030.damaged-*"))) == 1
     if COMM.rank == 0:
         said = capsys.readouterr().out
-        assert "does not fit its digest" in said
+        assert "checksum mismatch" in said
         assert "resumed from" in said
         assert "after 20 of 30 steps" in said
 
@@ -537,7 +538,7 @@ def test_a_damaged_checkpoint_that_was_asked_for_is_an_error(shared: Path) -> No
     if COMM.rank == 0:
         flip_a_parameter(path)
     COMM.Barrier()
-    with pytest.raises(AgreedError, match=r"step-00000010: .*does not fit its digest"):
+    with pytest.raises(AgreedError, match=r"step-00000010: .*checksum mismatch"):
         train(shared / "next", resume=str(path))
     assert path.exists()
 
@@ -882,7 +883,7 @@ def test_a_run_that_has_learnt_nothing_says_so(shared: Path) -> None:
     train(shared / "run", data=path, warmup=0, policy="constant", learning_rate=30.0, console=Console(file=said))
     if COMM.rank == 0:
         (note,) = json.loads((shared / "run" / "summary.json").read_text())["notes"]
-        assert "guessing gives 1.39: nothing was learnt; is --learning-rate 30 too large" in note
+        assert "guessing gives 1.39: the model did not learn; lower --learning-rate (30)" in note
 
 
 def test_a_figure_that_cannot_be_drawn_costs_no_result(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""`hpcdist train --preset`: ranks that serve the parameters, ranks that learn, and who waits for whom is a setting."""
+"""The driver of `hpcdist train --preset`: asynchronous training with parameter servers and workers."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ T = TypeVar("T")
 
 
 class RemoteRecorder:
-    """What servers but the first have for a keeper: that of the first."""
+    """The recorder of every server except rank 0. It forwards messages to the `RunRecorder` on rank 0."""
 
     complete = True
 
@@ -53,21 +53,21 @@ class RemoteRecorder:
         self._send = send
 
     def take(self, message: Line | Snapshot) -> None:
-        """See `asynchrony.server.RunRecorder`."""
+        """Forward a decision-log line or a parameter snapshot to rank 0."""
         self._send(0, message)
 
     def learnt(self, part: int, updates: object) -> None:
-        """See `asynchrony.server.RunRecorder`; the first part, which stands for all, is the first server's."""
+        """Do nothing: training metrics come only from partition 0, which rank 0 owns."""
 
 
 class RetryGroup:
-    """All ranks, of which some may die where MPI lets the others go on."""
+    """Runs collective operations on all ranks and, under `hpcdist run --survive`, retries them after a failure."""
 
     def __init__(self, comm: MPI.Intracomm) -> None:
         self._comm, self._world = comm, Resilient(comm) if survives() else None
 
     def together(self, work: Callable[[MPI.Intracomm], T]) -> T:
-        """Do something collective, again if ranks are lost meanwhile; what it returns."""
+        """Return `work(comm)`, calling it again on the surviving ranks if a rank fails meanwhile. Collective."""
         if self._world is None:
             return work(self._comm)
         world, found = self._world, list[T]()
@@ -81,7 +81,7 @@ class RetryGroup:
 
 @dataclass
 class RankContext:
-    """What one rank has in a run."""
+    """One rank's state in an asynchronous run. Only rank 0 has a recorder (`keeper`)."""
 
     config: Config
     data: Dataset
@@ -91,10 +91,10 @@ class RankContext:
     keeper: RunRecorder | None
 
     def live(self, stop: StopRequest) -> None:
-        """Do its part until the run is complete, or a rank was asked to stop."""
+        """Run this rank's server or worker event loop until training completes or any rank is asked to stop."""
         asked = False
 
-        def look() -> None:
+        def poll_stop() -> None:
             nonlocal asked
             if not asked and (stop.requested or (self.keeper and self.keeper.trouble)):
                 asked = True
@@ -102,10 +102,14 @@ class RankContext:
                     self.messenger.send(rank, Stop())
 
         with threadpool_limits(self.threads, "blas"):
-            live(self.role, self.messenger, look)
+            live(self.role, self.messenger, poll_stop)
 
     def end(self, troubles: list[str], nbytes: int, traffic: dict[str, Any]) -> Outcome | str | None:
-        """Write the last results, on the first server; how the run ended, or why it failed."""
+        """Close this rank's files and, on rank 0, write the final results.
+
+        Returns:
+            On rank 0, the outcome or an error message. None on other ranks.
+        """
         try:
             if not self.keeper:
                 return None
@@ -127,28 +131,31 @@ def train(
     stop: StopRequest | None = None,
     delays: Delays | None = None,
 ) -> Outcome:
-    """Train with a preset on all ranks of `comm`. Collective; see `loop.train`.
+    """Train a model asynchronously, using the synchronization preset in `settings`. Collective over `comm`.
 
     Args:
-        comm: All ranks.
-        settings: Fields of `Config` that are not to have their defaults; the same on all ranks.
-        console: Where the first rank reports.
-        stop: Asks to stop after a checkpoint; by default nothing does.
-        delays: What the workers of this rank wait for besides.
+        comm: All ranks: servers, workers and spares.
+        settings: The `Config` fields to override. They must be the same on all ranks.
+        console: The console that rank 0 reports progress to. By default nothing is printed.
+        stop: When this is set on any rank, the run saves a checkpoint and stops.
+        delays: Artificial delays for this rank's workers, used by benchmarks and tests.
+
+    Returns:
+        The number of steps taken and, if the run completed, its test loss and accuracy.
 
     Raises:
-        AgreedError: on all ranks that are left, whatever went wrong on any.
+        AgreedError: On all surviving ranks, if the run fails on any rank.
     """
     team, traffic = RetryGroup(comm), interfaces.traffic()
-    party = team.together(lambda comm: prepare(comm, settings, console or Console(quiet=True), delays or Delays()))
-    party.live(stop or StopRequest())
-    own = party.role.trouble or (party.keeper.trouble if party.keeper else ""), party.messenger.nbytes
-    told = team.together(lambda comm: comm.allgather(own))
-    troubles = [trouble for trouble, _ in told if trouble]
-    ending = party.end(troubles, sum(nbytes for _, nbytes in told), interfaces.since(traffic))
+    context = team.together(lambda comm: prepare(comm, settings, console or Console(quiet=True), delays or Delays()))
+    context.live(stop or StopRequest())
+    own = context.role.trouble or (context.keeper.trouble if context.keeper else ""), context.messenger.nbytes
+    reports = team.together(lambda comm: comm.allgather(own))
+    troubles = [trouble for trouble, _ in reports if trouble]
+    ending = context.end(troubles, sum(nbytes for _, nbytes in reports), interfaces.since(traffic))
     endings = team.together(lambda comm: comm.allgather(ending))
     found = next(
-        (each for each in endings if each), troubles[0] if troubles else "rank 0, which kept the results, is lost"
+        (each for each in endings if each), troubles[0] if troubles else "rank 0, which records the results, has failed"
     )
     if isinstance(found, str):
         raise AgreedError(found)
@@ -156,11 +163,11 @@ def train(
 
 
 def prepare(comm: MPI.Intracomm, settings: dict[str, Any], console: Console, delays: Delays) -> RankContext:
-    """Make all that a rank needs. Collective."""
+    """Open the data, restore any checkpoint, and create this rank's server or workers. Collective over `comm`."""
     begun = on_root(comm, lambda: begin(settings))
-    on_all(comm, lambda: RoleAssignment.of(begun.config, comm.size))  # before anything is changed on the disk
+    on_all(comm, lambda: RoleAssignment.of(begun.config, comm.size))  # validate before modifying any files
     if begun.config.spares and not survives():
-        raise ArgumentError("spare ranks are of use only where a job outlives others: hpcdist run --survive")
+        raise ArgumentError("--spares requires a fault-tolerant job; launch it with hpcdist run --survive")
     with open_data(comm, begun.config) as examined:
         fence = on_root(comm, lambda: claim(begun.config.checkpoints))
     start = on_root(comm, lambda: begin(settings, fence))
@@ -172,27 +179,27 @@ def prepare(comm: MPI.Intracomm, settings: dict[str, Any], console: Console, del
     threads = start.record.heads[0]["threads"] if start.record else config.threads or share(comm)
     first = max(Record(log.splitlines()).ranks, default=-1) + 1 if log else 0
     cast = RoleAssignment.of(config, comm.size, comm.bcast(first))
-    if start.record:  # whose workers share out the samples, on any number of ranks
+    if start.record:  # a replay keeps the recorded worker count, which determines the data shards
         cast = replace(cast, workers=len(start.record.heads[0]["ranks"]))
     model = on_all(comm, lambda: model_for(config, data.sample_shape, data.classes))
-    transport_of(comm)  # so that ranks can ask each other who keeps them waiting
+    transport_of(comm)  # lets the watchdog ask other ranks which one is causing a stall
     messenger = MpiMessenger(comm)
-    making = RoleFactory(cast, config, model, data, messenger.send, start.record, delays)
+    factory = RoleFactory(cast, config, model, data, messenger.send, start.record, delays)
     if not serves:
-        crew = on_all(comm, lambda: making.crew(comm.rank))
+        crew = on_all(comm, lambda: factory.crew(comm.rank))
         return RankContext(config, data, crew, messenger, threads, None)
 
     def serve() -> RankContext:
         merges = start.checkpoint.facts[MERGES] if start.checkpoint else []
-        keeper = None if comm.rank else _keeper(making, start, fence, threads, console, merges, log)
-        server = making.server(comm.rank, keeper or RemoteRecorder(messenger.send), arrays, merges)
+        keeper = None if comm.rank else _make_recorder(factory, start, fence, threads, console, merges, log)
+        server = factory.server(comm.rank, keeper or RemoteRecorder(messenger.send), arrays, merges)
         return RankContext(config, data, server, messenger, threads, keeper)
 
     return on_all(comm, serve)
 
 
 def report_dry_run(comm: MPI.Intracomm, settings: dict[str, Any], console: Console) -> None:
-    """Say what a run would be, and start nothing. Collective."""
+    """Print the roles and settings of an asynchronous run without training. Collective over `comm`."""
     start = on_root(comm, lambda: begin(settings))
     with open_data(comm, start.config) as data:
         threads = start.config.threads or share(comm)
@@ -208,8 +215,8 @@ def report_dry_run(comm: MPI.Intracomm, settings: dict[str, Any], console: Conso
         on_root(comm, describe)
 
 
-def _keeper(
-    making: RoleFactory,
+def _make_recorder(
+    factory: RoleFactory,
     start: Start,
     fence: Fence,
     threads: int,
@@ -217,9 +224,9 @@ def _keeper(
     merges: Sequence[Sequence[int]],
     log: str,
 ) -> RunRecorder:
-    """What the first server keeps, after it has said what is about to run."""
-    config, cast, count = making.config, making.cast, making.data.sizes["train"]
-    _describe(making, start, console, threads)
+    """Print the run's description and create the recorder for rank 0."""
+    config, cast, count = factory.config, factory.cast, factory.data.sizes["train"]
+    _describe(factory, start, console, threads)
     seen = min((each[1] for each in merges), default=0)
     steps = -(-config.epochs * count // config.batch)
     results = Results(config, fence, console, seen // config.batch, steps, config.epochs * count - seen)
@@ -228,27 +235,27 @@ def _keeper(
         "rules": str(config.waits),
         "settings": config.lasting(),
         "threads": threads,
-        "data": making.data.digest,
+        "data": factory.data.digest,
         "ranks": start.record.ranks if start.record else cast.ranks,
     }
     execution = Execution(cast.size, config.preset, (), (), threads)
     log += json.dumps(head) + "\n"
-    return RunRecorder(config, making.model, making.data, execution, results, store, len(making.parts), seen, log)
+    return RunRecorder(config, factory.model, factory.data, execution, results, store, len(factory.parts), seen, log)
 
 
-def _describe(making: RoleFactory, start: Start, console: Console, threads: int) -> None:
-    """Say what is about to run, who waits for whom, and whose death ends it."""
-    config, cast, count = making.config, making.cast, making.data.sizes["train"]
+def _describe(factory: RoleFactory, start: Start, console: Console, threads: int) -> None:
+    """Print the run's size, its synchronization rules and which rank failures it tolerates."""
+    config, cast, count = factory.config, factory.cast, factory.data.sizes["train"]
     steps = -(-config.epochs * count // config.batch)
     servers = naming(range(cast.servers))
-    notes = [*start.notes, *making.data.notes, *doubts(config, steps, count)]
+    notes = [*start.notes, *factory.data.notes, *doubts(config, steps, count)]
     notes.append(
-        f"{servers} {'serves' if cast.servers == 1 else 'serve'} the parameters, without which no other goes on; "
-        + ("others may die" if survives() else "with hpcdist run --survive others may die")
+        f"{servers} {'serves' if cast.servers == 1 else 'serve'} the parameters, and a server failure ends the run; "
+        + ("worker failures are tolerated" if survives() else "use hpcdist run --survive to tolerate worker failures")
     )
-    spared = f", {cast.spares} spared" if cast.spares else ""
+    spared = f", {cast.spares} spare" if cast.spares else ""
     lines = [
-        f"{config.model} of {making.model.size} parameters on {config.data}: {steps} steps of {config.batch} samples "
+        f"{config.model} of {factory.model.size} parameters on {config.data}: {steps} steps of {config.batch} samples "
         f"by {config.optimizer}, {cast.workers} workers on {len(cast.busy)} ranks of {threads} threads{spared}",
         f"{config.preset}: {config.waits}",
         *(f"note: {note}" for note in notes),

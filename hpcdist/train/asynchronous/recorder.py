@@ -1,4 +1,4 @@
-"""What the first server keeps of a run whose ranks do not step together: log, decisions, tests, checkpoints."""
+"""The output of an asynchronous run, written by rank 0: training log, decision log, evaluation and checkpoints."""
 
 from __future__ import annotations
 
@@ -29,27 +29,29 @@ from hpcdist.train.results import Results
 from hpcdist.train.trainer import Execution
 
 DECISIONS = "decisions.jsonl"
-LINES, MERGES = "decisions", "merges"  # in checkpoints: the log; version and samples of each part
+LINES, MERGES = "decisions", "merges"  # checkpoint keys: decision log; (version, samples) of each partition
 
 
 class RunRecorder:
-    """See `asynchrony.server.Recorder`. It raises nothing: what goes wrong is its `trouble`.
+    """Logs, evaluates and checkpoints an asynchronous run on rank 0. Implements `asynchrony.server.Recorder`.
+
+    The server callbacks do not raise. They store errors in `trouble` instead.
 
     Args:
-        config: The settings.
-        model: Whose parameters they are.
-        data: Open.
-        execution: How it runs.
-        results: Where to log.
-        store: Of checkpoints, of this rank alone.
-        parts: How many parts the parameters have.
-        seen: Samples merged before this start.
-        text: The log of decisions before it, and the line that begins it.
+        config: The run's settings.
+        model: The model being trained.
+        data: The open data set.
+        execution: The rank and thread counts, which are stored in checkpoints and the summary.
+        results: The output directory.
+        store: A checkpoint store that only this rank writes to.
+        parts: Number of parameter partitions.
+        seen: Number of samples merged before this launch.
+        text: The decision log of earlier launches, followed by this launch's header line.
 
     Attributes:
-        parts: What there is of each.
-        trouble: Why the run should end.
-        tested: Loss and accuracy on the test set, when last looked at.
+        parts: The latest snapshot of each partition.
+        trouble: The error that should end the run, or "".
+        tested: The test loss and accuracy of the latest evaluation.
     """
 
     def __init__(
@@ -73,20 +75,20 @@ class RunRecorder:
         self._file.write(text)
         self._lines = [text]
         self._row: Row | None = None  # not logged yet
-        self._sums = np.zeros(3)  # samples, losses and right answers since the last row
+        self._sums = np.zeros(3)  # samples, loss sum and correct predictions since the last row
         self._since, self._seen, self._tested, self._saved = time.perf_counter(), seen, seen, seen
 
-    # --- what servers say ---
+    # --- server callbacks ---
 
     def take(self, message: Line | Snapshot) -> None:
-        """See `asynchrony.server.Recorder`."""
+        """Append a line to the decision log, or store a snapshot and evaluate or checkpoint if due."""
         try:
             if isinstance(message, Line):
                 self._write(message.text)
             else:
                 self.parts[message.part] = message
                 if len(self.parts) == self._count:
-                    self._look()
+                    self._evaluate_and_save()
         except (OSError, AgreedError) as error:
             self.trouble = self.trouble or str(error)
 
@@ -95,7 +97,7 @@ class RunRecorder:
         self._file.write(text + "\n")
 
     def learnt(self, part: int, updates: Sequence[Update]) -> None:
-        """See `asynchrony.server.Recorder`: the first part stands for all."""
+        """Accumulate the training metrics of merged updates. Only partition 0 counts, to avoid double counting."""
         if part:
             return
         self._sums += np.sum([(update.samples, update.loss, update.correct) for update in updates], axis=0)
@@ -118,25 +120,25 @@ class RunRecorder:
         return Row(self.step, epoch, loss / samples, correct / samples, rate, int(samples), seconds)
 
     def _log(self) -> None:
-        """Log the row that waited for a test that may come with it."""
+        """Write the pending row, which was held back in case test results had to be added to it."""
         if self._row:
             self._results.add(self._row)
         self._row = None
 
     @property
     def step(self) -> int:
-        """Whole batches that were merged."""
+        """The number of full global batches merged so far."""
         return self._seen // self._config.batch
 
-    # --- the state as a whole ---
+    # --- full model state ---
 
     @property
     def complete(self) -> bool:
-        """Whether nothing more will come."""
+        """Whether the final snapshot of every partition has arrived."""
         return len(self.parts) == self._count and all(part.last for part in self.parts.values())
 
-    def _look(self) -> None:
-        """Test and save what there is, if that is due."""
+    def _evaluate_and_save(self) -> None:
+        """Evaluate and checkpoint the current snapshots if either is due."""
         seen, epoch = min(part.seen for part in self.parts.values()), self._data.sizes["train"]
         if self.complete or seen // epoch > self._tested // epoch:
             self._tested = seen
@@ -152,10 +154,10 @@ class RunRecorder:
             self.save()
 
     def save(self) -> None:
-        """Write a checkpoint of what there is.
+        """Write a checkpoint of the current snapshots.
 
         Raises:
-            AgreedError: it cannot be written.
+            AgreedError: The checkpoint cannot be written.
         """
         seen = min(part.seen for part in self.parts.values())
         self._saved = seen
@@ -163,11 +165,11 @@ class RunRecorder:
         self._store.save(seen // self._config.batch, self.state_dict(), self.metadata())
 
     def whole(self, name: str) -> NDArray[Any]:
-        """An array of all parts."""
+        """Return the state array `name`, concatenated over all partitions."""
         return np.concatenate([self.parts[part].arrays[name] for part in range(self._count)])
 
     def state_dict(self) -> dict[str, NDArray[Any]]:
-        """What a checkpoint holds: layers by name, and the log of decisions."""
+        """Return the arrays to checkpoint: the per-layer parameters and server state, and the decision log."""
         found: dict[str, NDArray[Any]] = {LINES: np.frombuffer("".join(self._lines).encode(), np.uint8)}
         for name in self.parts[0].arrays:
             values, full = self.whole(name), stored_name(name)
@@ -180,7 +182,7 @@ class RunRecorder:
         return found
 
     def metadata(self) -> dict[str, Any]:
-        """The rest that a checkpoint holds."""
+        """Return the checkpoint metadata: data position and digest, settings, and each partition's version."""
         parts = [self.parts[number] for number in range(self._count)]
         epoch, place = divmod(min(part.seen for part in parts), self._data.sizes["train"])
         return {
@@ -193,17 +195,17 @@ class RunRecorder:
 
     @property
     def digest(self) -> str:
-        """Of the parameters, bit for bit."""
+        """The xxHash64 digest of the parameters, for comparing runs bit for bit."""
         return xxhash.xxh64_hexdigest(self.whole(PARAMETERS).data)
 
     def end(self, found: dict[str, Any]) -> Outcome:
-        """Write the last results.
+        """Write `summary.json` or, if the run stopped early, a checkpoint and `stopped.json`.
 
         Args:
-            found: More for the summary.
+            found: Additional entries for the summary.
 
         Raises:
-            OSError, AgreedError: it cannot be done.
+            OSError, AgreedError: The results or the checkpoint cannot be written.
         """
         seen, whole = min(part.seen for part in self.parts.values()), self._data.sizes["train"]
         finished = seen >= self._config.epochs * whole
@@ -219,7 +221,7 @@ class RunRecorder:
         return outcome
 
     def close(self) -> None:
-        """End the log of decisions with the digest of what came of them."""
+        """Close the output files. If all final snapshots arrived, append their digest to the decision log first."""
         if self.complete:
             self._write(f'{{"digest": "{self.digest}"}}')
         self._file.close()

@@ -1,4 +1,4 @@
-"""Which rank is what in a run with a preset, and what each is made of."""
+"""Assignment of ranks to the server, worker and spare roles of an asynchronous run, and creation of these roles."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ from hpcdist.train.config import Config
 
 @dataclass(frozen=True)
 class RoleAssignment:
-    """Which rank is what: servers come first, then those that learn, then those that are spared.
+    """The role of each rank. Servers have the lowest ranks, followed by worker ranks and then spares.
 
     Attributes:
-        size: Ranks.
-        servers: How many.
-        spares: How many.
-        workers: How many, of all ranks that learn.
-        first: Number of the first worker; those before were of earlier starts.
+        size: Total number of ranks.
+        servers: Number of parameter-server ranks.
+        spares: Number of spare ranks.
+        workers: Total number of workers. One rank may host several.
+        first: ID of the first worker. Lower IDs were used by earlier launches of the run.
     """
 
     size: int
@@ -49,52 +49,54 @@ class RoleAssignment:
 
     @classmethod
     def of(cls, config: Config, size: int, first: int = 0) -> RoleAssignment:
-        """Who is what on so many ranks.
+        """Assign roles to `size` ranks.
 
         Raises:
-            ValueError: there are too few of them, or more than there is to do.
+            ValueError: No rank is left for workers, or there are more workers than samples per batch or clients.
         """
         busy, rules = size - config.servers - config.spares, config.waits
         if busy < 1:
             raise ValueError(
-                f"of {size} ranks {config.servers} serve the parameters and {config.spares} are spared: start one more "
-                "at least, to learn"
+                f"--servers {config.servers} and --spares {config.spares} leave no worker among {size} ranks: "
+                f"start at least {config.servers + config.spares + 1} ranks"
             )
         workers = max(rules.round, busy)
         if workers > config.batch:
-            raise ValueError(f"{workers} workers cannot share the {config.batch} samples of a step: raise --batch")
+            raise ValueError(f"--batch must be at least the number of workers ({workers}), got {config.batch}")
         if rules.clients and workers > rules.clients:
-            raise ValueError(f"{workers} workers want as many clients, and there are {rules.clients}: raise clients")
+            raise ValueError(
+                f"clients in --rules must be at least the number of workers ({workers}), got {rules.clients}"
+            )
         return cls(size, config.servers, config.spares, workers, first)
 
     @property
     def others(self) -> range:
-        """Ranks that are no servers."""
+        """The ranks that are not servers: worker ranks and spares."""
         return range(self.servers, self.size)
 
     @property
     def busy(self) -> range:
-        """Ranks that learn."""
+        """The ranks that host workers."""
         return range(self.servers, self.size - self.spares)
 
     @property
     def ranks(self) -> dict[int, int]:
-        """Worker -> rank."""
+        """The rank that hosts each worker, by worker ID."""
         return {self.first + number: self.busy[number % len(self.busy)] for number in range(self.workers)}
 
 
 @dataclass(frozen=True)
 class RoleFactory:
-    """What roles are made of.
+    """Creates the parameter server or the workers of a rank.
 
     Attributes:
-        cast: Which rank is what.
-        config: The settings.
-        model: What learns.
-        data: Open.
+        cast: The role of each rank.
+        config: The run's settings.
+        model: The model to train.
+        data: The open data set.
         send: Sends a message to a rank.
-        record: A run to be repeated, if any.
-        delays: What workers wait for besides.
+        record: The decision log to replay, if any.
+        delays: Artificial worker delays, used by benchmarks and tests.
     """
 
     cast: RoleAssignment
@@ -107,13 +109,13 @@ class RoleFactory:
 
     @property
     def parts(self) -> list[slice]:
-        """Where each part of the parameters is; servers own them in turn."""
+        """The slice of the flat parameters in each partition. Partitions are assigned to servers round-robin."""
         count = self.config.waits.fragments * self.cast.servers
         return [part(self.model.size, number, count) for number in range(count)]
 
     @property
     def marks(self) -> list[int]:
-        """Numbers of merged samples after which the state is looked at: epochs, checkpoints, and the end."""
+        """The merged-sample counts at which servers take a snapshot: epoch ends and checkpoints."""
         epoch, end = self.data.sizes["train"], self.config.epochs * self.data.sizes["train"]
         every = self.config.checkpoint_every * self.config.batch
         return sorted({*range(epoch, end + 1, epoch), *(range(every, end, every) if every else ())})
@@ -121,18 +123,18 @@ class RoleFactory:
     def server(
         self, rank: int, keeper: Recorder, arrays: Mapping[str, NDArray[Any]], merges: list[list[int]]
     ) -> Server:
-        """A server.
+        """Create the parameter server of a rank.
 
         Args:
-            rank: Its own.
-            keeper: Keeps what must last.
-            arrays: Of a checkpoint, if it goes on from one.
-            merges: Version and samples of each part, likewise.
+            rank: The server's rank.
+            keeper: Receives the server's decisions and snapshots.
+            arrays: The checkpoint arrays to resume from. Empty for a new run.
+            merges: The checkpointed (version, merged samples) of each partition. Empty for a new run.
         """
         values, shards = self.model.initialize(self.config.seed), []
         for number in range(rank, len(self.parts), self.cast.servers):
             ends = self.parts[number]
-            shard = Shard(number, ends, self._stepping(values, ends), self.config.codec)
+            shard = Shard(number, ends, self._server_optimizer(values, ends), self.config.codec)
             if arrays:
                 self._restore(shard, arrays, merges)
             decided = self.record.decisions.get(number, []) if self.record else None
@@ -147,8 +149,8 @@ class RoleFactory:
         spares = () if rank or self.record else self.cast.others[len(self.cast.busy) :]
         return Server(shards, known, self.cast.others, spares, self.send, keeper, self._pace, self.marks)
 
-    def _stepping(self, values: NDArray[np.float32], ends: slice) -> Optimizer:
-        """What steps along merged updates of a part."""
+    def _server_optimizer(self, values: NDArray[np.float32], ends: slice) -> Optimizer:
+        """Create the server-side optimizer that applies merged updates to the partition `ends`."""
         config, rules = self.config, self.config.waits
         if rules.sends != GRADIENTS:
             return self._optimizer(rules.outer, values, ranges=[(ends.start, ends.stop)], momentum=rules.momentum)
@@ -159,7 +161,7 @@ class RoleFactory:
         return OPTIMIZERS[name].make(values, layers_of(self.model.shapes), **how)
 
     def _pace(self, seen: int) -> tuple[float, float | None]:
-        """Learning rate and momentum of a server's step."""
+        """Return the learning rate and momentum of the server optimizer after `seen` merged samples."""
         rules = self.config.waits
         if rules.sends != GRADIENTS:
             return rules.rate, None
@@ -167,7 +169,7 @@ class RoleFactory:
         return pace.rate, pace.momentum
 
     def _restore(self, shard: Shard, arrays: Mapping[str, NDArray[Any]], merges: list[list[int]]) -> None:
-        """Bring a part to where it was in a checkpoint, which may have had more or fewer parts."""
+        """Restore a partition from a checkpoint, which may have a different number of partitions."""
         same = len(merges) == len(self.parts)
         for name, values in shard.state().items():
             found = whole(arrays, PARAMETERS if name == KNOWN and not same else name, [*self.model.shapes])
@@ -181,7 +183,7 @@ class RoleFactory:
         shard.go_on(version, seen)
 
     def crew(self, rank: int) -> WorkerPool:
-        """The workers of a rank."""
+        """Create the pool of workers that `rank` hosts."""
         owners = [(ends, number % self.cast.servers) for number, ends in enumerate(self.parts)]
         samples, data, config = self._samples(), SampleCache(self.data), self.config
 
@@ -200,16 +202,16 @@ class RoleFactory:
             return make(number)
 
         numbers = self.record.ranks if self.record else self.cast.ranks
-        mine = [number for number, its in numbers.items() if self._here(its) == rank]
+        mine = [number for number, its in numbers.items() if self._local_rank(its) == rank]
         return WorkerPool(join, mine, [server for _, server in owners], self.send, bool(self.record))
 
-    def _here(self, rank: int) -> int:
-        """The rank that has the workers of a rank of the run that is repeated, on any number of ranks."""
+    def _local_rank(self, rank: int) -> int:
+        """Map a worker rank of the replayed run to a rank of this run, which may have a different size."""
         others = self.cast.others
         return others[(rank - self.cast.servers) % len(others)]
 
     def _samples(self) -> Samples:
-        """Who takes which."""
+        """Return the workers' sample source: shards of the global batch, or per-client federated data."""
         config, rules, sizes = self.config, self.config.waits, self.data.sizes
         if not rules.clients:
             sampler = Sampler(sizes["train"], config.seed, self.data.block, self.data.window)
@@ -219,19 +221,19 @@ class RoleFactory:
 
 
 def whole(arrays: Mapping[str, NDArray[Any]], name: str, layers: list[str]) -> NDArray[Any]:
-    """An array of all parts, from a checkpoint, where parameters stand by layer.
+    """Return the server array `name` from checkpoint `arrays`, concatenating it if it is stored per layer.
 
     Raises:
-        ValueError: it is not there.
+        ValueError: The checkpoint does not contain the array.
     """
     full = stored_name(name)
     if full in arrays:
         return arrays[full]
     if missing := [layer for layer in layers if f"{full}/{layer}" not in arrays]:
-        raise ValueError(f"the checkpoint has no {full}/{missing[0]}: it was made by another optimizer or codec")
+        raise ValueError(f"the checkpoint has no {full}/{missing[0]}: it was saved with another --optimizer or --codec")
     return np.concatenate([arrays[f"{full}/{layer}"].ravel() for layer in layers])
 
 
 def stored_name(name: str) -> str:
-    """What a checkpoint calls an array of a part."""
+    """Return the checkpoint name of a server state array."""
     return name if name == PARAMETERS else f"server/{name}"

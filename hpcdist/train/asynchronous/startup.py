@@ -1,4 +1,4 @@
-"""What a run with a preset begins with: settings, a checkpoint, or the log of another run."""
+"""Start-up of an asynchronous run: from scratch, from a checkpoint, or as a replay of a decision log."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from hpcdist.train.config import AUTO, Config, flag, places_of
 
 @dataclass(frozen=True)
 class Start:
-    """What a run begins with.
+    """The starting point of an asynchronous training run.
 
     Attributes:
         config: The effective settings.
-        checkpoint: Where to go on, if anywhere.
-        record: A run to be repeated, if any.
-        notes: What the user should know.
+        checkpoint: The checkpoint to resume from, if any.
+        record: The decision log to replay, if any.
+        notes: Messages for the user.
     """
 
     config: Config
@@ -33,25 +33,28 @@ class Start:
 
 
 def begin(settings: dict[str, Any], fence: Fence | None = None) -> Start:
-    """Find out what is to be done, on one rank.
+    """Determine whether the run starts from scratch, resumes or replays a log. Call on one rank only.
 
     Args:
-        settings: Fields of `Config` that are not to have their defaults.
-        fence: The claim by which damaged checkpoints are set aside; without it, nothing is changed on the disk.
+        settings: The `Config` fields that the user set.
+        fence: Ownership of the checkpoint directory, needed to set damaged checkpoints aside. If None, nothing on disk
+            is modified.
 
     Raises:
-        ValueError, OSError, DamagedCheckpoint: it cannot be done.
+        ValueError: The settings are invalid or do not match the checkpoint or decision log.
+        OSError: The decision log cannot be read.
+        DamagedCheckpoint: The checkpoint that `resume` names by path is damaged.
     """
     places = places_of(settings)
     if places.replay:
-        return _repeat(places, settings)
+        return _start_replay(places, settings)
     start = resume.begin(settings, fence)
     checkpoint = start.checkpoint
     if checkpoint is None:
         return Start(start.config, notes=start.notes)
-    assert isinstance(checkpoint, Checkpoint)  # there are no copies in memory
+    assert isinstance(checkpoint, Checkpoint)  # asynchronous runs have no partner copies
     if MERGES not in checkpoint.facts:
-        raise resume.ResumeError(f"{checkpoint.path} is of a run without --preset; give another --checkpoint-dir")
+        raise resume.ResumeError(f"{checkpoint.path} was saved without --preset; use another --checkpoint-dir")
     try:
         if fence:
             check(checkpoint)
@@ -64,26 +67,26 @@ def begin(settings: dict[str, Any], fence: Fence | None = None) -> Start:
 
 
 def preset_of(settings: dict[str, Any]) -> str:
-    """The preset that a run would have; nothing for one in which all ranks step together."""
+    """Return the run's preset (possibly from its checkpoint), a placeholder for a replay, or "" if synchronous."""
     return "a log" if places_of(settings).replay else resume.begin(settings).config.preset
 
 
-def _repeat(places: Config, settings: dict[str, Any]) -> Start:
-    """A run that does what another did."""
+def _start_replay(places: Config, settings: dict[str, Any]) -> Start:
+    """Return the `Start` for `--replay`, after checking that the recorded run can be reproduced."""
     record = read(Path(places.replay))
     if (Path(places.out) / DECISIONS).resolve() == Path(places.replay).resolve():
-        raise ValueError(f"--out {places.out} has the run that is to be repeated: give another one")
+        raise ValueError(f"--out {places.out} contains the run being replayed: choose another directory")
     stored = record.heads[0]["settings"]
     config = Config.after(stored, settings)
     if changed := differing(stored, config.lasting()):
-        raise ValueError(f"a run is repeated with its own settings: leave out {', '.join(changed)}")
+        raise ValueError(f"--replay uses the settings of the recorded run: remove {', '.join(changed)}")
     changed = sorted({name for head in record.heads for name in differing(stored, head["settings"])})
     if changed := changed + ["number of workers"] * (len({len(head["ranks"]) for head in record.heads}) > 1):
-        raise ValueError(f"{places.replay}: it cannot be repeated, as it went on with another {', '.join(changed)}")
-    return Start(config, record=record, notes=[f"repeats the decisions of {places.replay}"])
+        raise ValueError(f"cannot replay {places.replay}: the run was resumed with a different {', '.join(changed)}")
+    return Start(config, record=record, notes=[f"replaying the decisions in {places.replay}"])
 
 
 def differing(settings: dict[str, Any], others: dict[str, Any]) -> list[str]:
-    """Flags of settings that are not the same, but for those that change no bits."""
+    """Return the flags of the settings that differ, ignoring checkpoint settings, which do not affect results."""
     names = [name for name in settings if not name.startswith("checkpoint_") and name != "keep"]
     return [flag(name) for name in names if settings[name] != others.get(name)]

@@ -12,18 +12,18 @@ USUAL = Config(warmup=4, batch=32)
 ODD = {
     "warm-up": (
         {"warmup": 40},
-        "--warmup 40, but the run has 5 steps: the learning rate ends at 0.0125 and never comes to "
-        "0.1, nor to --policy cosine",
+        "--warmup 40 covers the whole run of 5 steps: the learning rate ends at 0.0125 (peak 0.1), "
+        "and --lr-schedule cosine never applies",
     ),
-    "policy": ({"warmup": 5, "policy": "steps"}, "nor to --policy steps"),
-    "batch": ({"batch": 4000}, "--batch 4000, but the training set has 320 samples: each step takes all 320"),
+    "policy": ({"warmup": 5, "policy": "steps"}, "--lr-schedule steps never applies"),
+    "batch": ({"batch": 4000}, "--batch 4000 exceeds the training set of 320 samples: each step uses all 320"),
     "selection": (
         {"selection": "t.json", "algorithm": "ring"},
-        "--selection t.json has no effect, as --algorithm ring was asked for",
+        "--selection t.json has no effect, because --algorithm ring is set",
     ),
     "compression": (
         {"checkpoint_compression": "gzip"},
-        "--checkpoint-compression gzip, but no checkpoint is written unless the run is asked to stop",
+        "--checkpoint-compression gzip is set, but no checkpoint is written unless the run is stopped by a signal",
     ),
 }
 
@@ -42,7 +42,7 @@ def test_segments_of_messages_that_are_not_sent_are_said():
 
 def test_noise_that_one_rank_cannot_measure_is_said():
     (note,) = doubts(replace(USUAL, policy="noise-scale"), 100, 320, ranks=1)
-    assert "--policy noise-scale has no effect on one rank" in note
+    assert "--lr-schedule noise-scale has no effect on one rank" in note
     assert not [*doubts(replace(USUAL, policy="noise-scale"), 100, 320)]
 
 

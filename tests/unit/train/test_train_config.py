@@ -29,7 +29,7 @@ def test_every_path_reads_back(out: str) -> None:
 
 
 def test_bytes_that_are_no_text_are_refused() -> None:
-    with pytest.raises(ConfigError, match="out must be text in UTF-8"):
+    with pytest.raises(ConfigError, match="out must be valid UTF-8 text"):
         Config(out="a\udcff")
 
 
@@ -65,7 +65,7 @@ def test_the_usual_momentum_is_the_optimizers_own() -> None:
 
 
 def test_why_an_algorithm_cannot_be_used_is_said() -> None:
-    with pytest.raises(ConfigError, match=r"FILE.py:FUNCTION of yours \(.*nowhere\.py"):
+    with pytest.raises(ConfigError, match=r"a custom FILE.py:FUNCTION \(.*nowhere\.py"):
         Config(algorithm="nowhere.py:f")
 
 
@@ -100,7 +100,7 @@ def test_flags_are_made_from_the_settings() -> None:
 
 
 def test_a_path_is_for_devices() -> None:
-    with pytest.raises(ConfigError, match=r"path must be one of auto, .* and auto where the device is cpu, got"):
+    with pytest.raises(ConfigError, match=r"--path staged requires a GPU \(--device cuda\), got --device cpu"):
         Config(path="staged")
     with pytest.raises(ConfigError, match="path must be"):
         Config(device="cuda", path="fast")
@@ -110,7 +110,7 @@ def test_a_path_is_for_devices() -> None:
 def test_kinds_of_devices_are_known_by_name() -> None:
     with pytest.raises(ConfigError, match="device must be one of cpu, cuda, got 'gpu'"):
         Config(device="gpu")
-    with pytest.raises(ValueError, match="no kind of device 'gpu'; choose from cpu, cuda"):
+    with pytest.raises(ValueError, match="unknown device type 'gpu'; choose from cpu, cuda"):
         by_name("gpu")
     assert by_name("cpu").kind == "cpu"
 
