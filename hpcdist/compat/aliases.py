@@ -92,6 +92,7 @@ ALIASES = {
     "controller.sums": "controller.collectives",
     "cost": "simulate.cost",
     "data.ahead": "data.prefetch",
+    "data.importing:standardised": "data.source:standardised",
     "data.prefetch:Ahead": "data.prefetch:Prefetcher",
     "data.prefetch:AtHand": "data.prefetch:SampleCache",
     "device.awareness": "device.cuda_aware",

@@ -1,1 +1,1 @@
-"""Data sets as HDF5 files, of which every rank reads its own samples only, and the order of the samples."""
+"""Data sets: importing users' files, validating and reading HDF5, scaling features, and shuffling samples."""

@@ -1,127 +1,190 @@
-"""`hpcdist data`: make, check and import the data sets that `hpcdist train` reads."""
+"""`hpcdist data`: import, check and generate the data sets that `hpcdist train` reads."""
 
 from __future__ import annotations
 
+import codecs
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import click
 import numpy as np
+from numpy.typing import NDArray
 
 from hpcdist.data import importing
-from hpcdist.data.dataset import SPLITS, DataError, Dataset
-from hpcdist.data.importing import Source, read
-from hpcdist.util.parameters import reported
+from hpcdist.data.dataset import MAX_CLASSES, MAX_SAMPLE_SIZE, MAX_SAMPLES, SPLITS, Dataset
+from hpcdist.data.source import ALL, Source, Stream, rows_per_block, split, standardised
+from hpcdist.data.table_layout import MISSING_LABELS, REFUSE, TableOptions
+from hpcdist.util.cgroups import available_memory
+from hpcdist.util.parameters import Listed, Parsed, options, reported
 from hpcdist.util.sizes import format_bytes
+from hpcdist.util.text_files import printable
+
+SHOWN_CLASSES = 20
+BYTES_PER_LABEL = 32  # peak memory per sample while the test set is drawn
 
 FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
-_out = click.option(
-    "-o", "--out", type=click.Path(dir_okay=False, path_type=Path), required=True, help="The HDF5 file to write."
+COLUMNS = Listed("columns", str)
+_reported = reported(ValueError, OSError)
+
+
+def _separator(text: str) -> str:
+    found = {"tab": "\t", "\\t": "\t", "space": " "}.get(text, text)
+    if len(found) != 1 or found in '"\r\n':
+        raise ValueError(f"a separator must be one character, 'tab' or 'space', got {text!r}")
+    return found
+
+
+def _encoding(name: str) -> str:
+    try:
+        "".encode(name)
+    except LookupError:
+        raise ValueError(f"there is no text encoding {name!r}; examples are utf-8, cp1252 and shift_jis") from None
+    return codecs.lookup(name).name
+
+
+_output = options(
+    click.option(
+        "-o", "--out", type=click.Path(dir_okay=False, path_type=Path), required=True, help="The HDF5 file to write."
+    ),
+    click.option("--force", is_flag=True, help="Replace the output file if it exists."),
+    click.option(
+        "--test",
+        type=click.FloatRange(0, 1, min_open=True, max_open=True),
+        default=importing.TEST,
+        show_default=True,
+        help="Fraction of the samples that are drawn at random as the test set.",
+    ),
+    click.option(
+        "--seed", type=click.IntRange(min=0), default=importing.SEED, show_default=True, help="Seed of random choices."
+    ),
 )
-_force = click.option("--force", is_flag=True, help="Replace a file that is there.")
-_seed = click.option("--seed", type=click.IntRange(min=0), default=importing.SEED, show_default=True)
-_test = click.option(
-    "--test",
-    type=click.FloatRange(0, 1, min_open=True, max_open=True),
-    default=importing.TEST,
-    show_default=True,
-    help="Share of the samples to judge by, drawn by --seed.",
+_table = options(
+    click.option("--label", metavar="COLUMN", help="Name or number (from 0) of a table's label column."),
+    click.option("--drop", type=COLUMNS, default=(), help="Comma-separated columns to leave out."),
+    click.option("--keep", type=COLUMNS, default=(), help="Columns to use even if they look like an index or an id."),
+    click.option("--header/--no-header", default=None, help="Whether the table has a row of column names."),
+    click.option("--separator", type=Parsed("character", _separator), help="Cell separator, such as ';' or tab."),
+    click.option("--decimal", type=click.Choice([".", ","]), help="The decimal mark of the table's numbers."),
+    click.option("--encoding", type=Parsed("name", _encoding), help="Text encoding of the table, such as cp1252."),
+    click.option(
+        "--missing-labels",
+        type=click.Choice(MISSING_LABELS),
+        default=REFUSE,
+        show_default=True,
+        help="For a row whose label is empty or NA: skip the row, read NA as a class, or refuse the table.",
+    ),
 )
 
 
 @click.group()
 def data() -> None:
-    """Make, check and import data sets for `hpcdist train`.
+    """Import, check and generate data sets for `hpcdist train`.
 
-    A data set is an HDF5 file with train/x [n, ...], samples to learn from, and train/y [n], their labels, integers
-    from 0; and test/x and test/y to judge by. The attribute `classes` may say how many classes there are.
+    A data set is an HDF5 file with the samples train/x and test/x, shape [n, ...], and their labels train/y and test/y,
+    integers from 0. The optional attribute `classes` gives the number of classes.
     """
 
 
 @data.command()
 @click.argument("file", type=FILE)
-@reported(DataError, OSError)
+@_reported
 def check(file: Path) -> None:
-    """Check a data set.
+    """Check every sample of the data set FILE, as `hpcdist train` does, and print a summary.
 
-    Looks at all of FILE as `hpcdist train` does, and says what it sees; exits with 1 if it would refuse it.
+    The exit code is 1 if training would refuse the file.
     """
-    _tell(file)
+    _summarise(file)
 
 
 @data.command("import")
-@click.argument("source", type=FILE)
+@click.argument("source", type=click.Path(exists=True, path_type=Path))
 @click.argument("labels", type=FILE, required=False)
-@_out
-@click.option("--label", "column", metavar="COLUMN", help="Of a CSV file: name or number, from 0.  [default: the last]")
-@_test
-@_seed
-@click.option("--standardise", is_flag=True, help="Mean 0 and variance 1 of each feature, by the part to learn from.")
-@_force
-@reported(DataError, OSError)
+@_output
+@click.option("--standardise", is_flag=True, help="Scale each feature to mean 0 and variance 1 over the training set.")
+@_table
+@_reported
 def import_(
-    source: Path,
-    labels: Path | None,
-    out: Path,
-    column: str | None,
-    test: float,
-    seed: int,
-    standardise: bool,
-    force: bool,
+    source: Path, labels: Path | None, out: Path, force: bool, test: float, seed: int, standardise: bool, **table: Any
 ) -> None:
-    """Write what SOURCE holds as a data set.
+    """Convert SOURCE into a data set.
 
-    SOURCE is a CSV file, a sample in each row; an .npz file with arrays x and y, or train_x, train_y, test_x and
-    test_y; or an .npy file of samples, with another one of LABELS. Labels that are text, or do not begin at 0, become
-    0, 1, 2, ... in their order, and the file keeps their names.
+    SOURCE is a text table (CSV, TSV, also gzipped) with one sample per row; an .npz file with x and y, or with x_train,
+    y_train, x_test and y_test; a folder of IDX files, as MNIST has; or an .npy or IDX file, with LABELS in another.
+
+    A table's format, header, label column and index columns are detected. The command prints what it decided, with the
+    flag that overrides each decision.
     """
     _refuse_if_there(out, force)
-    found = importing.split(read(source, labels, column), source, test, seed)
-    importing.store(out, importing.standardised(found) if standardise else found)
-    _tell(out)
+    scratch = next(each for each in out.absolute().parents if each.exists())
+    found = split(importing.read(source, labels, options=TableOptions(**table), scratch=scratch), source, test, seed)
+    importing.store(out, standardised(found) if standardise else found)
+    _summarise(out)
     if found.names:
-        click.echo("classes: " + ", ".join(f"{number} {name}" for number, name in enumerate(found.names)))
+        shown = ", ".join(f"{number} {name}" for number, name in enumerate(found.names[:SHOWN_CLASSES]))
+        click.echo(printable(f"classes: {shown}{', ...' if len(found.names) > SHOWN_CLASSES else ''}"))
 
 
 @data.command()
-@_out
-@click.option("--samples", type=click.IntRange(min=2), default=10_000, show_default=True)
-@click.option("--features", type=click.IntRange(min=1), default=32, show_default=True)
-@click.option("--classes", type=click.IntRange(min=2), default=10, show_default=True)
+@_output
 @click.option(
-    "--noise", type=click.FloatRange(min=0), default=1.0, show_default=True, help="Spread of a class in each feature."
+    "--samples", type=click.IntRange(min=2), default=10_000, show_default=True, help="Number of samples in total."
 )
-@_test
-@_seed
-@_force
-@reported(DataError, OSError)
+@click.option("--features", type=click.IntRange(min=1), default=32, show_default=True, help="Features per sample.")
+@click.option("--classes", type=click.IntRange(min=2), default=10, show_default=True, help="Number of classes.")
+@click.option(
+    "--noise",
+    type=click.FloatRange(0, 1e30),
+    default=1.0,
+    show_default=True,
+    help="Standard deviation of each feature around the centre of its class.",
+)
+@_reported
 def make(
-    out: Path, samples: int, features: int, classes: int, noise: float, test: float, seed: int, force: bool
+    out: Path, force: bool, test: float, seed: int, samples: int, features: int, classes: int, noise: float
 ) -> None:
-    """Make a data set for a first trial.
-
-    It has a cloud of samples about a centre for each class.
-    """
+    """Generate a synthetic data set: a Gaussian cloud of samples around a random centre for each class."""
     _refuse_if_there(out, force)
-    chance = np.random.default_rng(seed)
-    centres = chance.standard_normal((classes, features), np.float32)
-    y = chance.integers(classes, size=samples)
-    x = centres[y] + np.float32(noise) * chance.standard_normal((samples, features), np.float32)
-    importing.store(out, importing.split(Source({"all": (x, y)}), out, test, seed))
-    _tell(out)
+    limits = {
+        "samples": (samples, MAX_SAMPLES),
+        "features": (features, MAX_SAMPLE_SIZE),
+        "classes": (classes, MAX_CLASSES),
+    }
+    for name, (value, limit) in limits.items():
+        if value > limit:
+            raise ValueError(f"--{name} must be at most {limit:,}, got {value:,}")
+    importing.check_space(out, samples * (4 * features + 8))
+    if (needed := 4 * classes * features + BYTES_PER_LABEL * samples) > available_memory():
+        raise ValueError(f"these --samples, --features and --classes need {format_bytes(needed)} of memory; use fewer")
+    generator = np.random.default_rng(seed)
+    centres = generator.standard_normal((classes, features), np.float32)
+    y = generator.integers(classes, size=samples)
+    state, rows = generator.bit_generator.state, rows_per_block((samples, features), np.float32)
+
+    def blocks() -> Iterator[NDArray]:
+        generator.bit_generator.state = state
+        for first in range(0, samples, rows):
+            middle = centres[y[first : first + rows]]
+            yield middle + np.float32(noise) * generator.standard_normal(middle.shape, np.float32)
+
+    x = Stream((samples, features), np.dtype(np.float32), blocks)
+    importing.store(out, split(Source({ALL: (x, y)}), out, test, seed))
+    _summarise(out)
 
 
 def _refuse_if_there(path: Path, force: bool) -> None:
     if path.exists() and not force:
-        raise click.ClickException(f"{path} is there already; replace it with --force, or choose another name")
+        raise FileExistsError(f"{path} already exists; replace it with --force, or choose another name")
 
 
-def _tell(path: Path) -> None:
-    """Look at all of a data set, and say in a few lines what it holds."""
+def _summarise(path: Path) -> None:
+    """Check all of a data set, and print its size, its classes and its notes."""
     with Dataset(path) as found:
         found.look_at_all()
-        click.echo(f"{path}: {format_bytes(path.stat().st_size)}, {found.classes} classes, digest {found.digest}")
-        for split in SPLITS:
-            counts, shape = found.counts(split), list(found.sample_shape)
-            click.echo(f"{split}: {found.sizes[split]} samples of {shape}, {counts.min()} to {counts.max()} of a class")
+        size = format_bytes(path.stat().st_size)
+        click.echo(printable(f"{path}: {size}, {found.classes} classes, digest {found.digest}"))
+        for part in SPLITS:
+            counts, shape = found.counts(part), list(found.sample_shape)
+            click.echo(f"{part}: {found.sizes[part]} samples of {shape}, {counts.min()} to {counts.max()} per class")
         for note in found.notes:
-            click.echo(f"note: {note}")
+            click.echo(printable(note if note.startswith("warning:") else f"note: {note}"))

@@ -1,13 +1,13 @@
-"""A classification data set in an HDF5 file: what it must be, and reading it by the sample.
+"""Classification data sets in HDF5: validation, and random access to samples.
 
-The file has `train/x`, `train/y`, `test/x` and `test/y`. Of each part, x [n, ...] are numbers, one sample a row, and
-y [n] their labels, integers from 0. The attribute `classes` says how many classes there are; without it the largest
-label does.
+The file has `train/x`, `train/y`, `test/x` and `test/y`. In each part, x [n, ...] holds one sample per row, and y [n]
+their labels, integers from 0. The attribute `classes` gives the number of classes; by default, the largest label does.
 """
 
 from __future__ import annotations
 
 import io
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,17 +18,32 @@ import numpy as np
 import xxhash
 
 from hpcdist.compat.formats import refuse_newer
+from hpcdist.data.scaling import Scaling
 from hpcdist.util.atomic_files import replacing
 
 Samples = tuple[np.ndarray, np.ndarray]
 FORMAT = 1  # files without the attribute hpcdist_format have this format
 SPLITS = ("train", "test")
-BLOCK = 16 << 20  # bytes of samples that are looked at together
-CACHE = 256 << 20  # bytes of unpacked chunks that a rank keeps, at most
+BLOCK = 16 << 20  # bytes of samples that are validated at a time
+CACHE = 256 << 20  # most bytes of decompressed chunks that a rank caches
+NOTES = "import_notes"  # attribute that holds what the import decided
+MAX_SAMPLES = 2**32  # per part; every rank holds a permutation of them, at 8 bytes each
+MAX_SAMPLE_SIZE = 2**31  # numbers per sample
+MAX_CLASSES = 10**8
+REPRESENTATIVE = 1 << 22  # numbers from which the scale of the features is estimated
+RUNS = 16  # they come from this many places, evenly spread over the training set
 
 
 class DataError(ValueError):
-    """The file holds no data set, or one that cannot be learnt from; says which part, sample and value."""
+    """A file is not a usable data set. The message names the file, and the place and value that are wrong."""
+
+
+def check_size(what: str, shape: tuple[int, ...]) -> None:
+    """Raise `DataError` if an array of samples, called `what`, exceeds the limits of a data set."""
+    if shape[0] > MAX_SAMPLES:
+        raise DataError(f"{what} has {shape[0]:,} samples; the limit is {MAX_SAMPLES:,}")
+    if math.prod(shape[1:]) > MAX_SAMPLE_SIZE:
+        raise DataError(f"{what} has {math.prod(shape[1:]):,} numbers per sample; the limit is {MAX_SAMPLE_SIZE:,}")
 
 
 def write(file: h5py.File, *, train: Samples, test: Samples, classes: int) -> None:
@@ -36,8 +51,8 @@ def write(file: h5py.File, *, train: Samples, test: Samples, classes: int) -> No
 
     Args:
         file: Open for writing.
-        train: x [n, ...] and y [n] to learn from.
-        test: x [m, ...] and y [m] to judge by.
+        train: The training set, x [n, ...] and y [n].
+        test: The test set, x [m, ...] and y [m].
         classes: Number of classes; the labels y are 0 .. classes - 1.
     """
     for split, samples in zip(SPLITS, (train, test), strict=True):
@@ -47,8 +62,8 @@ def write(file: h5py.File, *, train: Samples, test: Samples, classes: int) -> No
 
 
 def store(path: Path, *, train: Samples, test: Samples, classes: int, **attributes: str | list[str]) -> None:
-    """Write a data set, see `write`, and more attributes; the file is whole or absent."""
-    memory = io.BytesIO()  # since HDF5 crashes the process if it has a file open on a disk that is full
+    """Write a small data set with further attributes; see `write`. The file is complete or absent."""
+    memory = io.BytesIO()  # HDF5 crashes the process if the disk fills up while it has a file open
     with h5py.File(memory, "w", libver=("earliest", "v110")) as file:
         write(file, train=train, test=test, classes=classes)
         file.attrs.update(attributes)
@@ -57,14 +72,14 @@ def store(path: Path, *, train: Samples, test: Samples, classes: int, **attribut
 
 
 def open_file(path: Path, cache: int = 0) -> h5py.File:
-    """Open an HDF5 file that is written once and never changed, so without a lock, which some file systems refuse.
+    """Open an HDF5 file read-only and without a lock, which some file systems refuse and a constant file does not need.
 
     Args:
-        path: Of the file.
-        cache: Bytes of unpacked chunks to keep of each array; 0 for HDF5's default.
+        path: The file.
+        cache: Bytes of decompressed chunks to cache per array; 0 for HDF5's default.
 
     Raises:
-        OSError: naming the file, which HDF5 may leave out.
+        OSError: The file cannot be opened. Unlike HDF5's own error, the message always names it.
     """
     try:
         return h5py.File(path, "r", locking=False, **({"rdcc_nbytes": cache, "rdcc_w0": 0} if cache else {}))
@@ -74,40 +89,42 @@ def open_file(path: Path, cache: int = 0) -> h5py.File:
 
 @dataclass(frozen=True)
 class Found:
-    """What a look at a block of samples has found: a digest of its contents, and its largest label."""
+    """The result of validating a block of samples: the digest of its contents, and its largest label."""
 
     digest: str
     largest: int
 
 
 class Dataset:
-    """A data set opened read-only. Of its contents nothing is read until it is asked for.
+    """A data set, opened read-only. Samples are read only when they are requested.
 
     Attributes:
-        path: Of the file.
-        identity: Of the file: number, size and time of the last change; that of a copy is another.
-        form: Types and shapes of its arrays and the attribute `classes`, in words.
-        sizes: Samples of each part.
-        sample_shape: Of one sample.
-        classes: How many; known after `know`, unless the file says it.
-        found: What was found in its `blocks`; nothing before `know`.
-        digest: Of contents, types and shapes; "" before `know`.
-        notes: What to know of how it is stored.
-        block: Samples of the training set that are unpacked together, if not all of it can be kept; else 1.
-        window: How many such blocks can be kept.
+        path: The file.
+        identity: Inode, size and modification time, by which ranks tell one shared file from copies.
+        form: The dtypes and shapes of the arrays and the attribute `classes`, as text.
+        sizes: Number of samples in each part.
+        sample_shape: Shape of one sample.
+        classes: Number of classes. Unless the file states it, it is 0 until `know` is called.
+        found: The validation result of each of `blocks`; empty until `know` is called.
+        digest: Digest of the contents, dtypes and shapes; empty until `know` is called.
+        notes: What the user should know about the file and how it was imported.
+        block: Training samples per compressed chunk, if the chunks do not all fit into the cache; otherwise 1.
+        window: Number of such chunks that fit.
+        scaling: What `read` applies to the samples; None for nothing.
 
     Args:
-        path: Of the file.
+        path: The file.
 
     Raises:
-        OSError: It cannot be read.
-        DataError: It has not the form of a data set.
+        OSError: The file cannot be read.
+        DataError: Its arrays do not form a data set, or exceed the limits.
     """
 
     def __init__(self, path: Path) -> None:
         self.path, self.digest, self.notes = path, "", list[str]()
         self.found: tuple[Found, ...] = ()
         self.block = self.window = 1
+        self.scaling: Scaling | None = None
         self._file = open_file(path)
         try:
             self._open()
@@ -125,6 +142,7 @@ class Dataset:
         if shapes["test"] != self.sample_shape:
             raise self._wrong(f"a sample of train/x has shape {self.sample_shape}, one of test/x {shapes['test']}")
         self.classes = self._stated_classes()
+        self.notes += map(str, np.ravel(self._file.attrs.get(NOTES, ())))
         self._keep_chunks()
         stat = self.path.stat()
         self.identity = stat.st_ino, stat.st_size, stat.st_mtime_ns
@@ -142,7 +160,7 @@ class Dataset:
         return found
 
     def _check(self, split: str) -> int:
-        """See that the arrays of a part have the form they must; returns its samples."""
+        """Check the dtypes and shapes of one part's arrays, and return its number of samples."""
         x, y = self._arrays[split]
         if y.ndim != 1 or y.dtype.kind not in "iu":
             raise self._wrong(f"{split}/y is {y.dtype} {y.shape}; labels must be integers in one row, [n]")
@@ -152,18 +170,21 @@ class Dataset:
             raise self._wrong(f"{split}/x has {len(x)} samples and {split}/y {len(y)} labels")
         if not len(x):
             raise self._wrong(f"{split} has no samples")
+        check_size(f"{self.path}: {split}/x", x.shape)
         return len(x)
 
     def _stated_classes(self) -> int:
         if "classes" not in self._file.attrs:
             return 0
         stated: Any = self._file.attrs["classes"]
-        if not isinstance(stated, np.integer | int) or stated < 1:
-            raise self._wrong(f"the attribute classes is {stated!r}; it must be a positive integer")
+        if not isinstance(stated, np.integer | int) or not 1 <= stated <= MAX_CLASSES:
+            raise self._wrong(
+                f"the attribute classes is {np.asarray(stated).tolist()!r}; it must be an integer from 1 to {MAX_CLASSES:,}"
+            )
         return int(stated)
 
     def _keep_chunks(self) -> None:
-        """Have room for chunks that must be unpacked: for all, or for those from which samples come at a time."""
+        """Size the cache of decompressed chunks, and shuffle in windows of chunks if they do not all fit."""
         packed = [x for x, _ in self._arrays.values() if x.chunks and x.compression]
         if not packed:
             return
@@ -172,9 +193,9 @@ class Dataset:
             self.block = x.chunks[0]
             self.window = max(1, CACHE // 2 // (self.block * x.dtype.itemsize * int(np.prod(self.sample_shape))))
             self.notes.append(
-                f"{self.path}: {x.name[1:]} is packed ({x.compression}), {wanted >> 20} MiB when unpacked, of which "
-                f"each rank keeps {CACHE >> 20}: samples are mixed {self.window * self.block} at a time, in whole "
-                "chunks; stored without compression, as `h5repack -f NONE` does, they are mixed with all"
+                f"{self.path}: {x.name[1:]} is compressed ({x.compression}) and holds {wanted >> 20} MiB, of which "
+                f"each rank caches {CACHE >> 20}, so samples are shuffled in windows of {self.window * self.block}; "
+                "for a full shuffle, decompress the file with `h5repack -f NONE`"
             )
         self._file.close()
         self._file = open_file(self.path, min(wanted, CACHE))
@@ -186,7 +207,7 @@ class Dataset:
     # --- contents ---
 
     def blocks(self) -> list[tuple[str, slice]]:
-        """All samples in blocks that depend on nothing but the form: (part, samples)."""
+        """Divide all samples into (part, rows) blocks. The division depends only on the shapes and dtypes."""
         rows = max(1, BLOCK // max(1, self._arrays["train"][0].dtype.itemsize * int(np.prod(self.sample_shape))))
         return [
             (split, slice(first, min(first + rows, size)))
@@ -195,18 +216,18 @@ class Dataset:
         ]
 
     def look(self, split: str, part: slice) -> Found:
-        """Look at a block of samples.
+        """Validate one block of samples and compute its digest.
 
         Raises:
-            DataError: A label is none, or a sample holds something that is no finite number.
+            DataError: A label is out of range, or a sample is not finite.
         """
         x, y = (array[part] for array in self._arrays[split])
-        bad = np.flatnonzero((y < 0) | (y >= self.classes if self.classes else False))
+        classes = self.classes or MAX_CLASSES
+        bad = np.flatnonzero((y < 0) | (y >= classes))
         if bad.size:
-            most = f" to {self.classes - 1}" if self.classes else ""
-            raise self._wrong(f"{split}/y[{part.start + bad[0]}] is {y[bad[0]]}; labels go from 0{most}")
+            raise self._wrong(f"{split}/y[{part.start + bad[0]}] is {y[bad[0]]}; labels go from 0 to {classes - 1:,}")
         with np.errstate(over="ignore"):
-            finite = np.isfinite(x.astype(np.float32, copy=False))  # in which models compute
+            finite = np.isfinite(x.astype(np.float32, copy=False))  # models compute in float32
         if not finite.all():
             at = np.argwhere(~finite)[0]
             where = ", ".join(map(str, (part.start + at[0], *at[1:])))
@@ -217,7 +238,7 @@ class Dataset:
         return Found(digest.hexdigest(), int(y.max()))
 
     def know(self, found: Sequence[Found]) -> None:
-        """Take over what looks at all `blocks`, in their order, have found."""
+        """Set `classes` and `digest` from the validation results of all `blocks`, in order."""
         self.found = tuple(found)
         self.classes = self.classes or 1 + max(each.largest for each in found)
         if self.classes < 2:
@@ -240,33 +261,43 @@ class Dataset:
         return computed.hexdigest() == digest
 
     def look_at_all(self) -> None:
-        """Look at all of it alone.
+        """Validate the whole data set in this process.
 
         Raises:
-            DataError: As `look`.
+            DataError: As for `look`.
         """
         self.know([self.look(*block) for block in self.blocks()])
 
     def read(self, split: str, indices: np.ndarray) -> Samples:
-        """Read the samples `indices` [n], in any order but none twice, of the split "train" or "test"."""
-        order = np.argsort(indices)  # HDF5 wants its selection in increasing order
+        """Read the samples `indices` [n], in any order and without repeats, from the part "train" or "test"."""
+        order = np.argsort(indices)  # HDF5 needs increasing indices
         rows = indices[order]
         x, y = (np.empty((len(rows), *array.shape[1:]), array.dtype) for array in self._arrays[split])
         if len(rows):
             x[order], y[order] = (array[rows] for array in self._arrays[split])
-        return x, y
+        return self.scaling.apply(x) if self.scaling else x, y
+
+    def representative(self) -> np.ndarray:
+        """Return unscaled training samples from all over the file, the same ones each time, to estimate their scale."""
+        x, count = self._arrays["train"][0], self.sizes["train"]
+        rows = max(1, REPRESENTATIVE // math.prod(self.sample_shape))
+        if count <= rows:
+            return x[()]
+        runs = min(RUNS, rows)
+        starts = (count * run // runs for run in range(runs))
+        return np.concatenate([x[start : start + rows // runs] for start in starts])
 
     @property
     def nbytes(self) -> int:
-        """Bytes of the training set."""
+        """The size of the training samples in bytes."""
         return int(self._arrays["train"][0].nbytes)
 
     def labels(self, split: str) -> np.ndarray:
-        """Those of all samples of a part, [n]."""
+        """Return all labels of a part, shape [n]."""
         return self._arrays[split][1][()]
 
     def counts(self, split: str) -> np.ndarray:
-        """How many samples of a part there are of each class, [classes]; after `know`."""
+        """Return the number of samples per class in a part. Call `know` first."""
         return np.bincount(self.labels(split), minlength=self.classes)
 
     def close(self) -> None:

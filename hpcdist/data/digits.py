@@ -13,18 +13,18 @@ import numpy as np
 from hpcdist.data.dataset import store
 from hpcdist.util.caches import user_cache
 
-SPLIT_SEED = 1998  # fixed, so that everybody means the same test images
+SPLIT_SEED = 1998  # fixed, so that all runs use the same test images
 TEST_FRACTION = 0.2
 CLASSES = 10
 VERSION = 1
 
 
 def cached() -> Path:
-    """Path of the converted file, below $XDG_CACHE_HOME or ~/.cache; converts it if it is not there yet.
+    """Return the path of the digits in the user's cache, and convert them first if they are not there.
 
     Raises:
         ModuleNotFoundError: scikit-learn is needed for the conversion and is not installed.
-        OSError: It cannot be kept there; says what to do.
+        OSError: The cache cannot be written.
     """
     path = user_cache() / f"digits-v{VERSION}.h5"
     if path.exists():
@@ -61,7 +61,7 @@ def convert(path: Path) -> None:
 
 
 def load() -> tuple[np.ndarray, np.ndarray]:
-    """Images [n, 8, 8] with grey levels 0..16 and labels [n] as scikit-learn ships them."""
+    """Return the images [n, 8, 8] with grey levels 0..16 and labels [n] as scikit-learn ships them."""
     try:
         from sklearn.datasets import load_digits
     except ModuleNotFoundError as error:

@@ -1,284 +1,132 @@
-"""From files of other programs to the HDF5 file that training reads."""
+"""Convert users' files into the HDF5 data sets that training reads."""
 
 from __future__ import annotations
 
-import csv
-import zipfile
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
-from itertools import chain, islice
+import shutil
+from dataclasses import replace
 from pathlib import Path
-from typing import TextIO
 
-import numpy as np
+import h5py
 import xxhash
-from numpy.typing import NDArray
 
-from hpcdist.data import dataset
-from hpcdist.data.dataset import SPLITS, DataError, Samples
+from hpcdist.checkpoint import hdf5
+from hpcdist.data import arrays, tables
+from hpcdist.data.dataset import NOTES, SPLITS, DataError, check_size
+from hpcdist.data.source import Source, blocks_of, split
+from hpcdist.data.table_layout import TableOptions
+from hpcdist.util import text_files
+from hpcdist.util.atomic_files import replacing
 from hpcdist.util.caches import user_cache
+from hpcdist.util.sizes import format_bytes
 
-ROWS = 4096  # of a CSV file that are converted together
-
-
-@dataclass(frozen=True)
-class Source:
-    """What a file holds: parts with their samples, and how its labels are called where they are not 0, 1, 2, ...
-
-    Attributes:
-        parts: By name, "train" and "test" or "all": x [n, ...] real numbers, y [n] integers from 0.
-        names: Of the classes; none if labels are classes already.
-    """
-
-    parts: dict[str, Samples]
-    names: list[str] = field(default_factory=list)
-
-
-def read(path: Path, labels: Path | None = None, column: str | None = None) -> Source:
-    """Read an .npz, .npy or .csv file.
-
-    Args:
-        path: Of the file.
-        labels: Of the labels, for samples in an .npy file.
-        column: Name or number of the labels' column in a CSV file; the last unless given.
-
-    Raises:
-        OSError: It cannot be read.
-        DataError: It holds no samples and labels; says what and where.
-    """
-    if path.suffix == ".npz":
-        return _of_arrays(path, _loaded(path))
-    if path.suffix == ".npy" and labels:
-        return _of_arrays(path, {"x": np.load(path, mmap_mode="r"), "y": np.load(labels, mmap_mode="r")})
-    if path.suffix == ".csv":
-        with open(path, newline="", encoding="utf-8-sig") as file:
-            table = None
-            try:
-                table = _Table(path, file, column)
-                return table.source()
-            except UnicodeDecodeError as error:
-                raise DataError(f"{path} is not text in UTF-8: {error}; `iconv -t utf-8` converts it") from None
-            except csv.Error as error:
-                raise DataError(f"{path}, line {table.line if table else 1}: {error}") from None
-    what = (
-        "samples alone; give the .npy file of their labels, too" if path.suffix == ".npy" else "of no kind known here"
-    )
-    raise DataError(f"{path} is {what}: HDF5 as it is, .npz, .npy and .csv")
-
-
-# --- NumPy ---
-
-
-def _loaded(path: Path) -> dict[str, NDArray]:
-    if not zipfile.is_zipfile(path):
-        raise DataError(f"{path} is no .npz file, as numpy.savez writes it")
-    try:
-        with np.load(path) as file:
-            return {name.removesuffix(".npy"): file[name] for name in file.files}
-    except ValueError as error:  # objects, which would be unpickled
-        raise DataError(f"{path} cannot be read as arrays of numbers: {error}") from None
-
-
-def _of_arrays(path: Path, arrays: dict[str, NDArray]) -> Source:
-    """Of arrays x and y, or of train_x, train_y, test_x and test_y; - / and . are as good as _, X as x."""
-    by_name = {name.lower().translate(str.maketrans("-/.", "___")): values for name, values in arrays.items()}
-    both = [f"{split}_{name}" for split in SPLITS for name in "xy"]
-    if all(name in by_name for name in both):
-        parts = {split: (by_name[f"{split}_x"], by_name[f"{split}_y"]) for split in SPLITS}
-    elif all(name in by_name for name in "xy"):
-        parts = {"all": (by_name["x"], by_name["y"])}
-    else:
-        raise DataError(f"{path} has {', '.join(arrays) or 'nothing'}; it must have x and y, or {', '.join(both)}")
-    for split, (x, y) in parts.items():
-        _check(f"{path}: {split}", x, y)
-    names = _names(path, np.concatenate([y for _, y in parts.values()]))
-    return Source({split: (x, _classes(y, names)) for split, (x, y) in parts.items()}, names)
-
-
-def _check(what: str, x: NDArray, y: NDArray) -> None:
-    """See that samples and labels go together, and that all samples are numbers."""
-    if x.ndim < 2 or x.dtype.kind not in "fiu" or 0 in x.shape:
-        raise DataError(f"{what}: x is {x.dtype} {x.shape}; samples must be real numbers, [n, ...]")
-    if y.shape != x.shape[:1]:
-        raise DataError(f"{what}: y is {y.shape}, but x {x.shape}; there must be one label for each sample, [n]")
-    if x.dtype.kind == "f" and not np.isfinite(x).all():
-        bad = np.argwhere(~np.isfinite(x))[0]
-        where = ", ".join(map(str, bad))
-        raise DataError(f"{what}: x[{where}] is {x[tuple(bad)]}; all samples must be finite")
-
-
-def _names(path: Path, labels: NDArray) -> list[str]:
-    """Of the classes in their order; none if the labels are 0, 1, 2, ... themselves."""
-    if labels.dtype.kind == "f":
-        odd = np.flatnonzero(labels != np.rint(labels))
-        if odd.size:
-            raise DataError(f"{path}: label {odd[0]} is {labels[odd[0]]}; labels must be integers or text")
-        labels = labels.astype(np.int64)
-    elif labels.dtype.kind not in "biuSU":
-        raise DataError(f"{path}: labels are {labels.dtype}; they must be integers or text")
-    found = np.unique(labels)
-    if found.dtype.kind in "biu" and np.array_equal(found, np.arange(len(found))):
-        return []
-    return [str(name.decode() if isinstance(name, bytes) else name) for name in found.tolist()]
-
-
-def _classes(labels: NDArray, names: Sequence[str]) -> NDArray[np.int64]:
-    if not names:
-        return labels.astype(np.int64)
-    whole = labels.astype(np.int64) if labels.dtype.kind == "f" else labels
-    number = {name: place for place, name in enumerate(names)}
-    texts = (str(label.decode() if isinstance(label, bytes) else label) for label in whole.tolist())
-    return np.array([number[text] for text in texts], np.int64)
-
-
-# --- CSV ---
-
-
-class _Table:
-    """A CSV file: a sample in each row, its label in one column; a first row that has no numbers is its header."""
-
-    def __init__(self, path: Path, file: TextIO, column: str | None) -> None:
-        self.path = path
-        self._rows = csv.reader(file)
-        first = next(self._rows, None)
-        if not first:
-            raise DataError(f"{path} is empty")
-        self.width = len(first)
-        self.header = None if any(map(_is_number, first)) else first
-        self._pending = [] if self.header else [(1, first)]
-        self.label = self._place(column)
-        if self.width < 2:
-            raise DataError(f"{path} has one column; it must have features and a label")
-
-    @property
-    def line(self) -> int:
-        """How many lines were read."""
-        return self._rows.line_num
-
-    def _place(self, column: str | None) -> int:
-        if column is None:
-            return self.width - 1
-        if self.header and column in self.header:
-            return self.header.index(column)
-        if column.lstrip("-").isdecimal() and -self.width <= int(column) < self.width:
-            return int(column) % self.width
-        named = f": {', '.join(self.header)}" if self.header else ", and no header"
-        raise DataError(f"{self.path} has no column {column!r} for labels; it has {self.width} columns{named}")
-
-    def source(self) -> Source:
-        """All rows as samples, float32 [n, columns - 1], and labels."""
-        x, labels = list[NDArray](), list[str]()
-        for numbers, rows in self._blocks():
-            labels += [row.pop(self.label).strip() for row in rows]
-            x.append(self._numbers(numbers, rows))
-        if not x:
-            raise DataError(f"{self.path} has no rows" + (" below its header" if self.header else ""))
-        y = np.array(labels)
-        if all(label.lstrip("-").isdecimal() for label in labels):
-            y = y.astype(np.int64)
-        elif all(map(_is_number, labels)):
-            y = y.astype(np.float64)
-        names = _names(self.path, y)
-        return Source({"all": (np.concatenate(x), _classes(y, names))}, names)
-
-    def _blocks(self) -> Iterator[tuple[list[int], list[list[str]]]]:
-        """(line numbers, rows): as many columns as the first, and a label. Empty lines are left out."""
-        rows = chain(self._pending, ((self._rows.line_num, row) for row in self._rows if row))
-        while block := list(islice(rows, ROWS)):
-            for line, row in block:
-                if len(row) != self.width:
-                    raise DataError(f"{self.path}, line {line}: {len(row)} columns; the first line has {self.width}")
-                if not row[self.label].strip():
-                    raise DataError(f"{self.path}, line {line}: there is no label in {self._column(self.label)}")
-            yield [line for line, _ in block], [row for _, row in block]
-
-    def _numbers(self, lines: Sequence[int], rows: list[list[str]]) -> NDArray[np.float32]:
-        try:
-            with np.errstate(over="ignore"):
-                x = np.array(rows, np.float64).astype(np.float32)
-        except ValueError:
-            x = None
-        if x is not None and np.isfinite(x).all():
-            return x
-        line, row = next((n, row) for n, row in zip(lines, rows, strict=True) if not all(map(_is_finite, row)))
-        place = next(place for place, text in enumerate(row) if not _is_finite(text))
-        column = self._column(place + (place >= self.label))
-        raise DataError(f"{self.path}, line {line}: {row[place]!r} in {column}; samples must be finite numbers")
-
-    def _column(self, place: int) -> str:
-        return f"column {self.header[place]!r}" if self.header else f"column {place}"
-
-
-def _is_number(text: str) -> bool:
-    try:
-        float(text)
-    except ValueError:
-        return False
-    return True
-
-
-def _is_finite(text: str) -> bool:
-    """As float32, which is what samples become."""
-    with np.errstate(over="ignore"):
-        return _is_number(text) and bool(np.isfinite(np.float32(float(text))))
-
-
-TEST = 0.2  # of the samples, where a file does not say which are to judge by
+TEST = 0.2  # fraction of the samples that form the test set, where the file has none
 SEED = 1
-BLOCK = 64 << 20  # bytes that are hashed together
+BLOCK = 16 << 20  # bytes that are hashed at a time
+HDF5_SUFFIXES = (".h5", ".hdf5", ".hdf")
+# Formats that users are likely to try, by their first bytes.
+UNSUPPORTED = {
+    b"\x89HDF": "is an HDF5 file, which needs no import; check it with hpcdist data check",
+    b"PAR1": "is a Parquet file; save it as CSV or .npz",
+    b"\xd0\xcf\x11\xe0": "is a spreadsheet; save the sheet as CSV",
+}
+DETECTED = TableOptions()
 
 
-def cached(path: Path) -> Path:
-    """The HDF5 file of an .npz or .csv file, below $XDG_CACHE_HOME or ~/.cache; made if it is not there yet.
-
-    Raises:
-        OSError: It cannot be read, or not kept.
-        DataError: As `read`.
-    """
-    digest = xxhash.xxh64()
-    with open(path, "rb") as file:
-        while block := file.read(BLOCK):
-            digest.update(block)
-    made = user_cache() / f"{path.stem}-{digest.hexdigest()}.h5"
-    if not made.exists():
-        store(made, split(read(path), path, TEST, SEED))
-    return made
-
-
-def split(source: Source, path: Path, test: float, seed: int) -> Source:
-    """Where there is one part only, draw which samples are to judge by; others stay as they are.
+def read(
+    path: Path,
+    labels: Path | None = None,
+    column: str | None = None,
+    options: TableOptions = DETECTED,
+    scratch: Path | None = None,
+) -> Source:
+    """Read a text table, an .npz file, an .npy or IDX file, or a folder of those. The content decides, not the name.
 
     Args:
-        source: What was read.
-        path: Of the file, for errors.
-        test: Share of the samples that are to judge by.
-        seed: Of the order in which they are drawn.
+        path: The file or folder.
+        labels: The file with the labels, if `path` is an .npy or IDX file of samples.
+        column: Name or number of a table's label column; overrides `options.label`.
+        options: What the user has settled about a table.
+        scratch: Folder for a table's temporary file; None for the system's.
 
     Raises:
-        DataError: There are too few samples.
+        OSError: A file cannot be read.
+        ValueError: It holds no usable samples and labels; the message says where and why.
     """
-    if "all" not in source.parts:
-        return source
-    x, y = source.parts["all"]
-    first = round(test * len(y))
-    if not 0 < first < len(y):
-        raise DataError(f"{path}: {test:g} of {len(y)} samples to judge by leave a part without any")
-    order = np.random.default_rng(seed).permutation(len(y))
-    chosen = {"train": np.sort(order[first:]), "test": np.sort(order[:first])}
-    return Source({part: (x[rows], y[rows]) for part, rows in chosen.items()}, source.names)
-
-
-def standardised(source: Source) -> Source:
-    """All features with mean 0 and variance 1 in the part to learn from; those that never change become 0."""
-    x, _ = source.parts["train"]
-    mean, spread = x.mean(0, np.float64), x.std(0, dtype=np.float64)
-    scale = np.divide(1, spread, out=np.zeros_like(spread), where=spread > 0)
-    scaled = {part: (((x - mean) * scale).astype(np.float32), y) for part, (x, y) in source.parts.items()}
-    return Source(scaled, source.names)
+    if labels:
+        return arrays.read_pair(path, labels)
+    if path.is_dir():
+        return arrays.read_folder(path)
+    if not path.is_file() and path.exists():
+        raise DataError(f"{path} is not a regular file; a data set is read more than once, so save it to a file")
+    with text_files.open_bytes(path) as file:
+        start = file.read(8)
+    if start.startswith((b"PK\3\4", b"PK\5\6")) or text_files.suffix_of(path) == ".npz":
+        return arrays.read_npz(path)
+    if arrays.is_array_file(start):
+        raise DataError(f"{path} holds one array; give the file of the labels too: hpcdist data import SAMPLES LABELS")
+    if start[:4] in UNSUPPORTED:
+        raise DataError(f"{path} {UNSUPPORTED[start[:4]]}")
+    return tables.read(path, options if column is None else replace(options, label=column), scratch)
 
 
 def store(path: Path, source: Source) -> None:
-    """Write a data set; the file is whole or absent."""
+    """Write a source with a training and a test set as a data set, block by block. The file is complete or absent.
+
+    Raises:
+        OSError: The file cannot be written.
+        DataError: All samples have the same label, or the data set exceeds a limit.
+    """
     classes = 1 + max(int(y.max()) for _, y in source.parts.values())
-    names = {"names": source.names} if source.names else {}
-    dataset.store(path, train=source.parts["train"], test=source.parts["test"], classes=classes, **names)
+    if classes < 2:
+        raise DataError("all samples have the same label, so there is nothing to learn; is --label the right column?")
+    content = {f"{part}/{name}": each for part in SPLITS for name, each in zip("xy", source.parts[part], strict=True)}
+    lists = {"names": source.names, NOTES: source.notes}
+    layout = hdf5.lay_out(content, attributes={"classes": classes} | {key: each for key, each in lists.items() if each})
+    with replacing(path) as draft:
+        check_space(path, layout.nbytes)
+        with open(draft, "wb") as file:
+            for offset, structure in layout.structures.items():
+                file.seek(offset)
+                file.write(structure)
+            for name, values in content.items():
+                check_size(name, values.shape)
+                file.seek(layout.offsets[name])
+                for block in blocks_of(values):
+                    file.write(block.tobytes())
+            file.truncate(layout.nbytes)
+
+
+def check_space(path: Path, nbytes: int) -> None:
+    """Raise `DataError` unless the file system has space for `nbytes` at `path`."""
+    free = shutil.disk_usage(next(each for each in path.absolute().parents if each.exists())).free
+    if nbytes > free:
+        raise DataError(f"{path} would need {format_bytes(nbytes)}, but only {format_bytes(free)} is free there")
+
+
+def needs_import(path: Path) -> bool:
+    """Return whether `path` exists and is something other than an HDF5 file."""
+    return path.exists() and text_files.suffix_of(path) not in HDF5_SUFFIXES and not h5py.is_hdf5(path)
+
+
+def cached(path: Path, literal: bool = False) -> Path:
+    """Return the imported form of a file or folder in the user's cache, and import it first if it is not there.
+
+    Args:
+        path: What `read` accepts without further arguments.
+        literal: Whether a table is read literally; see `TableOptions`.
+
+    Raises:
+        OSError: The source cannot be read, or the cache cannot be written.
+        ValueError: As for `read`.
+    """
+    digest = xxhash.xxh64()
+    for each in arrays.files_in(path) if path.is_dir() else [path]:
+        with open(each, "rb") as file:
+            while block := file.read(BLOCK):
+                digest.update(block)
+    # Earlier releases read tables literally, and their runs find their files under the name without a suffix.
+    made = user_cache() / f"{path.absolute().stem[:100]}-{digest.hexdigest()}{'' if literal else '-v2'}.h5"
+    if not made.exists():
+        made.parent.mkdir(parents=True, exist_ok=True)
+        store(made, split(read(path, options=TableOptions(literal=literal), scratch=made.parent), path, TEST, SEED))
+    return made

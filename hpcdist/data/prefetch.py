@@ -1,4 +1,4 @@
-"""Samples of which reading takes no time: those of the next step, or all of a small set."""
+"""Hide the time of reading samples: prefetch the next batch, or cache a small training set."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ import numpy as np
 
 from hpcdist.data.dataset import Dataset, Samples
 
-SMALL = 64 << 20  # bytes of a training set that the system keeps in memory, from which reading takes no time
+SMALL = 64 << 20  # a training set of up to this many bytes stays in the page cache and needs no prefetching
 
 
 class Prefetcher:
-    """Reads samples of the training set, in a thread of its own where that is worth it.
+    """Reads training samples, one batch ahead in a background thread if the training set is large.
 
     Attributes:
-        listens: Whether it is.
+        listens: Whether prefetching is on.
     """
 
     def __init__(self, data: Dataset) -> None:
@@ -25,30 +25,30 @@ class Prefetcher:
         self._next: tuple[bytes, Future[Samples]] | None = None
 
     def read(self, indices: np.ndarray) -> Samples:
-        """These samples; at once, if they were announced."""
+        """Return the samples `indices`, without reading them again if they were announced."""
         waiting, self._next = self._next, None
         if waiting:
-            found = waiting[1].result()  # also if it is no use: the file has one reader at a time
+            found = waiting[1].result()  # wait even for the wrong batch: the file allows one reader at a time
             if waiting[0] == indices.tobytes():
                 return found
         return self._data.read("train", indices)
 
     def announce(self, indices: np.ndarray) -> None:
-        """These samples will be read next."""
+        """Start prefetching the samples `indices`."""
         if self._thread:
             self._next = indices.tobytes(), self._thread.submit(self._data.read, "train", indices)
 
     def close(self) -> None:
-        """Read nothing more."""
+        """Stop the background thread."""
         if self._thread:
             self._thread.shutdown(cancel_futures=True)
 
 
 class SampleCache:
-    """Samples of the training set, in any order; a small one is kept in memory, where they are read ten times as fast.
+    """Random access to training samples. A small training set is kept in memory, which is much faster than HDF5.
 
     Args:
-        data: Open, and of use to nobody else meanwhile.
+        data: An open data set that no other thread reads.
     """
 
     def __init__(self, data: Dataset) -> None:
@@ -57,7 +57,7 @@ class SampleCache:
         self._all = data.read("train", np.arange(data.sizes["train"])) if small else None
 
     def read(self, indices: np.ndarray) -> Samples:
-        """These samples."""
+        """Return the samples `indices` and their labels."""
         if self._all is None:
             return self._data.read("train", indices)
         x, y = self._all

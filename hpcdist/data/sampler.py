@@ -1,7 +1,7 @@
-"""Which samples belong to which step and rank.
+"""Deterministic shuffling: the samples of each training step.
 
-The order of an epoch is a function of (seed, epoch), and a step takes the next samples of it. So the position in the
-data is the number of samples seen, whatever the number of ranks: together the ranks always take the same samples.
+The order of an epoch is a function of (seed, epoch), and each step takes the next samples in that order. The position
+in the data is therefore just the number of samples seen, and does not depend on the number of ranks.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from hpcdist.schedule.layout import part as part
 
 @lru_cache(maxsize=4)
 def permutation(count: int, seed: int, epoch: int, *window: int) -> np.ndarray:
-    """Order int64 [count] of the samples in `epoch`, or of its blocks or those in a window of them; read-only."""
+    """Return a read-only permutation of `count` items for an epoch, or for one `window` of an epoch."""
     order = np.random.default_rng([seed, epoch, *window]).permutation(count)
     order.flags.writeable = False
     return order
@@ -25,13 +25,13 @@ def permutation(count: int, seed: int, epoch: int, *window: int) -> np.ndarray:
 
 @dataclass(frozen=True)
 class Sampler:
-    """Goes through epochs of `count` samples; a step ends with the epoch at the latest.
+    """The shuffled order of a training set. A batch never spans two epochs.
 
     Attributes:
-        count: Samples of an epoch.
-        seed: Of their order.
-        block: Neighbouring samples that are read together, as they are stored; 1 for any order of all.
-        window: Blocks that are mixed at a time, where there are blocks.
+        count: Samples per epoch.
+        seed: Seed of the shuffle.
+        block: Number of adjacent samples that are stored in one compressed chunk; 1 for a full shuffle.
+        window: Number of blocks whose samples are shuffled together.
     """
 
     count: int
@@ -40,11 +40,11 @@ class Sampler:
     window: int = 1
 
     def position(self, seen: int) -> tuple[int, int]:
-        """The epoch after so many samples, and how many of it are done; both count from 0."""
+        """Return the epoch and the position within it after `seen` samples. Both count from 0."""
         return divmod(seen, self.count)
 
     def indices(self, seen: int, batch: int) -> np.ndarray:
-        """The next samples int64 [<= batch], after so many."""
+        """Return the indices of up to `batch` samples that follow the first `seen`."""
         epoch, place = self.position(seen)
         if self.block == 1:
             return permutation(self.count, self.seed, epoch)[place : place + batch]
@@ -58,13 +58,13 @@ class Sampler:
         return np.concatenate(found)
 
     def _ends(self, epoch: int) -> np.ndarray:
-        """How many samples the first 1, 2, ... windows have."""
+        """Return the cumulative number of samples at the end of each window."""
         blocks = permutation(-(-self.count // self.block), self.seed, epoch)
         sizes = np.minimum(self.block, self.count - blocks * self.block)
         return np.cumsum(np.add.reduceat(sizes, np.arange(0, len(blocks), self.window)))
 
     def _mixed(self, epoch: int, number: int) -> np.ndarray:
-        """The samples of a window, in their order."""
+        """Return the shuffled sample indices of one window."""
         blocks = permutation(-(-self.count // self.block), self.seed, epoch)
         mine = blocks[number * self.window : (number + 1) * self.window, np.newaxis]
         samples = (mine * self.block + np.arange(self.block)).reshape(-1)
@@ -72,9 +72,9 @@ class Sampler:
         return samples[permutation(len(samples), self.seed, epoch, number)]
 
     def random_state(self, seen: int) -> dict[str, int | str]:
-        """All that the random numbers after so many samples come from, and a digest of what they came out as.
+        """Return the seed, the epoch and a digest of the epoch's order after `seen` samples.
 
-        NumPy may change its streams from release to release; the digest shows it.
+        A resumed run compares the digest, because NumPy may change its random streams between releases.
         """
         epoch, _ = self.position(seen)
         order = permutation(-(-self.count // self.block), self.seed, epoch)

@@ -1,7 +1,7 @@
-"""A larger task than the digits, made from a seed: images of 32 x 32, judged by a network that is to be imitated.
+"""A synthetic teacher-student task: 32 x 32 images, labelled by a small random network.
 
-An image is a mixture of smooth patterns with noise; its class is what a small fixed network, the teacher, makes of the
-mixture. So there is something to learn that no single layer can, and as much of it as one likes.
+An image is a noisy mixture of smooth patterns. Its class is the teacher network's output for the mixture weights, so
+the task is not linearly separable, and any number of samples can be generated from a seed.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from hpcdist.data.dataset import store
 from hpcdist.util.caches import user_cache
 
 SIDE, PATTERNS, HIDDEN, CLASSES = 32, 16, 32, 10
-LENGTH = 4.0  # of an image, about that of the digits
+LENGTH = 4.0  # Euclidean norm of an image, about that of the digits
 TRAIN, TEST = 20_000, 10_000
 VERSION = 1
 
 
 def cached() -> Path:
-    """Path of the data set, below $XDG_CACHE_HOME or ~/.cache; makes it, 60 MB, if it is not there yet."""
+    """Return the path of the data set (60 MB) in the user's cache, and generate it first if it is not there."""
     path = user_cache() / f"teacher-v{VERSION}.h5"
     if not path.exists():
         make(path)
@@ -36,7 +36,7 @@ def make(path: Path, train: int = TRAIN, test: int = TEST, seed: int = 0) -> Non
     patterns /= np.linalg.norm(patterns, axis=1, keepdims=True) / LENGTH
     first, second = generator.normal(size=(PATTERNS, HIDDEN)), generator.normal(size=(HIDDEN, CLASSES))
     some = np.maximum(generator.normal(size=(10_000, PATTERNS)) @ first, 0)
-    offsets = (some @ second).mean(axis=0)  # so that each class wins at times
+    offsets = (some @ second).mean(axis=0)  # centres the logits, so that every class occurs
 
     def judged(count: int) -> tuple[np.ndarray, np.ndarray]:
         mixture = generator.normal(size=(count, PATTERNS))

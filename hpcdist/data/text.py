@@ -1,6 +1,6 @@
-"""Text to learn from: Python's own documentation, which comes with it, character by character.
+"""A character-level language modelling task, built from the documentation that ships with Python.
 
-A sample is the codes of some characters in a row; its label is the code of the next one.
+A sample holds the codes of 16 consecutive characters, and its label is the code of the next character.
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ from numpy.lib.stride_tricks import sliding_window_view
 from hpcdist.data.dataset import Samples, store
 from hpcdist.util.caches import user_cache
 
-CONTEXT = 16  # characters before the one to be told
-BLOCK = 4096  # characters that are in the same part of the set
-JUDGED = 10  # one block in so many is to judge by
+CONTEXT = 16  # characters per sample
+BLOCK = 4096  # consecutive characters that go to the same part, training or test
+JUDGED = 10  # every tenth block goes to the test set
 VERSION = 1
 
 
 def cached() -> Path:
-    """Path of the data set, below $XDG_CACHE_HOME or ~/.cache; makes it, 10 MB, if it is not there yet.
+    """Return the path of the data set (10 MB) in the user's cache, and generate it first if it is not there.
 
-    Each release of Python has a text of its own.
+    The text differs between Python versions.
     """
     path = user_cache() / f"text-v{VERSION}-python{sys.version_info.major}.{sys.version_info.minor}.h5"
     if not path.exists():
@@ -34,7 +34,7 @@ def cached() -> Path:
 
 
 def make(path: Path, text: str) -> None:
-    """Write a text as x [n, 16] and y int64 [n] for both parts; characters have codes in their own order."""
+    """Write a text as x [n, 16] and y int64 [n] for both parts. Characters are numbered in sorted order."""
     letters = sorted(set(text))
     codes = np.searchsorted(letters, [*text]).astype(np.min_scalar_type(len(letters)))
 

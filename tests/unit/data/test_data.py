@@ -96,7 +96,7 @@ def test_what_has_not_the_form_of_a_data_set_is_refused_when_it_is_opened(
 
 
 CONTENTS = {
-    "a negative label": ({"train_y": with_one(Y, 120, -1)}, r"train/y\[120\] is -1; labels go from 0$"),
+    "a negative label": ({"train_y": with_one(Y, 120, -1)}, r"train/y\[120\] is -1; labels go from 0 to 99,999,999$"),
     "a label too large": ({"train_y": with_one(Y, 7, 4), "classes": 4}, r"train/y\[7\] is 4; labels go from 0 to 3"),
     "labels from 1": ({"test_y": Y[:80] + 1, "classes": 4}, r"test/y\[3\] is 4; labels go from 0 to 3"),
     "NaN": ({"train_x": with_one(X, (5, 2), np.nan)}, r"train/x\[5, 2\] is nan; all samples must be finite"),
@@ -170,7 +170,7 @@ def test_packed_samples_that_do_not_fit_are_said(tmp_path: Path, monkeypatch: py
         file.create_dataset("train/x", data=X, compression="gzip", chunks=(64, 8))
     with Dataset(path) as data:
         (note,) = data.notes
-    assert "train/x is packed (gzip)" in note
+    assert "train/x is compressed (gzip)" in note
     assert "samples are mixed 64 at a time" in note
     assert "h5repack" in note
 
@@ -260,7 +260,7 @@ def test_a_packed_set_that_does_not_fit_is_read_in_blocks(tmp_path: Path, monkey
             file[f"{split}/y"] = y
     with Dataset(tmp_path / "packed.h5") as data:
         assert (data.block, data.window) == (50, 12)
-        assert "samples are mixed 600 at a time" in data.notes[0]
+        assert "shuffled in windows of 600" in data.notes[0]
 
 
 def test_samples_that_were_announced_are_those_that_are_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

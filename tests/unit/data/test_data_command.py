@@ -1,4 +1,4 @@
-"""`hpcdist data`: what is imported is what was there, and what cannot be learnt from is named with its place."""
+"""`hpcdist data`: an import keeps every sample, and unusable input is reported with its place."""
 
 import h5py
 import numpy as np
@@ -108,14 +108,14 @@ def test_standardised_by_the_part_to_learn_from(tmp_path, samples):
     ("text", "said"),
     [
         ("", "is empty"),
-        ("a,b\n", "has no rows below its header"),
-        ("1,2,0\n1,2\n", "line 2: 2 columns; the first line has 3"),
+        ("a,b\n", "has no rows with numbers below its header"),
+        ("1,2,0\n1,2\n", "line 2: 2 columns, but the table has 3"),
         ("a,b,c\n1,2,0\n1,x,1\n", "line 3: 'x' in column 'b'"),
         ("1,2,0\n1,nan,1\n", "line 2: 'nan' in column 1"),
         ("1,2,0\n1,1e39,1\n", "line 2: '1e39' in column 1"),
-        ("1,2,0\n\n1,2,\n", "line 3: there is no label in column 2"),
-        ("1,2,0.0\n1,2,0.3\n", "label 1 is 0.3; labels must be integers or text"),
-        ("0\n1\n", "has one column; it must have features and a label"),
+        ("1,2,0\n\n1,2,\n", "line 3, column 2: the label is missing"),
+        ("1,2,0.0\n1,2,0.3\n", "line 2, column 2: 0.3 is not a class"),
+        ("0\n1\n", "has one column, but needs features and a label"),
         ("a,b\n1,0\n" + "1" * 200_000 + ",0\n", "line 3: field larger than field limit"),
     ],
 )
@@ -127,23 +127,25 @@ def test_what_is_wrong_in_a_table_is_named(tmp_path, text, said):
 
 
 def test_files_of_another_kind_are_named(tmp_path):
-    (tmp_path / "latin.csv").write_bytes("1,2,\u00e4\n".encode("latin-1"))
+    (tmp_path / "image.csv").write_bytes(b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR")
     (tmp_path / "bad.npz").write_bytes(bytes(100))
-    assert "latin.csv is not text in UTF-8" in call("import", tmp_path / "latin.csv", "-o", tmp_path / "d.h5", code=1)
-    assert "bad.npz is no .npz file" in call("import", tmp_path / "bad.npz", "-o", tmp_path / "d.h5", code=1)
+    assert "image.csv, line 3: this is not" in call("import", tmp_path / "image.csv", "-o", tmp_path / "d.h5", code=1)
+    assert "bad.npz is damaged or is not an array file" in call(
+        "import", tmp_path / "bad.npz", "-o", tmp_path / "d.h5", code=1
+    )
 
 
 @pytest.mark.parametrize(
     ("arrays", "said"),
     [
         ({"a": np.ones(3)}, "has a; it must have x and y"),
-        ({"x": np.ones((4, 2)), "y": np.arange(3)}, "y is (3,), but x (4, 2)"),
+        ({"x": np.ones((4, 2)), "y": np.arange(3)}, "y is (3,), but x is (4, 2)"),
         ({"x": np.ones(4), "y": np.arange(4)}, "x is float64 (4,)"),
         ({"x": np.array([[1, 2], [3, np.inf]]), "y": np.arange(2)}, "x[1, 1] is inf"),
-        ({"x": np.ones((4, 2)), "y": np.array([0, 1, 1.5, 0])}, "label 2 is 1.5"),
+        ({"x": np.ones((4, 2)), "y": np.array([0, 1, 1.5, 0])}, "y[2] is 1.5"),
         ({"x": np.ones((2, 2)), "y": np.array([0, 1])}, "0.2 of 2 samples"),
         ({"x": np.array([["a", "b"]]), "y": np.array([0])}, "samples must be real numbers"),
-        ({"x": np.array([[None]]), "y": np.array([0])}, "cannot be read as arrays of numbers"),
+        ({"x": np.array([[None]]), "y": np.array([0])}, "x holds Python objects"),
     ],
 )
 def test_what_is_wrong_in_arrays_is_named(tmp_path, arrays, said):
@@ -155,12 +157,12 @@ def test_what_is_wrong_in_arrays_is_named(tmp_path, arrays, said):
 def test_files_that_are_there_and_columns_that_are_not(tmp_path, samples):
     source, out = csv(tmp_path / "d.csv", *samples), tmp_path / "d.h5"
     out.write_text("mine")
-    assert "is there already" in call("import", source, "-o", out, code=1)
-    assert "is there already" in call("make", "-o", out, code=1)
+    assert "already exists" in call("import", source, "-o", out, code=1)
+    assert "already exists" in call("make", "-o", out, code=1)
     assert out.read_text() == "mine"
     assert "no column 'colour'" in call("import", source, "-o", out, "--force", "--label", "colour", code=1)
     call("import", source, "-o", out, "--force")
-    assert "give the .npy file of their labels" in call("import", _npy(tmp_path), "-o", out, "--force", code=1)
+    assert "give the file of the labels too" in call("import", _npy(tmp_path), "-o", out, "--force", code=1)
 
 
 def _npy(folder):

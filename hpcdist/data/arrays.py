@@ -1,0 +1,217 @@
+"""Read samples and labels from array files: NumPy's .npz and .npy, and the IDX files of MNIST-style data sets."""
+
+from __future__ import annotations
+
+import math
+import re
+import tokenize
+import zipfile
+import zlib
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import IO
+
+import numpy as np
+from numpy.typing import NDArray
+
+from hpcdist.data import labels
+from hpcdist.data.dataset import SPLITS, DataError, check_size
+from hpcdist.data.source import ALL, Source, blocks_of
+from hpcdist.util import text_files
+from hpcdist.util.cgroups import available_memory
+from hpcdist.util.sizes import format_bytes
+
+NPY, ZIP = b"\x93NUMPY", b"PK"
+IDX_TYPES = {0x08: ">u1", 0x09: ">i1", 0x0B: ">i2", 0x0C: ">i4", 0x0D: ">f4", 0x0E: ">f8"}
+# Words in the name of an array or an IDX file, and what they mean.
+ROLES = dict.fromkeys(("x", "image", "images", "data", "features", "inputs"), "x")
+ROLES |= dict.fromkeys(("y", "label", "labels", "target", "targets"), "y")
+PARTS = {"train": "train", "training": "train", "test": "test", "testing": "test", "t10k": "test"}
+EXPECTED = "x and y, or x_train, y_train, x_test and y_test"
+
+Key = tuple[str, str]  # the part, and "x" or "y"
+
+
+def is_array_file(start: bytes) -> bool:
+    """Return whether a file that starts with these bytes is an .npy or an IDX file."""
+    return start.startswith(NPY) or (
+        len(start) >= 4 and start[:2] == b"\0\0" and start[2] in IDX_TYPES and start[3] > 0
+    )
+
+
+def read_npz(path: Path) -> Source:
+    """Read an .npz file. Only the arrays that are needed are loaded."""
+    with _readable(path), zipfile.ZipFile(path) as archive:
+        members = {name.removesuffix(".npy"): name for name in archive.namelist() if name.endswith(".npy")}
+        if not members and "[Content_Types].xml" in archive.namelist():
+            raise DataError(f"{path} is a spreadsheet; save the sheet as CSV")
+        chosen, notes = _choose(path, list(members))
+        arrays = {}
+        for key, name in chosen.items():
+            with archive.open(members[name]) as file:
+                _check_npy(f"{path}: {name}", file, archive.getinfo(members[name]).file_size)
+                file.seek(0)
+                arrays[key] = np.lib.format.read_array(file, allow_pickle=False)
+    return _source(path, arrays, notes)
+
+
+def read_pair(samples: Path, label_file: Path) -> Source:
+    """Read samples and labels from two .npy or IDX files."""
+    return _source(samples, {(ALL, "x"): _read_file(samples), (ALL, "y"): _read_file(label_file)}, [])
+
+
+def read_folder(folder: Path) -> Source:
+    """Read a folder of IDX or .npy files with names such as train-images-idx3-ubyte.gz or x_train.npy."""
+    chosen, notes = _choose(folder, [path.name for path in files_in(folder)])
+    return _source(folder, {key: _read_file(folder / name) for key, name in chosen.items()}, notes)
+
+
+def files_in(folder: Path) -> list[Path]:
+    """Return the IDX and .npy files of a folder. Of a file and its gzip copy, only the plain one is listed."""
+    found = [path for path in sorted(folder.iterdir()) if path.is_file() and re.search(r"idx\d|\.npy", path.name, re.I)]
+    return [path for path in found if not (path.suffix.lower() == ".gz" and path.with_suffix("") in found)]
+
+
+def _choose(path: Path, names: list[str]) -> tuple[dict[Key, str], list[str]]:
+    """Find the samples and labels among arrays by their names. Return them, and notes on the choice."""
+    found: dict[Key, list[str]] = {}
+    for name in names:
+        words = re.findall(r"[a-z0-9]+", re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower())
+        words = [word for word in words if not re.fullmatch(r"idx\d|ubyte|gz|npy|\w*mnist|fashion", word)]
+        roles, parts = [ROLES[w] for w in words if w in ROLES], [PARTS[w] for w in words if w in PARTS]
+        if len(roles) == 1 and len(words) == 1 + len(parts) <= 2:
+            found.setdefault((parts[0] if parts else ALL, roles[0]), []).append(name)
+    for parts in (list(SPLITS), [ALL], ["train"]):
+        keys = [(part, role) for part in parts for role in "xy"]
+        if all(key in found for key in keys):
+            break
+    else:
+        there = text_files.printable(", ".join(names[:20])) or "no arrays"
+        raise DataError(f"{path} has {there}; it must have {EXPECTED}")
+    chosen = {}
+    for part, role in keys:
+        candidates = [name for name in found[part, role] if re.search(rf"(\b|_){role}(\b|_)", name, re.I)]
+        first, *others = candidates or found[part, role]
+        if others:
+            raise DataError(f"{path} has both {first} and {others[0]}; keep only one of them")
+        chosen[part if len(parts) > 1 else ALL, role] = first
+    unused = [name for name in names if name not in chosen.values()]
+    notes = [f"read {', '.join(chosen.values())}" + (f"; not used: {', '.join(unused[:20])}" if unused else "")]
+    return chosen, notes
+
+
+@contextmanager
+def _readable(path: Path) -> Iterator[None]:
+    """Turn the errors that damaged archives and arrays raise into a `DataError`."""
+    try:
+        yield
+    except (DataError, text_files.TextFileError):
+        raise
+    except (zipfile.BadZipFile, zlib.error, tokenize.TokenError, EOFError, RuntimeError, ValueError) as error:
+        raise DataError(f"{path} is damaged or is not an array file: {error}") from None
+
+
+def _read_file(path: Path) -> NDArray:
+    with _readable(path), text_files.open_bytes(path) as file:
+        start = file.read(len(NPY))
+        file.seek(0)
+        if not is_array_file(start):
+            raise DataError(f"{path} is neither an .npy file nor an IDX file")
+        if not start.startswith(NPY):
+            return _read_idx(path, file)
+        with open(path, "rb") as raw:
+            compressed = raw.read(len(NPY)) != NPY
+        _check_npy(str(path), file, None if compressed else path.stat().st_size, loaded=compressed)
+        file.seek(0)
+        return np.lib.format.read_array(file, allow_pickle=False) if compressed else np.load(path, mmap_mode="r")
+
+
+def _check_npy(what: str, file: IO[bytes], nbytes: int | None, loaded: bool = True) -> None:
+    """Check an .npy header before anything is allocated. `nbytes` is the size of the file, if known."""
+    major, _ = np.lib.format.read_magic(file)
+    read_header = np.lib.format.read_array_header_1_0 if major == 1 else np.lib.format.read_array_header_2_0
+    shape, _, dtype = read_header(file)
+    if dtype.hasobject:
+        raise DataError(
+            f"{what} holds Python objects, which are never loaded because that can run code; save it as an array of "
+            "numbers or strings"
+        )
+    needed = math.prod(shape) * dtype.itemsize
+    if nbytes is not None and needed > nbytes:
+        raise DataError(f"{what} is incomplete: its shape {shape} needs {format_bytes(needed)}")
+    if loaded:
+        _check_memory(what, needed)
+
+
+def _check_memory(what: str, nbytes: int) -> None:
+    if nbytes > (free := available_memory()):
+        raise DataError(
+            f"{what} needs {format_bytes(nbytes)} of memory, but {format_bytes(free)} is available; use uncompressed "
+            ".npy files or HDF5, which are read in blocks"
+        )
+
+
+def _read_idx(path: Path, file: IO[bytes]) -> NDArray:
+    """Read an IDX file: two zero bytes, a type code, the number of axes, their lengths, and big-endian values."""
+    _, _, code, axes = file.read(4)
+    shape, dtype = tuple(np.frombuffer(file.read(4 * axes), ">u4").tolist()), np.dtype(IDX_TYPES[code])
+    needed = math.prod(shape) * dtype.itemsize
+    _check_memory(str(path), needed)
+    content = file.read(needed + 1)
+    if len(shape) != axes or len(content) != needed:
+        raise DataError(f"{path} is damaged: its IDX header announces {dtype.name} {shape}, which is not what follows")
+    return np.frombuffer(content, dtype).reshape(shape).astype(dtype.newbyteorder("="), copy=False)
+
+
+def _source(path: Path, arrays: Mapping[Key, NDArray], notes: list[str]) -> Source:
+    """Check the arrays, and number the classes over all parts together."""
+    parts = list(dict.fromkeys(part for part, _ in arrays))
+    what = {part: str(path) if part == ALL else f"{path}: {part}" for part in parts}
+    samples = {part: _samples(what[part], arrays[part, "x"]) for part in parts}
+    if len({x.shape[1:] for x in samples.values()}) > 1:
+        shapes = " and ".join(f"{part} {x.shape[1:]}" for part, x in samples.items())
+        raise DataError(f"{path}: the samples have different shapes: {shapes}")
+    given = [_labels(what[part], arrays[part, "y"], samples[part]) for part in parts]
+    if any(arrays[part, "y"].size > len(samples[part]) for part in parts):
+        notes = [*notes, "the labels are one-hot; the position of the 1 is the class"]
+    classes, names = labels.classes_of(np.concatenate(given))
+    by_part = np.split(classes, np.cumsum([len(each) for each in given])[:-1])
+    notes = [*notes, *labels.warnings("y", classes, names, "check that y holds the classes")]
+    return Source({part: (samples[part], y) for part, y in zip(parts, by_part, strict=True)}, names, notes)
+
+
+def _samples(what: str, x: NDArray) -> NDArray:
+    if x.ndim < 2 or x.dtype.kind not in "bfiu" or 0 in x.shape:
+        raise DataError(f"{what}: x is {x.dtype} {x.shape}; samples must be real numbers with shape [n, ...]")
+    check_size(f"{what}: x", x.shape)
+    first = 0
+    for block in blocks_of(x) if x.dtype.kind == "f" else ():
+        with np.errstate(over="ignore"):
+            finite = np.isfinite(block.astype(np.float32, copy=False))
+        if not finite.all():
+            at = np.argwhere(~finite)[0]
+            where = ", ".join(map(str, (first + at[0], *at[1:])))
+            raise DataError(f"{what}: x[{where}] is {block[tuple(at)]}; all samples must be finite in float32")
+        first += len(block)
+    return x.view(np.uint8) if x.dtype.kind == "b" else x
+
+
+def _labels(what: str, y: NDArray, x: NDArray) -> NDArray:
+    """Return labels [n] as integers, booleans or text. A column [n, 1] and one-hot rows [n, classes] are accepted."""
+    if y.shape == (len(x), 1):
+        y = y[:, 0]
+    elif y.ndim == 2 and y.dtype.kind in "bfiu" and np.isin(y, (0, 1)).all() and (y.sum(1) == 1).all():
+        y = y.argmax(1)
+    if y.shape != x.shape[:1]:
+        raise DataError(f"{what}: y is {y.shape}, but x is {x.shape}; there must be one label for each sample")
+    if y.dtype.kind not in "bfiuSU":
+        raise DataError(f"{what}: y is {y.dtype}; labels must be integers or text")
+    if y.dtype.kind != "f":
+        return y
+    odd = np.flatnonzero(~labels.is_class_number(y))
+    if odd.size:
+        raise DataError(
+            f"{what}: y[{odd[0]}] is {y[odd[0]]}; labels must be integers or text, as hpcdist only classifies"
+        )
+    return y.astype(np.int64)

@@ -1,0 +1,65 @@
+"""Turn users' labels into classes 0, 1, 2, ..., and notice labels that are probably not classes."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+
+import numpy as np
+from numpy.typing import NDArray
+
+LARGEST = 2**63  # integer labels must be smaller in magnitude
+SHOWN = 5  # labels that a note quotes
+
+
+def is_class_number(values: NDArray) -> NDArray[np.bool_]:
+    """Return for each floating-point label whether it is a whole number that fits into int64."""
+    with np.errstate(invalid="ignore"):
+        return (values == np.rint(values)) & (np.abs(values.astype(np.float64)) < LARGEST)
+
+
+def classes_of(labels: NDArray) -> tuple[NDArray[np.int64], list[str]]:
+    """Number the distinct labels in sorted order.
+
+    Args:
+        labels: Integers, booleans or text.
+
+    Returns:
+        The class of each label, and the name of each class. There are no names if the labels are the classes already.
+    """
+    found, classes = np.unique(labels, return_inverse=True)
+    if found.dtype.kind in "biu" and np.array_equal(found, np.arange(len(found))):
+        return classes.astype(np.int64), []
+    names = [name.decode(errors="replace") if isinstance(name, bytes) else str(name) for name in found.tolist()]
+    return classes.astype(np.int64), names
+
+
+def warnings(what: str, classes: NDArray, names: list[str], fix: str) -> Iterator[str]:
+    """Yield warnings about labels that look like a continuous target, like identifiers, or like typing errors.
+
+    Args:
+        what: Where the labels come from, such as "column 'price'".
+        classes: The class of every sample.
+        names: As returned by `classes_of`.
+        fix: How the user chooses other labels.
+    """
+    count, samples = int(classes.max()) + 1, len(classes)
+    numbers = [name for name in names if name.lstrip("-").isdecimal()]
+    with_gaps = bool(names) and len(numbers) == count and int(names[-1]) - int(names[0]) >= count
+    if count > max(3, samples / 2) or (count > 20 and samples < 5 * count) or (count > 50 and with_gaps):
+        yield (
+            f"warning: {what} has {count} different values in {samples} samples, so it looks like a quantity or an "
+            f"identifier. hpcdist only classifies, and treats each value as a class; {fix}"
+        )
+    if count / 2 < len(numbers) < count:
+        text = sorted(set(names) - set(numbers))
+        yield f"warning: {what} mixes numbers with text, which becomes classes too: {_quoted(text)}"
+    spellings = defaultdict(list)
+    for name in names:
+        spellings[name.casefold()].append(name)
+    if alike := [name for each in spellings.values() if len(each) > 1 for name in each]:
+        yield f"warning: some labels differ only in case and are separate classes: {_quoted(alike)}"
+
+
+def _quoted(names: list[str]) -> str:
+    return ", ".join(map(repr, names[:SHOWN])) + (", ..." if len(names) > SHOWN else "")

@@ -1,0 +1,67 @@
+"""Scale input features whose magnitude would keep SGD from learning, such as 8-bit pixels."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+USUAL = 0.01, 8.0  # range of the largest root mean square of a feature in which data is left as it is
+MOST_FEATURES = 4096  # above this, all features share one mean and one scale, which keeps checkpoints small
+LEAST_PIXELS = 64  # features from which integers of 0 to 255 are taken for pixels
+
+
+@dataclass(frozen=True)
+class Scaling:
+    """The map `(x - offset) * factor`, with one entry for all features or one for each.
+
+    Attributes:
+        offset: What is subtracted.
+        factor: What the difference is multiplied by.
+    """
+
+    offset: tuple[float, ...]
+    factor: tuple[float, ...]
+
+    @classmethod
+    def from_json(cls, stored: dict[str, Any] | None) -> Scaling | None:
+        """Return the scaling that `dataclasses.asdict` has stored, or None for None."""
+        return cls(tuple(stored["offset"]), tuple(stored["factor"])) if stored else None
+
+    def __str__(self) -> str:
+        if len(self.factor) > 1:
+            return "each feature is scaled to mean 0 and variance 1"
+        return f"features are scaled as (x - {self.offset[0]:.4g}) / {1 / self.factor[0]:.4g}"
+
+    @cached_property
+    def _arrays(self) -> tuple[NDArray, NDArray]:
+        return np.array(self.offset), np.array(self.factor)
+
+    def apply(self, x: NDArray) -> NDArray[np.float32]:
+        """Return the samples `x` [n, ...], scaled, as float32."""
+        kind = np.result_type(x.dtype, np.float32)
+        offset, factor = (each.astype(kind) for each in self._arrays)
+        return ((x - offset) * factor).astype(np.float32, copy=False)
+
+
+def fit(x: NDArray) -> Scaling | None:
+    """Return the scaling that samples like `x` [n, ...] need, or None if they can be learned from as they are.
+
+    Pixels are divided by 255. The columns of a table are standardised one by one, because they have different units.
+    Other arrays are standardised as a whole.
+    """
+    flat = x.reshape(len(x), -1).astype(np.float64)
+    largest = math.sqrt(np.square(flat).mean(0).max())
+    if not largest or USUAL[0] <= largest <= USUAL[1]:
+        return None
+    if flat.shape[1] >= LEAST_PIXELS and 127 < flat.max() <= 255 and flat.min() >= 0 and not (flat % 1).any():
+        return Scaling((float(flat.mean()),), (1 / 255,))
+    if x.ndim > 2 or flat.shape[1] > MOST_FEATURES:
+        flat = flat.reshape(-1, 1)
+    mean, spread = flat.mean(0), flat.std(0)
+    spread = np.where(spread > 1e-12 * np.abs(mean), spread, np.maximum(1.0, np.abs(mean)))  # constant in this sample
+    return Scaling(tuple(mean.tolist()), tuple((1 / spread).tolist()))

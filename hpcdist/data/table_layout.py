@@ -1,0 +1,306 @@
+"""Work out the layout of a table from its first rows: title lines, header, label column and identifier columns."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field
+from itertools import pairwise
+from pathlib import Path
+
+from hpcdist.data.cells import NumberFormat, detect_format, is_missing, is_number
+from hpcdist.data.dataset import DataError
+from hpcdist.data.dialects import Row, usual_width
+from hpcdist.util.text_files import printable, suggestion
+
+LABEL_NAME = re.compile(r"(class|target)?[ _]?(labels?|class|target|outcome|category|y)", re.IGNORECASE)
+INDEX_NAME = re.compile(r"|#|Unnamed: \d+|\.\.\.1")  # as pandas, spreadsheets and R name an index
+ID_NAME = re.compile(r"(?i:(.*[ _.-])?(id|uuid)|index|idx|row|no\.?|nr\.?)|.*[a-z](Id|ID)")
+SKIP, CLASS, REFUSE = MISSING_LABELS = ("skip", "class", "refuse")
+LEAST_COUNTED = 5  # rows that must count up before a column is taken for a row number
+DETECTED_CELLS = 100_000  # cells from which the number format is detected
+
+
+@dataclass(frozen=True)
+class TableOptions:
+    """What the user has settled about a table; None means that it is detected.
+
+    Attributes:
+        label: Name or number of the label column.
+        drop: Names or numbers of columns to leave out.
+        keep: Names or numbers of columns to use as features even if they look like identifiers.
+        header: Whether the table has a header row.
+        separator: The character between cells.
+        decimal: The decimal mark, "." or ",".
+        encoding: The text encoding.
+        missing_labels: What to do with a row without a label: `REFUSE`, `SKIP`, or read NA as a `CLASS`.
+        literal: Use every column, the last as the label, and read label text exactly as it is written.
+    """
+
+    label: str | None = None
+    drop: tuple[str, ...] = ()
+    keep: tuple[str, ...] = ()
+    header: bool | None = None
+    separator: str | None = None
+    decimal: str | None = None
+    encoding: str | None = None
+    missing_labels: str = REFUSE
+    literal: bool = False
+
+
+@dataclass
+class TableLayout:
+    """The layout of a table. Columns are numbered from 0.
+
+    Attributes:
+        path: The file, for messages.
+        first_line: Line number of the first sample.
+        width: Cells per row.
+        header: The name of each column, or None if there is no header.
+        numbers: How numbers are written.
+        label: The label column.
+        features: The feature columns.
+        notes: The decisions, each with the flag that overrides it.
+    """
+
+    path: Path
+    first_line: int
+    width: int
+    header: list[str] | None
+    numbers: NumberFormat = field(default_factory=NumberFormat)
+    label: int = 0
+    features: list[int] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+
+    def describe(self, column: int) -> str:
+        """Return "column 'name'", or "column 3" if it has no name."""
+        return f"column {self.header[column]!r}" if self.header and self.header[column] else f"column {column}"
+
+    def find(self, column: str, flag: str) -> int:
+        """Return the number of the column that the user gave by name or number for `flag`."""
+        names = self.header or []
+        for spelled in (str.strip, str.casefold):
+            found = [number for number, name in enumerate(names) if spelled(name) == spelled(column.strip())]
+            if len(found) == 1:
+                return found[0]
+            if found:
+                raise DataError(f"{self.path}: {flag} {column!r} matches columns {found}; give a number instead")
+        if re.fullmatch(r"-?\d{1,9}", column) and -self.width <= int(column) < self.width:
+            return int(column) % self.width
+        hint = printable(suggestion(column, names)) if names else f"it has no header, so give 0 to {self.width - 1}"
+        raise DataError(f"{self.path} has no column {column!r} for {flag}; {hint}")
+
+
+def detect(path: Path, rows: list[Row], options: TableOptions) -> TableLayout:
+    """Return the layout of the table that starts with `rows`.
+
+    Raises:
+        DataError: The file is not a table of features and labels, or is ambiguous.
+    """
+    layout = _find_header(path, rows, options)
+    body = [cells for line, cells in rows if line >= layout.first_line and len(cells) == layout.width]
+    body = [cells for cells in body if not is_comment(cells)] or body
+    columns = [[cell.strip() for cell in column] for column in zip(*body, strict=True)]
+    _choose_columns(layout, columns, options)
+    step = max(1, len(body) * len(layout.features) // DETECTED_CELLS)
+    cells = (cell for column in (*layout.features, layout.label) for cell in columns[column][::step])
+    layout.numbers = NumberFormat(options.decimal, certain=True) if options.decimal else detect_format(cells)
+    if layout.numbers.decimal == ",":
+        layout.notes.append("numbers have a decimal comma (--decimal)")
+    return layout
+
+
+def is_comment(cells: list[str]) -> bool:
+    """Return whether a row is a `#` comment, as opposed to a sample whose first cell starts with `#`."""
+    return cells[0].lstrip().startswith("#") and not (len(cells) > 1 and _is_word_then_numbers(cells))
+
+
+def _is_word_then_numbers(cells: list[str]) -> bool:
+    return bool(re.fullmatch(r"#[^\s\d]\S*|#\w{6}", cells[0].strip())) and all(map(is_number, cells[1:]))
+
+
+# --- rows ---
+
+
+def _find_header(path: Path, rows: list[Row], options: TableOptions) -> TableLayout:
+    """Find the first sample, the header above it, and the title lines above that."""
+    if not rows:
+        raise DataError(f"{path} is empty")
+    content = [row for row in rows if not is_comment(row[1])]
+    samples = [cells for _, cells in content if any(map(is_number, cells))]
+    if not samples:
+        raise DataError(f"{path} has no rows with numbers" + (" below its header" if len(content) == 1 else ""))
+    width = usual_width(samples)
+    if width < 2:
+        raise DataError(f"{path} has one column, but needs features and a label; if it has more, give the --separator")
+    typical = [cells for cells in samples if len(cells) == width]
+    typical = typical[len(typical) // 2 :][:100]
+    numeric = [column for column in range(width) if 2 * sum(is_number(row[column]) for row in typical) > len(typical)]
+
+    def is_sample(cells: list[str]) -> bool:
+        if len(cells) != width:
+            return False
+        return 2 * sum(is_number(cells[column]) for column in numeric) > len(numeric) or not numeric
+
+    start = next(place for place, (_, cells) in enumerate(content) if is_sample(cells) or cells is typical[0])
+    above = [row for row in rows if row[0] < content[start][0]]
+    if not any(row[-1].strip() for row in typical):  # the samples end with a separator, which the header may lack
+        above = [(line, cells + [""] * (len(cells) == width - 1)) for line, cells in above]
+    header = _header_among(above, width)
+    notes: list[str] = []
+    if options.header is False:
+        start -= header in content[:start]  # it is a sample after all, and reading it reports what is wrong with it
+        header = None
+    elif (header is None or is_comment(header[1])) and start + 1 < len(content):
+        later = [cells for _, cells in content[start + 1 :] if len(cells) == width]
+        numbered = not options.literal and _is_numbered_header(content[start][1], later, numeric, notes)
+        if options.header or numbered:
+            header, start = content[start], start + 1
+    first_line = content[start][0]
+    skipped = [row for row in rows if row[0] < first_line and row[0] != (header or [0])[0]]
+    for line, cells in skipped:
+        below_header = header is not None and line > header[0]
+        has_value = any(is_number(cell) or (cell.strip() and is_missing(cell)) for cell in cells)
+        if not is_comment(cells) and (has_value if below_header else _is_broken_sample(cells)):
+            first_line = min(first_line, line)  # reading it reports what is wrong with it
+    if lines := [str(line) for line, _ in skipped if line < first_line]:
+        notes.append(f"skipped title or comment lines: {', '.join(lines[:10])}")
+    notes.append(f"line {header[0]} is the header (--no-header)" if header else "there is no header (--header)")
+    return TableLayout(path, first_line, width, _names(header[1], width) if header else None, notes=notes)
+
+
+def _is_broken_sample(cells: list[str]) -> bool:
+    """Return whether a row above the table has only numbers and missing values, or mostly numbers."""
+    filled = [cell for cell in cells if cell.strip()]
+    numbers = sum(map(is_number, filled))
+    return numbers > 1 + len(filled) // 3 or (
+        numbers > 0 and all(is_number(each) or is_missing(each) for each in filled)
+    )
+
+
+def _header_among(rows: list[Row], width: int) -> Row | None:
+    """Return the header among the rows above the first sample. It may be a comment, as `numpy.savetxt` writes it."""
+    for commented in (False, True):
+        for line, cells in rows:
+            names = _names(cells, width)
+            filled = sum(map(bool, names))
+            fits = len(names) == width and filled > 1 and 2 * filled >= width and not _is_broken_sample(cells)
+            fits &= not (is_comment(cells) and any(map(is_number, names)))
+            if fits and (is_comment(cells) and cells[0].strip() != "#") == commented:
+                return line, cells
+    return None
+
+
+def _names(cells: list[str], width: int) -> list[str]:
+    """Return the column names in a header row, which may lack the index column's name or a trailing separator."""
+    names = [cell.strip() for cell in cells]
+    while len(names) > width and not names[-1]:
+        names.pop()
+    if names[0] == "#" and len(names) == width + 1:
+        return names[1:]
+    if names[0] != "#":
+        names[0] = names[0].lstrip("# ")
+    return ["", *names] if len(names) == width - 1 else names
+
+
+def _counts_up(cells: list[str]) -> bool:
+    """Return whether the cells are 0, 1, 2, ... or 1, 2, 3, ..."""
+    return any(cells == [str(start + each) for each in range(len(cells))] for start in (0, 1))
+
+
+def _is_numbered_header(first: list[str], later: list[list[str]], numeric: list[int], notes: list[str]) -> bool:
+    """Return whether a first row with numbers names the columns, as `0,1,label` or `2024,2025,class` do."""
+    cells = [cell.strip() for cell in first]
+    words = [column for column, cell in enumerate(cells) if not is_number(cell) and not is_missing(cell)]
+    numbers = [cell for cell in cells if is_number(cell)]
+    values = [NumberFormat().parse(cell) or 0.0 for cell in numbers]
+    ordered = all(a < b for a, b in pairwise(values)) or all(a > b for a, b in pairwise(values))
+    counted = _counts_up(numbers)
+
+    def is_unique(column: int) -> bool:
+        return all(row[column].strip() != cells[column] for row in later)
+
+    if words:
+        named = any(LABEL_NAME.fullmatch(cells[column]) and is_unique(column) for column in words)
+        telling = len(numbers) > 1 and len(later) >= LEAST_COUNTED
+        over_numbers = any(column in numeric for column in words)
+        return named or (ordered and over_numbers) or (counted and telling and all(map(is_unique, words)))
+    if not counted:
+        return False
+    fractions = any(re.search(r"[.,]", cell) for row in later for cell in row)
+    if (fractions and is_unique(len(cells) - 1)) or len(cells) > 4 or len(numeric) < len(numbers) or not cells[0]:
+        return True
+    notes.append("warning: the first row counts up as a numbered header would, but is read as a sample (--header)")
+    return False
+
+
+# --- columns ---
+
+
+def _choose_columns(layout: TableLayout, columns: list[list[str]], options: TableOptions) -> None:
+    """Set the label column and the feature columns."""
+    names = layout.header or [""] * layout.width
+    dropped = {layout.find(each, "--drop") for each in options.drop}
+    kept = {layout.find(each, "--keep") for each in options.keep}
+    label = None if options.label is None else layout.find(options.label, "--label")
+    used = [
+        column for column in range(layout.width) if column not in dropped and (names[column] or any(columns[column]))
+    ]
+    for column in [] if options.literal else [each for each in used[:-1] if each not in kept and each != label]:
+        first = column == 0
+        if reason := _why_identifier(columns[column], names[column] if layout.header else None, first):
+            used.remove(column)
+            layout.notes.append(f"left out {layout.describe(column)}, which {reason} (--keep {column})")
+    if len({*used, label} - {None}) < 2:
+        raise DataError(f"{layout.path} has one usable column, but needs features and a label")
+    layout.label = _find_label(layout, columns, used, options.literal) if label is None else label
+    last = used[-1]
+    if not options.literal and last not in (layout.label, *kept) and ID_NAME.fullmatch(names[last]):
+        used.remove(last)
+        layout.notes.append(f"left out {layout.describe(last)}, which is named like an identifier (--keep {last})")
+    layout.features = [column for column in used if column != layout.label]
+    if not layout.features:
+        raise DataError(f"{layout.path} has no feature columns besides the label")
+
+
+def _why_identifier(cells: list[str], name: str | None, first: bool) -> str:
+    """Return why a column identifies rows instead of describing them, or "" if it does not."""
+    if first and len(cells) >= LEAST_COUNTED and _counts_up(cells):
+        return "counts the rows"
+    if name is None or LABEL_NAME.fullmatch(name):
+        return ""
+    fractions = any(is_number(cell) and re.search(r"[.,]", cell) for cell in cells)
+    if INDEX_NAME.fullmatch(name) and (first or name) and not fractions:
+        return "is an unnamed index"
+    if ID_NAME.fullmatch(name) and not fractions and 2 * len(set(cells)) > len(cells):
+        return "is named like an identifier"
+    return ""
+
+
+def _find_label(layout: TableLayout, columns: list[list[str]], used: list[int], literal: bool) -> int:
+    """Return the label column: the one with a label's name, or else the only one with text, or else the last."""
+    names, last = layout.header or [""] * layout.width, used[-1]
+    coordinates = any(name.lower() == "x" for name in names)
+    named = [each for each in used if LABEL_NAME.fullmatch(names[each]) and not (coordinates and names[each] in "yY")]
+    text = [each for each in used if 2 * sum(is_number(c) or is_missing(c) for c in columns[each]) < len(columns[each])]
+    if literal or (last in named and text in ([], [last])) or (text == [last] and not ID_NAME.fullmatch(names[last])):
+        label, reason = last, "the last column"
+    elif len(named) > 1:
+        candidates = " and ".join(layout.describe(each) for each in named[:3])
+        raise DataError(f"{layout.path}: {candidates} are all named like labels; choose one with --label")
+    elif named:
+        label, reason = named[0], "named like a label"
+    elif len(text) == 1:
+        label, reason = text[0], "the only column with text"
+    else:
+        label, reason = last, "the last column"
+        if _looks_like_classes(columns[used[0]]) and not _looks_like_classes(columns[last]):
+            layout.notes.append(f"warning: {layout.describe(used[0])} looks more like the labels (--label {used[0]})")
+    layout.notes.append(f"the labels are in {layout.describe(label)}, {reason} (--label)")
+    return label
+
+
+def _looks_like_classes(cells: list[str]) -> bool:
+    """Return whether a column has a few whole numbers, none of which dominates."""
+    values = set(cells)
+    few = 1 < len(values) <= min(100, len(cells) / 2) and all(cell.isdecimal() for cell in values)
+    return few and max(map(cells.count, values)) < 0.95 * len(cells)
