@@ -7,7 +7,7 @@ HPCDIST_TEST_MATRIX=full, all combinations are run.
 With HPCDIST_TEST_MATRIX=every_size:N, for N ranks, only tests that are marked `every_size` are run, paired: those of
 several ranks for which it matters how many there are. That is an axis, too: each case comes on one number of ranks.
 
-`@pytest.mark.sampled`: a third of the cases is run by `make test`, another third of each test, and the rest is `long`.
+`@pytest.mark.sampled`: CI runs a third of each test's cases; the others are marked `soak`.
 """
 
 import os
@@ -43,7 +43,7 @@ def pytest_collection_modifyitems(config, items):
         return
     for item, turn in _turns([item for item in items if item.get_closest_marker("sampled")], 3):
         if turn:
-            item.add_marker("long")
+            item.add_marker("soak")
 
 
 def _turns(items, count):

@@ -65,7 +65,7 @@ for number in (1, 2):
 with warnings.catch_warnings(record=True) as said:
     warnings.simplefilter("always")
     together.wait()
-assert sum("has no gradient of idle" in str(each.message) for each in said) == 2
+assert sum("has no gradient for layer idle" in str(each.message) for each in said) == 2
 assert torch.equal(mixed["b"].bias.grad, torch.full((4,), 2.0, dtype=torch.bfloat16))
 assert not mixed["idle"].weight.grad.any()
 assert torch.equal(mixed["once"].weight.grad, torch.full((1, 4), (comm.size + 1) / 2))

@@ -137,7 +137,7 @@ def train(folder, ranks, *options):
     [
         (3, [0], [], "the memory of rank 1"),
         pytest.param(4, [2, 0, 1], ["--spares", "1"], "the memory of rank 3", marks=pytest.mark.long),
-        pytest.param(3, [1], ["--split", "--checkpoint-every", "10"], "step-000000", marks=pytest.mark.long),
+        pytest.param(3, [1], ["--shard-optimizer", "--checkpoint-every", "10"], "step-000000", marks=pytest.mark.long),
     ],
 )
 @pytest.mark.digits

@@ -92,4 +92,4 @@ def test_a_loop_over_lines_has_all_its_turns(tmp_path):
 @pytest.mark.parametrize("verb", [["doctor"], ["train"], ["sweep"]], ids=lambda verb: verb[0])
 def test_without_any_mpi_it_says_what_to_install(tmp_path, verb):
     nowhere = {**os.environ, "MPI4PY_LIBMPI": str(Path(tmp_path, "libmpi.so"))}
-    one_line(called(*HPCDIST, *verb, folder=tmp_path, env=nowhere), "mpi4py finds no MPI library here")
+    one_line(called(*HPCDIST, *verb, folder=tmp_path, env=nowhere), "mpi4py cannot find an MPI library")

@@ -90,8 +90,8 @@ def test_a_client_is_measured_beside_others(tmp_path):
     assert {row.who for row in report.rows if row.table == tables.RATES} == {tables.OURS, tables.FUTURES, tables.RANKS}
     text = (tmp_path / "controller.md").read_text()
     for table in (tables.STAGES, tables.SHARES, tables.BUSY, tables.PARITY, tables.PIPELINES):
-        assert f"| {table} |" in text
-    assert "| nodes of an addition with a sum | 2 | 2 | 2 | 2 | 2 |" in text
+        assert f"| {tables.label(table)} |" in text
+    assert "| graph nodes for an addition with all-reduce | 2 | 2 | 2 | 2 | 2 |" in text
     assert len({row.value.median for row in report.rows if row.what.startswith("bytes of a run")}) == 1
 
 

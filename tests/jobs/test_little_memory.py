@@ -76,5 +76,5 @@ def test_training_goes_on_without_shared_memory_and_says_so(tmp_path, little, ki
     with Job(tmp_path, 2, TRAINING, **{BACKING: little(kib), "XDG_CACHE_HOME": str(tmp_path)}) as job:
         assert job.end() == 0
     what = {84: r"an array of \S+ KiB", 128: "a page of 512 flags"}[kib]
-    assert re.search(rf"^note: gradients are not added up in shared memory: .*{what} takes", job.output, re.MULTILINE)
+    assert re.search(rf"^note: gradients are not reduced in shared memory: .*{what} takes", job.output, re.MULTILINE)
     assert "Outcome(completed=True" in job.output

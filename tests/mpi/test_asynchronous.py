@@ -96,10 +96,10 @@ def test_a_damaged_checkpoint_is_set_aside_for_the_one_before(shared: Path) -> N
 
 def test_what_is_wrong_is_said_on_all_ranks(shared: Path) -> None:
     for settings, said in (
-        ({"servers": COMM.size}, f"of {COMM.size} ranks {COMM.size} serve the parameters"),
-        ({"batch": 1, "preset": "fedavg"}, "cannot share the 1 samples of a step"),
+        ({"servers": COMM.size}, f"--servers {COMM.size} and --spares 0 leave no worker among {COMM.size} ranks"),
+        ({"batch": 1, "preset": "fedavg"}, "--batch must be at least the number of workers .*, got 1"),
         ({"learning_rate": 1e30, "warmup": 0}, "training diverged"),
-        ({"spares": 1}, "spare ranks are of use only" if COMM.size > 2 else "start one more"),
+        ({"spares": 1}, "--spares requires a fault-tolerant job" if COMM.size > 2 else "leave no worker"),
         ({"replay": str(shared / "none")}, "No such file"),
     ):
         with pytest.raises(AgreedError, match=said):
@@ -114,4 +114,4 @@ def test_the_first_server_says_who_waits_for_whom_and_whose_death_ends_the_run(s
     text = io.StringIO()
     driver.train(COMM, {"preset": "ssp", "epochs": 1, "out": str(shared)}, Console(file=text))
     assert ("ssp: quorum=0, " in text.getvalue()) == (COMM.rank == 0)
-    assert ("rank 0 serves the parameters, without which no other goes on" in text.getvalue()) == (COMM.rank == 0)
+    assert ("rank 0 serves the parameters, and a server failure ends the run" in text.getvalue()) == (COMM.rank == 0)

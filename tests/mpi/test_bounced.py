@@ -241,7 +241,7 @@ def test_auto_takes_them_on_one_node_and_says_so(comm):
     for count in (1, 5000):
         plan = hpcdist.plan(comm, np.zeros(count))
         assert (plan.algorithm, plan.path) == ("shared", "host")
-        assert plan.why == "all ranks are on one node, and the buffers pass through memory that they share"
+        assert plan.why == "all ranks are on one node and can use shared-memory bounce buffers"
         assert comm.allgather(plan.why) == [plan.why] * SIZE
     assert hpcdist.plan(comm, np.zeros(5), topology=SEVERAL).algorithm in algorithms.ALLREDUCE
 
@@ -286,9 +286,9 @@ def table(algorithm):
 
 def test_a_table_may_prefer_messages(comm):
     plan = hpcdist.plan(comm, np.zeros(5000), selection=table("ring"))
-    assert (plan.algorithm, "a table says so" in plan.why) == ("ring", True)
+    assert (plan.algorithm, "a table selects it" in plan.why) == ("ring", True)
     plan = hpcdist.plan(comm, np.zeros(5000), selection=table("shared"))
-    assert (plan.algorithm, "a table says so" in plan.why) == ("shared", True)
+    assert (plan.algorithm, "a table selects it" in plan.why) == ("shared", True)
     plan = hpcdist.plan(comm, np.zeros(5000, np.float32), selection=table("ring"))
     assert (plan.algorithm, "no rule for" in plan.why) == ("shared", True)
 
@@ -298,7 +298,7 @@ def test_a_table_of_another_day_may_ask_for_what_cannot_be_had(comm, monkeypatch
     monkeypatch.setenv(SWITCH, "0")
     plan = hpcdist.plan(comm, np.zeros(5000), selection=table(name))
     assert plan.algorithm in algorithms.ALLREDUCE
-    assert f"a table says {name}, but there are no bounce buffers here; lowest predicted time" in plan.why
+    assert f"a table selects {name}, which needs bounce buffers; lowest predicted time" in plan.why
 
 
 # --- the watchdog ---

@@ -76,26 +76,26 @@ def test_multihop_is_near_the_sum_on_eight_ranks(comm):
     ("how", "says"),
     [
         ({"codec": "zip"}, "unknown codec 'zip'"),
-        ({"codec": "topk", "op": "max"}, "codecs are for all-reduces that add float32"),
+        ({"codec": "topk", "op": "max"}, "codecs support only allreduce with op='sum' on float32"),
         ({"codec": "topk", "algorithm": "recursive_doubling"}, "several ranks"),
-        ({"codec": "topk", "algorithm": "shared"}, "what a codec makes smaller are messages"),
+        ({"codec": "topk", "algorithm": "shared"}, "a codec can only compress messages"),
     ],
 )
 def test_what_does_not_go_together_is_refused(comm, how, says):
     with pytest.raises(ArgumentError, match=says):
         hpcdist.plan(comm, np.zeros(8, np.float32), **how)
-    with pytest.raises(ArgumentError, match="codecs are for"):
+    with pytest.raises(ArgumentError, match="codecs support only"):
         hpcdist.plan(comm, np.zeros(8), codec="topk")
 
 
 def test_a_link_on_which_codecs_pay_is_told(comm, monkeypatch, capsys):
     monkeypatch.setenv("COLUMNS", "200")
     monkeypatch.setattr("sys.stdout", sys.__stdout__ if comm.rank else sys.stdout)
-    for link, verdict, count in (("10kbit", "no go", 0), ("1000gbit", "no go", len(METHODS))):
+    for link, verdict, count in (("10kbit", "slower", 0), ("1000gbit", "slower", len(METHODS))):
         with pytest.raises(SystemExit) as ended:
             compression.main(["--nbytes", "64KiB", "--link", link], standalone_mode=False)
         assert ended.value.code == 0
         said = capsys.readouterr().out
         if comm.rank == 0:
             assert said.count(verdict) == count, said
-            assert said.count(" go ") == len(METHODS)
+            assert said.count("faster") + said.count("slower") == len(METHODS)

@@ -112,7 +112,7 @@ def test_a_message_of_the_wrong_length_is_an_error(monkeypatch, executor):
     bound = BoundProgram(program, transport, buffer)
     assert bound.executor == executor
     if pair.rank == 1:
-        with pytest.raises(TransferError, match="rank 0 sent 32 bytes where 40 were due"):
+        with pytest.raises(TransferError, match="rank 0 sent 32 bytes but 40 were expected"):
             bound()
     else:
         with pytest.raises(MPI.Exception, match=r"(?i)truncat"):

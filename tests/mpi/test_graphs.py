@@ -86,7 +86,7 @@ def test_what_is_wrong_on_one_rank_is_raised_on_all(comm):
         given = {("x", comm.rank): np.zeros(8 + (comm.rank == 0), np.float32)}
         with pytest.raises(AgreedError, match=r"rank 0: GraphError: x on device 0 is float32\[8\] without gaps"):
             hpcdist.plan_graph(comm, built(8 * comm.size), arrays=given)
-    with pytest.raises(AgreedError, match=f"built needs rank {comm.size}, and there are {comm.size} ranks"):
+    with pytest.raises(AgreedError, match=f"built needs rank {comm.size}, but the communicator has {comm.size} ranks"):
         hpcdist.plan_graph(comm, built(8), range(1, comm.size + 1))
     plan = hpcdist.plan_graph(comm, built(8))
     events = plan.record()
@@ -153,7 +153,7 @@ def test_a_count_that_cannot_be_leaves_nobody_waiting(comm):
     plan = hpcdist.plan_graph(comm, graph)
     plan.arrays["n", comm.rank][:] = [5, 2, -1] if comm.rank == 0 else 2
     if comm.rank in (0, comm.size - 1):  # who sends them, and who gets them
-        with pytest.raises(GraphError, match=r"row \d has (5|-1) entries; there is room for 0 to 4"):
+        with pytest.raises(GraphError, match=r"row \d has (5|-1) entries; the count must be between 0 and 4"):
             plan()
     else:
         plan()
@@ -180,7 +180,7 @@ def test_arrays_that_cannot_be_moved_are_refused_on_all_ranks(comm):
     good, read_only = np.ones(2), np.ones(2)
     read_only.flags.writeable = False
     refused("has no attribute 'shape'", [1.0, 1.0] if last else good)
-    refused("without gaps", np.ones(3) if last else good, after=held)
+    refused("must be a C-contiguous", np.ones(3) if last else good, after=held)
     refused("holds Python objects", np.array([[], []], object))
     refused("is read-only", good, out=read_only if last else np.ones(2))
     refused("which cannot be added", np.zeros(2, "M8[s]"), Layout.summands(2, range(comm.size)), Layout.sharded(2, [0]))
@@ -206,7 +206,7 @@ def test_arrays_that_share_memory_must_do_so_row_by_row(comm):
     graph, ranks = Graph("doubled"), range(comm.size)
     x = graph.input("x", Form(Layout.replicated(2, ranks), (), np.float64))
     graph.keep(graph.move(x, Layout(2, tuple(Piece(each, 1, 2) for each in ranks)), name="y"))
-    with pytest.raises(AgreedError, match="share memory, but not row by row"):
+    with pytest.raises(AgreedError, match="overlap in memory at different rows"):
         hpcdist.plan_graph(comm, graph, arrays={("x", rank): room, ("y", rank): room[:1]})
 
 
@@ -242,6 +242,6 @@ def test_messages_of_an_earlier_epoch_are_dropped(comm):
     if comm.rank == 1:
         request = KeyedReceive(transport, key, room, 0, 7)
         request.start()
-        with pytest.raises(TransferError, match=r"epoch 3, run 2, .* where another was due \(epoch 3, run 1"):
+        with pytest.raises(TransferError, match=r"epoch 3, run 2, .* but expected \(epoch 3, run 1"):
             request.wait()
         request.free()

@@ -323,9 +323,9 @@ def unequal(kind, comm):
 
 
 WHY = {
-    "not shared": f"the result of rank {LAST} does not lie in an array of hpcdist.empty",
+    "not shared": f"the result buffer of rank {LAST} was not allocated with hpcdist.empty",
     "elsewhere": f"rank {LAST} at byte 8",
-    "another": "arrays of different calls of hpcdist.empty",
+    "another": "come from different hpcdist.empty calls",
 }
 
 
@@ -370,7 +370,9 @@ def test_shared_is_refused_for_arrays_that_are_not(comm, waiting):
         lambda: hpcdist.plan(comm, hpcdist.empty(5, "float64", comm), zeros, algorithm="shared:ring", topology=several),
         *([lambda: hpcdist.allreduce(comm, zeros, algorithm="shared")] if waiting == "messages" else []),
     ):
-        with pytest.raises(ArgumentError, match=r"no rank's result lies in an array of hpcdist\.empty; and .*Allocate"):
+        with pytest.raises(
+            ArgumentError, match=r"no rank's result buffer was allocated with hpcdist\.empty; and .*Allocate"
+        ):
             call()
     with pytest.raises(ArgumentError, match="no reduce-scatter called 'shared'"):
         hpcdist.reduce_scatter(comm, np.zeros(5), algorithm="shared")
@@ -410,7 +412,7 @@ def test_an_array_of_a_part_is_no_array_of_the_whole(comm):
     buffer = hpcdist.empty(10, "int64", half)
     buffer[:] = RANK
     plan = hpcdist.plan(comm, buffer)
-    assert "arrays of different calls of hpcdist.empty" in plan.why
+    assert "come from different hpcdist.empty calls" in plan.why
     plan()
     assert (buffer == SIZE * LAST // 2).all()
     half.Free()
@@ -612,7 +614,9 @@ def test_memory_that_mpi_cannot_make_on_one_rank_is_an_error_on_all(comm, monkey
     hpcdist.empty(1, "float64", comm)
     with monkeypatch.context() as patch:
         patch.setattr(shared_memory, "Window", window_of)
-        with pytest.raises(AgreedError, match=f"rank {LAST}: MPI made no shared memory for an array of 8 KiB: OSError"):
+        with pytest.raises(
+            AgreedError, match=f"rank {LAST}: MPI could not allocate shared memory for an array of 8 KiB: OSError"
+        ):
             hpcdist.empty(1024, "float64", comm)
     assert hpcdist.empty(1024, "float64", comm).nbytes == 8192
 

@@ -53,7 +53,7 @@ def test_an_import_within_a_function_is_seen(house):
 def test_a_circle_within_a_room_is_found(house):
     with (house / "hpcdist/schedule/ir.py").open("a") as module:
         module.write("\nfrom hpcdist.schedule import verify\n")
-    assert "no circles within a room BROKEN" in lint(house)[1]
+    assert "no import cycles within a package BROKEN" in lint(house)[1]
 
 
 def test_a_room_without_a_layer_is_found(house):

@@ -46,9 +46,9 @@ def each_setting() -> Iterator[tuple[str, ...]]:
     """
     for number in range(max(map(len, (OPTIMIZERS, POLICIES, TYPES)))):
         optimizer, policy, precision = ([*names][number % len(names)] for names in (OPTIMIZERS, POLICIES, TYPES))
-        split = ("--split",) if number % 2 else ()
+        split = ("--shard-optimizer",) if number % 2 else ()
         parts = ("--accumulate", "2") if number % 4 > 1 else ()
-        yield ("--optimizer", optimizer, "--policy", policy, "--precision", precision, *split, *parts)
+        yield ("--optimizer", optimizer, "--lr-schedule", policy, "--precision", precision, *split, *parts)
     for number, codec in enumerate(METHODS):
         optimizer, precision = ([*names][number % len(names)] for names in (OPTIMIZERS, TYPES))
         yield ("--codec", codec, "--optimizer", optimizer, "--precision", precision)

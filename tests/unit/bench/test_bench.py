@@ -740,7 +740,7 @@ def test_without_any_library_the_report_says_so_and_the_command_fails(tmp_path):
         (["node", "--sizes", "6"], "must be a positive multiple of 4 bytes"),
         (["node", "--ranks", "1"], "rank or host count must be"),
         (["node", "--peers", "NCCL"], "no library 'NCCL'"),
-        (["network", "--rates", "fast"], "no rate"),
+        (["network", "--rates", "fast"], "expected a rate"),
         (["commits"], "Missing option '--old'"),
         (["commits", "--old", "HEAD", "--hosts", "1"], "rank or host count must be"),
     ],

@@ -138,8 +138,8 @@ def test_the_place_says_the_racks():
     ("words", "said"),
     [
         (["--algorithms", "ring,rings"], "no all-reduce algorithm called 'rings'"),
-        (["--hosts", "3", "--racks", "4", "--rack-rate", "1mbit"], "3 hosts cannot be spread over 4 racks"),
-        (["--hosts", "3", "--racks", "2"], "several racks need a rate"),
+        (["--hosts", "3", "--racks", "4", "--rack-rate", "1mbit"], "number of hosts (3), got 4"),
+        (["--hosts", "3", "--racks", "2"], "--rack-rate is required with several racks"),
         (["--hosts", "1"], "rank or host count must be"),
     ],
 )

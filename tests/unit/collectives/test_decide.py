@@ -11,7 +11,7 @@ from hpcdist.transport.shared_memory import NOBODY
 from hpcdist.tuning.table import Bracket, Rule, Selection
 
 ONE, TWO = (0, 0, 0, 0), (0, 0, 1, 1)
-PLACES = "the ranks' results lie in arrays of different calls of hpcdist.empty"
+PLACES = "the ranks' result buffers come from different hpcdist.empty calls"
 RING = Selection([Rule(4, 1, "float32", [Bracket(None, "ring", 1 << 16)])])
 
 
@@ -66,8 +66,8 @@ def test_a_table_goes_before_bounce_buffers():
     ("known", "why"),
     [
         (facts("shared", not_bounced=NO_FLAGS, compiled=False), "compiled code on all ranks"),
-        (facts("shared", hosts=TWO), "no rank's result lies in an array of hpcdist.empty"),
-        (facts("shared", hosts=TWO, not_in_place=PLACES), "different calls of hpcdist.empty"),
+        (facts("shared", hosts=TWO), "no rank's result buffer was allocated with hpcdist.empty"),
+        (facts("shared", hosts=TWO, not_in_place=PLACES), "different hpcdist.empty calls"),
     ],
 )
 def test_what_is_asked_for_and_cannot_be_is_refused(known, why):

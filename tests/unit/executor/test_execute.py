@@ -270,8 +270,8 @@ def test_a_message_of_the_wrong_length_is_an_error_that_names_both_lengths():
         return str(raised.value)
 
     first, second = ThreadWorld(2).run(rank_main)
-    assert "rank 1 sent 40 bytes where 32 were due" in first
-    assert "rank 0 sent 32 bytes where 40 were due" in second
+    assert "rank 1 sent 40 bytes but 32 were expected" in first
+    assert "rank 0 sent 32 bytes but 40 were expected" in second
 
 
 def test_a_schedule_that_waits_in_a_circle_times_out_in_the_threads():

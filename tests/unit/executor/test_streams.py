@@ -243,7 +243,7 @@ def test_a_message_of_the_wrong_length_is_an_error_that_names_both_lengths():
         if transport.rank == 0:
             program()
             return
-        with pytest.raises(TransferError, match="rank 0 sent 32 bytes where 40 were due"):
+        with pytest.raises(TransferError, match="rank 0 sent 32 bytes but 40 were expected"):
             program()
         for again in (program, program.start, program.test, program.wait):
             with pytest.raises(RuntimeError, match="cannot run: its last run ended"):

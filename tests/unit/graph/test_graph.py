@@ -220,7 +220,9 @@ def test_only_as_much_is_sent_as_the_data_says():
 @pytest.mark.parametrize("wrong", [-1, 6])
 def test_counts_that_cannot_be_are_refused(wrong):
     graph, inputs = exchange(2, 5, [1, wrong, 0, 5])
-    with pytest.raises(GraphError, match=rf"y, rank [01]: row \d has {wrong} entries; there is room for 0 to 5"):
+    with pytest.raises(
+        GraphError, match=rf"y, rank [01]: row \d has {wrong} entries; the count must be between 0 and 5"
+    ):
         run_on_threads(graph, inputs=inputs)
 
 
@@ -252,7 +254,7 @@ def test_messages_of_an_earlier_epoch_are_dropped():
         request.wait()
         assert (room == 3).all()
         request.start()
-        with pytest.raises(TransferError, match=r"\(epoch 3, run 2, .*\) where another was due \(epoch 3, run 1, "):
+        with pytest.raises(TransferError, match=r"\(epoch 3, run 2, .*\) but expected \(epoch 3, run 1, "):
             request.wait()
         return
 

@@ -134,14 +134,14 @@ def test_what_there_is_no_way_for_is_refused(before, after, said):
 
 def test_a_layout_is_looked_at_when_it_is_made():
     for pieces in ([Piece(0, 2, 5)], [Piece(0, 3, 2)], [Piece(-1, 0, 1)]):
-        with pytest.raises(ValueError, match="is no part of 4 rows"):
+        with pytest.raises(ValueError, match="must lie within the 4 rows"):
             Layout(4, tuple(pieces))
     with pytest.raises(ValueError, match=r"rank 1 holds rows 1\.\.2 twice"):
         Layout(4, (Piece(1, 0, 3), Piece(0, 0, 4), Piece(1, 1, 4)))
-    with pytest.raises(ValueError, match="a summand is of the whole array"):
+    with pytest.raises(ValueError, match="partial layout must cover all 4 rows"):
         Layout(4, (Piece(0, 0, 4), Piece(1, 0, 3)), partial=True)
     for offsets in ([0, 5], [1, 2], [0, 3, 2], [0]):
-        with pytest.raises(ValueError, match="need as many offsets"):
+        with pytest.raises(ValueError, match="need one offset each"):
             Layout.sharded(4, [0, 1], offsets)
 
 

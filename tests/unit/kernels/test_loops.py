@@ -169,7 +169,7 @@ def test_compiled_code_is_called_with_as_many_arguments_as_it_takes():
     ids=["sizes", "dtypes"],
 )
 def test_arrays_that_do_not_fit_each_other_are_refused(op, arrays):
-    with pytest.raises(ValueError, match="must be of one size and dtype"):
+    with pytest.raises(ValueError, match="must have the same size and dtype"):
         CompiledRunner([Call(Act.DO, op=op, sources=tuple(arrays[:-1]), targets=(arrays[-1],))])
 
 

@@ -61,7 +61,7 @@ def test_who_knows_the_secret_is_answered(listener):
 
 def test_who_does_not_know_the_secret_is_not_heard(listener):
     found, heard = listener
-    with pytest.raises(OSError, match=r"does not know the secret|reset|gone"):
+    with pytest.raises(OSError, match=r"does not know this run's shared secret|reset|peer closed the connection"):
         ask(found.contact, b"a guess", {"a": 1})
     assert heard == []
 
@@ -105,7 +105,7 @@ def test_only_its_user_can_read_where_a_controller_is(tmp_path, listener):
             assert look_up(file).contact == listener[0].contact
             assert reach(file, "anything", 0)[1] == "yes"
             file.chmod(0o640)
-            with pytest.raises(LaunchError, match="readable by nobody else"):
+            with pytest.raises(LaunchError, match="inaccessible to other users"):
                 look_up(file)
     finally:
         os.umask(before)
@@ -127,7 +127,7 @@ def test_a_file_that_is_none_of_a_controllers_is_refused(tmp_path, text):
     file = tmp_path / "controller.json"
     file.touch(0o600)
     file.write_text(text)
-    with pytest.raises(LaunchError, match="is not what a controller writes"):
+    with pytest.raises(LaunchError, match="is not a valid controller file"):
         look_up(file)
 
 
@@ -135,7 +135,7 @@ def test_a_controller_that_is_gone_is_said_to_be(tmp_path, listener):
     file = tmp_path / "controller.json"
     with announced(file, listener[0].contact, SECRET):
         listener[0].close()
-        with pytest.raises(LaunchError, match="no controller answers"):
+        with pytest.raises(LaunchError, match="cannot reach a controller"):
             reach(file, "anything", 0)
 
 

@@ -48,6 +48,6 @@ def test_what_went_through_since(monkeypatch):
 def test_the_doctor_says_what_shares_a_network():
     assert not [*judge_ways({"n1": ("", "", "eth0")})]
     (apart,) = judge_ways({"n1": ("nas", "eth1", "ib0")})
-    assert apart.found == "nas by eth1, ranks by ib0"
+    assert apart.found == "file server nas via eth1, other ranks via ib0"
     (together,) = judge_ways({"n1": ("nas", "ib0", "ib0")})
-    assert "share its rate: --checkpoint-rate" in together.found
+    assert "share this interface: use --checkpoint-rate" in together.found

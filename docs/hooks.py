@@ -1,0 +1,32 @@
+"""MkDocs hooks: add the API reference and the reports in results/ to the site."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from mkdocs.config.defaults import MkDocsConfig
+from mkdocs.structure.files import File, Files
+
+DOCS = Path(__file__).parent
+RESULTS = DOCS.parent / "results"
+MODULES = re.findall(r"^\| `(hpcdist[\w.]*)` \|", (DOCS / "public-api.md").read_text(encoding="utf-8"), re.MULTILINE)
+
+
+def on_config(config: MkDocsConfig) -> None:
+    """Add a navigation entry for each public module."""
+    config.nav.append({"API reference": [{module: f"api/{module}.md"} for module in MODULES]})
+
+
+def on_files(files: Files, config: MkDocsConfig) -> None:
+    """Generate the API pages, and copy results/ to reports/."""
+    for module in MODULES:
+        files.append(File.generated(config, f"api/{module}.md", content=f"# {module}\n\n::: {module}\n"))
+    for path in sorted(RESULTS.rglob("*.*")):
+        files.append(File.generated(config, f"reports/{path.relative_to(RESULTS).as_posix()}", abs_src_path=str(path)))
+
+
+def on_page_markdown(markdown: str, **_: object) -> str:
+    """Point links at the copied reports, and drop the word by which a console block tells the tests where to run."""
+    markdown = markdown.replace("](../results/", "](reports/")
+    return re.sub(r"^```console \w+$", "```console", markdown, flags=re.MULTILINE)
