@@ -45,7 +45,7 @@ PARTS = {
     "train": ("train/*.py",),
 }
 LIMIT = 1800  # seconds for a ring
-SHORT = {"PYTEST_ADDOPTS": '-m "not long"'}  # the tests of `make test`
+SHORT = {"PYTEST_ADDOPTS": '-m "not long and not soak"'}  # the tests of `make test`
 
 
 # --- sites and what can be changed there ---

@@ -10,7 +10,7 @@ import pytest
 from mpi4py import MPI
 from virtual_hosts import eventually, missing
 
-from hpcdist.bench.allreduce.record import Part
+from hpcdist.bench.allreduce.record import AllreducePart
 from hpcdist.bench.allreduce.task import AUTO, LIBRARY, RAW
 from hpcdist.bench.harness.peers import OPEN_MPI
 from hpcdist.bench.harness.saved import read
@@ -21,6 +21,7 @@ NAME = f"algorithms-{os.getpid()}"
 HPCDIST = [sys.executable, "-m", "hpcdist"]
 MISSING = missing("--net")
 pytestmark = [
+    pytest.mark.soak,
     pytest.mark.skipif(MISSING is not None, reason=str(MISSING)),
     pytest.mark.skipif(maker(MPI.Get_library_version()) != OPEN_MPI, reason="hosts are entered by Open MPI's mpirun"),
     pytest.mark.limit(400),
@@ -52,7 +53,7 @@ def bench(folder, *words):
 
 
 def made(folder):
-    return read(folder / "out" / "bench.json", Part)
+    return read(folder / "out" / "bench.json", AllreducePart)
 
 
 def test_a_report_is_complete_on_hosts_of_several_rates_and_in_racks(tmp_path):

@@ -8,7 +8,7 @@ import pytest
 from mpi4py import MPI
 from virtual_hosts import missing
 
-from hpcdist.bench.allreduce.record import Part
+from hpcdist.bench.allreduce.record import AllreducePart
 from hpcdist.bench.allreduce.task import AUTO, LIBRARY, RAW
 from hpcdist.bench.compression import report as compression
 from hpcdist.bench.harness.peers import OPEN_MPI
@@ -21,6 +21,7 @@ from hpcdist.mpi.launcher import maker
 NAME = f"bench-{os.getpid()}"
 MISSING = missing("--net")
 pytestmark = [
+    pytest.mark.soak,
     pytest.mark.skipif(MISSING is not None, reason=str(MISSING)),
     pytest.mark.skipif(maker(MPI.Get_library_version()) != OPEN_MPI, reason="hosts are entered by Open MPI's mpirun"),
     pytest.mark.limit(400),
@@ -33,7 +34,7 @@ def test_shares_prices_and_tables_are_measured_and_the_cluster_is_ended(tmp_path
     what = ["--ranks", "2", "--rates", "500mbit", "--sizes", "8,256KiB", "--tune-bytes", "128", "--name", NAME]
     command = [sys.executable, "-m", "hpcdist", "bench", "network", *places, *what, "--rounds", "1", "--seconds", "0"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
-    report = read(tmp_path / "out" / "bench.json", Part)
+    report = read(tmp_path / "out" / "bench.json", AllreducePart)
     assert [why for why in report.parts["network, 500mbit, 2 ranks"].missing if "not selected" not in why] == [], (
         done.stderr
     )

@@ -12,15 +12,15 @@ import pytest
 from mpi4py import MPI
 
 import hpcdist
-from hpcdist.bench.allreduce.node import OURS
-from hpcdist.bench.allreduce.record import Part
+from hpcdist.bench.allreduce.node import MPI_CASES
+from hpcdist.bench.allreduce.record import AllreducePart
 from hpcdist.bench.allreduce.task import ADDRESSED, AUTO, CALL, COPY, KINDS, LIBRARY, NAMES, REGISTERED, Task
 from hpcdist.bench.harness.launch import CLI
 from hpcdist.bench.harness.peers import FOLDERS, NEW, OLD
 from hpcdist.bench.harness.saved import read
 from hpcdist.mpi.launcher import maker
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.soak
 
 NAME = maker(MPI.Get_library_version())
 BENCH = [sys.executable, "-m", "hpcdist", "bench"]
@@ -40,7 +40,7 @@ def node(*words):
 def test_all_cases_are_measured_and_right(tmp_path, places):
     command = [*BENCH, "node", *places, *node("--sizes", "8,300KiB", "--rounds", "2")]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
-    report = read(tmp_path / "out" / "bench.json", Part)
+    report = read(tmp_path / "out" / "bench.json", AllreducePart)
     missing = [what for what in report.parts["node"].missing if "not selected with --peers" not in what]
     assert missing == [], done.stderr
     assert report.wrong == []
@@ -48,7 +48,7 @@ def test_all_cases_are_measured_and_right(tmp_path, places):
     for row in report.rows:
         assert row.peer == NAME
         assert 3 <= row.samples <= 21
-        assert set(row.us) == set(row.wrong) == set(OURS) == {LIBRARY, AUTO, REGISTERED, CALL, COPY}
+        assert set(row.us) == set(row.wrong) == set(MPI_CASES) == {LIBRARY, AUTO, REGISTERED, CALL, COPY}
         assert all(us > 0 for us in row.us.values())
         assert row.ratios["auto / library"] > 0
         assert row.chosen
@@ -65,7 +65,7 @@ def test_all_cases_are_measured_and_right(tmp_path, places):
 def test_every_algorithm_half_type_and_address_is_measured_and_right(tmp_path, places, part, cases):
     command = [*BENCH, part, *places, "--sizes", "4KiB", "--rounds", "1", "--seconds", "0"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
-    report = read(tmp_path / "out" / "bench.json", Part)
+    report = read(tmp_path / "out" / "bench.json", AllreducePart)
     missing = [what for what in report.parts[part].missing if "not selected with --peers" not in what]
     assert missing == [], done.stderr
     assert report.wrong == []
@@ -100,7 +100,7 @@ def test_two_commits_are_measured_and_right(tmp_path, monkeypatch):
     what = ["--old", "HEAD", "--sizes", "8,300KiB", "--ranks", "2", "--hosts", "0", "--rounds", "1"]
     command = [sys.executable, *CLI, "bench", "commits", "--out", str(tmp_path), *what]
     done = subprocess.run(command, cwd=root, capture_output=True, text=True, check=False)
-    report = read(tmp_path / "bench.json", Part)
+    report = read(tmp_path / "bench.json", AllreducePart)
     assert report.parts["commits"].missing == [], done.stderr
     assert report.wrong == []
     assert [(row.peer, row.nbytes) for row in report.rows] == [(peer, n) for peer in (OLD, NEW) for n in (8, 300 << 10)]
@@ -131,7 +131,7 @@ def test_what_was_measured_before_an_interrupt_is_kept(tmp_path, places):
     process.send_signal(signal.SIGINT)
     _, said = process.communicate(timeout=100)
     assert process.returncode == 1, said
-    report = read(tmp_path / "out" / "bench.json", Part)
+    report = read(tmp_path / "out" / "bench.json", AllreducePart)
     assert {row.round for row in report.rows} >= {0}
     assert report.parts["node"].missing[-1] == "interrupted: the remaining measurements were skipped"
     assert "- node: interrupted" in (tmp_path / "out" / "bench.md").read_text()

@@ -12,9 +12,9 @@ import pytest
 from hpcdist.bench.checkpoints.report import BACKGROUND, PLAIN, RAW, SHARDS, SINGLE, Load, Part, Save
 from hpcdist.bench.harness.saved import read
 from hpcdist.bench.overhead.report import KINDS
-from hpcdist.bench.overhead.report import Part as Costs
+from hpcdist.bench.overhead.report import OverheadSection as Costs
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.soak
 
 MIB = 1 << 20
 BENCH = [sys.executable, "-m", "hpcdist", "bench"]

@@ -82,7 +82,7 @@ def measured(folder, *options):
     return read(folder / "controller.json", tables.Part)
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.limit(600)
 def test_a_client_is_measured_beside_others(tmp_path):
     report = measured(tmp_path, "--only=calls,pipelines,scale", "--hosts=2", "--seconds=0.02", "--environments=none")
@@ -95,7 +95,7 @@ def test_a_client_is_measured_beside_others(tmp_path):
     assert len({row.value.median for row in report.rows if row.what.startswith("bytes of a run")}) == 1
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.limit(900)
 def test_results_are_right_whenever_an_island_is_killed(tmp_path):
     report = measured(tmp_path, "--only", "kills", "--kills", "30")

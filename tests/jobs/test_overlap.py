@@ -10,7 +10,7 @@ from hpcdist.bench.harness.saved import read
 from hpcdist.bench.overlap.ranks import Work, hidden
 from hpcdist.bench.overlap.report import LIBRARY, OURS, WORK, Part
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.soak
 
 HPCDIST = [sys.executable, "-m", "hpcdist"]
 WAYS = [

@@ -12,7 +12,7 @@ from hpcdist.bench.harness.saved import read
 from hpcdist.bench.pipelines import report as pipelines
 from hpcdist.bench.training import report as training
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.soak
 
 
 def measure(out, *command):

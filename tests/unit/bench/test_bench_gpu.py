@@ -17,7 +17,7 @@ from hpcdist.bench.gpu.report import KIND, Limit, Part, Record
 from hpcdist.bench.gpu.report import text as with_figures
 from hpcdist.bench.gpu.services import DAEMON, VARIABLE, mps_state
 from hpcdist.bench.harness.draft import Draft
-from hpcdist.bench.harness.jobs import everywhere
+from hpcdist.bench.harness.jobs import run_jobs
 from hpcdist.bench.harness.saved import Report, read
 from hpcdist.cli.main import main
 from hpcdist.util.sampling import Spread
@@ -241,12 +241,12 @@ def draft(tmp_path, program, monkeypatch):
     return Draft(KIND, tmp_path / "out")
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.limit(300)
 def test_all_numbers_of_ranks_are_measured_by_real_ranks_and_are_one_report(tmp_path, monkeypatch):
     monkeypatch.setenv("HPCDIST_CUDA_AWARE", "0")
     made = draft(tmp_path, PROGRAM, monkeypatch)
-    everywhere(made, "simulated", ASKED, [1, 2])
+    run_jobs(made, "simulated", ASKED, [1, 2])
     assert not made.failed
     found = read(tmp_path / "out" / "gpu.json", Part)
     assert found == made.report
@@ -261,7 +261,7 @@ def test_all_numbers_of_ranks_are_measured_by_real_ranks_and_are_one_report(tmp_
 
 def test_a_run_that_fails_is_missing_and_does_not_end_the_report(tmp_path, monkeypatch):
     made = draft(tmp_path, "raise SystemExit(3)", monkeypatch)
-    everywhere(made, "simulated", ASKED, [1])
+    run_jobs(made, "simulated", ASKED, [1])
     assert made.failed
     (missing,) = json.loads((tmp_path / "out" / "gpu.json").read_text())["parts"]["1 rank"]["missing"]
     assert missing.startswith("the job exited with 3")
