@@ -20,7 +20,12 @@ from hpcdist.kernels.reduce import average as _average
 
 FLOATS = tuple(name for name, dtype in DTYPES.items() if dtype.kind != "i")
 INTEGERS = tuple(name for name in DTYPES if name not in FLOATS)
-ROOMY = ("float16", "bfloat16", "int32", "int64")  # dtypes that are summed in a wider accumulator for an average
+WIDENED_DTYPES = (
+    "float16",
+    "bfloat16",
+    "int32",
+    "int64",
+)  # dtypes that are summed in a wider accumulator for an average
 PAIRS = tuple((of, to) for of in FLOATS for to in FLOATS)
 
 KERNELS = (

@@ -24,7 +24,7 @@ FOLDER = Path(__file__).resolve().parent
 SOURCES = ("average", "bucket", "combine", "lars", "quantise", "sgd", "sparse", "unscale")
 
 THREADS = 256  # threads per block; must match numbers.cuh
-MOST_BLOCKS = 16384  # grid size limit, several times what a GPU runs at once; grid-stride loops cover the rest
+MAX_BLOCKS = 16384  # grid size limit, several times what a GPU runs at once; grid-stride loops cover the rest
 
 
 class Device(Protocol):
@@ -147,8 +147,8 @@ def _scalar(value: Any) -> Any:
 
 
 def blocks_for(work: int) -> int:
-    """Return the number of blocks needed for one thread per work item, between 1 and `MOST_BLOCKS`."""
-    return max(1, min(-(-work // THREADS), MOST_BLOCKS))
+    """Return the number of blocks needed for one thread per work item, between 1 and `MAX_BLOCKS`."""
+    return max(1, min(-(-work // THREADS), MAX_BLOCKS))
 
 
 def element(array: Any) -> str:

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from hpcdist.kernels.machine_code import code_of
-from hpcdist.kernels.reduce import in_two
+from hpcdist.kernels.reduce import split_divisor
 
 # Field indices in a descriptor row
 ASIDE = 0  # address of a scratch buffer of PIECE elements
@@ -51,7 +51,7 @@ class Reduction:
         """
         self._scratch = np.empty(PIECE)
         place = OPS.index("sum" if op in ("avg", "") else op)
-        parts = np.array(in_two(divisor)).view(np.int64)
+        parts = np.array(split_divisor(divisor)).view(np.int64)
         fields = [self._scratch.ctypes.data, len(sources), len(destinations), count, place, *parts]
         self._row = np.array([*fields, *sources, *destinations], np.int64)
         self.row = self._row.ctypes.data

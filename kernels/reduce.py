@@ -78,7 +78,7 @@ def copy(target: NDArray, source: NDArray) -> None:
         np.copyto(target, source)
 
 
-def in_two(divisor: float) -> tuple[float, float]:
+def split_divisor(divisor: float) -> tuple[float, float]:
     """Split a division into (factor, rest), such that x / divisor equals x * factor / rest.
 
     `factor` is a power of two and `rest` is at most 1. Scaling each term by `factor` keeps a sum from overflowing.
@@ -98,10 +98,10 @@ def combine_in_order(op: str, sources: Sequence[NDArray], targets: Sequence[NDAr
     """Reduce `sources` element-wise from left to right and write the result to every target.
 
     All arrays must have the same dtype and size, and a target may also be a source. 16-bit floats accumulate in float32
-    and are rounded once. A floating-point sum is divided by `divisor` in two stages (see `in_two`): each source is
+    and are rounded once. A floating-point sum is divided by `divisor` in two stages (`split_divisor`): each source is
     scaled before it is added and the sum is divided by the rest, so the average of finite values is finite.
     """
-    factor, rest = in_two(divisor)
+    factor, rest = split_divisor(divisor)
     dtype, count = sources[0].dtype, sources[0].size
     wide = np.dtype(np.float32) if dtype.itemsize == 2 else dtype
     length = PIECE // wide.itemsize

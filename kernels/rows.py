@@ -30,10 +30,10 @@ class Sums(NamedTuple):
     weight: NDArray
 
 
-Part = tuple[NDArray, Sums]  # a contiguous matrix [rows, width] and the sums to take over its rows
+RowSumPart = tuple[NDArray, Sums]  # a contiguous matrix [rows, width] and the sums to take over its rows
 
 
-def spread_rows(source: NDArray, *parts: Part) -> None:
+def spread_rows(source: NDArray, *parts: RowSumPart) -> None:
     """Copy row i of `source` to every matrix row listed in sum i of each part.
 
     This is the unweighted transpose of `sum_rows`. The compiled loop reads each source row once and uses non-temporal
@@ -48,7 +48,7 @@ def spread_rows(source: NDArray, *parts: Part) -> None:
         matrix[sums.where] = source.repeat(sums.terms, axis=0)
 
 
-def sum_rows(out: NDArray, *parts: Part) -> None:
+def sum_rows(out: NDArray, *parts: RowSumPart) -> None:
     """Fill row i of `out` with the total, over all parts, of each part's i-th weighted sum of rows.
 
     Each part's sum starts from 0 and adds its terms in order. 16-bit floats accumulate in float32. The sums of all
@@ -63,7 +63,7 @@ def sum_rows(out: NDArray, *parts: Part) -> None:
         summed(out, *parts)
 
 
-def summed(out: NDArray, first: Part, *others: Part) -> None:
+def summed(out: NDArray, first: RowSumPart, *others: RowSumPart) -> None:
     """Write the weighted row sums of all parts into `out`. This is the NumPy implementation of `sum_rows`."""
     wide = np.dtype(np.float32) if out.itemsize == 2 else out.dtype
     length = max(1, PIECE // (wide.itemsize * out.shape[1]))
@@ -75,7 +75,7 @@ def summed(out: NDArray, first: Part, *others: Part) -> None:
         out[piece] = total
 
 
-def _partial(part: Part, piece: slice, wide: np.dtype) -> NDArray:
+def _partial(part: RowSumPart, piece: slice, wide: np.dtype) -> NDArray:
     """Return one part's weighted sums for the output rows in `piece`, accumulated in dtype `wide`."""
     matrix, (where, terms, weight) = part
     first, its = (np.cumsum(terms) - terms)[piece], terms[piece]
@@ -87,7 +87,7 @@ def _partial(part: Part, piece: slice, wide: np.dtype) -> NDArray:
     return total
 
 
-def _table(parts: Sequence[Part]) -> NDArray[np.int64]:
+def _table(parts: Sequence[RowSumPart]) -> NDArray[np.int64]:
     """Return an int64 [parts, 4] table with the addresses of each part's matrix, `where`, `terms` and `weight`."""
     return np.array([[array.ctypes.data for array in (matrix, *sums)] for matrix, sums in parts], np.int64)
 

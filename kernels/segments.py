@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.kernels.device import CUDA, MOST_BLOCKS, Device
+from hpcdist.kernels.device import CUDA, MAX_BLOCKS, Device
 
 TILE = 4096  # maximum elements per tile: 16 KiB of float32, enough to amortize a block's start-up cost
 
@@ -44,4 +44,4 @@ class Segments:
     @property
     def blocks(self) -> int:
         """The number of thread blocks to launch for a kernel that iterates over the tiles."""
-        return max(1, min(self.tiles, MOST_BLOCKS))
+        return max(1, min(self.tiles, MAX_BLOCKS))

@@ -20,7 +20,7 @@ from hpcdist.kernels.device import CUDA, Device, addresses, blocks_for
 DIGITS = ((20, 11), (10, 10), (0, 10))  # (shift, width) in bits of each pass, most significant digit first
 BINS = 2048  # histogram bins for the widest digit; must match sparse.cu
 SPAN = 4096  # elements per block in the selection kernels; must match sparse.cu
-MOST_ELEMENTS = 2**31 - 1  # limit imposed by int32 indices
+MAX_ELEMENTS = 2**31 - 1  # limit imposed by int32 indices
 
 SEARCH = np.dtype([("threshold", np.uint32), ("wanted", np.int64)], align=True)
 
@@ -85,8 +85,8 @@ def select(indices: Any, values: Any, x: Any, k: int, *, passes: int = 1, on: De
         raise ValueError(f"k must be between 1 and the length of x ({x.size}), got {k}")
     if not 1 <= passes <= len(DIGITS):
         raise ValueError(f"passes must be between 1 and {len(DIGITS)}, got {passes}")
-    if x.size > MOST_ELEMENTS:
-        raise ValueError(f"x must have at most {MOST_ELEMENTS} elements for int32 indices, got {x.size}; split it up")
+    if x.size > MAX_ELEMENTS:
+        raise ValueError(f"x must have at most {MAX_ELEMENTS} elements for int32 indices, got {x.size}; split it up")
     at = addresses(
         on,
         {"indices": indices, "values": values},

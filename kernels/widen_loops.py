@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 from hpcdist.kernels.half_loops import narrow, widen
 from hpcdist.kernels.native import elements_at, inner, words_at
 
-FLOAT16, BFLOAT16, INT32, _INT64 = range(4)  # indices into `average.ROOMY`
+FLOAT16, BFLOAT16, INT32, _INT64 = range(4)  # indices into `average.WIDENED_DTYPES`
 
 
 @inner
@@ -52,7 +52,7 @@ def _join_int64(integers: NDArray, parts: NDArray, size: int) -> None:
 def enter(kind: int, room: int, array: int, count: int) -> None:
     """Convert `count` elements at address `array` into the accumulator at address `room`.
 
-    `kind` is the dtype's index in `average.ROOMY`. 16-bit floats become float32; integers are split into two halves.
+    `kind` is the dtype's index in `average.WIDENED_DTYPES`. 16-bit floats become float32; integers are split in two.
     """
     if kind == FLOAT16:
         _widen(carray(elements_at(room, np.float32(0)), count), carray(elements_at(array, np.uint16(0)), count))

@@ -12,8 +12,8 @@ from functools import partial
 import numpy as np
 
 from hpcdist.asynchrony.decisions import MergePolicy
-from hpcdist.asynchrony.fragment import Learnt
-from hpcdist.asynchrony.log import Record, Replay
+from hpcdist.asynchrony.fragment import StepStats
+from hpcdist.asynchrony.log import DecisionLog, Replay
 from hpcdist.asynchrony.messages import Line, Snapshot
 from hpcdist.asynchrony.presets import GRADIENTS, rules_of
 from hpcdist.asynchrony.server import Server
@@ -41,7 +41,7 @@ class Bowl:
         self.gradient[:] = self.parameters - 3 + noise
         if moves:
             self.parameters -= self.rate * self.gradient
-        return Learnt(4 + worker % 3, 1.0, 1.0)
+        return StepStats(4 + worker % 3, 1.0, 1.0)
 
 
 @dataclass
@@ -186,7 +186,7 @@ def worker_of(rules, owners, send, codec, record, number):
 
 def job(preset, changes="", *, workers=3, servers=1, spares=0, samples=600, seed=0, codec="", log=None):
     """A run on a bowl: servers first, then workers, then spares; (network, what was kept)."""
-    network, record = Network(seed), Record(['{"rules": ""}', *log]) if log else None
+    network, record = Network(seed), DecisionLog(['{"rules": ""}', *log]) if log else None
     rules, roles, others = rules_of(preset, changes), {}, range(servers, servers + workers + spares)
     count = rules.fragments * servers
     kept, cut = Kept(count), [part(SIZE, number, count) for number in range(count)]

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from hpcdist import algorithms
 from hpcdist.executor.bind import BoundProgram
-from hpcdist.faults.retry import Group
+from hpcdist.faults.retry import FaultTolerantGroup
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.lower import lower
 from hpcdist.transport.threads import ThreadTransport, ThreadWorld
@@ -49,7 +49,7 @@ class Mortals(ThreadWorld):
             return decided[0]
 
 
-class Survivors(Group):
+class Survivors(FaultTolerantGroup):
     """What one of them takes the others for."""
 
     def __init__(self, world, rank):

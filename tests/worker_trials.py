@@ -22,7 +22,7 @@ from pathlib import Path
 import psutil
 
 from hpcdist.asynchrony.presets import PRESETS
-from hpcdist.faults.injection.command import launched
+from hpcdist.faults.injection.command import launch_command
 from hpcdist.faults.injection.injector import ranks_of
 
 TRAIN = [sys.executable, "-m", "hpcdist", "train"]
@@ -40,7 +40,7 @@ def trained(folder, ranks, kills, *options, stops=()):
         options: Of `hpcdist train`.
         stops: (lines, rank, seconds for which it is stopped then).
     """
-    argv, where = launched(ranks, [*TRAIN, "--out", str(folder), *options])
+    argv, where = launch_command(ranks, [*TRAIN, "--out", str(folder), *options])
     log, killed, end = folder / "decisions.jsonl", 0, time.monotonic() + LIMIT
     with subprocess.Popen(argv, env=where, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as job:
         processes = {}

@@ -116,7 +116,7 @@ def allreduce(name: str, size: int, topology: Sequence[int] | None = None) -> Sc
     """
     if size < 1:
         raise ValueError(f"an all-reduce needs at least 1 rank, not {size}.")
-    if _custom.is_own(name):
+    if _custom.is_custom(name):
         return _custom.make(name, size, topology)
     family, _, parts = name.partition(":")
     if family == SHARED:
@@ -150,7 +150,7 @@ def check(name: str) -> str:
         ValueError: If no algorithm has this name.
     """
     family, _, parts = name.partition(":")
-    if _custom.is_own(name):
+    if _custom.is_custom(name):
         _custom.function_of(name.partition("@")[0])
     elif family == SPARING:
         _ranks(parts)
@@ -159,7 +159,7 @@ def check(name: str) -> str:
     return name
 
 
-def register(name: str, function: _custom.Maker) -> None:
+def register(name: str, function: _custom.ScheduleFactory) -> None:
     """Register a custom all-reduce algorithm under a name, for use as `algorithm=name` in this process.
 
     Every rank must register the same algorithm. Its schedules are verified before they run.

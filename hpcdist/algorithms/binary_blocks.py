@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from hpcdist.algorithms.halving import bit_reversed, halving_steps
-from hpcdist.schedule.algebra import beside, mirror, on_groups, place, then
+from hpcdist.schedule.algebra import merge_steps, mirror, on_groups, place, then
 from hpcdist.schedule.ir import NO_ROWS, Rows, Schedule, Step, reduce_scatter_to
 
 
@@ -56,7 +56,9 @@ def scatter_reduce(size: int) -> Schedule:
         ready = start + 1
     owner = bit_reversed(chunks.bit_length() - 1)
     alike = len(all_blocks) == 1
-    return Schedule("binary_blocks scatter_reduce", size, chunks, beside(parts), reduce_scatter_to(owner), alike=alike)
+    return Schedule(
+        "binary_blocks scatter_reduce", size, chunks, merge_steps(parts), reduce_scatter_to(owner), alike=alike
+    )
 
 
 def all_gather(size: int) -> Schedule:

@@ -23,15 +23,15 @@ import xxhash
 from hpcdist.schedule.ir import ALLREDUCE, Schedule
 from hpcdist.schedule.verify import verify
 
-Maker = Callable[..., Schedule]
+ScheduleFactory = Callable[..., Schedule]
 FILE = ".py:"  # separator in FILE.py:FUNCTION
 KEPT = 256  # maximum number of cached schedules
 
-_registered: dict[str, Maker] = {}
+_registered: dict[str, ScheduleFactory] = {}
 _kept: dict[str, Schedule | ValueError] = {}  # keyed by "name@digest"; holds the error for a rejected schedule
 
 
-def add(name: str, function: Maker) -> None:
+def add(name: str, function: ScheduleFactory) -> None:
     """Register `function` as the all-reduce algorithm `name`; see `hpcdist.register`."""
     if not re.fullmatch(r"[A-Za-z_]\w*", name):
         raise ValueError(f"an algorithm name must be an identifier (letters, digits and _), got {name!r}")
@@ -40,12 +40,12 @@ def add(name: str, function: Maker) -> None:
     _registered[name] = function
 
 
-def is_own(name: str) -> bool:
+def is_custom(name: str) -> bool:
     """Return whether `name` refers to a user-defined algorithm."""
     return name in _registered or FILE in name or "@" in name
 
 
-def function_of(name: str) -> Maker:
+def function_of(name: str) -> ScheduleFactory:
     """Return the function for a registered name or for "FILE.py:FUNCTION".
 
     Raises:
@@ -118,7 +118,7 @@ def settled(algorithm: Any, size: int, topology: Sequence[int] | None) -> str:
         size: Number of ranks.
         topology: The node of each rank.
     """
-    if not isinstance(algorithm, Schedule) and not is_own(str(algorithm)):
+    if not isinstance(algorithm, Schedule) and not is_custom(str(algorithm)):
         return str(algorithm)
     given = isinstance(algorithm, Schedule)
     name = algorithm.name if given else str(algorithm)

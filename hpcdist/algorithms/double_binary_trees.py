@@ -6,7 +6,7 @@ import math
 
 import numpy as np
 
-from hpcdist.schedule.algebra import beside, mirror, place, relabel, then
+from hpcdist.schedule.algebra import merge_steps, mirror, place, relabel, then
 from hpcdist.schedule.ir import Ints, Rows, Schedule, Step, reduce_scatter_to
 
 MOST_BLOCKS = 1 << 12  # more blocks give messages too small for any network, and too many steps to analyse
@@ -98,7 +98,7 @@ def scatter_reduce(size: int, blocks: int | None = None) -> Schedule:
     other = relabel(one, _twin(size), size)
     halves = [place(tree, range(b, b + blocks + 1), 2 * blocks) for tree, b in ((one, 0), (other, blocks))]
     owner = np.concatenate([one.contract.owner, other.contract.owner])
-    steps = beside([half.steps for half in halves])
+    steps = merge_steps([half.steps for half in halves])
     return Schedule("double_binary_trees scatter_reduce", size, 2 * blocks, steps, reduce_scatter_to(owner))
 
 

@@ -10,7 +10,7 @@ import numpy as np
 
 from hpcdist.algorithms.halving_doubling import halving_doubling
 from hpcdist.algorithms.ring import scatter_reduce as ring_scatter_reduce
-from hpcdist.schedule.algebra import backwards, beside, on_groups, place
+from hpcdist.schedule.algebra import backwards, merge_steps, on_groups, place
 from hpcdist.schedule.ir import Ints, Schedule, Step
 from hpcdist.schedule.layout import near_equal
 
@@ -99,6 +99,6 @@ def hierarchical(
         cuts = [first * across.chunks + (end - first) * c for c in range(across.chunks + 1)]
         return on_groups(place(across, cuts, chunks), [ranks], size)
 
-    scatter_reduce = beside(reduces)
-    between_nodes = beside([all_reduce(*run) for run in _runs(np.concatenate(owners))])
+    scatter_reduce = merge_steps(reduces)
+    between_nodes = merge_steps([all_reduce(*run) for run in _runs(np.concatenate(owners))])
     return Schedule("hierarchical", size, chunks, (*scatter_reduce, *between_nodes, *backwards(scatter_reduce)))

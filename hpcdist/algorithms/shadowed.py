@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcdist.schedule.algebra import beside, relabel
+from hpcdist.schedule.algebra import merge_steps, relabel
 from hpcdist.schedule.ir import Contract, Rows, Schedule, Step
 
 
@@ -29,5 +29,5 @@ def shadowed(scatter_reduce: Schedule, all_gather: Schedule) -> Schedule:
     to_shadow = [Step.of(Rows.of(owner[each], workers, each, reduce=False)) for each in chunks_by_step]
     have = np.ones((size, chunks), bool)
     give = have & (np.arange(size) < workers)[:, np.newaxis]
-    steps = (*first, *beside([second, to_shadow]))
+    steps = (*first, *merge_steps([second, to_shadow]))
     return Schedule("shadowed", size, chunks, steps, Contract("switched", holders=(give, have)))

@@ -10,11 +10,11 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from hpcdist.asynchrony.merge import Arrival, Known, Merge
+from hpcdist.asynchrony.merge import Arrival, MergeRules, MergeState
 
 TIMES = 32  # number of recent update durations from which deadlines are computed
 
-Name = tuple[int, int]  # identifies an update: (worker, update number)
+UpdateId = tuple[int, int]  # identifies an update: (worker, update number)
 
 
 @dataclass(frozen=True)
@@ -26,11 +26,11 @@ class Decision:
         answered: Updates whose workers are sent the newest version after the merge.
     """
 
-    merged: dict[Name, float] = field(default_factory=dict)
-    answered: tuple[Name, ...] = ()
+    merged: dict[UpdateId, float] = field(default_factory=dict)
+    answered: tuple[UpdateId, ...] = ()
 
 
-class Deciding(Protocol):
+class Decider(Protocol):
     """Interface through which a server decides when to merge and reply, for one parameter partition."""
 
     def come(self, update: Arrival, now: float) -> None:
@@ -52,7 +52,7 @@ class MergePolicy:
         now: Current time in seconds.
     """
 
-    def __init__(self, merge: Merge, workers: list[int], now: float) -> None:
+    def __init__(self, merge: MergeRules, workers: list[int], now: float) -> None:
         self._merge = merge
         self._living = dict.fromkeys(workers, now)  # live worker -> start time of its current update
         self._clocks = dict.fromkeys(workers, 0)
@@ -81,7 +81,7 @@ class MergePolicy:
 
     def next(self, version: int, now: float) -> Decision | None:
         """Return the updates to merge and to reply to at time `now`, or None if there are none."""
-        weights = self._merge.decide(Known(self._arrived, self._living, version, self._times), now)
+        weights = self._merge.decide(MergeState(self._arrived, self._living, version, self._times), now)
         merged = weights if isinstance(weights, dict) else {}
         old = [each for each in self._arrived if not self._merge.counts(each, version)]
         self._settled += [*merged, *old]

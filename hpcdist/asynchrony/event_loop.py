@@ -29,7 +29,7 @@ class Role(Protocol):
         """Perform any work that is due at time `now`, and return whether there was any."""
 
 
-def live(role: Role, messenger: Messenger, look: Callable[[], object] = lambda: None) -> None:
+def run_event_loop(role: Role, messenger: Messenger, look: Callable[[], object] = lambda: None) -> None:
     """Poll for messages and drive a role until it has ended.
 
     Args:

@@ -7,12 +7,12 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.asynchrony.messages import Answer, Took, Update
+from hpcdist.asynchrony.messages import Answer, AppliedVersion, Update
 from hpcdist.asynchrony.presets import GRADIENTS, Rules
 from hpcdist.asynchrony.wire import Floats, Wire
 
 
-class Learnt(NamedTuple):
+class StepStats(NamedTuple):
     """Training statistics of one or more steps: sample count, summed loss, and number of correct predictions."""
 
     samples: int = 0
@@ -49,13 +49,13 @@ class Fragment:
         self._base = own.copy()  # last server version applied
         self._before = own.copy()  # local parameters when the last update was sent
         self._residual = np.zeros_like(own)  # error-feedback residual
-        self._steps, self._learnt = 0, Learnt()  # since the last update
+        self._steps, self._learnt = 0, StepStats()  # since the last update
 
-    def learn(self, learnt: Learnt) -> None:
+    def learn(self, learnt: StepStats) -> None:
         """Add one local step's statistics to those that the next update reports."""
         self._steps += 1
         samples, loss, correct = self._learnt
-        self._learnt = Learnt(samples + learnt.samples, loss + learnt.loss, correct + learnt.correct)
+        self._learnt = StepStats(samples + learnt.samples, loss + learnt.loss, correct + learnt.correct)
 
     def take_up(self, step: int, rules: Rules) -> Answer:
         """Apply the server's pending reply to the local parameters, and return that reply.
@@ -79,14 +79,14 @@ class Fragment:
         self.version, self.taken, self.awaited = answer.version, step, False
         return answer
 
-    def update(self, worker: int, step: int, rules: Rules, took: tuple[Took, ...]) -> Update:
+    def update(self, worker: int, step: int, rules: Rules, took: tuple[AppliedVersion, ...]) -> Update:
         """Build the update to send after `step` local steps: the gradient, or the last version minus local values."""
         message = self._packed(self._gradient if rules.sends == GRADIENTS else self._base - self._own)
         if rules.sends != GRADIENTS:
             self._before[...] = self._own
         self.sent, self.at, self.awaited = self.sent + 1, step, True
         about = step, self._steps, *self._learnt
-        self._steps, self._learnt = 0, Learnt()
+        self._steps, self._learnt = 0, StepStats()
         return Update(worker, self.sent, self.number, self.version, *about, took, message)
 
     def _packed(self, change: Floats) -> NDArray[Any]:

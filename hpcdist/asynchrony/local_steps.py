@@ -6,7 +6,7 @@ import time
 
 import numpy as np
 
-from hpcdist.asynchrony.fragment import Learnt
+from hpcdist.asynchrony.fragment import StepStats
 from hpcdist.asynchrony.samples import Samples
 from hpcdist.data.prefetch import SampleCache
 from hpcdist.models.model import Model
@@ -50,13 +50,13 @@ class LocalSteps:
         self._model, self._data, self._samples = model, data, samples
         self._optimizer, self._policy, self._delays = optimizer, policy, delays or Delays()
 
-    def learn(self, worker: int, step: int, seen: int, moves: bool) -> Learnt:
+    def learn(self, worker: int, step: int, seen: int, moves: bool) -> StepStats:
         """Compute the mean gradient of a worker's batch, and apply it locally if `moves`; see `worker.Learner`."""
         began = time.perf_counter()
         mine = self._samples.of(worker, step)
         if not len(mine):
             self.gradient[...] = 0
-            return Learnt(0, 0.0, 0.0)
+            return StepStats(0, 0.0, 0.0)
         with np.errstate(all="ignore"):  # divergence is detected on the server
             loss, correct = self._model.loss_and_gradient(self.parameters, *self._data.read(mine), self.gradient)
             self.gradient /= len(mine)
@@ -64,4 +64,4 @@ class LocalSteps:
                 pace = self._policy.at(seen // self._policy.batch, seen)
                 self._optimizer.step(self.gradient, pace.rate, pace.momentum)
         self._delays.step(time.perf_counter() - began)
-        return Learnt(len(mine), float(loss), float(correct))
+        return StepStats(len(mine), float(loss), float(correct))

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-from hpcdist.asynchrony.decisions import Decision, Name
+from hpcdist.asynchrony.decisions import Decision, UpdateId
 from hpcdist.asynchrony.merge import Arrival
 from hpcdist.asynchrony.messages import Update
 from hpcdist.compat.formats import refuse_newer
@@ -38,7 +38,7 @@ def line_of_rank(worker: int, rank: int) -> str:
     return json.dumps({"ranks": {worker: rank}})
 
 
-class Record:
+class DecisionLog:
     """A parsed decision log.
 
     Args:
@@ -86,9 +86,9 @@ class Record:
                 self.versions.setdefault(worker, {}).setdefault(step, {})[part] = version
 
 
-def behind(decisions: Iterable[Decision]) -> Counter[int]:
+def staleness_histogram(decisions: Iterable[Decision]) -> Counter[int]:
     """Return a histogram of the staleness, in versions, of the merged updates of one partition."""
-    version, began, found = 0, dict[Name, int](), Counter[int]()
+    version, began, found = 0, dict[UpdateId, int](), Counter[int]()
     for decision in decisions:
         found.update(version - began[worker, number - 1] for worker, number in decision.merged)
         version += bool(decision.merged)
@@ -96,7 +96,7 @@ def behind(decisions: Iterable[Decision]) -> Counter[int]:
     return found
 
 
-def read(path: Path) -> Record:
+def read(path: Path) -> DecisionLog:
     """Read and parse a decision log.
 
     Raises:
@@ -104,7 +104,7 @@ def read(path: Path) -> Record:
         OSError: The file cannot be read.
     """
     try:
-        return Record(path.read_text(encoding="utf-8").splitlines())
+        return DecisionLog(path.read_text(encoding="utf-8").splitlines())
     except ValueError as error:
         raise ValueError(f"{path}: {error}") from None
 
@@ -121,11 +121,11 @@ def _read(lines: Iterable[str]) -> list[dict[str, Any]]:
 
 
 class Replay:
-    """A `decisions.Deciding` implementation that repeats the recorded decisions of one parameter partition."""
+    """A `decisions.Decider` implementation that repeats the recorded decisions of one parameter partition."""
 
     def __init__(self, decisions: Sequence[Decision]) -> None:
         self._left = deque(decisions)
-        self._there: set[Name] = set()
+        self._there: set[UpdateId] = set()
 
     def come(self, update: Arrival, now: float) -> None:
         """Record that an update has arrived. The arrival time is ignored."""

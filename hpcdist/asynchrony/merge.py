@@ -1,8 +1,8 @@
 """The merge rule: one pure function that decides which worker updates a server merges, and with which weights.
 
-Every synchronization preset is a configuration of `Merge.decide`. Given the pending updates, the live workers and the
-time, it returns the updates to merge into the next version, or a deadline until which to wait. The adaptive deadline
-(median update time plus a multiple of the median absolute deviation) follows a request by hivemind users
+Every synchronization preset is a configuration of `MergeRules.decide`. Given the pending updates, the live workers and
+the time, it returns the updates to merge into the next version, or a deadline until which to wait. The adaptive
+deadline (median update time plus a multiple of the median absolute deviation) follows a request by hivemind users
 (github.com/learning-at-home/hivemind/issues/676).
 """
 
@@ -38,7 +38,7 @@ class Arrival(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Known:
+class MergeState:
     """The server state on which a merge decision depends.
 
     Attributes:
@@ -55,7 +55,7 @@ class Known:
 
 
 @dataclass(frozen=True)
-class Merge:
+class MergeRules:
     """Rules that determine when a server merges worker updates and how it weights them.
 
     Attributes:
@@ -83,7 +83,7 @@ class Merge:
     of: str = PRESENT
     fade: bool = False
 
-    def decide(self, known: Known, now: float) -> dict[Arrival, float] | float:
+    def decide(self, known: MergeState, now: float) -> dict[Arrival, float] | float:
         """Return the weight of each update to merge now, or else the time in seconds until which to wait for more."""
         fresh = [each for each in known.arrived if self.counts(each, known.version)]
         if not fresh:
@@ -122,7 +122,7 @@ class Merge:
         usual = median(times)
         return usual + self.grace + self.deviations * median(abs(each - usual) for each in times)
 
-    def _weights(self, fresh: Sequence[Arrival], known: Known) -> dict[Arrival, float]:
+    def _weights(self, fresh: Sequence[Arrival], known: MergeState) -> dict[Arrival, float]:
         """Return the merge weight of each update according to `by`, `of` and `fade`."""
         sizes = [each.samples * (each.samples / each.steps if self.by == TEMPO else 1.0) for each in fresh]
         whole = sum(sizes)

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from numpy.typing import NDArray
 
-Took = tuple[int, int, int]  # (worker step, partition, version that the worker applied before that step)
+AppliedVersion = tuple[int, int, int]  # (worker step, partition, version that the worker applied before that step)
 
 
 class Update(NamedTuple):
@@ -36,7 +36,7 @@ class Update(NamedTuple):
     samples: int = 0
     loss: float = 0.0
     correct: float = 0.0
-    took: tuple[Took, ...] = ()
+    took: tuple[AppliedVersion, ...] = ()
     change: NDArray[Any] | None = None
 
 

@@ -6,15 +6,15 @@ import difflib
 from dataclasses import asdict, dataclass, fields, replace
 from typing import Any
 
-from hpcdist.asynchrony.merge import LIVING, PRESENT, SAMPLES, TEMPO, Merge
+from hpcdist.asynchrony.merge import LIVING, PRESENT, SAMPLES, TEMPO, MergeRules
 
 GRADIENTS, CHANGES = "gradients", "changes"
 OUTER = ("sgd", "momentum", "nesterov")
 
 
 @dataclass(frozen=True)
-class Rules(Merge):
-    """All settings of a synchronization scheme: the merge rules inherited from `Merge`, plus the following.
+class Rules(MergeRules):
+    """All settings of a synchronization scheme: the merge rules inherited from `MergeRules`, plus the following.
 
     Attributes:
         sends: What workers send: "gradients", which the servers' optimizer applies, or "changes", the parameter deltas

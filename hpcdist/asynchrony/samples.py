@@ -23,7 +23,7 @@ class Samples(Protocol):
 
 
 @dataclass(frozen=True)
-class Everything:
+class GlobalBatchSamples:
     """Sampling from the whole data set: workers split each global batch of one shuffled order, as in synchronous SGD.
 
     No sample repeats within an epoch. A replacement worker counts its steps from 0 and uses a different shuffle than
@@ -48,7 +48,7 @@ class Everything:
 
 
 @dataclass(frozen=True)
-class Clients:
+class FederatedSamples:
     """Federated sampling: each round draws a set of clients, and each worker trains on the data of one of them.
 
     A client that runs out of samples gets empty batches for the rest of the round. Updates are therefore weighted by
@@ -83,7 +83,7 @@ def share(batch: int, workers: int, worker: int) -> int:
     return mine.stop - mine.start
 
 
-def deal(labels: NDArray, clients: int, skew: float, seed: int) -> tuple[Indices, ...]:
+def dirichlet_partition(labels: NDArray, clients: int, skew: float, seed: int) -> tuple[Indices, ...]:
     """Partition samples among clients with unequal sizes and class distributions (non-IID), at least one sample each.
 
     T. Hsu et al., "Measuring the Effects of Non-Identical Data Distribution for Federated Visual Classification", 2019.

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
-from hpcdist.asynchrony.decisions import Deciding, Decision, Name
+from hpcdist.asynchrony.decisions import Decider, Decision, UpdateId
 from hpcdist.asynchrony.log import line_of, line_of_rank, line_of_steps
 from hpcdist.asynchrony.merge import Arrival
 from hpcdist.asynchrony.messages import Complete, Join, Leave, Line, Snapshot, Stop, Update
@@ -52,7 +52,7 @@ class Server:
 
     def __init__(
         self,
-        shards: Iterable[tuple[Shard, Deciding]],
+        shards: Iterable[tuple[Shard, Decider]],
         workers: Mapping[int, int],
         others: Iterable[int],
         spares: Iterable[int],
@@ -64,7 +64,7 @@ class Server:
         self.shards = {shard.number: (shard, decider) for shard, decider in shards}
         self._ranks, self._others, self._spares = {**workers}, {*others}, [*spares]
         self._send, self._keeper, self._pace, self._marks = send, keeper, pace, marks
-        self._waiting: dict[int, dict[Name, Update]] = {number: {} for number in self.shards}
+        self._waiting: dict[int, dict[UpdateId, Update]] = {number: {} for number in self.shards}
         self._next = max(workers, default=-1) + 1  # number of the next replacement worker
         self._worker_ranks = frozenset(others)  # all non-server ranks at the start
         self._lost: set[int] = set()
@@ -117,7 +117,7 @@ class Server:
             return
         self._lost |= news
         if (servers := news - self._worker_ranks) and not (self.complete and self._keeper.complete):
-            self.trouble, self._cut_off = without(servers), True
+            self.trouble, self._cut_off = server_lost_message(servers), True
         self._others -= news
         self._spares = [rank for rank in self._spares if rank not in news]
         for rank in sorted(news):
@@ -179,7 +179,7 @@ class Server:
                 self._send(self._ranks[worker], shard.answer(worker, update.version if number else -1))
 
 
-def without(servers: Iterable[int]) -> str:
+def server_lost_message(servers: Iterable[int]) -> str:
     """Return the error message for the failure of the given server ranks."""
     names = ", ".join(map(str, sorted(servers)))
     return f"parameter server rank {names} was lost and its parameters have no replica; restart with --resume auto"

@@ -48,6 +48,6 @@ class Wire:
         return values
 
 
-def makes_up(codec: str) -> bool:
+def has_error_feedback(codec: str) -> bool:
     """Return whether `codec` names a known codec that supports error feedback."""
     return codec.partition(":")[0] in CODECS and codec_of(codec).feedback

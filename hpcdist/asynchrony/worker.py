@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
-from hpcdist.asynchrony.fragment import Fragment, Learnt
-from hpcdist.asynchrony.log import Record
-from hpcdist.asynchrony.messages import Answer, Complete, Took, Update
+from hpcdist.asynchrony.fragment import Fragment, StepStats
+from hpcdist.asynchrony.log import DecisionLog
+from hpcdist.asynchrony.messages import Answer, AppliedVersion, Complete, Update
 from hpcdist.asynchrony.presets import GRADIENTS, Rules
 from hpcdist.asynchrony.server import Send
 from hpcdist.asynchrony.wire import Floats, Wire
@@ -27,7 +27,7 @@ class Learner(Protocol):
     parameters: Floats
     gradient: Floats
 
-    def learn(self, worker: int, step: int, seen: int, moves: bool) -> Learnt:
+    def learn(self, worker: int, step: int, seen: int, moves: bool) -> StepStats:
         """Compute one step's gradient and return its statistics. The batch must depend only on the arguments.
 
         Args:
@@ -65,7 +65,7 @@ class Worker:
         send: Send,
         batch: int,
         codec: str = "",
-        record: Record | None = None,
+        record: DecisionLog | None = None,
     ) -> None:
         self.number, self.learner, self.rules = number, learner, rules
         self._send, self._batch, self._record = send, batch, record
@@ -76,7 +76,7 @@ class Worker:
             Fragment(part, server, own[ends], gradient[ends], Wire(codec, ends.stop - ends.start, number, part))
             for part, (ends, server) in enumerate(parts)
         ]
-        self._took: dict[int, list[Took]] = {server: [] for _, server in parts}  # not yet reported, by server
+        self._took: dict[int, list[AppliedVersion]] = {server: [] for _, server in parts}  # not yet reported, by server
         for each in self._parts:
             send(each.server, Update(number, 0, each.number))
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from hpcdist.asynchrony.messages import Answer, Complete, Join, Leave
-from hpcdist.asynchrony.server import Send, without
+from hpcdist.asynchrony.server import Send, server_lost_message
 from hpcdist.asynchrony.worker import Worker
 
 
@@ -54,7 +54,7 @@ class WorkerPool:
     def lose(self, ranks: Iterable[int]) -> None:
         """End with an error if any of the failed ranks serves a partition that is still being trained."""
         if lost := {*self._owners.values()}.intersection(ranks):
-            self.trouble, self.ended = without(lost), True
+            self.trouble, self.ended = server_lost_message(lost), True
 
     def act(self, now: float) -> bool:
         """Let each ready worker take one step and return whether any did. When training is over, notify the servers."""

@@ -9,7 +9,7 @@ import click
 
 from hpcdist.bench import kernels
 from hpcdist.bench.allreduce import addresses, algorithms, half_precision, network, node, peer_report
-from hpcdist.bench.allreduce.record import Part
+from hpcdist.bench.allreduce.record import AllreducePart
 from hpcdist.bench.asynchrony import report as asynchrony
 from hpcdist.bench.checkpoints import report as checkpoints
 from hpcdist.bench.compression import report as compression
@@ -20,7 +20,7 @@ from hpcdist.bench.experts import report as experts
 from hpcdist.bench.faults import report as faults
 from hpcdist.bench.gpu import report as gpu
 from hpcdist.bench.gradients import report as gradients
-from hpcdist.bench.harness.draft import Draft, Kind, drafted
+from hpcdist.bench.harness.draft import Draft, ReportKind, open_draft
 from hpcdist.bench.mesh import report as mesh
 from hpcdist.bench.networks import report as networks
 from hpcdist.bench.overhead import report as overhead
@@ -31,21 +31,21 @@ from hpcdist.bench.simulator import report as simulator
 from hpcdist.bench.training import report as training
 
 PARTS = (node, algorithms, half_precision, addresses, network)
-OF_VERB = {"out", "json", "environments", "torch", "peers"}
+COMMON_OPTIONS = {"out", "json", "environments", "torch", "peers"}
 
 
-def measure(draft: Draft[Part], asked: peer_report.Beside, seconds: float | None) -> None:
+def measure(draft: Draft[AllreducePart], asked: peer_report.PeerSelection, seconds: float | None) -> None:
     """Run each all-reduce benchmark with its default options, scaling the time budgets to `seconds` in total."""
     defaults = [part.command.make_context(part.PART, []).params for part in PARTS]
     points = len(defaults[-1]["rates"]) * len(defaults[-1]["ranks"])
     whole = sum(part.SECONDS for part in PARTS) + (points - 1) * network.SECONDS
     for part, params in zip(PARTS, defaults, strict=True):
-        given: dict[str, Any] = {name: value for name, value in params.items() if name not in OF_VERB}
+        given: dict[str, Any] = {name: value for name, value in params.items() if name not in COMMON_OPTIONS}
         given["seconds"] *= 1.0 if seconds is None else seconds / whole
         part.measure(draft.asked(given), asked, **given)
 
 
-all_ = peer_report.verb(
+all_ = peer_report.peer_subcommand(
     "all",
     "Run the node, algorithms, halves, addresses and network benchmarks with their default options.",
     measure,
@@ -78,7 +78,7 @@ OTHERS = (
     replicas,
     simulator,
 )
-KINDS: tuple[Kind, ...] = (peer_report.KIND, *(other.KIND for other in OTHERS))
+KINDS: tuple[ReportKind, ...] = (peer_report.KIND, *(other.KIND for other in OTHERS))
 
 
 @click.command()
@@ -96,4 +96,4 @@ def table(out: Path) -> None:
         names = ", ".join(f"{kind.name}.json" for kind in KINDS)
         raise click.ClickException(f"no benchmark results in {out} (looked for {names}); run a benchmark first")
     for kind in stored:
-        drafted(kind, out).draw()
+        open_draft(kind, out).draw()

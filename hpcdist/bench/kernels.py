@@ -16,7 +16,7 @@ import click
 import numpy as np
 
 from hpcdist.bench.harness import options, page, saved
-from hpcdist.bench.harness.draft import Draft, Kind
+from hpcdist.bench.harness.draft import Draft, ReportKind
 from hpcdist.kernels.average import average
 from hpcdist.kernels.bucket import Bucket
 from hpcdist.kernels.combine import combine
@@ -158,7 +158,7 @@ class Record(saved.Row):
     queued: float
 
 
-Part = saved.Part[Record]
+Part = saved.ReportPart[Record]
 
 
 class Gpu:
@@ -251,7 +251,7 @@ def _section(name: str, part: Part) -> Iterator[str]:
 
 
 text = page.by_part("CUDA kernels", EXPLANATION, _section)
-KIND = Kind("kernels", "kernels", Part, text)
+KIND = ReportKind("kernels", "kernels", Part, text)
 
 
 def _measure(draft: Draft[Part], sizes: tuple[int, ...], rounds: int, kernels: tuple[str, ...]) -> None:
@@ -279,7 +279,7 @@ def _measure(draft: Draft[Part], sizes: tuple[int, ...], rounds: int, kernels: t
         draft.write()
 
 
-command = options.verb(
+command = options.subcommand(
     KIND,
     "kernels",
     "Measure the memory bandwidth of each CUDA kernel relative to a device-to-device copy. Needs a GPU and CuPy.",

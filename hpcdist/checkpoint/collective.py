@@ -31,7 +31,7 @@ import h5py  # after mpi4py: otherwise parallel HDF5 loads the MPI it was built 
 from hpcdist.checkpoint import hdf5, layout, part
 from hpcdist.checkpoint.hdf5 import ALIGNMENT, Layout
 from hpcdist.checkpoint.layout import row_nbytes, rows_of, shapes_of
-from hpcdist.checkpoint.part import Part
+from hpcdist.checkpoint.part import WriterResult
 from hpcdist.checkpoint.partition import Share, shares
 from hpcdist.errors import AgreedError
 from hpcdist.mpi.collective_errors import on_all, on_root
@@ -78,7 +78,7 @@ def write_collective(
     arrays: Mapping[str, NDArray],
     share: Share,
     hints: Mapping[str, str] | None = None,
-) -> Part:
+) -> WriterResult:
     """Write all arrays to one new HDF5 file, fsync it, and verify it by reading it back. Collective over `comm`.
 
     If a transfer fails and `comm` has more than one rank, the job is aborted and the file is never committed.
@@ -106,7 +106,7 @@ def write_collective(
             _write_rows(comm, file, arrays, share)
     on_all(comm, lambda: _make_durable(path, placed.nbytes))
     pieces = on_all(comm, lambda: {name: _read_back(path, placed, name, arrays[name], *share[name]) for name in share})
-    return Part({path.name: placed.nbytes} if comm.rank == 0 else {}, pieces)
+    return WriterResult({path.name: placed.nbytes} if comm.rank == 0 else {}, pieces)
 
 
 def _prepare(path: Path, placed: Layout, info: MPI.Info) -> Layout:

@@ -39,7 +39,7 @@ BEHIND = 0.1  # seconds of backlog that a rate-limited writer may catch up in a 
 WINDOW = 4  # blocks under writeback at a time, enough to keep the disk busy
 
 
-class Structures(io.RawIOBase):
+class SparseMemoryFile(io.RawIOBase):
     """A sparse in-memory file that captures the HDF5 metadata. Only the written byte ranges are stored."""
 
     def __init__(self) -> None:
@@ -98,7 +98,7 @@ def lay_out(
     Uncompressed arrays are contiguous and aligned. Compressed arrays are included in `Layout.structures`, and so
     are the file's `attributes`. Of uncompressed arrays, only `shape` and `dtype` are used.
     """
-    memory = Structures()
+    memory = SparseMemoryFile()
     offsets = {}
     with h5py.File(memory, "w", **OPTIONS, **(ALIGNED if compression == "none" else {})) as file:
         file.attrs.update(attributes or {})
@@ -226,7 +226,7 @@ class _Window:
         if _sync_file_range(self._descriptor, first, end - first, how) == 0:
             return
         number = ctypes.get_errno()
-        if number in OF_THE_DISK:  # the kernel reports a write error once, so fsync would not repeat it
+        if number in DISK_ERRNOS:  # the kernel reports a write error once, so fsync would not repeat it
             raise OSError(number, os.strerror(number))
 
 
@@ -237,7 +237,7 @@ def _write_at(descriptor: int, offset: int, raw: memoryview) -> None:
 
 
 SYNC_FILE_RANGE_WAIT_BEFORE, SYNC_FILE_RANGE_WRITE, SYNC_FILE_RANGE_WAIT_AFTER = 1, 2, 4
-OF_THE_DISK = (errno.EIO, errno.ENOSPC, errno.EDQUOT)  # real I/O errors; others mean sync_file_range is unavailable
+DISK_ERRNOS = (errno.EIO, errno.ENOSPC, errno.EDQUOT)  # real I/O errors; others mean sync_file_range is unavailable
 _sync_file_range = ctypes.CDLL(None, use_errno=True).sync_file_range
 _sync_file_range.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
 

@@ -49,7 +49,7 @@ def note_start(fence: Fence, step: int) -> None:
             _write(fence.directory / HISTORY, {**history, "starts": [*starts, [fence.token, step]]})
 
 
-def given_up(fence: Fence, token: str, step: int) -> bool:
+def is_stale(fence: Fence, token: str, step: int) -> bool:
     """Return whether the state that launch `token` saved at `step` is stale.
 
     It is stale if a later launch resumed from an earlier step, or if the HISTORY file does not list the token.

@@ -68,7 +68,7 @@ def _copy(name: str, memory: NDArray, values: Any) -> Event | None:
     return stream.record()
 
 
-class Landing:
+class RestoreBuffers:
     """Destination buffers for restored pieces: the target array itself, or a host staging buffer for a device array."""
 
     def __init__(self, into: Mapping[str, Any]) -> None:

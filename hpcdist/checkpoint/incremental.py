@@ -29,7 +29,7 @@ Kept = dict[tuple[str, int], Piece]  # (array, first row) -> existing piece that
 
 
 @dataclass(frozen=True)
-class Previous:
+class PreviousCheckpoint:
     """The previous checkpoint's path, and the pieces and files that this writer has in it."""
 
     path: Path
@@ -43,7 +43,7 @@ def head(values: NDArray) -> str:
     return digest(np.ascontiguousarray(values).reshape(-1).view(np.uint8)[:HEAD])
 
 
-def maybe_unchanged(pieces: Pieces, heads: Heads, previous: Previous) -> set[tuple[str, int]]:
+def maybe_unchanged(pieces: Pieces, heads: Heads, previous: PreviousCheckpoint) -> set[tuple[str, int]]:
     """Return (array name, first row) of each piece whose leading bytes match the previous checkpoint."""
     same = _beginnings(pieces, heads) & _beginnings(previous.pieces, previous.heads)
     return {(name, start) for name, start, _ in same}
@@ -53,7 +53,7 @@ def _beginnings(pieces: Pieces, heads: Heads) -> set[tuple[str, int, str]]:
     return {(name, piece.start, head) for name in heads for piece, head in zip(pieces[name], heads[name], strict=True)}
 
 
-def keep_unchanged(folder: Path, pieces: Pieces, row_nbytes: Mapping[str, int], previous: Previous) -> Kept:
+def keep_unchanged(folder: Path, pieces: Pieces, row_nbytes: Mapping[str, int], previous: PreviousCheckpoint) -> Kept:
     """Hard-link the files that hold unchanged pieces into a new checkpoint.
 
     Args:
@@ -78,7 +78,7 @@ def keep_unchanged(folder: Path, pieces: Pieces, row_nbytes: Mapping[str, int], 
     return {place: replace(old, file=names[old.file]) for place, old in same.items()}
 
 
-def _same(pieces: Pieces, previous: Previous) -> Iterator[tuple[str, Piece, Piece]]:
+def _same(pieces: Pieces, previous: PreviousCheckpoint) -> Iterator[tuple[str, Piece, Piece]]:
     """Yield (array name, new piece, old piece) for each piece whose rows and digest match the previous checkpoint."""
     for name, new in pieces.items():
         before = {(old.start, old.stop, old.digest): old for old in previous.pieces.get(name, ())}
@@ -92,7 +92,7 @@ def _nbytes(piece: Piece, row_nbytes: int) -> int:
     return (piece.stop - piece.start) * row_nbytes
 
 
-def _link(previous: Previous, folder: Path, names: Mapping[str, str]) -> bool:
+def _link(previous: PreviousCheckpoint, folder: Path, names: Mapping[str, str]) -> bool:
     """Hard-link all files or none, and return whether they were linked. A file of the wrong size is a failure."""
     try:
         for file, name in names.items():

@@ -50,19 +50,19 @@ def digest(values: np.ndarray | bytes) -> str:
     return f"xxh3:{xxhash.xxh3_64_hexdigest(raw)}"
 
 
-class Kind(NamedTuple):
+class ArraySpec(NamedTuple):
     """The shape and dtype of an array. The dtype is a NumPy type string, such as "<f4"."""
 
     shape: tuple[int, ...]
     dtype: str
 
 
-Shapes = Mapping[str, Kind]
+Shapes = Mapping[str, ArraySpec]
 
 
 def shapes_of(arrays: Mapping[str, NDArray]) -> Shapes:
     """Return the shape and dtype of each array, by name."""
-    return {name: Kind(values.shape, values.dtype.str) for name, values in arrays.items()}
+    return {name: ArraySpec(values.shape, values.dtype.str) for name, values in arrays.items()}
 
 
 class Piece(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -85,7 +85,7 @@ class Piece(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     digest: str
 
 
-class Entry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class ArrayEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The manifest entry of one array: shape, dtype, and the pieces that cover its rows in order."""
 
     shape: tuple[int, ...]
@@ -100,7 +100,7 @@ class Entry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return bool(starts) and starts == ends[:-1] and ends[-1] == rows(self) and ends == sorted(ends)
 
 
-def rows(like: Kind | Entry) -> int:
+def rows(like: ArraySpec | ArrayEntry) -> int:
     """Return the length of an array's first axis, or 1 for a 0-d array."""
     return like.shape[0] if like.shape else 1
 
@@ -110,12 +110,12 @@ def rows_of(values: NDArray, start: int, stop: int) -> NDArray:
     return values[start:stop] if values.ndim else values
 
 
-def row_nbytes(like: Kind | Entry | NDArray) -> int:
+def row_nbytes(like: ArraySpec | ArrayEntry | NDArray) -> int:
     """Return the size in bytes of one row of an array."""
     return math.prod(like.shape[1:]) * np.dtype(like.dtype).itemsize
 
 
-def piece_nbytes(entry: Entry, piece: Piece) -> int:
+def piece_nbytes(entry: ArrayEntry, piece: Piece) -> int:
     """Return the size in bytes of one piece of an array."""
     return (piece.stop - piece.start) * row_nbytes(entry)
 
@@ -135,7 +135,7 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     token: str
     facts: dict[str, Any]
     files: dict[str, int]
-    arrays: dict[str, Entry]
+    arrays: dict[str, ArrayEntry]
 
     def to_json(self) -> str:
         """Serialize the manifest with its format number and a checksum of its own contents."""

@@ -18,10 +18,18 @@ from numpy.typing import NDArray
 
 from hpcdist.checkpoint import hdf5, layout
 from hpcdist.checkpoint.hdf5 import Block
-from hpcdist.checkpoint.incremental import Heads, Kept, Pieces, Previous, head, keep_unchanged, maybe_unchanged
+from hpcdist.checkpoint.incremental import (
+    Heads,
+    Kept,
+    Pieces,
+    PreviousCheckpoint,
+    head,
+    keep_unchanged,
+    maybe_unchanged,
+)
 from hpcdist.checkpoint.layout import (
     STATE,
-    Entry,
+    ArrayEntry,
     Manifest,
     Piece,
     Shapes,
@@ -37,7 +45,7 @@ from hpcdist.util.atomic_files import opened
 READ_BACK = 4 << 20  # bytes per read call when verifying a file
 
 
-class Part(msgspec.Struct, frozen=True):
+class WriterResult(msgspec.Struct, frozen=True):
     """One writer's result: file sizes in bytes, the pieces of each array, and digests of the pieces' leading bytes."""
 
     files: Mapping[str, int]
@@ -51,9 +59,9 @@ def write_part(
     arrays: Mapping[str, NDArray],
     share: Share,
     compression: str = "none",
-    previous: Previous | None = None,
+    previous: PreviousCheckpoint | None = None,
     rate: int = 0,
-) -> Part:
+) -> WriterResult:
     """Write one writer's rows to a new HDF5 file, fsync it, and return its pieces.
 
     Args:
@@ -98,7 +106,7 @@ def _rows_of(pieces: Sequence[Piece], values: NDArray) -> Iterator[NDArray]:
 
 
 def _keep_unchanged(
-    folder: Path, arrays: Mapping[str, NDArray], pieces: Pieces, heads: Heads, previous: Previous
+    folder: Path, arrays: Mapping[str, NDArray], pieces: Pieces, heads: Heads, previous: PreviousCheckpoint
 ) -> Kept:
     """Hard-link unchanged pieces. Only pieces whose leading bytes match the previous checkpoint are fully hashed."""
     same = maybe_unchanged(pieces, heads, previous)
@@ -112,7 +120,9 @@ def _keep_unchanged(
     return keep_unchanged(folder, known, {name: row_nbytes(values) for name, values in arrays.items()}, previous)
 
 
-def _write(folder: Path, file: str, arrays: Mapping[str, NDArray], pieces: Pieces, compression: str, rate: int) -> Part:
+def _write(
+    folder: Path, file: str, arrays: Mapping[str, NDArray], pieces: Pieces, compression: str, rate: int
+) -> WriterResult:
     """Write all rows, hashing each block just before it is written so that memory is read only once."""
     placed = hdf5.lay_out(arrays, compression)
     digests: dict[str, list[str]] = {name: [] for name in arrays}
@@ -125,7 +135,9 @@ def _write(folder: Path, file: str, arrays: Mapping[str, NDArray], pieces: Piece
     for name in arrays.keys() - placed.offsets.keys():  # compressed or empty arrays
         digests[name] = [digest(own) for own in _rows_of(pieces[name], arrays[name])]
     found = {name: zip(pieces[name], digests[name], strict=True) for name in arrays}
-    return Part({file: placed.nbytes}, {name: tuple(replace(p, digest=d) for p, d in found[name]) for name in arrays})
+    return WriterResult(
+        {file: placed.nbytes}, {name: tuple(replace(p, digest=d) for p, d in found[name]) for name in arrays}
+    )
 
 
 def _digested(blocks: Iterable[Block], digests: list[str]) -> Iterator[Block]:
@@ -139,7 +151,7 @@ def _digested(blocks: Iterable[Block], digests: list[str]) -> Iterator[Block]:
 
 def _write_changed(
     folder: Path, file: str, arrays: Mapping[str, NDArray], pieces: Pieces, kept: Kept, compression: str, rate: int
-) -> Part:
+) -> WriterResult:
     """Write only the changed pieces, packed together. The result refers to both the new file and the linked files."""
     file = shard_name(0, 1) if file == STATE else file  # with several files, state.h5 is needed for the index
     changed: dict[str, NDArray] = {}
@@ -160,7 +172,7 @@ def _write_changed(
         for name in arrays
     }
     sizes = {piece.file: (folder / piece.file).stat().st_size for piece in kept.values()}
-    return Part({**part.files, **sizes}, whole)
+    return WriterResult({**part.files, **sizes}, whole)
 
 
 def _packed(file: str, pieces: Sequence[Piece]) -> Iterator[Piece]:
@@ -197,7 +209,7 @@ def _digest_of(descriptor: int, offset: int, nbytes: int, buffer: memoryview) ->
     return f"xxh3:{state.hexdigest()}"
 
 
-def assemble(step: int, token: str, facts: dict[str, Any], shapes: Shapes, parts: Sequence[Part]) -> Manifest:
+def assemble(step: int, token: str, facts: dict[str, Any], shapes: Shapes, parts: Sequence[WriterResult]) -> Manifest:
     """Build a checkpoint's manifest from the results of all writers.
 
     Raises:
@@ -206,20 +218,20 @@ def assemble(step: int, token: str, facts: dict[str, Any], shapes: Shapes, parts
     arrays = {}
     for name, kind in shapes.items():
         pieces = sorted((p for part in parts for p in part.pieces.get(name, ())), key=lambda piece: piece.start)
-        entry = arrays[name] = Entry(*kind, tuple(pieces))
+        entry = arrays[name] = ArrayEntry(*kind, tuple(pieces))
         if not entry.complete:
             spans = [(piece.start, piece.stop) for piece in pieces]
             raise ValueError(f"the writers supplied rows {spans} of {name}, which has {rows(entry)} rows")
     return Manifest(step, token, facts, {name: n for part in parts for name, n in part.files.items()}, arrays)
 
 
-def write_index(folder: Path, arrays: Mapping[str, Entry]) -> int:
+def write_index(folder: Path, arrays: Mapping[str, ArrayEntry]) -> int:
     """Write state.h5 as an index of the shard files in `folder`, and return its size in bytes.
 
     Raises:
         OSError: The file cannot be written. The error includes the path.
     """
-    memory = hdf5.Structures()
+    memory = hdf5.SparseMemoryFile()
     with h5py.File(memory, "w", libver=hdf5.OPTIONS["libver"]) as file:
         for name, entry in arrays.items():
             _add(file, name, entry)
@@ -227,7 +239,7 @@ def write_index(folder: Path, arrays: Mapping[str, Entry]) -> int:
     return memory.nbytes
 
 
-def _add(file: h5py.File, name: str, entry: Entry) -> None:
+def _add(file: h5py.File, name: str, entry: ArrayEntry) -> None:
     """Add an array to the index: an external link if it is stored contiguously in one file, else a virtual dataset."""
     # The key is equal for pieces that are consecutive both in the array and in a file.
     runs = groupby(entry.pieces, key=lambda piece: (piece.file, piece.at - piece.start))

@@ -12,7 +12,7 @@ import h5py
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.checkpoint.layout import COMMITTED, MANIFEST, Entry, Manifest, Piece, digest, rows_of
+from hpcdist.checkpoint.layout import COMMITTED, MANIFEST, ArrayEntry, Manifest, Piece, digest, rows_of
 from hpcdist.compat.formats import NewerFormatError
 
 
@@ -157,12 +157,12 @@ def read_into(rows: NDArray, data: h5py.Dataset, start: int) -> None:
         data.read_direct(rows, np.s_[start : start + len(rows)])
 
 
-def named(name: str, entry: Entry, piece: Piece) -> str:
+def named(name: str, entry: ArrayEntry, piece: Piece) -> str:
     """Describe a piece for an error message, such as "rows 0 to 99 of weights"."""
     return f"rows {piece.start} to {piece.stop - 1} of {name}" if entry.shape else name
 
 
-class Contents(ExitStack):
+class PieceReader(ExitStack):
     """A context manager that reads a checkpoint piece by piece and keeps its files open until exit."""
 
     def __init__(self, checkpoint: Checkpoint) -> None:
@@ -192,7 +192,7 @@ class Contents(ExitStack):
         shape = (piece.stop - piece.start, *entry.shape[1:]) if entry.shape else ()
         self.read(name, piece, np.empty(shape, entry.dtype))
 
-    def _transfer(self, name: str, entry: Entry, piece: Piece, rows: NDArray) -> None:
+    def _transfer(self, name: str, entry: ArrayEntry, piece: Piece, rows: NDArray) -> None:
         data = self._file(piece.file)[name]
         if (data.dtype.str, data.shape[1:]) != (entry.dtype, entry.shape[1:]):
             found = f"{data.dtype}{list(data.shape)}"
@@ -219,7 +219,7 @@ def read(checkpoint: Checkpoint) -> dict[str, NDArray]:
     """
     entries = checkpoint.manifest.arrays
     arrays = {name: np.empty(entry.shape, entry.dtype) for name, entry in entries.items()}
-    with Contents(checkpoint) as contents:
+    with PieceReader(checkpoint) as contents:
         for name, entry in entries.items():
             for piece in entry.pieces:
                 contents.read(name, piece, rows_of(arrays[name], piece.start, piece.stop))
@@ -232,7 +232,7 @@ def check(checkpoint: Checkpoint) -> None:
     Raises:
         DamagedCheckpoint: A piece is damaged. Only the first is reported.
     """
-    with Contents(checkpoint) as contents:
+    with PieceReader(checkpoint) as contents:
         for name in contents.entries:
             for piece in contents.entries[name].pieces:
                 contents.check(name, piece)

@@ -12,9 +12,9 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.checkpoint.host import Landing, raw, writable
-from hpcdist.checkpoint.layout import Entry, Piece
-from hpcdist.checkpoint.reader import Checkpoint, Contents, DamagedCheckpoint
+from hpcdist.checkpoint.host import RestoreBuffers, raw, writable
+from hpcdist.checkpoint.layout import ArrayEntry, Piece
+from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, PieceReader
 from hpcdist.collectives.graphs import plan_graph
 from hpcdist.errors import ArgumentError
 from hpcdist.graph.graph import Form, Graph
@@ -42,13 +42,13 @@ def restore(comm: MPI.Intracomm, checkpoint: Checkpoint, into: Mapping[str, NDAr
     entries = checkpoint.manifest.arrays
     agree_on_arrays(comm, entries, into, str(checkpoint.path))
     pieces = [(name, piece) for name, entry in entries.items() if name in into for piece in entry.pieces]
-    landing = Landing(into)
+    landing = RestoreBuffers(into)
     trouble = on_all(comm, lambda: _read(checkpoint, pieces[comm.rank :: comm.size], landing))
     _raise_together(comm, checkpoint, trouble)
-    give_to_all(comm, landing, [(number % comm.size, *each) for number, each in enumerate(pieces)])
+    broadcast_pieces(comm, landing, [(number % comm.size, *each) for number, each in enumerate(pieces)])
 
 
-def give_to_all(comm: MPI.Intracomm, landing: Landing, read: Sequence[tuple[int, str, Piece]]) -> None:
+def broadcast_pieces(comm: MPI.Intracomm, landing: RestoreBuffers, read: Sequence[tuple[int, str, Piece]]) -> None:
     """Send each piece from the rank that read it to all other ranks. Collective over `comm`.
 
     Args:
@@ -65,7 +65,7 @@ def give_to_all(comm: MPI.Intracomm, landing: Landing, read: Sequence[tuple[int,
         landing.deliver(name, piece)
 
 
-def _give(comm: MPI.Intracomm, landing: Landing, read: Sequence[tuple[int, str, Piece]]) -> None:
+def _give(comm: MPI.Intracomm, landing: RestoreBuffers, read: Sequence[tuple[int, str, Piece]]) -> None:
     """Exchange one batch: broadcast large pieces in place, and pack small pieces into one all-gather."""
     everyone, rank = range(comm.size), comm.rank
     graph, arrays = Graph("restored pieces"), {}
@@ -97,7 +97,9 @@ def _give(comm: MPI.Intracomm, landing: Landing, read: Sequence[tuple[int, str, 
         landing.deliver(name, piece)
 
 
-def agree_on_arrays(comm: MPI.Intracomm, entries: Mapping[str, Entry], into: Mapping[str, NDArray], where: str) -> None:
+def agree_on_arrays(
+    comm: MPI.Intracomm, entries: Mapping[str, ArrayEntry], into: Mapping[str, NDArray], where: str
+) -> None:
     """Check that all ranks request the same arrays and that these match the stored entries. Collective over `comm`.
 
     Raises:
@@ -108,7 +110,7 @@ def agree_on_arrays(comm: MPI.Intracomm, entries: Mapping[str, Entry], into: Map
     agree_on(comm, {"the names of the arrays to read": sorted(into)}, ArgumentError)
 
 
-def _misfit(entries: Mapping[str, Entry], into: Mapping[str, NDArray], where: str) -> str | None:
+def _misfit(entries: Mapping[str, ArrayEntry], into: Mapping[str, NDArray], where: str) -> str | None:
     for name, values in into.items():
         entry = entries.get(name)
         if entry is None:
@@ -121,10 +123,10 @@ def _misfit(entries: Mapping[str, Entry], into: Mapping[str, NDArray], where: st
     return None
 
 
-def _read(checkpoint: Checkpoint, pieces: list[tuple[str, Piece]], landing: Landing) -> DamagedCheckpoint | None:
+def _read(checkpoint: Checkpoint, pieces: list[tuple[str, Piece]], landing: RestoreBuffers) -> DamagedCheckpoint | None:
     """Read and verify `pieces`. Return the first `DamagedCheckpoint` error, or None."""
     try:
-        with Contents(checkpoint) as contents:
+        with PieceReader(checkpoint) as contents:
             for name, piece in pieces:
                 contents.read(name, piece, landing.memory(name, piece))
     except DamagedCheckpoint as error:

@@ -21,9 +21,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.checkpoint.fence import Fence, FencedOut
-from hpcdist.checkpoint.incremental import Previous
+from hpcdist.checkpoint.incremental import PreviousCheckpoint
 from hpcdist.checkpoint.layout import STATE, Shapes
-from hpcdist.checkpoint.part import Part, assemble, write_index, write_part
+from hpcdist.checkpoint.part import WriterResult, assemble, write_index, write_part
 from hpcdist.checkpoint.partition import Share, Writer
 from hpcdist.checkpoint.writer import commit, prune
 from hpcdist.util import typed_json
@@ -34,7 +34,7 @@ FENCE_EVERY = 50  # polls between checks that this run still owns the directory
 
 
 @dataclass(frozen=True)
-class Order:
+class SaveSpec:
     """The description of one save, known to all ranks: step, metadata, array shapes, writers and settings."""
 
     fence: Fence
@@ -63,7 +63,7 @@ class Order:
         return sum(math.prod(shape) * np.dtype(dtype).itemsize for shape, dtype in self.shapes.values())
 
 
-def conclude(order: Order, parts: Sequence[Part]) -> Path:
+def conclude(order: SaveSpec, parts: Sequence[WriterResult]) -> Path:
     """Commit the checkpoint made of `parts`, prune old checkpoints, and return the new path. Call on rank 0 only."""
     manifest = assemble(order.step, order.fence.token, order.facts, order.shapes, parts)
     if STATE not in manifest.files:
@@ -73,7 +73,7 @@ def conclude(order: Order, parts: Sequence[Part]) -> Path:
     return path
 
 
-class Saving:
+class BackgroundSave:
     """The background thread of one save on one rank. A writer rank writes its shard, and rank 0 also commits.
 
     Attributes:
@@ -81,9 +81,9 @@ class Saving:
         trouble: The exception raised in the thread, or None.
     """
 
-    def __init__(self, order: Order, rank: int, previous: Previous | None = None) -> None:
+    def __init__(self, order: SaveSpec, rank: int, previous: PreviousCheckpoint | None = None) -> None:
         self.order, self.rank, self.previous = order, rank, previous
-        self.part: Part | None = None
+        self.part: WriterResult | None = None
         self.trouble: Exception | None = None
         self._path: Path | None = None
         self._ended = time.perf_counter()
@@ -111,7 +111,7 @@ class Saving:
             self._ended = time.perf_counter()
             self._written.set()
 
-    def _write(self) -> list[Part]:
+    def _write(self) -> list[WriterResult]:
         """Write this rank's shard, if it has one, and create the marker file for rank 0."""
         order, writer = self.order, self.order.writer(self.rank)
         if writer is None:
@@ -121,14 +121,14 @@ class Saving:
         if self._cancelled.is_set():
             raise Cancelled
         if self.rank != 0:
-            write_text(announcement(order.draft, self.rank), msgspec.json.encode(self.part).decode(), parents=False)
+            write_text(marker_path(order.draft, self.rank), msgspec.json.encode(self.part).decode(), parents=False)
         return [self.part]
 
-    def _others(self) -> Iterator[Part]:
+    def _others(self) -> Iterator[WriterResult]:
         """Wait for the marker file of each other writer and yield its result."""
         for writer in self.order.writers:
             if writer.rank != 0:
-                path = announcement(self.order.draft, writer.rank)
+                path = marker_path(self.order.draft, writer.rank)
                 for poll in itertools.count(1):
                     if path.exists():
                         break
@@ -137,7 +137,7 @@ class Saving:
                     if poll % FENCE_EVERY == 0:
                         with self.order.fence.held():  # a new owner deletes the draft, so the marker would never come
                             pass
-                yield typed_json.decode(path.read_bytes(), Part, str(path))
+                yield typed_json.decode(path.read_bytes(), WriterResult, str(path))
                 path.unlink()
 
     def _reason(self, error: Exception) -> Exception:
@@ -188,6 +188,6 @@ class Cancelled(Exception):
     """Raised inside the background thread to stop a cancelled save before its commit."""
 
 
-def announcement(draft: Path, rank: int) -> Path:
+def marker_path(draft: Path, rank: int) -> Path:
     """Return the path of the marker file by which writer `rank` reports that its shard is complete."""
     return draft / f"part-{rank:04d}.json"

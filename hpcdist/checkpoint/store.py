@@ -19,17 +19,17 @@ from numpy.typing import NDArray
 from hpcdist.checkpoint.collective import shares_of, unavailable, write_collective
 from hpcdist.checkpoint.fence import Fence
 from hpcdist.checkpoint.host import Snapshot, in_host
-from hpcdist.checkpoint.incremental import Previous
+from hpcdist.checkpoint.incremental import PreviousCheckpoint
 from hpcdist.checkpoint.layout import COMPRESSIONS, LAYOUTS, STATE, Shapes, shapes_of, stored_facts
 from hpcdist.checkpoint.partition import PER_NODE, Writer, own_rows, spread, writers_of
 from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, check, inspect, newest
 from hpcdist.checkpoint.restoring import restore
-from hpcdist.checkpoint.saving import Order, Saving, conclude
+from hpcdist.checkpoint.saving import BackgroundSave, SaveSpec, conclude
 from hpcdist.checkpoint.writer import begin, claim, set_aside
 from hpcdist.device import accelerator_of
 from hpcdist.errors import AgreedError
 from hpcdist.mpi.collective_errors import on_all, on_root
-from hpcdist.mpi.failures import follow
+from hpcdist.mpi.failures import revoke_with_parent
 from hpcdist.mpi.world import sleeping_barrier, topology_of
 
 STORABLE = "biufc"  # NumPy dtype kinds that every HDF5 library supports
@@ -96,15 +96,15 @@ class Store:
         settings = (str(directory), keep, layout, writers, background, compression)
         _agree_on(comm, "the Store's directory, keep, layout, writers, background and compression", settings)
         self.fence: Fence = fence or on_root(comm, lambda: claim(directory))
-        self.comm = follow(comm.Dup(), comm)
+        self.comm = revoke_with_parent(comm.Dup(), comm)
         self.directory, self.keep, self.layout, self.compression = directory, keep, layout, compression
         self.background, self.incremental, self.rate = background, incremental, rate
         self.writers = 1 if layout == "single" else writers
         self.last: Timing | None = None
         self._ranks = spread(topology_of(self.comm), PER_NODE if not writers else comm.size)
-        self._saving: Saving | None = None
+        self._saving: BackgroundSave | None = None
         self._snapshot = Snapshot()
-        self._previous: Previous | None = None
+        self._previous: PreviousCheckpoint | None = None
         self._shapes: Shapes = {}
         self._blocking = 0.0
 
@@ -208,7 +208,7 @@ class Store:
             writers = [Writer(rank, STATE, share) for rank, share in enumerate(shares_of(arrays, self.comm.size))]
         else:
             writers = writers_of(arrays, self._ranks, self.writers)
-        order = Order(self.fence, draft, step, facts, shapes, writers, self.keep, self.compression, self.rate, began)
+        order = SaveSpec(self.fence, draft, step, facts, shapes, writers, self.keep, self.compression, self.rate, began)
         try:
             (self._write_together if together else self._start_writing)(order, arrays)
         except AgreedError:
@@ -233,16 +233,16 @@ class Store:
             self._saving.cancel()
         self._saving = None
 
-    def _start_writing(self, order: Order, arrays: Mapping[str, NDArray]) -> None:
+    def _start_writing(self, order: SaveSpec, arrays: Mapping[str, NDArray]) -> None:
         """Start the thread that writes this rank's rows. They are copied first in background mode or from a device."""
         own = own_rows(arrays, order.share(self.comm.rank))
         copied = self.background or any(map(accelerator_of, own.values()))
         rows = on_all(self.comm, lambda: (self._snapshot.take if copied else _contiguous)(own))
         comparable = self._previous if order.shapes == self._shapes else None
-        saving = self._saving = Saving(order, self.comm.rank, comparable)
+        saving = self._saving = BackgroundSave(order, self.comm.rank, comparable)
         on_all(self.comm, lambda: saving.start(rows))
 
-    def _write_together(self, order: Order, arrays: Mapping[str, NDArray]) -> None:
+    def _write_together(self, order: SaveSpec, arrays: Mapping[str, NDArray]) -> None:
         """Write and commit in the foreground, because parallel HDF5 needs all ranks at once."""
         arrays = on_all(self.comm, lambda: {name: in_host(values) for name, values in arrays.items()})
         part = write_collective(order.draft / STATE, self.comm, arrays, order.share(self.comm.rank))
@@ -283,7 +283,7 @@ class Store:
             raise
         self._saving = None
         part = saving.part if self.incremental else None
-        self._previous = Previous(path, part.pieces, part.files, part.heads) if part else None
+        self._previous = PreviousCheckpoint(path, part.pieces, part.files, part.heads) if part else None
         self._shapes = saving.order.shapes
         self.last = Timing(saving.order.nbytes, self._blocking + time.perf_counter() - began, total)
         return path

@@ -19,10 +19,10 @@ from hpcdist.errors import ScheduleError
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.verify import verify
 from hpcdist.simulate import cost
-from hpcdist.simulate.interleavings import rehearse_ways
+from hpcdist.simulate.interleavings import check_all_modes
 from hpcdist.sweep.record import VERSION as SWEEP_FORMAT
 from hpcdist.sweep.record import bandwidths
-from hpcdist.tuning.auto import ENVIRONMENT, choose_by_price, resolve
+from hpcdist.tuning.auto import ENVIRONMENT, choose_by_cost_model, resolve
 from hpcdist.tuning.table import FORMAT as TABLE_FORMAT
 from hpcdist.tuning.table import Selection
 from hpcdist.util.sampling import digits
@@ -30,7 +30,7 @@ from hpcdist.util.sizes import BYTES, format_bytes
 
 WIDEST_GRID = 24  # the table of received chunks is printed only up to this number of ranks
 MOST_RANKS = 2**17  # largest number of ranks to verify; beyond any real MPI all-reduce
-REHEARSED = 8  # interleavings are checked only up to this number of ranks
+MAX_INTERLEAVED_RANKS = 8  # interleavings are checked only up to this number of ranks
 FIGURES = (".png", ".svg", ".pdf")
 
 
@@ -136,7 +136,7 @@ def verify_(names: tuple[str, ...], ranks: str, ranks_per_node: int | None) -> N
             schedule = _check_size(_make(name, size, topology))
             try:
                 verify(schedule)
-                checked += rehearse_ways(schedule, topology or [0] * size) if size <= REHEARSED else 0
+                checked += check_all_modes(schedule, topology or [0] * size) if size <= MAX_INTERLEAVED_RANKS else 0
             except ScheduleError as error:
                 raise click.ClickException(str(error)) from None
         took = time.perf_counter() - begun
@@ -151,10 +151,10 @@ def _check_size(schedule: Schedule) -> Schedule:
         transfers = cost.count(schedule).messages.sum()
     except ValueError as error:  # too large even to count
         raise click.UsageError(str(error)) from None
-    if transfers > cost.PATIENCE:
+    if transfers > cost.MAX_TRANSFERS:
         raise click.UsageError(
             f"{schedule.name} on {schedule.size} ranks has {transfers:.1e} transfers, but at most "
-            f"{cost.PATIENCE:.0e} can be verified: use fewer ranks"
+            f"{cost.MAX_TRANSFERS:.0e} can be verified: use fewer ranks"
         )
     return schedule
 
@@ -225,7 +225,7 @@ def predict(
     path = os.environ.get(ENVIRONMENT) if explain and not given else None
     try:
         table = Selection.load(path) if path else None
-        base, measured = model_in(model) if model else ((table and table.model) or cost.DEFAULT, 0)
+        base, measured = load_cost_model(model) if model else ((table and table.model) or cost.DEFAULT, 0)
         asked = {name: value for name, value in parameters.items() if value is not None}
         # Overriding alpha or beta resets the related parameters, which were fitted to a different network.
         others = {"alpha": ("lone_alpha", "gap"), "beta": ("pair_beta", "burst", "burst_beta")}
@@ -278,7 +278,7 @@ def predict(
         _explain(ranks, nbytes, nodes or tuple(range(ranks)), table, fitted)
 
 
-def model_in(path: Path) -> tuple[cost.Model, int]:
+def load_cost_model(path: Path) -> tuple[cost.Model, int]:
     """Load the cost model from a sweep result or selection table (JSON).
 
     Returns:
@@ -310,7 +310,7 @@ def _describe_model(model: cost.Model) -> str:
 def _explain(ranks: int, nbytes: int, nodes: tuple[int, ...], table: Selection | None, model: cost.Model) -> None:
     """Print the algorithm that "auto" would choose, from the selection table if given and otherwise from `model`."""
     if table is None:
-        choice = choose_by_price(ranks, nodes, nbytes, model)
+        choice = choose_by_cost_model(ranks, nodes, nbytes, model)
     else:
         choice = resolve(table, ranks, nodes, "float32", nbytes)
     ignored = table is None and ENVIRONMENT in os.environ

@@ -16,21 +16,21 @@ from rich.table import Column, Table
 
 from hpcdist import algorithms
 from hpcdist.algorithms.in_network import in_network, pieces_of
-from hpcdist.cli.schedules import model_in
+from hpcdist.cli.schedules import load_cost_model
 from hpcdist.cluster import plan, state
 from hpcdist.cluster.topology import slow_links, topology_of
 from hpcdist.errors import ScheduleError
 from hpcdist.parallel.language_model import MODELS
 from hpcdist.parallel.language_model import model as model_of
 from hpcdist.parallel.pipeline.schedules import NAMES
-from hpcdist.parallel.training_step import Split, TrainingStep
+from hpcdist.parallel.training_step import ParallelDegrees, TrainingStep
 from hpcdist.schedule.ir import Ints, Schedule
 from hpcdist.simulate import chakra, collective
 from hpcdist.simulate.cost import DEFAULT, Model
 from hpcdist.simulate.network import ROUTING, SPREAD, Network
 from hpcdist.simulate.timeline import write_chrome_trace
-from hpcdist.simulate.topology import PRESETS, Topology, fitted, named, priced, read
-from hpcdist.simulate.virtual_time import play_plan, programs_of
+from hpcdist.simulate.topology import PRESETS, Topology, fitted, from_cost_model, named, read
+from hpcdist.simulate.virtual_time import programs_of, simulate_plan
 from hpcdist.simulate.workload import Outcome
 from hpcdist.util import atomic_files
 from hpcdist.util.parameters import Parsed, options, reported
@@ -208,11 +208,11 @@ class _ClusterOptions:
     def of(self, size: int) -> Topology:
         """Build the topology for `size` ranks."""
         prices = {name: getattr(self, name) for name in ("alpha", "beta", "gamma") if getattr(self, name) is not None}
-        model = Model.from_dict((model_in(self.sweep)[0] if self.sweep else DEFAULT).as_dict() | prices)
+        model = Model.from_dict((load_cost_model(self.sweep)[0] if self.sweep else DEFAULT).as_dict() | prices)
         if hosts := self._virtual(size):
             return fitted(topology_of(hosts), model).of(size)
         if self.topology is None:
-            return priced(model, size)
+            return from_cost_model(model, size)
         if prices or self.sweep:
             raise ValueError("--alpha, --beta, --gamma and --sweep apply only to virtual hosts or without a --topology")
         if self.topology in PRESETS:
@@ -370,7 +370,7 @@ class _Collective(NamedTuple):
         if self.groups > 1 or name == IN_NETWORK:
             raise ValueError(f"--groups and {IN_NETWORK} need flow-level simulation: use a topology without a window")
         schedule = _schedule(self.kind, name, np.arange(self.ranks), network.topology)
-        outcome = play_plan(schedule, self.nbytes, network, self.calls)
+        outcome = simulate_plan(schedule, self.nbytes, network, self.calls)
         return _Result(name, outcome.seconds / self.calls, outcome, {"ranks": self.ranks, "nbytes": self.nbytes})
 
 
@@ -378,7 +378,7 @@ def _step(
     name: str, place: _ClusterOptions, dp: int, pp: int, ep: int, schedule: str, micro_batches: int, skew: float
 ) -> _Result:
     """Simulate a training step. One data-parallel replica is simulated and represents all of them."""
-    split = Split(dp, pp, ep)
+    split = ParallelDegrees(dp, pp, ep)
     step = TrainingStep(model_of(name), split, schedule, micro_batches, skew, place.seed)
     topology = place.of(split.size)
     if not topology.flops:

@@ -88,12 +88,12 @@ def up(
     """Create virtual hosts and the network between them."""
     if not with_slurm and (cores or gpus):
         raise ValueError("--cores and --gpus only configure Slurm's nodes; add --slurm or remove them")
-    equipment = plan.Equipment(cores or 4, gpus or 0) if with_slurm else None
+    equipment = plan.NodeResources(cores or 4, gpus or 0) if with_slurm else None
     where = str(folder.absolute()) if folder else ""
     network = plan.network(count, rate, racks, rack_rate, dict(slow), front_rate, where, lossless)
     made = hosts.up(name, network, equipment)
     _show(made)
-    for address, point in shared_folder.points(made).items():
+    for address, point in shared_folder.mount_points(made).items():
         click.echo(f"{folder} over {address}: {point}")
 
 
@@ -116,7 +116,7 @@ def _show(each: Cluster) -> None:
     column = "  slurm" if each.slurm else ""
     click.echo(f"  {'host':<6}{'address':<15}{'rack':>4}  {'link':<10}{'state':<7}processes{column}")
     nodes = _nodes(each) if each.slurm else {}
-    for condition in hosts.conditions(each):
+    for condition in hosts.host_statuses(each):
         host = condition.host
         where = f"{host.name:<6}{host.address:<15}{host.rack:>4}  {plan.format_rate(host.rate):<10}"
         click.echo(f"  {where}{condition.state:<7}{condition.processes:<9}  {nodes.get(host.name, '')}".rstrip())
@@ -181,7 +181,7 @@ def execute(host: str | None, name: str, command: tuple[str, ...]) -> None:
     """
     from hpcdist.cluster import launch  # imported late because it searches for an MPI installation
 
-    launch.become(state.load(name), host, command)
+    launch.exec_command(state.load(name), host, command)
 
 
 def _add_host_command(act: Callable[[str, str], None], done: str, text: str) -> None:

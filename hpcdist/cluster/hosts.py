@@ -8,7 +8,7 @@ from typing import Any
 
 from hpcdist.cluster import namespaces, plan, shared_folder, slurm, state
 from hpcdist.cluster.namespaces import Process
-from hpcdist.cluster.plan import Equipment, Host, Network
+from hpcdist.cluster.plan import Host, Network, NodeResources
 from hpcdist.cluster.state import Cluster, StateError
 
 # Launch agent that mpirun runs instead of ssh. Its arguments are a host name and a shell command for that host.
@@ -24,7 +24,7 @@ exec nsenter --target "$first" --preserve-credentials {kinds} -- sh -c "$*"
 
 
 @dataclass(frozen=True)
-class Condition:
+class HostStatus:
     """Status of a virtual host.
 
     Attributes:
@@ -38,7 +38,7 @@ class Condition:
     processes: int
 
 
-def up(name: str, network: Network, equipment: Equipment | None = None) -> Cluster:
+def up(name: str, network: Network, equipment: NodeResources | None = None) -> Cluster:
     """Create a virtual cluster and return its state.
 
     If this call fails or the calling process dies partway, the kernel removes everything that was created.
@@ -68,7 +68,7 @@ def up(name: str, network: Network, equipment: Equipment | None = None) -> Clust
             raise
 
 
-def _build(name: str, network: Network, equipment: Equipment | None) -> Cluster:
+def _build(name: str, network: Network, equipment: NodeResources | None) -> Cluster:
     folder = state.folder(name)
     (folder / "tmp").mkdir(parents=True)
     (folder / "hosts").write_text(plan.hosts_file(network))
@@ -104,7 +104,7 @@ def _boot(cluster: Cluster, host: Host) -> Cluster:
 
 def _save(cluster: Cluster) -> None:
     cases = "\n".join(f"{name}) first={first.pid} ;;" for name, first in cluster.hosts.items() if first.alive())
-    (cluster.folder / "agent").write_text(AGENT.format(cases=cases, kinds=" ".join(namespaces.EVERY_KIND)))
+    (cluster.folder / "agent").write_text(AGENT.format(cases=cases, kinds=" ".join(namespaces.ALL_NAMESPACES)))
     state.save(cluster)
 
 
@@ -121,29 +121,29 @@ def down(name: str) -> None:
         if cluster is None and not state.folder(name).exists():
             state.load(name)  # raises
         if cluster:
-            launchers = namespaces.inhabitants(cluster.switch, "net")
+            launchers = namespaces.namespace_processes(cluster.switch, "net")
             for process in [*launchers, cluster.switch]:
                 process.kill()
         state.forget(name)
 
 
-def conditions(cluster: Cluster) -> list[Condition]:
+def host_statuses(cluster: Cluster) -> list[HostStatus]:
     """Return the status of every host in `cluster`."""
     ports_up = {link["ifname"] for link in _links(cluster) if "UP" in link["flags"]}
     return [_condition(host, cluster.hosts[host.name], host.port in ports_up) for host in cluster.network.hosts]
 
 
-def _condition(host: Host, first: Process, link_up: bool) -> Condition:
+def _condition(host: Host, first: Process, link_up: bool) -> HostStatus:
     if not first.alive():
-        return Condition(host, "dead", 0)
-    return Condition(host, "up" if link_up else "cut", len(namespaces.inhabitants(first, "pid")))
+        return HostStatus(host, "dead", 0)
+    return HostStatus(host, "up" if link_up else "cut", len(namespaces.namespace_processes(first, "pid")))
 
 
 def cut(name: str, host_name: str) -> None:
     """Take down a host's network link, as if its cable were unplugged. Its processes keep running."""
     with state.lock():
         cluster = state.load(name)
-        namespaces.call(cluster.switch, ("ip", "link", "set", living(cluster, host_name).port, "down"))
+        namespaces.call(cluster.switch, ("ip", "link", "set", require_alive(cluster, host_name).port, "down"))
 
 
 def heal(name: str, host_name: str) -> None:
@@ -165,13 +165,13 @@ def kill(name: str, host_name: str) -> None:
     """Kill all processes of a host at once. Its peers see their connections close."""
     with state.lock():
         cluster = state.load(name)
-        host = living(cluster, host_name)
+        host = require_alive(cluster, host_name)
         cluster.hosts[host_name].kill()
         _wait_until_unplugged(cluster, host)
         _save(cluster)
 
 
-def living(cluster: Cluster, host_name: str) -> Host:
+def require_alive(cluster: Cluster, host_name: str) -> Host:
     """Return the host named `host_name`, checking that it is alive.
 
     Raises:

@@ -25,7 +25,7 @@ MCA = {
     "mpi_yield_when_idle": "1",  # all hosts share this machine's cores
 }
 
-CONSENT = {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}  # users are mapped to root
+ALLOW_ROOT = {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}  # users are mapped to root
 
 
 def mpirun(
@@ -109,13 +109,13 @@ def _start_on_head(cluster: Cluster, argv: Sequence[str]) -> subprocess.Popen:
 
     The child joins the switch's namespaces except for the PID namespace, and is killed when this process exits.
     """
-    variables = environment(os.environ, CONSENT, sys.stderr.isatty())
+    variables = environment(os.environ, ALLOW_ROOT, sys.stderr.isatty())
     return subprocess.Popen(
         [*on_head(cluster, os.getcwd()), "setpriv", "--pdeathsig", "KILL", "--", *argv], env=variables
     )
 
 
-def become(cluster: Cluster, host_name: str | None, command: Sequence[str]) -> NoReturn:
+def exec_command(cluster: Cluster, host_name: str | None, command: Sequence[str]) -> NoReturn:
     """Replace this process with `command`, running on host `host_name` or, if that is None, on the head node.
 
     Using exec lets the command receive signals, use the terminal and set the exit code directly.
@@ -127,12 +127,12 @@ def become(cluster: Cluster, host_name: str | None, command: Sequence[str]) -> N
     namespaces.check_tools()
     argv = [*on_head(cluster, os.getcwd()), *command]
     if host_name is not None:
-        first = cluster.hosts[hosts.living(cluster, host_name).name]
+        first = cluster.hosts[hosts.require_alive(cluster, host_name).name]
         # nsenter stays outside the host and waits. It must ignore Ctrl-C, and the command must die if nsenter does.
-        inside = namespaces.enter(first, *namespaces.EVERY_KIND, f"--wdns={os.getcwd()}")
+        inside = namespaces.enter(first, *namespaces.ALL_NAMESPACES, f"--wdns={os.getcwd()}")
         ends_with_us = ["setpriv", "--pdeathsig", "KILL", "env", "--default-signal=INT"]
         argv = ["env", "--ignore-signal=INT", *inside, *ends_with_us, *command]
-    os.execvpe(argv[0], argv, surroundings(cluster))
+    os.execvpe(argv[0], argv, command_environment(cluster))
 
 
 def on_head(cluster: Cluster, folder: str) -> list[str]:
@@ -140,14 +140,14 @@ def on_head(cluster: Cluster, folder: str) -> list[str]:
     return namespaces.enter(cluster.switch, "--net", "--uts", "--ipc", "--mount", f"--wdns={folder}")
 
 
-def surroundings(cluster: Cluster) -> dict[str, str]:
+def command_environment(cluster: Cluster) -> dict[str, str]:
     """Return the environment for a command that runs in `cluster`.
 
     Adds Open MPI defaults for the virtual network and SLURM_CONF, and puts this installation's `python` and `hpcdist`
     first on PATH. sbatch and srun forward these variables to jobs.
     """
     open_mpi = {
-        **CONSENT,
+        **ALLOW_ROOT,
         **{f"OMPI_MCA_{name}": value for name, value in MCA.items()},
         "PRTE_MCA_prte_tmpdir_base": str(cluster.folder / "tmp"),  # each host has its own
         "PRTE_MCA_hwloc_default_binding_policy": "none",
@@ -170,7 +170,7 @@ def _wait(job: subprocess.Popen) -> int:
 
 def _require_hosts_up(cluster: Cluster, names: Sequence[str]) -> None:
     """Raise `StateError` if any of the hosts is dead or cut off; mpirun would hang until TCP times out."""
-    absent = [each for each in hosts.conditions(cluster) if each.host.name in names and each.state != "up"]
+    absent = [each for each in hosts.host_statuses(cluster) if each.host.name in names and each.state != "up"]
     if absent:
         how = ", ".join(f"{each.host.name} is {each.state}" for each in absent)
         raise StateError(f"{how}; restore each such host, for example with: hpcdist cluster heal {absent[0].host.name}")

@@ -19,11 +19,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
-EVERY_KIND = ("--mount", "--uts", "--ipc", "--net", "--pid")
+ALL_NAMESPACES = ("--mount", "--uts", "--ipc", "--net", "--pid")
 
 EXITING = 0x4  # PF_EXITING in the flags field of /proc/PID/stat
 
-PATIENCE = 20.0  # timeout in seconds; each operation takes milliseconds on an idle machine
+TIMEOUT = 20.0  # timeout in seconds; each operation takes milliseconds on an idle machine
 
 TOOLS = {"ip": "iproute2", "tc": "iproute2", "nsenter": "util-linux", "unshare": "util-linux",
          "setpriv": "util-linux", "mount": "mount", "hostname": "hostname"}  # fmt: skip
@@ -119,10 +119,10 @@ def wait_until(condition: Callable[[], bool], what: str) -> None:
     Raises:
         NamespaceError: If the condition is still false after 20 s.
     """
-    give_up = time.monotonic() + PATIENCE
+    give_up = time.monotonic() + TIMEOUT
     while not condition():
         if time.monotonic() > give_up:
-            raise NamespaceError(f"timed out after {PATIENCE:.0f} s waiting for {what}")
+            raise NamespaceError(f"timed out after {TIMEOUT:.0f} s waiting for {what}")
         time.sleep(0.01)
 
 
@@ -156,14 +156,16 @@ def start_switch(name: str, folder: Path) -> tuple[Process, IO[str]]:
         before that, the init process exits.
     """
     rootless = [] if os.geteuid() == 0 else ["--user", "--map-root-user"]
-    return _start(["unshare", *rootless, "--fork", *EVERY_KIND, "sh", "-c", SWITCH, "sh", name, str(folder)], folder)
+    return _start(
+        ["unshare", *rootless, "--fork", *ALL_NAMESPACES, "sh", "-c", SWITCH, "sh", name, str(folder)], folder
+    )
 
 
 def start_host(switch: Process, name: str, folder: Path) -> Process:
     """Create a host's namespaces inside those of the switch, and return the host's init process."""
     detach = ["sh", "-c", '"$@" &', "sh"]  # reparents `unshare` to the switch's init process
-    unshare = ["unshare", "--fork", *EVERY_KIND, "sh", "-c", HOST, "sh", name, str(folder)]
-    first, pipe = _start([*enter(switch, *EVERY_KIND), *detach, *unshare], folder)
+    unshare = ["unshare", "--fork", *ALL_NAMESPACES, "sh", "-c", HOST, "sh", name, str(folder)]
+    first, pipe = _start([*enter(switch, *ALL_NAMESPACES), *detach, *unshare], folder)
     pipe.close()
     return first
 
@@ -187,7 +189,7 @@ def _start(command: list[str], folder: Path) -> tuple[Process, IO[str]]:
         number = started.stdout.readline()
     if not number:
         started.stdin.close()
-        started.wait(PATIENCE)
+        started.wait(TIMEOUT)
         raise NamespaceError(_refused(log.read_text().strip()))
     return Process.of(int(number)), started.stdin
 
@@ -230,15 +232,15 @@ def call(
     """
     argv = [*enter(first, *kinds), *command]
     try:
-        done = subprocess.run(argv, capture_output=True, text=True, timeout=PATIENCE, check=False, env=environment)
+        done = subprocess.run(argv, capture_output=True, text=True, timeout=TIMEOUT, check=False, env=environment)
     except subprocess.TimeoutExpired:
-        raise NamespaceError(f"`{' '.join(command)}` timed out after {PATIENCE:.0f} s") from None
+        raise NamespaceError(f"`{' '.join(command)}` timed out after {TIMEOUT:.0f} s") from None
     if done.returncode:
         raise NamespaceError(f"`{' '.join(command)}` failed with exit code {done.returncode}: {done.stderr.strip()}")
     return done.stdout
 
 
-def inhabitants(first: Process, kind: str) -> list[Process]:
+def namespace_processes(first: Process, kind: str) -> list[Process]:
     """Return all other processes that share the `kind` namespace ("pid" or "net") with the process `first`."""
     home = os.readlink(f"/proc/{first.pid}/ns/{kind}")
     found = []

@@ -12,7 +12,7 @@ PREFIX = 16  # a single subnet, so that MPI considers every pair of hosts direct
 CORE = "core"
 FRONT, FRONT_NET = "front", "10.78."  # bridge name and address prefix of the optional front-end network
 MTU = 9000
-MOST_HOSTS = 200
+MAX_HOSTS = 200
 
 # The token bucket must hold several segmentation-offload frames (up to 64 KiB each). With a smaller bucket, the link
 # reaches only two thirds of its rate.
@@ -105,7 +105,7 @@ class Network:
 
 
 @dataclass(frozen=True)
-class Equipment:
+class NodeResources:
     """Cores and GPUs per host to declare to Slurm. The cores need not exist, and the GPUs are dummy devices."""
 
     cores: int = 4
@@ -160,8 +160,8 @@ def network(
     Raises:
         ValueError: If a count is out of range, `rack_rate` does not match `racks`, or `slow` names an unknown host.
     """
-    if not 1 <= hosts <= MOST_HOSTS:
-        raise ValueError(f"a cluster must have 1 to {MOST_HOSTS} hosts, got {hosts}")
+    if not 1 <= hosts <= MAX_HOSTS:
+        raise ValueError(f"a cluster must have 1 to {MAX_HOSTS} hosts, got {hosts}")
     if not 1 <= racks <= hosts:
         raise ValueError(f"--racks must be between 1 and the number of hosts ({hosts}), got {racks}")
     if (racks > 1) != (rack_rate is not None):

@@ -29,7 +29,7 @@ def check_tools() -> None:
         raise NamespaceError(f"--folder needs more packages; run as root: apt-get install {' '.join(missing)}")
 
 
-def points(cluster: Cluster) -> dict[str, Path]:
+def mount_points(cluster: Cluster) -> dict[str, Path]:
     """Return the mount points of the shared directory by server address; empty if the cluster has none."""
     if not cluster.network.folder:
         return {}
@@ -42,7 +42,7 @@ def points(cluster: Cluster) -> dict[str, Path]:
 def serve(cluster: Cluster) -> None:
     """Start the SFTP server on the head node. The server exits when the cluster is shut down."""
     listen = ["socat", f"TCP-LISTEN:{PORT},fork,reuseaddr,nodelay", f"EXEC:{SERVER}"]
-    inside = namespaces.enter(cluster.switch, *namespaces.EVERY_KIND)
+    inside = namespaces.enter(cluster.switch, *namespaces.ALL_NAMESPACES)
     quiet = subprocess.DEVNULL
     subprocess.Popen([*inside, *listen], stdin=quiet, stdout=quiet, stderr=quiet, start_new_session=True)
 
@@ -53,8 +53,8 @@ def mount(cluster: Cluster, first: Process) -> None:
     Raises:
         NamespaceError: If sshfs fails.
     """
-    for address, point in points(cluster).items():
+    for address, point in mount_points(cluster).items():
         point.mkdir(exist_ok=True)
         what = [f"{address}:{cluster.network.folder}", str(point)]
         command = ["sshfs", "-o", f"directport={PORT},attr_timeout=0,entry_timeout=0", *what]
-        namespaces.call(first, command, namespaces.EVERY_KIND)
+        namespaces.call(first, command, namespaces.ALL_NAMESPACES)

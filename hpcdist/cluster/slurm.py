@@ -12,7 +12,7 @@ from pathlib import Path
 
 from hpcdist.cluster import namespaces
 from hpcdist.cluster.namespaces import NamespaceError, Process
-from hpcdist.cluster.plan import HEAD, HEAD_ADDRESS, Equipment, Network
+from hpcdist.cluster.plan import HEAD, HEAD_ADDRESS, Network, NodeResources
 from hpcdist.cluster.state import Cluster
 
 CONFIGURATION = """\
@@ -70,7 +70,7 @@ PartitionName=urgent Nodes=ALL PriorityTier=2 PreemptMode=OFF DefaultTime=60 Max
 MPI_CONF = "PMIxCollFence=ring\n"
 
 
-def slurm_conf(name: str, network: Network, equipment: Equipment, folder: Path, memory: int) -> str:
+def slurm_conf(name: str, network: Network, equipment: NodeResources, folder: Path, memory: int) -> str:
     """Return the contents of slurm.conf.
 
     Args:
@@ -95,12 +95,12 @@ def slurm_conf(name: str, network: Network, equipment: Equipment, folder: Path, 
     )
 
 
-def gres_conf(equipment: Equipment, folder: Path) -> str:
+def gres_conf(equipment: NodeResources, folder: Path) -> str:
     """Return the contents of gres.conf, with one device file per GPU; empty if there are no GPUs."""
     return "".join(f"Name=gpu File={device}\n" for device in gpu_devices(equipment, folder))
 
 
-def gpu_devices(equipment: Equipment, folder: Path) -> list[Path]:
+def gpu_devices(equipment: NodeResources, folder: Path) -> list[Path]:
     """Return the paths of the dummy GPU device files. All hosts use the same paths."""
     return [folder / "slurm" / f"gpu{i}" for i in range(equipment.gpus)]
 
@@ -109,7 +109,7 @@ def gpu_devices(equipment: Equipment, folder: Path) -> list[Path]:
 PACKAGES = "slurm-wlm slurmctld slurmd slurm-client munge libpmi2-0 libpmix-dev"
 INSTALL = f"run as root: apt-get install -y --no-install-recommends {PACKAGES}"
 TOOLS = ("slurmctld", "slurmd", "munged", "sinfo", "sbatch", "srun", "scontrol")
-PATIENCE = 60.0  # timeout in seconds for nodes to register, which takes 1 to 2 s on an idle machine
+STARTUP_TIMEOUT = 60.0  # timeout in seconds for nodes to register, which takes 1 to 2 s on an idle machine
 TAIL = 12  # number of log lines to include in an error
 
 
@@ -135,7 +135,7 @@ def check_tools() -> None:
         raise NamespaceError(f"{', '.join(missing)} not found, but required for --slurm; {INSTALL}")
 
 
-def start(cluster: Cluster, equipment: Equipment) -> None:
+def start(cluster: Cluster, equipment: NodeResources) -> None:
     """Start Slurm and wait until all nodes are usable. All hosts of `cluster` must be up.
 
     Raises:
@@ -163,7 +163,7 @@ def start_node(cluster: Cluster, host: str) -> None:
     _await_nodes(cluster, [host])
 
 
-def _write(cluster: Cluster, equipment: Equipment) -> None:
+def _write(cluster: Cluster, equipment: NodeResources) -> None:
     """Write Slurm's configuration files, the dummy GPU devices and the MUNGE key."""
     folder = cluster.folder / "slurm"
     (folder / "state").mkdir(parents=True)
@@ -193,11 +193,11 @@ def _daemon(cluster: Cluster, first: Process, log: str, *command: str) -> None:
 
 def _call(cluster: Cluster, first: Process, *command: str) -> str:
     environment = {"PATH": os.environ["PATH"], "SLURM_CONF": str(configuration(cluster))}
-    return namespaces.call(first, command, namespaces.EVERY_KIND, environment)
+    return namespaces.call(first, command, namespaces.ALL_NAMESPACES, environment)
 
 
 def _await_nodes(cluster: Cluster, hosts: Collection[str]) -> None:
-    give_up = time.monotonic() + PATIENCE
+    give_up = time.monotonic() + STARTUP_TIMEOUT
     while late := [host for host, state in states(cluster).items() if host in hosts and not usable(state)]:
         logs = [*(f"slurmd-{host}" for host in late), "slurmctld"]
         ended = [log for log in logs if "fatal:" in _log(cluster, log)]

@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from hpcdist.cluster.namespaces import Process
-from hpcdist.cluster.plan import Equipment, Network
+from hpcdist.cluster.plan import Network, NodeResources
 from hpcdist.util import typed_json
 from hpcdist.util.atomic_files import opened
 
@@ -41,7 +41,7 @@ class Cluster:
     network: Network
     switch: Process
     hosts: dict[str, Process]
-    slurm: Equipment | None = None
+    slurm: NodeResources | None = None
 
     @property
     def folder(self) -> Path:

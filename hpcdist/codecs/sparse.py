@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from hpcdist.codecs.codec import Codec, Floats, Message
 
 ENTRY = 8  # bytes per entry: an int32 index and a float32 value
-LEAST = 32  # minimum entries per message; a shorter message would not be faster
+MIN_ENTRIES = 32  # minimum entries per message; a shorter message would not be faster
 SAMPLE = 1 << 12  # sample size for estimating the selection threshold
 
 
@@ -31,7 +31,7 @@ class TopK(Codec):
         self.part = part
 
     def _kept(self, count: int) -> int:
-        return min(count, max(LEAST, math.ceil(self.part * count)))
+        return min(count, max(MIN_ENTRIES, math.ceil(self.part * count)))
 
     def nbytes(self, count: int) -> int:
         """Return the encoded size of `count` values in bytes: an index and a value for each kept entry."""

@@ -30,7 +30,7 @@ from hpcdist.kernels.reduce import DTYPES
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.layout import part
 from hpcdist.transport.mpi import transport_of
-from hpcdist.transport.shared_memory import home_of
+from hpcdist.transport.shared_memory import pool_of
 from hpcdist.util.sizes import format_bytes
 
 # --- plans ---
@@ -147,7 +147,7 @@ def empty(shape: int | Sequence[int], dtype: DTypeLike, comm: MPI.Intracomm) -> 
     forget_shared(transport)
     compiled_on_all(transport)
     nbytes = math.prod(sizes) * element.itemsize
-    memory = home_of(transport).allocate(nbytes, f"an array of {format_bytes(nbytes)}")
+    memory = pool_of(transport).allocate(nbytes, f"an array of {format_bytes(nbytes)}")
     return memory.view(element).reshape(sizes)
 
 
@@ -167,7 +167,7 @@ def release(comm: MPI.Intracomm) -> int:
     forget_shared(transport)
     gc.collect()
     transport.take_back(transport.exchange(frozenset(transport.dropped), "release arrays"))
-    home = home_of(transport)
+    home = pool_of(transport)
     home.forget_bounce_buffers(transport.free_tags)
     return home.collect()
 

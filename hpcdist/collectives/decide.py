@@ -13,7 +13,7 @@ from hpcdist.device.paths import AUTO, AWARE, HOST, PEER, STAGED
 from hpcdist.errors import ArgumentError
 from hpcdist.executor.intranode.bounce_layout import SMALL
 from hpcdist.schedule.lower import SEGMENT, segment_between_hosts
-from hpcdist.transport.shared_memory import NOBODY
+from hpcdist.transport.shared_memory import NO_SHARED_BUFFERS
 from hpcdist.tuning.auto import resolve
 from hpcdist.tuning.table import Choice, Selection
 from hpcdist.util.sizes import format_bytes
@@ -105,7 +105,7 @@ def _sharing(facts: Facts, path: str, why_path: str) -> Sharing:
     in_place, bounced = facts.not_in_place, facts.not_bounced
     if in_place is None and (bounced or facts.nbytes > SMALL):
         return Sharing(None)
-    remark = None if in_place in (None, NOBODY) else f"zero-copy is unavailable: {in_place}"
+    remark = None if in_place in (None, NO_SHARED_BUFFERS) else f"zero-copy is unavailable: {in_place}"
     if bounced is None and facts.asks_for_memory:
         return Sharing(None, bounced=True, remark=remark)
     if not facts.asks_for_memory:

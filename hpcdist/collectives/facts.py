@@ -15,19 +15,19 @@ from hpcdist.device import Accelerator, accelerator_of, cuda_aware, paths
 from hpcdist.device.paths import AUTO, PEER
 from hpcdist.errors import ArgumentError
 from hpcdist.executor.intranode.in_place import agree_on_compiled, compiled_here
-from hpcdist.mpi.collective_errors import raise_together, who_says
+from hpcdist.mpi.collective_errors import format_rank_messages, raise_together
 from hpcdist.mpi.failures import survives
 from hpcdist.mpi.library import libraries
 from hpcdist.transport.mpi import MpiTransport
-from hpcdist.transport.shared_memory import Place, home_of, obstacle, place_of
-from hpcdist.tuning.auto import loaded
+from hpcdist.transport.shared_memory import Place, place_of, pool_of, why_not_shared
+from hpcdist.tuning.auto import load_selection
 from hpcdist.tuning.table import Selection
 
 Table = Selection | str | os.PathLike[str] | None
 Places = tuple[Place | None, Place | None]  # locations in `empty` arrays of the output and of a separate input
 
 NOT_ONE_NODE = "the ranks are on several nodes, or there is only one rank"
-OUTLIVED = "a fault-tolerant job cannot use shared-memory barriers, which would hang on a failed rank"
+FAULT_TOLERANT_JOB = "a fault-tolerant job cannot use shared-memory barriers, which would hang on a failed rank"
 NO_FLAGS = "they need compiled code on all ranks: install hpcdist[fast] for Numba, and check HPCDIST_COMPILED"
 
 
@@ -53,7 +53,7 @@ class Facts:
     compiled: bool | None = None
     not_in_place: str | None = None
     not_bounced: str | None = None
-    device: paths.Facts | None = None
+    device: paths.PathFacts | None = None
 
     @property
     def asks_for_memory(self) -> bool:
@@ -144,8 +144,8 @@ def gather(
         not_in_place = _not_in_place(transport, buffer if out is None else out, answers, topology)
         not_bounced = _not_bounced(transport, answers, topology)
     if survives():
-        not_in_place = not_in_place or OUTLIVED
-        not_bounced = not_bounced or OUTLIVED
+        not_in_place = not_in_place or FAULT_TOLERANT_JOB
+        not_bounced = not_bounced or FAULT_TOLERANT_JOB
     facts = Facts(
         signature,
         topology,
@@ -174,7 +174,7 @@ def _local_info(
     if problem:
         return _RankInfo(signature, problem, dropped=dropped)
     compiled = compiled_here(transport) if places is not None or wanted else (False, None)
-    no_memory = home_of(transport).no_bounce_buffers(wanted) if compiled[0] and wanted else None
+    no_memory = pool_of(transport).no_bounce_buffers(wanted) if compiled[0] and wanted else None
     unshareable = aware = selection = no_table = None
     if device is not None:
         unshareable = next(filter(None, (device.unshareable(each) for each in arrays if accelerator_of(each))), None)
@@ -184,7 +184,7 @@ def _local_info(
             problem = str(error)
     if transport.rank == 0 and signature.algorithm == AUTO:
         try:
-            selection = loaded(table)
+            selection = load_selection(table)
         except (OSError, TypeError, ValueError) as error:
             no_table = f"the selection table cannot be used: {error}"
     return _RankInfo(signature, problem, compiled, places, no_memory, unshareable, aware, selection, no_table, dropped)
@@ -200,7 +200,7 @@ def _not_in_place(
     results, inputs = zip(*known, strict=True)
     if any(results) and len(set(inputs)) > 1:
         return "the ranks' inputs are neither the same slice of one hpcdist.empty array nor all ordinary arrays"
-    return obstacle(transport, result, results, topology)
+    return why_not_shared(transport, result, results, topology)
 
 
 def _not_bounced(transport: MpiTransport, answers: Sequence[_RankInfo], topology: Sequence[int]) -> str | None:
@@ -227,14 +227,14 @@ def _awareness(transport: MpiTransport) -> cuda_aware.Awareness | None:
 
 def _device_facts(
     transport: MpiTransport, device: Accelerator, buffer: NDArray, out: NDArray | None, answers: Sequence[_RankInfo]
-) -> paths.Facts:
+) -> paths.PathFacts:
     """Gather the inputs to the choice of data path for device memory. Collective."""
     nodes = len(set(transport.topology))
-    unshareable, unopened = who_says([each.unshareable for each in answers]) or None, None
+    unshareable, unopened = format_rank_messages([each.unshareable for each in answers]) or None, None
     if nodes == 1 and not unshareable and answers[0].signature.path in (AUTO, PEER):
         unopened = _try_to_open(transport, device, [buffer] if out is None else [out, buffer])
     aware = cuda_aware.least(each.aware for each in answers if each.aware)
-    return paths.Facts(nodes, unshareable, unopened, aware.aware, aware.source)
+    return paths.PathFacts(nodes, unshareable, unopened, aware.aware, aware.source)
 
 
 def _try_to_open(transport: MpiTransport, device: Accelerator, arrays: Sequence[NDArray]) -> str | None:
@@ -251,4 +251,4 @@ def _try_to_open(transport: MpiTransport, device: Accelerator, arrays: Sequence[
                 device.opened(share, arrays[0].dtype)
         except Exception as error:
             problem = problem or f"cannot open the memory of rank {peer}: {error}"
-    return who_says(transport.exchange(problem, "open each other's buffers")) or None
+    return format_rank_messages(transport.exchange(problem, "open each other's buffers")) or None

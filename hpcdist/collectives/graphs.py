@@ -16,12 +16,12 @@ from hpcdist.collectives.plan import drop
 from hpcdist.device.buffers import address_of
 from hpcdist.errors import AgreedError, ArgumentError, GraphError
 from hpcdist.executor.bound_graph import BoundGraph
-from hpcdist.executor.progress_thread import let_messages_travel
+from hpcdist.executor.progress_thread import background_progress
 from hpcdist.graph.graph import Form, Graph
 from hpcdist.graph.lower import lower
-from hpcdist.mpi.collective_errors import agree_on, on_all, raise_together, who_says
+from hpcdist.mpi.collective_errors import agree_on, format_rank_messages, on_all, raise_together
 from hpcdist.schedule.layout import Layout
-from hpcdist.schedule.program import Kind
+from hpcdist.schedule.program import OpKind
 from hpcdist.simulate.timeline import Event
 from hpcdist.transport.mpi import MpiTransport, transport_of
 
@@ -41,7 +41,7 @@ class GraphPlan:
         self.arrays = bound.arrays
         self.start, self.test, self.wait = bound.start, bound.test, bound.wait
         kinds = {op.kind for op in bound.program.operations}
-        self._computes_and_sends = kinds >= {Kind.COMPUTE, Kind.SEND}
+        self._computes_and_sends = kinds >= {OpKind.COMPUTE, OpKind.SEND}
         self._dropping = weakref.finalize(bound, drop, self._transport, tag, bound.requests)
         self._dropping.atexit = False
 
@@ -65,7 +65,7 @@ class GraphPlan:
         return [event for events in everywhere for event in events]
 
     def _let_messages_travel(self) -> AbstractContextManager[object]:
-        return let_messages_travel(lambda: self._bound.computing) if self._computes_and_sends else nullcontext()
+        return background_progress(lambda: self._bound.computing) if self._computes_and_sends else nullcontext()
 
     def close(self) -> None:
         """Free the plan's requests and memory. Collective over the plan's communicator.
@@ -174,7 +174,7 @@ def _agree_on(transport: MpiTransport, text: str) -> None:
     texts = transport.exchange(text.splitlines(), "exchange their graphs")
     for lines in zip_longest(*texts, fillvalue="(end of graph)"):
         if len(set(lines)) > 1:
-            raise ArgumentError(f"the ranks have different graphs. {who_says(lines)}")
+            raise ArgumentError(f"the ranks have different graphs. {format_rank_messages(lines)}")
 
 
 def reshard(

@@ -21,8 +21,8 @@ from hpcdist.device.accelerator import idle
 from hpcdist.device.buffers import address_of
 from hpcdist.device.paths import HOST, PEER, STAGED
 from hpcdist.errors import AgreedError
-from hpcdist.executor.averaged import Averaged, room_for
-from hpcdist.executor.bind import BoundProgram, boxes_for
+from hpcdist.executor.averaged import Averaged, accumulator_format
+from hpcdist.executor.bind import BoundProgram, allocate_scratch
 from hpcdist.executor.intranode import bounce_layout
 from hpcdist.executor.intranode.bounce_buffers import BouncedProgram
 from hpcdist.executor.intranode.gpu_peer_memory import PeerMemoryProgram
@@ -40,7 +40,7 @@ from hpcdist.transport import Request, Transport
 from hpcdist.transport.coded import CodedTransport
 from hpcdist.transport.cuda_ipc import IpcTransport
 from hpcdist.transport.mpi import MpiTransport
-from hpcdist.transport.shared_memory import home_of, memory_of
+from hpcdist.transport.shared_memory import memory_of, pool_of
 from hpcdist.util.sizes import format_bytes
 
 CACHED_BUFFERS = 4  # arrays that stay bound for each cached collective
@@ -211,7 +211,9 @@ class Collective:
         self.transport, self.decision, self.signature = transport, decision, decision.signature
         self.shared = is_shared(self.signature.algorithm)
         self.schedule = self._schedule()
-        self.room = room_for(DTYPES[self.signature.dtype], self.signature.op, decision.bounced or self._at_once)
+        self.room = accumulator_format(
+            DTYPES[self.signature.dtype], self.signature.op, decision.bounced or self._at_once
+        )
         self._accumulators: dict[str, NDArray] = {}  # by device
         self._programs: dict[bool, Program] = {}  # by `reads_input`
         self.tag = transport.take_tag()
@@ -276,7 +278,7 @@ class Collective:
         """Return the message scratch buffer that all bindings on `device` share."""
         key = device.identity if device else HOST
         if key not in self._inboxes:
-            self._inboxes[key] = boxes_for(program, buffer.dtype, device)
+            self._inboxes[key] = allocate_scratch(program, buffer.dtype, device)
         return self._inboxes[key]
 
     @cached_property
@@ -284,7 +286,7 @@ class Collective:
         """The bounce buffer that all bindings share. The first access is collective."""
         nbytes = self.signature.nbytes
         wanted = bounce_buffers_for(nbytes) if self.number else {self.tag: bounce_layout.nbytes_for(nbytes)}
-        return home_of(self.transport).bounce_buffers(wanted)[-1]
+        return pool_of(self.transport).bounce_buffers(wanted)[-1]
 
     def forget_bounce_buffer(self) -> None:
         """Drop the reference to the bounce buffer, so that its memory can be released."""
@@ -307,7 +309,7 @@ class Collective:
                 self._accumulators[key] = idle(device, count, self.room.dtype)
             elif self.shared and not self.decision.bounced:
                 nbytes = count * self.room.dtype.itemsize
-                memory = home_of(self.transport).allocate(nbytes, f"an average's accumulator of {format_bytes(nbytes)}")
+                memory = pool_of(self.transport).allocate(nbytes, f"an average's accumulator of {format_bytes(nbytes)}")
                 self._accumulators[key] = memory.view(self.room.dtype)
             else:
                 self._accumulators[key] = np.empty(count, self.room.dtype)
@@ -358,7 +360,7 @@ class Collective:
         plan, failure = None, None
         try:
             if self.shared and self.decision.path == HOST and not self.decision.bounced:
-                home_of(self.transport).flag(self.tag).fill(0)  # the tag's last plan may have left unequal counts
+                pool_of(self.transport).flag(self.tag).fill(0)  # the tag's last plan may have left unequal counts
             plan = Plan(self, buffer, out)
         except AgreedError:
             self.transport.return_tag(self.tag)

@@ -30,7 +30,7 @@ from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.lower import lower
 from hpcdist.transport.mpi import MpiTransport, transport_of
-from hpcdist.transport.shared_memory import home_of
+from hpcdist.transport.shared_memory import pool_of
 from hpcdist.tuning.table import Selection
 
 CACHED_PLANS = 64  # per communicator
@@ -207,11 +207,11 @@ def _create_collective(
     return made
 
 
-def _create_check(transport: MpiTransport, facts: Facts, nbytes: int) -> ByFlags | ByMessages:
+def _create_check(transport: MpiTransport, facts: Facts, nbytes: int) -> SharedMemoryCallCheck | MessageCallCheck:
     """Create the same-call check, allocating its bounce buffer together with the first call's. Collective."""
     if facts.not_bounced is None:
-        return ByFlags(transport, home_of(transport).bounce_buffers(bounce_buffers_for(nbytes))[0])
-    return on_all(transport.comm, partial(ByMessages, transport))
+        return SharedMemoryCallCheck(transport, pool_of(transport).bounce_buffers(bounce_buffers_for(nbytes))[0])
+    return on_all(transport.comm, partial(MessageCallCheck, transport))
 
 
 def forget_shared(transport: MpiTransport) -> None:
@@ -231,7 +231,7 @@ def forget_shared(transport: MpiTransport) -> None:
 NAME = "the check that all ranks make the same call"  # shown in watchdog reports
 
 
-class ByFlags:
+class SharedMemoryCallCheck:
     """Same-call check on one node: an empty all-reduce through the bounce buffer of small blocking calls."""
 
     def __init__(self, transport: MpiTransport, bounce: np.ndarray) -> None:
@@ -249,7 +249,7 @@ class ByFlags:
         self._nothing.free()
 
 
-class ByMessages:
+class MessageCallCheck:
     """Same-call check over MPI messages: a persistent max all-reduce of the call ID and its negation.
 
     It is bound once because every blocking call waits for it. Construction is collective, since it reserves a tag.

@@ -16,9 +16,9 @@ from hpcdist.device import accelerator_of, problem_with
 from hpcdist.device.buffers import address_of
 from hpcdist.device.paths import AUTO, HOST
 from hpcdist.errors import ArgumentError
-from hpcdist.executor.averaged import room_for
+from hpcdist.executor.averaged import accumulator_format
 from hpcdist.kernels.reduce import DTYPES, OPS
-from hpcdist.mpi.collective_errors import raise_together, who_says
+from hpcdist.mpi.collective_errors import format_rank_messages, raise_together
 from hpcdist.schedule.ir import Schedule
 from hpcdist.transport.mpi import MpiTransport
 
@@ -50,7 +50,7 @@ class Signature:
     def nbytes(self) -> int:
         """Size in bytes of the data that is reduced. Integer averages take twice the size of the buffer."""
         dtype = DTYPES[self.dtype]
-        return self.count * room_for(dtype, self.op, at_once=True).each * dtype.itemsize
+        return self.count * accumulator_format(dtype, self.op, at_once=True).each * dtype.itemsize
 
     def number(self, said: Any = None) -> int:
         """Return a CRC-32 of the signature and the extra value `said`. It is the same on every rank."""
@@ -182,7 +182,9 @@ def compare(signatures: Sequence[Signature]) -> None:
     if len(set(signatures)) == 1:
         return
     differing = [f.name for f in fields(Signature) if len({getattr(s, f.name) for s in signatures}) > 1]
-    text = who_says([", ".join(f"{name}={getattr(each, name)!r}" for name in differing) for each in signatures])
+    text = format_rank_messages(
+        [", ".join(f"{name}={getattr(each, name)!r}" for name in differing) for each in signatures]
+    )
     raise ArgumentError(f"the ranks do not make the same call. {text}. All must agree before data can move.")
 
 

@@ -8,7 +8,7 @@ from typing import Any
 from hpcdist.controller.attach import DRAIN, JOIN, LEAVE, STATUS
 from hpcdist.controller.dispatch import Dispatcher
 from hpcdist.errors import ArgumentError
-from hpcdist.util.listener import Question
+from hpcdist.util.listener import JsonRequest
 
 
 class AdminServer:
@@ -18,7 +18,7 @@ class AdminServer:
         self._dispatcher = dispatcher
         self._next = dispatcher.links.job.stop  # global rank of the next host that attaches
 
-    def answer(self, question: Question) -> Any:
+    def answer(self, question: JsonRequest) -> Any:
         """Handle one JOIN, LEAVE, STATUS or DRAIN request (see `attach`) and return the JSON-serializable reply."""
         answers: dict[str, Callable[..., Any]] = {
             JOIN: self._assign_ranks,

@@ -63,7 +63,7 @@ def announced(file: Path, contact: Contact, secret: bytes) -> Iterator[None]:
             file.unlink()
 
 
-def look_up(file: Path) -> Address:
+def read_address(file: Path) -> Address:
     """Read and validate a rendezvous file.
 
     Raises:
@@ -106,7 +106,7 @@ def reach(file: Path, question: str, patience: float, **about: Any) -> tuple[Add
     deadline = time.monotonic() + patience
     while True:
         try:
-            address = look_up(file)
+            address = read_address(file)
             return address, address.ask(question, **about)
         except OSError as error:
             if time.monotonic() > deadline:

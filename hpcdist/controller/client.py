@@ -15,13 +15,13 @@ from numpy.typing import ArrayLike, NDArray
 from hpcdist.compat.deprecation import Renamed
 from hpcdist.controller.dispatch import Dispatcher
 from hpcdist.controller.memory import Footprint, Reservation, bytes_of
-from hpcdist.controller.messages import BITS, FETCHED, MOST, Kind
+from hpcdist.controller.messages import FETCHED, MAX_RESULTS, RESULT_BITS, MessageKind
 from hpcdist.controller.resources import NOWHERE, Island, Slice
-from hpcdist.controller.runs import Held, Registered, Run, stack
+from hpcdist.controller.runs import RegisteredProgram, Run, StoredArray, stack
 from hpcdist.controller.trace import Spec, is_array, leaves, mapped, spec_of, trace, with_rows
 from hpcdist.errors import ArgumentError, HostError
 from hpcdist.graph.graph import Form
-from hpcdist.mpi.collective_errors import naming
+from hpcdist.mpi.collective_errors import format_ranks
 from hpcdist.schedule.layout import Layout, Piece
 from hpcdist.simulate.timeline import Event
 
@@ -39,7 +39,7 @@ class ShardedArray:
 
     reserved: Reservation | None = None  # set only if host memory is limited
 
-    def __init__(self, client: Client, spec: Spec, held: Held, sized: bool = True) -> None:
+    def __init__(self, client: Client, spec: Spec, held: StoredArray, sized: bool = True) -> None:
         self.client, self.held, self._spec, self._sized = client, held, spec, sized
         client.dispatcher.members.arrays[id(self)] = ref(self)
 
@@ -50,7 +50,7 @@ class ShardedArray:
             self.wait()
             form, (run, number, _) = self._spec.form, self.held
             ranks = zip(form.layout.ranks, self.held.ranks, strict=True)
-            rows = {device: run.rows[rank][number & MOST] for device, rank in ranks}
+            rows = {device: run.rows[rank][number & MAX_RESULTS] for device, rank in ranks}
             self._spec = spec_of(with_rows(form, self._spec.replicated, rows), self._spec.replicated)
             self._sized = True
             if ledger := self.client.dispatcher.ledger:
@@ -121,8 +121,8 @@ class Client:
     def __init__(self, dispatcher: Dispatcher, weight: float = 1.0) -> None:
         self.dispatcher = dispatcher
         self._account = dispatcher.orders.scheduler.account(weight)
-        self._programs: dict[Any, Registered] = {}
-        self._footprints: dict[Registered, Footprint] = {}  # memory that each further run must reserve
+        self._programs: dict[Any, RegisteredProgram] = {}
+        self._footprints: dict[RegisteredProgram, Footprint] = {}  # memory that each further run must reserve
         self._reserved: list[Reservation] = []  # persistent buffers of this client's programs
         self._slices: list[Slice] = []
         self._closed = False
@@ -377,7 +377,7 @@ class Client:
         pieces = {next(FETCHES): piece for piece in (layout.pieces[:1] if array.spec.replicated else layout.pieces)}
         for number, piece in pieces.items():
             content = FETCHED.pack(array.held.number, number)
-            self.dispatcher.links.send(sources[piece.rank], Kind.FETCH, content)
+            self.dispatcher.links.send(sources[piece.rank], MessageKind.FETCH, content)
         return pieces
 
     def _sources(self, array: ShardedArray) -> list[int]:
@@ -389,7 +389,7 @@ class Client:
         hosts, ranks = self.dispatcher.members.hosts, array.held.ranks
         left = [rank for rank in ranks if rank in hosts]
         if not left or (len(left) < len(ranks) and not array.spec.replicated):
-            gone = naming([rank for rank in ranks if rank not in hosts])
+            gone = format_ranks([rank for rank in ranks if rank not in hosts])
             raise HostError(
                 f"a shard of an array of shape {array.shape} was lost with {gone}; scatter or replicate the data again."
             )
@@ -447,7 +447,7 @@ class Client:
         )
         return mapped(lambda _: next(results), registered.program.returned)
 
-    def _start(self, registered: Registered, arrays: list[ShardedArray]) -> tuple[Run, list[ShardedArray]]:
+    def _start(self, registered: RegisteredProgram, arrays: list[ShardedArray]) -> tuple[Run, list[ShardedArray]]:
         """Submit a run and return it together with the handles to its results."""
         program, called = registered.program, stack(until=Client.run)
         with self.dispatcher.lock:
@@ -455,11 +455,11 @@ class Client:
                 each.client._check_open()
             run = self.dispatcher.submit(self._account, registered, arrays, called)
             return run, [
-                ShardedArray(self, spec, Held(run, run.number << BITS | place), program.sized)
+                ShardedArray(self, spec, StoredArray(run, run.number << RESULT_BITS | place), program.sized)
                 for place, spec in enumerate(program.specs)
             ]
 
-    def _admit(self, registered: Registered, arrays: list[ShardedArray]) -> list[ShardedArray]:
+    def _admit(self, registered: RegisteredProgram, arrays: list[ShardedArray]) -> list[ShardedArray]:
         """Wait until memory can be reserved for a run, then submit the run and return the handles to its results."""
         program = registered.program
         footprint = self._footprints.get(registered) or Footprint.of(program.graph)

@@ -18,8 +18,8 @@ from numpy.typing import NDArray
 
 from hpcdist.controller.members import Members
 from hpcdist.controller.memory import Bytes, Ledger, Reservation
-from hpcdist.controller.messages import BITS, MOST, PASSED, SLOT, Kind, Links, words
-from hpcdist.controller.runs import Failure, Held, Kept, Line, Registered, Run
+from hpcdist.controller.messages import MAX_RESULTS, PASSED, RESULT_BITS, SLOT, Links, MessageKind, words
+from hpcdist.controller.runs import ArrayHandle, Failure, Line, RegisteredProgram, Run, StoredArray
 from hpcdist.controller.scheduler import Account
 from hpcdist.controller.slot_queue import SlotQueue
 from hpcdist.controller.trace import Program
@@ -30,10 +30,10 @@ from hpcdist.transport.keyed import Key
 from hpcdist.util import watchdog
 from hpcdist.util.backoff import Backoff
 
-UNHEARD = 16  # runs submitted between two polls for host messages
-LOOK = 5e-4  # maximum polling interval in seconds
-TURN = 2.5e-4  # average polling interval in seconds, over all threads, when several threads wait
-WAITING = 256  # queued runs per client at which further submissions block
+RUNS_PER_POLL = 16  # runs submitted between two polls for host messages
+MAX_POLL_INTERVAL = 5e-4  # maximum polling interval in seconds
+SHARED_POLL_INTERVAL = 2.5e-4  # average polling interval in seconds, over all threads, when several threads wait
+MAX_QUEUED_RUNS = 256  # queued runs per client at which further submissions block
 
 
 class Dispatcher:
@@ -57,7 +57,7 @@ class Dispatcher:
         self.links, self.orders, self.resources = links, orders, orders.resources
         self.lock = RLock()
         self.causes: list[Failure] = []
-        self.programs: list[Registered] = []
+        self.programs: list[RegisteredProgram] = []
         self.open: dict[int, Run] = {}
         self.members = Members(self)
         self.ledger = Ledger(self.resources, memory) if memory else None
@@ -67,23 +67,23 @@ class Dispatcher:
 
     # --- client requests ---
 
-    def register(self, program: Program) -> Registered:
+    def register(self, program: Program) -> RegisteredProgram:
         """Send a traced program to the hosts of its devices and return its registration.
 
         Raises:
             ArgumentError: The program has too many results, cannot be pickled, or uses a device that has no host.
         """
         graph, where = program.graph, self.resources
-        if len(program.results) > MOST:
+        if len(program.results) > MAX_RESULTS:
             raise ArgumentError(
-                f"a program may return at most {MOST} arrays; {graph.name} returns {len(program.results)}."
+                f"a program may return at most {MAX_RESULTS} arrays; {graph.name} returns {len(program.results)}."
             )
         functions = [node for node in graph.nodes if isinstance(node, Compute)]
         with self.lock:
             ranks = sorted({*where.ranks_of(graph.devices)})
             there = {node.number: where.islands_with(node.devices) for node in functions}
             islands = sorted({where.island_of[rank] for rank in ranks})
-            made = Registered(
+            made = RegisteredProgram(
                 len(self.programs),
                 program,
                 {island: [rank for rank in ranks if where.island_of[rank] == island] for island in islands},
@@ -96,24 +96,24 @@ class Dispatcher:
                 raise ArgumentError(f"{graph.name} cannot be pickled for sending to the hosts: {error}") from error
             self.programs.append(made)
             for rank in ranks:
-                self.links.send(rank, Kind.PROGRAM, content)
+                self.links.send(rank, MessageKind.PROGRAM, content)
         return made
 
-    def current(self, program: Registered) -> Registered:
+    def current(self, program: RegisteredProgram) -> RegisteredProgram:
         """Return the program's registration for the current placement, registering it again if its devices moved."""
         while program.outdated:
             program.next = program.next or self.register(program.program)
             program = program.next
         return program
 
-    def prepare(self, account: Account, arguments: Sequence[Kept]) -> None:
+    def prepare(self, account: Account, arguments: Sequence[ArrayHandle]) -> None:
         """Block until the client may submit another run with these arguments.
 
         Waits for space in the client's queue and for arguments that other clients are still computing, then migrates
         arguments whose devices were remapped.
         """
-        if self.orders.waiting[account] >= WAITING:
-            self.wait(lambda: self.orders.waiting[account] < WAITING)
+        if self.orders.waiting[account] >= MAX_QUEUED_RUNS:
+            self.wait(lambda: self.orders.waiting[account] < MAX_QUEUED_RUNS)
         for run in (each.held.run for each in arguments):
             if run.account is not account and not run.settled:  # only the runs of one client keep their order
                 self.wait(partial(self.is_settled, run))
@@ -136,10 +136,12 @@ class Dispatcher:
                 raise MemoryError(f"{what} needs {lack}: delete arrays, close clients, or use more devices.")
             yield [*map(ledger.reserve, wanted)]
 
-    def submit(self, account: Account, program: Registered, arguments: Sequence[Kept], call: Sequence[Line]) -> Run:
+    def submit(
+        self, account: Account, program: RegisteredProgram, arguments: Sequence[ArrayHandle], call: Sequence[Line]
+    ) -> Run:
         """Queue a run of a program with the scheduler and return the run, without waiting for it to execute."""
         with self.lock:
-            if self._runs % UNHEARD == 0:  # poll rarely: a poll can cost a time slice when ranks share cores
+            if self._runs % RUNS_PER_POLL == 0:  # poll rarely: a poll can cost a time slice when ranks share cores
                 self.listen()
             self.members.begin_again()
             self.members.bring(arguments)
@@ -154,25 +156,25 @@ class Dispatcher:
         self._runs += 1
         return Run(self._runs - 1, *what)  # type: ignore[arg-type]
 
-    def send(self, parts: Mapping[int, NDArray]) -> Held:
+    def send(self, parts: Mapping[int, NDArray]) -> StoredArray:
         """Send each rank its shard of a new array, and return the array's record."""
         with self.lock:
             self.orders.drop()
             held = self.hold([*parts])
             for rank, part in parts.items():
-                self.links.send(rank, Kind.EXPECT, words([held.number]))
+                self.links.send(rank, MessageKind.EXPECT, words([held.number]))
                 self.links.post(part, rank, held.number)
         return held
 
-    def hold(self, ranks: Sequence[int]) -> Held:
+    def hold(self, ranks: Sequence[int]) -> StoredArray:
         """Create the record and ID of an array that will be sent to `ranks` instead of being computed by a program."""
         run = self._new()
         run.settle()
-        return Held(run, run.number << BITS, ranks)
+        return StoredArray(run, run.number << RESULT_BITS, ranks)
 
     def wait(self, test: Callable[[], object]) -> None:
         """Poll for host messages and dispatch queued runs until `test()` is true. Unlocks between polls."""
-        patience = Backoff(longest=LOOK)
+        patience = Backoff(longest=MAX_POLL_INTERVAL)
         self._waiters.append(None)
         try:
             with watchdog.waiting(self.orders.describe):
@@ -184,7 +186,7 @@ class Dispatcher:
                         if test():
                             return
                     if len(self._waiters) > 1:  # every thread polls on behalf of all, so each can poll less often
-                        time.sleep(TURN * len(self._waiters))
+                        time.sleep(SHARED_POLL_INTERVAL * len(self._waiters))
                     elif heard:
                         patience.renew()
                     else:
@@ -205,7 +207,7 @@ class Dispatcher:
                     return
             self.wait(test)
 
-    def close(self, programs: Container[Program], arrays: Iterable[Kept]) -> None:
+    def close(self, programs: Container[Program], arrays: Iterable[ArrayHandle]) -> None:
         """Wait for all runs currently in flight, then tell the hosts to free the given programs and arrays."""
         with self.lock:
             runs = [*self.open.values()]
@@ -246,7 +248,7 @@ class Dispatcher:
             self._calls.clear()
             hosts = {*self.members.hosts}
             for rank in hosts:
-                self.links.send(rank, Kind.CALLS)
+                self.links.send(rank, MessageKind.CALLS)
         with self.when(lambda: self._calls.keys() >= hosts & self.members.hosts):
             calls = [(rank, *call) for rank, found in self._calls.items() for call in found]
         first = min((began for *_, began, _ in calls), default=0.0)
@@ -269,15 +271,15 @@ class Dispatcher:
         while found := self.links.receive():
             rank, kind, content = found
             heard = True
-            if kind == Kind.DONE:
+            if kind == MessageKind.DONE:
                 self.orders.passed[rank], self.orders.over[rank] = PASSED.unpack(content)
-            elif kind == Kind.LOST:
+            elif kind == MessageKind.LOST:
                 self.members.lose(rank)
-            elif kind == Kind.END:
+            elif kind == MessageKind.END:
                 self.members.hosts.discard(rank)
-            elif kind == Kind.CAME:
+            elif kind == MessageKind.CAME:
                 self.members.came.add((rank, SLOT.unpack(content)[0]))
-            elif kind == Kind.HERE:
+            elif kind == MessageKind.HERE:
                 self.members.welcome(rank, *pickle.loads(content))
             else:
                 self._note(rank, kind, pickle.loads(content))
@@ -286,12 +288,12 @@ class Dispatcher:
         return heard
 
     def _note(self, rank: int, kind: int, content: Any) -> None:
-        if kind == Kind.CALLS:
+        if kind == MessageKind.CALLS:
             self._calls[rank] = content
-        elif kind == Kind.TOOK:
+        elif kind == MessageKind.TOOK:
             self.programs[content[0]].seconds = content[1]
         elif run := self.open.get(content[0]):  # otherwise the run was restarted and finished without this host
-            if kind == Kind.ROWS:
+            if kind == MessageKind.ROWS:
                 run.rows[rank] = content[1]
             else:
                 run.failures.append(Failure(run, content[1], rank, content[2]))

@@ -14,8 +14,18 @@ from typing import Any
 
 from mpi4py import MPI
 
-from hpcdist.controller.host_program import HostProgram, Run, Shard, Turn
-from hpcdist.controller.messages import BITS, CONTROLLER, FETCHED, HEAD, PASSED, SLOT, Kind, Links, numbers
+from hpcdist.controller.host_program import HostProgram, HostRun, Shard, Turn
+from hpcdist.controller.messages import (
+    CONTROLLER,
+    FETCHED,
+    HEAD,
+    PASSED,
+    RESULT_BITS,
+    SLOT,
+    Links,
+    MessageKind,
+    numbers,
+)
 from hpcdist.mpi.failures import is_failure
 from hpcdist.util.backoff import Backoff
 from hpcdist.util.watchdog import WATCHDOG
@@ -40,15 +50,15 @@ class Host:
         self._reported = 0, 0  # last progress reported to the controller
         self._over = False
         self._handlers: dict[int, Callable[[bytes], None]] = {
-            Kind.RUN: self._run,
-            Kind.PROGRAM: self._register,
-            Kind.EXPECT: self._expect,
-            Kind.FETCH: self._fetch,
-            Kind.CARRY: self._carry,
-            Kind.DROP: lambda content: self._drop([*numbers(content)]),
-            Kind.GIVE_UP: self._give_up,
-            Kind.CALLS: self._report_calls,
-            Kind.END: self._end,
+            MessageKind.RUN: self._run,
+            MessageKind.PROGRAM: self._register,
+            MessageKind.EXPECT: self._expect,
+            MessageKind.FETCH: self._fetch,
+            MessageKind.CARRY: self._carry,
+            MessageKind.DROP: lambda content: self._drop([*numbers(content)]),
+            MessageKind.GIVE_UP: self._give_up,
+            MessageKind.CALLS: self._report_calls,
+            MessageKind.END: self._end,
         }
         WATCHDOG.watch(self)
 
@@ -68,14 +78,14 @@ class Host:
             looked, backlog = time.perf_counter(), len(self.order)
         for part in self._programs.values():
             part.bound.free()
-        self.links.send(CONTROLLER, Kind.END)
+        self.links.send(CONTROLLER, MessageKind.END)
 
     def _listen(self) -> bool:
         """Handle all pending control messages, and return whether there were any."""
         heard = False
         while found := self.links.receive():
             rank, kind, content = found
-            if kind == Kind.LOST:
+            if kind == MessageKind.LOST:
                 self._on_rank_lost(rank)
             else:
                 self._handlers[kind](content)
@@ -110,7 +120,7 @@ class Host:
         over = min([passed, *(part.ends[0] for part in self._busy if part.ends)])
         if (passed, over) != self._reported:
             self._reported = passed, over
-            self.links.send(CONTROLLER, Kind.DONE, PASSED.pack(passed, over))
+            self.links.send(CONTROLLER, MessageKind.DONE, PASSED.pack(passed, over))
 
     # --- messages ---
 
@@ -120,7 +130,7 @@ class Host:
             self.links.others.meet(contacts)
         self._programs[number] = HostProgram(number, program, placement, self.links.transport, self.order, self._report)
 
-    def _report(self, kind: Kind, content: Any) -> None:
+    def _report(self, kind: MessageKind, content: Any) -> None:
         self.links.send(CONTROLLER, kind, pickle.dumps(content))
 
     def _run(self, content: bytes) -> None:
@@ -130,11 +140,11 @@ class Host:
         if run != part.newest:
             results = [(name, Shard()) for name in program.results]
             self.shards |= {
-                run << BITS | place: shard for place, (name, shard) in enumerate(results) if name in part.holds
+                run << RESULT_BITS | place: shard for place, (name, shard) in enumerate(results) if name in part.holds
             }
             given = zip(program.inputs, arrays, strict=False)
             arguments = {name: self.shards[array] for name, array in given if name in part.holds}
-            part.add(Run(run, arguments, [each for each in results if each[0] in part.holds]))
+            part.add(HostRun(run, arguments, [each for each in results if each[0] in part.holds]))
             self._busy[part] = None
             arrays = arrays[len(program.inputs) :]
         part.allow(stop, self._slot)
@@ -162,7 +172,7 @@ class Host:
                 (f"{graph.nodes[node].name} of {graph.name}", run, node, zero + began, zero + ended)
                 for run, node, began, ended in part.calls
             ]
-        self._report(Kind.CALLS, found)
+        self._report(MessageKind.CALLS, found)
 
     def _end(self, _: bytes) -> None:
         self._over = True
@@ -200,7 +210,7 @@ class Host:
             self._expected.pop(number).array = array
             if number in self._carried:
                 self._carried.remove(number)
-                self.links.send(CONTROLLER, Kind.CAME, SLOT.pack(number))
+                self.links.send(CONTROLLER, MessageKind.CAME, SLOT.pack(number))
 
     def _send_requested(self) -> None:
         for shard, name, rank in self._wanted:

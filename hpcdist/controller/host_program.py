@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.controller.messages import Kind
+from hpcdist.controller.messages import MessageKind
 from hpcdist.controller.trace import Kernel, Program
 from hpcdist.executor.bound_graph import BoundGraph
 from hpcdist.graph.graph import Compute, Move
@@ -37,7 +37,7 @@ class Shard:
         self.array = array
 
 
-class Run(NamedTuple):
+class HostRun(NamedTuple):
     """A queued or executing run on this host: its number, and its argument and result shards by buffer name."""
 
     number: int
@@ -81,14 +81,14 @@ class HostProgram:
         placement: Sequence[int],
         transport: KeyedTransport,
         order: deque[Turn],
-        tell: Callable[[Kind, tuple[Any, ...]], None],
+        tell: Callable[[MessageKind, tuple[Any, ...]], None],
     ) -> None:
         self.number, self.program, graph = number, program, program.graph
         lowered = lower(graph, transport.rank, placement)
         self.functions = [op.node for op in lowered.operations if op.task]
         self.holds = {name for name, _ in lowered.arrays}
         self.called = self.allowed = self._before = 0
-        self.runs: deque[Run] = deque()
+        self.runs: deque[HostRun] = deque()
         self.calls: deque[tuple[int, int, float, float]] = deque(maxlen=KEPT)
         self.newest = -1
         self.ends: deque[int] = deque()
@@ -113,7 +113,7 @@ class HostProgram:
 
     # --- commands from the controller ---
 
-    def add(self, run: Run) -> None:
+    def add(self, run: HostRun) -> None:
         """Append a run to this program's queue."""
         self._before += len(self.functions) if self.newest >= 0 else 0
         self.newest = run.number
@@ -163,7 +163,7 @@ class HostProgram:
         self._made.clear()
         if self.functions and self._seconds < self._least / 2:  # track the minimum: other load only adds time
             self._least = self._seconds
-            self._report(Kind.TOOK, (self.number, self._least / len(self.functions)))
+            self._report(MessageKind.TOOK, (self.number, self._least / len(self.functions)))
         self._seconds = 0.0
 
     def _has_turn(self) -> bool:
@@ -187,9 +187,9 @@ class HostProgram:
                 made[buffer.name] = result.copy() if is_view else result
                 made[buffer.name].setflags(write=False)
             if not self.program.sized:
-                self._report(Kind.ROWS, (self.runs[0].number, [len(made[buffer.name]) for buffer in node.fills]))
+                self._report(MessageKind.ROWS, (self.runs[0].number, [len(made[buffer.name]) for buffer in node.fills]))
         except Exception as error:
-            self._report(Kind.FAILED, (self.runs[0].number, node.number, _format_error(error)))
+            self._report(MessageKind.FAILED, (self.runs[0].number, node.number, _format_error(error)))
         for name in self._last_used[node.number]:
             made.pop(name, None)
         self.calls.append((self.runs[0].number, node.number, began, perf_counter()))

@@ -12,22 +12,22 @@ from contextlib import suppress
 from typing import Any, Protocol
 from weakref import ref
 
-from hpcdist.controller.messages import SLOT, Kind, Links
+from hpcdist.controller.messages import SLOT, Links, MessageKind
 from hpcdist.controller.resources import Resources
-from hpcdist.controller.runs import NO_NODE, Failure, Held, Kept, Registered, Run
+from hpcdist.controller.runs import NO_NODE, ArrayHandle, Failure, RegisteredProgram, Run, StoredArray
 from hpcdist.controller.slot_queue import SlotQueue
 from hpcdist.errors import ArgumentError, HostError
 from hpcdist.util.listener import Contact
 
 
-class Runs(Protocol):
+class DispatcherProtocol(Protocol):
     """The subset of the `Dispatcher` interface that `Members` uses."""
 
     links: Links
     orders: SlotQueue
     resources: Resources
     lock: Any  # guards the other attributes
-    programs: list[Registered]
+    programs: list[RegisteredProgram]
     open: dict[int, Run]
 
     def wait(self, test: Callable[[], object]) -> None:
@@ -36,10 +36,10 @@ class Runs(Protocol):
     def is_settled(self, run: Run) -> bool:
         """Return whether a run and all runs it depends on have finished."""
 
-    def current(self, program: Registered) -> Registered:
+    def current(self, program: RegisteredProgram) -> RegisteredProgram:
         """Return the program's registration for the current device placement."""
 
-    def hold(self, ranks: Sequence[int]) -> Held:
+    def hold(self, ranks: Sequence[int]) -> StoredArray:
         """Create the record and ID of an array that will be sent to `ranks`."""
 
 
@@ -57,11 +57,11 @@ class Members:
         beginning: Whether runs are being restarted. Array placement is checked again afterwards.
     """
 
-    def __init__(self, dispatcher: Runs) -> None:
+    def __init__(self, dispatcher: DispatcherProtocol) -> None:
         self._dispatcher, self._resources, self._links = dispatcher, dispatcher.resources, dispatcher.links
         self.hosts = {rank for ranks in self._resources.islands for rank in ranks}
         self.lost: set[int] = set()
-        self.arrays: dict[int, ref[Kept]] = {}
+        self.arrays: dict[int, ref[ArrayHandle]] = {}
         self.contacts: dict[int, Contact] = {}
         self._attaching: dict[range, set[int]] = {}  # ranks of an attaching job -> those registered so far
         self._tied: dict[int, range] = {}  # rank -> all ranks that are lost if it fails
@@ -118,14 +118,14 @@ class Members:
             )
         return {*islands[island]}
 
-    def _runs_of(self, programs: Collection[Registered]) -> list[Run]:
+    def _runs_of(self, programs: Collection[RegisteredProgram]) -> list[Run]:
         return [run for run in self._dispatcher.open.values() if run.program in programs]
 
     def let_go(self, hosts: set[int]) -> None:
         """Send END to the hosts and wait for their END, so that no unread message is left for a later receiver."""
         with self._dispatcher.lock:
             for rank in hosts & self.hosts:
-                self._links.send(rank, Kind.END)
+                self._links.send(rank, MessageKind.END)
         self._dispatcher.wait(lambda: hosts.isdisjoint(self.hosts))
 
     # --- failure recovery ---
@@ -160,11 +160,11 @@ class Members:
             run.ends, run.failures = {}, []
         self._to_restart |= again
 
-    def give_up(self, program: Registered) -> None:
+    def give_up(self, program: RegisteredProgram) -> None:
         """Tell the hosts to discard a program and its unfinished runs."""
         program.outdated = program.given_up = True
         for there in self.hosts & {each for ranks in program.ranks.values() for each in ranks}:
-            self._links.send(there, Kind.GIVE_UP, SLOT.pack(program.number))
+            self._links.send(there, MessageKind.GIVE_UP, SLOT.pack(program.number))
 
     def begin_again(self) -> None:
         """Restart the runs interrupted by a host failure, in submission order. Fail runs whose arguments were lost."""
@@ -188,7 +188,7 @@ class Members:
 
     # --- arrays ---
 
-    def bring(self, arrays: Sequence[Kept]) -> None:
+    def bring(self, arrays: Sequence[ArrayHandle]) -> None:
         """Migrate the arrays to the current hosts of their devices, repeating if devices are remapped meanwhile."""
         epoch = 0
         while epoch < self._resources.epoch and (not self.beginning or not epoch):
@@ -208,16 +208,16 @@ class Members:
         )
         return not has_to_begin()
 
-    def carry(self, held: Held, sources: Sequence[int], targets: Sequence[int]) -> Held:
+    def carry(self, held: StoredArray, sources: Sequence[int], targets: Sequence[int]) -> StoredArray:
         """Start migrating an array, shard i from `sources[i]` to `targets[i]`, and return the record of the copy."""
         made = self._dispatcher.hold(targets)
         for source, target in zip(sources, targets, strict=True):
             content = pickle.dumps((held.number, made.number, source, target, self.contacts_of((source, target))))
             for rank in {source, target}:
-                self._links.send(rank, Kind.CARRY, content)
+                self._links.send(rank, MessageKind.CARRY, content)
         return made
 
-    def has_come(self, held: Held, sources: Sequence[int]) -> bool:
+    def has_come(self, held: StoredArray, sources: Sequence[int]) -> bool:
         """Wait for an array migration to complete. Return False if a source or target host is lost first."""
         due, hosts = {(rank, held.number) for rank in held.ranks}, {*sources, *held.ranks}
         self._dispatcher.wait(lambda: self.came >= due or not self.hosts >= hosts)
@@ -234,7 +234,7 @@ class Members:
         )
 
 
-def _needs(program: Registered, moved: set[int], gone: set[int]) -> bool:
+def _needs(program: RegisteredProgram, moved: set[int], gone: set[int]) -> bool:
     """Return whether a program uses any of the failed ranks `gone` or any of the remapped devices `moved`."""
     has_moved = not program.outdated and not moved.isdisjoint(program.program.graph.devices)
     return has_moved or any(not gone.isdisjoint(ranks) for ranks in program.ranks.values())

@@ -16,7 +16,7 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.mpi.failures import acknowledged, has_ended, is_failure, survives
+from hpcdist.mpi.failures import acknowledge_failures, has_ended, is_failure, survives
 from hpcdist.mpi.world import sleeping_barrier
 from hpcdist.transport.keyed import KeyedTransport
 from hpcdist.transport.mailbox import Mailbox, packed
@@ -24,11 +24,11 @@ from hpcdist.transport.mpi import transport_of
 from hpcdist.transport.tcp import JointTransport, TcpTransport
 from hpcdist.util.backoff import wait_until
 
-BITS = 12  # width of the result index in an array ID, and of the count in a run-length encoded word
-MOST = (1 << BITS) - 1
+RESULT_BITS = 12  # width of the result index in an array ID, and of the count in a run-length encoded word
+MAX_RESULTS = (1 << RESULT_BITS) - 1
 
 
-class Kind(IntEnum):
+class MessageKind(IntEnum):
     """Type of a control message, used as its tag. The comment on each member describes the payload."""
 
     PROGRAM = 1  # register a program; pickled: program number, program, rank of each device, host contacts
@@ -63,17 +63,21 @@ def words(numbers: Iterable[int]) -> bytes:
     """Run-length encode array IDs: each range of consecutive IDs becomes one 64-bit word, `first << BITS | count`."""
     found = array("Q")
     for number in numbers:
-        if found and number == (found[-1] >> BITS) + (found[-1] & MOST) and found[-1] & MOST < MOST:
+        if (
+            found
+            and number == (found[-1] >> RESULT_BITS) + (found[-1] & MAX_RESULTS)
+            and found[-1] & MAX_RESULTS < MAX_RESULTS
+        ):
             found[-1] += 1
         else:
-            found.append(number << BITS | 1)
+            found.append(number << RESULT_BITS | 1)
     return found.tobytes()
 
 
 def numbers(content: bytes) -> Iterator[int]:
     """Decode the array IDs from a payload produced by `words`."""
     for word in array("Q", content):
-        yield from range(word >> BITS, (word >> BITS) + (word & MOST))
+        yield from range(word >> RESULT_BITS, (word >> RESULT_BITS) + (word & MAX_RESULTS))
 
 
 class Links:
@@ -123,7 +127,7 @@ class Links:
         if rank in self.job:
             self.mail.send(array, rank - self.job.start, number)
         else:
-            self.send(rank, Kind.MAIL, packed(array, number))  # type: ignore[arg-type]
+            self.send(rank, MessageKind.MAIL, packed(array, number))  # type: ignore[arg-type]
 
     def expect_from(self, rank: int) -> None:
         """Prepare to receive arrays from another host. Does nothing if that host is in the same job."""
@@ -143,16 +147,16 @@ class Links:
         others.look()
         while others.came:
             rank, kind, content = others.came.popleft()
-            if kind != Kind.MAIL:
+            if kind != MessageKind.MAIL:
                 return rank, kind, bytes(content)
             self.mail.put(np.frombuffer(content, np.uint8))
-        return (others.lost.popleft(), Kind.LOST, b"") if others.lost else None
+        return (others.lost.popleft(), MessageKind.LOST, b"") if others.lost else None
 
     def _from_own(self) -> tuple[int, int, bytes] | None:
         status = self._status
         try:
             if not self._comm.Iprobe(self._source, status=status):
-                return (self._lost.pop(), Kind.LOST, b"") if self._lost else None
+                return (self._lost.pop(), MessageKind.LOST, b"") if self._lost else None
             content = bytearray(status.Get_count(MPI.BYTE))
             self._comm.Recv([content, MPI.BYTE], status.source, status.tag)
         except MPI.Exception as error:
@@ -163,7 +167,7 @@ class Links:
         return status.source, status.tag, bytes(content)
 
     def _newly_lost(self) -> list[int]:
-        known, self._known = self._known, acknowledged(self._comm)
+        known, self._known = self._known, acknowledge_failures(self._comm)
         return [*self._known - known]
 
     def close(self) -> None:

@@ -11,7 +11,7 @@ from types import CodeType, FrameType
 from typing import NamedTuple, Protocol
 
 from hpcdist.controller.memory import Reservation
-from hpcdist.controller.messages import MOST
+from hpcdist.controller.messages import MAX_RESULTS
 from hpcdist.controller.scheduler import Account
 from hpcdist.controller.trace import Program
 from hpcdist.errors import HostError
@@ -23,7 +23,7 @@ Line = tuple[CodeType, int]  # a stack frame: code object and line number
 
 
 @dataclass(eq=False)
-class Registered:
+class RegisteredProgram:
     """A program that has been sent to its hosts, for one placement of its devices.
 
     Attributes:
@@ -46,7 +46,7 @@ class Registered:
     seconds: float = 0.0
     outdated: bool = False
     given_up: bool = False
-    next: Registered | None = None
+    next: RegisteredProgram | None = None
 
 
 @dataclass(eq=False)
@@ -104,13 +104,13 @@ class Run:
     """
 
     number: int
-    program: Registered | None = None
+    program: RegisteredProgram | None = None
     account: Account | None = None
-    arguments: Sequence[Kept] = ()
+    arguments: Sequence[ArrayHandle] = ()
     call: Sequence[Line] = ()
     needs: Sequence[Run] = ()
     ends: dict[int, int] = field(default_factory=dict)
-    unneeded: list[Held] = field(default_factory=list)
+    unneeded: list[StoredArray] = field(default_factory=list)
     failures: list[Failure] = field(default_factory=list)
     rows: dict[int, Sequence[int]] = field(default_factory=dict)
     cause: Failure | None = None
@@ -134,7 +134,7 @@ class Run:
         self.needs, self.arguments, self.reserved, self.unneeded, self.settled = (), (), (), [], True
 
 
-class Held(NamedTuple):
+class StoredArray(NamedTuple):
     """The controller's record of an array that is stored on hosts.
 
     Attributes:
@@ -150,13 +150,13 @@ class Held(NamedTuple):
     @property
     def ranks(self) -> Sequence[int]:
         """The ranks that store the array's shards, in device order."""
-        return self.run.program.holders[self.number & MOST] if self.run.program else self.sent_to
+        return self.run.program.holders[self.number & MAX_RESULTS] if self.run.program else self.sent_to
 
 
-class Kept(Protocol):
+class ArrayHandle(Protocol):
     """An array handle that keeps its data alive on the hosts while it is referenced, such as `ShardedArray`."""
 
-    held: Held
+    held: StoredArray
 
     def bring(self) -> None:
         """Migrate the array's data to the current hosts of its devices, if the devices were remapped.

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections import Counter, defaultdict, deque
 from collections.abc import Container
 
-from hpcdist.controller.messages import HEAD, Kind, Links, words
+from hpcdist.controller.messages import HEAD, Links, MessageKind, words
 from hpcdist.controller.resources import Resources
-from hpcdist.controller.runs import Held, Run
+from hpcdist.controller.runs import Run, StoredArray
 from hpcdist.controller.scheduler import Account, GangScheduler, Job, Slots
 
 LONGEST = 64  # maximum bytes of a RUN message, unless the run's arguments come from many different runs
@@ -39,7 +39,7 @@ class SlotQueue:
         self.waiting: Counter[Account] = Counter()
         self.passed: Counter[int] = Counter()
         self.over: Counter[int] = Counter()
-        self.unneeded: deque[Held] = deque()
+        self.unneeded: deque[StoredArray] = deque()
         self._jobs: dict[Job, Run] = {}
         self._slots: Counter[int] = Counter()  # by island: number of slots granted
         self._given: Counter[int] = Counter()  # by rank: slot after the last one granted
@@ -104,7 +104,7 @@ class SlotQueue:
         self._sort_unneeded()
         for rank in program.ranks[island]:
             self._given[rank] = self._slots[island]
-            self.links.send(rank, Kind.RUN, content + self._dropped(rank, LONGEST - len(content)))
+            self.links.send(rank, MessageKind.RUN, content + self._dropped(rank, LONGEST - len(content)))
         if ends:
             run.ends[island] = self._slots[island]
         if run.placed:
@@ -137,7 +137,7 @@ class SlotQueue:
         found = words(numbers)
         if len(found) <= room:
             return found
-        self.links.send(rank, Kind.DROP, found)
+        self.links.send(rank, MessageKind.DROP, found)
         return b""
 
     def describe(self) -> str:

@@ -22,7 +22,7 @@ from hpcdist.controller.attach import ATTACHED, JOIN, LEAVE, OPENED, Address, an
 from hpcdist.controller.client import Client
 from hpcdist.controller.dispatch import Dispatcher
 from hpcdist.controller.host import Host
-from hpcdist.controller.messages import CONTROLLER, Kind, Links
+from hpcdist.controller.messages import CONTROLLER, Links, MessageKind
 from hpcdist.controller.resources import Resources
 from hpcdist.controller.scheduler import GangScheduler
 from hpcdist.controller.slot_queue import SlotQueue
@@ -163,7 +163,7 @@ def attach(file: Path, comm: MPI.Intracomm) -> None:
     others.meet({CONTROLLER: address.contact})
     others.watch(CONTROLLER)
     links = Links(comm, others, first)
-    links.send(CONTROLLER, Kind.HERE, pickle.dumps((links.job, others.contact, links.survives)))
+    links.send(CONTROLLER, MessageKind.HERE, pickle.dumps((links.job, others.contact, links.survives)))
     try:
         with _drain_on_signal(address, links):
             Host(links).serve()

@@ -88,7 +88,7 @@ def open_file(path: Path, cache: int = 0) -> h5py.File:
 
 
 @dataclass(frozen=True)
-class Found:
+class BlockSummary:
     """The result of validating a block of samples: the digest of its contents, and its largest label."""
 
     digest: str
@@ -122,7 +122,7 @@ class Dataset:
 
     def __init__(self, path: Path) -> None:
         self.path, self.digest, self.notes = path, "", list[str]()
-        self.found: tuple[Found, ...] = ()
+        self.found: tuple[BlockSummary, ...] = ()
         self.block = self.window = 1
         self.scaling: Scaling | None = None
         self._file = open_file(path)
@@ -178,9 +178,8 @@ class Dataset:
             return 0
         stated: Any = self._file.attrs["classes"]
         if not isinstance(stated, np.integer | int) or not 1 <= stated <= MAX_CLASSES:
-            raise self._wrong(
-                f"the attribute classes is {np.asarray(stated).tolist()!r}; it must be an integer from 1 to {MAX_CLASSES:,}"
-            )
+            shown = np.asarray(stated).tolist()
+            raise self._wrong(f"the attribute classes is {shown!r}; it must be an integer from 1 to {MAX_CLASSES:,}")
         return int(stated)
 
     def _keep_chunks(self) -> None:
@@ -215,7 +214,7 @@ class Dataset:
             for first in range(0, size, rows)
         ]
 
-    def look(self, split: str, part: slice) -> Found:
+    def look(self, split: str, part: slice) -> BlockSummary:
         """Validate one block of samples and compute its digest.
 
         Raises:
@@ -235,9 +234,9 @@ class Dataset:
         digest = xxhash.xxh64()
         for values in (x, y):
             digest.update(np.ascontiguousarray(values).data)
-        return Found(digest.hexdigest(), int(y.max()))
+        return BlockSummary(digest.hexdigest(), int(y.max()))
 
-    def know(self, found: Sequence[Found]) -> None:
+    def know(self, found: Sequence[BlockSummary]) -> None:
         """Set `classes` and `digest` from the validation results of all `blocks`, in order."""
         self.found = tuple(found)
         self.classes = self.classes or 1 + max(each.largest for each in found)

@@ -78,27 +78,28 @@ def _sniff(text: str, encoding: str, separator: str | None) -> Dialect | None:
     import clevercsv  # slow to import, and only tables need it
 
     found = clevercsv.Detector().detect(text, delimiters=[separator] if separator else None) if text else None
-    if found is None or len(found.delimiter) != 1 or found.delimiter in ".-+\"'":
+    if found is None or not found.delimiter or found.delimiter in ".-+\"'":
         return None
     return Dialect(encoding, found.delimiter, found.quotechar or '"')
 
 
-def _score(dialect: Dialect, path: Path, lines: list[str]) -> tuple[float, int]:
-    """Rate a dialect by how well it yields a rectangular table of numbers, then by how few quotes it leaves.
+def _score(dialect: Dialect, path: Path, lines: list[str]) -> tuple[float, ...]:
+    """Rate a dialect by how well it yields a rectangular table of numbers, then by their length and the quotes left.
 
     A general detector cannot know that most cells are numbers, and `5,1;3,5;0` is rectangular under two separators.
     """
     try:
         rows = [cells for _, cells in dialect.split(path, lines)]
     except DataError:
-        return 0.0, 0
+        return (0.0,)
     width = usual_width(rows)
     if width < 2:
-        return 0.0, 0
+        return (0.0,)
     fitting = [cells[:64] for cells in rows if len(cells) == width]
     numbers = sum(sum(is_number(cell) or is_missing(cell) for cell in cells) / len(cells) for cells in fitting)
     quoted = sum(cell.startswith(("'", '"')) for cells in fitting for cell in cells)
-    return (numbers + 0.01 * len(fitting)) / len(rows), -quoted
+    digits = sum(len(cell) for cells in fitting for cell in cells if is_number(cell))
+    return (numbers + 0.01 * len(fitting)) / len(rows), digits, -quoted
 
 
 def usual_width(rows: list[list[str]]) -> int:

@@ -15,7 +15,7 @@ from numpy.typing import DTypeLike, NDArray
 
 from hpcdist.device import driver as cuda_driver
 from hpcdist.device.accelerator import DeviceArray, Share
-from hpcdist.device.ipc_handles import Foreign, Mapping, Opened, token
+from hpcdist.device.ipc_handles import IpcAllocation, Mapping, MappingCache, token
 from hpcdist.kernels.average import average, join, split
 from hpcdist.kernels.combine import combine_at
 from hpcdist.kernels.device import CUDA, Device, cupy_with_gpu, element
@@ -160,7 +160,7 @@ class CudaAccelerator:
         self.name = self._runtime.getDeviceProperties(number)["name"].decode()
         self.identity = identity(cupy, number, driver)
         self._names: dict[cuda_driver.Allocation, bytes] = {}  # packed IPC handles of local allocations
-        self._opened = Opened(self._open, self._close)
+        self._opened = MappingCache(self._open, self._close)
 
     def use(self) -> None:
         """Make this GPU the calling thread's current device, which CUDA-aware MPI requires."""
@@ -262,7 +262,7 @@ class CudaAccelerator:
             whole = self._driver.allocation(array.data.ptr)
             if whole not in self._names:
                 handle = self._runtime.ipcGetMemHandle(whole.base)
-                named = Foreign(token(os.getpid()), whole.number, whole.base, whole.nbytes, handle, self.identity)
+                named = IpcAllocation(token(os.getpid()), whole.number, whole.base, whole.nbytes, handle, self.identity)
                 self._names[whole] = named.pack()
         return Share(self._names[whole], array.data.ptr - whole.base, array.nbytes)
 
@@ -281,7 +281,7 @@ class CudaAccelerator:
             raise ValueError(f"a buffer of {share.nbytes} bytes is not a multiple of the item size, {stored.itemsize}")
         if share.nbytes == 0:
             return self.empty(0, stored)
-        whole = Foreign.unpack(share.allocation)
+        whole = IpcAllocation.unpack(share.allocation)
         mapping = None if whole.own else self._opened.mapping(whole)
         base = mapping.address if mapping else whole.base
         memory = self._cupy.cuda.UnownedMemory(base + share.offset, share.nbytes, mapping, self.number)
@@ -317,7 +317,7 @@ class CudaAccelerator:
             self._runtime.setDevice(self.number)
             yield
 
-    def _open(self, allocation: Foreign) -> int:
+    def _open(self, allocation: IpcAllocation) -> int:
         if reason := self.unreachable(allocation.device):
             raise RuntimeError(reason)
         with self._device:  # open on the reading GPU; the owning GPU may not be visible to this process

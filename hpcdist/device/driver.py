@@ -34,7 +34,7 @@ class Devices:
     peers: frozenset[tuple[int, int]] = frozenset()
 
 
-def likely() -> bool:
+def gpus_present() -> bool:
     """Return whether this host appears to have NVIDIA GPUs, judging by /dev and /proc. Loads no library."""
     return Path("/dev/nvidia0").exists() or any((FILES / "gpus").glob("*")) or Path("/dev/nvhost-gpu").exists()
 

@@ -20,7 +20,7 @@ def token(process: int) -> bytes:
 
 
 @dataclass(frozen=True)
-class Foreign:
+class IpcAllocation:
     """A CUDA IPC handle, with the metadata that identifies its allocation uniquely on this host.
 
     Attributes:
@@ -45,7 +45,7 @@ class Foreign:
         return head + self.device.encode()
 
     @classmethod
-    def unpack(cls, data: bytes) -> Foreign:
+    def unpack(cls, data: bytes) -> IpcAllocation:
         """Deserialize the output of `pack`. Raises `ValueError` if `data` is too short."""
         if len(data) < _HEADER.size:
             raise ValueError(f"a packed IPC handle must have at least {_HEADER.size} bytes, got {len(data)}")
@@ -57,7 +57,7 @@ class Foreign:
         """Whether the allocation belongs to this process. CUDA cannot open a handle in the process that created it."""
         return self.process == token(os.getpid())
 
-    def replaces(self, other: Foreign) -> bool:
+    def replaces(self, other: IpcAllocation) -> bool:
         """Return whether this allocation overlaps `other` in the same process, which means `other` was freed."""
         apart = self.base + self.nbytes <= other.base or other.base + other.nbytes <= self.base
         return (self.process, self.device) == (other.process, other.device) and not apart
@@ -77,15 +77,15 @@ class Mapping:
         self.close.atexit = False  # process exit unmaps everything, and CUDA may already be shut down
 
 
-class Opened:
+class MappingCache:
     """Cache of this process's open CUDA IPC mappings, which ensures that each allocation is mapped only once."""
 
-    def __init__(self, open_: Callable[[Foreign], int], close: Callable[[int], None]) -> None:
+    def __init__(self, open_: Callable[[IpcAllocation], int], close: Callable[[int], None]) -> None:
         """Create the cache. `open_` maps an allocation and returns its address; `close` unmaps an address."""
         self._open, self._close = open_, close
-        self._mappings: WeakValueDictionary[Foreign, Mapping] = WeakValueDictionary()
+        self._mappings: WeakValueDictionary[IpcAllocation, Mapping] = WeakValueDictionary()
 
-    def mapping(self, allocation: Foreign) -> Mapping:
+    def mapping(self, allocation: IpcAllocation) -> Mapping:
         """Return the mapping of `allocation`, opening it if needed after closing any stale mapping it overlaps."""
         found = self._mappings.get(allocation)
         if found is None:
@@ -93,7 +93,7 @@ class Opened:
             found = self._mappings[allocation] = Mapping(self._open(allocation), self._close)
         return found
 
-    def _close_replaced(self, allocation: Foreign) -> None:
+    def _close_replaced(self, allocation: IpcAllocation) -> None:
         for other, mapping in list(self._mappings.items()):
             if allocation.replaces(other):
                 mapping.close()

@@ -125,7 +125,7 @@ def _cupy(environment: Mapping[str, str]) -> Any:
 
 
 @dataclass(frozen=True)
-class Booking:
+class GpuAssignment:
     """A rank's GPU assignment, which ranks exchange to detect sharing.
 
     Attributes:
@@ -137,14 +137,14 @@ class Booking:
     visible: tuple[str, ...]
 
 
-def booking(device: CudaAccelerator) -> Booking:
+def gpu_assignment(device: CudaAccelerator) -> GpuAssignment:
     """Return this rank's GPU assignment, given the `device` that it selected."""
     cupy = cupy_with_gpu()
     count = cupy.cuda.runtime.getDeviceCount()
-    return Booking(device.identity, tuple(identity(cupy, number) for number in range(count)))
+    return GpuAssignment(device.identity, tuple(identity(cupy, number) for number in range(count)))
 
 
-def double_booked(node: Sequence[int], bookings: Sequence[Booking]) -> str | None:
+def double_booked(node: Sequence[int], bookings: Sequence[GpuAssignment]) -> str | None:
     """Return an error message if ranks share a GPU although their node has one per rank, otherwise None.
 
     Args:
@@ -161,7 +161,7 @@ def double_booked(node: Sequence[int], bookings: Sequence[Booking]) -> str | Non
     )
 
 
-def crowded(node: Sequence[int], bookings: Sequence[Booking]) -> str | None:
+def crowded(node: Sequence[int], bookings: Sequence[GpuAssignment]) -> str | None:
     """Return a warning if ranks share a GPU because their node has too few, otherwise None.
 
     Such sharing is valid but slow. The arguments are the same as for `double_booked`.
@@ -169,7 +169,7 @@ def crowded(node: Sequence[int], bookings: Sequence[Booking]) -> str | None:
     return "; ".join(text for ranks, gpus, text in _shared(node, bookings) if gpus < ranks) or None
 
 
-def _shared(node: Sequence[int], bookings: Sequence[Booking]) -> Iterator[tuple[int, int, str]]:
+def _shared(node: Sequence[int], bookings: Sequence[GpuAssignment]) -> Iterator[tuple[int, int, str]]:
     """Yield (ranks on the node, GPUs visible on the node, message) for each GPU that several ranks selected."""
     for place in sorted(set(node)):
         ranks = [rank for rank in range(len(node)) if node[rank] == place]

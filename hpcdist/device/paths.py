@@ -16,14 +16,14 @@ from hpcdist.compat.deprecation import warn_deprecated
 from hpcdist.errors import ArgumentError
 
 AUTO, HOST, STAGED, AWARE, PEER = "auto", "host", "staged", "aware", "peer"
-ASKABLE = (AUTO, STAGED, AWARE, PEER)
+SELECTABLE_PATHS = (AUTO, STAGED, AWARE, PEER)
 ENVIRONMENT = "HPCDIST_PATH"
 
 IN_HOST_MEMORY = "the buffers are in host memory"
 
 
 @dataclass(frozen=True)
-class Facts:
+class PathFacts:
     """The inputs to the choice of data path, gathered from all ranks.
 
     Attributes:
@@ -55,7 +55,7 @@ def current_name(path: str, *, warn: bool = True) -> str:
     return PEER
 
 
-def decide(asked: str, facts: Facts) -> tuple[str, str]:
+def decide(asked: str, facts: PathFacts) -> tuple[str, str]:
     """Return the data path to use and the reason for choosing it.
 
     If `asked` is "auto", this is the first usable path among peer, aware and staged.
@@ -63,9 +63,9 @@ def decide(asked: str, facts: Facts) -> tuple[str, str]:
     Raises:
         ArgumentError: If the requested path is unknown or cannot be used.
     """
-    if asked not in ASKABLE:
+    if asked not in SELECTABLE_PATHS:
         who = f" ({ENVIRONMENT})" if os.environ.get(ENVIRONMENT) == asked else ""
-        raise ArgumentError(f"unknown path {asked!r}{who}; choose from {', '.join(ASKABLE)}")
+        raise ArgumentError(f"unknown path {asked!r}{who}; choose from {', '.join(SELECTABLE_PATHS)}")
     forbidden = {PEER: against_peer(facts), AWARE: against_aware(facts), STAGED: None}
     if asked == AUTO:
         path = next(path for path, reason in forbidden.items() if reason is None)
@@ -75,14 +75,14 @@ def decide(asked: str, facts: Facts) -> tuple[str, str]:
     return asked, f"{ENVIRONMENT}={asked}" if os.environ.get(ENVIRONMENT) == asked else "requested by the caller"
 
 
-def against_peer(facts: Facts) -> str | None:
+def against_peer(facts: PathFacts) -> str | None:
     """Return the reason why the ranks cannot read each other's device memory, or None if they can."""
     if facts.nodes > 1:
         return f"the ranks are on {facts.nodes} nodes"
     return facts.unshareable or facts.unopened
 
 
-def against_aware(facts: Facts) -> str | None:
+def against_aware(facts: PathFacts) -> str | None:
     """Return the reason why device pointers must not be passed to MPI, or None if that is safe.
 
     An MPI without CUDA support crashes on device pointers. Many CUDA-aware libraries use CUDA IPC internally, so they
@@ -96,7 +96,7 @@ def against_aware(facts: Facts) -> str | None:
     return facts.unshareable or (facts.unopened if facts.nodes == 1 else None)
 
 
-def _why(path: str, facts: Facts, forbidden: dict[str, str | None]) -> str:
+def _why(path: str, facts: PathFacts, forbidden: dict[str, str | None]) -> str:
     if path == PEER:
         return "all ranks are on one node and can map each other's device memory"
     taken = f"this MPI is CUDA-aware ({facts.source})"
@@ -104,7 +104,7 @@ def _why(path: str, facts: Facts, forbidden: dict[str, str | None]) -> str:
     return said if forbidden[AWARE] == forbidden[PEER] else f"{said}; no peer path: {forbidden[PEER]}"
 
 
-def _instead(path: str, facts: Facts) -> str:
+def _instead(path: str, facts: PathFacts) -> str:
     if path == AWARE and not facts.aware:
         return (
             "Run `hpcdist doctor` in a job on these nodes to probe for CUDA support, set HPCDIST_CUDA_AWARE=1 if you "

@@ -31,8 +31,10 @@ def check(job: Job) -> list[Finding]:
     Collective over `job.comm`.
     """
     said = job.ask_rank_0("query MPI for CUDA support", lambda: claims(next(iter(libraries()), ""), os.environ))
-    first = job.ask("detect GPUs", driver.likely).index(True)
-    verdict = job.ask("send device memory in a child process", lambda: try_it() if job.rank == first else None)[first]
+    first = job.ask("detect GPUs", driver.gpus_present).index(True)
+    verdict = job.ask("send device memory in a child process", lambda: cached_probe() if job.rank == first else None)[
+        first
+    ]
     return [judge(said, verdict)]
 
 
@@ -50,7 +52,7 @@ def claims(path: str, environment: Mapping[str, str]) -> dict[str, bool]:
     return said
 
 
-def try_it() -> Verdict | None:
+def cached_probe() -> Verdict | None:
     """Return the cached probe result for this MPI library, driver and transport settings, or run the probe.
 
     A conclusive new result is cached. Returns None if CuPy is not installed.
@@ -157,7 +159,7 @@ def run(memory: str) -> Verdict:
     try:
         done = subprocess.run(
             [sys.executable, "-c", PROGRAM.format(memory=memory)],
-            env=alone(os.environ),
+            env=singleton_environment(os.environ),
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
@@ -170,7 +172,7 @@ def run(memory: str) -> Verdict:
     return interpret(done.returncode, done.stdout, done.stderr)
 
 
-def alone(environment: Mapping[str, str]) -> dict[str, str]:
+def singleton_environment(environment: Mapping[str, str]) -> dict[str, str]:
     """Return `environment` without launcher variables, so that a child runs as one rank with the same transports."""
     return {
         name: value for name, value in environment.items() if name.startswith(KEPT) or not name.startswith(LAUNCHERS)

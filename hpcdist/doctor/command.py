@@ -75,7 +75,7 @@ def doctor(checkpoint_dir: Path, network: bool, network_seconds: float, timeout:
     comm, problem = start(timeout)  # modules that need MPI are imported lazily, after this call
     first = is_first(os.environ) if problem else comm.rank == 0
     report = Report(file) if first else None
-    refuse(comm, report)
+    exit_if_report_unwritable(comm, report)
     checks = all_checks(checkpoint_dir, network_seconds if network else None)
     if first or not problem:  # if each process is a separate MPI world, only the first one reports
         run(comm, checks, report, timeout, problem)
@@ -84,7 +84,7 @@ def doctor(checkpoint_dir: Path, network: bool, network_seconds: float, timeout:
     sys.exit(int(failed))
 
 
-def refuse(comm: MPI.Intracomm, report: Report | None) -> None:
+def exit_if_report_unwritable(comm: MPI.Intracomm, report: Report | None) -> None:
     """Exit on all ranks if the --json file cannot be written; the reporting rank exits with status 2.
 
     Collective over `comm`.
@@ -99,9 +99,11 @@ def refuse(comm: MPI.Intracomm, report: Report | None) -> None:
 def all_checks(checkpoint_dir: Path, network_seconds: float | None) -> list[Check]:
     """Return all checks in the order in which they run. `network_seconds=None` skips the network check."""
     from hpcdist.doctor import aware, cores, gpu, hdf5, launch, library, memory, network, storage
-    from hpcdist.doctor.job import Check, left_out
+    from hpcdist.doctor.job import Check, skipped_check
 
-    links = left_out("network", "--no-network") if network_seconds is None else partial(network.check, network_seconds)
+    links = (
+        skipped_check("network", "--no-network") if network_seconds is None else partial(network.check, network_seconds)
+    )
     return [
         Check("launcher", launch.check),
         Check("MPI", library.check, alone=True),
@@ -120,14 +122,14 @@ def run(comm: MPI.Intracomm, checks: list[Check], report: Report | None, timeout
     `problem` is the launcher error from `start`, if any. Collective over `comm`.
     """
     from hpcdist.doctor import launch
-    from hpcdist.doctor.job import Job, Limit, examine, overdue
+    from hpcdist.doctor.job import CheckWatchdog, Job, run_checks, timeout_finding
 
     def hung(check: str) -> None:
         if report:
-            report.tell(overdue(check, timeout))
+            report.tell(timeout_finding(check, timeout))
             report.close()
 
-    limit = Limit(timeout, hung, lambda: comm.Abort(1))
+    limit = CheckWatchdog(timeout, hung, lambda: comm.Abort(1))
     with limit.on("launcher"):
         job = Job(comm, limit)
     if report:
@@ -136,7 +138,7 @@ def run(comm: MPI.Intracomm, checks: list[Check], report: Report | None, timeout
     if problem and report:
         tell(launch.singletons(problem))
         checks = [check for check in checks if check.name != "launcher"]
-    examine(job, checks, tell, alone=problem is not None)
+    run_checks(job, checks, tell, alone=problem is not None)
 
 
 class Report:

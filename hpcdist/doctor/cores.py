@@ -12,13 +12,13 @@ from threadpoolctl import threadpool_info
 from hpcdist.doctor.finding import FAIL, OK, WARN, Finding, listing, plural
 from hpcdist.doctor.job import Job
 from hpcdist.mpi import launcher as launchers
-from hpcdist.mpi.collective_errors import naming
-from hpcdist.mpi.quirks import told_to_yield
+from hpcdist.mpi.collective_errors import format_ranks
+from hpcdist.mpi.quirks import yields_when_idle
 from hpcdist.util.cgroups import quota
 
 
 @dataclass(frozen=True)
-class Share:
+class RankCpuInfo:
     """The CPU resources and threading settings of one rank.
 
     Attributes:
@@ -43,15 +43,15 @@ def check(job: Job) -> list[Finding]:
     return judge(hosts)
 
 
-def _local_share() -> Share:
+def _local_share() -> RankCpuInfo:
     threads = max((pool["num_threads"] for pool in threadpool_info()), default=1)
     asked = os.environ.get("OMP_NUM_THREADS", "").split(",")[0]  # a list has one number per level of nesting
     if asked.isdigit():
         threads = max(threads, int(asked))
-    return Share(frozenset(os.sched_getaffinity(0)), threads, told_to_yield(), quota(), os.cpu_count() or 0)
+    return RankCpuInfo(frozenset(os.sched_getaffinity(0)), threads, yields_when_idle(), quota(), os.cpu_count() or 0)
 
 
-def judge(hosts: dict[str, dict[int, Share]]) -> list[Finding]:
+def judge(hosts: dict[str, dict[int, RankCpuInfo]]) -> list[Finding]:
     """Return findings for oversubscription, shared cores, excess threads and low CPU quotas, or one OK finding.
 
     `hosts` maps each host name to the resources of its ranks, keyed by rank.
@@ -65,12 +65,12 @@ def judge(hosts: dict[str, dict[int, Share]]) -> list[Finding]:
     return [*found, *_threads(hosts), *_quotas(hosts)] or [_ok_finding(hosts)]
 
 
-def _usable(ranks: dict[int, Share]) -> frozenset[int]:
+def _usable(ranks: dict[int, RankCpuInfo]) -> frozenset[int]:
     """Return the union of the affinity masks of a host's ranks."""
     return frozenset().union(*(share.cores for share in ranks.values()))
 
 
-def _ok_finding(hosts: dict[str, dict[int, Share]]) -> Finding:
+def _ok_finding(hosts: dict[str, dict[int, RankCpuInfo]]) -> Finding:
     per_rank = sorted({len(share.cores) for ranks in hosts.values() for share in ranks.values()})
     cores = sorted({len(_usable(ranks)) for ranks in hosts.values()})
     return Finding(OK, "cores", f"{_range(cores)} per host, each rank may use {_range(per_rank)}")
@@ -80,7 +80,7 @@ def _range(numbers: Sequence[int]) -> str:
     return str(numbers[0]) if len(numbers) == 1 else f"{numbers[0]} to {numbers[-1]}"
 
 
-def _oversubscribed(crowded: Sequence[tuple[str, dict[int, Share]]]) -> Finding:
+def _oversubscribed(crowded: Sequence[tuple[str, dict[int, RankCpuInfo]]]) -> Finding:
     """Report oversubscribed hosts: a warning if ranks yield while waiting, and a failure if they busy-poll."""
     texts = listing(_describe_host(name, ranks) for name, ranks in crowded)
     fewer = "start at most one rank per core (--ntasks-per-node, --cpus-per-task)"
@@ -98,18 +98,18 @@ def _oversubscribed(crowded: Sequence[tuple[str, dict[int, Share]]]) -> Finding:
     )
 
 
-def _describe_host(name: str, ranks: dict[int, Share]) -> str:
+def _describe_host(name: str, ranks: dict[int, RankCpuInfo]) -> str:
     cores, installed = len(_usable(ranks)), max(share.installed for share in ranks.values())
     of_how_many = f" (of its {installed})" if installed > cores else ""
     return f"{name}: {plural(len(ranks), 'rank')} on {plural(cores, 'core')}{of_how_many}"
 
 
-def _shared(name: str, ranks: dict[int, Share]) -> Iterator[str]:
+def _shared(name: str, ranks: dict[int, RankCpuInfo]) -> Iterator[str]:
     """Describe each group of ranks that is bound to the same set of cores and outnumbers those cores."""
     for cores in dict.fromkeys(share.cores for share in ranks.values()):
         bound = [rank for rank, share in ranks.items() if share.cores == cores]
         if len(bound) > len(cores):
-            yield f"{name}: {naming(bound)} may use only {plural(len(cores), 'core')} ({listing(sorted(cores))})"
+            yield f"{name}: {format_ranks(bound)} may use only {plural(len(cores), 'core')} ({listing(sorted(cores))})"
 
 
 def _pinned(texts: Sequence[str]) -> Finding:
@@ -123,7 +123,7 @@ def _pinned(texts: Sequence[str]) -> Finding:
     )
 
 
-def _threads(hosts: dict[str, dict[int, Share]]) -> Iterator[Finding]:
+def _threads(hosts: dict[str, dict[int, RankCpuInfo]]) -> Iterator[Finding]:
     """Yield a warning if the ranks on any host start more compute threads than they have cores."""
     many = {name: sum(share.threads for share in ranks.values()) for name, ranks in hosts.items()}
     texts = [
@@ -142,7 +142,7 @@ def _threads(hosts: dict[str, dict[int, Share]]) -> Iterator[Finding]:
         )
 
 
-def _quotas(hosts: dict[str, dict[int, Share]]) -> Iterator[Finding]:
+def _quotas(hosts: dict[str, dict[int, RankCpuInfo]]) -> Iterator[Finding]:
     """Yield a warning if the smallest cgroup CPU quota on any host is less than one core per rank."""
     texts = []
     for name, ranks in hosts.items():

@@ -11,9 +11,9 @@ from hpcdist.device import cuda_aware, driver, paths
 from hpcdist.device.driver import Devices
 from hpcdist.doctor import aware
 from hpcdist.doctor.finding import FAIL, OK, SKIP, WARN, Finding, listing, plural
-from hpcdist.doctor.job import Job, Places
+from hpcdist.doctor.job import Job, RankPlacement
 from hpcdist.errors import ArgumentError
-from hpcdist.mpi.collective_errors import naming
+from hpcdist.mpi.collective_errors import format_ranks
 from hpcdist.mpi.library import libraries
 
 # Allocator settings (variable -> regex) that select memory pools which CUDA IPC cannot share.
@@ -27,40 +27,42 @@ ALLOCATORS = {
 
 def check(job: Job) -> list[Finding]:
     """Run all GPU checks, including the CUDA-aware MPI probe. Collective over `job.comm`."""
-    there = job.ask("detect GPUs", driver.likely)
+    there = job.ask("detect GPUs", driver.gpus_present)
     if not any(there):
         found = "no GPU found; skipped the CUDA-aware MPI, GPU binding, peer access, allocator and device path checks"
         return [Finding(SKIP, "GPU", found)]
-    seen = job.ask("query the CUDA driver for devices", lambda: driver.devices() if driver.likely() else Devices(()))
+    seen = job.ask(
+        "query the CUDA driver for devices", lambda: driver.devices() if driver.gpus_present() else Devices(())
+    )
     allocators = job.ask("read the allocator settings", lambda: unshareable(os.environ))
     tried = aware.check(job)
     peers, allocator = judge_peers(job, seen), judge_allocators(allocators)
     asked, facts = paths.asked_for(paths.AUTO), facts_of(job, allocator, peers)
     return [
         *tried,
-        judge_booking(job, seen),
+        judge_gpu_assignment(job, seen),
         peers,
         allocator,
         judge_path(asked, facts, importlib.util.find_spec("cupy") is not None),
     ]
 
 
-def device_of(job: Places, rank: int, seen: Sequence[Devices]) -> str | None:
+def device_of(job: RankPlacement, rank: int, seen: Sequence[Devices]) -> str | None:
     """Return the PCI address of the GPU that `rank` selects by its node-local rank, or None if it sees no GPU."""
     visible = seen[rank].bus_ids
     return visible[job.nodes[job.node[rank]].index(rank) % len(visible)] if visible else None
 
 
-def judge_booking(job: Places, seen: Sequence[Devices]) -> Finding:
+def judge_gpu_assignment(job: RankPlacement, seen: Sequence[Devices]) -> Finding:
     """Check that every rank has a GPU and that no two ranks select the same one."""
     without = [rank for rank in range(len(seen)) if not seen[rank].bus_ids]
     users: dict[tuple[str, str], list[int]] = {}
     for rank in range(len(seen)):
         if device := device_of(job, rank, seen):
             users.setdefault((job.host(rank), device), []).append(rank)
-    twice = [f"{host} {device}: {naming(ranks)}" for (host, device), ranks in users.items() if len(ranks) > 1]
+    twice = [f"{host} {device}: {format_ranks(ranks)}" for (host, device), ranks in users.items() if len(ranks) > 1]
     if without or twice:
-        texts = [f"no GPU is visible to {naming(without)}"] if without else []
+        texts = [f"no GPU is visible to {format_ranks(without)}"] if without else []
         return Finding(
             FAIL,
             "GPU per rank",
@@ -72,7 +74,7 @@ def judge_booking(job: Places, seen: Sequence[Devices]) -> Finding:
     return Finding(OK, "GPU per rank", f"{plural(len(users), 'rank')} with a GPU each, all different")
 
 
-def judge_peers(job: Places, seen: Sequence[Devices]) -> Finding:
+def judge_peers(job: RankPlacement, seen: Sequence[Devices]) -> Finding:
     """Check that each rank sees the other GPUs of its node and that these GPUs support peer-to-peer access."""
     isolated = [
         name
@@ -130,7 +132,7 @@ def judge_allocators(settings: Sequence[Sequence[str]]) -> Finding:
     )
 
 
-def facts_of(job: Job, allocator: Finding, peers: Finding) -> paths.Facts:
+def facts_of(job: Job, allocator: Finding, peers: Finding) -> paths.PathFacts:
     """Gather the inputs that `paths.decide` needs to select a device-buffer path. Collective over `job.comm`."""
     library = next(iter(libraries()), "")
     known = job.ask(
@@ -141,10 +143,10 @@ def facts_of(job: Job, allocator: Finding, peers: Finding) -> paths.Facts:
     unshareable, unopened = (
         None if finding.level == OK else f"{finding.name}: {finding.found}" for finding in (allocator, peers)
     )
-    return paths.Facts(len(job.nodes), unshareable, unopened, here.aware, here.source)
+    return paths.PathFacts(len(job.nodes), unshareable, unopened, here.aware, here.source)
 
 
-def judge_path(asked: str, facts: paths.Facts, cupy: bool) -> Finding:
+def judge_path(asked: str, facts: paths.PathFacts, cupy: bool) -> Finding:
     """Report the transfer path that a plan would select for device buffers, given the requested path `asked`."""
     name = "device path"
     if not cupy:

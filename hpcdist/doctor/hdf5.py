@@ -8,11 +8,11 @@ from typing import Any
 
 from hpcdist.doctor.finding import FAIL, OK, WARN, Finding, listing
 from hpcdist.doctor.job import Job
-from hpcdist.mpi.collective_errors import naming
+from hpcdist.mpi.collective_errors import format_ranks
 from hpcdist.mpi.library import libraries
 
 LOCKING = "HDF5_USE_FILE_LOCKING"
-MEANT = ("TRUE", "1", "FALSE", "0", "BEST_EFFORT")
+VALID_LOCKING_VALUES = ("TRUE", "1", "FALSE", "0", "BEST_EFFORT")
 
 
 def check(job: Job) -> list[Finding]:
@@ -40,7 +40,8 @@ def judge_version(answers: Sequence[dict[str, Any]]) -> Finding:
         return Finding(
             FAIL,
             "HDF5",
-            f"{naming(two)}: more than one MPI library is loaded with h5py: {listing(answers[two[0]]['libraries'])}",
+            f"{format_ranks(two)}: more than one MPI library is loaded with h5py: "
+            f"{listing(answers[two[0]]['libraries'])}",
             "h5py was built against a different MPI than mpi4py loads, so parallel HDF5 I/O will crash or hang",
             "build h5py with the MPI in use (HDF5_MPI=ON CC=mpicc pip install --no-binary=h5py h5py), and import "
             "mpi4py.MPI before h5py",
@@ -62,12 +63,13 @@ def judge_version(answers: Sequence[dict[str, Any]]) -> Finding:
 def judge_locking(values: Sequence[str | None]) -> Finding:
     """Check that HDF5_USE_FILE_LOCKING is unset on all ranks or has the same valid value on all ranks."""
     different = set(values)
-    if len(different) > 1 or not different <= {None, *MEANT}:
+    if len(different) > 1 or not different <= {None, *VALID_LOCKING_VALUES}:
         return Finding(
             WARN,
             "HDF5 locking",
             f"{LOCKING} is " + listing("not set" if value is None else repr(value) for value in values),
-            f"HDF5 recognizes only {', '.join(MEANT)}, and file locks give no protection unless all ranks use them",
+            f"HDF5 recognizes only {', '.join(VALID_LOCKING_VALUES)}, and file locks give no protection "
+            "unless all ranks use them",
             f"unset the variable, or give it the same value on all ranks, for example: export {LOCKING}=FALSE",
         )
     value = values[0]

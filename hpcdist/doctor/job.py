@@ -19,14 +19,14 @@ from mpi4py import MPI
 
 from hpcdist.doctor.finding import FAIL, SKIP, Finding
 from hpcdist.errors import AgreedError
-from hpcdist.mpi.collective_errors import raise_together, who_says
+from hpcdist.mpi.collective_errors import format_rank_messages, raise_together
 from hpcdist.mpi.world import topology_of
 
 EVERY = 0.1  # watchdog polling interval in seconds
 GRACE = 1.0  # seconds between the timeout stages: stuck ranks print, rank 0 reports, the job is aborted
 
 
-class Limit:
+class CheckWatchdog:
     """A watchdog thread that enforces a time limit on the current check.
 
     Args:
@@ -87,7 +87,7 @@ class OutOfStep(RuntimeError):
     """Raised when some ranks left a check with a local exception while the others continued."""
 
 
-class Places:
+class RankPlacement:
     """The mapping between ranks, nodes and host names.
 
     Args:
@@ -123,7 +123,7 @@ class Places:
         return {name: answers[ranks[0]] for name, ranks in zip(self.names, self.nodes, strict=True)}
 
 
-class Job(Places):
+class Job(RankPlacement):
     """The MPI job under test: its communicator and rank placement. Construction is collective over `comm`.
 
     Attributes:
@@ -131,7 +131,7 @@ class Job(Places):
         limit: Watchdog that enforces the time limit on each check.
     """
 
-    def __init__(self, comm: MPI.Intracomm, limit: Limit) -> None:
+    def __init__(self, comm: MPI.Intracomm, limit: CheckWatchdog) -> None:
         self.comm, self.limit = comm.Dup(), limit
         self.rank, self.size = comm.rank, comm.size
         super().__init__(topology_of(self.comm), self.comm.allgather(socket.gethostname()))
@@ -162,7 +162,7 @@ class Job(Places):
             try:
                 answer = look()
             except Exception as error:
-                problem = said(error)
+                problem = format_exception(error)
         return self._allgather(what, answer, problem)
 
     def ask_rank_0(self, what: str, look: Callable[[], T]) -> T:
@@ -177,17 +177,17 @@ class Job(Places):
         problems = [message for _, _, message in self.comm.allgather((END, None, problem))]
         if len(set(problems)) == 1:
             return problem
-        return who_says(problems)
+        return format_rank_messages(problems)
 
     def _allgather(self, what: str, answer: Any, problem: str | None) -> list[Any]:
         answers = self.comm.allgather((what, answer, problem))
         if any(other != what for other, _, _ in answers):
-            raise OutOfStep(who_says([message for _, _, message in answers]))
+            raise OutOfStep(format_rank_messages([message for _, _, message in answers]))
         raise_together([message for _, _, message in answers])
         return [answer for _, answer, _ in answers]
 
 
-def said(error: BaseException) -> str:
+def format_exception(error: BaseException) -> str:
     """Format an exception as one line: "TypeName: message"."""
     text = " ".join(str(error).split())
     return f"{type(error).__name__}: {text}" if text else type(error).__name__
@@ -210,7 +210,7 @@ class Check:
     alone: bool = False
 
 
-def examine(job: Job, checks: Sequence[Check], tell: Callable[[Finding], None], alone: bool) -> None:
+def run_checks(job: Job, checks: Sequence[Check], tell: Callable[[Finding], None], alone: bool) -> None:
     """Run the checks in order and pass each finding to `tell`. Collective over `job.comm`.
 
     Args:
@@ -223,11 +223,11 @@ def examine(job: Job, checks: Sequence[Check], tell: Callable[[Finding], None], 
         if alone and not check.alone:
             tell(Finding(SKIP, check.name, "the processes do not form one MPI job; see the launcher finding"))
             continue
-        for finding in examined(job, check):
+        for finding in run_check(job, check):
             tell(finding)
 
 
-def examined(job: Job, check: Check) -> list[Finding]:
+def run_check(job: Job, check: Check) -> list[Finding]:
     """Run one check and return its findings, or a FAIL finding if it raised. Collective over `job.comm`."""
     found: list[Finding] = []
     problem = None
@@ -239,17 +239,17 @@ def examined(job: Job, check: Check) -> list[Finding]:
         except AgreedError as error:
             problem = str(error)
         except Exception as error:
-            problem = said(error)
+            problem = format_exception(error)
         problem = job.close(problem)
     return [_broken(check, problem)] if problem else found
 
 
-def left_out(name: str, why: str) -> Callable[[Job], list[Finding]]:
+def skipped_check(name: str, why: str) -> Callable[[Job], list[Finding]]:
     """Return a check function that only reports SKIP, with `why` as the reason."""
     return lambda job: [Finding(SKIP, name, why)]
 
 
-def overdue(check: str, seconds: float) -> Finding:
+def timeout_finding(check: str, seconds: float) -> Finding:
     """Return the FAIL finding for a check that timed out after `seconds`."""
     return Finding(
         FAIL,

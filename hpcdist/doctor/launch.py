@@ -16,7 +16,7 @@ from hpcdist.doctor.finding import FAIL, OK, SKIP, Finding, listing, plural
 from hpcdist.doctor.job import Job
 from hpcdist.doctor.start import SRUN
 from hpcdist.mpi import launcher
-from hpcdist.mpi.collective_errors import naming
+from hpcdist.mpi.collective_errors import format_ranks
 from hpcdist.mpi.library import libraries
 from hpcdist.mpi.machine import library_name
 
@@ -87,7 +87,7 @@ def judge_libraries(paths: Sequence[Sequence[str]]) -> Finding:
         return Finding(
             FAIL,
             "libmpi",
-            f"{naming(several)} loaded more than one MPI library: {listing(paths[several[0]])}",
+            f"{format_ranks(several)} loaded more than one MPI library: {listing(paths[several[0]])}",
             "MPI calls can resolve to either library, causing wrong results, crashes or ranks that cannot connect",
             "make all packages use one MPI: unload other MPI modules, check LD_LIBRARY_PATH and LD_PRELOAD, and "
             "reinstall packages that bundle their own MPI",
@@ -107,7 +107,7 @@ def judge_versions(versions: Sequence[Mapping[str, str]]) -> Finding:
         ranks: dict[str, list[int]] = {}
         for rank, each in enumerate(versions):
             ranks.setdefault(each[name], []).append(rank)
-        texts.append(f"{name}: " + ", ".join(f"{number} on {naming(whose)}" for number, whose in ranks.items()))
+        texts.append(f"{name}: " + ", ".join(f"{number} on {format_ranks(whose)}" for number, whose in ranks.items()))
     return Finding(
         FAIL,
         "versions",

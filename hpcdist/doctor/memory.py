@@ -16,12 +16,12 @@ from hpcdist.util.sizes import format_bytes
 
 SHM = Path("/dev/shm")
 PER_RANK = 16 << 20  # approximate bytes of shared memory that an MPI library uses per rank
-SOME = 20  # stale files tolerated; this many collide with about one job in 3000
+MAX_STALE_FILES = 20  # stale files tolerated; this many collide with about one job in 3000
 INFINIBAND = Path("/sys/class/infiniband")
 
 
 @dataclass(frozen=True)
-class Room:
+class HostMemory:
     """The memory resources of one host.
 
     Attributes:
@@ -41,13 +41,13 @@ class Room:
 
 def check(job: Job) -> list[Finding]:
     """Check the memory of each host, as seen by its lowest rank. Collective over `job.comm`."""
-    answers = job.ask("read /dev/shm usage and memory limits", lambda: look() if job.is_head else None)
+    answers = job.ask("read /dev/shm usage and memory limits", lambda: local_memory() if job.is_head else None)
     hosts = {name: room for name, room in job.by_host(answers).items() if room}
     ranks = {name: len(ranks) for name, ranks in zip(job.names, job.nodes, strict=True)}
     return [judge_memory(hosts), judge_shm(hosts, ranks), judge_leftovers(hosts), judge_locked(hosts)]
 
 
-def look() -> Room:
+def local_memory() -> HostMemory:
     """Return the memory resources of this host."""
     shm = None
     if os.access(SHM, os.W_OK):
@@ -56,17 +56,17 @@ def look() -> Room:
     devices = tuple(sorted(os.listdir(INFINIBAND))) if INFINIBAND.is_dir() else ()
     soft, _ = resource.getrlimit(resource.RLIMIT_MEMLOCK)
     lockable = None if soft == resource.RLIM_INFINITY else soft
-    return Room(shm, available_memory(), devices, lockable, shm_cleanup.killed())
+    return HostMemory(shm, available_memory(), devices, lockable, shm_cleanup.killed())
 
 
-def judge_memory(hosts: Mapping[str, Room]) -> Finding:
+def judge_memory(hosts: Mapping[str, HostMemory]) -> Finding:
     """Report the available memory of the host that has the least."""
     name, least = min(hosts.items(), key=lambda item: item[1].available)
     where = f" on {name} (the minimum)" if len(hosts) > 1 else ""
     return Finding(OK, "memory", f"{format_bytes(least.available)} available{where}")
 
 
-def judge_shm(hosts: Mapping[str, Room], ranks: Mapping[str, int]) -> Finding:
+def judge_shm(hosts: Mapping[str, HostMemory], ranks: Mapping[str, int]) -> Finding:
     """Check that each host has enough space in /dev/shm for its ranks, which otherwise crash with SIGBUS."""
     needed = {name: PER_RANK * ranks[name] for name in hosts}
     closed = [name for name, room in hosts.items() if room.shm is None]
@@ -89,11 +89,11 @@ def judge_shm(hosts: Mapping[str, Room], ranks: Mapping[str, int]) -> Finding:
     )
 
 
-def judge_leftovers(hosts: Mapping[str, Room]) -> Finding:
+def judge_leftovers(hosts: Mapping[str, HostMemory]) -> Finding:
     """Warn if killed Open MPI jobs have left many files in /dev/shm, which a new job can collide with."""
-    found = [f"{name}: {room.leftovers}" for name, room in hosts.items() if room.leftovers > SOME]
+    found = [f"{name}: {room.leftovers}" for name, room in hosts.items() if room.leftovers > MAX_STALE_FILES]
     if not found:
-        return Finding(OK, "killed jobs", f"at most {SOME} stale Open MPI files in {SHM}")
+        return Finding(OK, "killed jobs", f"at most {MAX_STALE_FILES} stale Open MPI files in {SHM}")
     return Finding(
         WARN,
         "killed jobs",
@@ -103,7 +103,7 @@ def judge_leftovers(hosts: Mapping[str, Room]) -> Finding:
     )
 
 
-def judge_locked(hosts: Mapping[str, Room]) -> Finding:
+def judge_locked(hosts: Mapping[str, HostMemory]) -> Finding:
     """Warn if a host with InfiniBand limits locked memory to less than half of its available memory."""
     fast = {name: room for name, room in hosts.items() if room.devices}
     if not fast:

@@ -28,7 +28,7 @@ LINES = 512  # identical lines per test file, so that a mix of two versions can 
 
 
 @dataclass
-class Seen:
+class ReadStats:
     """The observations of one rank that reads a file while rank 0 repeatedly replaces it.
 
     Attributes:
@@ -57,7 +57,7 @@ def check_renames(job: Job, folder: Path, sees: Sequence[bool]) -> list[Finding]
         return [Finding(SKIP, "rename", "needs a second rank that can see the directory")]
     job.ask_rank_0("write a file", lambda: _replace(path, 0))
 
-    def look() -> Seen | None:
+    def look() -> ReadStats | None:
         if job.rank == 0:
             replace_often(path)
         return read_often(path) if job.rank in readers else None
@@ -85,9 +85,9 @@ def replace_often(path: Path) -> None:
         time.sleep(PAUSE)
 
 
-def read_often(path: Path, patience: float = PATIENCE) -> Seen:
+def read_often(path: Path, patience: float = PATIENCE) -> ReadStats:
     """Read `path` repeatedly until the last version appears, or until `patience` seconds after it was due."""
-    seen = Seen()
+    seen = ReadStats()
     give_up = time.monotonic() + VERSIONS * PAUSE + patience
     while not seen.last and time.monotonic() < give_up:
         seen.reads += 1
@@ -103,7 +103,7 @@ def read_often(path: Path, patience: float = PATIENCE) -> Seen:
     return seen
 
 
-def _judge_text(text: str, seen: Seen) -> None:
+def _judge_text(text: str, seen: ReadStats) -> None:
     lines = text.splitlines()
     if len(lines) != LINES or len(set(lines)) != 1:
         seen.torn += 1
@@ -111,7 +111,7 @@ def _judge_text(text: str, seen: Seen) -> None:
         seen.last = lines[0] == str(VERSIONS - 1)
 
 
-def judge_renames(readers: Mapping[str, Seen]) -> Finding:
+def judge_renames(readers: Mapping[str, ReadStats]) -> Finding:
     """Fail if any reader saw a missing or torn file; warn about stale handles or a final version never seen."""
     broken = [f"{who}: {seen.missing} missing and {seen.torn} torn files in {seen.reads} reads"
               for who, seen in readers.items() if seen.missing or seen.torn]  # fmt: skip
@@ -142,7 +142,7 @@ def judge_renames(readers: Mapping[str, Seen]) -> Finding:
 
 REFUSED, GRANTED = "refused", "granted"
 
-MEND = (
+LOCK_ADVICE = (
     "Lustre: mount with -o flock (not localflock or noflock); NFS: mount without nolock and local_lock, and use "
     "lockd or NFSv4"
 )
@@ -228,13 +228,13 @@ def _finding(name: str, found: str, why: str) -> Finding:
             found,
             f"{why}. Two runs that share this directory, such as a requeued job and its leftover processes on another "
             "host, can then corrupt each other's checkpoints",
-            f"{MEND}; or give each run its own --checkpoint-dir and make sure that the old job has ended before the "
-            "new one starts. If HDF5 cannot open files: export HDF5_USE_FILE_LOCKING=FALSE",
+            f"{LOCK_ADVICE}; or give each run its own --checkpoint-dir and make sure that the old job has ended "
+            "before the new one starts. If HDF5 cannot open files: export HDF5_USE_FILE_LOCKING=FALSE",
         )
     return Finding(
         WARN,
         name,
         found,
         f"{why}. hpcdist does not use fcntl locks, but MPI-IO and parallel HDF5 need them on NFS",
-        f"{MEND}; or use another directory for MPI-IO",
+        f"{LOCK_ADVICE}; or use another directory for MPI-IO",
     )

@@ -39,7 +39,7 @@ def start(timeout: float) -> tuple[MPI.Intracomm, str | None]:
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "suspicious MPI", RuntimeWarning)  # the doctor reports this itself
         from mpi4py import MPI
-    found = doubt(os.environ, MPI.Get_library_version())
+    found = launcher_mismatch_warning(os.environ, MPI.Get_library_version())
     if found and is_first(os.environ):
         click.echo(str(found), err=True)
         sys.stderr.flush()
@@ -54,7 +54,7 @@ def start(timeout: float) -> tuple[MPI.Intracomm, str | None]:
         faulthandler.cancel_dump_traceback_later()
 
 
-def doubt(environment: Mapping[str, str], library: str) -> Finding | None:
+def launcher_mismatch_warning(environment: Mapping[str, str], library: str) -> Finding | None:
     """Return a warning if an MPICH derivative was started through PMIx, which makes most builds abort, else None."""
     made = maker(library)
     if "PMIX_RANK" not in environment or "PMI_RANK" in environment or KIND.get(made or "") != "hydra":

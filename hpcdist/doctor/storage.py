@@ -17,7 +17,7 @@ from hpcdist.doctor import shared_files
 from hpcdist.doctor.finding import FAIL, OK, SKIP, WARN, Finding, listing, plural
 from hpcdist.doctor.job import Job
 from hpcdist.doctor.mounts import Mount, mount_of
-from hpcdist.mpi.collective_errors import who_says
+from hpcdist.mpi.collective_errors import format_rank_messages
 from hpcdist.util import interfaces
 from hpcdist.util.atomic_files import fsync
 from hpcdist.util.sizes import format_bytes
@@ -83,7 +83,9 @@ def _inside(job: Job, directory: Path, folder: Path) -> list[Finding]:
     space = job.ask_rank_0("read the free space", lambda: _space(directory))
     return [
         judge_mounts(directory, job.by_host(mounts)),
-        *judge_ways(job.by_host(job.ask("find the route to the file server", lambda: _routes(job, mounts[job.rank])))),
+        *judge_routes(
+            job.by_host(job.ask("find the route to the file server", lambda: _routes(job, mounts[job.rank])))
+        ),
         judge_shared(job.by_host(delays), job.by_host(mounts)),
         judge_writes(writes),
         judge_space(*space),
@@ -113,11 +115,11 @@ def judge_mounts(directory: Path, mounts: Mapping[str, Mount]) -> Finding:
 def _routes(job: Job, mount: Mount) -> tuple[str, str, str]:
     """Return (file server, interface to the server, interface to another host of the job), with "" if unknown."""
     others = [name for name in job.names if name != job.names[job.node[job.rank]]]
-    between = interfaces.leading_to(others[0]) if others else ""
-    return mount.server, interfaces.leading_to(mount.server) if mount.server else "", between
+    between = interfaces.interface_for_host(others[0]) if others else ""
+    return mount.server, interfaces.interface_for_host(mount.server) if mount.server else "", between
 
 
-def judge_ways(ways: Mapping[str, tuple[str, str, str]]) -> Iterator[Finding]:
+def judge_routes(ways: Mapping[str, tuple[str, str, str]]) -> Iterator[Finding]:
     """Report the interfaces used for file server and inter-host traffic, and note if they are the same.
 
     `ways` maps each host to (file server, interface to the server, interface to another host). Yields nothing if no
@@ -196,7 +198,7 @@ def judge_writes(answers: Sequence[str | None]) -> Finding:
         return Finding(
             FAIL,
             "writable",
-            who_says([text or None for text in answers]),
+            format_rank_messages([text or None for text in answers]),
             "every rank must be able to write files and to make them durable (fsync of the file and its directory)",
             "check permissions, quotas and read-only mounts on those hosts",
         )

@@ -16,11 +16,11 @@ from numpy.typing import NDArray
 from hpcdist.device.accelerator import Accelerator, DeviceArray
 from hpcdist.device.buffers import address_of
 from hpcdist.executor.lifecycle import Bound
-from hpcdist.kernels.average import ROOMY, joined, split_up
+from hpcdist.kernels.average import WIDENED_DTYPES, joined, split_up
 from hpcdist.kernels.jit import compiled_function
 
 
-class Room(NamedTuple):
+class AccumulatorFormat(NamedTuple):
     """Accumulator format of a reduction: `each` elements of `dtype` per input element, reduced with `op`."""
 
     each: int
@@ -28,7 +28,7 @@ class Room(NamedTuple):
     op: str
 
 
-def room_for(dtype: np.dtype, op: str, at_once: bool) -> Room:
+def accumulator_format(dtype: np.dtype, op: str, at_once: bool) -> AccumulatorFormat:
     """Return the accumulator format for a reduction. It equals the input format except for some averages.
 
     Args:
@@ -38,29 +38,29 @@ def room_for(dtype: np.dtype, op: str, at_once: bool) -> Room:
             separate accumulator array.
     """
     if op == "avg" and dtype.kind == "i":
-        return Room(2, dtype, "sum")
+        return AccumulatorFormat(2, dtype, "sum")
     if op == "avg" and dtype.itemsize == 2 and not at_once:
-        return Room(1, np.dtype(np.float32), op)
-    return Room(1, dtype, op)
+        return AccumulatorFormat(1, np.dtype(np.float32), op)
+    return AccumulatorFormat(1, dtype, op)
 
 
-Way = tuple[Callable[[], object], Callable[[], object]]  # convert to and from the accumulator
+Conversions = tuple[Callable[[], object], Callable[[], object]]  # convert to and from the accumulator
 
 
 def _nothing() -> None:
     """Replace a conversion after the accumulator has been freed."""
 
 
-def _conversions(room: NDArray, buffer: NDArray, out: NDArray, size: int) -> Way:
+def _conversions(room: NDArray, buffer: NDArray, out: NDArray, size: int) -> Conversions:
     """Return the conversions into and out of the accumulator, compiled if available and if the arrays are aligned."""
     enter, leave = (compiled_function("kernels.widen_loops", name) for name in ("enter", "leave"))
     if not (enter and leave and buffer.flags.aligned and out.flags.aligned):
         return _numpy_conversions(room, buffer, out, size)
-    kind, at, count = ROOMY.index(buffer.dtype.name), address_of(room), buffer.size
+    kind, at, count = WIDENED_DTYPES.index(buffer.dtype.name), address_of(room), buffer.size
     return partial(enter, kind, at, address_of(buffer), count), partial(leave, kind, at, address_of(out), count, size)
 
 
-def _numpy_conversions(room: NDArray, buffer: NDArray, out: NDArray, size: int) -> Way:
+def _numpy_conversions(room: NDArray, buffer: NDArray, out: NDArray, size: int) -> Conversions:
     integers = buffer.dtype.kind == "i"
 
     def enter() -> None:
@@ -73,7 +73,7 @@ def _numpy_conversions(room: NDArray, buffer: NDArray, out: NDArray, size: int) 
     return enter, leave
 
 
-def _device_conversions(accelerator: Accelerator, room: Any, buffer: Any, out: Any, size: int) -> Way:
+def _device_conversions(accelerator: Accelerator, room: Any, buffer: Any, out: Any, size: int) -> Conversions:
     """Return conversions that run on the caller's stream. The conversion back blocks until the result is ready."""
     integers = room.size > buffer.size
 
@@ -105,7 +105,7 @@ class Averaged(Bound):
 
         Args:
             inner: Bound in-place all-reduce of `room`.
-            room: Accumulator array, in the format returned by `room_for`.
+            room: Accumulator array, in the format returned by `accumulator_format`.
             buffer: Input array. It is not modified unless it is also `out`.
             out: Output array.
             size: Number of ranks.

@@ -23,8 +23,8 @@ from hpcdist.executor.python import PythonRunner
 from hpcdist.kernels.jit import compiled_or_none
 from hpcdist.kernels.loops import loop
 from hpcdist.kernels.machine_code import code_of
-from hpcdist.schedule.order import Act, in_order
-from hpcdist.schedule.program import HERE, Kind, Memory, Operation, Place, Program
+from hpcdist.schedule.order import ExecutorAction, in_order
+from hpcdist.schedule.program import HERE, Location, Memory, Operation, OpKind, Program
 from hpcdist.transport import Request, Transport
 from hpcdist.transport.barrier import FlagBarrier
 from hpcdist.transport.coded import CodedTransport
@@ -77,7 +77,9 @@ class Peers:
 READY, WRITTEN = "its input ready", "its part written"
 
 
-def boxes_for(program: Program, dtype: DTypeLike, accelerator: Accelerator | None = None) -> NDArray | DeviceArray:
+def allocate_scratch(
+    program: Program, dtype: DTypeLike, accelerator: Accelerator | None = None
+) -> NDArray | DeviceArray:
     """Allocate the scratch buffer (inbox and outbox) for a program's messages.
 
     It is in the same memory as the program's buffer, or in pinned host memory for a staged program. Receives into the
@@ -122,7 +124,7 @@ class BoundProgram(Bound):
             op: Reduction operator.
             tag: Tag of all messages. No other plan in flight between these ranks may use it.
             copy_from: Array to copy into `buffer` at the start of each run, for an out-of-place result.
-            inbox: Scratch buffer from `boxes_for`, to share it between bindings that never run concurrently.
+            inbox: Scratch buffer from `allocate_scratch`, to share it between bindings that never run concurrently.
             accelerator: Device that holds the arrays, or None for host memory.
             peers: Ranks whose memory the program accesses directly, if any.
 
@@ -136,14 +138,14 @@ class BoundProgram(Bound):
         self.transport, self._peers = transport, peers
         self.requests: list[Request] = []
         self._barriers = 0
-        self.inbox = boxes_for(program, buffer.dtype, accelerator) if inbox is None else inbox
+        self.inbox = allocate_scratch(program, buffer.dtype, accelerator) if inbox is None else inbox
         self._memory = Memory(buffer, source, self.inbox)
-        copy = Call(Act.DO)
+        copy = Call(ExecutorAction.DO)
         if copy_from is not None:
-            copy = Call(Act.DO, sources=(copy_from.reshape(-1),), targets=(buffer.reshape(-1),))
+            copy = Call(ExecutorAction.DO, sources=(copy_from.reshape(-1),), targets=(buffer.reshape(-1),))
         calls = [self._call(op) for op in program.operations]
         self.requests = [call.request for call in calls if call.request]
-        sent = sum(operation.count for operation in program.operations if operation.kind is Kind.SEND)
+        sent = sum(operation.count for operation in program.operations if operation.kind is OpKind.SEND)
         self.payload = transport.payload if isinstance(transport, CodedTransport) else sent * self.dtype.itemsize
         if accelerator is None:
             self._calls = [copy] * bool(copy.sources) + fused(self._ordered(calls))
@@ -158,23 +160,23 @@ class BoundProgram(Bound):
     def _call(self, operation: Operation) -> Call:
         """Convert an operation to a call. For a message or a barrier, return the call that starts it."""
         kind = operation.kind
-        if kind is Kind.BARRIER:
-            return Call(Act.START, operation, self._barrier())
-        mine = self._view(Place(operation.owner, operation.start), operation.count)
-        if kind in (Kind.SEND, Kind.RECV):
+        if kind is OpKind.BARRIER:
+            return Call(ExecutorAction.START, operation, self._barrier())
+        mine = self._view(Location(operation.owner, operation.start), operation.count)
+        if kind in (OpKind.SEND, OpKind.RECV):
             transport: Transport = self.transport
             if isinstance(transport, CodedTransport):  # the codec needs the elements' offset in the buffer
                 into_buffer = operation.start < self.program.chunk_map.count
                 transport = transport.at(self.program.chunk_map.start(operation.row), into_buffer)
-            move = transport.send if kind is Kind.SEND else transport.receive
-            return Call(Act.START, operation, move(mine, operation.peer, self.tag))
+            move = transport.send if kind is OpKind.SEND else transport.receive
+            return Call(ExecutorAction.START, operation, move(mine, operation.peer, self.tag))
         if isinstance(self.transport, CodedTransport):
             self.transport.changes(operation.start, operation.stop)
-        if kind is Kind.DIVIDE:
-            return Call(Act.DO, operation, sources=(mine,), targets=(mine,), divisor=operation.divisor)
+        if kind is OpKind.DIVIDE:
+            return Call(ExecutorAction.DO, operation, sources=(mine,), targets=(mine,), divisor=operation.divisor)
         sources = tuple(self._view(place, operation.count) for place in operation.operands)
-        op = self.op if kind is Kind.REDUCE else ""
-        return Call(Act.DO, operation, op=op, sources=sources, targets=(mine,), divisor=operation.divisor)
+        op = self.op if kind is OpKind.REDUCE else ""
+        return Call(ExecutorAction.DO, operation, op=op, sources=sources, targets=(mine,), divisor=operation.divisor)
 
     def _barrier(self) -> Request:
         if self._peers is None:
@@ -182,14 +184,16 @@ class BoundProgram(Bound):
         self._barriers += 1
         return self._peers.barrier(READY if self._barriers == 1 else WRITTEN)
 
-    def _view(self, place: Place, count: int) -> NDArray:
+    def _view(self, place: Location, count: int) -> NDArray:
         memory = self._memory if place.rank == HERE else self._peers.memories[place.rank]  # type: ignore[union-attr]
         return memory.view(place.start, count)
 
     def _ordered(self, calls: Sequence[Call]) -> list[Call]:
         """Order the calls and insert the waits, so that the rank never blocks earlier than necessary."""
         order = in_order(self.program.operations)
-        return [replace(calls[number], act=act) if act is Act.WAIT else calls[number] for act, number in order]
+        return [
+            replace(calls[number], act=act) if act is ExecutorAction.WAIT else calls[number] for act, number in order
+        ]
 
     def insert(self, step: int, function: Callable[[], object]) -> None:
         """Insert a call to `function` before the first operation of `step` or later, for fault injection.
@@ -198,7 +202,7 @@ class BoundProgram(Bound):
         """
         late = (call.operation is not None and call.operation.step >= step for call in self._calls)
         place = next((number for number, is_late in enumerate(late) if is_late), len(self._calls))
-        self._calls = [*self._calls[:place], Call(Act.DO, function=function), *self._calls[place:]]
+        self._calls = [*self._calls[:place], Call(ExecutorAction.DO, function=function), *self._calls[place:]]
         self._runner = PythonRunner(self._calls)
 
     def _begin(self) -> None:
@@ -233,8 +237,8 @@ class BoundProgram(Bound):
         if call is None or op is None:
             return f"{where} is between two runs"
         step = f"step {op.step} of {len(schedule.steps)}"
-        if op.kind is Kind.BARRIER:
+        if op.kind is OpKind.BARRIER:
             return f"{where}, {step}: waits for {call.request.waits_for()}"  # type: ignore[union-attr]
-        direction = "to" if op.kind is Kind.SEND or op.start >= self.program.outbox_start else "from"
+        direction = "to" if op.kind is OpKind.SEND or op.start >= self.program.outbox_start else "from"
         nbytes = op.count * self.dtype.itemsize
         return f"{where}, {step}: {op.kind.value} {nbytes} bytes {direction} rank {op.peer}"

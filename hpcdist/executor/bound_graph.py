@@ -17,8 +17,8 @@ from hpcdist.executor.calls import Call
 from hpcdist.executor.lifecycle import Bound
 from hpcdist.executor.python import PythonRunner, RecordingRunner
 from hpcdist.graph.lower import GraphProgram
-from hpcdist.schedule.order import Act, in_order
-from hpcdist.schedule.program import Kind, Memory, Operation
+from hpcdist.schedule.order import ExecutorAction, in_order
+from hpcdist.schedule.program import Memory, Operation, OpKind
 from hpcdist.simulate.timeline import Event, event_of
 from hpcdist.transport import Request
 from hpcdist.transport.keyed import CountedRequest, Key, KeyedReceive, KeyedTransport
@@ -67,8 +67,8 @@ class BoundGraph(Bound):
         self._memory = Memory(*_slots(program, arrays or {}))
         self.arrays = {key: self._memory.array(argument) for key, argument in program.arrays.items()}
         self.requests: list[Request] = []
-        messages = [op for op in program.operations if op.kind in (Kind.SEND, Kind.RECV)]
-        keys = [(epoch, 0, *op.key, transport.rank if op.kind is Kind.SEND else op.peer) for op in messages]
+        messages = [op for op in program.operations if op.kind in (OpKind.SEND, OpKind.RECV)]
+        keys = [(epoch, 0, *op.key, transport.rank if op.kind is OpKind.SEND else op.peer) for op in messages]
         self._keys = np.array(keys, np.int64).reshape(len(messages), len(Key._fields))
         free = iter(self._keys)
         self._as_caller = copy_context().run
@@ -76,9 +76,11 @@ class BoundGraph(Bound):
         self.computing = False
         calls = [self._call(op, free) for op in program.operations]
         ordered = ((act, calls[number]) for act, number in in_order(program.operations))
-        self._calls = [_wait_call(call) if act is Act.WAIT and call.request else call for act, call in ordered]
+        self._calls = [
+            _wait_call(call) if act is ExecutorAction.WAIT and call.request else call for act, call in ordered
+        ]
         if turn:
-            waits = Call(Act.WAIT, request=_Turn(turn), function=partial(wait_until, turn))
+            waits = Call(ExecutorAction.WAIT, request=_Turn(turn), function=partial(wait_until, turn))
             self._calls = [each for call in self._calls for each in ([waits, call] if _computes(call) else [call])]
         self._runner = PythonRunner(self._calls)
         super().__init__()
@@ -87,18 +89,20 @@ class BoundGraph(Bound):
         """Convert an operation to a call. For a message, return the call that starts it."""
         if op.task:
             function = partial(op.task.function, *map(self._memory.array, (*op.task.reads, *op.task.fills)))
-            return Call(Act.DO, op, function=partial(self._compute, function))
+            return Call(ExecutorAction.DO, op, function=partial(self._compute, function))
         mine = self._memory.view(op.start, op.count)
-        if op.kind is Kind.WAIT_COUNT:
-            return Call(Act.DO, op, function=partial(self._check, op, mine))
+        if op.kind is OpKind.WAIT_COUNT:
+            return Call(ExecutorAction.DO, op, function=partial(self._check, op, mine))
         if op.kind.waits:
             request = self._message(op, mine, next(keys))
             self.requests.append(request)
-            return Call(Act.START, op, request)
+            return Call(ExecutorAction.START, op, request)
         sources = tuple(self._memory.view(place.start, op.count) for place in op.operands)
-        if op.kind is Kind.COPY and address_of(sources[0]) == address_of(mine):
-            return Call(Act.DO, op, function=_nothing)  # the source and the target are the same array
-        return Call(Act.DO, op, op="sum" if op.kind is Kind.REDUCE else "", sources=sources, targets=(mine,))
+        if op.kind is OpKind.COPY and address_of(sources[0]) == address_of(mine):
+            return Call(ExecutorAction.DO, op, function=_nothing)  # the source and the target are the same array
+        return Call(
+            ExecutorAction.DO, op, op="sum" if op.kind is OpKind.REDUCE else "", sources=sources, targets=(mine,)
+        )
 
     def _compute(self, function: Callable[[], object]) -> None:
         """Call a user function in the caller's context, so that the caller's NumPy error settings apply."""
@@ -112,7 +116,7 @@ class BoundGraph(Bound):
         transport, tag = self._transport, self._tag  # requests must not keep `self` alive
 
         def bound(part: NDArray) -> Request:
-            if op.kind is Kind.SEND:
+            if op.kind is OpKind.SEND:
                 return transport.send_keyed(key, part, op.peer, tag)
             return KeyedReceive(transport, key, part, op.peer, tag)
 
@@ -172,8 +176,8 @@ class BoundGraph(Bound):
         call = next((call for call in calls if call.operation), None)
         if call is None or call.operation is None:
             return f"{where} is between two runs"
-        doing = "waits for" if calls[0].act is Act.WAIT else "is at"
-        done = (call.operation for call in reversed(self._calls[:position]) if call.act is not Act.START)
+        doing = "waits for" if calls[0].act is ExecutorAction.WAIT else "is at"
+        done = (call.operation for call in reversed(self._calls[:position]) if call.act is not ExecutorAction.START)
         last = [event_of(program, op).name for op in islice(filter(None, done), 3)]
         return f"{where} {doing} {event_of(program, call.operation).name}; before that: {', '.join(last) or 'nothing'}"
 
@@ -199,7 +203,7 @@ class _Turn:
 def _wait_call(start: Call) -> Call:
     """Return the call that waits for the message started by the call `start`."""
     assert start.request
-    return replace(start, act=Act.WAIT, function=partial(wait_until, start.request.test))
+    return replace(start, act=ExecutorAction.WAIT, function=partial(wait_until, start.request.test))
 
 
 def _slots(program: GraphProgram, given: Mapping[tuple[str, int], NDArray]) -> Iterator[NDArray]:

@@ -9,8 +9,8 @@ from typing import Protocol
 from numpy.typing import NDArray
 
 from hpcdist.device.buffers import address_of
-from hpcdist.schedule.order import Act
-from hpcdist.schedule.program import HERE, Kind, Operation
+from hpcdist.schedule.order import ExecutorAction
+from hpcdist.schedule.program import HERE, Operation, OpKind
 from hpcdist.transport import Request
 
 
@@ -29,7 +29,7 @@ class Call:
         function: A function to call instead of the action that the other fields describe.
     """
 
-    act: Act
+    act: ExecutorAction
     operation: Operation | None = None
     request: Request | None = None
     op: str = ""
@@ -70,7 +70,7 @@ def _can_fuse(last: Call, call: Call) -> bool:
     made, next_ = last.operation, call.operation
     if made is None or next_ is None or not any(place.rank != HERE for place in made.operands) or not last.op:
         return False
-    return next_.kind is Kind.COPY and _same(last.targets[0], call.sources[0])
+    return next_.kind is OpKind.COPY and _same(last.targets[0], call.sources[0])
 
 
 def _same(one: NDArray, other: NDArray) -> bool:

@@ -16,7 +16,7 @@ from hpcdist.executor.calls import Call
 from hpcdist.kernels.in_order import Reduction
 from hpcdist.kernels.loops import loop
 from hpcdist.kernels.machine_code import code_of
-from hpcdist.schedule.order import Act
+from hpcdist.schedule.order import ExecutorAction
 from hpcdist.transport import Library, Native, TransferError
 from hpcdist.transport.barrier import FlagBarrier
 
@@ -102,8 +102,8 @@ class CompiledRunner:
             found = ", ".join(f"{array.dtype}[{array.size}]" for array in call.arrays)
             raise ValueError(f"the arrays of {call.operation} must have the same size and dtype, got {found}")
         if isinstance(call.request, FlagBarrier):
-            words = [BARRIER_WAITS if call.act is Act.WAIT else BARRIER_STARTS, address_of(call.request.job)]
-        elif call.request and call.act is Act.WAIT:
+            words = [BARRIER_WAITS if call.act is ExecutorAction.WAIT else BARRIER_STARTS, address_of(call.request.job)]
+        elif call.request and call.act is ExecutorAction.WAIT:
             words = [WAITS, _native(call).address, _native(call).due]
         elif call.request:
             native = _native(call)

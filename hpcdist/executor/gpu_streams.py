@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from hpcdist.device.accelerator import Accelerator, DeviceArray, Event, Stream, idle
-from hpcdist.schedule.program import Kind, Operation, Program
+from hpcdist.schedule.program import Operation, OpKind, Program
 from hpcdist.transport import Request
 
 if TYPE_CHECKING:
@@ -101,7 +101,7 @@ class _Streams(NamedTuple):
         operation = call.operation
         if operation is None:
             raise TypeError("a dataflow node requires a call with an operation, got None")
-        key = (operation.step, operation.kind is Kind.SEND, number)
+        key = (operation.step, operation.kind is OpKind.SEND, number)
         if call.request:
             return _Message(key, operation, call.request)
         (target,) = call.targets
@@ -249,7 +249,7 @@ def _dependencies(operation: Operation, program: Program) -> Iterator[int]:
     for number in operation.after:
         yield number + 1
     after_work = any(not program.operations[number].kind.waits for number in operation.after)
-    private = operation.kind is Kind.RECV and operation.start >= program.inbox_start
+    private = operation.kind is OpKind.RECV and operation.start >= program.inbox_start
     if not after_work and not private:
         yield 0
 

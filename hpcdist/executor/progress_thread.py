@@ -104,7 +104,7 @@ PROGRESS = ProgressThread()
 
 
 @contextmanager
-def let_messages_travel(when: Callable[[], bool] = lambda: True) -> Iterator[None]:
+def background_progress(when: Callable[[], bool] = lambda: True) -> Iterator[None]:
     """Drive MPI progress from the progress thread for the duration of the block.
 
     The thread calls MPI only while `when()` is true. Has no effect without MPI_THREAD_MULTIPLE.
@@ -128,7 +128,7 @@ def let_messages_travel(when: Callable[[], bool] = lambda: True) -> Iterator[Non
             pending.over = True
 
 
-def chosen(progress: str, topology: Sequence[int]) -> str:
+def resolve_progress_mode(progress: str, topology: Sequence[int]) -> str:
     """Resolve a progress mode to `CALLS` or `THREAD`.
 
     "auto" selects the thread if the ranks span several nodes, where polling is cheap, and MPI supports threads.
@@ -186,8 +186,8 @@ class BackgroundRun:
         self._pending: PendingRun | None = None  # the current run, while it is attached to the progress thread
 
     def start(self, progress: str) -> None:
-        """Start a run, and hand it to the progress thread if `progress` selects the thread; see `chosen`."""
-        mode = chosen(progress, self._topology)
+        """Start a run, and hand it to the progress thread if `progress` selects it; see `resolve_progress_mode`."""
+        mode = resolve_progress_mode(progress, self._topology)
         if mode == THREAD:
             PROGRESS.begin()
         if self._pending:

@@ -16,7 +16,7 @@ import numpy as np
 
 from hpcdist.executor.calls import Call
 from hpcdist.kernels import reduce as kernels
-from hpcdist.schedule.order import Act
+from hpcdist.schedule.order import ExecutorAction
 from hpcdist.schedule.program import Operation
 
 
@@ -57,7 +57,7 @@ class PythonRunner:
     def _try_rest(self) -> bool:
         for index in range(len(self._calls) - length_hint(self._rest), len(self._calls)):
             call = self._calls[index]
-            if call.act is not Act.WAIT:
+            if call.act is not ExecutorAction.WAIT:
                 self._functions[index]()
             elif call.request and not call.request.test():
                 return False
@@ -71,7 +71,7 @@ def _function(call: Call) -> Callable[[], object]:
     if call.function:
         return call.function
     if call.request:
-        return call.request.start if call.act is Act.START else call.request.wait
+        return call.request.start if call.act is ExecutorAction.START else call.request.wait
     if not call.is_plain:
         return partial(kernels.combine_in_order, call.op, call.sources, call.targets, call.divisor)
     if call.op:
@@ -101,7 +101,7 @@ class RecordingRunner(PythonRunner):
         started: dict[int, float] = {}
         for call, (before, after) in zip(self._calls, pairwise(self._times), strict=True):
             start, end = ((time - self._times[0]) / 1e9 for time in (before, after))
-            if call.act is Act.START:
+            if call.act is ExecutorAction.START:
                 started[id(call.operation)] = start
             elif call.operation:
                 yield call.operation, started.get(id(call.operation), start), end

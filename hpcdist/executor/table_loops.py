@@ -37,7 +37,7 @@ from hpcdist.executor.compiled import (
 )
 from hpcdist.kernels.copy_loops import copy
 from hpcdist.kernels.native import call, inner, words_at
-from hpcdist.transport.barrier_flags import MANY_LOOKS
+from hpcdist.transport.barrier_flags import MAX_POLLS
 from hpcdist.transport.barrier_loops import all_there, job_at, raise_flag
 
 PATIENCE = 50_000_000  # ns of waiting before returning to Python, so that it can handle signals
@@ -106,7 +106,7 @@ def advance(table: int, block: int) -> int:
         elif row[0] == BARRIER_STARTS:
             raise_flag(job_at(row[1]))
         elif row[0] == BARRIER_WAITS:
-            code = DONE if all_there(job_at(row[1]), MANY_LOOKS if block else 1) else PENDING
+            code = DONE if all_there(job_at(row[1]), MAX_POLLS if block else 1) else PENDING
         else:
             call(row[8], (address + 8 * 2, address + 8 * 1, address + 8 * 5, row[9]))
         if code != 0:

@@ -14,13 +14,13 @@ from contextlib import suppress
 from typing import Any
 
 from hpcdist.faults.quorum import Quorum, Rules
-from hpcdist.faults.quorum_server import AbortRound, Dead, Heartbeat, QuorumServer
+from hpcdist.faults.quorum_server import AbortRound, DeathNotice, Heartbeat, QuorumServer
 from hpcdist.faults.raft.messages import Message
 from hpcdist.mpi import supervisor
 from hpcdist.util.interfaces import addresses
 
 Address = tuple[str, int]
-LARGEST = 1 << 16  # maximum datagram size in bytes
+MAX_DATAGRAM_BYTES = 1 << 16  # maximum datagram size in bytes
 SIGNATURE = 32  # bytes of the HMAC that precedes each message
 
 
@@ -139,10 +139,10 @@ class Membership:
         self._register_death_notice()
 
     def _register_death_notice(self) -> None:
-        """Give this rank's supervisor process a `Dead` message to send to the quorum servers if the rank is killed."""
+        """Give this rank's supervisor a `DeathNotice` to send to the quorum servers if the rank is killed."""
         if supervisor.is_supervised():
             addresses = [address for keeper in self._keepers for address in self._addresses[keeper]]
-            supervisor.leave(self._packed(Dead(self.rank)), addresses)
+            supervisor.leave(self._packed(DeathNotice(self.rank)), addresses)
 
     def _send_heartbeat(self) -> None:
         for keeper in self._keepers:
@@ -151,14 +151,14 @@ class Membership:
     def _received(self) -> Any:
         """Return the next authenticated message and record its sender's address, or None after a short timeout."""
         try:
-            packed, address = self._socket.recvfrom(LARGEST)
+            packed, address = self._socket.recvfrom(MAX_DATAGRAM_BYTES)
         except (TimeoutError, ConnectionError):  # no datagram arrived, or an earlier send hit a dead peer
             return None
         signature, body = packed[:SIGNATURE], packed[SIGNATURE:]
         if not hmac.compare_digest(signature, hmac.digest(self._secret, body, "sha256")):
             return None
         src, since, message = pickle.loads(body)
-        if not isinstance(message, Dead):  # `Dead` is sent from the supervisor's address, not the rank's
+        if not isinstance(message, DeathNotice):  # `DeathNotice` is sent from the supervisor's address, not the rank's
             self._addresses[src] = [address]
         return None if isinstance(message, Message) and since != self._since else message
 

@@ -23,34 +23,34 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist.collectives.decide import decide
-from hpcdist.collectives.facts import OUTLIVED, Facts
+from hpcdist.collectives.facts import FAULT_TOLERANT_JOB, Facts
 from hpcdist.collectives.plan import Collective, Plan
 from hpcdist.collectives.signature import problem_of, signature_of
 from hpcdist.errors import ArgumentError
 from hpcdist.faults.membership import join
 from hpcdist.faults.quorum import Quorum, Rules
-from hpcdist.faults.retry import Group
+from hpcdist.faults.retry import FaultTolerantGroup
 from hpcdist.mpi.collective_errors import on_root
 from hpcdist.mpi.failures import survives
 from hpcdist.mpi.world import numbered
 from hpcdist.transport import Request
 from hpcdist.transport.mpi import MpiTransport, transport_of
-from hpcdist.tuning.auto import loaded
+from hpcdist.tuning.auto import load_selection
 from hpcdist.util import watchdog
 from hpcdist.util.backoff import wait_until
 
 logger = logging.getLogger(__name__)
 
 RULES = Rules(join=float("inf"), closed=True)
-BOUND = 4096  # maximum number of plans bound between two failures
-LOOK = 0.01  # polling interval in seconds
+MAX_PLANS_PER_EPOCH = 4096  # maximum number of plans bound between two failures
+POLL_INTERVAL = 0.01  # polling interval in seconds
 
 
-class Lost(Exception):
+class RoundAbortedError(Exception):
     """Raised inside a wait when a peer has died or has abandoned the current attempt."""
 
 
-class QuorumGroup(Group):
+class QuorumGroup(FaultTolerantGroup):
     """The implementation of `Resilient` for MPI libraries without ULFM.
 
     At least two ranks must survive. With five or more ranks, two may fail at the same time; with fewer, only one.
@@ -66,7 +66,7 @@ class QuorumGroup(Group):
     def __init__(self, comm: MPI.Intracomm, rules: Rules = RULES) -> None:
         self._comm, self._me, self.ranks = comm.Dup(), comm.rank, list(range(comm.size))
         self._all = transport_of(self._comm)
-        self._table = on_root(self._comm, lambda: loaded(None))
+        self._table = on_root(self._comm, lambda: load_selection(None))
         self._timeout = 2 * rules.healthy
         self._membership = join(self._comm, rules, keepers=5 if comm.size >= 5 else 3)
         self._quorum = Quorum(ranks=tuple(self.ranks))
@@ -95,24 +95,28 @@ class QuorumGroup(Group):
         """Return whether a rank failure caused `error`. For an MPI error, wait a limited time for an abort notice."""
         deadline = time.monotonic() + self._timeout
         while isinstance(error, MPI.Exception) and not self._membership.hopeless and time.monotonic() < deadline:
-            time.sleep(LOOK)
-        return isinstance(error, Lost) or self._membership.hopeless
+            time.sleep(POLL_INTERVAL)
+        return isinstance(error, RoundAbortedError) or self._membership.hopeless
 
     def bind(self, buffer: NDArray, op: str, algorithm: str) -> _IsolatedAllReduce:
         """Plan an in-place all-reduce over the surviving ranks. This call does not communicate."""
         self._bound += 1
-        transport = _SubsetTransport(self._all, self.ranks, self._losses * BOUND + self._bound, self._check_aborted)
+        transport = _SubsetTransport(
+            self._all, self.ranks, self._losses * MAX_PLANS_PER_EPOCH + self._bound, self._check_aborted
+        )
         memory = np.empty_like(buffer)
         signature = signature_of("allreduce", memory, op, algorithm)
         if problem := problem_of(signature, transport, memory, None):
             raise ArgumentError(problem)
-        facts = Facts(signature, transport.topology, transport.topology, None, False, OUTLIVED, OUTLIVED)
+        facts = Facts(
+            signature, transport.topology, transport.topology, None, False, FAULT_TOLERANT_JOB, FAULT_TOLERANT_JOB
+        )
         return _IsolatedAllReduce(Plan(Collective(transport, decide(facts, self._table)), memory, None), memory, buffer)
 
     def _check_aborted(self) -> None:
-        """Raise `Lost` if the current round was aborted. Polled during every wait."""
+        """Raise `RoundAbortedError` if the current round was aborted. Polled during every wait."""
         if self._membership.hopeless:
-            raise Lost
+            raise RoundAbortedError
 
     def _leave(self) -> None:
         """At exit, wait for the other ranks to finish, then skip MPI_Finalize if it would wait for dead ranks."""
@@ -175,5 +179,5 @@ class _AbortableRequest:
         self.start, self.test, self.free, self._check_aborted = request.start, request.test, request.free, look
 
     def wait(self) -> None:
-        """Block until the request completes; raise `Lost` if the round is aborted."""
+        """Block until the request completes; raise `RoundAbortedError` if the round is aborted."""
         wait_until(lambda: self.test() or self._check_aborted())

@@ -14,7 +14,7 @@ from hpcdist.faults.quorum import Quorum, Rules, decide
 from hpcdist.faults.raft.core import Group, Role, State, appointed, step
 from hpcdist.faults.raft.messages import Compact, Event, Message, Propose, Tick
 
-MOST = 100  # log length above which the log is compacted
+MAX_LOG_ENTRIES = 100  # log length above which the log is compacted
 BATCH = 8  # entries per message; must fit in a datagram even if each entry lists thousands of ranks
 
 
@@ -32,7 +32,7 @@ class Heartbeat(NamedTuple):
     agrees: bool = True
 
 
-class Dead(NamedTuple):
+class DeathNotice(NamedTuple):
     """A notice that a rank was killed, which saves the quorum servers from waiting for the heartbeat timeout."""
 
     rank: int
@@ -83,12 +83,12 @@ class QuorumServer:
         self._warned = -1.0  # time of the last AbortRound
         self._applied = 0
 
-    def hear(self, now: float, message: Message | Heartbeat | Dead | None = None) -> list[tuple[int, Any]]:
+    def hear(self, now: float, message: Message | Heartbeat | DeathNotice | None = None) -> list[tuple[int, Any]]:
         """Advance the clock and process one message, if given.
 
         Args:
             now: Current time on this rank's clock, in seconds.
-            message: A Raft message from another server, or a `Heartbeat` or `Dead` message for any rank.
+            message: A Raft message from another server, or a `Heartbeat` or `DeathNotice` message for any rank.
 
         Returns:
             The (destination rank, message) pairs to send: Raft messages, `Quorum` and `AbortRound`.
@@ -96,7 +96,7 @@ class QuorumServer:
         sent = self._step(Tick(now))
         if isinstance(message, Message):
             sent += self._step(message)
-        elif isinstance(message, Dead):
+        elif isinstance(message, DeathNotice):
             self._heard[message.rank] = float("-inf")
         elif message:
             self._heard[message.rank] = now
@@ -149,6 +149,6 @@ class QuorumServer:
                 self._warned = -1.0
                 announcements += [(rank, self.last) for rank in self.last.ranks]
         self._applied = self.raft.commit
-        if len(log.entries) > MOST:
+        if len(log.entries) > MAX_LOG_ENTRIES:
             self.raft, _ = step(self.raft, Compact(self._applied, self.last))
         return announcements

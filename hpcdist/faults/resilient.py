@@ -17,12 +17,12 @@ from numpy.typing import NDArray
 from hpcdist.collectives import calls
 from hpcdist.errors import ArgumentError
 from hpcdist.faults.quorum_group import QuorumGroup
-from hpcdist.faults.retry import Group
+from hpcdist.faults.retry import FaultTolerantGroup
 from hpcdist.mpi.failures import has_lost, is_failure, revoke, survives
 from hpcdist.mpi.supervisor import is_supervised
 
 
-class Resilient(Group):
+class Resilient(FaultTolerantGroup):
     """A group of ranks whose all-reduces continue on the surviving ranks after a rank fails.
 
     The constructor is collective over `comm`, and the methods are collective over the surviving ranks. Start the job

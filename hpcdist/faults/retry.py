@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from hpcdist.compat.deprecation import Renamed
 
 
-class Sum(Protocol):
+class BoundAllReduce(Protocol):
     """An all-reduce that is bound to its buffer."""
 
     def __call__(self) -> object:
@@ -27,7 +27,7 @@ class Sum(Protocol):
         """Release the resources of the all-reduce."""
 
 
-class Group(ABC):
+class FaultTolerantGroup(ABC):
     """Base class for groups of ranks that tolerate rank failures. Methods are collective over the surviving ranks.
 
     Attributes:
@@ -68,7 +68,7 @@ class Group(ABC):
         """Return whether a rank failure caused `error`."""
 
     @abstractmethod
-    def bind(self, buffer: NDArray, op: str, algorithm: str) -> Sum:
+    def bind(self, buffer: NDArray, op: str, algorithm: str) -> BoundAllReduce:
         """Plan an in-place all-reduce over the surviving ranks, without retry."""
 
     def run_with_retry(self, attempt: Callable[[], object], again: Callable[[], object] = lambda: None) -> None:
@@ -107,8 +107,8 @@ class ResilientPlan:
         bound: The underlying all-reduce over the current ranks; None before the first run.
     """
 
-    def __init__(self, group: Group, buffer: NDArray, op: str = "sum", algorithm: str = "auto") -> None:
-        self.bound: Sum | None = None
+    def __init__(self, group: FaultTolerantGroup, buffer: NDArray, op: str = "sum", algorithm: str = "auto") -> None:
+        self.bound: BoundAllReduce | None = None
         self._group, self._buffer, self._how = group, buffer, (op, algorithm)
         self._input = np.empty_like(buffer)
         self._ranks: list[int] = []  # the `ranks` list for which `bound` was created

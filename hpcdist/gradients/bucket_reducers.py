@@ -1,7 +1,7 @@
 """Per-bucket gradient reducers, uncompressed and compressed.
 
 A bucket reducer has the non-blocking interface of a plan. It runs one or more all-reduces with local work between them.
-Subclasses write that sequence as the generator `Sum.steps`, which follows the pseudocode of the method's paper.
+Subclasses write that sequence as the generator `BucketReducer.steps`, following the pseudocode in the method's paper.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ Planned = Callable[..., Plan]  # plans an all-reduce of an array, optionally wit
 
 
 @dataclass(frozen=True)
-class Task:
+class BucketTask:
     """The inputs from which a bucket reducer is built.
 
     Attributes:
@@ -45,7 +45,7 @@ class Task:
         return [self.values[each.start - first : each.stop - first].reshape(each.shape) for each in self.layers]
 
 
-class Sum:
+class BucketReducer:
     """Reduce one bucket with a single all-reduce. Also the base class of the compressed reducers.
 
     Attributes:
@@ -60,7 +60,7 @@ class Sum:
     plain = 0
     norms: Floats | None = None
 
-    def __init__(self, task: Task, plan: Plan) -> None:
+    def __init__(self, task: BucketTask, plan: Plan) -> None:
         self.task, self.values, self.plan = task, task.values, plan
         self._steps: Iterator[Plan] = iter(())
         self._current: Plan | None = None  # the all-reduce in progress
@@ -162,15 +162,15 @@ class Sum:
             kept[...] = before
 
 
-def whole(task: Task) -> Sum:
+def uncompressed_reducer(task: BucketTask) -> BucketReducer:
     """Create a bucket reducer without compression."""
-    return Sum(task, task.plan(task.values))
+    return BucketReducer(task, task.plan(task.values))
 
 
-class Coded(Sum):
+class CodecReducer(BucketReducer):
     """A bucket reducer that applies a codec at every hop, with error feedback if the codec uses it."""
 
-    def __init__(self, task: Task, codec: str) -> None:
+    def __init__(self, task: BucketTask, codec: str) -> None:
         super().__init__(task, task.plan(task.values, codec=codec))
 
     @property
@@ -179,7 +179,7 @@ class Coded(Sum):
         return {"lost": self.plan.coded.kept} if self.plan.coded else {}
 
 
-class DeepCompression(Coded):
+class DeepCompression(CodecReducer):
     """Deep Gradient Compression: send the largest entries of each rank's velocity and accumulate the rest.
 
     Y. Lin et al., "Deep Gradient Compression", ICLR 2018. Momentum is applied here instead of in the optimizer, which
@@ -196,7 +196,7 @@ class DeepCompression(Coded):
     corrects = True
     WARMUP = (0.25, 0.0625, 0.015625, 0.004)  # fraction sent in each quarter of the warm-up
 
-    def __init__(self, task: Task, part: float, warmup: int = 0, clip: float = 0.0) -> None:
+    def __init__(self, task: BucketTask, part: float, warmup: int = 0, clip: float = 0.0) -> None:
         super().__init__(task, f"topk:{part}")
         self.part, self._current_part, self._warmup, self._clip = part, part, warmup, clip
         self.velocity, self.momentum = np.zeros_like(task.values), 0.0
@@ -242,7 +242,7 @@ class DeepCompression(Coded):
         return {**super().apart, "velocity": self.velocity}
 
 
-class Majority(Sum):
+class MajorityVote(BucketReducer):
     """signSGD with majority vote: each element becomes the majority sign times a per-layer magnitude.
 
     J. Bernstein et al., "signSGD with Majority Vote", ICLR 2019. The magnitude lets any optimizer keep its usual
@@ -250,7 +250,7 @@ class Majority(Sum):
     gradients as independent noise.
     """
 
-    def __init__(self, task: Task) -> None:
+    def __init__(self, task: BucketTask) -> None:
         self._layers = task.views()
         self._magnitudes = np.zeros(len(self._layers), np.float32)
         super().__init__(task, task.plan(task.values, codec=f"votes:{task.comm.size}"))

@@ -11,10 +11,10 @@ from itertools import accumulate, pairwise
 import numpy as np
 
 from hpcdist.collectives.plan import Plan
-from hpcdist.gradients.bucket_reducers import Floats, Sum, Task
+from hpcdist.gradients.bucket_reducers import BucketReducer, BucketTask, Floats
 
 
-class LowRank(Sum):
+class LowRank(BucketReducer):
     """A PowerSGD bucket reducer, which runs one warm-started power iteration per step, with error feedback.
 
     A layer is sent uncompressed unless its factors are less than half its size.
@@ -24,7 +24,7 @@ class LowRank(Sum):
         rank: Rank of the low-rank approximation.
     """
 
-    def __init__(self, task: Task, rank: int) -> None:
+    def __init__(self, task: BucketTask, rank: int) -> None:
         self.lost = np.zeros_like(task.values)
         self._matrices: dict[str, tuple[Floats, Floats]] = {}  # by layer name: (gradient, residual)
         self._whole: list[Floats] = []

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 from hpcdist.codecs import CODECS, codec_of
 
 if TYPE_CHECKING:
-    from hpcdist.gradients.bucket_reducers import Sum, Task
+    from hpcdist.gradients.bucket_reducers import BucketReducer, BucketTask
 
 DEEP, MAJORITY, LOW_RANK = "dgc", "signsgd", "powersgd"
 METHODS = (*(name for name in CODECS if name != "votes"), DEEP, MAJORITY, LOW_RANK)
 PART, RANK = "0.001", "2"  # default arguments of dgc and powersgd
-SIDE = 256  # side length of the typical weight matrix that `share_of` assumes
+SIDE = 256  # side length of the typical weight matrix that `compression_ratio` assumes
 
 
 def check(name: str) -> None:
@@ -33,7 +33,7 @@ def check(name: str) -> None:
         codec_of(f"topk:{given or PART}" if family == DEEP else name)
 
 
-def share_of(name: str, ranks: int) -> float:
+def compression_ratio(name: str, ranks: int) -> float:
     """Estimate the ratio of compressed to uncompressed size for a method.
 
     Args:
@@ -44,16 +44,16 @@ def share_of(name: str, ranks: int) -> float:
         return 1.0
     if name.startswith(LOW_RANK):
         return 2 * int(name.partition(":")[2] or RANK) / SIDE
-    return codec_of(hop(name, ranks)).nbytes(SIDE * SIDE) / (4 * SIDE * SIDE)
+    return codec_of(hop_codec(name, ranks)).nbytes(SIDE * SIDE) / (4 * SIDE * SIDE)
 
 
-def hop(name: str, ranks: int) -> str:
+def hop_codec(name: str, ranks: int) -> str:
     """Return the name of the codec in `hpcdist.codecs` that the method `name` applies to its messages."""
     family, _, given = name.partition(":")
     return {DEEP: f"topk:{given or PART}", MAJORITY: f"votes:{ranks}"}.get(family, name)
 
 
-def method_of(name: str, warmup: int = 0, clip: float = 0.0) -> Callable[[Task], Sum]:
+def method_of(name: str, warmup: int = 0, clip: float = 0.0) -> Callable[[BucketTask], BucketReducer]:
     """Return a factory that creates the reducer of one bucket, for the `method` argument of `Reducer`.
 
     Args:
@@ -67,17 +67,17 @@ def method_of(name: str, warmup: int = 0, clip: float = 0.0) -> Callable[[Task],
 
     family, _, given = name.partition(":")
     if not name:
-        return bucket_reducers.whole
+        return bucket_reducers.uncompressed_reducer
     if family == DEEP:
         return partial(bucket_reducers.DeepCompression, part=float(given or PART), warmup=warmup, clip=clip)
 
-    def late(task: Task) -> Sum:
+    def late(task: BucketTask) -> BucketReducer:
         if family == MAJORITY:
-            made: Sum = bucket_reducers.Majority(task)
+            made: BucketReducer = bucket_reducers.MajorityVote(task)
         elif family == LOW_RANK:
             made = low_rank.LowRank(task, int(given or RANK))
         else:
-            made = bucket_reducers.Coded(task, name)
+            made = bucket_reducers.CodecReducer(task, name)
         made.plain = 2 * warmup
         return made
 

@@ -24,14 +24,14 @@ from numpy.typing import NDArray
 from hpcdist.collectives import calls
 from hpcdist.collectives.plan import Plan
 from hpcdist.executor.progress_thread import AUTO, BackgroundRun
-from hpcdist.gradients.bucket_reducers import Sum, Task, whole
+from hpcdist.gradients.bucket_reducers import BucketReducer, BucketTask, uncompressed_reducer
 from hpcdist.gradients.buckets import Bucket
 from hpcdist.optim.layers import Layer
 from hpcdist.util import watchdog
 from hpcdist.util.backoff import wait_until
 
 Watch = Callable[[Plan, bool], object]  # called with a plan and True on completion, or False at its start
-FAILED = 0.05  # interval in seconds at which a waiter checks whether the progress thread has failed
+FAILURE_CHECK_INTERVAL = 0.05  # interval in seconds at which a waiter checks whether the progress thread has failed
 
 
 class Reducer:
@@ -63,7 +63,7 @@ class Reducer:
         parameters: NDArray | None = None,
         watch: Watch | None = None,
         comms: Sequence[MPI.Intracomm] = (),
-        method: Callable[[Task], Sum] = whole,
+        method: Callable[[BucketTask], BucketReducer] = uncompressed_reducer,
     ) -> None:
         self.comm, self.gradient, self.buckets = comm, gradient, buckets
         self.split = parameters is not None
@@ -71,7 +71,7 @@ class Reducer:
         call = "reduce_scatter" if self.split else "allreduce"
         parts = [slice(bucket.start, bucket.stop) for bucket in buckets]
         self.sums = [
-            method(Task(over, gradient[part], bucket.layers, partial(calls.plan, over, collective=call, **one)))
+            method(BucketTask(over, gradient[part], bucket.layers, partial(calls.plan, over, collective=call, **one)))
             for over, part, bucket, one in zip(comms or [comm] * len(buckets), parts, buckets, hows, strict=True)
         ]
         gathers: list[Plan] = []
@@ -85,7 +85,7 @@ class Reducer:
         self._bucket_of = {layer.name: number for number, bucket in enumerate(buckets) for layer in bucket.layers}
         self._missing: list[dict[str, Layer]] = []
         self._started = 0
-        self._in_flight: list[Sum] = []  # started, but not yet seen to complete
+        self._in_flight: list[BucketReducer] = []  # started, but not yet seen to complete
         self._warned: set[str] = set()
         self._expect()
 
@@ -171,14 +171,14 @@ class Reducer:
                 # sleep while the progress thread polls; polling here too would double the CPU use
                 with gathers.advanced:
                     while gathers.complete < place and sharing.in_background:
-                        gathers.advanced.wait(FAILED)
+                        gathers.advanced.wait(FAILURE_CHECK_INTERVAL)
                 wait_until(lambda: gathers.complete >= place or sharing.test())
 
     def settle(self) -> None:
         """Block until all parameter all-gathers have completed."""
         self._sharing.wait()
 
-    def _progress(self, sums: Sequence[Sum]) -> bool:
+    def _progress(self, sums: Sequence[BucketReducer]) -> bool:
         """Poll all of `sums`, since a peer may wait for any of them; return whether no bucket is still in flight."""
         for done in [each for each in sums if each.test()]:
             self._in_flight.remove(done)
@@ -198,7 +198,7 @@ def _unwatched(plan: Plan, ends: bool) -> None:
     """Do nothing; the default `watch` callback."""
 
 
-def _awaited(runs: Sequence[Sum | Plan]) -> str:
+def _awaited(runs: Sequence[BucketReducer | Plan]) -> str:
     """Describe what the first of `runs` is waiting for, for watchdog reports."""
     return next((each.describe() for each in runs), "nothing")
 

@@ -11,7 +11,7 @@ from mpi4py import MPI
 
 from hpcdist.gradients.break_even import Cost
 from hpcdist.gradients.buckets import buckets_of
-from hpcdist.gradients.methods import method_of, share_of
+from hpcdist.gradients.methods import compression_ratio, method_of
 from hpcdist.gradients.reducer import Reducer
 from hpcdist.optim.layers import layers_of
 
@@ -35,7 +35,7 @@ class Trial:
         self.layers = layers_of({f"layer{number}": (side, side) for number in range(LAYERS)})
         self.given = np.random.default_rng(comm.rank).normal(size=self.layers[-1].stop).astype(np.float32)
         self.gradient = np.empty_like(self.given)
-        buckets = buckets_of(self.layers, 4 * share_of(codec, comm.size))
+        buckets = buckets_of(self.layers, 4 * compression_ratio(codec, comm.size))
         how = {"algorithm": "ring", "topology": range(comm.size)}
         self.reducer = Reducer(comm, self.gradient, buckets, [how], method=method_of(codec))
 

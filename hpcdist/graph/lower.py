@@ -12,12 +12,12 @@ from typing import NamedTuple
 
 from hpcdist.errors import GraphError
 from hpcdist.graph.graph import Buffer, Compute, Graph, Move, Node
-from hpcdist.graph.memory import ALWAYS, MemoryPlan, Need, Slot
+from hpcdist.graph.memory import ALWAYS, MemoryPlan, MemoryRequest, Slot
 from hpcdist.graph.transition import Transition, transition
 from hpcdist.schedule.layout import Layout
 from hpcdist.schedule.lower import SEGMENT, Hazards
 from hpcdist.schedule.lower import lower as lower_schedule
-from hpcdist.schedule.program import HERE, Argument, Counter, Kind, Operation, Place, Task
+from hpcdist.schedule.program import HERE, Argument, Counter, Location, Operation, OpKind, Task
 from hpcdist.util.sizes import format_bytes
 
 WHOLE, INBOX = ">whole", ">inbox"  # name suffixes of a node's full-size workspace and its reduction inbox
@@ -151,7 +151,7 @@ def _planned(graph: Graph, devices: Sequence[int]) -> tuple[list[Node], MemoryPl
     return nodes, MemoryPlan([*_buffers(graph, nodes, devices), *_scratch(nodes, devices)])
 
 
-def _buffers(graph: Graph, nodes: Sequence[Node], devices: Sequence[int]) -> Iterator[Need]:
+def _buffers(graph: Graph, nodes: Sequence[Node], devices: Sequence[int]) -> Iterator[MemoryRequest]:
     """Yield the size and lifetime of each buffer on the given devices.
 
     A buffer lives from its producer to its last reader; inputs and kept buffers live forever. A received buffer lives
@@ -172,10 +172,10 @@ def _buffers(graph: Graph, nodes: Sequence[Node], devices: Sequence[int]) -> Ite
             if isinstance(nodes[last], Move):
                 last = calls[bisect_left(calls, last)]
         for device in holders:
-            yield Need(name, device, first, last, buffer.form.dtype, _elements(buffer, device))
+            yield MemoryRequest(name, device, first, last, buffer.form.dtype, _elements(buffer, device))
 
 
-def _scratch(nodes: Sequence[Node], devices: Sequence[int]) -> Iterator[Need]:
+def _scratch(nodes: Sequence[Node], devices: Sequence[int]) -> Iterator[MemoryRequest]:
     """Yield the scratch memory of transitions. It lives for one extra node, so that the next one can overlap."""
     for place, node in enumerate(nodes):
         if isinstance(node, Move) and (way := _transition_of(node)).whole:
@@ -183,9 +183,9 @@ def _scratch(nodes: Sequence[Node], devices: Sequence[int]) -> Iterator[Need]:
             for device in {*devices} & {*node.devices}:
                 ends = device, place, place + 1, form.dtype
                 if not _is_whole(way, device):
-                    yield Need(node.name + WHOLE, *ends, way.after.length * form.row_elements)
+                    yield MemoryRequest(node.name + WHOLE, *ends, way.after.length * form.row_elements)
                 if inbox := _lowered(way, device, form.row_elements, ALWAYS)[1]:
-                    yield Need(node.name + INBOX, *ends, inbox)
+                    yield MemoryRequest(node.name + INBOX, *ends, inbox)
 
 
 def _shape(buffer: Buffer, device: int) -> tuple[int, ...]:
@@ -229,7 +229,7 @@ def _parts(node: Node, memory: MemoryPlan, device: int, segment_nbytes: int) -> 
     if isinstance(node, Compute):
         reads, fills = ([_argument(buffer, memory, device) for buffer in each] for each in (node.reads, node.fills))
         task = Task(node.name, node.function, tuple(reads), tuple(fills), node.seconds)
-        yield _work(device, Operation(Kind.COMPUTE, 0, 0, 0, task=task))
+        yield _work(device, Operation(OpKind.COMPUTE, 0, 0, 0, task=task))
 
 
 def _work(device: int, operation: Operation) -> _KeyedOperation:
@@ -279,12 +279,12 @@ class _MoveLowering:
                 start=self._place(op.start),
                 stop=self._place(op.start) + op.count,
                 peer=peer,
-                operands=tuple(Place(HERE, self._place(place.start)) for place in op.operands),
+                operands=tuple(Location(HERE, self._place(place.start)) for place in op.operands),
                 counter=self._counter(op),
             )
-            if op.kind is Kind.SEND:
+            if op.kind is OpKind.SEND:
                 yield _KeyedOperation(op.step, 0, device, peer, there)
-            elif op.kind is Kind.RECV:
+            elif op.kind is OpKind.RECV:
                 yield _KeyedOperation(op.step, 1, peer, device, there)
             else:
                 yield _work(device, there)
@@ -311,7 +311,8 @@ class _MoveLowering:
             source, target = (outside, inside) if step < 0 else (inside, outside)
             if count:
                 yield _work(
-                    self.device, Operation(Kind.COPY, step, target, target + count, operands=(Place(HERE, source),))
+                    self.device,
+                    Operation(OpKind.COPY, step, target, target + count, operands=(Location(HERE, source),)),
                 )
 
     # --- variable-length rows ---
@@ -323,13 +324,13 @@ class _MoveLowering:
                 start, shape = _argument(counts, self.memory, self.device)
                 if shape[0]:
                     most = self.node.fills[0].form.row[0]
-                    yield _work(self.device, Operation(Kind.WAIT_COUNT, -1, start, start + shape[0], most=most))
+                    yield _work(self.device, Operation(OpKind.WAIT_COUNT, -1, start, start + shape[0], most=most))
 
     def _counter(self, op: Operation) -> Counter | None:
         """Return the location of the count that gives the length of a variable-length message, or None."""
         if not (self.node.counted and op.kind.waits):
             return None
-        sends = op.kind is Kind.SEND
+        sends = op.kind is OpKind.SEND
         row = (self._place(op.start) - (self.source if sends else self.made)) // self.row
         counts = self.node.reads[1 if sends else 2]
         return Counter(self.memory.start(counts.name, self.device) + row, self.row // self.node.fills[0].form.row[0])

@@ -21,7 +21,7 @@ class Slot:
 
 
 @dataclass(frozen=True)
-class Need:
+class MemoryRequest:
     """A request for `count` elements for buffer `name` on `device`, live from the rank's node `first` to `last`."""
 
     name: str
@@ -44,7 +44,7 @@ class MemoryPlan:
     Failing that, it takes the largest free slot and grows it, or a new slot if none is free.
     """
 
-    def __init__(self, needs: Iterable[Need]) -> None:
+    def __init__(self, needs: Iterable[MemoryRequest]) -> None:
         self.needs = sorted(needs, key=lambda need: need.first)
         self.slots: list[Slot] = []
         chosen: dict[tuple[str, int], int] = {}
@@ -77,7 +77,7 @@ class MemoryPlan:
     def peak(self, nodes: int) -> tuple[int, str]:
         """Return the position of peak memory use among `nodes` nodes, and a text listing the largest live buffers."""
 
-        def held(place: int) -> list[Need]:
+        def held(place: int) -> list[MemoryRequest]:
             return [need for need in self.needs if need.first <= place <= need.last]
 
         most = max(range(nodes), key=lambda place: sum(need.nbytes for need in held(place)), default=0)

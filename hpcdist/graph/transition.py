@@ -17,7 +17,7 @@ from hpcdist.schedule.ir import Contract, Rows, Schedule, Step
 from hpcdist.schedule.layout import Layout, near_equal
 from hpcdist.schedule.verify import verify
 
-FEW = 64  # up to this number of ranks, the transfers of each step are generated once and stored
+MAX_MATERIALIZED_RANKS = 64  # up to this number of ranks, the transfers of each step are generated once and stored
 
 
 @dataclass(frozen=True, eq=False)
@@ -95,7 +95,9 @@ def transition(before: Layout, after: Layout, algorithm: str = "ring", apart: bo
     cuts, schedule = found or _general(before, after, ranks, algorithm, apart)
     holders = tuple(_holders(layout, ranks, cuts) for layout in (before, after))
     contract = Contract("sum" if before.partial else "move", holders=holders)
-    steps = [Step.of(step.rows()) for step in schedule.steps] if len(ranks) <= FEW else schedule.steps
+    steps = (
+        [Step.of(step.rows()) for step in schedule.steps] if len(ranks) <= MAX_MATERIALIZED_RANKS else schedule.steps
+    )
     schedule = replace(schedule, steps=steps, contract=contract, alike=schedule.alike and len(ranks) == schedule.size)
     verify(schedule)
     return Transition(before, after, ranks, schedule, tuple(cuts))

@@ -9,7 +9,18 @@ from __future__ import annotations
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 
-from hpcdist.models.layers import Arrays, Kept, Layer, Linear, Owed, ReLU, Said, Shape, product, total
+from hpcdist.models.layers import (
+    Arrays,
+    Intermediates,
+    Layer,
+    Linear,
+    NameCallback,
+    ReLU,
+    SavedActivations,
+    Shape,
+    product,
+    total,
+)
 from hpcdist.models.model import Model
 
 
@@ -55,15 +66,17 @@ class Convolution(Layer):
     def _images(self, x: np.ndarray) -> np.ndarray:
         return x.reshape(*x.shape[:3], self.channels)
 
-    def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, Kept]:
+    def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, SavedActivations]:
         """Map [n, h, w, channels] to [n, h, w, features], and save the input."""
         return convolve(self._images(x), weights[self.kernel]) + weights[self.bias], x
 
-    def by_input(self, weights: Arrays, kept: Kept, delta: np.ndarray, wanted: bool = True) -> tuple[np.ndarray, Owed]:
+    def by_input(
+        self, weights: Arrays, kept: SavedActivations, delta: np.ndarray, wanted: bool = True
+    ) -> tuple[np.ndarray, Intermediates]:
         """Return the input gradient in the input's shape, and `delta` for `by_weights`."""
         return image_gradient(delta, weights[self.kernel]).reshape(kept.shape) if wanted else delta, delta
 
-    def by_weights(self, kept: Kept, owed: Owed, gradients: Arrays, ready: Said) -> None:
+    def by_weights(self, kept: SavedActivations, owed: Intermediates, gradients: Arrays, ready: NameCallback) -> None:
         """Write the bias and kernel gradients, summed over samples and pixels."""
         total(owed, out=gradients[self.bias])
         ready(self.bias)
@@ -74,12 +87,14 @@ class Convolution(Layer):
 class Pool(Layer):
     """2 x 2 average pooling."""
 
-    def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, Kept]:
+    def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, SavedActivations]:
         """Map [n, h, w, c] to [n, h / 2, w / 2, c]."""
         n, height, width, channels = x.shape
         return x.reshape(n, height // 2, 2, width // 2, 2, channels).mean(axis=(2, 4)), None
 
-    def by_input(self, weights: Arrays, kept: Kept, delta: np.ndarray, wanted: bool = True) -> tuple[np.ndarray, Owed]:
+    def by_input(
+        self, weights: Arrays, kept: SavedActivations, delta: np.ndarray, wanted: bool = True
+    ) -> tuple[np.ndarray, Intermediates]:
         """Return the input gradient: each of the four pooled pixels gets a quarter of `delta`."""
         return (delta / 4).repeat(2, axis=1).repeat(2, axis=2), None
 

@@ -15,9 +15,9 @@ import numpy as np
 
 Shape = tuple[int, ...]
 Arrays = dict[str, np.ndarray]
-Said = Callable[[str], object]  # callback that receives a parameter's name
-Kept = Any  # activations that `forward` saves for the backward pass
-Owed = Any  # intermediate values that `by_input` passes to `by_weights`
+NameCallback = Callable[[str], object]  # callback that receives a parameter's name
+SavedActivations = Any  # activations that `forward` saves for the backward pass
+Intermediates = Any  # intermediate values that `by_input` passes to `by_weights`
 
 
 class Layer(ABC):
@@ -44,11 +44,13 @@ class Layer(ABC):
         """
 
     @abstractmethod
-    def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, Kept]:
+    def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, SavedActivations]:
         """Return the output for the batch `x` [n, ...], and the activations to save for the backward pass."""
 
     @abstractmethod
-    def by_input(self, weights: Arrays, kept: Kept, delta: np.ndarray, wanted: bool = True) -> tuple[np.ndarray, Owed]:
+    def by_input(
+        self, weights: Arrays, kept: SavedActivations, delta: np.ndarray, wanted: bool = True
+    ) -> tuple[np.ndarray, Intermediates]:
         """Compute the gradient with respect to the layer's input.
 
         Args:
@@ -61,7 +63,7 @@ class Layer(ABC):
             The input gradient, and the intermediate values that `by_weights` needs.
         """
 
-    def by_weights(self, kept: Kept, owed: Owed, gradients: Arrays, ready: Said) -> None:  # noqa: B027
+    def by_weights(self, kept: SavedActivations, owed: Intermediates, gradients: Arrays, ready: NameCallback) -> None:  # noqa: B027
         """Compute the gradients with respect to the layer's parameters.
 
         Args:
@@ -87,7 +89,7 @@ class Chain(Layer):
         """Raise ValueError if the first layer cannot process the samples `x`."""
         self.layers[0].check(x)
 
-    def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, Kept]:
+    def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, SavedActivations]:
         """Run all layers in order, and return the output and a list of each layer's saved activations."""
         kept = []
         for layer in self.layers:
@@ -95,7 +97,9 @@ class Chain(Layer):
             kept.append(saved)
         return x, kept
 
-    def by_input(self, weights: Arrays, kept: Kept, delta: np.ndarray, wanted: bool = True) -> tuple[np.ndarray, Owed]:
+    def by_input(
+        self, weights: Arrays, kept: SavedActivations, delta: np.ndarray, wanted: bool = True
+    ) -> tuple[np.ndarray, Intermediates]:
         """Backpropagate `delta` through all layers; return the input gradient and each layer's intermediates."""
         owed = []
         for place in range(len(self.layers) - 1, -1, -1):
@@ -103,7 +107,7 @@ class Chain(Layer):
             owed.append(intermediates)
         return delta, owed[::-1]
 
-    def by_weights(self, kept: Kept, owed: Owed, gradients: Arrays, ready: Said) -> None:
+    def by_weights(self, kept: SavedActivations, owed: Intermediates, gradients: Arrays, ready: NameCallback) -> None:
         """Write the parameter gradients of all layers, from the last layer to the first."""
         for layer, saved, intermediates in zip(self.layers[::-1], kept[::-1], owed[::-1], strict=True):
             layer.by_weights(saved, intermediates, gradients, ready)
@@ -115,12 +119,14 @@ class Residual(Chain):
     K. He et al., "Deep Residual Learning for Image Recognition", CVPR 2016.
     """
 
-    def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, Kept]:
+    def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, SavedActivations]:
         """Return x + f(x) and the saved activations of f."""
         y, kept = super().forward(weights, x)
         return x + y, kept
 
-    def by_input(self, weights: Arrays, kept: Kept, delta: np.ndarray, wanted: bool = True) -> tuple[np.ndarray, Owed]:
+    def by_input(
+        self, weights: Arrays, kept: SavedActivations, delta: np.ndarray, wanted: bool = True
+    ) -> tuple[np.ndarray, Intermediates]:
         """Return the input gradient, summed over the skip connection and f, and the intermediates of f."""
         inner, owed = super().by_input(weights, kept, delta, wanted)
         return delta + inner if wanted else delta, owed
@@ -140,15 +146,17 @@ class Linear(Layer):
         super().__init__({weight: (inputs, outputs), bias: (outputs,)})
         self.weight, self.bias, self.inputs = weight, bias, inputs
 
-    def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, Kept]:
+    def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, SavedActivations]:
         """Map [n, ...] to [rows, outputs], and save the input."""
         return product(x.reshape(-1, self.inputs), weights[self.weight]) + weights[self.bias], x
 
-    def by_input(self, weights: Arrays, kept: Kept, delta: np.ndarray, wanted: bool = True) -> tuple[np.ndarray, Owed]:
+    def by_input(
+        self, weights: Arrays, kept: SavedActivations, delta: np.ndarray, wanted: bool = True
+    ) -> tuple[np.ndarray, Intermediates]:
         """Return the input gradient in the input's shape, and `delta` for `by_weights`."""
         return product(delta, weights[self.weight].T).reshape(kept.shape) if wanted else delta, delta
 
-    def by_weights(self, kept: Kept, owed: Owed, gradients: Arrays, ready: Said) -> None:
+    def by_weights(self, kept: SavedActivations, owed: Intermediates, gradients: Arrays, ready: NameCallback) -> None:
         """Write the bias and weight gradients, summed over rows."""
         total(owed, out=gradients[self.bias])
         ready(self.bias)
@@ -159,12 +167,14 @@ class Linear(Layer):
 class ReLU(Layer):
     """The ReLU activation: y = max(x, 0)."""
 
-    def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, Kept]:
+    def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, SavedActivations]:
         """Return max(x, 0), which is also the saved activation."""
         y = np.maximum(x, 0)
         return y, y
 
-    def by_input(self, weights: Arrays, kept: Kept, delta: np.ndarray, wanted: bool = True) -> tuple[np.ndarray, Owed]:
+    def by_input(
+        self, weights: Arrays, kept: SavedActivations, delta: np.ndarray, wanted: bool = True
+    ) -> tuple[np.ndarray, Intermediates]:
         """Return the input gradient: `delta` where the output was positive, and zero elsewhere."""
         return delta * (kept > 0), None
 
@@ -198,16 +208,18 @@ class Embedding(Layer):
         """One-hot encode `x`. A matrix product with the result is faster than a scatter-add."""
         return np.equal(x.reshape(-1, 1), np.arange(self.codes, like=x)).astype(dtype)
 
-    def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, Kept]:
+    def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, SavedActivations]:
         """Map token IDs [n, ...] to embeddings [n, ..., features], and save the IDs."""
         table = weights[self.table]
         return product(self._ones(x, table.dtype), table).reshape(*x.shape, self.features), x
 
-    def by_input(self, weights: Arrays, kept: Kept, delta: np.ndarray, wanted: bool = True) -> tuple[np.ndarray, Owed]:
+    def by_input(
+        self, weights: Arrays, kept: SavedActivations, delta: np.ndarray, wanted: bool = True
+    ) -> tuple[np.ndarray, Intermediates]:
         """Return zeros, because token IDs have no gradient, and `delta` for `by_weights`."""
         return np.zeros_like(kept), delta
 
-    def by_weights(self, kept: Kept, owed: Owed, gradients: Arrays, ready: Said) -> None:
+    def by_weights(self, kept: SavedActivations, owed: Intermediates, gradients: Arrays, ready: NameCallback) -> None:
         """Write the table's gradient: for each token ID, the sum of the output gradients at its positions."""
         product(self._ones(kept, owed.dtype).T, owed.reshape(-1, self.features), out=gradients[self.table])
         ready(self.table)

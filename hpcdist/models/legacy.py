@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from hpcdist.compat.deprecation import warn_deprecated
-from hpcdist.models.layers import Arrays, Kept, Layer, Said
+from hpcdist.models.layers import Arrays, Layer, NameCallback, SavedActivations
 
 
 def adapt(cls: Any) -> None:
@@ -44,7 +44,7 @@ def _overrides(cls: type, name: str, without_parameter: int) -> bool:
     return not variadic and len(parameters) <= without_parameter
 
 
-def _logits(self: Any, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, Kept]:
+def _logits(self: Any, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, SavedActivations]:
     activations = self.forward(weights, x)
     return activations[-1], activations
 
@@ -52,7 +52,12 @@ def _logits(self: Any, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, Kept
 def _with_ready(backward: Callable[..., None]) -> Callable[..., None]:
     @wraps(backward)
     def adapted(
-        self: Any, weights: Arrays, activations: Kept, delta: np.ndarray, gradients: Arrays, ready: Said | None = None
+        self: Any,
+        weights: Arrays,
+        activations: SavedActivations,
+        delta: np.ndarray,
+        gradients: Arrays,
+        ready: NameCallback | None = None,
     ) -> None:
         backward(self, weights, activations, delta, gradients)
         _announce(self, ready)
@@ -69,8 +74,8 @@ def _with_callbacks(loss_and_gradient: Callable[..., Any]) -> Callable[..., Any]
         y: np.ndarray,
         gradient: np.ndarray,
         *,
-        need: Said | None = None,
-        ready: Said | None = None,
+        need: NameCallback | None = None,
+        ready: NameCallback | None = None,
         scale: float = 1.0,
     ) -> Any:
         _announce(self, need)
@@ -83,7 +88,7 @@ def _with_callbacks(loss_and_gradient: Callable[..., Any]) -> Callable[..., Any]
     return adapted
 
 
-def _announce(model: Any, callback: Said | None) -> None:
+def _announce(model: Any, callback: NameCallback | None) -> None:
     if callback is not None:
         for name in reversed(model.shapes):
             callback(name)

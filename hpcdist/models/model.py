@@ -15,7 +15,7 @@ import numpy as np
 
 from hpcdist.compat.deprecation import renamed_arguments
 from hpcdist.models import legacy
-from hpcdist.models.layers import Arrays, Chain, Kept, Layer, Said, Shape
+from hpcdist.models.layers import Arrays, Chain, Layer, NameCallback, SavedActivations, Shape
 
 Number = Any  # a scalar, or a 0-d device array; reading the latter synchronizes with the device
 
@@ -27,14 +27,14 @@ def views(flat: np.ndarray, shapes: dict[str, Shape]) -> Arrays:
     return {name: piece.reshape(shape) for (name, shape), piece in zip(shapes.items(), pieces, strict=True)}
 
 
-def unheard(name: str) -> None:
+def ignore_name(name: str) -> None:
     """Do nothing. This is the default for the `need` and `ready` callbacks."""
 
 
-class Awaited(dict[str, np.ndarray]):
+class AwaitedArrays(dict[str, np.ndarray]):
     """A dictionary of arrays that calls `need(name)` before each lookup, so that the caller can wait for the data."""
 
-    def __init__(self, arrays: Arrays, need: Said) -> None:
+    def __init__(self, arrays: Arrays, need: NameCallback) -> None:
         super().__init__(arrays)
         self._need = need
 
@@ -160,8 +160,8 @@ class Model(Chain):
         y: np.ndarray,
         gradient: np.ndarray,
         *,
-        need: Said = unheard,
-        ready: Said = unheard,
+        need: NameCallback = ignore_name,
+        ready: NameCallback = ignore_name,
         scale: float = 1.0,
     ) -> tuple[Number, Number]:
         """Run the forward and backward passes on a batch.
@@ -178,20 +178,25 @@ class Model(Chain):
         Returns:
             The sum of the unscaled losses and the number of correct predictions.
         """
-        weights = Awaited(views(parameters, self.shapes), need)
+        weights = AwaitedArrays(views(parameters, self.shapes), need)
         logits, kept = self._logits(weights, self.accept(x, parameters.dtype))
         total, correct, delta = cross_entropy(logits, y)
         delta = (delta * scale).astype(parameters.dtype, copy=False)
         self.backward(weights, kept, delta, views(gradient, self.shapes), ready)
         return total, correct
 
-    def _logits(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, Kept]:
+    def _logits(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, SavedActivations]:
         """Run `forward`; `legacy.adapt` replaces this method for subclasses whose `forward` returns a list."""
         return self.forward(weights, x)
 
     @renamed_arguments(activations="kept")
     def backward(
-        self, weights: Arrays, kept: Kept, delta: np.ndarray, gradients: Arrays, ready: Said = unheard
+        self,
+        weights: Arrays,
+        kept: SavedActivations,
+        delta: np.ndarray,
+        gradients: Arrays,
+        ready: NameCallback = ignore_name,
     ) -> None:
         """Write all parameter gradients layer by layer, so that the last layers' gradients are ready first.
 

@@ -13,13 +13,13 @@ import numpy as np
 from hpcdist.models.layers import (
     Arrays,
     Embedding,
-    Kept,
+    Intermediates,
     Layer,
     Linear,
-    Owed,
+    NameCallback,
     ReLU,
     Residual,
-    Said,
+    SavedActivations,
     Shape,
     product,
     total,
@@ -42,16 +42,18 @@ class Positions(Layer):
         super().__init__({table: (tokens, width)})
         self.table, self.sample, self.width = table, tokens * width, width
 
-    def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, Kept]:
+    def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, SavedActivations]:
         """Add the positional embeddings to `x`, and return it as [samples * tokens, width] with its old shape."""
         placed = x.reshape(-1, self.sample) + weights[self.table].reshape(-1)
         return placed.reshape(-1, self.width), x.shape
 
-    def by_input(self, weights: Arrays, kept: Kept, delta: np.ndarray, wanted: bool = True) -> tuple[np.ndarray, Owed]:
+    def by_input(
+        self, weights: Arrays, kept: SavedActivations, delta: np.ndarray, wanted: bool = True
+    ) -> tuple[np.ndarray, Intermediates]:
         """Return `delta` in the input's shape as the input gradient, and `delta` for `by_weights`."""
         return delta.reshape(kept), delta
 
-    def by_weights(self, kept: Kept, owed: Owed, gradients: Arrays, ready: Said) -> None:
+    def by_weights(self, kept: SavedActivations, owed: Intermediates, gradients: Arrays, ready: NameCallback) -> None:
         """Write the gradient of the positional embeddings, summed over samples."""
         total(owed.reshape(-1, self.sample), out=gradients[self.table].reshape(-1))
         ready(self.table)
@@ -71,21 +73,23 @@ class Norm(Layer):
         super().__init__({scale: (width,)})
         self.scale = scale
 
-    def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, Kept]:
+    def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, SavedActivations]:
         """Normalize and scale each row of `x`, and save the normalized rows and their inverse RMS."""
         wide = x.astype(np.result_type(x, np.float32), copy=False)
         inverse_rms = 1 / np.sqrt(np.square(wide).mean(axis=1, keepdims=True) + EPSILON)
         normalized = wide * inverse_rms
         return (normalized * (1 + weights[self.scale])).astype(x.dtype, copy=False), (normalized, inverse_rms)
 
-    def by_input(self, weights: Arrays, kept: Kept, delta: np.ndarray, wanted: bool = True) -> tuple[np.ndarray, Owed]:
+    def by_input(
+        self, weights: Arrays, kept: SavedActivations, delta: np.ndarray, wanted: bool = True
+    ) -> tuple[np.ndarray, Intermediates]:
         """Return the input gradient, which excludes the component along each row, and `delta` for `by_weights`."""
         normalized, inverse_rms = kept
         grad = delta * (1 + weights[self.scale])
         found = inverse_rms * (grad - normalized * (grad * normalized).mean(axis=1, keepdims=True))
         return found.astype(delta.dtype, copy=False), delta
 
-    def by_weights(self, kept: Kept, owed: Owed, gradients: Arrays, ready: Said) -> None:
+    def by_weights(self, kept: SavedActivations, owed: Intermediates, gradients: Arrays, ready: NameCallback) -> None:
         """Write the gradient of the scale, summed over rows."""
         total(owed * kept[0], out=gradients[self.scale])
         ready(self.scale)
@@ -115,7 +119,7 @@ class Attention(Layer):
         """Invert `_heads`, returning [samples * tokens, kinds * width]."""
         return heads.transpose(1, 3, 0, 2, 4).reshape(-1, len(heads) * self.heads * self.part)
 
-    def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, Kept]:
+    def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, SavedActivations]:
         """Return the attention output in the shape of `x`, and the activations for the backward pass."""
         query, key, value = self._heads(product(x, weights[self.inputs]), 3)
         scores = product(query, key.swapaxes(2, 3)) / math.sqrt(self.part)
@@ -124,7 +128,9 @@ class Attention(Layer):
         found = self._rows(product(probs, value)[np.newaxis])
         return product(found, weights[self.outputs]), (x, query, key, value, probs, found)
 
-    def by_input(self, weights: Arrays, kept: Kept, delta: np.ndarray, wanted: bool = True) -> tuple[np.ndarray, Owed]:
+    def by_input(
+        self, weights: Arrays, kept: SavedActivations, delta: np.ndarray, wanted: bool = True
+    ) -> tuple[np.ndarray, Intermediates]:
         """Return the input gradient via queries, keys and values, and the output gradients of both projections."""
         _, query, key, value, probs, _ = kept
         (d_context,) = self._heads(product(delta, weights[self.outputs].T), 1)
@@ -134,7 +140,7 @@ class Attention(Layer):
         owed = self._rows(np.stack([product(grad, key), product(grad.swapaxes(2, 3), query), d_value]))
         return product(owed, weights[self.inputs].T), (delta, owed)
 
-    def by_weights(self, kept: Kept, owed: Owed, gradients: Arrays, ready: Said) -> None:
+    def by_weights(self, kept: SavedActivations, owed: Intermediates, gradients: Arrays, ready: NameCallback) -> None:
         """Write the gradients of both projections, summed over tokens."""
         product(kept[-1].T, owed[0], out=gradients[self.outputs])
         ready(self.outputs)
@@ -142,7 +148,7 @@ class Attention(Layer):
         ready(self.inputs)
 
 
-class Next(Layer):
+class NextTokenHead(Layer):
     """A language model head that computes next-token logits from the last token, with weights tied to the embedding.
 
     O. Press, L. Wolf, "Using the Output Embedding to Improve Language Models", EACL 2017.
@@ -158,18 +164,20 @@ class Next(Layer):
         super().__init__({table: (codes, width)})
         self.table, self.tokens, self.width = table, tokens, width
 
-    def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, Kept]:
+    def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, SavedActivations]:
         """Map [samples * tokens, width] to logits [samples, codes], and save each sample's last token."""
         last = x.reshape(-1, self.tokens, self.width)[:, -1]
         return product(last, weights[self.table].T), last
 
-    def by_input(self, weights: Arrays, kept: Kept, delta: np.ndarray, wanted: bool = True) -> tuple[np.ndarray, Owed]:
+    def by_input(
+        self, weights: Arrays, kept: SavedActivations, delta: np.ndarray, wanted: bool = True
+    ) -> tuple[np.ndarray, Intermediates]:
         """Return the input gradient, which is zero except at each sample's last token, and `delta`."""
         found = np.zeros_like(delta, shape=(len(delta), self.tokens, self.width))
         found[:, -1] = product(delta, weights[self.table])
         return found.reshape(-1, self.width), delta
 
-    def by_weights(self, kept: Kept, owed: Owed, gradients: Arrays, ready: Said) -> None:
+    def by_weights(self, kept: SavedActivations, owed: Intermediates, gradients: Arrays, ready: NameCallback) -> None:
         """Write this layer's gradient of the embedding, summed over samples."""
         product(owed.T, kept, out=gradients[self.table])
         ready(self.table)
@@ -195,7 +203,7 @@ class Transformer(Model):
             first: Layer = Linear("embedding", "embedding.bias", math.prod(sample_shape[1:]), width)
             last: Layer = Linear("weight", "bias", tokens * width, classes)
         else:
-            first, last = Embedding("embedding", classes, width), Next("embedding", classes, tokens, width)
+            first, last = Embedding("embedding", classes, width), NextTokenHead("embedding", classes, tokens, width)
         layers: list[Layer] = [first, Positions("positions", tokens, width)]
         for block in range(blocks):
             name = f"block{block + 1}"

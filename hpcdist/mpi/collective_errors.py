@@ -77,7 +77,7 @@ def agree_on(comm: MPI.Intracomm, named: dict[str, object], error: type[AgreedEr
     with watchdog.waiting(f"rank {comm.rank} of {comm.size} waits for all ranks to compare {', '.join(named)}"):
         everywhere = comm.allgather({name: repr(value) for name, value in named.items()})
     different = [
-        f"{name} must be the same on all ranks, but {who_says([each.get(name) for each in everywhere])}"
+        f"{name} must be the same on all ranks, but {format_rank_messages([each.get(name) for each in everywhere])}"
         for name in everywhere[0]
         if len({each.get(name) for each in everywhere}) > 1
     ]
@@ -91,10 +91,10 @@ def raise_together(problems: Sequence[str | None], error: type[AgreedError] = Ag
     All ranks must pass the same list, so that all raise the same error. This function does not communicate.
     """
     if any(problem is not None for problem in problems):
-        raise error(who_says(problems))
+        raise error(format_rank_messages(problems))
 
 
-def who_says(texts: Sequence[str | None]) -> str:
+def format_rank_messages(texts: Sequence[str | None]) -> str:
     """Format one message per rank, grouping ranks with equal messages and skipping None.
 
     Example result: "rank 3: disk full; ranks 0-2, 5: permission denied".
@@ -103,10 +103,10 @@ def who_says(texts: Sequence[str | None]) -> str:
     for rank, text in enumerate(texts):
         if text is not None:
             ranks_with.setdefault(text, []).append(rank)
-    return "; ".join(f"{naming(ranks)}: {text}" for text, ranks in ranks_with.items())
+    return "; ".join(f"{format_ranks(ranks)}: {text}" for text, ranks in ranks_with.items())
 
 
-def naming(ranks: Sequence[int]) -> str:
+def format_ranks(ranks: Sequence[int]) -> str:
     """Format rank numbers for a message, collapsing ranges: "rank 3" or "ranks 0-2, 5"."""
     spans: list[list[int]] = []
     for rank in sorted(ranks):

@@ -12,7 +12,7 @@ from mpi4py import MPI
 
 from hpcdist.mpi.cvars import value_of
 
-NOTICED = 1.0  # seconds to allow for MPI to detect a dead process
+DETECTION_TIMEOUT = 1.0  # seconds to allow for MPI to detect a dead process
 
 
 def can_revoke() -> bool:
@@ -66,18 +66,18 @@ def has_lost(comm: MPI.Intracomm) -> bool:
 
     Polls for up to one second, because MPI may not have detected a recent failure yet.
     """
-    deadline = time.monotonic() + NOTICED
+    deadline = time.monotonic() + DETECTION_TIMEOUT
     while time.monotonic() < deadline:
         failed = comm.Get_failed()
         lost = failed.size > 0 or comm.Is_revoked()
         failed.Free()
         if lost:
             return True
-        time.sleep(NOTICED / 100)
+        time.sleep(DETECTION_TIMEOUT / 100)
     return False
 
 
-def acknowledged(comm: MPI.Intracomm) -> frozenset[int]:
+def acknowledge_failures(comm: MPI.Intracomm) -> frozenset[int]:
     """Acknowledge the known failures in `comm` and return the failed ranks.
 
     After the acknowledgement, MPI no longer reports these failures to wildcard receives.
@@ -93,7 +93,7 @@ def acknowledged(comm: MPI.Intracomm) -> frozenset[int]:
 _MADE_FROM = MPI.Comm.Create_keyval()  # communicator attribute: weak references to its derived communicators
 
 
-def follow(made: MPI.Intracomm, comm: MPI.Intracomm) -> MPI.Intracomm:
+def revoke_with_parent(made: MPI.Intracomm, comm: MPI.Intracomm) -> MPI.Intracomm:
     """Register `made` as derived from `comm`, so that `revoke(comm)` also revokes `made`. Return `made`."""
     if survives():
         comm.Set_attr(_MADE_FROM, [weakref.ref(each) for each in [*_made_from(comm), made]])
@@ -101,7 +101,7 @@ def follow(made: MPI.Intracomm, comm: MPI.Intracomm) -> MPI.Intracomm:
 
 
 def revoke(comm: MPI.Intracomm) -> None:
-    """Revoke `comm` and the communicators registered with `follow`; their pending operations fail on all ranks."""
+    """Revoke `comm` and its children (see `revoke_with_parent`), so their pending operations fail on all ranks."""
     for made in _made_from(comm):
         revoke(made)
     comm.Revoke()

@@ -88,7 +88,7 @@ def cpu_model() -> str:
     return next(names, platform.machine())
 
 
-def sharing(comm: MPI.Intracomm, device: Device) -> list[str]:
+def check_gpu_sharing(comm: MPI.Intracomm, device: Device) -> list[str]:
     """Return warnings about ranks that share a GPU because their node has too few. Collective over `comm`.
 
     Raises:
@@ -96,9 +96,9 @@ def sharing(comm: MPI.Intracomm, device: Device) -> list[str]:
     """
     if device.kind != "cuda":
         return []
-    from hpcdist.device.local import booking, crowded, double_booked  # imported late: only needed with CuPy
+    from hpcdist.device.local import crowded, double_booked, gpu_assignment  # imported late: only needed with CuPy
 
-    bookings = comm.allgather(on_all(comm, lambda: booking(device)))  # type: ignore[arg-type]  # a CUDA device
+    bookings = comm.allgather(on_all(comm, lambda: gpu_assignment(device)))  # type: ignore[arg-type]  # a CUDA device
     nodes = topology_of(comm)
     if problem := double_booked(nodes, bookings):
         raise AgreedError(problem)

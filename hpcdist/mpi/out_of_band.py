@@ -22,17 +22,17 @@ from typing import Any, NamedTuple
 
 import psutil
 
-from hpcdist.mpi.collective_errors import naming
-from hpcdist.util.listener import Contact, Listener, Question, Silent, ask, write
+from hpcdist.mpi.collective_errors import format_ranks
+from hpcdist.util.listener import Contact, JsonRequest, Listener, PeerUnresponsive, ask, write
 from hpcdist.util.watchdog import PACKAGE, WATCHDOG, timeout
 
 LIMIT = 2.0  # timeout in seconds for a reply from a healthy rank
-AT_ONCE = 64  # maximum number of concurrent status requests
-CHIEFS = 3  # number of coordinators to try before a rank queries all ranks itself
-FRESH = 1.0  # seconds for which a diagnosis is cached
+MAX_CONCURRENT_REQUESTS = 64  # maximum number of concurrent status requests
+MAX_COORDINATORS = 3  # number of coordinators to try before a rank queries all ranks itself
+CACHE_SECONDS = 1.0  # seconds for which a diagnosis is cached
 
 # Path prefixes of non-user code: hpcdist, the standard library, installed packages and frozen modules.
-NOT_THEIRS = (PACKAGE, *map(sysconfig.get_path, ("stdlib", "purelib", "platlib")), "<frozen")
+LIBRARY_PATHS = (PACKAGE, *map(sysconfig.get_path, ("stdlib", "purelib", "platlib")), "<frozen")
 
 WAITS, BUSY, STOPPED, DEAD, MUTE, CUT = "waits", "busy", "stopped", "dead", "mute", "cut"
 
@@ -87,13 +87,13 @@ class OutOfBand:
         self.known: dict[int, Peer] = {}
         self._secret = secrets.token_hex()
         self._lock = threading.Lock()
-        self._found: tuple[float, str] = (-FRESH, "")
+        self._found: tuple[float, str] = (-CACHE_SECONDS, "")
 
     @cached_property
     def _listener(self) -> Listener:
         return Listener(bytes.fromhex(self._secret), self._greet)
 
-    def _greet(self, question: Question, connection: socket.socket) -> None:
+    def _greet(self, question: JsonRequest, connection: socket.socket) -> None:
         with connection:
             write(connection, self.answer(**question))
 
@@ -138,7 +138,7 @@ class OutOfBand:
         try:
             said = {"question": question, "about": about}
             return WAITS, ask(peer.contact, bytes.fromhex(peer.secret), said, LIMIT, limit)
-        except (Silent, ValueError):  # no reply, or a malformed one
+        except (PeerUnresponsive, ValueError):  # no reply, or a malformed one
             return MUTE, None
         except ConnectionRefusedError:
             return DEAD, None
@@ -165,7 +165,7 @@ class OutOfBand:
         Asks the lowest responsive rank for its diagnosis, and falls back to querying all ranks directly. With `evict`,
         stopped ranks are also killed.
         """
-        for chief in sorted(self.known)[:CHIEFS]:
+        for chief in sorted(self.known)[:MAX_COORDINATORS]:
             peer = self.known[chief]
             if peer.secret == self._secret:
                 return self.find(evict)
@@ -181,8 +181,8 @@ class OutOfBand:
         """
         with self._lock:
             when, text = self._found
-            if time.monotonic() - when >= FRESH:
-                with ThreadPoolExecutor(AT_ONCE) as pool:
+            if time.monotonic() - when >= CACHE_SECONDS:
+                with ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS) as pool:
                     peers = [self.known[rank] for rank in sorted(self.known)]
                     states = dict(zip(peers, pool.map(self.state, peers), strict=True))
                     text = verdict(states, self._reached(states))
@@ -223,7 +223,7 @@ def own_state() -> State:
     if waits := WATCHDOG.waits():
         return State(WAITS, waits[0])
     frame = sys._current_frames().get(threading.main_thread().ident or 0)
-    while frame and frame.f_back and frame.f_code.co_filename.startswith(NOT_THEIRS):
+    while frame and frame.f_back and frame.f_code.co_filename.startswith(LIBRARY_PATHS):
         frame = frame.f_back
     where = frame and f"{frame.f_code.co_filename}, line {frame.f_lineno}, in {frame.f_code.co_name}"
     return State(BUSY, where or "")
@@ -257,7 +257,7 @@ def verdict(states: Mapping[Peer, State], reached: Mapping[Peer, str]) -> str:
         ranks = [peer for peer in of[CUT] if peer.host == host]
         link = next((reached[peer] for peer in ranks if peer in reached), None)
         cause = f"the link from {here} is cut, as {link} reaches it" if link else "it is down, or cut off from all"
-        said.append(f"{naming([peer.rank for peer in ranks])} on {host} cannot be reached: {cause}")
+        said.append(f"{format_ranks([peer.rank for peer in ranks])} on {host} cannot be reached: {cause}")
     if said:
         return "; ".join(said)
     busy = [f"{peer} is busy in other code: {state.text}" for peer, state in states.items() if state.kind == BUSY]

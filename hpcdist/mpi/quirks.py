@@ -16,7 +16,7 @@ YIELD_VARIABLES = ("I_MPI_WAIT_MODE", "I_MPI_THREAD_YIELD")  # environment varia
 
 
 @cache
-def told_to_yield() -> bool:
+def yields_when_idle() -> bool:
     """Return whether the MPI library is configured to yield the CPU while waiting (for oversubscribed cores).
 
     The setting applies to blocking MPI calls. MPI_Test, which hpcdist's compiled loops poll, yields only in Open MPI.
@@ -27,7 +27,7 @@ def told_to_yield() -> bool:
 # --- the eager limit ---
 
 HEADER = 1 << 12  # bytes reserved for the message header; one page, so that payloads are whole pages
-LEAST = 1 << 14  # smallest useful payload in bytes; below this, per-message overhead outweighs the gain
+MIN_PAYLOAD = 1 << 14  # smallest useful payload in bytes; below this, per-message overhead outweighs the gain
 
 SENDS_BY_TCP = ("pml_ob1_unexpected_limit", "btl_tcp_eager_limit")  # cvars that exist only if ob1 and tcp are in use
 SENDS_OTHERWISE = tuple(f"btl_{name}_eager_limit" for name in ("openib", "usnic", "ugni", "portals4"))
@@ -47,7 +47,7 @@ def eager_limit(limits: Iterable[int]) -> int | None:
         The payload size, or None if a rank uses another transport or the limit is too small to be useful.
     """
     least = min(limits) - HEADER
-    return least if least >= LEAST else None
+    return least if least >= MIN_PAYLOAD else None
 
 
 @cache

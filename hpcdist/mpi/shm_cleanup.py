@@ -18,7 +18,7 @@ from pathlib import Path
 
 SHM = Path("/dev/shm")
 OWN = "hpcdist-run-"
-YOUNG = 60.0  # grace period in seconds: a starting job may not have mapped its files or locked its directory yet
+GRACE_PERIOD = 60.0  # grace period in seconds: a starting job may not have mapped its files or locked its directory yet
 
 
 def find(folder: Path = SHM) -> list[Path]:
@@ -75,7 +75,7 @@ def _lock(path: Path) -> int | None:
 
 def _old(path: Path) -> bool:
     try:
-        return time.time() - path.stat().st_mtime > YOUNG
+        return time.time() - path.stat().st_mtime > GRACE_PERIOD
     except FileNotFoundError:
         return False
 

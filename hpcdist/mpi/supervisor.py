@@ -22,9 +22,9 @@ from types import FrameType
 logger = logging.getLogger(__name__)
 
 VARIABLE = "HPCDIST_STAND_IN"  # holds the file descriptor of the pipe to the supervisor
-LONGEST = 1 << 16  # maximum size of a will in bytes, equal to the pipe's capacity
+MAX_WILL_BYTES = 1 << 16  # maximum size of a will in bytes, equal to the pipe's capacity
 PR_SET_PDEATHSIG = 1  # from <linux/prctl.h>
-PASSED_ON = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR2)
+FORWARDED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR2)
 
 
 def is_supervised() -> bool:
@@ -74,12 +74,12 @@ def run(command: list[str]) -> int:
     def pass_on(number: int, frame: FrameType | None) -> None:
         child.send_signal(number)
 
-    for number in PASSED_ON:
+    for number in FORWARDED_SIGNALS:
         signal.signal(number, pass_on)
     code = child.wait()
     if code < 0:
         with suppress(BlockingIOError):  # the rank registered no will
-            _send_will(os.read(read_end, LONGEST))
+            _send_will(os.read(read_end, MAX_WILL_BYTES))
         rank, how = os.environ.get("PMI_RANK", "?"), signal.Signals(-code).name
         logger.warning("hpcdist: rank %s was killed by %s; the other ranks continue", rank, how)
     return max(0, code)

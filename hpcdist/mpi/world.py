@@ -18,7 +18,7 @@ from mpi4py import MPI
 
 from hpcdist.errors import AgreedError, LaunchError
 from hpcdist.mpi.collective_errors import agree_on
-from hpcdist.mpi.failures import follow, survives
+from hpcdist.mpi.failures import revoke_with_parent, survives
 from hpcdist.mpi.launcher import started
 from hpcdist.mpi.supervisor import is_supervised
 
@@ -146,7 +146,7 @@ def topology_of(comm: MPI.Intracomm) -> tuple[int, ...]:
 def node_of(comm: MPI.Intracomm) -> MPI.Intracomm:
     """Return a new communicator of the ranks on this node, in their original order. Collective over `comm`."""
     node: Any = comm.Split_type(MPI.COMM_TYPE_SHARED, comm.rank)
-    return follow(node, comm)
+    return revoke_with_parent(node, comm)
 
 
 def leader_of(comm: MPI.Intracomm, node: MPI.Intracomm) -> int:

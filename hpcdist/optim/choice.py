@@ -11,7 +11,7 @@ from hpcdist.optim.optimizer import Optimizer
 from hpcdist.optim.sgd import LARS, Momentum, Nesterov
 
 
-class Choice(NamedTuple):
+class OptimizerEntry(NamedTuple):
     """A registry entry: an optimizer's constructor and its default learning rate."""
 
     make: Callable[..., Optimizer]
@@ -19,12 +19,12 @@ class Choice(NamedTuple):
 
 
 OPTIMIZERS = {
-    "sgd": Choice(partial(Momentum, momentum=0.0), 0.3),
-    "momentum": Choice(Momentum, 0.1),
-    "nesterov": Choice(Nesterov, 0.1),
-    "lars": Choice(partial(LARS, trust=0.02), 0.3),
-    "lamb": Choice(LAMB, 0.01),
-    "adam": Choice(Adam, 0.003),
-    "adamw": Choice(AdamW, 0.003),
-    "rmsprop": Choice(RMSProp, 0.002),
+    "sgd": OptimizerEntry(partial(Momentum, momentum=0.0), 0.3),
+    "momentum": OptimizerEntry(Momentum, 0.1),
+    "nesterov": OptimizerEntry(Nesterov, 0.1),
+    "lars": OptimizerEntry(partial(LARS, trust=0.02), 0.3),
+    "lamb": OptimizerEntry(LAMB, 0.01),
+    "adam": OptimizerEntry(Adam, 0.003),
+    "adamw": OptimizerEntry(AdamW, 0.003),
+    "rmsprop": OptimizerEntry(RMSProp, 0.002),
 }

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-MEMORY = 0.98  # decay of the moving averages; the estimate from a single step is very noisy
+EMA_DECAY = 0.98  # decay of the moving averages; the estimate from a single step is very noisy
 
 
 class NoiseScale:
@@ -37,7 +37,7 @@ class NoiseScale:
         if batch * batch == squares or not math.isfinite(whole):
             return  # the estimate needs two non-empty shards and a finite gradient
         true = (whole - apart) / (batch * batch - squares)
-        self.state += (1 - MEMORY) * (np.array([true, (apart - squares * true) / batch, 1.0]) - self.state)
+        self.state += (1 - EMA_DECAY) * (np.array([true, (apart - squares * true) / batch, 1.0]) - self.state)
 
     @property
     def samples(self) -> float:

@@ -56,11 +56,11 @@ DECAYS: dict[str, Callable[[float], float]] = {
     "one-cycle": one_cycle,
 }
 GROWTHS = {"grow-batch": steps, "seesaw": cosine}  # schedules that replace this decay with batch growth
-MEASURED = "noise-scale"
-POLICIES = (*DECAYS, *GROWTHS, MEASURED)
-LOUDEST = 1000.0  # cap on the growth factor, because the noise scale diverges as the model converges
-THRIFT = 3  # target batch size = noise scale / THRIFT, for a sample efficiency of 75%
-LIGHTEST = 0.85, 0.95  # one-cycle momentum at the highest and at the lowest learning rate
+NOISE_SCALE_POLICY = "noise-scale"
+POLICIES = (*DECAYS, *GROWTHS, NOISE_SCALE_POLICY)
+MAX_BATCH_GROWTH = 1000.0  # cap on the growth factor, because the noise scale diverges as the model converges
+NOISE_SCALE_DIVISOR = 3  # target batch size = noise scale / THRIFT, for a sample efficiency of 75%
+ONE_CYCLE_MOMENTUM = 0.85, 0.95  # one-cycle momentum at the highest and at the lowest learning rate
 
 
 class StepParams(NamedTuple):
@@ -106,7 +106,7 @@ class Policy:
         progress = min(1.0, max(0, seen - warm) / max(1, self.samples - warm))
         if self.name in GROWTHS:
             return self._grown(GROWTHS[self.name](progress))
-        if self.name == MEASURED:
+        if self.name == NOISE_SCALE_POLICY:
             return self._from_noise_scale(noise)
         return self._momentum(progress, StepParams(self.rate * DECAYS[self.name](progress), self.batch, None))
 
@@ -130,7 +130,7 @@ class Policy:
 
         A batch equal to the noise scale has a sample efficiency of 1/2. A batch n times smaller has n / (n + 1).
         """
-        growth = min(max(1.0, noise / (THRIFT * self.batch)), LOUDEST) if noise == noise else 1.0
+        growth = min(max(1.0, noise / (NOISE_SCALE_DIVISOR * self.batch)), MAX_BATCH_GROWTH) if noise == noise else 1.0
         doublings = int(math.log2(min(growth, self.most / self.batch)))
         return StepParams(self.rate * min(1.0, (2 << doublings) / growth), self.batch << doublings, None)
 
@@ -138,5 +138,5 @@ class Policy:
         """Add the momentum of the one-cycle schedule, which falls as the learning rate rises."""
         if self.name != "one-cycle":
             return params
-        light, heavy = LIGHTEST
+        light, heavy = ONE_CYCLE_MOMENTUM
         return params._replace(momentum=heavy - (heavy - light) * min(1.0, params.rate / self.rate))

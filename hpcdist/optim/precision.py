@@ -10,10 +10,10 @@ import ml_dtypes
 import numpy as np
 
 TYPES = {"float32": np.dtype(np.float32), "float16": np.dtype(np.float16), "bfloat16": np.dtype(ml_dtypes.bfloat16)}
-FIRST = 2.0**15  # initial dynamic loss scale
-PATIENCE = 500  # consecutive finite steps after which the scale is doubled
-LEAST, MOST = 1.0, 2.0**24
-HOPELESS = 20  # consecutive skipped steps after which training fails, if the scale cannot be lowered
+INITIAL_SCALE = 2.0**15  # initial dynamic loss scale
+GROWTH_INTERVAL = 500  # consecutive finite steps after which the scale is doubled
+MIN_SCALE, MAX_SCALE = 1.0, 2.0**24
+MAX_SKIPPED_STEPS = 20  # consecutive skipped steps after which training fails, if the scale cannot be lowered
 
 
 class LossScale:
@@ -27,7 +27,7 @@ class LossScale:
     def __init__(self, constant: float = 0.0) -> None:
         """Create a static loss scale of `constant`, or a dynamic one if `constant` is 0."""
         self._constant = constant
-        self.state = np.array([constant or FIRST, 0.0, 0.0])
+        self.state = np.array([constant or INITIAL_SCALE, 0.0, 0.0])
 
     @property
     def scale(self) -> float:
@@ -36,7 +36,7 @@ class LossScale:
 
     def go_on(self) -> None:
         """Adapt a restored `state` to this run: apply the static scale if there is one, or else cap the scale."""
-        scale = self._constant or min(self.scale, MOST)
+        scale = self._constant or min(self.scale, MAX_SCALE)
         if scale != self.scale:
             self.state[:] = scale, 0.0, 0.0
 
@@ -44,17 +44,17 @@ class LossScale:
         """Update the scale after a step whose gradient was finite or not, and return whether to apply the step.
 
         Raises:
-            OverflowError: If at least `HOPELESS` consecutive steps overflowed and the scale cannot be lowered.
+            OverflowError: If at least `MAX_SKIPPED_STEPS` consecutive steps overflowed and the scale cannot be lowered.
         """
         scale, good, lost = self.state.tolist()
         if finite:
             good, lost = good + 1, 0.0
-            if not self._constant and good >= PATIENCE and scale < MOST:
+            if not self._constant and good >= GROWTH_INTERVAL and scale < MAX_SCALE:
                 scale, good = scale * 2, 0.0
         else:
             good, lost = 0.0, lost + 1
-            scale = scale if self._constant else max(LEAST, scale / 2)
-            if lost >= HOPELESS and (self._constant or scale == LEAST):
+            scale = scale if self._constant else max(MIN_SCALE, scale / 2)
+            if lost >= MAX_SKIPPED_STEPS and (self._constant or scale == MIN_SCALE):
                 raise OverflowError(
                     f"{lost:.0f} steps in a row had infinite gradients, the last at a loss scale of {scale:g}"
                     + " (use --loss-scale 0 for dynamic loss scaling)" * bool(self._constant)

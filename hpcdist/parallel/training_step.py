@@ -30,7 +30,7 @@ PASSES = {FORWARD: "forward", BACKWARD: "backward", INPUT: "backward", WEIGHT: "
 
 
 @dataclass(frozen=True)
-class Split:
+class ParallelDegrees:
     """The degrees of data (`copies`), pipeline (`ranks`) and expert (`sharers`) parallelism."""
 
     copies: int
@@ -57,7 +57,7 @@ class TrainingStep:
     """
 
     model: LanguageModel
-    split: Split
+    split: ParallelDegrees
     schedule: str = "1f1b"
     micro_batches: int = 32
     skew: float = 0.3

@@ -147,7 +147,7 @@ def place(schedule: Schedule, cuts: Sequence[int], chunks: int) -> Schedule:
     )
 
 
-def beside(parts: Sequence[Sequence[Step]]) -> tuple[Step, ...]:
+def merge_steps(parts: Sequence[Sequence[Step]]) -> tuple[Step, ...]:
     """Merge several step sequences so that they run concurrently. They must use disjoint ranks or disjoint chunks."""
     this = object()
 

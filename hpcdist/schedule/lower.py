@@ -22,14 +22,14 @@ from numpy.typing import NDArray
 
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.ir import NO_ROWS, Rows, Schedule, Transfer
-from hpcdist.schedule.program import HERE, Kind, Operation, Place, Program
+from hpcdist.schedule.program import HERE, Location, Operation, OpKind, Program
 from hpcdist.schedule.reach import NEVER, Reach
 
-NOBODY_REACHED = Reach()
+NO_DIRECT_ACCESS = Reach()
 SEGMENT = 4 << 20  # default segment size for messages in host memory, in bytes
 # Largest buffer (bytes) that is sent in eager-sized segments. Eager sends cost two extra copies and memory in
 # Open MPI; where cores are slower than links (two cores, 10 Gbit/s), larger buffers take up to 1.5 times as long.
-LARGEST_AT_ONCE = 1 << 24
+MAX_EAGER_BUFFER = 1 << 24
 
 T = TypeVar("T")
 
@@ -193,7 +193,7 @@ class _Lowering:
             else:
                 self._exchange(number, messages)
             for index, place in places.items():
-                self._consume(number, messages[index], Place(HERE, place))
+                self._consume(number, messages[index], Location(HERE, place))
             self._divide_sums(number)
         self._copy_the_rest()
         return tuple(self.operations)
@@ -208,7 +208,7 @@ class _Lowering:
         first_of = {(m.src_start, m.count): m for m in reversed(sent)}
         for source, place in places.items():
             m = first_of[source]
-            self._work(Kind.COPY, step, m, Place(HERE, place), [self._source(step, m)], m.row.dst)
+            self._work(OpKind.COPY, step, m, Location(HERE, place), [self._source(step, m)], m.row.dst)
         # Start with the next rank: if all ranks sent to rank 0 first, its link would be the bottleneck.
         for m in sorted(sent, key=lambda m: (m.row.dst - self.rank) % self.schedule.size):
             copied = places.get((m.src_start, m.count))
@@ -224,45 +224,45 @@ class _Lowering:
         for segment, (offset, count) in enumerate(self._cut(m)):
             start = place + offset
             before = self.hazards[HERE].read(len(self.operations), start, start + count)
-            self._add(Kind.SEND, step, start, count, before, peer=m.row.dst, row=m.row.dst_chunk, segment=segment)
+            self._add(OpKind.SEND, step, start, count, before, peer=m.row.dst, row=m.row.dst_chunk, segment=segment)
 
     def _receive(self, step: int, m: _Message, place: int) -> None:
         for segment, (offset, count) in enumerate(self._cut(m)):
             start = place + offset
             before = self.hazards[HERE].write(len(self.operations), start, start + count)
-            self._add(Kind.RECV, step, start, count, before, peer=m.row.src, row=m.row.dst_chunk, segment=segment)
+            self._add(OpKind.RECV, step, start, count, before, peer=m.row.src, row=m.row.dst_chunk, segment=segment)
 
-    def _consume(self, step: int, m: _Message, operand: Place) -> None:
+    def _consume(self, step: int, m: _Message, operand: Location) -> None:
         """Add operations that reduce or copy the data at `operand` into the destination of message `m`."""
-        target, operands = Place(HERE, m.dst_start), [operand]
+        target, operands = Location(HERE, m.dst_start), [operand]
         if m.row.reduce:
             self._predivide(step, m.dst_start, m.count)
             mine = self._own_operand(step, m)
             operands = [operand, mine] if m.row.src < m.row.dst else [mine, operand]
-        self._work(Kind.REDUCE if m.row.reduce else Kind.COPY, step, m, target, operands, m.row.src)
+        self._work(OpKind.REDUCE if m.row.reduce else OpKind.COPY, step, m, target, operands, m.row.src)
 
     # --- direct access to the memory of other ranks ---
 
-    def _source(self, step: int, m: _Message) -> Place:
+    def _source(self, step: int, m: _Message) -> Location:
         """Return the location from which the data of message `m` is read."""
         if self.reach.ranks and m.row.src in self.reach.ranks:
             return self._read_at(step, m.row.src, m.row.src_chunk)
-        return Place(HERE, m.src_start)
+        return Location(HERE, m.src_start)
 
-    def _own_operand(self, step: int, m: _Message) -> Place:
+    def _own_operand(self, step: int, m: _Message) -> Location:
         """Return the location of this rank's own operand: its contribution at first, the partial result later."""
         if self.hazards[HERE].is_written(m.dst_start, m.dst_start + m.count):
-            return Place(HERE, m.dst_start)
+            return Location(HERE, m.dst_start)
         return self._read_at(step, self.rank, m.row.dst_chunk)
 
-    def _read_at(self, step: int, rank: int, chunk: int) -> Place:
+    def _read_at(self, step: int, rank: int, chunk: int) -> Location:
         """Return the location of a rank's chunk: its separate input, if any, until the chunk is first written."""
         here = HERE if rank == self.rank else rank
         start = self.chunk_map.start
         if self.chunk_map.input_chunks and self.reach.ranks:
             written = self.reach.first_write[self.reach.ranks.index(rank), chunk]
-            return Place(here, start(self.chunk_map.chunks + chunk) if written >= step else start(chunk))
-        return Place(here, start(chunk))
+            return Location(here, start(self.chunk_map.chunks + chunk) if written >= step else start(chunk))
+        return Location(here, start(chunk))
 
     def _exchange(self, step: int, messages: list[_Message]) -> None:
         """Add the direct transfers of a step: write copies to the peers, and reduce their data in rank order."""
@@ -273,7 +273,7 @@ class _Lowering:
             if m.row.src == m.row.dst:
                 self._consume(step, m, self._source(step, m))
             elif not m.row.reduce and m.row.src == self.rank:
-                self._work(Kind.COPY, step, m, Place(m.row.dst, m.dst_start), [self._source(step, m)], m.row.dst)
+                self._work(OpKind.COPY, step, m, Location(m.row.dst, m.dst_start), [self._source(step, m)], m.row.dst)
             elif m.row.reduce and m.row.dst == self.rank:
                 sums.setdefault((m.dst_start, m.count), []).append(m)
         for group in sums.values():
@@ -283,19 +283,19 @@ class _Lowering:
             )
             places = [place for _, place in operands]
             divisor = len(places) if self.at_once else 1
-            self._work(Kind.REDUCE, step, m, Place(HERE, m.dst_start), places, m.row.src, divisor=divisor)
+            self._work(OpKind.REDUCE, step, m, Location(HERE, m.dst_start), places, m.row.src, divisor=divisor)
 
     def _fetch(self, step: int, messages: list[_Message], places: dict[int, int]) -> None:
         """Copy the peers' data to the inbox, then add a barrier so that no rank overwrites its data too early."""
         for index, m in enumerate(messages):
             if m.row.dst == self.rank and not self._is_sent(m):
-                self._work(Kind.COPY, step, m, Place(HERE, places[index]), [self._source(step, m)], m.row.src)
+                self._work(OpKind.COPY, step, m, Location(HERE, places[index]), [self._source(step, m)], m.row.src)
         self._barrier(step)
 
     def _barrier(self, step: int) -> None:
         """Add a barrier that depends on all earlier operations and that all later operations depend on."""
         since = range(self.barrier or 0, len(self.operations))
-        self._add(Kind.BARRIER, step, 0, 0, set(since))
+        self._add(OpKind.BARRIER, step, 0, 0, set(since))
         self.barrier = len(self.operations) - 1
 
     def _copy_the_rest(self) -> None:
@@ -308,7 +308,7 @@ class _Lowering:
             if start < stop:
                 m = _Message(Transfer(self.rank, self.rank, chunk, chunk, 1, False), start, start, stop - start)
                 last = len(self.schedule.steps)
-                self._work(Kind.COPY, last, m, Place(HERE, start), [self._source(last, m)], self.rank)
+                self._work(OpKind.COPY, last, m, Location(HERE, start), [self._source(last, m)], self.rank)
 
     # --- averages ---
 
@@ -345,17 +345,17 @@ class _Lowering:
         for at in range(start, stop, segment or 1):
             count = min(segment, stop - at)
             before = self.hazards[HERE].write(len(self.operations), at, at + count)
-            self._add(Kind.DIVIDE, step, at, count, before, divisor=divisor)
+            self._add(OpKind.DIVIDE, step, at, count, before, divisor=divisor)
 
     # --- operations ---
 
     def _work(
         self,
-        kind: Kind,
+        kind: OpKind,
         step: int,
         m: _Message,
-        target: Place,
-        operands: Sequence[Place],
+        target: Location,
+        operands: Sequence[Location],
         peer: int,
         divisor: float = 1,
     ) -> None:
@@ -363,7 +363,7 @@ class _Lowering:
         for offset, count in self._cut(m):
             number = len(self.operations)
             before: set[int] = set()
-            places = tuple(Place(rank, start + offset) for rank, start in operands)
+            places = tuple(Location(rank, start + offset) for rank, start in operands)
             for rank, start in places:
                 before |= self.hazards[rank].read(number, start, start + count)
             start = target.start + offset
@@ -371,7 +371,7 @@ class _Lowering:
             more = {"peer": peer, "operands": places, "owner": target.rank, "divisor": divisor}
             self._add(kind, step, start, count, before, **more)
 
-    def _add(self, kind: Kind, step: int, start: int, count: int, before: set[int], **more: Any) -> None:
+    def _add(self, kind: OpKind, step: int, start: int, count: int, before: set[int], **more: Any) -> None:
         if self.barrier is not None:
             before.add(self.barrier)
         after = tuple(sorted(before))
@@ -395,7 +395,7 @@ def _places(wanted: dict[T, int], boxes: Iterator[int]) -> dict[T, int]:
 
 def segment_between_hosts(nbytes: int, eager: int | None) -> int:
     """Return the segment size in bytes for a host buffer of `nbytes`, given MPI's eager limit `eager` in bytes."""
-    return min(SEGMENT, eager) if eager and nbytes <= LARGEST_AT_ONCE else SEGMENT
+    return min(SEGMENT, eager) if eager and nbytes <= MAX_EAGER_BUFFER else SEGMENT
 
 
 def lower(
@@ -406,7 +406,7 @@ def lower(
     staged: bool = False,
     *,
     average: bool = False,
-    reachable: Reach = NOBODY_REACHED,
+    reachable: Reach = NO_DIRECT_ACCESS,
     reads_input: bool = False,
     at_once: bool = False,
 ) -> Program:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import heapq
 from enum import Enum
 
-from hpcdist.schedule.program import Kind, Operation
+from hpcdist.schedule.program import Operation, OpKind
 
 
-class Act(Enum):
+class ExecutorAction(Enum):
     """An executor's action on an operation: messages and barriers are started and awaited, local work is just done."""
 
     START = "start"
@@ -16,7 +16,7 @@ class Act(Enum):
     DO = "do"
 
 
-def in_order(operations: tuple[Operation, ...]) -> list[tuple[Act, int]]:
+def in_order(operations: tuple[Operation, ...]) -> list[tuple[ExecutorAction, int]]:
     """Return a deadlock-free execution order for a sequential executor, as (action, operation index) pairs.
 
     Messages and barriers start as soon as their dependencies are complete, receives before sends. The executor waits
@@ -25,7 +25,7 @@ def in_order(operations: tuple[Operation, ...]) -> list[tuple[Act, int]]:
     """
     missing = [len(op.after) for op in operations]
     unblocks: list[list[int]] = [[] for _ in operations]
-    queues: dict[tuple[Kind, int], list[int]] = {}
+    queues: dict[tuple[OpKind, int], list[int]] = {}
     for number, op in enumerate(operations):
         for dependency in op.after:
             unblocks[dependency].append(number)
@@ -35,26 +35,26 @@ def in_order(operations: tuple[Operation, ...]) -> list[tuple[Act, int]]:
     position = {number: i for numbers in queues.values() for i, number in enumerate(numbers)}
     startable: list[tuple[int, int, bool, int]] = []
     started, complete = [False] * len(operations), [False] * len(operations)
-    order: list[tuple[Act, int]] = []
+    order: list[tuple[ExecutorAction, int]] = []
 
     def offer(number: int) -> None:
         """Mark a message as startable if its dependencies are complete and it is the next one for its peer."""
         op = operations[number]
         key = (op.kind, op.peer)
         if op.kind.waits and not missing[number] and position[number] == heads[key]:
-            heapq.heappush(startable, (op.node, op.step, op.kind is Kind.SEND, number))
+            heapq.heappush(startable, (op.node, op.step, op.kind is OpKind.SEND, number))
 
     def start_all() -> None:
         while startable:
             number = heapq.heappop(startable)[-1]
-            order.append((Act.START, number))
+            order.append((ExecutorAction.START, number))
             started[number] = True
             key = (operations[number].kind, operations[number].peer)
             heads[key] += 1
             if heads[key] < len(queues[key]):
                 offer(queues[key][heads[key]])
 
-    def finish(act: Act, number: int) -> None:
+    def finish(act: ExecutorAction, number: int) -> None:
         order.append((act, number))
         started[number] = complete[number] = True
         for waiting in unblocks[number]:
@@ -68,10 +68,10 @@ def in_order(operations: tuple[Operation, ...]) -> list[tuple[Act, int]]:
     for number, op in enumerate(operations):
         for dependency in op.after:
             if not started[number] and not complete[dependency]:
-                finish(Act.WAIT, dependency)
+                finish(ExecutorAction.WAIT, dependency)
         if not started[number]:
-            finish(Act.DO, number)
+            finish(ExecutorAction.DO, number)
     for number, done in enumerate(complete):
         if not done:
-            order.append((Act.WAIT, number))
+            order.append((ExecutorAction.WAIT, number))
     return order

@@ -25,7 +25,7 @@ from hpcdist.schedule.ir import Schedule
 HERE = -1  # in place of a rank: the memory of the rank that runs the program
 
 
-class Kind(Enum):
+class OpKind(Enum):
     """The type of an operation in a program."""
 
     SEND = "send"
@@ -40,10 +40,10 @@ class Kind(Enum):
     @property
     def waits(self) -> bool:
         """Whether the operation involves other ranks, so that it is started first and completes later."""
-        return self in (Kind.SEND, Kind.RECV, Kind.BARRIER)
+        return self in (OpKind.SEND, OpKind.RECV, OpKind.BARRIER)
 
 
-class Place(NamedTuple):
+class Location(NamedTuple):
     """A location in the memory of `rank`, at element offset `start`."""
 
     rank: int
@@ -100,12 +100,12 @@ class Operation:
     segment.
     """
 
-    kind: Kind
+    kind: OpKind
     step: int
     start: int
     stop: int
     peer: int = -1
-    operands: tuple[Place, ...] = ()
+    operands: tuple[Location, ...] = ()
     owner: int = HERE
     after: tuple[int, ...] = ()
     node: int = 0
@@ -136,7 +136,7 @@ class Operation:
             yield from (Access(HERE, each.start, each.stop, False) for each in self.task.reads)
             yield from (Access(HERE, each.start, each.stop, True) for each in self.task.fills)
         elif self.count:
-            yield Access(self.owner, self.start, self.stop, self.kind is not Kind.SEND)
+            yield Access(self.owner, self.start, self.stop, self.kind is not OpKind.SEND)
 
 
 @dataclass(frozen=True)

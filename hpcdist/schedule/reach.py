@@ -15,7 +15,7 @@ import numpy as np
 
 from hpcdist.schedule.ir import Ints, Rows, Schedule, each_chunk
 
-NOBODY = -1
+NO_RANK = -1
 NEVER = np.iinfo(np.int64).max
 
 
@@ -62,7 +62,7 @@ class _Analysis:
 
     def __init__(self, schedule: Schedule, ranks: list[int]) -> None:
         self.schedule, self.ranks = schedule, ranks
-        self.index = np.full(schedule.size, NOBODY)  # position of each rank in `ranks`
+        self.index = np.full(schedule.size, NO_RANK)  # position of each rank in `ranks`
         self.index[ranks] = np.arange(len(ranks))
         self.owner = np.repeat(np.arange(len(ranks)), schedule.chunks)  # owner of each cell
         self.writer = self.owner.copy()
@@ -93,7 +93,7 @@ class _Analysis:
 
     def _step(self, number: int, rows: Rows) -> None:
         src, dst = self.index[rows.src], self.index[rows.dst]
-        inside = (src != NOBODY) & (dst != NOBODY)
+        inside = (src != NO_RANK) & (dst != NO_RANK)
         sent, source = self._cells(src, rows.src_chunk, rows.count)
         received, target = self._cells(dst, rows.dst_chunk, rows.count)
         added = rows.reduce[received]
@@ -119,7 +119,7 @@ class _Analysis:
     def _cells(self, index: Ints, first: Ints, count: Ints) -> tuple[Ints, Ints]:
         """Return (row indices, cell indices) for all cells of the group that one end of the transfers accesses."""
         each, offset = each_chunk(count)
-        here = index[each] != NOBODY
+        here = index[each] != NO_RANK
         cells = index[each] * self.schedule.chunks + first[each] + offset
         return each[here], cells[here]
 
@@ -138,7 +138,7 @@ class _Analysis:
     def _is_written(self, cells: Ints, by: Ints) -> bool:
         """Return whether a rank other than `by` has written any of the cells since the last barrier."""
         written_by = self.writer[cells]
-        return bool(((written_by != NOBODY) & (written_by != by)).any())
+        return bool(((written_by != NO_RANK) & (written_by != by)).any())
 
     def _is_touched(self, cells: Ints, by: Ints) -> bool:
         """Return whether a rank other than `by` has read or written any of the cells since the last barrier."""
@@ -147,8 +147,8 @@ class _Analysis:
 
     def _forget(self) -> None:
         """Clear the recorded readers and writers after a barrier."""
-        self.writer[:] = NOBODY
+        self.writer[:] = NO_RANK
         self._forget_readers()
 
     def _forget_readers(self) -> None:
-        self.readers[0], self.readers[1] = NEVER, NOBODY
+        self.readers[0], self.readers[1] = NEVER, NO_RANK

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-from hpcdist.schedule.program import Kind, Operation, Program
+from hpcdist.schedule.program import Operation, OpKind, Program
 
 COMPUTE, SEND, RECEIVE = 4, 5, 6  # values of Chakra's NodeType enum
 TEXT, FLAG, INT64, UINT64, MESSAGE = 9, 8, 3, 4, 11  # protobuf field types
@@ -78,10 +78,10 @@ def write(programs: Iterable[Program], folder: Path, itemsize: int = 4, reducing
 
 def _node(program: Program, number: int, op: Operation, itemsize: int, reducing: float) -> dict[str, Any]:
     """Return the fields of the Chakra node for one operation, including its dependencies."""
-    nbytes, sends = op.count * itemsize, op.kind is Kind.SEND
+    nbytes, sends = op.count * itemsize, op.kind is OpKind.SEND
     node = {"id": number, "name": f"{program.name}, step {op.step}: {op.kind.value}", "data_deps": op.after}
-    if op.kind not in (Kind.SEND, Kind.RECV):
-        seconds = reducing * nbytes * (op.kind is Kind.REDUCE)
+    if op.kind not in (OpKind.SEND, OpKind.RECV):
+        seconds = reducing * nbytes * (op.kind is OpKind.REDUCE)
         return {
             **node,
             "type": COMPUTE,

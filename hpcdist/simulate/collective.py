@@ -14,8 +14,8 @@ from hpcdist.simulate.network import Network
 from hpcdist.simulate.workload import NONE, Outcome, Workload
 
 Ints = NDArray[np.int64]
-MANY = 5 * 10**6  # task limit; this many take about 2 GiB and 10 s to simulate
-LAPS = 24  # steps until a run of identical steps reaches steady state; more than the ranks per host
+MAX_TASKS = 5 * 10**6  # task limit; this many take about 2 GiB and 10 s to simulate
+WARMUP_STEPS = 24  # steps until a run of identical steps reaches steady state; more than the ranks per host
 MORE = 8  # additional steps simulated to measure the steady-state time per step
 
 
@@ -107,20 +107,20 @@ def together(groups: Sequence[tuple[Schedule, Ints]], nbytes: float, network: Ne
             add(work, schedule, nbytes, each)
         return work.play()
 
-    if 2 * sum(each.messages() for each in cut) <= MANY:
+    if 2 * sum(each.messages() for each in cut) <= MAX_TASKS:
         outcome = play([schedule for schedule, _ in groups])
         return Simulated(outcome.seconds, outcome)
-    if 2 * sum(each.messages(LAPS) for each in cut) > MANY:
+    if 2 * sum(each.messages(WARMUP_STEPS) for each in cut) > MAX_TASKS:
         schedule, messages = groups[0][0], sum(each.messages() for each in cut)
         raise ValueError(
             f"{schedule.name} on {schedule.size} ranks has {messages:.1e} messages: too many to simulate; use fewer "
             "ranks"
         )
-    outcome = play([each.shortened(LAPS) for each in cut])
+    outcome = play([each.shortened(WARMUP_STEPS) for each in cut])
     seconds = outcome.seconds
     for number in range(max(len(each.long) for each in cut)):  # the groups' long runs are concurrent
-        longer = play([each.shortened(LAPS, number) for each in cut]).seconds
-        left = max(len(each.long[number]) for each in cut if number < len(each.long)) - LAPS
+        longer = play([each.shortened(WARMUP_STEPS, number) for each in cut]).seconds
+        left = max(len(each.long[number]) for each in cut if number < len(each.long)) - WARMUP_STEPS
         seconds += (longer - outcome.seconds) / MORE * left
     return Simulated(seconds, outcome)
 
@@ -132,7 +132,7 @@ class _StepRuns:
         self.schedule = schedule
         by_pattern = groupby(schedule.steps, lambda step: id(step) if step.pattern is None else step.pattern)
         self.runs = [[*steps] for _, steps in by_pattern]
-        self.long = [steps for steps in self.runs if len(steps) > LAPS + MORE]
+        self.long = [steps for steps in self.runs if len(steps) > WARMUP_STEPS + MORE]
 
     def messages(self, most: int | None = None) -> int:
         """Return the number of messages, counting at most `most` steps of each run."""

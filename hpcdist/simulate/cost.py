@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from hpcdist.schedule.ir import Ints, Rows, Schedule, Step
 
-PATIENCE = 3 * 10**8  # limit on the transfers to analyse; more would take minutes
+MAX_TRANSFERS = 3 * 10**8  # limit on the transfers to analyse; more would take minutes
 SIEVE = 1 << 20  # size of the hash filter in `_mutual`
 
 
@@ -130,7 +130,7 @@ def count(schedule: Schedule) -> Counts:
     """Count the steps of a schedule and the messages and chunks of each rank. Local copies are not messages.
 
     Raises:
-        ValueError: If the schedule has more than about `PATIENCE` transfers to analyse.
+        ValueError: If the schedule has more than about `MAX_TRANSFERS` transfers to analyse.
     """
     size = schedule.size
     if schedule.alike:
@@ -280,7 +280,7 @@ def _alike_with_bursts(schedule: Schedule, per_chunk: float, model: Model) -> fl
 
 def _check_size(schedule: Schedule, per_rank: int) -> None:
     """Raise ValueError if analysing `per_rank` transfers for every rank would take minutes."""
-    if (rows := schedule.size * per_rank) > PATIENCE:
+    if (rows := schedule.size * per_rank) > MAX_TRANSFERS:
         raise ValueError(
             f"{schedule.name} on {schedule.size} ranks has about {rows:.0e} transfers: too many to analyse; use "
             "fewer ranks."

@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.kernels.machine_code import folder_of
-from hpcdist.simulate.flows import QUEUES, YIELDS, Played, Resources, Tasks
+from hpcdist.simulate.flows import QUEUES, YIELDS, Resources, TaskResults, Tasks
 
 
 def _plain(function: Callable) -> Any:
@@ -187,7 +187,7 @@ def _share(found: list, turn: int, tasks: Tasks, now: _Now, speeds: NDArray, lim
 
 
 @inner
-def _end(task: int, time: float, agenda: list, tasks: Tasks, now: _Now, played: Played) -> None:
+def _end(task: int, time: float, agenda: list, tasks: Tasks, now: _Now, played: TaskResults) -> None:
     """Mark a task as finished, and schedule the tasks whose last dependency it was."""
     now.state[task], played.end[task] = DONE, time
     for place in range(tasks.first_after[task], tasks.first_after[task + 1]):
@@ -199,7 +199,7 @@ def _end(task: int, time: float, agenda: list, tasks: Tasks, now: _Now, played: 
 
 
 @inner
-def _queue(task: int, time: float, tasks: Tasks, resources: Resources, now: _Now, played: Played) -> float:
+def _queue(task: int, time: float, tasks: Tasks, resources: Resources, now: _Now, played: TaskResults) -> float:
     """Append a task to a token bucket's FIFO queue and return its end time. Queued work is a negative balance."""
     resource = tasks.uses[tasks.first[task]]
     rate = resources.rate[resource]
@@ -210,7 +210,9 @@ def _queue(task: int, time: float, tasks: Tasks, resources: Resources, now: _Now
 
 
 @inner
-def _yield(task: int, time: float, agenda: list, tasks: Tasks, resources: Resources, now: _Now, played: Played) -> None:
+def _yield(
+    task: int, time: float, agenda: list, tasks: Tasks, resources: Resources, now: _Now, played: TaskResults
+) -> None:
     """End a task if its resource is idle; otherwise retry just after the current work, so new work goes first."""
     resource = played.limit[task] = tasks.uses[tasks.first[task]]
     if now.head[resource] < 0:
@@ -222,7 +224,7 @@ def _yield(task: int, time: float, agenda: list, tasks: Tasks, resources: Resour
 
 
 @inner
-def _lock(task: int, time: float, agenda: list, tasks: Tasks, now: _Now, played: Played) -> None:
+def _lock(task: int, time: float, agenda: list, tasks: Tasks, now: _Now, played: TaskResults) -> None:
     """Acquire a lock or queue for it; or release it and pass it to the next waiting task."""
     lock = abs(tasks.lock[task])
     if tasks.lock[task] < 0:
@@ -240,7 +242,9 @@ def _lock(task: int, time: float, agenda: list, tasks: Tasks, now: _Now, played:
 
 
 @inner
-def _handle_event(task: int, when: float, time: float, agenda: list, tasks: Tasks, now: _Now, played: Played) -> bool:
+def _handle_event(
+    task: int, when: float, time: float, agenda: list, tasks: Tasks, now: _Now, played: TaskResults
+) -> bool:
     """Handle a scheduled event of a task. Return whether the rates on its resources must be recomputed."""
     first, last = tasks.first[task], tasks.first[task + 1]
     if now.state[task] == STARTS and tasks.amount[task] > 0 and first < last:
@@ -276,7 +280,7 @@ def _set_rate(task: int, speed: float, time: float, agenda: list, now: _Now) -> 
 
 
 @inner
-def _run(tasks: Tasks, resources: Resources, now: _Now, played: Played) -> None:
+def _run(tasks: Tasks, resources: Resources, now: _Now, played: TaskResults) -> None:
     """Process events in time order until none remain."""
     speeds, turn, changed = np.zeros(len(tasks.amount)), 0, [0]
     agenda = [(0.0, 0)]  # heap of (time, task), or (time, ~resource) for the end of a burst
@@ -339,7 +343,7 @@ def _play(
 ) -> None:
     """Run the simulation on flat arrays: fill `start`, `end`, `cause` and `limit`, and overwrite `missing`.
 
-    The arguments are the fields of `Tasks`, `Resources` and `Played`.
+    The arguments are the fields of `Tasks`, `Resources` and `TaskResults`.
     """
     tasks = Tasks(latency, amount, first, uses, weights, first_after, after, missing, sort, lock)
     count, shared, owner = len(latency), len(rate), np.empty(len(uses), np.int64)
@@ -370,13 +374,13 @@ def _play(
         np.full(locks, -1),
         np.full(count, -1),
     )
-    _run(tasks, Resources(rate, burst, saved), now, Played(start, end, cause, limit))
+    _run(tasks, Resources(rate, burst, saved), now, TaskResults(start, end, cause, limit))
 
 
-def play(tasks: Tasks, resources: Resources) -> Played:
+def play(tasks: Tasks, resources: Resources) -> TaskResults:
     """Simulate the tasks. Tasks in a dependency cycle or on a zero-rate resource never end, and get NaN end times."""
     count = len(tasks.latency)
-    played = Played(np.full(count, np.nan), np.full(count, np.nan), np.full(count, -1), np.full(count, -1))
+    played = TaskResults(np.full(count, np.nan), np.full(count, np.nan), np.full(count, -1), np.full(count, -1))
     floats = tasks.latency, tasks.amount, tasks.weights, *resources, played.start, played.end
     order = tasks.first, tasks.uses, tasks.first_after, tasks.after, tasks.missing.copy(), tasks.sort, tasks.lock
     _play(*floats, *order, played.cause, played.limit)

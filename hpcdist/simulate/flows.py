@@ -44,7 +44,7 @@ class Resources(NamedTuple):
     saved: NDArray[np.float64]  # bucket size: the amount that can pass at the `burst` rate
 
 
-class Played(NamedTuple):
+class TaskResults(NamedTuple):
     """The simulation result, as arrays with one entry per task."""
 
     start: NDArray[np.float64]  # time at which its last dependency ended [s]; NaN if it never started

@@ -20,14 +20,14 @@ from hpcdist.errors import ScheduleError
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.lower import lower
-from hpcdist.schedule.order import Act, in_order
-from hpcdist.schedule.program import HERE, Access, Kind, Memory, Operation, Program
+from hpcdist.schedule.order import ExecutorAction, in_order
+from hpcdist.schedule.program import HERE, Access, Memory, Operation, OpKind, Program
 from hpcdist.schedule.reach import Reach, reach
 
-ROOM, REST = 3, 5  # divisions are replaced by these factors, which exposes missing or repeated ones
+PRESCALE_MARK, REMAINDER_MARK = 3, 5  # divisions are replaced by these factors, which exposes missing or repeated ones
 
 
-class Playable(Protocol):
+class RankProgram(Protocol):
     """The interface of a per-rank program that the interleaving check can execute."""
 
     @property
@@ -52,8 +52,8 @@ class Playable(Protocol):
 
 
 def _marked(divisor: float) -> int:
-    """Return the factor that replaces a division: `ROOM` if `divisor` > 1, times `REST` unless a power of two."""
-    return (ROOM if divisor > 1 else 1) * (1 if math.frexp(divisor)[0] == 0.5 else REST)
+    """Return the marker factor that stands for a division by `divisor`, which is done in up to two stages."""
+    return (PRESCALE_MARK if divisor > 1 else 1) * (1 if math.frexp(divisor)[0] == 0.5 else REMAINDER_MARK)
 
 
 def accesses(operation: Operation, rank: int) -> Iterator[Access]:
@@ -70,7 +70,7 @@ def meet(one: Access, other: Access) -> bool:
 class _RankState:
     """The execution state of one simulated rank: its memory and the progress of its operations."""
 
-    def __init__(self, program: Playable, memory: Memory, driver: str) -> None:
+    def __init__(self, program: RankProgram, memory: Memory, driver: str) -> None:
         self.program, self.memory = program, memory
         self.operations = program.operations
         self.complete = [False] * len(self.operations)
@@ -84,30 +84,34 @@ class _RankState:
         self.script = deque(in_order(self.operations)) if driver == "in_order" else None
         self.whole = Access(program.rank, 0, program.length, True)
         self.touched = [self.whole]  # accesses since the last barrier; the caller wrote the whole buffer
-        self.queues: dict[tuple[Kind, int], deque[int]] = {}
+        self.queues: dict[tuple[OpKind, int], deque[int]] = {}
         for number, op in enumerate(self.operations):
             if op.kind.waits:
                 self.queues.setdefault((op.kind, op.peer), deque()).append(number)
 
-    def possible(self) -> list[tuple[Act, int]]:
+    def possible(self) -> list[tuple[ExecutorAction, int]]:
         """Return the actions that this rank can take now: the next in its static order, or any that is ready."""
         if self.script is not None:
             if not self.script:
                 return []
             act, number = self.script[0]
-            return [] if act is Act.WAIT and not self.complete[number] else [(act, number)]
+            return [] if act is ExecutorAction.WAIT and not self.complete[number] else [(act, number)]
         could = ((number, self.operations[number]) for number in self.free)
-        return [(Act.START if op.kind.waits else Act.DO, number) for number, op in could if self._is_next(number, op)]
+        return [
+            (ExecutorAction.START if op.kind.waits else ExecutorAction.DO, number)
+            for number, op in could
+            if self._is_next(number, op)
+        ]
 
     def _is_next(self, number: int, op: Operation) -> bool:
         queue = self.queues.get((op.kind, op.peer)) if op.kind.waits else None
         return queue is None or queue[0] == number
 
-    def act(self, act: Act, number: int, states: Sequence[_RankState]) -> None:
+    def act(self, act: ExecutorAction, number: int, states: Sequence[_RankState]) -> None:
         """Start a message or barrier, or perform a local operation. Raise ScheduleError if that is unsafe now."""
         if self.script is not None:
             self.script.popleft()
-        if act is Act.WAIT:
+        if act is ExecutorAction.WAIT:
             return
         op = self.operations[number]
         if self.missing[number]:
@@ -140,9 +144,9 @@ class _RankState:
             op.task.function(*(self.memory.array(each) for each in (*op.task.reads, *op.task.fills)))
             return
         target = self._memory_of(op.owner, states).view(op.start, op.count)
-        if op.kind is Kind.DIVIDE:
+        if op.kind is OpKind.DIVIDE:
             target *= _marked(op.divisor)
-        elif op.kind is Kind.WAIT_COUNT:
+        elif op.kind is OpKind.WAIT_COUNT:
             if not ((target >= 0) & (target <= op.most)).all():
                 raise self._error(op, f"has counts outside 0..{op.most}")
         else:
@@ -190,7 +194,7 @@ class _RankState:
         return ScheduleError(f"{where}: {op.task.name if op.task else op.kind.value} {op.start}..{op.stop - 1} {what}.")
 
 
-def rehearse(
+def check_interleaving(
     schedule: Schedule,
     count: int,
     segment: int | Sequence[Sequence[int]],
@@ -259,8 +263,8 @@ def rehearse(
             raise ScheduleError(f"{schedule.name} on {schedule.size} ranks: the input of rank {rank} was modified.")
 
 
-def rehearse_ways(schedule: Schedule, nodes: Sequence[int]) -> int:
-    """Run `rehearse` in each execution mode (messages, staged messages, shared memory) with both drivers.
+def check_all_modes(schedule: Schedule, nodes: Sequence[int]) -> int:
+    """Run `check_interleaving` in each execution mode (messages, staged messages, shared memory) with both drivers.
 
     Args:
         schedule: An all-reduce schedule.
@@ -277,14 +281,14 @@ def rehearse_ways(schedule: Schedule, nodes: Sequence[int]) -> int:
     ways: list[dict[str, Any]] = [{}, {"staged": True}, {"nodes": nodes}, {"nodes": one_node, "reads_input": True}]
     orders = [(way, driver) for way in ways for driver in ("any", "in_order")]
     for seed, (way, driver) in enumerate(orders):
-        rehearse(schedule, count, 2, seed, driver, average=bool(seed % 4 > 1), **way)
+        check_interleaving(schedule, count, 2, seed, driver, average=bool(seed % 4 > 1), **way)
     return len(orders)
 
 
 Flights = dict[tuple[int, int], tuple[deque[int], deque[int]]]
 
 
-def play(programs: Sequence[Playable], memories: Sequence[Memory], random: Random, driver: str = "any") -> None:
+def play(programs: Sequence[RankProgram], memories: Sequence[Memory], random: Random, driver: str = "any") -> None:
     """Execute the programs of all ranks in a random legal interleaving, until no rank can make progress.
 
     Args:
@@ -311,7 +315,7 @@ def play(programs: Sequence[Playable], memories: Sequence[Memory], random: Rando
         state.check_end(states)
 
 
-def _moves(states: list[_RankState], flights: Flights) -> Iterator[tuple[int, Act | None, int]]:
+def _moves(states: list[_RankState], flights: Flights) -> Iterator[tuple[int, ExecutorAction | None, int]]:
     """Yield every possible next move.
 
     A move is (rank, action, operation index) for an action, (sender, None, encoded pair) for a message that can be
@@ -330,7 +334,7 @@ def _moves(states: list[_RankState], flights: Flights) -> Iterator[tuple[int, Ac
 
 def _at_barrier(state: _RankState) -> int | None:
     """Return the operation index of the barrier at which a rank is waiting, or None."""
-    return next((number for number in state.in_flight if state.operations[number].kind is Kind.BARRIER), None)
+    return next((number for number in state.in_flight if state.operations[number].kind is OpKind.BARRIER), None)
 
 
 def _pass_barrier(states: list[_RankState], reachable: Sequence[int]) -> None:
@@ -342,13 +346,13 @@ def _pass_barrier(states: list[_RankState], reachable: Sequence[int]) -> None:
         states[rank].touched.clear()
 
 
-def _post(state: _RankState, number: int, act: Act, flights: Flights) -> None:
+def _post(state: _RankState, number: int, act: ExecutorAction, flights: Flights) -> None:
     """Queue a started send or receive, so that messages are matched in the order in which they were started."""
     op, rank = state.operations[number], state.program.rank
-    if act is not Act.START or op.kind is Kind.BARRIER:
+    if act is not ExecutorAction.START or op.kind is OpKind.BARRIER:
         return
-    pair = (rank, op.peer) if op.kind is Kind.SEND else (op.peer, rank)
-    flights.setdefault(pair, (deque(), deque()))[op.kind is Kind.RECV].append(number)
+    pair = (rank, op.peer) if op.kind is OpKind.SEND else (op.peer, rank)
+    flights.setdefault(pair, (deque(), deque()))[op.kind is OpKind.RECV].append(number)
 
 
 def _deliver(states: list[_RankState], src: int, dst: int, flights: Flights) -> None:

@@ -21,7 +21,7 @@ SPREAD, ECMP = ROUTING = "spread", "ecmp"
 
 
 @dataclass(frozen=True)
-class Kind:
+class ResourceGroup:
     """A group of equivalent resources, such as all outgoing NICs: name, first index, count and rate of each."""
 
     name: str
@@ -55,14 +55,14 @@ class Network:
 
     def __init__(self, topology: Topology, routing: str = SPREAD, seed: int = 0, jitter: float = 0.0) -> None:
         self.topology, self.routing, self.seed, self.jitter = topology, routing, seed, jitter
-        self.kinds: list[Kind] = []
+        self.kinds: list[ResourceGroup] = []
         hosts, size = len(topology.hosts), topology.size
         self.processors = self._add("processor", size, NANOSECONDS)
         inside = topology.inside if topology.inside < inf else 0.0
         self.inside = [self._add(f"fast link {way}", size, inside) for way in ("out", "in")] if inside else []
         self.nics = [self._add(f"NIC {way}", hosts * topology.nics, topology.nic) for way in ("out", "in")]
         # per tier: the up and down links, the switch of each NIC, and the number of separately modelled links
-        self.links: list[tuple[list[Kind], Ints, int]] = []
+        self.links: list[tuple[list[ResourceGroup], Ints, int]] = []
         for number, tier in enumerate(topology.tiers):
             switch = np.repeat(tier.groups, topology.nics)
             rate, lanes = tier.rate, tier.links if routing == ECMP else 1
@@ -79,9 +79,9 @@ class Network:
             of_kind = slice(kind.first, kind.first + kind.count)
             self.burst[of_kind], self.saved[of_kind] = AT_ONCE * kind.rate, topology.burst
 
-    def _add(self, name: str, count: int, rate: float) -> Kind:
+    def _add(self, name: str, count: int, rate: float) -> ResourceGroup:
         first = self.kinds[-1].first + self.kinds[-1].count if self.kinds else 0
-        self.kinds.append(Kind(name, first, count, rate))
+        self.kinds.append(ResourceGroup(name, first, count, rate))
         return self.kinds[-1]
 
     @property
@@ -89,7 +89,7 @@ class Network:
         """The rates and token buckets of all resources, as input for `flow_loops.play`."""
         return Resources(self.rates, np.maximum(self.burst, self.rates), self.saved)
 
-    def slow(self, kinds: Sequence[Kind], number: int, share: float) -> None:
+    def slow(self, kinds: Sequence[ResourceGroup], number: int, share: float) -> None:
         """Multiply the rate of resource `number` of each of `kinds` by `share`."""
         self.rates[[kind.first + number for kind in kinds]] *= share
 
@@ -99,7 +99,7 @@ class Network:
             for kind in kinds:
                 self.rates[kind.first : kind.first + kind.count] *= 1 - others
 
-    def kind_of(self, resource: int) -> Kind:
+    def kind_of(self, resource: int) -> ResourceGroup:
         """Return the group that a resource index belongs to."""
         return next(kind for kind in self.kinds if resource in kind)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from hpcdist.graph.lower import GraphProgram
-from hpcdist.schedule.program import Kind, Operation, Program
+from hpcdist.schedule.program import Operation, OpKind, Program
 from hpcdist.transport.keyed import Key
 from hpcdist.util import atomic_files
 
@@ -20,7 +20,7 @@ LANES = COMPUTES, SENDS, RECEIVES, ADDS, MESSAGES, WAITS = (
     "all-reduces",  # gradient all-reduces of a training loop
     "waits",
 )
-LANE = {Kind.COMPUTE: COMPUTES, Kind.SEND: SENDS, Kind.RECV: RECEIVES}
+LANE = {OpKind.COMPUTE: COMPUTES, OpKind.SEND: SENDS, OpKind.RECV: RECEIVES}
 
 
 class Event(NamedTuple):
@@ -39,12 +39,12 @@ def event_of(
 ) -> Event:
     """Return the timeline event for operation `op` of a program."""
     where = program.nodes[op.node] if isinstance(program, GraphProgram) else program.name
-    sender = op.peer if op.kind is Kind.RECV else program.rank
+    sender = op.peer if op.kind is OpKind.RECV else program.rank
     name = f"{where}, step {op.step}: "
     if op.task:
         name = where
-    elif op.kind in (Kind.SEND, Kind.RECV):
-        name += f"{sender} to {op.peer if op.kind is Kind.SEND else program.rank}"
+    elif op.kind in (OpKind.SEND, OpKind.RECV):
+        name += f"{sender} to {op.peer if op.kind is OpKind.SEND else program.rank}"
     else:
         name += op.kind.value
     return Event(program.rank, name, LANE.get(op.kind, ADDS), Key(epoch, run, *op.key, sender), start, end)

@@ -180,7 +180,7 @@ def read(text: str) -> Topology:
     more = values.pop("oversubscription")
     if racks:
         return of_racks(racks, more, **values)
-    return made(hosts, switches, **values)
+    return uniform_topology(hosts, switches, **values)
 
 
 def of_racks(racks: Sequence[Sequence[str]], oversubscription: float = 4.0, **others: Any) -> Topology:
@@ -194,7 +194,7 @@ def of_racks(racks: Sequence[Sequence[str]], oversubscription: float = 4.0, **ot
     return replace(plain, tiers=(Tier(groups, rate),) if len(racks) > 1 else ())
 
 
-def made(hosts: int, switches: Sequence[Switches] = (), **others: Any) -> Topology:
+def uniform_topology(hosts: int, switches: Sequence[Switches] = (), **others: Any) -> Topology:
     """Build a topology of `hosts` identical hosts under the given switch tiers. `others` sets further fields."""
     if hosts < 1:
         raise ValueError(f"a topology needs racks or hosts >= 1, got hosts = {hosts}")
@@ -212,10 +212,10 @@ def made(hosts: int, switches: Sequence[Switches] = (), **others: Any) -> Topolo
     return replace(plain, tiers=tuple(tiers))
 
 
-def priced(model: Model, size: int) -> Topology:
+def from_cost_model(model: Model, size: int) -> Topology:
     """Build a flat topology of `size` single-rank hosts from the parameters of a cost model."""
     return fitted(
-        made(size, nic=1 / max(model.beta, 1e-30)), replace(model, burst_beta=0.0)
+        uniform_topology(size, nic=1 / max(model.beta, 1e-30)), replace(model, burst_beta=0.0)
     )  # beta already includes it
 
 
@@ -282,4 +282,4 @@ def named(name: str, size: int) -> Topology:
     leaf, spine = (
         (msgspec.structs.replace(each, hosts=each.hosts // 16 * domain) for each in _LEAVES) if domain > 1 else _LEAVES
     )
-    return made(hosts, [each for each in (leaf, spine) if each.hosts < hosts], **values)
+    return uniform_topology(hosts, [each for each in (leaf, spine) if each.hosts < hosts], **values)

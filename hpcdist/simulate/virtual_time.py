@@ -21,14 +21,14 @@ from hpcdist.graph.lower import GraphProgram
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.lower import lower, segment_between_hosts
-from hpcdist.schedule.order import Act, in_order
-from hpcdist.schedule.program import Kind, Operation, Program
+from hpcdist.schedule.order import ExecutorAction, in_order
+from hpcdist.schedule.program import Operation, OpKind, Program
 from hpcdist.simulate import packets
 from hpcdist.simulate.cost import DEFAULT, Model
-from hpcdist.simulate.flows import Played
+from hpcdist.simulate.flows import TaskResults
 from hpcdist.simulate.network import Network
 from hpcdist.simulate.timeline import Event, event_of
-from hpcdist.simulate.topology import priced
+from hpcdist.simulate.topology import from_cost_model
 from hpcdist.simulate.workload import NONE, Ints, Outcome, Workload
 
 Number = tuple[int, int]  # (rank, operation)
@@ -109,31 +109,33 @@ class _Scripts:
         self.tasks.append(task)
         return len(self.tasks) - 1
 
-    def _read(self, rank: int, program: Program | GraphProgram, script: list[tuple[Act, int]], runs: int) -> None:
+    def _read(
+        self, rank: int, program: Program | GraphProgram, script: list[tuple[ExecutorAction, int]], runs: int
+    ) -> None:
         """Add the tasks of one rank in execution order. `done` holds the tasks that the next action waits for."""
         done: list[int | Number] = [rank]
         for run, (act, index) in product(range(runs), script):
             op, this = program.operations[index], (rank, index + run * len(program.operations))
-            if op.kind is Kind.BARRIER:
+            if op.kind is OpKind.BARRIER:
                 raise ScheduleError(f"{program.name} uses shared memory, which the simulator does not model.")
-            if act is Act.WAIT:
+            if act is ExecutorAction.WAIT:
                 done = [*done, this]
             seconds = self._seconds(program, op, act)
-            if seconds or (act is Act.START and len(done) > 1):
+            if seconds or (act is ExecutorAction.START and len(done) > 1):
                 done = [self._add(_Task(rank, (this,), seconds), done)]
-            if act is Act.START:
-                sends, peer = op.kind is Kind.SEND, self.roles[op.peer]
+            if act is ExecutorAction.START:
+                sends, peer = op.kind is OpKind.SEND, self.roles[op.peer]
                 offer = _Offer(this, self._nbytes(program, op), done)
                 self.offers[(rank, peer) if sends else (peer, rank)][not sends].append(offer)
 
-    def _seconds(self, program: Program | GraphProgram, op: Operation, act: Act) -> float:
+    def _seconds(self, program: Program | GraphProgram, op: Operation, act: ExecutorAction) -> float:
         """Return the processor time of an action: a compute function, a reduction or per-message overhead."""
         if op.task:
             return op.task.seconds
         topology = self.network.topology
-        if (op.kind, act) in ((Kind.SEND, Act.START), (Kind.RECV, Act.WAIT)):
+        if (op.kind, act) in ((OpKind.SEND, ExecutorAction.START), (OpKind.RECV, ExecutorAction.WAIT)):
             return topology.at_each_end(self._copied(self._nbytes(program, op)))
-        return topology.reducing * self._nbytes(program, op) * (op.kind is Kind.REDUCE)
+        return topology.reducing * self._nbytes(program, op) * (op.kind is OpKind.REDUCE)
 
     def _copied(self, nbytes: int) -> int:
         """Return the bytes of a message that are copied before it is sent and after it arrives."""
@@ -198,7 +200,7 @@ class _Scripts:
         path = self._critical_path(played, numbers[ends.argmax()] if len(ends) else NONE, task_of)
         return Timeline(tuple(self._events(played, numbers)), path, float(ends.max(initial=0.0)))
 
-    def _events(self, played: Played, numbers: Ints) -> Iterator[Event]:
+    def _events(self, played: TaskResults, numbers: Ints) -> Iterator[Event]:
         """Yield the timeline events. A message that waited for an earlier one starts when that one arrives."""
         starts, ends, causes = (each[numbers].tolist() for each in (played.start, played.end, played.cause))
         for at, task in enumerate(self.tasks):
@@ -209,7 +211,7 @@ class _Scripts:
                 start = starts[at - 1]
             yield from (self._event(number, start, ends[at]) for number in task.ends)
 
-    def _critical_path(self, played: Played, last: int, task_of: Ints) -> tuple[Event, ...]:
+    def _critical_path(self, played: TaskResults, last: int, task_of: Ints) -> tuple[Event, ...]:
         path = []
         while last != NONE:
             if played.end[last] > played.start[last]:
@@ -279,7 +281,7 @@ def simulate(
         ScheduleError: If the programs deadlock or use shared memory.
     """
     if isinstance(where, Model):  # messages cost no processor time unless the model has a gap
-        where = Network(priced(replace(where, gap=where.gap or 0.0), len(programs)))
+        where = Network(from_cost_model(replace(where, gap=where.gap or 0.0), len(programs)))
     return _scripts_for(where)(programs, where, itemsize, range(len(programs)) if roles is None else roles, runs).play()
 
 
@@ -290,7 +292,7 @@ def programs_of(schedule: Schedule, nbytes: int, segment_nbytes: int) -> Iterato
     return (lower(schedule, rank, chunk_map, max(1, segment_nbytes // 4)) for rank in range(schedule.size))
 
 
-def play_plan(schedule: Schedule, nbytes: int, network: Network, calls: int = 1) -> Outcome:
+def simulate_plan(schedule: Schedule, nbytes: int, network: Network, calls: int = 1) -> Outcome:
     """Simulate `calls` consecutive runs of the programs that `hpcdist.plan` builds for a host buffer of `nbytes`.
 
     Raises:

@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from hpcdist.errors import ScheduleError
-from hpcdist.simulate.flows import SHARES, Played, Tasks
+from hpcdist.simulate.flows import SHARES, TaskResults, Tasks
 from hpcdist.simulate.network import NANOSECONDS, Exchange, Network
 from hpcdist.simulate.timeline import COMPUTES, SENDS, Event
 from hpcdist.transport.keyed import Key
@@ -24,7 +24,7 @@ NONE = -1  # task index that means "no dependency"
 LATENCY = "latency"  # name of the pseudo-resource for time spent on latency
 
 
-class Row(NamedTuple):
+class TaskBatch(NamedTuple):
     """A batch of tasks that were added together: label, first task index, rank of each task, and scheduling kind."""
 
     what: str
@@ -39,7 +39,7 @@ class Workload:
     def __init__(self, network: Network) -> None:
         self.network = network
         self.count = 0
-        self.rows: list[Row] = []
+        self.rows: list[TaskBatch] = []
         self._columns: list[tuple[NDArray, NDArray, NDArray, NDArray]] = []  # latency, amount, uses, weights
         self._edges = [(np.zeros(0, np.int64), np.zeros(0, np.int64))]  # (dependencies, dependent tasks)
         self._locks: list[tuple[Ints, ArrayLike]] = []  # (tasks, their `Tasks.lock`)
@@ -72,7 +72,7 @@ class Workload:
         """
         count = len(uses)
         numbers = np.arange(self.count, self.count + count)
-        self.rows.append(Row(what, self.count, np.broadcast_to(np.asarray(ranks, np.int64), count), sort))
+        self.rows.append(TaskBatch(what, self.count, np.broadcast_to(np.asarray(ranks, np.int64), count), sort))
         late, work = (np.broadcast_to(np.asarray(each, np.float64), count) for each in (latency, amount))
         self._columns.append((late, work, uses, np.broadcast_to(np.asarray(weights, np.float64), uses.shape)))
         self.count += count
@@ -162,7 +162,7 @@ class Workload:
         return outcome
 
 
-class Part(NamedTuple):
+class CriticalPathShare(NamedTuple):
     """A share of the critical path: the activity, the kind of resource that limited it, and its time in seconds.
 
     `most` names the individual resource that was the bottleneck for the longest time.
@@ -180,14 +180,14 @@ class Outcome:
 
     workload: Workload
     tasks: Tasks
-    played: Played
+    played: TaskResults
 
     @cached_property
     def seconds(self) -> float:
         """The time in seconds at which the last task ends."""
         return float(self.played.end.max())
 
-    def row(self, task: int) -> Row:
+    def row(self, task: int) -> TaskBatch:
         """Return the batch that contains `task`."""
         rows = self.workload.rows
         return rows[bisect_right(rows, task, key=lambda row: row.first) - 1]
@@ -204,7 +204,7 @@ class Outcome:
             yield task
             task = int(self.played.cause[task])
 
-    def parts(self) -> list[Part]:
+    def parts(self) -> list[CriticalPathShare]:
         """Break the critical path down by activity and limiting resource, longest share first."""
         found: dict[tuple[str, str], dict[int, float]] = defaultdict(lambda: defaultdict(float))
         network = self.workload.network
@@ -218,7 +218,9 @@ class Outcome:
         parts = []
         for (what, name), seconds in found.items():
             most = max(seconds, key=seconds.__getitem__)
-            parts.append(Part(what, name, sum(seconds.values()), network.name_of(most) if most >= 0 else ""))
+            parts.append(
+                CriticalPathShare(what, name, sum(seconds.values()), network.name_of(most) if most >= 0 else "")
+            )
         return sorted((part for part in parts if part.seconds), key=lambda part: -part.seconds)
 
     def events(self, most: int = 64) -> Iterator[Event]:

@@ -19,7 +19,7 @@ PIECE = 1 << 20  # bytes
 
 
 class Buffers:
-    """Synchronous buffer operations on NumPy arrays in host memory. `OnDevice` overrides them for device memory."""
+    """Synchronous buffer operations on NumPy arrays in host memory. `DeviceBuffers` overrides them for devices."""
 
     def empty(self, count: int, dtype: np.dtype) -> Any:
         """Allocate a 1-D buffer of `count` elements. Raises MemoryError if the allocation fails."""
@@ -42,7 +42,7 @@ class Buffers:
         return buffer
 
 
-class OnDevice(Buffers):
+class DeviceBuffers(Buffers):
     """Synchronous buffer operations on arrays in device memory."""
 
     def __init__(self, accelerator: Accelerator) -> None:
@@ -83,7 +83,7 @@ def _storage_dtype(dtype: np.dtype) -> np.dtype:
     return np.dtype(np.uint16) if dtype.name == "bfloat16" else dtype
 
 
-class Staged:
+class StagedAllreduce:
     """A reusable `MPI_Allreduce` of device buffers, staged through pinned host memory.
 
     This is the baseline that an application without CUDA-aware MPI would write. Collective over `comm`.

@@ -12,7 +12,7 @@ import click
 from hpcdist.algorithms import check
 from hpcdist.device import Accelerator, kinds
 from hpcdist.device.host import CPU, Host
-from hpcdist.device.paths import ASKABLE, AUTO, current_name
+from hpcdist.device.paths import AUTO, SELECTABLE_PATHS, current_name
 from hpcdist.kernels.reduce import DTYPES, OPS
 from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES
 from hpcdist.util.parameters import Listed, reported
@@ -66,7 +66,7 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
 )
 @click.option(
     "--path",
-    type=_one_of("path", ASKABLE, current_name),
+    type=_one_of("path", SELECTABLE_PATHS, current_name),
     default=AUTO,
     show_default=True,
     metavar="LIST",
@@ -207,7 +207,7 @@ def sweep(**options: Any) -> None:
     time to write it.
     """
     _validate(options)
-    accelerator, no_device = device_or_why(options["device"])  # select the device before MPI is initialized
+    accelerator, no_device = device_or_error(options["device"])  # select the device before MPI is initialized
     from hpcdist.mpi.collective_errors import agree
     from hpcdist.mpi.world import run_on_world
     from hpcdist.sweep.options import Options  # imported late: these initialize MPI, and --help must not
@@ -257,7 +257,7 @@ def _validate(options: dict[str, Any]) -> None:
             raise ValueError(f"unknown {name} algorithm {algorithm!r}; choose from {known}")
 
 
-def device_or_why(name: str) -> tuple[Accelerator | None, str | None]:
+def device_or_error(name: str) -> tuple[Accelerator | None, str | None]:
     """Return (device, error message) for this rank's device of kind `name`.
 
     The device is None for host memory or if the device is unavailable. The message is set only in the latter case.

@@ -34,7 +34,7 @@ class Point:
 
 
 @dataclass(frozen=True)
-class Contents:
+class ReferenceData:
     """Inputs and expected results for all `size` ranks at one point of a sweep, generated from `seed`."""
 
     point: Point

@@ -65,7 +65,7 @@ def leading(records: Sequence[Record]) -> list[Record]:
     """
     theirs = [record for record in records if record.algorithm.startswith(CALL)]
     panels = set(map(_case, theirs))
-    ours = [each for each in tune.right(records) if not of_library(each.algorithm) and _case(each) in panels]
+    ours = [each for each in tune.correct_records(records) if not of_library(each.algorithm) and _case(each) in panels]
     points = grouped(ours, lambda record: (_case(record), record.nbytes)).values()
     fastest = [min(found, key=lambda record: record.time_us_p50) for found in points]
     names = {(record.algorithm, record.segment_nbytes) for record in fastest}

@@ -39,7 +39,7 @@ SEGMENT = 1 << 20  # bytes; the segment size that Open MPI's default rules use f
 
 
 @dataclass(frozen=True)
-class Forced:
+class ForcedAlgorithm:
     """A forced MPI library algorithm: to use it, call `comm.Allreduce` inside the context manager `chosen()`."""
 
     comm: MPI.Intracomm
@@ -57,7 +57,7 @@ class Library(ABC):
         return (None,)
 
     @abstractmethod
-    def forced(self, name: str, segment_nbytes: int | None = None) -> Forced:
+    def forced(self, name: str, segment_nbytes: int | None = None) -> ForcedAlgorithm:
         """Return a handle that forces algorithm `name`, with `segment_nbytes` if the algorithm is segmented."""
 
     def close(self) -> None:  # noqa: B027, optional for subclasses
@@ -93,14 +93,14 @@ class OpenMpi(Library):
             return (None,)
         return [segment for segment in asked if segment] or [SEGMENT]
 
-    def forced(self, name: str, segment_nbytes: int | None = None) -> Forced:
+    def forced(self, name: str, segment_nbytes: int | None = None) -> ForcedAlgorithm:
         """Return a handle with a cached duplicate communicator that always uses algorithm `name`."""
         short, segment = name.removeprefix(FIXED), segment_nbytes or 0
         if (short, segment) not in self.made:
             value = self.values[short]
             with setting({self.dynamic: 1, self.priority: HIGHEST, self.algorithm: value, self.segment: segment}):
                 self.made[short, segment] = self.comm.Dup()
-        return Forced(self.made[short, segment], segment_nbytes=segment or None)
+        return ForcedAlgorithm(self.made[short, segment], segment_nbytes=segment or None)
 
     def close(self) -> None:
         """Free the duplicate communicators."""
@@ -128,10 +128,10 @@ class Mpich(Library):
         self.names = tuple(FIXED + name for name in self.values)
         _refuse(os.environ.get(self.FILE, ""), self.FILE)  # the control variable reads as empty even if set
 
-    def forced(self, name: str, segment_nbytes: int | None = None) -> Forced:
+    def forced(self, name: str, segment_nbytes: int | None = None) -> ForcedAlgorithm:
         """Return a handle whose context manager sets the control variables for algorithm `name`."""
         value = self.values[name.removeprefix(FIXED)]
-        return Forced(self.comm, partial(setting, {self.device: 0, self.algorithm: value}))
+        return ForcedAlgorithm(self.comm, partial(setting, {self.device: 0, self.algorithm: value}))
 
 
 def _refuse(file: str, variable: str) -> None:
@@ -177,7 +177,7 @@ def _try(comm: MPI.Intracomm) -> tuple[Library | None, str]:
     return None, f"only Open MPI and MPICH are supported, but the MPI library is {version[:60]!r}"
 
 
-def _result(forced: Forced) -> bytes:
+def _result(forced: ForcedAlgorithm) -> bytes:
     """Return the raw bytes of a floating-point all-reduce, which reveal the algorithm's reduction order."""
     comm = forced.comm
     numbers = np.random.default_rng(comm.rank).standard_normal(64 * comm.size)

@@ -13,7 +13,7 @@ from hpcdist.mpi.collective_errors import agree
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.lower import lower
-from hpcdist.sweep.measure import Effort
+from hpcdist.sweep.measure import SamplingBudget
 from hpcdist.sweep.options import Options
 from hpcdist.sweep.record import Record, of_library
 from hpcdist.util.cgroups import available_memory
@@ -75,7 +75,7 @@ def _problem(ranks: int, need: int, options: Options, available: int) -> str | N
 GRACE = 10.0  # seconds by which the minimum number of calls may exceed the time limit, so slow links get measured
 
 
-def foretold(records: Iterable[Record], nbytes: int) -> float:
+def extrapolate_seconds(records: Iterable[Record], nbytes: int) -> float:
     """Estimate the seconds per call at `nbytes` by linear extrapolation from the two largest sizes in `records`.
 
     Each size is represented by its fastest sample over all placements and segment sizes. Returns 0 without records.
@@ -90,7 +90,7 @@ def foretold(records: Iterable[Record], nbytes: int) -> float:
     return 1e-6 * (us[large] + slope * (nbytes - large))
 
 
-def problem(seconds: float, effort: Effort) -> str | None:
+def problem(seconds: float, effort: SamplingBudget) -> str | None:
     """Return the reason for skipping an algorithm that takes `seconds` per call, or None if it fits the time limit."""
     needed = effort.fewest * seconds
     if needed <= effort.seconds + GRACE:

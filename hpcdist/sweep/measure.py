@@ -33,10 +33,10 @@ from hpcdist.mpi.collective_errors import on_all
 from hpcdist.mpi.world import sleeping_barrier
 from hpcdist.simulate.cost import Model
 from hpcdist.sweep import pingpong
-from hpcdist.sweep.buffers import Buffers, OnDevice, Staged
+from hpcdist.sweep.buffers import Buffers, DeviceBuffers, StagedAllreduce
 from hpcdist.sweep.collectives import COLLECTIVES, IN_PLACE, PINGPONG
-from hpcdist.sweep.contents import POISON, Contents, Point
-from hpcdist.sweep.library import Forced, Library
+from hpcdist.sweep.contents import POISON, Point, ReferenceData
+from hpcdist.sweep.library import ForcedAlgorithm, Library
 from hpcdist.sweep.paths import ON_HOST, Paths
 from hpcdist.sweep.pingpong import Pair, pair_of
 from hpcdist.sweep.record import CALL, FIXED, of_library
@@ -50,7 +50,7 @@ BURSTS = 8  # minimum sample length in burst sizes; at most one of them can be s
 
 
 @dataclass(frozen=True)
-class Effort:
+class SamplingBudget:
     """The measurement budget of one case: at most `samples` samples of `iterations` operations, in about `seconds`.
 
     A pipelined sample lasts at least `least` seconds, with more operations and fewer samples if necessary. Otherwise a
@@ -79,7 +79,7 @@ class Effort:
         iterations = max(number // samples, math.ceil(self.least / operation))
         return max(1, min(samples, max(LEAST_SAMPLES, number // iterations))), iterations
 
-    def beyond_bursts(self, nbytes: int, model: Model) -> Effort:
+    def beyond_bursts(self, nbytes: int, model: Model) -> SamplingBudget:
         """Return a copy whose samples outlast the link's burst, if transfer time is more than twice the latency.
 
         Smaller buffers keep short samples, because the link's token bucket refills between their messages. Long samples
@@ -90,7 +90,7 @@ class Effort:
 
 
 @dataclass(frozen=True)
-class Bad:
+class Mismatch:
     """A failed result check: the number of wrong elements, and the first wrong element as an example."""
 
     wrong: int
@@ -121,7 +121,7 @@ class Case:
     plan: Any = None
     segment_nbytes: int | None = None
     chosen: Callable[[], AbstractContextManager[object]] = nullcontext
-    bad: Bad | None = None
+    bad: Mismatch | None = None
     samples: int = 0
     iterations: int = 0
     times: list[float] = field(default_factory=list)
@@ -178,8 +178,8 @@ class Bench:
         paths: Paths = ON_HOST,
         topology: Sequence[int] | None = None,
     ):
-        self.comm, self.point, self.contents = comm, point, Contents(point, comm.size, seed)
-        self.accelerator, self.buffers = accelerator, OnDevice(accelerator) if accelerator else Buffers()
+        self.comm, self.point, self.contents = comm, point, ReferenceData(point, comm.size, seed)
+        self.accelerator, self.buffers = accelerator, DeviceBuffers(accelerator) if accelerator else Buffers()
         self.source, self.target = on_all(
             comm, lambda: [self.buffers.empty(point.count, point.dtype) for _ in range(2)]
         )
@@ -244,7 +244,7 @@ class Bench:
         if self.point.collective == PINGPONG:
             pair = pair_of(algorithm)
             return Case(algorithm, placement, pingpong.call(self.comm, pair, self.source, self.target), pair=pair)
-        forced = Forced(self.comm)
+        forced = ForcedAlgorithm(self.comm)
         if self.library and not algorithm.startswith(CALL):
             forced = self.library.forced(algorithm, segment_nbytes)
         case = Case(algorithm, placement, self._library_call(forced.comm, placement, path))
@@ -275,7 +275,7 @@ class Bench:
         """Return a function that runs `MPI_Allreduce`, with any staging or synchronization for device buffers."""
         accelerator, target, op = self.accelerator, self.target, MPI_OPS[self.point.op]
         if accelerator and path != AWARE:
-            return Staged(comm, accelerator, target if in_place else self.source, target, op, self.point.dtype)
+            return StagedAllreduce(comm, accelerator, target if in_place else self.source, target, op, self.point.dtype)
         source: Any = MPI.IN_PLACE if in_place else self.source
 
         def call() -> None:
@@ -303,19 +303,19 @@ class Bench:
             found = self._compare("result", self.target[case.result], expected)
             if not (found or case.in_place):
                 found = self._compare("untouched input", self.source, own)
-            case.bad = summed(self.comm, found)
+            case.bad = gather_mismatches(self.comm, found)
 
-    def _compare(self, what: str, buffer: Any, want: NDArray) -> Bad | None:
+    def _compare(self, what: str, buffer: Any, want: NDArray) -> Mismatch | None:
         """Compare `buffer` with `want` bit for bit on this rank, and return the mismatches or None."""
         got = self.buffers.get(buffer, self.point.dtype)
         at = np.flatnonzero(_bits(got) != _bits(want))
         if not at.size:
             return None
-        return Bad(at.size, self.comm.rank, what, at[0].item(), got[at[0]], want[at[0]])
+        return Mismatch(at.size, self.comm.rank, what, at[0].item(), got[at[0]], want[at[0]])
 
     # --- timing ---
 
-    def warm_up(self, effort: Effort) -> None:
+    def warm_up(self, effort: SamplingBudget) -> None:
         """Warm up every case on zeros, and set its sample and iteration counts from the fastest warm-up call."""
         self._clear()
         for case in self.cases:
@@ -412,13 +412,13 @@ def collector_paused() -> Iterator[None]:
             gc.enable()
 
 
-def summed(comm: MPI.Intracomm, bad: Bad | None) -> Bad | None:
+def gather_mismatches(comm: MPI.Intracomm, bad: Mismatch | None) -> Mismatch | None:
     """Combine all ranks' check failures, with the lowest failing rank's as the example. Collective over `comm`."""
     found = [each for each in comm.allgather(bad) if each]
     return replace(found[0], wrong=sum(each.wrong for each in found)) if found else None
 
 
-def refused(algorithm: str, point: Point) -> str | None:
+def skip_reason(algorithm: str, point: Point) -> str | None:
     """Return the reason why `algorithm` cannot be measured at `point`, or None if it can."""
     if not (of_library(algorithm) and COLLECTIVES[point.collective].reduces):
         return None

@@ -64,7 +64,7 @@ def merge(
     for head in heads:
         remark = ", interrupted: the results are incomplete" if head["interrupted"] else ""
         click.echo(f"{head['file']}: {head['machine']['ranks']} ranks, {head['start_time']}{remark}")
-    for line in report.answer(records):
+    for line in report.fastest_summary(records):
         click.echo(line)
     if json_:
         _write_json(json_, heads, records, owners)
@@ -73,7 +73,7 @@ def merge(
     if table:
         rules = tune.rules(records)
         _write_table(table, heads, rules)
-        for line in report.in_words(rules):
+        for line in report.format_rules(rules):
             click.echo(line)
     for line in figure.write(records, figure_, ratios):
         click.echo(line)

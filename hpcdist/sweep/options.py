@@ -18,7 +18,7 @@ from hpcdist.kernels.reduce import DTYPES
 from hpcdist.schedule.ir import Schedule
 from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, Collective
 from hpcdist.sweep.contents import Point
-from hpcdist.sweep.measure import Effort, refused
+from hpcdist.sweep.measure import SamplingBudget, skip_reason
 from hpcdist.sweep.record import figure_paths, of_library
 
 
@@ -106,9 +106,9 @@ class Options:
         return self.segment_bytes or (None,)
 
     @property
-    def effort(self) -> Effort:
+    def effort(self) -> SamplingBudget:
         """The measurement budget per case."""
-        return Effort(self.timing, self.samples, self.iterations, self.time_limit, self.warmup)
+        return SamplingBudget(self.timing, self.samples, self.iterations, self.time_limit, self.warmup)
 
     def points(self) -> list[Point]:
         """Return every combination of dtype, operation and size, with sizes in ascending order."""
@@ -131,7 +131,7 @@ class Options:
         """Whether none of the requested algorithms can be measured at any point."""
         points = self.points()
         names = (*self.names, self.what.library) if self.library_algorithms else self.names
-        return all(refused(name, point) for name in names for point in points)
+        return all(skip_reason(name, point) for name in names for point in points)
 
     @property
     def files(self) -> list[Path]:

@@ -204,7 +204,7 @@ def write_json(path: Path, report: Report) -> None:
     atomic_files.write_text(path, typed_json.text({"version": VERSION, **asdict(report)}))
 
 
-FOREIGN = "not a valid result file of `hpcdist sweep --json`"
+INVALID_FILE = "not a valid result file of `hpcdist sweep --json`"
 
 
 def read_json(path: Path) -> tuple[dict[str, Any], list[Record]]:
@@ -221,8 +221,8 @@ def read_json(path: Path) -> tuple[dict[str, Any], list[Record]]:
             raise ValueError(f"{path}: unsupported sweep format version {report['version']}; expected {VERSION}")
         results = report.pop("results")
     except (json.JSONDecodeError, UnicodeDecodeError, KeyError, TypeError, AttributeError) as error:
-        raise ValueError(f"{path}: {FOREIGN} ({type(error).__name__}: {error})") from None
-    records = typed_json.convert(results, list[Record], f"{path}: {FOREIGN}")
+        raise ValueError(f"{path}: {INVALID_FILE} ({type(error).__name__}: {error})") from None
+    records = typed_json.convert(results, list[Record], f"{path}: {INVALID_FILE}")
     return report, [replace(record, path=current_name(record.path, warn=False)) for record in records]
 
 

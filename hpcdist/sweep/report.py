@@ -45,7 +45,7 @@ def head(report: Report) -> Iterator[str]:
     unit = "batches of back-to-back operations" if config["timing"] == "pipelined" else "operations after a barrier"
     yield f"# time = median over samples ({unit}), each timed on the slowest rank"
     yield f"# executor: {machine['executor']}"
-    parameters = prices(report.model).split(", ")
+    parameters = format_cost_model(report.model).split(", ")
     for start in range(0, len(parameters), PARAMETERS_PER_LINE):
         yield f"# {'' if start else 'cost model:':<11} {', '.join(parameters[start : start + PARAMETERS_PER_LINE])}"
     if machine.get("devices"):
@@ -67,7 +67,7 @@ def devices(found: dict[str, Any]) -> str:
     return ", ".join([found["kind"], *gpus, *shared, *versions])
 
 
-def prices(model: dict[str, float | None]) -> str:
+def format_cost_model(model: dict[str, float | None]) -> str:
     """Format the cost model parameters that are set, in microseconds per message and nanoseconds per byte."""
     units = {
         "alpha": (1e6, "us/message"),
@@ -97,12 +97,14 @@ def foot(records: Sequence[Record]) -> Iterator[str]:
     ]
 
 
-def answer(records: Sequence[Record]) -> Iterator[str]:
+def fastest_summary(records: Sequence[Record]) -> Iterator[str]:
     """Yield the closing summary: the fastest hpcdist algorithm at each size, compared with the MPI library.
 
     Each time is a geometric mean over the operations and placements that the algorithms have in common.
     """
-    groups = grouped(tune.right(records), lambda r: (r.collective, r.ranks, r.nodes, r.dtype, r.memory, r.path))
+    groups = grouped(
+        tune.correct_records(records), lambda r: (r.collective, r.ranks, r.nodes, r.dtype, r.memory, r.path)
+    )
     for (collective, *where), block in groups.items():
         rows = [_best(nbytes, found) for nbytes, found in grouped(block, lambda r: r.nbytes).items()]
         if any(rows):
@@ -132,7 +134,7 @@ def _where(ranks: int, nodes: int, dtype: str, memory: str, path: str) -> str:
     return f"{ranks} ranks on {nodes} node{'s' if nodes > 1 else ''}, {dtype}{apart}"
 
 
-def in_words(rules: Sequence[Rule]) -> Iterator[str]:
+def format_rules(rules: Sequence[Rule]) -> Iterator[str]:
     """Yield comment lines that list the rules of a selection table, by rank count, dtype and size range."""
     for rule in rules:
         yield f"# Selection table: all-reduce, {_where(rule.size, rule.nodes, rule.dtype, rule.memory, rule.path)}"

@@ -25,14 +25,14 @@ from hpcdist.executor.intranode.in_place import compiled_on_all
 from hpcdist.executor.python import PythonRunner
 from hpcdist.kernels.jit import COST, remedy
 from hpcdist.mpi import machine
-from hpcdist.mpi.collective_errors import agree, naming
+from hpcdist.mpi.collective_errors import agree, format_ranks
 from hpcdist.mpi.world import topology_of
 from hpcdist.simulate import cost
 from hpcdist.sweep import deviation, library, limits, model, paths, pingpong, record, report, tune
 from hpcdist.sweep.collectives import ALLREDUCE, PINGPONG
 from hpcdist.sweep.contents import Point
 from hpcdist.sweep.interrupt import Interrupt
-from hpcdist.sweep.measure import Bench, Case, refused
+from hpcdist.sweep.measure import Bench, Case, skip_reason
 from hpcdist.sweep.options import Options
 from hpcdist.sweep.slow_links import slow_ranks
 from hpcdist.transport.mpi import transport_of
@@ -41,8 +41,8 @@ from hpcdist.tuning.table import Choice, Selection
 from hpcdist.util.display import Progress
 from hpcdist.util.sampling import now
 
-CONTENDS = 1.3  # with --tune, cases within this factor of the fastest time get extra samples
-RUN_OFF = 3  # the extra samples, as a multiple of the regular number
+CONTENDER_FACTOR = 1.3  # with --tune, cases within this factor of the fastest time get extra samples
+EXTRA_SAMPLES_FACTOR = 3  # the extra samples, as a multiple of the regular number
 
 
 class Sweep:
@@ -55,9 +55,9 @@ class Sweep:
         slow = slow_ranks(comm, self.topology) if options.everything and options.collective == ALLREDUCE else []
         self.options = options = options.sensible(self.topology, slow)
         self.library = library.find(comm) if options.library_algorithms else None
-        self.notes = machine.sharing(comm, accelerator) if accelerator else []
+        self.notes = machine.check_gpu_sharing(comm, accelerator) if accelerator else []
         if slow:
-            self.notes.append(f"slow links detected at {naming(slow)}; also measuring {SPARING}")
+            self.notes.append(f"slow links detected at {format_ranks(slow)}; also measuring {SPARING}")
         executor = executor_of(comm, accelerator)
         if executor == PythonRunner.name:
             self.notes.append(f"{COST}; {remedy(all(comm.allgather(find_spec('numba') is not None)))}")
@@ -119,7 +119,7 @@ class Sweep:
 
     def _point(self, point: Point, interrupt: Interrupt) -> list[record.Record]:
         """Check and time all algorithms that can be measured at `point`."""
-        names = [name for name in self._names if not refused(name, point) and self._in_time(name, point)]
+        names = [name for name in self._names if not skip_reason(name, point) and self._in_time(name, point)]
         with Bench(
             self.comm,
             point,
@@ -152,7 +152,9 @@ class Sweep:
         """Return whether algorithm `name` should fit the time limit, and log a note if not. All ranks agree."""
         what = name, point.dtype.name, point.op
         known = (row for row in self.report.results if (row.algorithm, row.dtype, row.op) == what)
-        problem = limits.problem(limits.foretold(known, point.nbytes) or self._least(point), self.options.effort)
+        problem = limits.problem(
+            limits.extrapolate_seconds(known, point.nbytes) or self._least(point), self.options.effort
+        )
         note = f"{name} is skipped at {point}: {problem}"
         if problem and note not in self.report.left_out:
             self.report.left_out.append(note)
@@ -162,7 +164,7 @@ class Sweep:
     def _run_off(self, bench: Bench) -> Iterator[int]:
         """With --tune, take more samples of the fastest candidates, because the best of many may be just lucky."""
         if self.options.tune:
-            yield from bench.rounds(bench.leaders(CONTENDS), RUN_OFF)
+            yield from bench.rounds(bench.leaders(CONTENDER_FACTOR), EXTRA_SAMPLES_FACTOR)
 
     def _record(self, point: Point, case: Case, seconds: np.ndarray) -> record.Record:
         times, ranks = record.statistics(seconds), case.pair or range(self.comm.size)
@@ -245,9 +247,9 @@ class Sweep:
 
     def _print_summary(self) -> None:
         """Print the fastest algorithms and the tuned rules. Nothing may follow, so that scripts can cut them out."""
-        self._echo(report.answer(self.report.results))
+        self._echo(report.fastest_summary(self.report.results))
         if self.options.tune:
-            self._echo(report.in_words(tune.rules(self.report.results)))
+            self._echo(report.format_rules(tune.rules(self.report.results)))
 
     def _notes(self) -> Iterator[str]:
         """Yield the notes that precede the results, such as the reasons for skipping algorithms and paths."""
@@ -255,7 +257,7 @@ class Sweep:
             yield from report.comment(f"note: {note}")
         points = {(point.dtype, point.op): point for point in self.options.points()}.values()
         for name in self.options.names:
-            for why in dict.fromkeys(refused(name, point) for point in points):
+            for why in dict.fromkeys(skip_reason(name, point) for point in points):
                 if why:
                     yield f"# note: {name} is skipped in some cases: {why}"
             if not self.paths.of(name):

@@ -11,7 +11,7 @@ from mpi4py import MPI
 
 NBYTES, TIMES = 1 << 20, 7  # message size, and number of round trips per pair
 SLOWER = 0.75  # a node is slow below this fraction of the median rate
-FEWEST = 4  # minimum number of nodes for identifying a slow one
+MIN_NODES = 4  # minimum number of nodes for identifying a slow one
 
 
 def slow_ranks(comm: MPI.Intracomm, topology: Sequence[int]) -> list[int]:
@@ -20,7 +20,7 @@ def slow_ranks(comm: MPI.Intracomm, topology: Sequence[int]) -> list[int]:
     One rank per node exchanges messages with both of its ring neighbours. A node is slow only if both exchanges are.
     """
     nodes = len(set(topology))
-    if nodes < FEWEST:
+    if nodes < MIN_NODES:
         return []
     heads = [topology.index(node) for node in range(nodes)]
     rates = comm.allgather(max(_rates(comm, heads)) if comm.rank in heads else 0.0)

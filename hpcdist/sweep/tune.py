@@ -23,7 +23,7 @@ Case = tuple[str, int | None]  # (algorithm, segment size in bytes)
 
 def rules(records: Sequence[Record]) -> tuple[Rule, ...]:
     """Return one rule per rank count, node count, dtype, memory and path, from the correct hpcdist all-reduces."""
-    ours = [r for r in right(records) if not of_library(r.algorithm) and r.collective == ALLREDUCE]
+    ours = [r for r in correct_records(records) if not of_library(r.algorithm) and r.collective == ALLREDUCE]
     groups = grouped(ours, lambda r: (r.ranks, r.nodes, r.dtype, r.memory, r.path))
     keys = sorted(groups, key=lambda key: (key[3] != HOST, key))  # host memory first
     return tuple(
@@ -32,7 +32,7 @@ def rules(records: Sequence[Record]) -> tuple[Rule, ...]:
     )
 
 
-def right(records: Sequence[Record]) -> list[Record]:
+def correct_records(records: Sequence[Record]) -> list[Record]:
     """Return `records` without the algorithms that produced a wrong element in any record."""
     wrong = {(record.collective, record.algorithm) for record in records if record.wrong}
     return [record for record in records if (record.collective, record.algorithm) not in wrong]

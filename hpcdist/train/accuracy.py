@@ -16,7 +16,7 @@ from hpcdist.mpi.collective_errors import on_all
 SAMPLES = 4096  # evaluation batch size per rank
 
 
-def judge(comm: MPI.Intracomm, model: Model, parameters: np.ndarray, data: Dataset) -> tuple[float, float]:
+def evaluate_test_set(comm: MPI.Intracomm, model: Model, parameters: np.ndarray, data: Dataset) -> tuple[float, float]:
     """Return the mean loss (in nats) and the accuracy on the test set, which is sharded across ranks. Collective.
 
     Raises:

@@ -15,7 +15,7 @@ from rich.console import Console
 from hpcdist.device.host import CPU
 from hpcdist.device.kinds import by_name
 from hpcdist.errors import AgreedError, LaunchError
-from hpcdist.train.config import FREQUENCIES, Config, ConfigError, load, places_of
+from hpcdist.train.config import FREQUENCIES, Config, ConfigError, launch_config, load
 from hpcdist.train.options import GroupedCommand, options, without_old_flags
 from hpcdist.train.signals import STOPPED, StopRequest
 
@@ -50,7 +50,7 @@ def train(file: Path | None, explain: bool, dry_run: bool, **flags: Any) -> None
     flags = without_old_flags(flags)
     with StopRequest() as stop:  # installed first, because a signal may arrive during MPI initialization
         choose_device(file, flags)
-        together(partial(_train, file, explain, dry_run, stop, flags))
+        run_on_all_ranks(partial(_train, file, explain, dry_run, stop, flags))
 
 
 def _train(
@@ -70,7 +70,7 @@ def _train(
         in_file = {name: value for name, value in in_file.items() if name not in FREQUENCIES}
     settings = in_file | given
     agree_on(comm, settings_of_all(comm, settings))
-    if places_of(settings).resume == "never":  # a resumed run is validated after merging the checkpoint's settings
+    if launch_config(settings).resume == "never":  # a resumed run is validated after merging the checkpoint's settings
         Config(**settings)
     preset = on_root(comm, lambda: preset_of(settings))
     if dry_run:
@@ -84,10 +84,10 @@ def _train(
         if preset
         else loop.train(comm, settings, Console(), explain, stop)
     )
-    return (0 if outcome.completed else STOPPED), closing_words(outcome)
+    return (0 if outcome.completed else STOPPED), final_message(outcome)
 
 
-def together(work: Callable[[MPI.Intracomm], Ending]) -> None:
+def run_on_all_ranks(work: Callable[[MPI.Intracomm], Ending]) -> None:
     """Run `work` on the world communicator and exit with the same code on all ranks. Collective.
 
     A `ConfigError` (exit code 2) or an `AgreedError` (exit code 1) is printed once, as a single line.
@@ -104,7 +104,7 @@ def together(work: Callable[[MPI.Intracomm], Ending]) -> None:
         ending = 2, f"Error: {error}"
     except AgreedError as error:
         ending = 1, f"Error: {error}"
-    leave(comm, *ending)
+    exit_on_all_ranks(comm, *ending)
 
 
 def choose_device(file: Path | None, flags: dict[str, Any]) -> None:
@@ -117,14 +117,14 @@ def choose_device(file: Path | None, flags: dict[str, Any]) -> None:
         by_name(flags["device"] or given.get("device", CPU))
 
 
-def closing_words(outcome: Outcome) -> str:
+def final_message(outcome: Outcome) -> str:
     """Return the final output line of a run that completed or was stopped."""
     if outcome.test_accuracy is None:
         return f"stopped on request after {outcome.steps} steps, with a checkpoint; continue with --resume auto"
     return f"complete after {outcome.steps} steps: test accuracy {100 * outcome.test_accuracy:.2f} %"
 
 
-def leave(comm: MPI.Intracomm, code: int, words: str) -> None:
+def exit_on_all_ranks(comm: MPI.Intracomm, code: int, words: str) -> None:
     """Print the message `words` on the lowest surviving rank, then exit with `code` on all ranks. Collective."""
     from mpi4py import MPI
 

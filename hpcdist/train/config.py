@@ -14,7 +14,7 @@ from typing import Any
 
 from hpcdist.algorithms import ALLREDUCE, SCATTER_REDUCE, check
 from hpcdist.asynchrony.presets import GRADIENTS, PRESETS, Rules, rules_of
-from hpcdist.asynchrony.wire import makes_up
+from hpcdist.asynchrony.wire import has_error_feedback
 from hpcdist.checkpoint.layout import COMPRESSIONS, LAYOUTS
 from hpcdist.device import paths
 from hpcdist.device.host import CPU
@@ -23,7 +23,7 @@ from hpcdist.gradients import methods
 from hpcdist.gradients.buckets import DEFAULT
 from hpcdist.models import MODELS
 from hpcdist.optim.choice import OPTIMIZERS
-from hpcdist.optim.policy import GROWTHS, MEASURED, POLICIES, Policy
+from hpcdist.optim.policy import GROWTHS, NOISE_SCALE_POLICY, POLICIES, Policy
 from hpcdist.optim.precision import TYPES
 from hpcdist.parallel.pipeline.schedules import NAMES as SCHEDULES
 from hpcdist.util.sizes import parse_bytes
@@ -39,7 +39,7 @@ SIZE = ("_bytes", "checkpoint_rate")  # name suffixes of the settings that accep
 RENAMED_FLAGS = {"split": "--shard-optimizer", "policy": "--lr-schedule"}
 BACKGROUND, WAIT = "background", "wait"
 # Settings of one launch. They are not stored in checkpoints and may change on resume.
-PLACES = (
+LAUNCH_SETTINGS = (
     "out",
     "checkpoint_dir",
     "partner_dir",
@@ -254,8 +254,8 @@ class Config:
         return {"betas": (self.momentum, 0.999)} if adaptive else {"momentum": self.momentum}
 
     def lasting(self) -> dict[str, Any]:
-        """Return the settings that are stored in a checkpoint: all except the per-launch settings in `PLACES`."""
-        return {name: value for name, value in asdict(self).items() if name not in PLACES}
+        """Return the settings that are stored in a checkpoint: all except those in `LAUNCH_SETTINGS`."""
+        return {name: value for name, value in asdict(self).items() if name not in LAUNCH_SETTINGS}
 
     @classmethod
     def after(cls, stored: dict[str, Any], settings: dict[str, Any]) -> Config:
@@ -274,12 +274,12 @@ class Config:
         return "".join(f"{name} = {_toml(value)}\n" for name, value in asdict(self).items())
 
 
-def places_of(settings: dict[str, Any]) -> Config:
-    """Return a `Config` with only the per-launch settings (`PLACES`) of `settings`.
+def launch_config(settings: dict[str, Any]) -> Config:
+    """Return a `Config` with only the per-launch settings (`LAUNCH_SETTINGS`) of `settings`.
 
     The other settings are left out because they may be valid only together with those stored in a checkpoint.
     """
-    return Config(**{name: value for name, value in settings.items() if name in PLACES})
+    return Config(**{name: value for name, value in settings.items() if name in LAUNCH_SETTINGS})
 
 
 def _invalid_values(config: Config) -> list[tuple[str, str]]:
@@ -325,7 +325,7 @@ def _invalid_values(config: Config) -> list[tuple[str, str]]:
         ),
         "segment": (lambda value: value == AUTO or _parses(parse_bytes, value), f"{AUTO} or a size such as 64KiB"),
         "device": _one_of(KINDS),
-        "path": _one_of(paths.ASKABLE),
+        "path": _one_of(paths.SELECTABLE_PATHS),
         "spares": _at_least(0),
         "threads": _at_least(0),
         "out": (bool, "a path"),
@@ -365,7 +365,7 @@ def _conflicts(config: Config) -> Iterator[str]:
             given("algorithm") * (config.algorithm not in SCATTER_REDUCE),
             f"use one of {AUTO}, {', '.join(SCATTER_REDUCE)}",
         ),
-        ("policy", model_parallel * (config.policy == MEASURED), "choose another schedule"),
+        ("policy", model_parallel * (config.policy == NOISE_SCALE_POLICY), "choose another schedule"),
         ("precision", given("device") * (config.precision == "bfloat16"), "use float16 or float32"),
         ("preset", _excluded_by_preset(config) if config.preset in PRESETS else [], ""),
         ("checkpoint_budget", given("checkpoint_every"), ""),
@@ -395,9 +395,9 @@ def _excluded_by_preset(config: Config) -> list[str]:
     synchronous_only += ["algorithm", "segment", "selection", "bucket_bytes", "profile"]
     synchronous_only += ["checkpoint_budget", "checkpoint_mtbf", "partner_every"]
     names = [name for name in synchronous_only if getattr(config, name) != getattr(Config, name)]
-    if config.policy in (*GROWTHS, MEASURED):
+    if config.policy in (*GROWTHS, NOISE_SCALE_POLICY):
         names.append("policy")
-    if config.codec and _parses(methods.check, config.codec) and not makes_up(config.codec):
+    if config.codec and _parses(methods.check, config.codec) and not has_error_feedback(config.codec):
         names.append("codec")
     if config.optimizer in ("lars", "lamb") and config.waits.sends == GRADIENTS:
         names.append("optimizer")

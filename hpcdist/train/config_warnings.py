@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from hpcdist.optim.policy import MEASURED
+from hpcdist.optim.policy import NOISE_SCALE_POLICY
 from hpcdist.train.config import AUTO, FREQUENCIES, Config, flag
 
 JUMP = 1.5  # warn if resuming raises or lowers the learning rate by more than this factor
 
 
-def doubts(config: Config, total: int, samples: int, messages: bool = True, ranks: int = 2) -> Iterator[str]:
+def setting_warnings(config: Config, total: int, samples: int, messages: bool = True, ranks: int = 2) -> Iterator[str]:
     """Yield a warning for each setting that has no effect or a surprising one.
 
     Args:
@@ -21,8 +21,11 @@ def doubts(config: Config, total: int, samples: int, messages: bool = True, rank
         messages: Whether gradients are sent as messages, rather than reduced only in shared memory.
         ranks: Number of training ranks.
     """
-    if config.policy == MEASURED and ranks == 1:
-        yield f"--lr-schedule {MEASURED} has no effect on one rank: measuring gradient noise needs at least two ranks"
+    if config.policy == NOISE_SCALE_POLICY and ranks == 1:
+        yield (
+            f"--lr-schedule {NOISE_SCALE_POLICY} has no effect on one rank: measuring gradient noise needs at least "
+            "two ranks"
+        )
     if config.segment != AUTO and not messages:
         yield f"--segment {config.segment} has no effect: gradients are reduced in shared memory, without messages"
     if config.warmup >= total:
@@ -44,7 +47,9 @@ def doubts(config: Config, total: int, samples: int, messages: bool = True, rank
         )
 
 
-def jump(config: Config, stored: dict[str, Any], step: int, seen: int, samples: int) -> Iterator[str]:
+def learning_rate_jump_warnings(
+    config: Config, stored: dict[str, Any], step: int, seen: int, samples: int
+) -> Iterator[str]:
     """Yield a warning if the settings of a resumed run change the learning rate by more than a factor of `JUMP`.
 
     Args:

@@ -10,7 +10,7 @@ import click
 import numpy as np
 
 from hpcdist.errors import AgreedError
-from hpcdist.train.command import Ending, together
+from hpcdist.train.command import Ending, run_on_all_ranks
 from hpcdist.train.config import Config
 
 if TYPE_CHECKING:
@@ -34,39 +34,41 @@ def evaluate(path: Path, data: str | None) -> None:
 
     If PATH is a directory of checkpoints, the newest one is used. The test set is sharded across any number of ranks.
     """
-    together(partial(_evaluate, path, data))
+    run_on_all_ranks(partial(_evaluate, path, data))
 
 
 def _evaluate(path: Path, data: str | None, comm: MPI.Intracomm) -> Ending:
     from threadpoolctl import threadpool_limits
 
     from hpcdist.mpi.collective_errors import on_all, on_root
-    from hpcdist.train.accuracy import judge
+    from hpcdist.train.accuracy import evaluate_test_set
     from hpcdist.train.migration import was_trained_on
     from hpcdist.train.setup import open_data
-    from hpcdist.train.threads import share
+    from hpcdist.train.threads import threads_per_rank
 
     found, weights = on_root(comm, lambda: _read(path))
     config = Config.after(found.facts["configuration"], {} if data is None else {"data": data})
     if data is None:
         on_root(comm, lambda: _require_data(config.data))
-    with open_data(comm, config) as opened, threadpool_limits(share(comm), "blas"):
+    with open_data(comm, config) as opened, threadpool_limits(threads_per_rank(comm), "blas"):
         if data is None and not on_root(comm, lambda: was_trained_on(found, opened)):
             raise AgreedError(
                 f"{config.data} has changed since {found.path} was trained on it; to evaluate on the current data, "
                 f"pass --data {config.data}"
             )
         model = on_all(comm, lambda: _model(config, opened, weights))
-        loss, accuracy = judge(comm, model, np.concatenate([each.reshape(-1) for each in weights.values()]), opened)
+        loss, accuracy = evaluate_test_set(
+            comm, model, np.concatenate([each.reshape(-1) for each in weights.values()]), opened
+        )
         count = opened.sizes["test"]
     where = f"{config.model} of step {found.step} on {count} samples of {config.data}"
     return 0, f"{where}: test loss {loss:.4f}, test accuracy {100 * accuracy:.2f} %"
 
 
 def _require_data(data: str) -> None:
-    from hpcdist.train.setup import MADE
+    from hpcdist.train.setup import BUILTIN_DATASETS
 
-    if data not in MADE and not Path(data).exists():
+    if data not in BUILTIN_DATASETS and not Path(data).exists():
         raise FileNotFoundError(f"the model was trained on {data}, which was not found; pass its location with --data")
 
 
@@ -77,16 +79,16 @@ def _read(path: Path) -> tuple[Checkpoint, dict[str, np.ndarray]]:
         ValueError: The checkpoint was not written by `hpcdist train`.
         DamagedCheckpoint: The checkpoint cannot be read.
     """
-    from hpcdist.checkpoint.reader import Contents
+    from hpcdist.checkpoint.reader import PieceReader
     from hpcdist.checkpoint.tool.export import Arrays
-    from hpcdist.checkpoint.tool.find import meant, whole
+    from hpcdist.checkpoint.tool.find import resolve_checkpoint, whole
     from hpcdist.train.migration import is_flat
 
-    found = whole(meant(path))
+    found = whole(resolve_checkpoint(path))
     layers = [PARAMETERS] if is_flat(found) else [name for name in found.manifest.arrays if name.startswith(LAYERS)]
     if not layers or "configuration" not in found.facts:
         raise ValueError(f"{found.path} does not contain a model saved by hpcdist train")
-    with Contents(found) as contents:
+    with PieceReader(found) as contents:
         arrays = Arrays(contents, layers, lambda nbytes: None)
         return found, {name.removeprefix(LAYERS): values for name, values in arrays.items()}
 

@@ -17,11 +17,11 @@ from hpcdist.errors import AgreedError
 from hpcdist.mpi.failures import survives
 from hpcdist.train.config import AUTO, Config
 from hpcdist.transport.mpi import transport_of
-from hpcdist.transport.shared_memory import home_of
+from hpcdist.transport.shared_memory import pool_of
 from hpcdist.tuning.auto import ENVIRONMENT
 
 
-def room_for(
+def allocate_buffers(
     comm: MPI.Intracomm, device: Device, config: Config, algorithm: str, wanted: Sequence[tuple[int, DTypeLike]]
 ) -> tuple[list[Any], str]:
     """Allocate flat all-reduce buffers, in shared memory if the algorithm can use it. Collective over `comm`.
@@ -54,7 +54,7 @@ def room_for(
 def _shared(comm: MPI.Intracomm, wanted: Sequence[tuple[int, DTypeLike]]) -> list[Any]:
     """Allocate node-shared arrays and the flags that ranks synchronize on. Collective."""
     arrays = [calls.empty(*each, comm) for each in wanted]
-    home_of(transport_of(comm)).flag(0)  # allocates the page that will hold the plans' flags
+    pool_of(transport_of(comm)).flag(0)  # allocates the page that will hold the plans' flags
     return arrays
 
 

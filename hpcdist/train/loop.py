@@ -13,16 +13,16 @@ from threadpoolctl import threadpool_limits
 
 from hpcdist.checkpoint.writer import claim
 from hpcdist.mpi.collective_errors import on_all, on_root
-from hpcdist.train.config import places_of
+from hpcdist.train.config import launch_config
 from hpcdist.train.log import Row
-from hpcdist.train.recovery import Memory, train_with_recovery
+from hpcdist.train.recovery import RecoveryState, train_with_recovery
 from hpcdist.train.results import Results
 from hpcdist.train.saver import Saver
 from hpcdist.train.setup import Run, open_results, preflight, started
 from hpcdist.train.signals import StopRequest
 from hpcdist.util import interfaces
 
-FAR = 10  # warn if the final test loss is more than this multiple of the loss of random guessing
+MAX_LOSS_RATIO = 10  # warn if the final test loss is more than this multiple of the loss of random guessing
 
 
 @dataclass(frozen=True)
@@ -59,19 +59,24 @@ def train(
     """
     stop = stop or StopRequest()
 
-    def attempt(team: MPI.Intracomm, memory: Memory) -> Outcome:
+    def attempt(team: MPI.Intracomm, memory: RecoveryState) -> Outcome:
         shown = console if console and team.rank == 0 else Console(quiet=True)
         return _train(team, settings, shown, explain, stop, memory)
 
-    return train_with_recovery(comm, places_of(settings).spares, attempt)
+    return train_with_recovery(comm, launch_config(settings).spares, attempt)
 
 
 def _train(
-    comm: MPI.Intracomm, settings: dict[str, Any], console: Console, explain: bool, stop: StopRequest, memory: Memory
+    comm: MPI.Intracomm,
+    settings: dict[str, Any],
+    console: Console,
+    explain: bool,
+    stop: StopRequest,
+    memory: RecoveryState,
 ) -> Outcome:
     """Run one training attempt: from scratch, from a checkpoint, or from a surviving rank's state. Collective."""
     examined = None if memory.lost else preflight(comm, settings)
-    fence = on_root(comm, lambda: claim(places_of(settings).checkpoints))
+    fence = on_root(comm, lambda: claim(launch_config(settings).checkpoints))
     with started(comm, settings, fence, console, explain, examined, memory) as run:
         results = on_all(comm, lambda: open_results(run, console))
         try:
@@ -126,7 +131,7 @@ def steps(run: Run, results: Results | None, stop: StopRequest) -> Outcome:
     if results and trainer.left_out:
         results.note(f"{trainer.left_out} of {trainer.done} steps were skipped because their gradients overflowed")
     guess = math.log(max(2, trainer.data.classes))
-    if results and outcome.test_loss and outcome.test_loss > FAR * guess:
+    if results and outcome.test_loss and outcome.test_loss > MAX_LOSS_RATIO * guess:
         results.note(
             f"the test loss is {outcome.test_loss:.4g}, but random guessing gives {guess:.3g}: "
             f"the model did not learn; lower --learning-rate ({trainer.policy.rate:g}) or normalize the data"

@@ -24,7 +24,7 @@ from hpcdist.models.model import cross_entropy
 from hpcdist.mpi.collective_errors import on_all
 from hpcdist.optim.layers import Layer
 from hpcdist.parallel.mesh import Mesh
-from hpcdist.parallel.pipeline.order import WORDS, Cell, Order
+from hpcdist.parallel.pipeline.order import KIND_LABELS, Cell, Order
 from hpcdist.parallel.pipeline.run import Pipeline
 from hpcdist.parallel.pipeline.stage import parts_of, stages_of
 from hpcdist.schedule.layout import Layout, Piece, part
@@ -160,7 +160,9 @@ class MeshTrainer(Trainer):
 
     def _watch(self, cell: Cell, began: float) -> None:
         assert self.profile
-        self.profile.note(" and ".join(f"{WORDS[kind]}, stage {stage}" for stage, kind, _ in cell), COMPUTES, began)
+        self.profile.note(
+            " and ".join(f"{KIND_LABELS[kind]}, stage {stage}" for stage, kind, _ in cell), COMPUTES, began
+        )
 
     def _added(self, name: str) -> None:
         """Record one micro-batch's contribution to a layer's gradient, and mark the layer ready after the last."""

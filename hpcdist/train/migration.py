@@ -15,7 +15,7 @@ import msgspec
 import numpy as np
 
 from hpcdist.checkpoint import Checkpoint
-from hpcdist.checkpoint.layout import Kind, Shapes
+from hpcdist.checkpoint.layout import ArraySpec, Shapes
 from hpcdist.checkpoint.partner import Recovery
 from hpcdist.data.dataset import Dataset
 from hpcdist.models.layers import Shape
@@ -65,12 +65,14 @@ def was_trained_on(checkpoint: Checkpoint, data: Dataset) -> bool:
 
 def current_shapes(checkpoint: Checkpoint, layers: Mapping[str, Shape]) -> Shapes:
     """Return the shapes and dtypes of the checkpoint's arrays, with flat arrays that fit `layers` split per layer."""
-    stored = {name: Kind(entry.shape, entry.dtype) for name, entry in checkpoint.manifest.arrays.items()}
+    stored = {name: ArraySpec(entry.shape, entry.dtype) for name, entry in checkpoint.manifest.arrays.items()}
     size = sum(math.prod(shape) for shape in layers.values())
     if not is_flat(checkpoint) or any(kind.shape != (size,) for kind in stored.values()):
         return stored
-    split = {f"{name}/{layer}": Kind(layers[layer], kind.dtype) for name, kind in stored.items() for layer in layers}
-    return split | {STEPS: Kind((1,), np.dtype(np.int64).str)}
+    split = {
+        f"{name}/{layer}": ArraySpec(layers[layer], kind.dtype) for name, kind in stored.items() for layer in layers
+    }
+    return split | {STEPS: ArraySpec((1,), np.dtype(np.int64).str)}
 
 
 def read_state(

@@ -85,10 +85,10 @@ class Profile:
         since = min((step[0].start for step in [*self._steps][-SHOWN:] if step), default=0.0)
         last = [each._replace(start=each.start - since, end=each.end - since) for each in events if each.start >= since]
         draw(last, folder / "profile.png", f"the last {SHOWN} steps")
-        return in_words(everywhere, len(self._steps))
+        return summarize_events(everywhere, len(self._steps))
 
 
-def in_words(everywhere: Sequence[Sequence[Event]], steps: int) -> str:
+def summarize_events(everywhere: Sequence[Sequence[Event]], steps: int) -> str:
     """Summarize all ranks' events in one line: mean step time, its breakdown, and the communication overlap."""
     parts: dict[str, float] = defaultdict(float)
     lanes: dict[str, float] = defaultdict(float)

@@ -17,8 +17,8 @@ from mpi4py import MPI
 
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.faults.resilient import Resilient
-from hpcdist.mpi.collective_errors import agree_on, naming
-from hpcdist.mpi.failures import follow, survives
+from hpcdist.mpi.collective_errors import agree_on, format_ranks
+from hpcdist.mpi.failures import revoke_with_parent, survives
 from hpcdist.mpi.world import sleeping_barrier
 from hpcdist.train.config import AUTO, Config
 from hpcdist.train.log import Row
@@ -28,7 +28,7 @@ T = TypeVar("T")
 
 
 @dataclass
-class Memory:
+class RecoveryState:
     """The state that a rank keeps across recovery attempts.
 
     Attributes:
@@ -44,11 +44,11 @@ class Memory:
     @property
     def notes(self) -> list[str]:
         """The message that reports the failed ranks to the user, or an empty list if none failed."""
-        return [f"{naming(self.lost)} failed; continuing with the surviving ranks"] if self.lost else []
+        return [f"{format_ranks(self.lost)} failed; continuing with the surviving ranks"] if self.lost else []
 
 
 @dataclass(frozen=True)
-class Living:
+class SurvivorState:
     """A training state in a surviving rank's memory, which is resumed from in place of a checkpoint.
 
     Attributes:
@@ -72,7 +72,7 @@ class Living:
         """A description of where the state is, used in messages in place of a checkpoint path."""
         return f"the memory of rank {self.name}"
 
-    def give(self, comm: MPI.Intracomm, memory: Memory, arrays: Mapping[str, np.ndarray]) -> None:
+    def give(self, comm: MPI.Intracomm, memory: RecoveryState, arrays: Mapping[str, np.ndarray]) -> None:
         """Broadcast the holder's state into `arrays` on all ranks. Collective over `comm`."""
         if comm.rank == self.holder:
             assert memory.trainer
@@ -83,7 +83,7 @@ class Living:
             comm.Bcast(values.view(np.uint8) if values.ndim else values, self.holder)
 
 
-def newest(comm: MPI.Intracomm, memory: Memory) -> Living | None:
+def newest(comm: MPI.Intracomm, memory: RecoveryState) -> SurvivorState | None:
     """Return the most advanced complete state that any rank holds in memory, or None. Collective over `comm`."""
     trainer = memory.trainer
     whole = trainer and not (trainer.config.split or trainer.config.codec or trainer.config.meshed)
@@ -94,11 +94,11 @@ def newest(comm: MPI.Intracomm, memory: Memory) -> Living | None:
     living = None
     if trainer and comm.rank == holder:
         config = replace(trainer.config, resume=AUTO)
-        living = Living(holder, memory.rank, trainer.done, trainer.metadata(), config, trainer.last)
+        living = SurvivorState(holder, memory.rank, trainer.done, trainer.metadata(), config, trainer.last)
     return comm.bcast(living, holder)
 
 
-def train_with_recovery(comm: MPI.Intracomm, spares: int, train: Callable[[MPI.Intracomm, Memory], T]) -> T:
+def train_with_recovery(comm: MPI.Intracomm, spares: int, train: Callable[[MPI.Intracomm, RecoveryState], T]) -> T:
     """Call `train`, and call it again on the surviving ranks after each rank failure. Collective over `comm`.
 
     Without `hpcdist run --survive`, `train` is called once.
@@ -106,7 +106,7 @@ def train_with_recovery(comm: MPI.Intracomm, spares: int, train: Callable[[MPI.I
     Args:
         comm: All ranks, including spares.
         spares: Number of ranks that stay idle until they replace a failed rank.
-        train: Runs one attempt, given the communicator of the active ranks and this rank's `Memory`.
+        train: Runs one attempt, given the communicator of the active ranks and this rank's `RecoveryState`.
 
     Returns:
         The result of `train`, on all surviving ranks.
@@ -120,8 +120,8 @@ def train_with_recovery(comm: MPI.Intracomm, spares: int, train: Callable[[MPI.I
     if not survives():
         if spares:
             raise ArgumentError("--spares requires a fault-tolerant job; launch it with hpcdist run --survive")
-        return train(comm, Memory())
-    world, memory = Resilient(comm), Memory(comm.rank)
+        return train(comm, RecoveryState())
+    world, memory = Resilient(comm), RecoveryState(comm.rank)
     found: list[T | AgreedError] = []
 
     def attempt() -> None:
@@ -129,7 +129,7 @@ def train_with_recovery(comm: MPI.Intracomm, spares: int, train: Callable[[MPI.I
         memory.lost = tuple(sorted({*range(comm.size)} - {*world.ranks}))
         busy = max(1, min(comm.size - spares, world.comm.size))
         trains = world.comm.rank < busy
-        team = follow(MPI.Intracomm(world.comm.Split(trains, world.comm.rank)), world.comm)
+        team = revoke_with_parent(MPI.Intracomm(world.comm.Split(trains, world.comm.rank)), world.comm)
         if trains:
             try:
                 found.append(train(team, memory))

@@ -13,14 +13,14 @@ from hpcdist.checkpoint.writer import set_aside
 from hpcdist.data.dataset import Dataset
 from hpcdist.data.sampler import Sampler
 from hpcdist.train import migration
-from hpcdist.train.config import AUTO, Config, flag, places_of
-from hpcdist.train.recovery import Living
+from hpcdist.train.config import AUTO, Config, flag, launch_config
+from hpcdist.train.recovery import SurvivorState
 from hpcdist.train.trainer import Execution, Trainer
 
-Saved = Checkpoint | Recovery | Living  # a state on disk, in partner copies, or in a surviving rank's memory
+Saved = Checkpoint | Recovery | SurvivorState  # a state on disk, in partner copies, or in a surviving rank's memory
 
 # Settings that define a run and must not change on resume.
-SAME = ("model", "experts", "top_k", "batch", "seed", "preset")
+IMMUTABLE_SETTINGS = ("model", "experts", "top_k", "batch", "seed", "preset")
 
 
 class ResumeError(ValueError):
@@ -55,15 +55,15 @@ def begin(settings: dict[str, Any], fence: Fence | None = None) -> Start:
         DamagedCheckpoint: The checkpoint that `resume` names by path is damaged.
         ConfigError: A setting is invalid.
     """
-    config = places_of(settings)
-    asked = None if config.resume in ("auto", "never") else look_asked(Path(config.resume))
-    refuse_to_mix(config, asked)
+    config = launch_config(settings)
+    asked = None if config.resume in ("auto", "never") else open_requested_checkpoint(Path(config.resume))
+    check_no_newer_checkpoints(config, asked)
     checkpoint, damaged = newest(config.checkpoints) if config.resume == "auto" else (asked, [])
     if fence:
         for error in damaged:
             set_aside(fence, error.path)
     notes = [f"{error}; set aside" for error in damaged]
-    refuse_to_forget(config, checkpoint, damaged)
+    check_not_all_damaged(config, checkpoint, damaged)
     return continue_from(settings, checkpoint, notes) if checkpoint else Start(Config(**settings), None, notes)
 
 
@@ -76,11 +76,11 @@ def continue_from(settings: dict[str, Any], checkpoint: Saved, notes: list[str])
     if migration.is_flat(checkpoint):
         checkpoint, notes = migration.with_current_facts(checkpoint), [*notes, migration.NOTE]
     effective = Config.after(checkpoint.facts["configuration"], settings)
-    refuse_to_move(settings, checkpoint, effective)
+    check_same_device(settings, checkpoint, effective)
     return Start(effective, checkpoint, notes + changes(checkpoint, effective))
 
 
-def refuse_to_move(settings: dict[str, Any], checkpoint: Saved, config: Config) -> None:
+def check_same_device(settings: dict[str, Any], checkpoint: Saved, config: Config) -> None:
     """Raise `ResumeError` if the run would resume on another device type without an explicit `--device`.
 
     The device must be selected before MPI is initialized, so it cannot be taken from the checkpoint. A forgotten flag
@@ -94,7 +94,7 @@ def refuse_to_move(settings: dict[str, Any], checkpoint: Saved, config: Config) 
         )
 
 
-def refuse_to_forget(config: Config, checkpoint: Checkpoint | None, damaged: list[DamagedCheckpoint]) -> None:
+def check_not_all_damaged(config: Config, checkpoint: Checkpoint | None, damaged: list[DamagedCheckpoint]) -> None:
     """Raise `ResumeError` if `--resume auto` finds only damaged checkpoints, instead of restarting from scratch."""
     lost = [error.path.name for error in damaged] + sorted(
         path.name for path in config.checkpoints.glob("step-*.damaged-*")
@@ -106,7 +106,7 @@ def refuse_to_forget(config: Config, checkpoint: Checkpoint | None, damaged: lis
         )
 
 
-def look_asked(path: Path) -> Checkpoint:
+def open_requested_checkpoint(path: Path) -> Checkpoint:
     """Open the checkpoint given as `--resume PATH`.
 
     Raises:
@@ -121,7 +121,7 @@ def look_asked(path: Path) -> Checkpoint:
     return inspect(path)
 
 
-def refuse_to_mix(config: Config, asked: Checkpoint | None) -> None:
+def check_no_newer_checkpoints(config: Config, asked: Checkpoint | None) -> None:
     """Raise `ResumeError` if the checkpoint directory holds other checkpoints at or after the starting step."""
     if config.resume == "auto":
         return
@@ -140,11 +140,11 @@ def changes(checkpoint: Saved, config: Config) -> list[str]:
     """Return a note that lists the settings that differ from the checkpoint's, or an empty list.
 
     Raises:
-        ResumeError: One of the settings in `SAME` has changed.
+        ResumeError: One of the settings in `IMMUTABLE_SETTINGS` has changed.
     """
     before, now = stored_settings(checkpoint), config.lasting()
     changed = {name: f"{name} {before[name]!r} -> {now[name]!r}" for name in now if before[name] != now[name]}
-    wrong = [text for name, text in changed.items() if name in SAME]
+    wrong = [text for name, text in changed.items() if name in IMMUTABLE_SETTINGS]
     if wrong:
         raise ResumeError(
             f"{checkpoint.path} cannot be resumed with these changes: {', '.join(wrong)}; keep the checkpoint's "

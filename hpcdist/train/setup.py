@@ -14,7 +14,7 @@ from mpi4py import MPI
 from rich.console import Console
 
 from hpcdist.checkpoint import DamagedCheckpoint, Fence, Store
-from hpcdist.checkpoint.history import given_up, history_of, note_start
+from hpcdist.checkpoint.history import history_of, is_stale, note_start
 from hpcdist.checkpoint.partner import PartnerCopies, Recovery, key_of
 from hpcdist.checkpoint.store import check_arguments
 from hpcdist.data import digits, importing, teacher, text
@@ -26,24 +26,24 @@ from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.mpi import machine
 from hpcdist.mpi.collective_errors import agree, agree_on, on_all, on_root
 from hpcdist.mpi.world import topology_of
-from hpcdist.optim.policy import MEASURED
+from hpcdist.optim.policy import NOISE_SCALE_POLICY
 from hpcdist.parallel.mesh import Mesh
 from hpcdist.parallel.pipeline.order import Order
 from hpcdist.parallel.pipeline.schedules import make
 from hpcdist.train import migration, resume
 from hpcdist.train.config import AUTO, BACKGROUND, Config, flag
-from hpcdist.train.config_warnings import doubts, jump
+from hpcdist.train.config_warnings import learning_rate_jump_warnings, setting_warnings
 from hpcdist.train.log import LAST, Row
 from hpcdist.train.mesh_trainer import MeshTrainer
 from hpcdist.train.models import model_for
-from hpcdist.train.recovery import Living, Memory, newest
+from hpcdist.train.recovery import RecoveryState, SurvivorState, newest
 from hpcdist.train.results import Results
-from hpcdist.train.threads import share
+from hpcdist.train.threads import threads_per_rank
 from hpcdist.train.trainer import Trainer
-from hpcdist.train.validate_data import examine
+from hpcdist.train.validate_data import validate_dataset
 from hpcdist.util import interfaces
 
-MADE = {"digits": digits, "teacher": teacher, "text": text}  # the built-in data sets
+BUILTIN_DATASETS = {"digits": digits, "teacher": teacher, "text": text}  # the built-in data sets
 
 
 def open_data(comm: MPI.Intracomm, config: Config, before: Dataset | None = None) -> Dataset:
@@ -54,10 +54,10 @@ def open_data(comm: MPI.Intracomm, config: Config, before: Dataset | None = None
     """
     path = on_root(comm, lambda: _file_of(config.data))
     if config.back_end:
-        on_all(comm, lambda: check_planes(config.back_end, {"data": path, "out": Path(config.out)}))
+        on_all(comm, lambda: check_back_end_unused(config.back_end, {"data": path, "out": Path(config.out)}))
     data = on_all(comm, lambda: Dataset(path))
     try:
-        examine(comm, data, before)
+        validate_dataset(comm, data, before)
     except AgreedError:
         data.close()
         raise
@@ -66,8 +66,8 @@ def open_data(comm: MPI.Intracomm, config: Config, before: Dataset | None = None
 
 def _file_of(data: str) -> Path:
     """Return the HDF5 file for a data set name or path, generating or converting it on first use."""
-    if data in MADE:
-        return MADE[data].cached()
+    if data in BUILTIN_DATASETS:
+        return BUILTIN_DATASETS[data].cached()
     return importing.cached(Path(data)) if Path(data).suffix in (".npz", ".csv") else Path(data)
 
 
@@ -96,14 +96,14 @@ def started(
     console: Console,
     explain: bool,
     examined: Dataset | None = None,
-    memory: Memory | None = None,
+    memory: RecoveryState | None = None,
 ) -> Iterator[Run]:
     """Set up a run, restore its newest saved state if it is resuming, and yield it. Collective over `comm`.
 
     Some corruption is detected only while a checkpoint is read. Such a checkpoint is set aside, and start-up is
     repeated with the previous one.
     """
-    memory = memory or Memory()
+    memory = memory or RecoveryState()
     notes = memory.notes
     if memory.lost:
         settings = {**settings, "resume": AUTO}
@@ -162,19 +162,19 @@ def newest_start(
     start.notes.extend(f"partner copies: {note}" for note in copies.notes)
     if found is None or (start.checkpoint and found.step <= start.checkpoint.step):
         return start
-    if on_root(comm, lambda: given_up(fence, found.manifest.token, found.step)):
+    if on_root(comm, lambda: is_stale(fence, found.manifest.token, found.step)):
         start.notes.append(f"partner copies of step {found.step} ignored: a later launch resumed from an earlier step")
         return start
     return on_root(comm, lambda: resume.continue_from(settings, found, start.notes))
 
 
-def restore(run: Run, start: resume.Start, memory: Memory) -> str | None:
+def restore(run: Run, start: resume.Start, memory: RecoveryState) -> str | None:
     """Load the starting state into `run`. Return None, or an error message if the state is damaged. Collective."""
     if isinstance(start.checkpoint, Recovery):
         return restore_from_copies(run, start.checkpoint)
     if start.checkpoint:
         arrays = run.trainer.state_dict()
-        if isinstance(start.checkpoint, Living):
+        if isinstance(start.checkpoint, SurvivorState):
             start.checkpoint.give(run.trainer.comm, memory, arrays)
             run.trainer.load_state_dict(start.checkpoint.step, start.checkpoint.facts, arrays)
             return None
@@ -235,9 +235,9 @@ def open_store(comm: MPI.Intracomm, config: Config, fence: Fence) -> Store:
 def prepare(comm: MPI.Intracomm, start: resume.Start, data: Dataset) -> Trainer:
     """Build the trainer and check that the checkpoint matches it, without reading its arrays. Collective."""
     config = start.config
-    how = resume.execution(config, comm.size, share(comm), start.checkpoint)
+    how = resume.execution(config, comm.size, threads_per_rank(comm), start.checkpoint)
     device = on_all(comm, lambda: by_name(config.device))
-    notes = machine.sharing(comm, device)
+    notes = machine.check_gpu_sharing(comm, device)
     if start.checkpoint:
         resume.keep_sample_order(data, start.checkpoint)
     if config.meshed:
@@ -249,7 +249,7 @@ def prepare(comm: MPI.Intracomm, start: resume.Start, data: Dataset) -> Trainer:
     on_all(comm, lambda: trainer.model.check(trainer.test[0]))
     trainer.notes += [*data.notes, *notes]
     checkpoint = start.checkpoint
-    if checkpoint and not isinstance(checkpoint, Living):  # a survivor's state needs no check
+    if checkpoint and not isinstance(checkpoint, SurvivorState):  # a survivor's state needs no check
         on_all(comm, lambda: resume.check(trainer, checkpoint))
     return trainer
 
@@ -323,7 +323,7 @@ def check_places(config: Config, size: int) -> None:
         raise ValueError(f"--partner-dir must be an existing directory on every node, got {config.partner_dir}")
 
 
-def check_planes(back_end: str, paths: dict[str, Path]) -> None:
+def check_back_end_unused(back_end: str, paths: dict[str, Path]) -> None:
     """Check that none of `paths` is on a network file system that is reached over the interface `back_end`.
 
     Raises:
@@ -333,7 +333,7 @@ def check_planes(back_end: str, paths: dict[str, Path]) -> None:
         raise ValueError(f"--back-end: there is no interface {back_end}; choose from {', '.join(names)}")
     for name, path in paths.items():
         server = mount_of(path).server
-        if server and (way := interfaces.leading_to(server)) in (back_end, ""):
+        if server and (way := interfaces.interface_for_host(server)) in (back_end, ""):
             how = f"over the --back-end interface {back_end}" if way else "over an unknown interface"
             raise ValueError(f"{flag(name)} {path} is mounted from {server} {how}; use a path on the front-end network")
 
@@ -343,14 +343,14 @@ def describe(trainer: Trainer, start: resume.Start, console: Console, notes: lis
     config, how = trainer.config, trainer.execution
     where = "" if how.device == CPU else f" on {trainer.device.name}, gradients {trainer.plan.path}"
     notes = notes + start.notes + trainer.notes
-    notes += doubts(config, trainer.total, trainer.sampler.count, trainer.sends_messages, trainer.comm.size)
+    notes += setting_warnings(config, trainer.total, trainer.sampler.count, trainer.sends_messages, trainer.comm.size)
     if start.checkpoint:
         stored = start.checkpoint.facts["configuration"]
-        notes += jump(config, stored, trainer.done, trainer.seen, trainer.sampler.count)
+        notes += learning_rate_jump_warnings(config, stored, trainer.done, trainer.seen, trainer.sampler.count)
         notes += [f"resumed from {start.checkpoint.path} after {start.checkpoint.step} of {trainer.total} steps"]
         notes += resume.placement_notes(start.checkpoint, how, topology_of(trainer.comm))
     spread = f", {trainer.mesh}" if isinstance(trainer, MeshTrainer) else ""
-    most = "up to " if config.policy == MEASURED else ""
+    most = "up to " if config.policy == NOISE_SCALE_POLICY else ""
     console.print(
         f"{config.model} of {trainer.model.size} parameters on {config.data}: {most}{trainer.total} steps of "
         f"{config.batch} samples by {config.optimizer}, {how.ranks} ranks of {how.threads} threads{where}{spread}, "

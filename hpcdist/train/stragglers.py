@@ -7,12 +7,12 @@ from statistics import median
 
 from mpi4py import MPI
 
-LEAST = 10.0  # minimum measurement window in seconds
-WAITED = 0.25  # minimum median fraction of the step time spent waiting
-HARDLY = 0.25  # a straggler waits at most this fraction of the median
+MIN_WINDOW_SECONDS = 10.0  # minimum measurement window in seconds
+MIN_MEDIAN_WAIT = 0.25  # minimum median fraction of the step time spent waiting
+MAX_STRAGGLER_WAIT = 0.25  # a straggler waits at most this fraction of the median
 
 
-class Waits:
+class StragglerDetector:
     """Tracks the fraction of time that each rank waits for the gradient all-reduce, to detect stragglers."""
 
     def __init__(self, comm: MPI.Intracomm) -> None:
@@ -29,7 +29,7 @@ class Waits:
         The message is empty if there are none, they were just reported, or the measurement window is too short.
         """
         timings = self._comm.allgather((self._waited, self._seconds, MPI.Get_processor_name()))
-        if min(seconds for _, seconds, _ in timings) < LEAST:
+        if min(seconds for _, seconds, _ in timings) < MIN_WINDOW_SECONDS:
             return ""
         self._waited = self._seconds = 0.0
         shares = [waited / seconds for waited, seconds, _ in timings]
@@ -47,4 +47,6 @@ def stragglers(shares: Sequence[float]) -> list[int]:
         shares: The fraction of its time that each rank spends waiting.
     """
     usual = median(shares)
-    return [rank for rank, share in enumerate(shares) if usual >= WAITED and share <= HARDLY * usual]
+    return [
+        rank for rank, share in enumerate(shares) if usual >= MIN_MEDIAN_WAIT and share <= MAX_STRAGGLER_WAIT * usual
+    ]

@@ -11,7 +11,7 @@ from threadpoolctl import threadpool_info
 from hpcdist.mpi.world import node_of
 
 
-def share(comm: MPI.Intracomm) -> int:
+def threads_per_rank(comm: MPI.Intracomm) -> int:
     """Return the number of BLAS threads per rank: the smallest share of cores of any rank. Collective over `comm`.
 
     A core in the affinity mask of k ranks counts 1/k for each of them, which handles both bound and unbound ranks. The

@@ -31,7 +31,7 @@ from hpcdist.device.kinds import Device
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.gradients import codec_state
 from hpcdist.gradients.buckets import buckets_of
-from hpcdist.gradients.methods import method_of, share_of
+from hpcdist.gradients.methods import compression_ratio, method_of
 from hpcdist.gradients.reducer import Reducer
 from hpcdist.models import Model
 from hpcdist.models.model import views
@@ -39,16 +39,16 @@ from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.layers import layers_of
 from hpcdist.optim.noise import NoiseScale
 from hpcdist.optim.optimizer import clip, norm_of
-from hpcdist.optim.policy import GROWTHS, MEASURED, StepParams
+from hpcdist.optim.policy import GROWTHS, NOISE_SCALE_POLICY, StepParams
 from hpcdist.optim.precision import TYPES, LossScale
 from hpcdist.optim.sgd import LARS, Momentum
 from hpcdist.schedule.layout import Layout, Piece
 from hpcdist.simulate.timeline import COMPUTES, WAITS
 from hpcdist.train.config import Config
-from hpcdist.train.grad_buffers import room_for
+from hpcdist.train.grad_buffers import allocate_buffers
 from hpcdist.train.log import Row
 from hpcdist.train.profile import FORWARD, Profile
-from hpcdist.train.stragglers import Waits
+from hpcdist.train.stragglers import StragglerDetector
 from hpcdist.transport.mpi import transport_of
 
 LOSS, CORRECT, STOP, SQUARES, SCORES = 0, 1, 2, 3, 4  # indices into the all-reduced `scores`, and its length
@@ -114,7 +114,7 @@ class Trainer:
         self.done = self.seen = 0
         self.last: Row | None = None
         self.notes: list[str] = []
-        self.waits = Waits(comm)
+        self.waits = StragglerDetector(comm)
         self.profile = Profile(comm) if config.profile else None
 
         dtype = TYPES[config.precision]
@@ -138,7 +138,7 @@ class Trainer:
             **config.momentum_of_optimizer(),
         )
         self._so_far = np.empty_like(self.mean) if config.parts > 1 else None
-        self.noise = NoiseScale() if config.profile or config.policy == MEASURED else None
+        self.noise = NoiseScale() if config.profile or config.policy == NOISE_SCALE_POLICY else None
         self._squares: Any = 0.0  # squared norm of this rank's local gradient
         self._fresh: set[str] = set()  # layers whose copy in `low` is up to date
         self._taken = 0  # global batch size of the current step
@@ -157,7 +157,7 @@ class Trainer:
 
     def _allocate_buffers(self, algorithm: str, wanted: Sequence[tuple[int, DTypeLike]]) -> list[Any]:
         """Allocate the all-reduce buffers. Collective."""
-        found, reason = room_for(self.comm, self.device, self.config, algorithm, wanted)
+        found, reason = allocate_buffers(self.comm, self.device, self.config, algorithm, wanted)
         if reason:
             self.notes.append(f"gradients are not reduced in shared memory: {reason}")
         return found
@@ -167,7 +167,7 @@ class Trainer:
         config = self.config
         # A stored segment size was tuned for the old rank placement, so it is discarded if the placement changed.
         moved = execution.topology not in (None, transport_of(self.comm).topology)
-        sent = self.gradient.itemsize * share_of(config.codec, self.comm.size)  # bytes sent per element
+        sent = self.gradient.itemsize * compression_ratio(config.codec, self.comm.size)  # bytes sent per element
         buckets = buckets_of(self.layers, sent, config.bucket_bytes)
         plans = execution.plans if len(execution.plans) in (1, len(buckets)) else execution.plans[:1]
         how = [
@@ -468,7 +468,7 @@ class Trainer:
         state |= {f"optimizer/{name}": values for name, values in self.optimizer.state().items()}
         if self._sharded:
             state |= {f"optimizer/{name}": self._gathered(values) for name, values in self.optimizer.kept.items()}
-        if self.noise and self.config.policy == MEASURED:
+        if self.noise and self.config.policy == NOISE_SCALE_POLICY:
             state["noise scale"] = self.noise.state
         if self.loss_scale:
             state["loss scale"] = self.loss_scale.state

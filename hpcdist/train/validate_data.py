@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 from mpi4py import MPI
 
-from hpcdist.data.dataset import Dataset, Found
+from hpcdist.data.dataset import BlockSummary, Dataset
 from hpcdist.mpi.collective_errors import agree_on, on_all
 
 
-def examine(comm: MPI.Intracomm, data: Dataset, before: Dataset | None = None) -> None:
+def validate_dataset(comm: MPI.Intracomm, data: Dataset, before: Dataset | None = None) -> None:
     """Validate every sample and label, and check that all ranks see the same data. Collective over `comm`.
 
     Ranks that opened the same file split the work. Separate copies, such as on node-local disks, are each validated,
@@ -31,7 +31,7 @@ def examine(comm: MPI.Intracomm, data: Dataset, before: Dataset | None = None) -
     agree_on(comm, {"the digest of the data set": data.digest})
 
 
-def _share(comm: MPI.Intracomm, data: Dataset) -> Sequence[Found]:
+def _share(comm: MPI.Intracomm, data: Dataset) -> Sequence[BlockSummary]:
     """Scan the data set's blocks, split among the ranks that opened the same file, and return all results."""
     owners = comm.allgather(data.identity)
     together = [rank for rank, identity in enumerate(owners) if identity == data.identity]

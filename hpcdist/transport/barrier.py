@@ -125,7 +125,7 @@ class FlagBarrier:
 
     def wait(self) -> None:
         """Poll the flags until all ranks have arrived."""
-        while not self._is_over(self._address, barrier_flags.MANY_LOOKS):
+        while not self._is_over(self._address, barrier_flags.MAX_POLLS):
             self.meanwhile()
 
     def waits_for(self) -> str:

@@ -23,8 +23,8 @@ ROW = 7  # address of that function's argument row
 OWN = 8  # first field that other modules may use
 FLAGS = 32  # index of the first flag address
 
-MANY_LOOKS = 3000  # polls before control returns to Python, so that MPI can make progress
-LOOKS_BEFORE_YIELD = 2000  # a few microseconds; a rank that is later than this has probably been descheduled
+MAX_POLLS = 3000  # polls before control returns to Python, so that MPI can make progress
+POLLS_BEFORE_YIELD = 2000  # a few microseconds; a rank that is later than this has probably been descheduled
 
 
 def job(me: int, flags: Sequence[int], crowded: bool = False, more: Sequence[int] = ()) -> NDArray[np.int64]:
@@ -38,7 +38,7 @@ def job(me: int, flags: Sequence[int], crowded: bool = False, more: Sequence[int
     """
     fields = np.zeros(FLAGS + len(flags) + len(more), np.int64)
     fields[[ME, SIZE]] = me, len(flags)
-    fields[BEFORE_YIELD] = 0 if crowded else LOOKS_BEFORE_YIELD
+    fields[BEFORE_YIELD] = 0 if crowded else POLLS_BEFORE_YIELD
     fields[FLAGS:] = [*flags, *more]
     return fields
 

@@ -42,14 +42,14 @@ class CodedTransport:
         self.results: dict[tuple[int, int], NDArray[np.uint8]] = {}  # (offset, length) -> encoded bytes as received
         codec.begin(self.rank)  # a different seed per rank, for independent stochastic rounding
 
-    def at(self, start: int, result: bool = False) -> Placed:
+    def at(self, start: int, result: bool = False) -> CodedView:
         """Return a view of this transport for messages that begin at element `start` of the buffer.
 
         Args:
             start: Offset of the message's first element.
             result: Whether received data is a final result, which is written to the buffer without a reduction.
         """
-        return Placed(self, start, result)
+        return CodedView(self, start, result)
 
     def changes(self, start: int, stop: int) -> None:
         """Record that the next operation modifies elements `start:stop`, so a later send must encode them again."""
@@ -65,7 +65,7 @@ class CodedTransport:
         return self.at(0).receive(memory, peer, tag)
 
 
-class Placed:
+class CodedView:
     """A view of a `CodedTransport` for messages that begin at a given offset in the buffer."""
 
     def __init__(self, coded: CodedTransport, start: int, result: bool) -> None:

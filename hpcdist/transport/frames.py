@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 MESSAGE, WANTED, CONTENT = range(3)  # frame types: standalone message, request for a tag, reply to that request
 HEAD = Struct("<IIQ")  # frame type, message kind or tag, payload bytes
-TOGETHER = 64  # maximum number of buffers per sendmsg call
+MAX_BUFFERS_PER_WRITE = 64  # maximum number of buffers per sendmsg call
 
 
 class Bound(Protocol):
@@ -70,7 +70,7 @@ class Peer:
         """Write as much queued data as the socket accepts without blocking."""
         while self.out and self.connection:
             try:
-                count = self.connection.sendmsg([view for view, _ in islice(self.out, TOGETHER)])
+                count = self.connection.sendmsg([view for view, _ in islice(self.out, MAX_BUFFERS_PER_WRITE)])
             except BlockingIOError:
                 return
             while self.out and count >= self.out[0][0].nbytes:

@@ -12,7 +12,7 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.mpi.failures import acknowledged, has_ended, unless_lost
+from hpcdist.mpi.failures import acknowledge_failures, has_ended, unless_lost
 from hpcdist.mpi.quirks import eager_limit, own_limit
 
 Bytes = NDArray[np.uint8]
@@ -78,7 +78,7 @@ class MpiMessenger:
         """Query MPI for newly failed ranks and update `lost`."""
         failed = self._comm.Get_failed()
         if failed.size > len(self.lost):
-            self.lost = acknowledged(self._comm)
+            self.lost = acknowledge_failures(self._comm)
         failed.Free()
 
 

@@ -14,9 +14,9 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist.device.buffers import address_of
-from hpcdist.mpi.failures import follow
+from hpcdist.mpi.failures import revoke_with_parent
 from hpcdist.mpi.out_of_band import OUT_OF_BAND
-from hpcdist.mpi.quirks import eager_limit, own_limit, told_to_yield
+from hpcdist.mpi.quirks import eager_limit, own_limit, yields_when_idle
 from hpcdist.mpi.world import abort_on_error, leader_of, node_of, numbered
 from hpcdist.transport import Library, Native, Request, TransferError
 from hpcdist.util import watchdog
@@ -37,7 +37,7 @@ class MpiTransport:
 
     def __init__(self, comm: MPI.Intracomm) -> None:
         abort_on_error()
-        self.comm = follow(comm.Dup(), comm)
+        self.comm = revoke_with_parent(comm.Dup(), comm)
         self.rank, self.size = comm.rank, comm.size
         self.node = node_of(self.comm)
         limit = own_limit() if self.node.size < self.size else 0
@@ -48,7 +48,7 @@ class MpiTransport:
         self.topology = numbered(leaders)
         self.sent_at_once = eager_limit(limits) if self.node.size < self.size else None
         here = [core for core, leader in zip(cores, leaders, strict=True) if leader == leaders[self.rank]]
-        self.crowded = self.node.size > len(set().union(*here)) or told_to_yield()  # ranks of this node share cores
+        self.crowded = self.node.size > len(set().union(*here)) or yields_when_idle()  # ranks of this node share cores
         # State of blocking calls: the per-call consistency check, agreed decisions and a fast plan lookup.
         self.same_call: Any = None
         self.cache: dict[Any, Any] = {}
@@ -206,7 +206,7 @@ def _library() -> Library | None:
         return None
     isend, start, test, get_count = (ctypes.cast(function, ctypes.c_void_p).value or 0 for function in functions)
     numbers = _handle(MPI.BYTE), MPI._sizeof(MPI.Status)
-    return Library(isend, start, test, get_count, *numbers, told_to_yield(), MPI.Exception)
+    return Library(isend, start, test, get_count, *numbers, yields_when_idle(), MPI.Exception)
 
 
 def _native(request: MPI.Request, nbytes: int, message: tuple[Any, ...] = ()) -> Native | None:

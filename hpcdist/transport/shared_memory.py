@@ -22,7 +22,7 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist.device.buffers import address_of
-from hpcdist.mpi.collective_errors import naming, raise_together
+from hpcdist.mpi.collective_errors import format_ranks, raise_together
 from hpcdist.mpi.quirks import without_ucx_complaint
 from hpcdist.transport.mpi import MpiTransport
 from hpcdist.util.cgroups import available_memory
@@ -31,8 +31,8 @@ from hpcdist.util.sizes import format_bytes
 BACKING = "OMPI_MCA_osc_sm_backing_directory"
 LINE = 128  # bytes per flag: two cache lines, because CPUs prefetch them in pairs
 SLOTS = 512  # flags per page
-ADDED = 128  # upper bound on Open MPI's overhead in bytes per rank, for up to 800 ranks per node
-NOBODY = "no rank's result buffer was allocated with hpcdist.empty"
+MPI_OVERHEAD_PER_RANK = 128  # upper bound on Open MPI's overhead in bytes per rank, for up to 800 ranks per node
+NO_SHARED_BUFFERS = "no rank's result buffer was allocated with hpcdist.empty"
 _POPULATE_WRITE = 23  # madvise flag (Linux 5.14+): pre-fault pages, and return an error instead of a later SIGBUS
 
 
@@ -207,7 +207,7 @@ class SharedMemoryPool:
         return [(nodes[rank], nodes[:rank].count(nodes[rank])) for rank in ranks]
 
 
-def home_of(transport: MpiTransport) -> SharedMemoryPool:
+def pool_of(transport: MpiTransport) -> SharedMemoryPool:
     """Return the shared-memory pool of a transport, creating it on first use. The first call is collective."""
     if transport.home is None:
         transport.home = SharedMemoryPool(transport)
@@ -245,7 +245,7 @@ def views(transport: MpiTransport, array: NDArray, ranks: Sequence[int]) -> list
     return [part[place.offset : place.offset + array.nbytes].view(array.dtype) for part in parts]
 
 
-def obstacle(
+def why_not_shared(
     transport: MpiTransport, array: NDArray, places: Sequence[Place | None], topology: Sequence[int]
 ) -> str | None:
     """Return the reason why the ranks cannot access each other's arrays directly, or None if they can.
@@ -260,9 +260,9 @@ def obstacle(
     """
     without = [rank for rank, place in enumerate(places) if place is None]
     if len(without) == len(places):
-        return NOBODY
+        return NO_SHARED_BUFFERS
     if without:
-        return f"the result buffer of {naming(without)} was not allocated with hpcdist.empty, unlike the others"
+        return f"the result buffer of {format_ranks(without)} was not allocated with hpcdist.empty, unlike the others"
     if len({place.token for place in places if place}) > 1:
         return "the ranks' result buffers come from different hpcdist.empty calls"
     offsets = {place.offset: rank for rank, place in reversed(list(enumerate(places))) if place}
@@ -311,7 +311,7 @@ def needed_for(part: int, ranks: int) -> int:
     Open MPI adds one page plus a few bytes per rank, and requires a further 5% to be free. It reports a shortage only
     to the node's first rank while the other ranks hang, so the space must be checked in advance.
     """
-    asked = (part + ADDED) * ranks + mmap.PAGESIZE
+    asked = (part + MPI_OVERHEAD_PER_RANK) * ranks + mmap.PAGESIZE
     return asked + -(-asked // 20) + mmap.PAGESIZE
 
 

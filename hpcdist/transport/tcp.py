@@ -20,9 +20,13 @@ from numpy.typing import NDArray
 from hpcdist.transport import TransferError
 from hpcdist.transport.frames import CONTENT, MESSAGE, WANTED, Peer
 from hpcdist.util.backoff import wait_until
-from hpcdist.util.listener import Contact, Listener, Question, connect, write
+from hpcdist.util.listener import Contact, JsonRequest, Listener, connect, write
 
-ALIVE = {"TCP_KEEPIDLE": 5, "TCP_KEEPINTVL": 2, "TCP_KEEPCNT": 3}  # probe after 5 s idle; declare lost after 11 s
+KEEPALIVE_OPTIONS = {
+    "TCP_KEEPIDLE": 5,
+    "TCP_KEEPINTVL": 2,
+    "TCP_KEEPCNT": 3,
+}  # probe after 5 s idle; declare lost after 11 s
 
 
 class TcpTransport:
@@ -43,7 +47,7 @@ class TcpTransport:
 
     def __init__(self, rank: int, secret: bytes) -> None:
         self.rank, self._secret = rank, secret
-        self.answer: Callable[[Question], Any] = lambda question: None
+        self.answer: Callable[[JsonRequest], Any] = lambda question: None
         self.came: deque[tuple[int, int, bytearray]] = deque()
         self.lost: deque[int] = deque()
         self._contacts: dict[int, Contact] = {}
@@ -62,7 +66,7 @@ class TcpTransport:
         """Register the addresses of other ranks."""
         self._contacts |= contacts
 
-    def _on_accept(self, question: Question, connection: socket.socket) -> None:
+    def _on_accept(self, question: JsonRequest, connection: socket.socket) -> None:
         if "peer" in question:
             self._arrive(int(question["peer"]), bool(question["silent"]), connection)
             return
@@ -119,7 +123,7 @@ class TcpTransport:
         connection.setblocking(False)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in ALIVE.items():
+        for name, value in KEEPALIVE_OPTIONS.items():
             connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
         if silent:
             self._silent.append(connection)

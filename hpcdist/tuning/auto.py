@@ -11,17 +11,17 @@ from hpcdist.algorithms import ALLREDUCE, SHARED, allreduce, layered
 from hpcdist.device.paths import HOST, PEER
 from hpcdist.schedule.ir import Schedule
 from hpcdist.simulate import cost
-from hpcdist.tuning.table import Choice, Selection, memory_in_words, nodes_in_words
+from hpcdist.tuning.table import Choice, Selection, format_memory, format_nodes
 from hpcdist.util.sizes import format_bytes
 
 ENVIRONMENT = "HPCDIST_SELECTION"
 
 # Only a selection table may choose these. The cost model favours them for many large buffers, but circulant measured
 # slower than ring at a few MiB over TCP, and the trees are untested at the hundreds of ranks that they target.
-NOT_BY_PRICE = frozenset({"circulant", "double_binary_trees"})
+TABLE_ONLY = frozenset({"circulant", "double_binary_trees"})
 
 
-def loaded(table: Selection | str | os.PathLike[str] | None) -> Selection | None:
+def load_selection(table: Selection | str | os.PathLike[str] | None) -> Selection | None:
     """Return `table` as a `Selection`, loading it if it is a path.
 
     If `table` is None, load the file named by HPCDIST_SELECTION, or return None if that variable is not set.
@@ -71,7 +71,7 @@ def resolve(
     if choice and (choice.algorithm.partition(":")[0] != SHARED or bounced or path == PEER):
         return choice
     other = _without_rule(size, topology, nbytes, selection.model or cost.DEFAULT, bounced)
-    case = f"{size} ranks on {nodes_in_words(nodes)} and {dtype}{memory_in_words(memory, path)}"
+    case = f"{size} ranks on {format_nodes(nodes)} and {dtype}{format_memory(memory, path)}"
     missing = f"{selection.path} has no rule for {case}"
     if choice:
         missing = f"{selection.path} selects {choice.algorithm}, which needs bounce buffers"
@@ -81,10 +81,10 @@ def resolve(
 def _without_rule(size: int, topology: Sequence[int], nbytes: int, model: cost.Model, bounced: bool) -> Choice:
     if bounced:
         return Choice(SHARED, None, "all ranks are on one node and can use shared-memory bounce buffers")
-    return choose_by_price(size, topology, nbytes, model)
+    return choose_by_cost_model(size, topology, nbytes, model)
 
 
-def choose_by_price(size: int, topology: Sequence[int] | None, nbytes: int, model: cost.Model) -> Choice:
+def choose_by_cost_model(size: int, topology: Sequence[int] | None, nbytes: int, model: cost.Model) -> Choice:
     """Choose the all-reduce algorithm with the lowest predicted time.
 
     Args:
@@ -97,7 +97,7 @@ def choose_by_price(size: int, topology: Sequence[int] | None, nbytes: int, mode
         The choice. Its `why` lists the three lowest predicted times.
     """
     places = None if topology is None else tuple(topology)
-    names = set(ALLREDUCE) - NOT_BY_PRICE - (set() if layered(places or ()) else {"hierarchical"})
+    names = set(ALLREDUCE) - TABLE_ONLY - (set() if layered(places or ()) else {"hierarchical"})
     predictions = []
     for name in sorted(names):
         with suppress(ValueError):  # skip algorithms that need too many transfers at this rank count

@@ -167,16 +167,16 @@ class Selection:
     def _why(self, rule: Rule, bracket: Bracket, dtype: str) -> str:
         sizes = "of any size" if bracket.max_bytes is None else f"up to {format_bytes(bracket.max_bytes)}"
         stand_in = "" if rule.dtype == dtype else f", of the same width as {dtype},"
-        where, memory = f"{rule.size} ranks on {nodes_in_words(rule.nodes)}", memory_in_words(rule.memory, rule.path)
+        where, memory = f"{rule.size} ranks on {format_nodes(rule.nodes)}", format_memory(rule.memory, rule.path)
         return f"{self.path} selects it for {where} and {rule.dtype}{stand_in} buffers {sizes}{memory}"
 
 
-def nodes_in_words(number: int) -> str:
+def format_nodes(number: int) -> str:
     """Format a node count, such as "1 node" or "2 nodes"."""
     return f"{number} node" if number == 1 else f"{number} nodes"
 
 
-def memory_in_words(memory: str, path: str) -> str:
+def format_memory(memory: str, path: str) -> str:
     """Return a suffix such as " in cuda memory, path peer" for messages, or "" for host memory."""
     return "" if memory == HOST else f" in {memory} memory, path {path}"
 

@@ -56,7 +56,7 @@ def server_of(source: str) -> str:
     return next(filter(None, found.groups()), "") if found else ""
 
 
-def leading_to(host: str) -> str:
+def interface_for_host(host: str) -> str:
     """Return the name of the interface that routes to `host`, or "" if it is unknown. Sends nothing to `host`."""
     try:
         family, kind, protocol, _, address = socket.getaddrinfo(host, 9, type=socket.SOCK_DGRAM)[0]

@@ -24,7 +24,7 @@ LONGEST = 1 << 20  # maximum size of a request or reply, in bytes
 NONCE = 32  # size in bytes of a nonce, and of an HMAC-SHA256 digest
 LENGTH = Struct("<I")
 
-Question = dict[str, Any]  # a request; all messages are JSON until the connection is handed to its owner
+JsonRequest = dict[str, Any]  # a request; all messages are JSON until the connection is handed to its owner
 
 
 class Contact(NamedTuple):
@@ -41,7 +41,7 @@ class Contact(NamedTuple):
     port: int
 
 
-class Silent(OSError):
+class PeerUnresponsive(OSError):
     """The peer accepted the TCP connection, but did not reply or failed authentication."""
 
 
@@ -56,7 +56,7 @@ class Listener:
             socket.
     """
 
-    def __init__(self, secret: bytes, greet: Callable[[Question, socket.socket], object]) -> None:
+    def __init__(self, secret: bytes, greet: Callable[[JsonRequest, socket.socket], object]) -> None:
         self._secret, self._greet, self._closed = secret, greet, False
         self._socket = socket.create_server(("", 0), backlog=1024)
         self.contact = Contact(socket.gethostname(), addresses(), self._socket.getsockname()[1])
@@ -74,7 +74,7 @@ class Listener:
     def _serve(self, connection: socket.socket) -> None:
         try:
             connection.settimeout(LIMIT)
-            prove(connection, self._secret, listens=True)
+            authenticate(connection, self._secret, listens=True)
             self._greet(read(connection), connection)
         except (OSError, ValueError):  # authentication failed, or the client disconnected
             connection.close()
@@ -87,7 +87,7 @@ class Listener:
         self._socket.close()
 
 
-def connect(contact: Contact, secret: bytes, question: Question, limit: float = LIMIT) -> socket.socket:
+def connect(contact: Contact, secret: bytes, question: JsonRequest, limit: float = LIMIT) -> socket.socket:
     """Connect to a `Listener`, authenticate, send the request `question`, and return the open socket.
 
     Raises:
@@ -101,18 +101,20 @@ def connect(contact: Contact, secret: bytes, question: Question, limit: float = 
         connection = None
         try:
             connection = socket.create_connection((address, contact.port), limit)
-            prove(connection, secret, listens=False)
+            authenticate(connection, secret, listens=False)
             write(connection, question)
             return connection
         except OSError as error:
-            failures.append(Silent(*error.args) if connection else error)
+            failures.append(PeerUnresponsive(*error.args) if connection else error)
             if connection:
                 connection.close()
-    raise max(failures, key=lambda error: (isinstance(error, Silent), isinstance(error, ConnectionRefusedError)))
+    raise max(
+        failures, key=lambda error: (isinstance(error, PeerUnresponsive), isinstance(error, ConnectionRefusedError))
+    )
 
 
 def ask(
-    contact: Contact, secret: bytes, question: Question, limit: float = LIMIT, answers: float | None = LIMIT
+    contact: Contact, secret: bytes, question: JsonRequest, limit: float = LIMIT, answers: float | None = LIMIT
 ) -> Any:
     """Send one request to a `Listener` and return its reply.
 
@@ -132,10 +134,10 @@ def ask(
         try:
             return read(connection)
         except OSError as error:
-            raise Silent(*error.args) from error
+            raise PeerUnresponsive(*error.args) from error
 
 
-def prove(connection: socket.socket, secret: bytes, listens: bool) -> None:
+def authenticate(connection: socket.socket, secret: bytes, listens: bool) -> None:
     """Run the mutual challenge-response authentication on `connection`. `listens` is true on the server side.
 
     Raises:

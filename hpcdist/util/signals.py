@@ -23,7 +23,7 @@ def handled(numbers: Iterable[int], handler: Handler) -> Iterator[None]:
 
 
 @contextmanager
-def endings_as_exceptions() -> Iterator[None]:
+def interrupt_on_termination() -> Iterator[None]:
     """Raise `KeyboardInterrupt` on the first SIGINT, SIGTERM or SIGHUP, and ignore later ones during cleanup."""
 
     def end(number: int, frame: FrameType | None) -> None:

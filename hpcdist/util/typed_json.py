@@ -35,20 +35,6 @@ def _lines(document: Any, depth: int, end: str) -> str:
     return f"{{{inner}{f',{inner}'.join(named)}{end}}}"
 
 
-def exact(document: Any, what: str) -> Any:
-    """Return `document` after a JSON round trip, rejecting values that JSON cannot represent.
-
-    Raises:
-        ValueError: If `document` contains an infinity, a NaN or an unsupported type such as an array. The message
-            calls the document `what`.
-    """
-    try:
-        return json.loads(json.dumps(document, allow_nan=False))
-    except (TypeError, ValueError) as error:
-        odd = "; use null or a string instead of infinities and NaN" if isinstance(error, ValueError) else ""
-        raise ValueError(f"{what} cannot be stored as JSON: {error}{odd}") from None
-
-
 def _finite(document: Any) -> Any:
     if isinstance(document, dict):
         return {name: _finite(value) for name, value in document.items()}

@@ -18,7 +18,7 @@ from matrix import WHOLE
 
 from hpcdist.bench.crash import chain, job
 from hpcdist.bench.crash.job import log
-from hpcdist.bench.crash.record import Part
+from hpcdist.bench.crash.record import CrashSection
 from hpcdist.checkpoint import committed, inspect
 from hpcdist.kernels.jit import SWITCH
 
@@ -125,7 +125,7 @@ def test_a_killed_run_resumes_from_its_newest_checkpoint_as_if_nothing_had_happe
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(SWITCH, "0")
-    part = Part(config={"trials": TRIALS, "seed": 0})
+    part = CrashSection(config={"trials": TRIALS, "seed": 0})
     chain.run(part, job.Job(RANKS, RANKS, tmp_path))
     assert part.problems() == []
     assert len(part.rows) == TRIALS

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from hpcdist.bench.crash.job import log
 from hpcdist.bench.faults.report import losses
 from hpcdist.cli.main import main
-from hpcdist.faults.injection.command import play
+from hpcdist.faults.injection.command import run_with_faults
 from hpcdist.faults.injection.injector import ranks_of
 from hpcdist.mpi.launcher import find
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.limit(300)
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 11))])
 def test_those_that_are_left_are_right(seed):
     calls, left = losses(seed)
-    found = play(8, 100_000, calls, timeout=200)
+    found = run_with_faults(8, 100_000, calls, timeout=200)
     assert found["wrong"] == 0
     assert found["survivors"] == left
     assert len(found["recovery_s"]) == len(calls)

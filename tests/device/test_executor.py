@@ -15,7 +15,7 @@ from mpi4py import MPI
 from hpcdist import algorithms
 from hpcdist.device.paths import AWARE, PEER, STAGED
 from hpcdist.executor import gpu_streams
-from hpcdist.executor.bind import BoundProgram, boxes_for
+from hpcdist.executor.bind import BoundProgram, allocate_scratch
 from hpcdist.executor.intranode.gpu_peer_memory import PeerMemoryProgram
 from hpcdist.kernels.reduce import DTYPES, OPS, average, binary
 from hpcdist.schedule.chunk_map import ChunkMap
@@ -188,7 +188,7 @@ def test_an_inbox_is_given_when_queued_work_no_longer_uses_its_memory():
     program = lower(schedule, 0, ChunkMap.near_equal(schedule, 100), 1 << 20)
     guarded.slow(guarded.current(), 0.2)
     earlier = guarded.current().record()
-    inbox = boxes_for(program, np.float64, DEVICE)
+    inbox = allocate_scratch(program, np.float64, DEVICE)
     assert inbox.size == program.inbox
     assert earlier.done()
 
@@ -301,7 +301,7 @@ def test_bindings_that_never_run_together_share_their_boxes(transport, path):
     buffers = [guarded.put(np.zeros(300, np.int64)) for _ in range(2)]
     schedule = named("recursive_doubling")
     program = lower(schedule, RANK, ChunkMap.near_equal(schedule, 300), 50, staged=path == STAGED)
-    inbox = boxes_for(program, np.int64, DEVICE)
+    inbox = allocate_scratch(program, np.int64, DEVICE)
     programs = [bind(path, transport, schedule, buffer, 50, inbox=inbox) for buffer in buffers]
     for program, buffer in zip(programs * 3, buffers * 3, strict=True):
         fill(buffer, values[RANK])

@@ -15,13 +15,13 @@ from hpcdist.algorithms import ALLREDUCE, SHARED
 from hpcdist.bench.gpu import bench as bench_module
 from hpcdist.bench.gpu.bench import ALL, ONE, DeviceBench, work
 from hpcdist.bench.gpu.report import LEAST, Limit, Part, Record
-from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.device.paths import AUTO, AWARE, PEER, STAGED
 from hpcdist.errors import AgreedError
 from hpcdist.kernels.reduce import DTYPES, OPS
 from hpcdist.sweep import inputs, measure, paths
 from hpcdist.sweep import limits as room
-from hpcdist.sweep.measure import Bench, Effort, Point
+from hpcdist.sweep.measure import Bench, Point, SamplingBudget
 from hpcdist.sweep.record import LIBRARY
 from hpcdist.sweep.run import Sweep
 from hpcdist.tuning.table import Selection
@@ -92,7 +92,7 @@ def after(case, last_rank_does):
 def test_every_algorithm_is_right_on_every_path(dtype, op):
     for count in (1, 61):
         point = Point(count, DTYPES[dtype], op)
-        names = [name for name in ("ring", "tree", SHARED, LIBRARY) if not measure.refused(name, point)]
+        names = [name for name in ("ring", "tree", SHARED, LIBRARY) if not measure.skip_reason(name, point)]
         with bench(names, count, DTYPES[dtype], op) as made:
             made.check()
             wrong = {f"{c.algorithm} {c.path} {c.placement}": str(c.bad) for c in made.cases if c.bad}
@@ -277,7 +277,7 @@ def test_without_the_path_peer_shared_is_left_out_with_a_note(capsys):
 
 def test_all_names_are_measured_on_a_device():
     with bench([*ALLREDUCE, SHARED], count=64, asked=(STAGED,)) as made:
-        made.warm_up(Effort(samples=2, iterations=1))
+        made.warm_up(SamplingBudget(samples=2, iterations=1))
         assert {case.algorithm for case in made.cases} == set(ALLREDUCE)
         for _ in made.rounds():
             pass
@@ -291,7 +291,7 @@ OURS = ("ring", SHARED)
 
 def measured(out=None):
     """What the ranks of the report find of two sizes."""
-    found = Findings(WORLD, out, Part(), DEVICE)
+    found = ResultCollector(WORLD, out, Part(), DEVICE)
     work(found, (4096, 65536), OURS, ALL_PATHS, LEAST, 0.001)
     return found.part
 

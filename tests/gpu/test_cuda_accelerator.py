@@ -12,7 +12,7 @@ from buffers import bits, special
 
 from hpcdist.device import Share, accelerator_of, problem_with
 from hpcdist.device.cuda import accelerator
-from hpcdist.doctor.aware import alone
+from hpcdist.doctor.aware import singleton_environment
 from hpcdist.kernels import combine
 from hpcdist.kernels.average import averaged
 from hpcdist.kernels.device import cupy_with_gpu
@@ -256,7 +256,7 @@ def peer(pipe, number):
 
 @pytest.fixture
 def other(gpu, monkeypatch):
-    for name in set(os.environ) - set(alone(os.environ)):  # the child is no rank of this one's job
+    for name in set(os.environ) - set(singleton_environment(os.environ)):  # the child is no rank of this one's job
         monkeypatch.delenv(name)
     context = multiprocessing.get_context("spawn")
     mine, theirs = context.Pipe()

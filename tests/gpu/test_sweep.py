@@ -7,8 +7,8 @@ from mpi4py import MPI
 from hpcdist.algorithms import ALLREDUCE, SHARED
 from hpcdist.bench.gpu.bench import work
 from hpcdist.bench.gpu.report import LEAST, Part, Record
-from hpcdist.bench.harness.rank_results import Findings
-from hpcdist.device.paths import ASKABLE, AUTO, PEER
+from hpcdist.bench.harness.rank_results import ResultCollector
+from hpcdist.device.paths import AUTO, PEER, SELECTABLE_PATHS
 from hpcdist.kernels.reduce import DTYPES, OPS
 from hpcdist.sweep import measure, paths
 from hpcdist.sweep.measure import Bench, Point
@@ -17,7 +17,7 @@ from hpcdist.sweep.record import LIBRARY
 pytestmark = pytest.mark.mpi
 
 WORLD = MPI.COMM_WORLD
-ALL_PATHS = tuple(path for path in ASKABLE if path != AUTO)  # those that are not possible here are left out
+ALL_PATHS = tuple(path for path in SELECTABLE_PATHS if path != AUTO)  # those that are not possible here are left out
 
 
 @pytest.mark.parametrize("op", OPS)
@@ -26,7 +26,7 @@ def test_every_algorithm_is_right_on_every_path(gpu, dtype, op):
     found = paths.find(WORLD, gpu, ALL_PATHS)
     for count in (1, 61, 100_003):
         point = Point(count, DTYPES[dtype], op)
-        names = [name for name in (*ALLREDUCE, SHARED, LIBRARY) if not measure.refused(name, point)]
+        names = [name for name in (*ALLREDUCE, SHARED, LIBRARY) if not measure.skip_reason(name, point)]
         with Bench(WORLD, point, names, accelerator=gpu, paths=found) as bench:
             bench.check()
             wrong = {f"{c.algorithm} {c.path} {c.placement}": str(c.bad) for c in bench.cases if c.bad}
@@ -35,7 +35,7 @@ def test_every_algorithm_is_right_on_every_path(gpu, dtype, op):
 
 @pytest.mark.limit(600)
 def test_the_report_is_right_and_no_faster_than_the_floor(gpu):
-    found = Findings(WORLD, None, Part(), gpu)
+    found = ResultCollector(WORLD, None, Part(), gpu)
     work(found, (4096, 1 << 24), ("ring", SHARED), ALL_PATHS, LEAST, 0.1)
     assert not found.part.problems()
     records = [row for row in found.part.rows if isinstance(row, Record)]

@@ -253,10 +253,10 @@ def test_a_directory_without_permission_fails(tmp_path):
 CHECKS = """
 import sys, time
 from mpi4py import MPI
-from hpcdist.doctor.job import Check, examine
+from hpcdist.doctor.job import Check, run_checks
 from hpcdist.doctor.finding import Finding
 from hpcdist.doctor.job import Job
-from hpcdist.doctor.job import Limit
+from hpcdist.doctor.job import CheckWatchdog
 
 comm = MPI.COMM_WORLD
 
@@ -291,9 +291,9 @@ def report(check):
         print("overdue:", check, flush=True)
 
 names = sys.argv[1:]
-job = Job(comm, Limit(3.0 if "hangs" in names else 30.0, report, lambda: comm.Abort(1)))
+job = Job(comm, CheckWatchdog(3.0 if "hangs" in names else 30.0, report, lambda: comm.Abort(1)))
 tell = (lambda finding: print(finding, flush=True)) if comm.rank == 0 else (lambda finding: None)
-examine(job, [Check(name, globals()[name]) for name in names], tell, alone=False)
+run_checks(job, [Check(name, globals()[name]) for name in names], tell, alone=False)
 """
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from hpcdist import controller
 from hpcdist.controller.host import Host
-from hpcdist.controller.messages import Kind, Links
+from hpcdist.controller.messages import Links, MessageKind
 from hpcdist.controller.scheduler import POLICIES
 from hpcdist.controller.start import attach
 from hpcdist.errors import ArgumentError, HostError
@@ -188,7 +188,7 @@ def test_a_run_takes_one_short_message_to_each_host(comm, monkeypatch):
                 x = call(x)[1]
             monkeypatch.undo()
             x.get()
-            assert [kind for _, kind, _ in sent] == [Kind.RUN] * 10 * devices
+            assert [kind for _, kind, _ in sent] == [MessageKind.RUN] * 10 * devices
             assert max(len(content) for _, _, content in sent) <= 64
             sent.clear()
         return True

@@ -8,7 +8,7 @@ from hpcdist.errors import AgreedError
 from hpcdist.mpi import machine
 from hpcdist.mpi.cvars import Control, setting
 from hpcdist.sweep import library
-from hpcdist.sweep.measure import Bench, Effort, Point, distinct
+from hpcdist.sweep.measure import Bench, Point, SamplingBudget, distinct
 from hpcdist.sweep.record import FIXED, LIBRARY
 
 pytestmark = pytest.mark.mpi
@@ -105,7 +105,7 @@ def test_a_variable_that_there_is_not_is_named():
 def test_every_algorithm_is_right_in_every_segment_and_timed(fixed):
     names = [LIBRARY, *fixed.names]
     with Bench(WORLD, POINT, names, (64, 256), library=fixed) as bench:
-        bench.warm_up(Effort(samples=3, iterations=2))
+        bench.warm_up(SamplingBudget(samples=3, iterations=2))
         bench.check()
         for _ in bench.rounds():
             pass
@@ -189,7 +189,7 @@ def test_every_call_is_made_in_the_context_that_chooses(fixed):
         real, case.chosen = case.call, Chosen
         case.call = lambda: (entered.append("call"), real())
         bench.check()
-        bench.warm_up(Effort(samples=2, iterations=2, warmup=2))
+        bench.warm_up(SamplingBudget(samples=2, iterations=2, warmup=2))
         for _ in bench.rounds():
             pass
     assert entered.count("call") > 3

@@ -64,7 +64,7 @@ def test_a_table_that_two_stages_share_is_the_same_on_both(shared: Path) -> None
 def test_steps_that_overflow_a_half_type_are_left_out_by_all_stages(
     shared: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("hpcdist.optim.precision.FIRST", 2.0**24)
+    monkeypatch.setattr("hpcdist.optim.precision.INITIAL_SCALE", 2.0**24)
     settings = {"epochs": 1, "precision": "float16", "model": "transformer", "learning_rate": 0.02}
     log, other = train(shared / "together", pp=SIZE, **settings), alone(shared, **settings)
     assert [row.learning_rate for row in log] == [row.learning_rate for row in other]

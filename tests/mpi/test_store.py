@@ -82,10 +82,10 @@ def test_an_interrupted_save_is_not_committed_and_the_run_can_go_on(
 ) -> None:
     """The disk is slow: it begins when the caller has been interrupted, has changed its arrays and saves again."""
     again, ended = threading.Event(), threading.Event()
-    run, wait_written = saving.Saving._run, saving.Saving.wait_written
-    savings: list[saving.Saving] = []
+    run, wait_written = saving.BackgroundSave._run, saving.BackgroundSave.wait_written
+    savings: list[saving.BackgroundSave] = []
 
-    def run_late(self: saving.Saving) -> None:
+    def run_late(self: saving.BackgroundSave) -> None:
         savings.append(self)
         mine, other = (ended, again) if self is savings[0] else (again, ended)
         if mine is again:
@@ -94,17 +94,17 @@ def test_an_interrupted_save_is_not_committed_and_the_run_can_go_on(
         run(self)
         mine.set()
 
-    def interrupt(self: saving.Saving) -> None:
+    def interrupt(self: saving.BackgroundSave) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(saving.Saving, "_run", run_late)
-    monkeypatch.setattr(saving.Saving, "wait_written", interrupt)
+    monkeypatch.setattr(saving.BackgroundSave, "_run", run_late)
+    monkeypatch.setattr(saving.BackgroundSave, "wait_written", interrupt)
     state = arrays(1)
     with Store(COMM, shared, writers=COMM.size, background=background) as store:
         with pytest.raises(KeyboardInterrupt):  # noqa: PT012 - a save in the background returns before it
             store.save(1, state, {})
             store.wait()
-        monkeypatch.setattr(saving.Saving, "wait_written", wait_written)
+        monkeypatch.setattr(saving.BackgroundSave, "wait_written", wait_written)
         for name, values in arrays(2).items():
             state[name][...] = values
         store.save(step, state, {})
@@ -150,7 +150,7 @@ def test_the_arrays_may_be_changed_at_once(shared: Path, monkeypatch: pytest.Mon
     changed = threading.Event()
     write_part = part.write_part
 
-    def write_late(*arguments: Any) -> part.Part:
+    def write_late(*arguments: Any) -> part.WriterResult:
         assert changed.wait(30)
         return write_part(*arguments)
 
@@ -170,7 +170,7 @@ def test_a_save_waits_for_the_one_before(shared: Path, monkeypatch: pytest.Monke
     under_way, most = [0], [0]
     write_part = part.write_part
 
-    def count(*arguments: Any) -> part.Part:
+    def count(*arguments: Any) -> part.WriterResult:
         under_way[0] += 1
         most[0] = max(under_way[0], most[0])
         result = write_part(*arguments)
@@ -218,7 +218,7 @@ def test_a_save_that_cannot_begin_on_one_rank_is_not_waited_for(shared: Path, mo
     with Store(COMM, shared, writers=COMM.size) as store:
         with monkeypatch.context() as patch:
             if COMM.rank == COMM.size - 1:
-                patch.setattr(saving.Saving, "start", no_thread)
+                patch.setattr(saving.BackgroundSave, "start", no_thread)
             with pytest.raises(AgreedError, match="there is no thread"):
                 store.save(1, arrays(1), {})
         store.save(2, arrays(2), {})
@@ -228,7 +228,7 @@ def test_a_save_that_cannot_begin_on_one_rank_is_not_waited_for(shared: Path, mo
 def test_whoever_fails_knows_it_before_it_is_asked(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     failed = threading.Event()
 
-    def fail(*arguments: Any) -> part.Part:
+    def fail(*arguments: Any) -> part.WriterResult:
         failed.set()
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 

@@ -23,7 +23,7 @@ from hpcdist.sweep import inputs, limits, measure, model, record
 from hpcdist.sweep.collectives import COLLECTIVES, PINGPONG
 from hpcdist.sweep.command import sweep
 from hpcdist.sweep.interrupt import Interrupt
-from hpcdist.sweep.measure import Bench, Effort, Point
+from hpcdist.sweep.measure import Bench, Point, SamplingBudget
 from hpcdist.sweep.record import LIBRARY
 from hpcdist.sweep.run import Sweep
 from hpcdist.tuning.table import Selection
@@ -47,7 +47,7 @@ def folder(tmp_path):
 def test_every_algorithm_is_right_in_place_and_out_of_place(dtype, op):
     for count in (1, 2, 61):
         point = Point(count, np.dtype(DTYPES[dtype]), op)
-        names = [name for name in (*ALLREDUCE, LIBRARY) if not measure.refused(name, point)]
+        names = [name for name in (*ALLREDUCE, LIBRARY) if not measure.skip_reason(name, point)]
         with Bench(WORLD, point, names) as bench:
             bench.check()
             assert {f"{c.algorithm} {c.placement}": str(c.bad) for c in bench.cases if c.bad} == {}
@@ -69,7 +69,7 @@ def others_point(collective, parts=61, dtype="float32"):
 def test_every_algorithm_of_the_other_collectives_is_right(collective, dtype):
     point = others_point(collective, dtype=dtype)
     asked = options(collective=collective, algorithms=COLLECTIVES[collective].algorithms).sensible((0,) * WORLD.size)
-    names = [name for name in asked.names if not measure.refused(name, point)]
+    names = [name for name in asked.names if not measure.skip_reason(name, point)]
     assert len(names) >= 1 + (dtype == "float32")
     with Bench(WORLD, point, names) as bench:
         bench.check()
@@ -198,7 +198,7 @@ def test_each_rank_counts():
 @pytest.mark.every_size
 def test_every_case_gets_its_samples_the_same_on_all_ranks():
     with Bench(WORLD, Point(4, np.dtype("float32"), "sum"), ["ring", LIBRARY]) as bench:
-        bench.warm_up(Effort(samples=5, iterations=2))
+        bench.warm_up(SamplingBudget(samples=5, iterations=2))
         assert sum(1 for _ in bench.rounds()) == 5
         for case in bench.cases:
             seconds = bench.seconds(case)
@@ -244,7 +244,7 @@ def test_a_wrong_algorithm_does_not_lead():
 
 def test_some_cases_are_timed_more_often():
     with Bench(WORLD, Point(4, np.dtype("float32"), "sum"), ["ring", LIBRARY]) as bench:
-        bench.warm_up(Effort(samples=5, iterations=2))
+        bench.warm_up(SamplingBudget(samples=5, iterations=2))
         assert sum(1 for _ in bench.rounds()) == 5
         ring = [case for case in bench.cases if case.algorithm == "ring"]
         assert sum(1 for _ in bench.rounds(ring, 3)) == 15
@@ -341,7 +341,7 @@ def test_what_would_take_too_long_is_left_out_with_a_word(folder, monkeypatch, c
     def foretold(records, nbytes):
         return 60.0 * (nbytes > 8 and {row.algorithm for row in records} == {"ring"})
 
-    monkeypatch.setattr(limits, "foretold", foretold)
+    monkeypatch.setattr(limits, "extrapolate_seconds", foretold)
     Sweep(WORLD, options(repeat=2, max_bytes=32, json=folder / "s.json")).run()
     WORLD.Barrier()
     head, records = record.read_json(folder / "s.json")

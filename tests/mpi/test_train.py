@@ -439,17 +439,17 @@ def test_a_device_that_one_rank_lacks_is_everybodys_error(shared: Path, monkeypa
 @pytest.mark.parametrize("seen", [["gpu 0"], [f"gpu {number}" for number in range(COMM.size)]], ids=["one", "enough"])
 def test_ranks_that_share_a_gpu_are_named(monkeypatch: pytest.MonkeyPatch, seen: list[str]) -> None:
     """An error if there is one for each, else a note."""
-    monkeypatch.setattr(local, "booking", lambda device: local.Booking("gpu 0", tuple(seen)))
+    monkeypatch.setattr(local, "gpu_assignment", lambda device: local.GpuAssignment("gpu 0", tuple(seen)))
     gpu = SimpleNamespace(kind="cuda")
     if COMM.size == 1:
-        assert machine.sharing(COMM, gpu) == []
+        assert machine.check_gpu_sharing(COMM, gpu) == []
     elif len(seen) == 1:
-        assert len(machine.sharing(COMM, gpu)) == 1
-        assert "share GPU gpu 0 (1 visible for" in machine.sharing(COMM, gpu)[0]
+        assert len(machine.check_gpu_sharing(COMM, gpu)) == 1
+        assert "share GPU gpu 0 (1 visible for" in machine.check_gpu_sharing(COMM, gpu)[0]
     else:
         with pytest.raises(AgreedError, match=rf"share GPU gpu 0 \({COMM.size} visible for {COMM.size} ranks\)"):
-            machine.sharing(COMM, gpu)
-    assert machine.sharing(COMM, Host()) == []
+            machine.check_gpu_sharing(COMM, gpu)
+    assert machine.check_gpu_sharing(COMM, Host()) == []
 
 
 def test_being_replaced_by_another_run_is_everybodys_error(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -55,7 +55,7 @@ class Slurm:
         """
         cluster = state.load(self.name)
         argv = [*launch.on_head(cluster, str(self.folder)), *map(str, command)]
-        variables = {**launch.surroundings(cluster), **(env or {})}
+        variables = {**launch.command_environment(cluster), **(env or {})}
         done = subprocess.run(argv, env=variables, capture_output=True, text=True, timeout=90, check=False)
         assert not check or done.returncode == 0, done.stdout + done.stderr
         return done

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from hpcdist.bench.allreduce import peer_report
 from hpcdist.bench.allreduce.node import here
-from hpcdist.bench.allreduce.peer_report import Beside
-from hpcdist.bench.allreduce.record import Part
-from hpcdist.bench.allreduce.rounds import AT_LEAST, LEAST_ROUNDS, Asked
+from hpcdist.bench.allreduce.peer_report import PeerSelection
+from hpcdist.bench.allreduce.record import AllreducePart
+from hpcdist.bench.allreduce.rounds import LEAST_ROUNDS, ROUNDS_HELP, RoundSettings
 from hpcdist.bench.allreduce.task import ADDRESSED, ADDRESSES, AUTO, LIBRARY, Samples, addressed
 from hpcdist.bench.harness import options
 from hpcdist.bench.harness.draft import Draft
@@ -19,18 +19,20 @@ PAIRS = tuple((addressed(AUTO, name), addressed(LIBRARY, name)) for name in ADDR
 SAMPLES = Samples(3, 21, 50, 1)
 
 
-def measure(draft: Draft[Part], asked: Beside, sizes: tuple[int, ...], rounds: int, seconds: float) -> None:
+def measure(
+    draft: Draft[AllreducePart], asked: PeerSelection, sizes: tuple[int, ...], rounds: int, seconds: float
+) -> None:
     """Measure hpcdist and `MPI_Allreduce` at each buffer offset, on 2 ranks of each MPI library."""
     part, found = asked.begin(draft, PART, MPIS)
-    effort = Asked(PART, RANKS, rounds, min(LEAST_ROUNDS, rounds), seconds, PAIRS)
+    effort = RoundSettings(PART, RANKS, rounds, min(LEAST_ROUNDS, rounds), seconds, PAIRS)
     here(draft, part, found, effort, sizes, SAMPLES, lambda peer: tuple(ADDRESSED))
 
 
-command = peer_report.verb(
+command = peer_report.peer_subcommand(
     PART,
     "Compare hpcdist with MPI_Allreduce at different buffer offsets within a memory page, on 2 local ranks.",
     measure,
     options.sizes(SIZES),
-    options.rounds(11, AT_LEAST),
+    options.rounds(11, ROUNDS_HELP),
     options.seconds(SECONDS),
 )

@@ -14,9 +14,9 @@ from hpcdist.algorithms import SHARED, check
 from hpcdist.bench.allreduce import peer_report
 from hpcdist.bench.allreduce.network import CALLS, CASE_SECONDS, LEAST_ROUNDS
 from hpcdist.bench.allreduce.node import here
-from hpcdist.bench.allreduce.peer_report import Beside
-from hpcdist.bench.allreduce.record import ALGORITHMS, Part, part_of
-from hpcdist.bench.allreduce.rounds import Asked, Rounds
+from hpcdist.bench.allreduce.peer_report import PeerSelection
+from hpcdist.bench.allreduce.record import ALGORITHMS, AllreducePart, part_of
+from hpcdist.bench.allreduce.rounds import Rounds, RoundSettings
 from hpcdist.bench.allreduce.task import AUTO, LIBRARY, NAMES, RAW, Link, Samples, Task
 from hpcdist.bench.harness import options
 from hpcdist.bench.harness.draft import Draft
@@ -34,8 +34,8 @@ LAYERED = "hierarchical"  # with one rank per host, this algorithm is measured o
 
 
 def measure(
-    draft: Draft[Part],
-    asked: Beside,
+    draft: Draft[AllreducePart],
+    asked: PeerSelection,
     sizes: tuple[int, ...],
     names: tuple[str, ...],
     ranks: tuple[int, ...],
@@ -56,15 +56,15 @@ def measure(
     if numbers:
         part, found = asked.begin(draft, PART, MPIS)
     for number in numbers:
-        effort = Asked(PART, number, rounds, rounds, seconds, _pairs(names))
+        effort = RoundSettings(PART, number, rounds, rounds, seconds, _pairs(names))
         here(draft, part, found, effort, sizes, SAMPLES, lambda peer: (LIBRARY, *names))
     for network in networks:
         _on_hosts(draft, asked, network, sizes, names, rounds, seconds, name)
 
 
 def _on_hosts(
-    draft: Draft[Part],
-    asked: Beside,
+    draft: Draft[AllreducePart],
+    asked: PeerSelection,
     network: Network,
     sizes: tuple[int, ...],
     algorithms: Sequence[str],
@@ -75,7 +75,7 @@ def _on_hosts(
     ranks = len(network.hosts)
     names = [each for each in algorithms if each != SHARED and (network.racks > 1 or each != LAYERED)]
     part, found = asked.begin(draft, part_of(PART, place_of(network), ranks), [OPEN_MPI])
-    effort = Asked(PART, ranks, rounds, min(LEAST_ROUNDS, rounds), seconds, _pairs([*names, AUTO]))
+    effort = RoundSettings(PART, ranks, rounds, min(LEAST_ROUNDS, rounds), seconds, _pairs([*names, AUTO]))
     racks = tuple(host.rack for host in network.hosts) if network.racks > 1 else ()
     link = Link(network.hosts[0].rate)
     task = Task(sizes, (), "", CASE_SECONDS, 1, SAMPLES.most, CALLS, 0, 0, link, priced=True, racks=racks)
@@ -89,7 +89,7 @@ def _pairs(names: Sequence[str]) -> tuple[tuple[str, str], ...]:
     return tuple((name, other) for name in names for other in (LIBRARY, RAW))
 
 
-command = peer_report.verb(
+command = peer_report.peer_subcommand(
     PART,
     "Compare each all-reduce algorithm with MPI_Allreduce, on this machine or on virtual hosts. On virtual hosts, "
     "also compare with raw TCP and with the cost model's predictions.",

@@ -83,7 +83,10 @@ def verdict(ours: float, others: Iterable[float]) -> str:
 
 def _verdicts(ours: Sequence[str]) -> Iterator[tuple[str, Cell]]:
     """Yield columns that rate binary blocks against the classic and all algorithms, by measured and predicted time."""
-    kinds: Sequence[tuple[str, Callable[[Point], dict[str, float]]]] = (("measured", measured), ("predicted", foreseen))
+    kinds: Sequence[tuple[str, Callable[[Point], dict[str, float]]]] = (
+        ("measured", measured),
+        ("predicted", predicted_times),
+    )
     for among, others in (("classics", CLASSICS), ("all", ours)):
         for kind, times in kinds:
             yield f"{among}, {kind}", partial(_claim, others, times)
@@ -100,7 +103,7 @@ def measured(point: Point) -> dict[str, float]:
     return {side.case: us for side, us in medians(point.rows, point.rows[0].us).items()}
 
 
-def foreseen(point: Point) -> dict[str, float]:
+def predicted_times(point: Point) -> dict[str, float]:
     """Return the cost model's median predicted microseconds for each case."""
     first = point.rows[0].predicted
     return {case: median(row.predicted[case] for row in point.rows if case in row.predicted) for case in first}

@@ -19,11 +19,11 @@ from numpy.typing import NDArray
 
 from hpcdist.bench.allreduce.links import Neighbours, network
 from hpcdist.bench.allreduce.ratios import link_bytes
-from hpcdist.bench.allreduce.record import Part
+from hpcdist.bench.allreduce.record import AllreducePart
 from hpcdist.bench.allreduce.task import ADDRESSED, AUTO, CALL, COPY, KINDS, LIBRARY, RAW, REGISTERED, Task
-from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.bench.standalone import harness
-from hpcdist.bench.standalone.harness import TILE, Case, Numbers, OfMpi, Turns, fill, sums_in_place
+from hpcdist.bench.standalone.harness import TILE, Case, InputData, InterleavedCases, MpiRanks, fill, sums_in_place
 from hpcdist.collectives import calls
 from hpcdist.collectives.plan import Plan
 from hpcdist.errors import AgreedError
@@ -43,17 +43,17 @@ LARGEST = {"float32": harness.LARGEST, "float16": 15, "bfloat16": 127}
 
 
 @cache
-def numbers_of(rank: int, size: int, name: str) -> Numbers:
+def numbers_of(rank: int, size: int, name: str) -> InputData:
     """Return the test data of `rank` in a job of `size` ranks, for the dtype called `name`."""
     dtype = np.dtype(DTYPES[name])
     own = inputs(rank, size, TILE, dtype, "sum")
     small = np.ldexp(own.astype(np.float64), SMALL[name]).astype(dtype)
     calls = sums_in_place(size, LARGEST[name] - SMALL[name] - SUM_BITS[name])
-    return Numbers(own, expected(size, TILE, dtype, "sum"), small, calls)
+    return InputData(own, expected(size, TILE, dtype, "sum"), small, calls)
 
 
 @dataclass(frozen=True)
-class Prices:
+class FittedCostModel:
     """A cost model fitted to the job's ranks, with the node or rack index of each rank."""
 
     topology: Sequence[int]
@@ -64,7 +64,7 @@ class Prices:
         return 1e6 * cost.predict(plan.schedule, nbytes, self.model, tuple(self.topology))
 
 
-class Size(Turns):
+class SizeCases(InterleavedCases):
     """Context manager for all cases of a task at one size. The cases share buffers; all methods are collective.
 
     Args:
@@ -76,9 +76,14 @@ class Size(Turns):
     """
 
     def __init__(
-        self, comm: MPI.Intracomm, nbytes: int, task: Task, neighbours: Neighbours | None, prices: Prices | None = None
+        self,
+        comm: MPI.Intracomm,
+        nbytes: int,
+        task: Task,
+        neighbours: Neighbours | None,
+        prices: FittedCostModel | None = None,
     ) -> None:
-        super().__init__(OfMpi(comm, neighbours.exchange if neighbours else None), nbytes, task)
+        super().__init__(MpiRanks(comm, neighbours.exchange if neighbours else None), nbytes, task)
         self.comm, self.neighbours = comm, neighbours
         self.how: dict[str, Any] = (
             {"topology": prices.topology, "selection": Selection((), prices.model)} if prices else {}
@@ -158,7 +163,7 @@ class Size(Turns):
         begin = -self.pages[pages].ctypes.data % PAGESIZE + offset
         return self.pages[pages][begin : begin + 4 * self.count].view(np.float32)
 
-    def _numbers(self, dtype: str) -> Numbers:
+    def _numbers(self, dtype: str) -> InputData:
         return numbers_of(self.comm.rank, self.comm.size, dtype)
 
     def _raw(self) -> Callable[[], object]:
@@ -186,26 +191,26 @@ def chosen(cases: Sequence[Case]) -> str:
 def main(path: str) -> None:
     """Measure every size in the task file `path` that fits in memory. Collective; rank 0 writes the results."""
     comm, task = world(), Task.read(Path(path))
-    part = Part()
-    found = Findings(comm, Path(task.out), part)
+    part = AllreducePart()
+    found = ResultCollector(comm, Path(task.out), part)
     prices = None
     if task.priced:
         places = task.racks or found.topology
-        prices = Prices(places, Model.from_dict(task.model) if task.model else fit(comm, places))
+        prices = FittedCostModel(places, Model.from_dict(task.model) if task.model else fit(comm, places))
         part.model = prices.model.as_dict()
     with network(comm, task.link) as neighbours:
         found.sizes(task.sizes, lambda nbytes, _: [measure(comm, nbytes, task, neighbours, prices)])
 
 
 def measure(
-    comm: MPI.Intracomm, nbytes: int, task: Task, neighbours: Neighbours | None, prices: Prices | None
+    comm: MPI.Intracomm, nbytes: int, task: Task, neighbours: Neighbours | None, prices: FittedCostModel | None
 ) -> dict[str, Any]:
     """Verify and time the task's cases at one size. Collective over `comm`.
 
     Raises:
         AgreedError: On all ranks, if one rank runs out of memory.
     """
-    with Size(comm, nbytes, task, neighbours, prices) as size:
+    with SizeCases(comm, nbytes, task, neighbours, prices) as size:
         size.prepare()
         size.check()
         samples = size.measure()

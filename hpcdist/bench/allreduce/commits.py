@@ -18,14 +18,14 @@ from hpcdist.bench.allreduce.addresses import SIZES
 from hpcdist.bench.allreduce.compare import groups
 from hpcdist.bench.allreduce.node import fitting
 from hpcdist.bench.allreduce.peer_report import KIND, begin
-from hpcdist.bench.allreduce.record import AGAIN, COMMITS, Part
-from hpcdist.bench.allreduce.rounds import AT_LEAST, LEAST_ROUNDS, Asked, Rounds
+from hpcdist.bench.allreduce.record import AGAIN, COMMITS, AllreducePart
+from hpcdist.bench.allreduce.rounds import LEAST_ROUNDS, ROUNDS_HELP, Rounds, RoundSettings
 from hpcdist.bench.allreduce.task import AUTO, Link, Samples, Task
 from hpcdist.bench.harness import options
 from hpcdist.bench.harness.draft import Draft
-from hpcdist.bench.harness.launch import Here, Place
+from hpcdist.bench.harness.launch import LocalMachine, Place
 from hpcdist.bench.harness.peers import NEW, OLD, Peer
-from hpcdist.bench.harness.processes import last_words
+from hpcdist.bench.harness.processes import output_tail
 from hpcdist.cluster import plan
 
 PART = COMMITS
@@ -37,7 +37,7 @@ ROOT = Path(__file__).parents[3]
 
 
 def measure(
-    draft: Draft[Part],
+    draft: Draft[AllreducePart],
     old: str,
     sizes: tuple[int, ...],
     ranks: tuple[int, ...],
@@ -51,11 +51,11 @@ def measure(
     with tempfile.TemporaryDirectory(prefix="hpcdist-bench-") as folder:
         both = commits(old, Path(folder))
         parts = [begin(draft, each, both) for each in (AGAIN, PART)]
-        asked = Asked(PART, 0, rounds, min(LEAST_ROUNDS, rounds), seconds, ())
+        asked = RoundSettings(PART, 0, rounds, min(LEAST_ROUNDS, rounds), seconds, ())
         task = Task(sizes, (), "", CASE_SECONDS, *SAMPLES, 0)
         for count in filter(None, ranks):
             some = replace(task, sizes=fitting(parts[1], sizes, count))
-            _measure(draft, both, replace(asked, ranks=count), some, HERE, Here())
+            _measure(draft, both, replace(asked, ranks=count), some, HERE, LocalMachine())
         small = tuple(size for size in sizes if size <= MOST_ON_HOSTS)
         for count in filter(None, hosts):
             some = replace(task, sizes=small, link=Link(rate))
@@ -82,12 +82,17 @@ def commits(old: str, folder: Path) -> list[Peer]:
 def _git(*words: str) -> bytes:
     done = subprocess.run(["git", *words], cwd=ROOT, capture_output=True, check=False)
     if done.returncode:
-        raise click.ClickException(last_words(done.stderr.decode()))
+        raise click.ClickException(output_tail(done.stderr.decode()))
     return done.stdout
 
 
 def _measure(
-    draft: Draft[Part], both: list[Peer], asked: Asked, task: Task, cases: tuple[str, ...], place: Place
+    draft: Draft[AllreducePart],
+    both: list[Peer],
+    asked: RoundSettings,
+    task: Task,
+    cases: tuple[str, ...],
+    place: Place,
 ) -> None:
     """Run all rounds at `place`, then measure again the sizes at which the new commit is slower."""
     parts = draft.report.parts
@@ -101,7 +106,7 @@ def _measure(
     Rounds(draft, parts[AGAIN], place, both, asked, task, lambda peer: cases).run()
 
 
-command = options.verb(
+command = options.subcommand(
     KIND,
     PART,
     "Compare all-reduce time between an earlier git commit of hpcdist and the working tree, on this machine and on "
@@ -112,7 +117,7 @@ command = options.verb(
     options.numbers("--ranks", "2,4", "Comma-separated rank counts to run on this machine; 0 for none.", none=True),
     options.numbers("--hosts", "5,8", "Comma-separated virtual host counts; 0 for none.", none=True),
     options.rate("200mbit"),
-    options.rounds(11, AT_LEAST),
+    options.rounds(11, ROUNDS_HELP),
     options.seconds(
         SECONDS, "Approximate time budget in seconds per rank or host count. Repeating slower sizes can double it."
     ),

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from hpcdist.bench.allreduce import peer_report
 from hpcdist.bench.allreduce.node import here
-from hpcdist.bench.allreduce.peer_report import Beside
-from hpcdist.bench.allreduce.record import Part
-from hpcdist.bench.allreduce.rounds import Asked
+from hpcdist.bench.allreduce.peer_report import PeerSelection
+from hpcdist.bench.allreduce.record import AllreducePart
+from hpcdist.bench.allreduce.rounds import RoundSettings
 from hpcdist.bench.allreduce.task import HALVES, KINDS, ORDINARY, REGISTERED, Samples
 from hpcdist.bench.harness import options
 from hpcdist.bench.harness.draft import Draft
@@ -19,13 +19,23 @@ PAIRS = tuple((f"float32, {kind}", f"{half}, {kind}") for kind in (ORDINARY, REG
 SAMPLES = Samples(3, 11, 4, 1)
 
 
-def measure(draft: Draft[Part], asked: Beside, sizes: tuple[int, ...], rounds: int, seconds: float) -> None:
+def measure(
+    draft: Draft[AllreducePart], asked: PeerSelection, sizes: tuple[int, ...], rounds: int, seconds: float
+) -> None:
     """Measure hpcdist with float32, float16 and bfloat16 on 2 ranks of each MPI library."""
     part, found = asked.begin(draft, PART, MPIS)
-    here(draft, part, found, Asked(PART, RANKS, rounds, rounds, seconds, PAIRS), sizes, SAMPLES, lambda _: tuple(KINDS))
+    here(
+        draft,
+        part,
+        found,
+        RoundSettings(PART, RANKS, rounds, rounds, seconds, PAIRS),
+        sizes,
+        SAMPLES,
+        lambda _: tuple(KINDS),
+    )
 
 
-command = peer_report.verb(
+command = peer_report.peer_subcommand(
     PART,
     "Compare the all-reduce throughput of float16 and bfloat16 with float32, on 2 local ranks.",
     measure,

@@ -21,7 +21,7 @@ from hpcdist.bench.allreduce.task import Link
 from hpcdist.mpi.collective_errors import agree
 
 BLOCK = 1 << 20  # bytes handed to the kernel at once
-PATIENCE = 60.0  # timeout in seconds when no data moves
+TIMEOUT = 60.0  # timeout in seconds when no data moves
 
 
 class Neighbours(ExitStack):
@@ -64,9 +64,9 @@ class Neighbours(ExitStack):
         poll.register(self.left, select.POLLIN)
         poll.register(self.right, select.POLLOUT)
         while to_send or to_receive:
-            if not poll.poll(PATIENCE * 1000):
+            if not poll.poll(TIMEOUT * 1000):
                 raise TimeoutError(
-                    f"raw TCP exchange of {nbytes} bytes made no progress for {PATIENCE:.0f} s: "
+                    f"raw TCP exchange of {nbytes} bytes made no progress for {TIMEOUT:.0f} s: "
                     f"{to_send} bytes left to send, {to_receive} to receive"
                 )
             if to_receive:

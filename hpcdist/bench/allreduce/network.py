@@ -9,9 +9,9 @@ from pathlib import Path
 import click
 
 from hpcdist.bench.allreduce import peer_report, tuning
-from hpcdist.bench.allreduce.peer_report import Beside
-from hpcdist.bench.allreduce.record import NETWORK, Judgement, Part, part_of
-from hpcdist.bench.allreduce.rounds import Asked, Rounds
+from hpcdist.bench.allreduce.peer_report import PeerSelection
+from hpcdist.bench.allreduce.record import NETWORK, AllreducePart, TuningAccuracy, part_of
+from hpcdist.bench.allreduce.rounds import Rounds, RoundSettings
 from hpcdist.bench.allreduce.task import AUTO, LIBRARY, RAW, Link, Task
 from hpcdist.bench.harness import options
 from hpcdist.bench.harness.draft import Draft
@@ -39,8 +39,8 @@ def cases(peer: Peer) -> tuple[str, ...]:
 
 
 def measure(
-    draft: Draft[Part],
-    asked: Beside,
+    draft: Draft[AllreducePart],
+    asked: PeerSelection,
     sizes: tuple[int, ...],
     rates: tuple[int, ...],
     ranks: tuple[int, ...],
@@ -53,17 +53,23 @@ def measure(
     for rate in rates:
         for count in ranks:
             part, found = asked.begin(draft, part_of(PART, plan.format_rate(rate), count), NAMES)
-            effort = Asked(PART, count, rounds, min(LEAST_ROUNDS, rounds), seconds, PAIRS)
+            effort = RoundSettings(PART, count, rounds, min(LEAST_ROUNDS, rounds), seconds, PAIRS)
             task = Task(sizes, (), "", CASE_SECONDS, LEAST, MOST, CALLS, 0, 0, Link(rate))
-            point = Point(draft, part, found, effort, task, tuning.Sweep(tune_bytes, 0.1, SEGMENTS))
+            point = ClusterBenchmark(draft, part, found, effort, task, tuning.Sweep(tune_bytes, 0.1, SEGMENTS))
             draft.on_hosts(part, plan.network(count, rate), name, point.measure)
 
 
-class Point:
+class ClusterBenchmark:
     """The benchmark of one virtual cluster, with a given rank count and link rate."""
 
     def __init__(
-        self, draft: Draft[Part], part: Part, found: Sequence[Peer], asked: Asked, task: Task, sweep: tuning.Sweep
+        self,
+        draft: Draft[AllreducePart],
+        part: AllreducePart,
+        found: Sequence[Peer],
+        asked: RoundSettings,
+        task: Task,
+        sweep: tuning.Sweep,
     ) -> None:
         self.draft, self.part, self.found = draft, part, found
         self.asked, self.task, self.sweep = asked, task, sweep
@@ -81,7 +87,7 @@ class Point:
                 self.part.judgement = self._judge_again(self.part.judgement, table)
         self.draft.write()
 
-    def _tune(self, table: Path) -> Judgement | None:
+    def _tune(self, table: Path) -> TuningAccuracy | None:
         why = "tuning requires Open MPI, which is not available"
         if self.tuner:
             click.echo(f"{self.name}: tuning", err=True)
@@ -91,12 +97,12 @@ class Point:
         self.part.miss(f"tuning failed, so auto used the default cost model: {why}")
         return None
 
-    def _judge_again(self, judgement: Judgement, table: Path) -> Judgement:
+    def _judge_again(self, judgement: TuningAccuracy, table: Path) -> TuningAccuracy:
         assert self.tuner
         click.echo(f"{self.name}: validating the selection table", err=True)
         json = table.with_name("later.json")
         try:
-            return tuning.judge_again(
+            return tuning.validate_table(
                 judgement, table, self._again(self.sweep, json), lambda duel: self._again(duel, json)
             )
         except RuntimeError as error:
@@ -111,7 +117,7 @@ class Point:
         return records
 
 
-command = peer_report.verb(
+command = peer_report.peer_subcommand(
     PART,
     "Compare the all-reduce link utilization of hpcdist, MPI libraries and Gloo on temporary virtual hosts. "
     "Requires root or user namespaces.",

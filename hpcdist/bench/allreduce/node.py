@@ -10,21 +10,21 @@ import click
 import psutil
 
 from hpcdist.bench.allreduce import peer_report, tuning
-from hpcdist.bench.allreduce.peer_report import Beside
-from hpcdist.bench.allreduce.record import Part
-from hpcdist.bench.allreduce.rounds import Asked, Rounds, case_seconds
+from hpcdist.bench.allreduce.peer_report import PeerSelection
+from hpcdist.bench.allreduce.record import AllreducePart
+from hpcdist.bench.allreduce.rounds import Rounds, RoundSettings, case_seconds
 from hpcdist.bench.allreduce.task import AUTO, CALL, COPY, LIBRARY, REGISTERED, Samples, Task
 from hpcdist.bench.harness import options
 from hpcdist.bench.harness.draft import Draft
-from hpcdist.bench.harness.launch import Here
+from hpcdist.bench.harness.launch import LocalMachine
 from hpcdist.bench.harness.peers import NAMES, Peer
 from hpcdist.util.cgroups import available_memory
 from hpcdist.util.sizes import format_bytes
 
 PART = "node"
 SIZES = "8,32,128,512,2KiB,8KiB,32KiB,64KiB,128KiB,512KiB,2MiB,8MiB,32MiB,128MiB,256MiB"
-OURS = (LIBRARY, AUTO, REGISTERED, CALL, COPY)
-THEIRS = (LIBRARY, COPY)
+MPI_CASES = (LIBRARY, AUTO, REGISTERED, CALL, COPY)
+GLOO_CASES = (LIBRARY, COPY)
 PAIRS = (
     (AUTO, LIBRARY),
     (REGISTERED, LIBRARY),
@@ -43,12 +43,12 @@ FEWER = 2  # divides the number of rounds for every rank count after the first
 
 def cases(peer: Peer) -> tuple[str, ...]:
     """Return the cases to measure in the jobs of `peer`. hpcdist's cases run only on MPI libraries."""
-    return OURS if peer.mpi else THEIRS
+    return MPI_CASES if peer.mpi else GLOO_CASES
 
 
 def measure(
-    draft: Draft[Part],
-    asked: Beside,
+    draft: Draft[AllreducePart],
+    asked: PeerSelection,
     sizes: tuple[int, ...],
     ranks: tuple[int, ...],
     rounds: int,
@@ -61,16 +61,16 @@ def measure(
         for number, count in enumerate(ranks):
             some = rounds if number == 0 else max(1, rounds // FEWER)
             parts = 1 if len(ranks) == 1 else 2 * (1 if number == 0 else len(ranks) - 1)
-            tables = tabled(part, found, count, Path(folder)) if tune else {}
-            effort = Asked(PART, count, some, some, seconds / parts, PAIRS)
+            tables = tune_tables(part, found, count, Path(folder)) if tune else {}
+            effort = RoundSettings(PART, count, some, some, seconds / parts, PAIRS)
             here(draft, part, found, effort, sizes, SAMPLES, cases, tables)
 
 
 def here(
-    draft: Draft[Part],
-    part: Part,
+    draft: Draft[AllreducePart],
+    part: AllreducePart,
     found: Sequence[Peer],
-    asked: Asked,
+    asked: RoundSettings,
     sizes: tuple[int, ...],
     samples: Samples,
     cases: Callable[[Peer], tuple[str, ...]],
@@ -80,19 +80,19 @@ def here(
     sizes = fitting(part, sizes, asked.ranks)
     seconds = case_seconds(asked, len(found), len(sizes), max((len(cases(peer)) for peer in found), default=1))
     task = Task(sizes, (), "", seconds, *samples, 0)
-    Rounds(draft, part, Here(), found, asked, task, cases, tables).run()
+    Rounds(draft, part, LocalMachine(), found, asked, task, cases, tables).run()
 
 
-def fitting(part: Part, sizes: tuple[int, ...], ranks: int) -> tuple[int, ...]:
+def fitting(part: AllreducePart, sizes: tuple[int, ...], ranks: int) -> tuple[int, ...]:
     """Return the sizes whose arrays fit in the available memory, and record the others in `part` as missing."""
-    why = {size: lacking(size, ranks) for size in sizes}
+    why = {size: memory_shortage(size, ranks) for size in sizes}
     for size, what in why.items():
         if what:
             part.miss(f"{ranks} ranks: {format_bytes(size)} left out: {what}")
     return tuple(size for size in sizes if not why[size])
 
 
-def lacking(size: int, ranks: int) -> str:
+def memory_shortage(size: int, ranks: int) -> str:
     """Return why `ranks` ranks lack the memory or /dev/shm space for buffers of `size` bytes, or "" if they fit."""
     need, available = ranks * ARRAYS * size, available_memory()
     if need > available:
@@ -104,7 +104,7 @@ def lacking(size: int, ranks: int) -> str:
     return ""
 
 
-def tabled(part: Part, found: Sequence[Peer], ranks: int, folder: Path) -> dict[str, Path]:
+def tune_tables(part: AllreducePart, found: Sequence[Peer], ranks: int, folder: Path) -> dict[str, Path]:
     """Tune a selection table on each MPI library, and return the tables' paths by library name.
 
     If a sweep fails, the failure is recorded in `part` and "auto" uses the default cost model on that library.
@@ -115,7 +115,7 @@ def tabled(part: Part, found: Sequence[Peer], ranks: int, folder: Path) -> dict[
         if peer.mpi:
             click.echo(f"{PART}: tuning on {ranks} ranks of {peer.name}", err=True)
             table = folder / f"{peer.python.parent.parent.name}-{ranks}.json"
-            _, why = tuning.tune(Here(), peer, ranks, sweep, table)
+            _, why = tuning.tune(LocalMachine(), peer, ranks, sweep, table)
             if why:
                 part.miss(f"{peer.name}, {ranks} ranks: tuning failed, so auto used the default cost model: {why}")
             else:
@@ -123,7 +123,7 @@ def tabled(part: Part, found: Sequence[Peer], ranks: int, folder: Path) -> dict[
     return tables
 
 
-command = peer_report.verb(
+command = peer_report.peer_subcommand(
     PART,
     "Compare hpcdist's all-reduce on ordinary and registered (shared-memory) arrays with MPI libraries, Gloo and "
     "memcpy, on this machine.",

@@ -11,9 +11,9 @@ import click
 
 from hpcdist.bench.allreduce import table
 from hpcdist.bench.allreduce.compare import slower
-from hpcdist.bench.allreduce.record import Part, Report
+from hpcdist.bench.allreduce.record import AllreducePart, Report
 from hpcdist.bench.harness import options, peers
-from hpcdist.bench.harness.draft import Draft, Kind
+from hpcdist.bench.harness.draft import Draft, ReportKind
 from hpcdist.bench.harness.peers import NAMES, Peer
 from hpcdist.util.parameters import Chosen
 from hpcdist.util.parameters import options as together
@@ -25,11 +25,13 @@ def _draw(folder: Path, report: Report) -> list[Path]:
     return figure.write(folder, report)
 
 
-KIND = Kind("bench", "bench", Part, table.text, _draw, lambda report: bool(report.missing) or slower(report))
+KIND = ReportKind(
+    "bench", "bench", AllreducePart, table.text, _draw, lambda report: bool(report.missing) or slower(report)
+)
 
 
 @dataclass(frozen=True)
-class Beside:
+class PeerSelection:
     """The peer libraries selected on the command line, and the locations of their environments.
 
     Attributes:
@@ -42,7 +44,7 @@ class Beside:
     torch: Path
     names: tuple[str, ...]
 
-    def begin(self, draft: Draft[Part], name: str, names: Sequence[str]) -> tuple[Part, list[Peer]]:
+    def begin(self, draft: Draft[AllreducePart], name: str, names: Sequence[str]) -> tuple[AllreducePart, list[Peer]]:
         """Start the report part `name`, and return it with the selected libraries in `names` that are usable.
 
         The other libraries in `names` are recorded as missing.
@@ -55,7 +57,7 @@ class Beside:
         return part, found
 
 
-def begin(draft: Draft[Part], name: str, found: Sequence[Peer]) -> Part:
+def begin(draft: Draft[AllreducePart], name: str, found: Sequence[Peer]) -> AllreducePart:
     """Start the report part `name`, and record the versions of the libraries in `found`."""
     part = draft.start(name)
     part.peers = {peer.name: peer.versions for peer in found}
@@ -81,10 +83,12 @@ OPTIONS = together(
 )
 
 
-def verb(name: str, words: str, measure: Callable[..., None], *given: Callable) -> click.Command:
+def peer_subcommand(name: str, words: str, measure: Callable[..., None], *given: Callable) -> click.Command:
     """Build a subcommand with the peer options that calls `measure(draft, libraries, **options)`."""
 
-    def with_peers(draft: Draft[Part], environments: Path, torch: Path, peers: tuple[str, ...], **asked: Any) -> None:
-        measure(draft.asked(asked), Beside(environments, torch, peers), **asked)
+    def with_peers(
+        draft: Draft[AllreducePart], environments: Path, torch: Path, peers: tuple[str, ...], **asked: Any
+    ) -> None:
+        measure(draft.asked(asked), PeerSelection(environments, torch, peers), **asked)
 
-    return options.verb(KIND, name, words, with_peers, *given, OPTIONS)
+    return options.subcommand(KIND, name, words, with_peers, *given, OPTIONS)

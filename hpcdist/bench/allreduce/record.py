@@ -65,7 +65,7 @@ class Row(saved.Row):
         ]
 
 
-class Judgement(msgspec.Struct):
+class TuningAccuracy(msgspec.Struct):
     """The accuracy of the cost model and the selection table on one virtual cluster.
 
     Attributes:
@@ -90,13 +90,13 @@ class Judgement(msgspec.Struct):
         return near([self])
 
 
-def near(judgements: Sequence[Judgement]) -> float | None:
+def near(judgements: Sequence[TuningAccuracy]) -> float | None:
     """Return the fraction of all validated sizes at which the table's choice was within 5 % of the fastest, or None."""
     sizes = sum(each.sizes for each in judgements)
     return 1 - sum(len(each.worse) for each in judgements) / sizes if sizes else None
 
 
-class Part(saved.Part):
+class AllreducePart(saved.ReportPart):
     """One part of the all-reduce report, with the peer libraries and the cost model that it used.
 
     Attributes:
@@ -109,14 +109,14 @@ class Part(saved.Part):
     rows: list[Row] = field(default_factory=list)
     peers: dict[str, str] = field(default_factory=dict)
     model: dict[str, float | None] = field(default_factory=dict)
-    judgement: Judgement | None = None
+    judgement: TuningAccuracy | None = None
 
     def software(self) -> list[str]:
         """Return no versions, because the report header lists them per library instead."""
         return []
 
 
-Report = saved.Report[Part]
+Report = saved.Report[AllreducePart]
 
 
 def place_label(place: str) -> str:

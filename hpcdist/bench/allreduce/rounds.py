@@ -15,7 +15,7 @@ import click
 import numpy as np
 
 from hpcdist.bench.allreduce.ratios import paired
-from hpcdist.bench.allreduce.record import Part, Row
+from hpcdist.bench.allreduce.record import AllreducePart, Row
 from hpcdist.bench.allreduce.task import Task
 from hpcdist.bench.harness.draft import Draft
 from hpcdist.bench.harness.launch import Place, start
@@ -25,12 +25,12 @@ from hpcdist.util.sampling import order
 FAILURES = 2  # consecutive failed jobs after which a library is dropped
 STARTING = 4.0  # estimated start-up time of a job in seconds
 LEAST_ROUNDS = 5  # confidence bounds of the median need at least 5 rounds
-AT_LEAST = f"Rounds per size. Sizes that exceed their time budget stop early, but not before round {LEAST_ROUNDS}."
+ROUNDS_HELP = f"Rounds per size. Sizes that exceed their time budget stop early, but not before round {LEAST_ROUNDS}."
 LONGEST = 1200.0  # timeout of a job in seconds
 
 
 @dataclass(frozen=True)
-class Asked:
+class RoundSettings:
     """The rank count, rounds and time budget of one benchmark at one place.
 
     Attributes:
@@ -66,11 +66,11 @@ class Rounds:
 
     def __init__(
         self,
-        draft: Draft[Part],
-        part: Part,
+        draft: Draft[AllreducePart],
+        part: AllreducePart,
         place: Place,
         peers: Sequence[Peer],
-        asked: Asked,
+        asked: RoundSettings,
         task: Task,
         cases: Callable[[Peer], tuple[str, ...]],
         tables: dict[str, Path] | None = None,
@@ -168,7 +168,7 @@ def short(value: float) -> float:
     return float(f"{value:.5g}")
 
 
-def case_seconds(asked: Asked, peers: int, sizes: int, cases: int) -> float:
+def case_seconds(asked: RoundSettings, peers: int, sizes: int, cases: int) -> float:
     """Return the time budget in seconds for one case at one size in one job, excluding job start-up."""
     job = asked.seconds / (asked.rounds * max(1, peers)) - STARTING
     return max(0.002, job / max(1, sizes * cases))

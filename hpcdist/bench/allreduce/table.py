@@ -15,10 +15,10 @@ from hpcdist.bench.allreduce.record import (
     COMMITS,
     NETWORK,
     WRONG,
-    Judgement,
-    Part,
+    AllreducePart,
     Report,
     Row,
+    TuningAccuracy,
     near,
     place_label,
 )
@@ -26,7 +26,7 @@ from hpcdist.bench.allreduce.task import ADDRESSES, AUTO, CALL, CHOOSING, COPY, 
 from hpcdist.bench.harness import page
 from hpcdist.bench.harness.launch import HERE
 from hpcdist.bench.harness.peers import NEW, OLD
-from hpcdist.sweep.report import prices
+from hpcdist.sweep.report import format_cost_model
 from hpcdist.util.sizes import format_bytes
 
 ERROR = 0.15  # target: maximum median error of the cost model
@@ -121,12 +121,12 @@ def _sections(
         yield from tables(group)
 
 
-def _selection_note(part: Part) -> str:
+def _selection_note(part: AllreducePart) -> str:
     """Describe how "auto" chose its algorithms in `part`; return "" if no case used "auto"."""
     rows = [row for row in part.rows if not CHOOSING.isdisjoint(row.us)]
     without = dict.fromkeys(f"{row.ranks} ranks of {row.peer}" for row in rows if not row.tuned)
     if any(row.predicted for row in rows):
-        return f"; `auto` used a cost model fitted in the first job: {prices(part.model)}"
+        return f"; `auto` used a cost model fitted in the first job: {format_cost_model(part.model)}"
     if not any(row.tuned for row in rows):
         return "; `auto` used the default cost model" if rows else ""
     return "; `auto` used pre-tuned selection tables" + (
@@ -279,7 +279,7 @@ def _repeated(group: Group, again: Mapping[tuple[str, int, int], Point], cell: C
     return lambda p: cell(found) if (found := again.get((group.place, group.ranks, p.nbytes))) else "-"
 
 
-def _tuning_accuracy(judgements: Sequence[Judgement]) -> Iterator[str]:
+def _tuning_accuracy(judgements: Sequence[TuningAccuracy]) -> Iterator[str]:
     if not judgements:
         return
     yield from [

@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 from msgspec.structs import replace
 
-from hpcdist.bench.allreduce.record import Judgement
+from hpcdist.bench.allreduce.record import TuningAccuracy
 from hpcdist.bench.harness.launch import Place
 from hpcdist.bench.harness.peers import Peer
 from hpcdist.bench.harness.processes import call
@@ -75,10 +75,10 @@ def _sweep(
     return ([], why) if why else (read_json(json)[1], "")
 
 
-def judge(place: str, ranks: int, table: Path, records: Sequence[Record]) -> Judgement:
+def judge(place: str, ranks: int, table: Path, records: Sequence[Record]) -> TuningAccuracy:
     """Compute the error of the cost model stored in `table` against the `records` of the sweep that fitted it."""
     model = Selection.load(table).model
-    return Judgement(place, ranks, model.as_dict() if model else {}, error(records))
+    return TuningAccuracy(place, ranks, model.as_dict() if model else {}, error(records))
 
 
 def error(records: Sequence[Record]) -> float:
@@ -86,9 +86,9 @@ def error(records: Sequence[Record]) -> float:
     return float(np.median([abs(r.predicted_us / r.time_us_p50 - 1) for r in records if r.predicted_us]))
 
 
-def judge_again(
-    judgement: Judgement, table: Path, records: Sequence[Record], meet: Callable[[Duel], Sequence[Record]]
-) -> Judgement:
+def validate_table(
+    judgement: TuningAccuracy, table: Path, records: Sequence[Record], meet: Callable[[Duel], Sequence[Record]]
+) -> TuningAccuracy:
     """Return `judgement` updated with how the table's choices performed in the validation sweep `records`.
 
     The minimum of many noisy medians is biased low. Where the table's choice trails the fastest case, `meet` therefore

@@ -16,7 +16,7 @@ from hpcdist.mpi.world import world
 from hpcdist.train.asynchronous import driver
 
 
-class Timed(Delays):
+class FixedStepDelays(Delays):
     """Delays that pad every training step to a fixed duration.
 
     Args:
@@ -41,7 +41,7 @@ def main(task: Path) -> None:
     asked, comm = json.loads(task.read_text()), world()
     each = asked["step_s"] * asked["slow"].get(str(comm.rank), 1.0)
     try:
-        driver.train(comm, asked["settings"], delays=Timed(each, asked["late_s"]))
+        driver.train(comm, asked["settings"], delays=FixedStepDelays(each, asked["late_s"]))
     except AgreedError as error:
         print(error, file=sys.stderr)
         sys.exit(1)

@@ -14,7 +14,7 @@ import numpy as np
 
 from hpcdist.asynchrony.presets import PRESETS
 from hpcdist.bench.harness import options, page, saved
-from hpcdist.bench.harness.draft import Draft, Kind
+from hpcdist.bench.harness.draft import Draft, ReportKind
 from hpcdist.bench.harness.launch import Hosts, place_of
 from hpcdist.cluster import plan
 from hpcdist.data.teacher import TRAIN
@@ -55,7 +55,7 @@ failed host is replaced after one failure period (`--period`). All figures are m
 """
 
 
-class Row(saved.Row):
+class AsynchronyResult(saved.Row):
     """Result of one asynchronous training run.
 
     Attributes:
@@ -107,14 +107,14 @@ class Row(saved.Row):
         return None
 
 
-Part = saved.Part[Row]
+Part = saved.ReportPart[AsynchronyResult]
 
 
 HEAD = ("preset", "scenario", "seeds", "accuracy", f"accuracy vs. {PLAIN}", "merges", "mean staleness")
 ON_HOSTS = ("time to target", "slowdown", "goodput", "relative traffic")
 
 
-def _accuracy_gain(runs: Sequence[Row], plain: Sequence[Row]) -> str:
+def _accuracy_gain(runs: Sequence[AsynchronyResult], plain: Sequence[AsynchronyResult]) -> str:
     """Format the mean accuracy gain over matching synchronous runs, in percentage points, with its lower bound."""
     theirs = {(row.seed, row.batch, row.epochs): row.accuracy for row in plain}
     pairs = [(row.accuracy, theirs.get((row.seed, row.batch, row.epochs))) for row in runs]
@@ -124,7 +124,7 @@ def _accuracy_gain(runs: Sequence[Row], plain: Sequence[Row]) -> str:
     return f"{above.mean():+.2f}" + (f" ({above.mean() - margin(above):+.2f})" if above.size > 1 else "")
 
 
-def _bytes(runs: Sequence[Row], plain: Sequence[Row]) -> str:
+def _bytes(runs: Sequence[AsynchronyResult], plain: Sequence[AsynchronyResult]) -> str:
     """Format the network bytes per sample, relative to matching synchronous runs."""
     alike = [row for row in plain if row.nbytes and (row.workers, row.batch) == (runs[0].workers, runs[0].batch)]
     if not alike:
@@ -133,15 +133,15 @@ def _bytes(runs: Sequence[Row], plain: Sequence[Row]) -> str:
     return f"1/{digits(theirs / ours)}" if 2 * ours < theirs else f"{ours / theirs:.2f}"
 
 
-def _time(runs: Sequence[Row], accuracy: float) -> float:
+def _time(runs: Sequence[AsynchronyResult], accuracy: float) -> float:
     """Return the mean seconds to reach `accuracy`, or 0 if any run does not reach it."""
     times = [row.reached(accuracy) or 0.0 for row in runs]
     return mean(times) if times and all(times) else 0.0
 
 
-def _table(rows: Sequence[Row], plain: Sequence[Row]) -> Iterator[str]:
+def _table(rows: Sequence[AsynchronyResult], plain: Sequence[AsynchronyResult]) -> Iterator[str]:
     """Yield the table of one setup, with a row per preset and scenario. Only runs on virtual hosts show times."""
-    groups: dict[tuple[str, str], list[Row]] = {}
+    groups: dict[tuple[str, str], list[AsynchronyResult]] = {}
     for row in rows:
         groups.setdefault((row.way, row.case), []).append(row)
     wanted = min(row.accuracy for row in [row for row in rows if row.case == ALONE] or rows) - 0.01
@@ -196,7 +196,7 @@ def draw(folder: Path, report: saved.Report[Part]) -> list[Path]:
     return charts.save(figure, [folder / "staleness.png"])
 
 
-KIND = Kind("asynchrony", "asynchrony", Part, text, draw)
+KIND = ReportKind("asynchrony", "asynchrony", Part, text, draw)
 
 
 def _measure(
@@ -229,7 +229,7 @@ def _measure(
             settings = {"data": "teacher", "batch": batch, "epochs": epochs, "seed": seed, **WAYS[way]}
             deaths = period if case in ("killed", "both") else 0.0
             trial = Trial(settings, hosts, step, case in ("slow", "both"), deaths, seconds)
-            found = run(place, trial, partial(Row, where, way, CASES[case], seed, hosts, batch, epochs))
+            found = run(place, trial, partial(AsynchronyResult, where, way, CASES[case], seed, hosts, batch, epochs))
             if isinstance(found, str):
                 draft.miss(part, f"{way}, {LABELS[CASES[case]]}, seed {seed}: {found}")
             else:
@@ -244,7 +244,7 @@ def _measure(
             trials(part, way, None)
 
 
-command = options.verb(
+command = options.subcommand(
     KIND,
     KIND.name,
     "Compare asynchronous training presets: undisturbed, with a straggler, and with repeated host failures.",
@@ -265,7 +265,7 @@ command = options.verb(
     ),
     click.option(
         "--hosts",
-        type=click.IntRange(1, plan.MOST_HOSTS),
+        type=click.IntRange(1, plan.MAX_HOSTS),
         default=8,
         show_default=True,
         help="Number of hosts, each running one worker.",

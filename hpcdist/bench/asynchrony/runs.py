@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 import psutil
 
-from hpcdist.asynchrony.log import behind, read
+from hpcdist.asynchrony.log import read, staleness_histogram
 from hpcdist.bench.harness.launch import CLI, Hosts
 from hpcdist.faults.injection.injector import ranks_of
 from hpcdist.train.asynchronous.recorder import DECISIONS
@@ -138,7 +138,7 @@ def _read(out: Path, trial: Trial, deaths: list[float], row: Callable[..., Row])
     curve = [(each.elapsed or 0.0, each.test_accuracy) for each in rows if each.test_accuracy is not None]
     merges = sum(bool(decision.merged) for decision in record.decisions[0])
     steps = trial.capacity(seconds, deaths)
-    found = behind(record.decisions[0])
+    found = staleness_histogram(record.decisions[0])
     stale = [found[versions] for versions in range(max(found) + 1)]
     return row(
         curve=curve,

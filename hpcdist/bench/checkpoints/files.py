@@ -22,7 +22,7 @@ from hpcdist.util.atomic_files import opened
 BLOCK = 64 << 20  # bytes per read or write system call
 
 
-def have_room(folder: Path, nbytes: int) -> None:
+def prefault_page_cache(folder: Path, nbytes: int) -> None:
     """Pre-fault `nbytes` of page cache by reading a temporary sparse file in `folder` and then deleting it.
 
     Allocating process memory would not work: the kernel does not reuse those pages for the page cache first.

@@ -17,10 +17,10 @@ from mpi4py import MPI
 
 from hpcdist.bench.checkpoints import files
 from hpcdist.bench.checkpoints.report import LEAST, RAW, SHARDS, TORCH, UNIT, Load, Part, Save
-from hpcdist.bench.checkpoints.state import COPIES, RESTORED, State, lacking, too_large
-from hpcdist.bench.checkpoints.ways import Times, Torch, Way, ways, writers
+from hpcdist.bench.checkpoints.state import COPIES, RESTORED, State, too_large, why_state_does_not_fit
+from hpcdist.bench.checkpoints.ways import SaveMethod, Times, Torch, ways, writers
 from hpcdist.bench.harness import rank_results
-from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.bench.harness.sampling import rounds, slowest, until
 from hpcdist.checkpoint.fence import LOCK, OWNER
 from hpcdist.checkpoint.reader import committed, inspect
@@ -35,7 +35,7 @@ KEPT = (SHARDS, TORCH, RAW)  # methods whose last checkpoint is kept for the res
 class Saves:
     """Times the save methods, in directories under `scratch`. All methods are collective over `comm`."""
 
-    def __init__(self, comm: MPI.Intracomm, state: State, ways: dict[str, Way], scratch: Path) -> None:
+    def __init__(self, comm: MPI.Intracomm, state: State, ways: dict[str, SaveMethod], scratch: Path) -> None:
         self.comm, self.state, self.ways, self.scratch = comm, state, ways, scratch
         self.times: dict[str, list[Times]] = {}
         self.sizes: dict[str, tuple[int, int]] = {}
@@ -50,7 +50,7 @@ class Saves:
         folder = self._folder(name)
         self.state.change()
         self._prepare(name)
-        self.state.on_each_node(lambda: files.have_room(self.scratch, self.state.nbytes))
+        self.state.on_each_node(lambda: files.prefault_page_cache(self.scratch, self.state.nbytes))
         times = self.ways[name](folder)
         times = Times(*slowest(self.comm, times.blocking, times.total))
         self.sizes[name] = on_root(self.comm, lambda: files.size(folder))
@@ -203,7 +203,7 @@ SAVING = 0.7  # fraction of the time budget for saves; the rest is for restores
 
 
 def work(
-    found: Findings[Part], sizes: Sequence[int], rounds: int, seconds: float, scratch: str, torch: str | None
+    found: ResultCollector[Part], sizes: Sequence[int], rounds: int, seconds: float, scratch: str, torch: str | None
 ) -> None:
     """Measure saves and restores at every size in `sizes`, after a small warm-up size. Collective."""
     comm = found.comm
@@ -225,13 +225,13 @@ class Size:
         python: Python interpreter with torch installed, or None to skip the PyTorch methods.
     """
 
-    def __init__(self, found: Findings[Part], rounds: int, scratch: Path, python: Path | None) -> None:
+    def __init__(self, found: ResultCollector[Part], rounds: int, scratch: Path, python: Path | None) -> None:
         self.found, self.comm = found, found.comm
         self.rounds, self.scratch, self.python = rounds, scratch, python
 
     def measure(self, nbytes: int, seconds: float) -> Iterator[Save | Load]:
         """Yield the results for a state of `nbytes`, measured for about `seconds`. Skip a size that does not fit."""
-        if why := lacking(self.comm, nbytes, self.scratch):
+        if why := why_state_does_not_fit(self.comm, nbytes, self.scratch):
             self.found.miss(nbytes, f"left out: {why}")
             return
         with State(self.comm, nbytes) as state, self._torch(state) as torch:
@@ -255,7 +255,7 @@ class Size:
     def _torch(self, state: State) -> Torch | nullcontext[None]:
         return Torch(self.comm, self.python, state.folder) if self.python else nullcontext()
 
-    def _fitting(self, nbytes: int, found: dict[str, Way]) -> dict[str, Way]:
+    def _fitting(self, nbytes: int, found: dict[str, SaveMethod]) -> dict[str, SaveMethod]:
         why = {name: too_large(self.comm, nbytes, COPIES.get(name, (0, 0))) for name in found}
         for name in filter(why.__getitem__, why):
             self.found.miss(nbytes, f"{name} left out: it {why[name]}")

@@ -9,8 +9,8 @@ from typing import Any
 import click
 
 from hpcdist.bench.harness import options, page, saved
-from hpcdist.bench.harness.draft import Draft, Kind
-from hpcdist.bench.harness.jobs import everywhere
+from hpcdist.bench.harness.draft import Draft, ReportKind
+from hpcdist.bench.harness.jobs import run_jobs
 from hpcdist.util.sampling import Spread
 from hpcdist.util.sizes import format_bytes, parse_bytes
 
@@ -100,7 +100,7 @@ class Load(saved.Row, tag="load"):
         return [f"{format_bytes(self.nbytes)}: {self.way} restored incorrect data"] if self.wrong else []
 
 
-Part = saved.Part[Save | Load]
+Part = saved.ReportPart[Save | Load]
 Report = saved.Report[Part]
 
 
@@ -227,13 +227,13 @@ def draw(folder: Path, report: Report) -> list[Path]:
     return charts.save(charts.finish(grid[0, 0].figure, "Checkpoints"), [folder / f"{KIND.name}.png"])
 
 
-KIND = Kind("checkpoints", "checkpoints", Part, text, draw)
+KIND = ReportKind("checkpoints", "checkpoints", Part, text, draw)
 
 
 def measure(draft: Draft[Part], ranks: tuple[int, ...], scratch: Path, torch: Path | None, **asked: Any) -> None:
     """Run one benchmark job per rank count in `ranks`."""
     asked["torch"] = torch and torch.absolute()
-    everywhere(draft, "hpcdist.bench.checkpoints.ranks", asked, ranks, scratch=scratch)
+    run_jobs(draft, "hpcdist.bench.checkpoints.ranks", asked, ranks, scratch=scratch)
 
 
 def _nbytes(text: str) -> int:
@@ -243,7 +243,7 @@ def _nbytes(text: str) -> int:
     return nbytes
 
 
-command = options.verb(
+command = options.subcommand(
     KIND,
     "checkpoints",
     "Compare checkpoint save and restore with h5py, torch.distributed.checkpoint and raw file I/O.",

@@ -98,7 +98,7 @@ CACHED = 1  # states in the page cache while one is written
 RESTORED = (1, 1)  # copies during a restore: the data in transit, and each rank's destination
 
 
-def lacking(comm: MPI.Intracomm, nbytes: int, scratch: Path) -> str:
+def why_state_does_not_fit(comm: MPI.Intracomm, nbytes: int, scratch: Path) -> str:
     """Return why a state of `nbytes` does not fit in memory or on disk, or "" if it fits. Collective over `comm`."""
     return next(filter(None, comm.allgather(_lacking(nbytes, scratch))), "")
 

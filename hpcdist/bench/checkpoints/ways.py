@@ -34,7 +34,7 @@ from hpcdist.mpi.world import sleeping_barrier, topology_of
 from hpcdist.util.atomic_files import fsync
 
 PROGRAM = Path(__file__).with_name("dcp.py")
-LAST_WORDS = 2000  # characters of a dead helper's output to include in the error
+OUTPUT_TAIL_CHARS = 2000  # characters of a dead helper's output to include in the error
 
 
 class Torch:
@@ -82,7 +82,7 @@ class Torch:
     def _exit_message(self) -> str:
         code = self._process.wait()
         self._log.seek(0)
-        return f"the helper process exited with code {code}: {self._log.read()[-LAST_WORDS:]}"
+        return f"the helper process exited with code {code}: {self._log.read()[-OUTPUT_TAIL_CHARS:]}"
 
     def __enter__(self) -> Torch:
         return self
@@ -124,7 +124,7 @@ class Times:
     total: float
 
 
-Way = Callable[[Path], Times]  # a collective function that saves the state into an empty directory
+SaveMethod = Callable[[Path], Times]  # a collective function that saves the state into an empty directory
 
 
 def writers(comm: MPI.Intracomm, state: State) -> int:
@@ -133,7 +133,7 @@ def writers(comm: MPI.Intracomm, state: State) -> int:
 
 
 @contextmanager
-def ways(comm: MPI.Intracomm, state: State, torch: Torch | None) -> Iterator[dict[str, Way]]:
+def ways(comm: MPI.Intracomm, state: State, torch: Torch | None) -> Iterator[dict[str, SaveMethod]]:
     """Yield the available save methods by name. Collective over `comm`.
 
     The hpcdist methods reuse one `Store` per directory; the stores are closed on exit.
@@ -141,7 +141,7 @@ def ways(comm: MPI.Intracomm, state: State, torch: Torch | None) -> Iterator[dic
     stores: dict[str, Store] = {}
     steps = count(1)
 
-    def ours(layout: str, background: bool = False) -> Way:
+    def ours(layout: str, background: bool = False) -> SaveMethod:
         def save(folder: Path) -> Times:
             name, step = str(folder), next(steps)
             if name not in stores:

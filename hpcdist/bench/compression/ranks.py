@@ -11,9 +11,9 @@ import psutil
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.bench.compression.report import DENSE, FAST, KERNELS, Found, Part
+from hpcdist.bench.compression.report import DENSE, FAST, KERNELS, CompressionResult, Part
 from hpcdist.bench.harness import rank_results, sampling
-from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.cluster import plan
 from hpcdist.gradients.methods import METHODS
 from hpcdist.gradients.trial import Trial, cores_of
@@ -47,7 +47,7 @@ def _limit(comm: MPI.Intracomm, rate: int) -> None:
         on_all(comm, lambda: subprocess.run(plan.shape("eth0", rate, "change"), check=True))
 
 
-def work(found: Findings[Part], nbytes: int, rates: Sequence[int], rounds: int, seconds: float) -> None:
+def work(found: ResultCollector[Part], nbytes: int, rates: Sequence[int], rounds: int, seconds: float) -> None:
     """Measure every codec at every link rate. Collective.
 
     Each round covers all combinations, because CPU speed can drift by 20 % from one minute to the next.
@@ -74,7 +74,7 @@ def work(found: Findings[Part], nbytes: int, rates: Sequence[int], rounds: int, 
         sizes, wrong = (len(trial.reducer.buckets), trial.payload, wires[codec]), len(sums) - sums.count(sums[0])
         for rate, steps in with_compute.items():
             messages, step, faster = map(Spread.of, (alone[rate][codec], steps[codec], steps[DENSE] / steps[codec]))
-            found.part.rows.append(Found(codec, rate, *sizes, messages, step, faster, wrong, own))
+            found.part.rows.append(CompressionResult(codec, rate, *sizes, messages, step, faster, wrong, own))
         trial.reducer.close()
     found.write()
 

@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from hpcdist.bench.harness import jobs, options, page, saved
-from hpcdist.bench.harness.draft import Draft, Kind
+from hpcdist.bench.harness.draft import Draft, ReportKind
 from hpcdist.cluster.plan import format_rate
 from hpcdist.gradients.break_even import Cost
 from hpcdist.mpi.launcher import started
@@ -42,7 +42,7 @@ codec is faster on slower links. The measured value is interpolated between the 
 """
 
 
-class Found(saved.Row):
+class CompressionResult(saved.Row):
     """Step timings of one codec at one link rate.
 
     Attributes:
@@ -74,7 +74,7 @@ class Found(saved.Row):
         return [f"{self.codec}: the results of {self.wrong} ranks differ from rank 0"] if self.wrong else []
 
 
-Part = saved.Part[Found]
+Part = saved.ReportPart[CompressionResult]
 
 HEAD = ("codec", "payload", "on the wire", "communication time", "predicted / measured", "step time", "speedup")
 EVEN_HEAD = ("codec", "measured break-even rate", "predicted break-even rate", "predicted / measured")
@@ -95,7 +95,7 @@ def _section(name: str, part: Part) -> Iterator[str]:
 text = page.by_part("Gradient compression on slow links", EXPLANATION, _section, "All ranks had identical results.")
 
 
-def _lines(rows: Sequence[Found], costs: Mapping[str, Cost]) -> Iterator[list[str]]:
+def _lines(rows: Sequence[CompressionResult], costs: Mapping[str, Cost]) -> Iterator[list[str]]:
     plain = next(row for row in rows if row.codec == DENSE)
     for row in rows:
         pairs = (row.payload, plain.payload), (row.wire, plain.wire)
@@ -106,7 +106,7 @@ def _lines(rows: Sequence[Found], costs: Mapping[str, Cost]) -> Iterator[list[st
         yield [row.codec, *sizes, messages, predicted, step, faster]
 
 
-def _even(by_rate: Sequence[Sequence[Found]], costs: Mapping[str, Cost]) -> Iterator[list[str]]:
+def _even(by_rate: Sequence[Sequence[CompressionResult]], costs: Mapping[str, Cost]) -> Iterator[list[str]]:
     rates = [rows[0].rate for rows in by_rate]
     times = [{row.codec: row.messages.median for row in rows} for rows in by_rate]
     for codec in [each for each in times[0] if each != DENSE]:
@@ -124,15 +124,15 @@ def _rate(bits: float) -> str:
     return format_rate(int(float(f"{bits:.3g}")))
 
 
-KIND = Kind("compression", "compression", Part, text)
+KIND = ReportKind("compression", "compression", Part, text)
 
 
 def _measure(draft: Draft, hosts: tuple[int, ...], rates: tuple[int, ...], name: str, **asked: Any) -> None:
     asked["rates"] = () if started(os.environ) else rates  # never throttle the links of real hosts
-    jobs.everywhere(draft, "hpcdist.bench.compression.ranks", asked, (), hosts, FAST, name)
+    jobs.run_jobs(draft, "hpcdist.bench.compression.ranks", asked, (), hosts, FAST, name)
 
 
-command = options.verb(
+command = options.subcommand(
     KIND,
     KIND.name,
     "Compare training steps with each gradient codec against uncompressed steps on slow links.",

@@ -26,11 +26,11 @@ from mpi4py import MPI
 
 from hpcdist import controller
 from hpcdist.bench.controller.functions import add, add_all
-from hpcdist.bench.controller.tables import CHANGES, Found, Part
+from hpcdist.bench.controller.tables import CHANGES, ControllerResult, Part
 from hpcdist.bench.harness.sampling import timed
 from hpcdist.controller.client import Client
 from hpcdist.controller.start import attach
-from hpcdist.faults.injection.command import launched
+from hpcdist.faults.injection.command import launch_command
 from hpcdist.util.sampling import Spread
 
 HOSTS, SOON = 2, 0.05  # hosts per island; maximum seconds until the kill
@@ -57,8 +57,8 @@ class Trials:
                 self._try(own, other, seed, dies=seed < kills)
         for what, seconds in self._seconds.items():
             line, times = f"{what}, {len(seconds)} times", 1e3 * np.array(seconds)
-            self._part.rows.append(Found(CHANGES, line, "median", Spread.of(times)))
-            self._part.rows.append(Found(CHANGES, line, "longest", Spread.of([times.max()])))
+            self._part.rows.append(ControllerResult(CHANGES, line, "median", Spread.of(times)))
+            self._part.rows.append(ControllerResult(CHANGES, line, "longest", Spread.of([times.max()])))
 
     def _attached(self, client: Client) -> list[psutil.Process]:
         """Launch an island, wait until it has attached, and return its processes."""
@@ -112,7 +112,7 @@ def kill_islands(part: Part, kills: int) -> None:
     """Run a controller in this process, kill `kills` islands one after another, and add the results to `part`."""
     with tempfile.TemporaryDirectory(prefix="hpcdist-bench-") as folder, ExitStack() as jobs:
         file = Path(folder) / "controller.json"
-        argv, where = launched(HOSTS, [sys.executable, "-m", __name__, str(file)])
+        argv, where = launch_command(HOSTS, [sys.executable, "-m", __name__, str(file)])
 
         def start() -> subprocess.Popen:
             return jobs.enter_context(

@@ -17,9 +17,9 @@ from numpy.typing import NDArray
 from hpcdist import controller
 from hpcdist.bench.controller import tables
 from hpcdist.bench.controller.functions import DEVICE, add, add_all, sleep
-from hpcdist.bench.controller.tables import Found, Part
+from hpcdist.bench.controller.tables import ControllerResult, Part
 from hpcdist.bench.harness import rank_results
-from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.bench.harness.sampling import rounds as in_rounds
 from hpcdist.bench.harness.sampling import timed
 from hpcdist.bench.standalone import clients
@@ -206,7 +206,7 @@ def shares(comm: MPI.Intracomm, weights: tuple[int, ...]) -> float | None:
     return controller.run(program, comm=comm, policy="share", ahead=1)
 
 
-def crowd(comm: MPI.Intracomm, count: int, seconds: float, rounds: int) -> list[float] | None:
+def multi_client_utilization(comm: MPI.Intracomm, count: int, seconds: float, rounds: int) -> list[float] | None:
     """Return the host utilization in percent, per round, when `count` client threads submit short functions."""
     calls = math.ceil(seconds / SMALL / count)
 
@@ -227,7 +227,7 @@ def crowd(comm: MPI.Intracomm, count: int, seconds: float, rounds: int) -> list[
     return controller.run(program, comm=comm, policy="share")
 
 
-def parity(comm: MPI.Intracomm, seconds: float) -> Iterator[Found]:
+def parity(comm: MPI.Intracomm, seconds: float) -> Iterator[ControllerResult]:
     """Yield the controller's throughput relative to SPMD for increasing function durations, until it reaches 95 %."""
 
     def program(length: float, client: Client) -> float:
@@ -247,12 +247,14 @@ def parity(comm: MPI.Intracomm, seconds: float) -> Iterator[Found]:
     for length in FUNCTIONS:
         found = comm.bcast(controller.run(partial(program, length), comm=comm))
         share = 100 * found / ranks_alone(comm, seconds, length)[tables.SUMS]
-        yield Found(tables.PARITY, "a call for each function and sum", f"{1e3 * length:g} ms", Spread.of([share]))
+        yield ControllerResult(
+            tables.PARITY, "a call for each function and sum", f"{1e3 * length:g} ms", Spread.of([share])
+        )
         if share >= ENOUGH:
             return
 
 
-def work(found: Findings[Part], seconds: float, rounds: int) -> None:
+def work(found: ResultCollector[Part], seconds: float, rounds: int) -> None:
     """Run the dispatch-rate, staging, fairness, utilization and SPMD-parity measurements. Collective."""
     comm, rows = found.comm, found.part.rows
     ways: dict[str, Callable[[], dict[str, float] | None]] = {
@@ -263,19 +265,22 @@ def work(found: Findings[Part], seconds: float, rounds: int) -> None:
     for who, samples in in_rounds(ways, range(rounds)).items():
         there = [each for each in samples if each]
         rows += [
-            Found(tables.RATES, what, who, Spread.of([each[what] for each in there])) for what in (there or [{}])[0]
+            ControllerResult(tables.RATES, what, who, Spread.of([each[what] for each in there]))
+            for what in (there or [{}])[0]
         ]
     count, longest = comm.size - 1, max(PREPARE, COMPUTE)
     formulas = {PARALLEL: PREPARE + count * COMPUTE, SEQUENTIAL: PREPARE + (count - 1) * longest + COMPUTE}
     for way, times in (stages(comm, rounds) or {}).items():
-        rows.append(Found(tables.STAGES, f"S = {count}", way, Spread.of(1e3 * np.array(times)), 1e3 * formulas[way]))
+        rows.append(
+            ControllerResult(tables.STAGES, f"S = {count}", way, Spread.of(1e3 * np.array(times)), 1e3 * formulas[way])
+        )
     found.write()
     for weights in WEIGHTS:
         if (away := shares(comm, weights)) is not None:
-            rows.append(Found(tables.SHARES, "by weights", ":".join(map(str, weights)), Spread.of([away])))
+            rows.append(ControllerResult(tables.SHARES, "by weights", ":".join(map(str, weights)), Spread.of([away])))
     for number in CLIENTS:
-        if busy := crowd(comm, number, seconds, rounds):
-            rows.append(Found(tables.BUSY, "by clients", str(number), Spread.of(busy)))
+        if busy := multi_client_utilization(comm, number, seconds, rounds):
+            rows.append(ControllerResult(tables.BUSY, "by clients", str(number), Spread.of(busy)))
     rows += parity(comm, seconds)
     found.write()
 

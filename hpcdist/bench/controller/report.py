@@ -10,14 +10,14 @@ from pathlib import Path
 
 import click
 
-from hpcdist.bench.controller.tables import CALLS, CHAIN, FUSED, RATES, Found, Part, text
+from hpcdist.bench.controller.tables import CALLS, CHAIN, FUSED, RATES, ControllerResult, Part, text
 from hpcdist.bench.harness import jobs, options
-from hpcdist.bench.harness.draft import Draft, Kind
-from hpcdist.bench.harness.processes import last_words
+from hpcdist.bench.harness.draft import Draft, ReportKind
+from hpcdist.bench.harness.processes import output_tail
 from hpcdist.util.parameters import Chosen
 from hpcdist.util.sampling import Spread
 
-KIND = Kind("controller", "controller", Part, text)
+KIND = ReportKind("controller", "controller", Part, text)
 PARTS, PEERS = ("calls", "pipelines", "islands", "kills", "scale"), ("Ray", "Dask", "Monarch")
 FAST, SLOW = 10**9, 10**8  # bit/s of a host's link and of the link between islands
 
@@ -34,12 +34,12 @@ def _measure(
 ) -> None:
     asked, steps = {"seconds": seconds, "rounds": rounds}, f"{__package__}.steps"
     for count in hosts if "calls" in only else ():
-        jobs.everywhere(draft, f"{__package__}.ranks", asked, [count + 1])
+        jobs.run_jobs(draft, f"{__package__}.ranks", asked, [count + 1])
         _peers(draft, environments, count, seconds, rounds)
     if "pipelines" in only:
-        jobs.everywhere(draft, steps, {**asked, "what": "pipelines"}, [17])
+        jobs.run_jobs(draft, steps, {**asked, "what": "pipelines"}, [17])
     for racks, rate in ((1, None), (2, SLOW)) if "islands" in only else ():
-        jobs.everywhere(draft, steps, {**asked, "what": "islands"}, (), [9], FAST, name, racks=racks, rack_rate=rate)
+        jobs.run_jobs(draft, steps, {**asked, "what": "islands"}, (), [9], FAST, name, racks=racks, rack_rate=rate)
     if "kills" in only:
         from hpcdist.bench.controller.kills import kill_islands  # imported late because it loads MPI
 
@@ -60,20 +60,20 @@ def _peers(draft: Draft[Part], environments: Path, *asked: float) -> None:
         except FileNotFoundError:
             part.miss(f"{peer} is not installed in {environments}; run `make bench-controller` to install it")
         except subprocess.SubprocessError as error:
-            draft.miss(part, f"{peer}: {last_words(str(getattr(error, 'stderr', '') or error))}")
+            draft.miss(part, f"{peer}: {output_tail(str(getattr(error, 'stderr', '') or error))}")
         draft.write()
 
 
-def _by(peer: str, python: Path, *asked: float) -> Iterator[Found]:
+def _by(peer: str, python: Path, *asked: float) -> Iterator[ControllerResult]:
     program = Path(__file__).parents[1] / "standalone" / "clients.py"
     with tempfile.TemporaryDirectory(prefix="hpcdist-bench-") as folder:
         command = [*map(str, (python.absolute(), program, peer.lower(), *asked))]
         done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=600, check=True)
     for what, *rates in zip((CALLS, CHAIN, FUSED), *json.loads(done.stdout.splitlines()[-1]), strict=True):
-        yield Found(RATES, what, peer, Spread.of(rates))
+        yield ControllerResult(RATES, what, peer, Spread.of(rates))
 
 
-command = options.verb(
+command = options.subcommand(
     KIND,
     KIND.name,
     "Measure the single-controller runtime: dispatch rates, pipelines, slow or failing islands, and scaling.",

@@ -12,12 +12,12 @@ from numpy.typing import NDArray
 
 from hpcdist import algorithms
 from hpcdist.bench.controller.functions import add_all
-from hpcdist.bench.controller.tables import SCALE, Found
+from hpcdist.bench.controller.tables import SCALE, ControllerResult
 from hpcdist.bench.harness.sampling import timed
 from hpcdist.bench.standalone.clients import LONG
 from hpcdist.controller.client import Client
 from hpcdist.controller.dispatch import Dispatcher
-from hpcdist.controller.messages import HEAD, PASSED, Kind, Links
+from hpcdist.controller.messages import HEAD, PASSED, Links, MessageKind
 from hpcdist.controller.resources import Resources
 from hpcdist.controller.scheduler import GangScheduler
 from hpcdist.controller.slot_queue import SlotQueue
@@ -30,7 +30,7 @@ from hpcdist.util.sampling import Spread
 HOSTS, GPUS, RUNS = (2, 8, 64, 512, 2048), 8, 32
 
 
-class Echo(Links):
+class FakeHostLinks(Links):
     """Fake host links that report every run as finished immediately.
 
     Run messages are still sent through MPI, to this process, so that the cost of sending is included.
@@ -47,7 +47,7 @@ class Echo(Links):
 
     def send(self, rank: int, kind: int, content: bytes = b"") -> None:
         """Send a run message to this process and queue the reply of `rank`. Other messages are dropped."""
-        if kind == Kind.RUN:
+        if kind == MessageKind.RUN:
             self.longest = max(self.longest, len(content))
             self._pending.append(rank)
             super().send(0, kind, content)
@@ -60,18 +60,18 @@ class Echo(Links):
         if not (found := super().receive()):
             return None
         slot = HEAD.unpack_from(found[2])[-1]
-        return self._pending.popleft(), Kind.DONE, PASSED.pack(slot, slot)
+        return self._pending.popleft(), MessageKind.DONE, PASSED.pack(slot, slot)
 
 
-def many_hosts(rounds: int) -> Iterator[Found]:
+def many_hosts(rounds: int) -> Iterator[ControllerResult]:
     """Yield the dispatch cost and predicted throughput for each host count in `HOSTS`."""
     for hosts in HOSTS:
         for what, value in _figures(hosts, rounds).items():
-            yield Found(SCALE, what, f"{hosts} hosts", Spread.of([value]))
+            yield ControllerResult(SCALE, what, f"{hosts} hosts", Spread.of([value]))
 
 
 def _figures(hosts: int, rounds: int) -> dict[str, float]:
-    links = Echo()
+    links = FakeHostLinks()
     client = Client(Dispatcher(links, SlotQueue(links, Resources([range(1, hosts + 1)]), GangScheduler(), AHEAD)))
     devices = client.allocate(hosts)
     first = client.replicate(np.zeros(1), devices)

@@ -12,9 +12,9 @@ from numpy.typing import NDArray
 
 from hpcdist import controller
 from hpcdist.bench.controller.functions import DEVICE, add_all, sleep
-from hpcdist.bench.controller.tables import ISLANDS, PIPELINES, Found, Part
+from hpcdist.bench.controller.tables import ISLANDS, PIPELINES, ControllerResult, Part
 from hpcdist.bench.harness import rank_results
-from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.bench.harness.sampling import timed
 from hpcdist.controller.client import Client
 from hpcdist.controller.trace import leaves
@@ -58,7 +58,7 @@ def _seconds(call: Callable[[], Any], rounds: int) -> NDArray:
     return np.array([timed(lambda: next(leaves(call())).wait()) for _ in range(rounds)])
 
 
-def _pipeline(schedule: str, depth: int, busy: float, rounds: int, client: Client) -> Found:
+def _pipeline(schedule: str, depth: int, busy: float, rounds: int, client: Client) -> ControllerResult:
     width, batches = sum(len(each.ranks) for each in client.islands()) // depth, 4 * depth
     slices = [client.allocate(width, number * len(client.islands()) // depth) for number in range(depth)]
     stages = [controller.Stage(forward, backward, backward if number else both) for number in range(depth)]
@@ -67,7 +67,7 @@ def _pipeline(schedule: str, depth: int, busy: float, rounds: int, client: Clien
     idle, weights = ([client.replicate([seconds], each) for each in slices] for seconds in (0.0, busy / batches / 3))
     _seconds(partial(step, idle, *data), 1)  # warm-up: sends the program to the hosts
     found = Spread.of(100 * busy / _seconds(partial(step, weights, *data), rounds))
-    return Found(
+    return ControllerResult(
         PIPELINES,
         f"S = {depth}",
         schedule,
@@ -76,7 +76,7 @@ def _pipeline(schedule: str, depth: int, busy: float, rounds: int, client: Clien
     )
 
 
-def pipelines(comm: MPI.Intracomm, seconds: float, rounds: int) -> Iterator[Found | None]:
+def pipelines(comm: MPI.Intracomm, seconds: float, rounds: int) -> Iterator[ControllerResult | None]:
     """Yield the host utilization of the same workload for each pipeline schedule and depth. None on host ranks."""
     for schedule, depths in (("1f1b", (1, 4, 8, 16)), ("zb-h1", (4, 8, 16))):
         for depth in depths:
@@ -85,7 +85,7 @@ def pipelines(comm: MPI.Intracomm, seconds: float, rounds: int) -> Iterator[Foun
             )
 
 
-def _summed(rounds: int, client: Client) -> Found:
+def _summed(rounds: int, client: Client) -> ControllerResult:
     slices = [client.allocate(len(each.ranks), each.number) for each in client.islands()]
     arrays = [client.replicate(np.zeros(ELEMENTS, np.float32), each) for each in slices]
 
@@ -95,16 +95,16 @@ def _summed(rounds: int, client: Client) -> Found:
         return controller.allreduce(gradients) if len(slices) > 1 else add_all.on(slices[0])(gradients[0], 1)
 
     how = "two slices, in two levels" if len(slices) > 1 else "one slice, a ring"
-    return Found(ISLANDS, how, "8 hosts", Spread.of(1e3 * _seconds(partial(step, arrays), 1 + rounds)[1:]))
+    return ControllerResult(ISLANDS, how, "8 hosts", Spread.of(1e3 * _seconds(partial(step, arrays), 1 + rounds)[1:]))
 
 
-def islands(comm: MPI.Intracomm, seconds: float, rounds: int) -> Iterator[Found | None]:
+def islands(comm: MPI.Intracomm, seconds: float, rounds: int) -> Iterator[ControllerResult | None]:
     """Yield the data-parallel step time with the hosts grouped into one island and into two. None on host ranks."""
     for count in (1, 2):
         yield controller.run(partial(_summed, rounds), count, comm=comm)
 
 
-def work(found: Findings[Part], what: str, seconds: float, rounds: int) -> None:
+def work(found: ResultCollector[Part], what: str, seconds: float, rounds: int) -> None:
     """Run the benchmark named by `what`, "pipelines" or "islands". Collective."""
     for row in {"pipelines": pipelines, "islands": islands}[what](found.comm, seconds, rounds):
         found.part.rows += [row] if row else []

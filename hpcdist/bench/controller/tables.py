@@ -74,7 +74,7 @@ predictions from a formula or from the pipeline simulator.
 """
 
 
-class Found(saved.Row):
+class ControllerResult(saved.Row):
     """One cell of a table in the controller report.
 
     Attributes:
@@ -95,7 +95,7 @@ class Found(saved.Row):
         return digits(self.value.median) + (f" ({digits(self.wanted)})" if self.wanted else "")
 
 
-Part = saved.Part[Found]
+Part = saved.ReportPart[ControllerResult]
 
 
 def label(name: str) -> str:

@@ -15,8 +15,19 @@ from typing import TypeVar
 import psutil
 
 from hpcdist.bench.crash import job
-from hpcdist.bench.crash.job import EVERY, KEEP, PATIENCE, Job, JobError, Reference, digests, log, resumed_from, said
-from hpcdist.bench.crash.record import DRAFTS, Part, Trial, leftovers, stage
+from hpcdist.bench.crash.job import (
+    EVERY,
+    KEEP,
+    PATIENCE,
+    Job,
+    JobError,
+    Reference,
+    digests,
+    log,
+    read_output,
+    resumed_from,
+)
+from hpcdist.bench.crash.record import DRAFTS, CrashSection, Trial, leftovers, stage
 from hpcdist.checkpoint.reader import DamagedCheckpoint, committed, inspect
 
 T = TypeVar("T")
@@ -28,7 +39,7 @@ SAVING = 0.04  # maximum seconds from the appearance of an uncommitted checkpoin
 REMOVING = 0.002  # maximum seconds from a commit to the kill
 FARTHEST = 5 * EVERY  # maximum number of steps between two kills
 SOON = 20.0  # seconds within which ranks must exit after losing their launcher
-GLANCE = 0.0005  # polling interval in seconds
+POLL_INTERVAL = 0.0005  # polling interval in seconds
 
 
 @dataclass(frozen=True)
@@ -106,8 +117,8 @@ class Attempt:
             if self.process.poll() == 0:
                 raise Missed
             if self.process.returncode is not None or time.monotonic() > deadline:
-                raise JobError(f"a run failed before it was killed:\n{said(self.out)}")
-            time.sleep(GLANCE)
+                raise JobError(f"a run failed before it was killed:\n{read_output(self.out)}")
+            time.sleep(POLL_INTERVAL)
         return found
 
     def stop(self) -> None:
@@ -162,7 +173,7 @@ def _compare(path: Path, reference: Reference, trial: Trial) -> None:
 class Chain:
     """One training run in the directory `out`, killed and resumed repeatedly. Results are appended to `part`."""
 
-    def __init__(self, job: Job, reference: Reference, out: Path, part: Part) -> None:
+    def __init__(self, job: Job, reference: Reference, out: Path, part: CrashSection) -> None:
         self.job, self.reference, self.out, self.part = job, reference, out, part
         self._orphans: list[Attempt] = []
 
@@ -182,21 +193,21 @@ class Chain:
             except Missed:
                 break
             done += 1
-        said_before = len(said(self.out))
+        said_before = len(read_output(self.out))
         self.job.finish(self.out)
-        self._note_resumed(said(self.out)[said_before:], started=True)
+        self._note_resumed(read_output(self.out)[said_before:], started=True)
         self._check_end()
         return done
 
     def _trial(self, number: int, chance: random.Random) -> None:
         choice = Choice.of(number, chance)
-        before = len(said(self.out))
+        before = len(read_output(self.out))
         attempt = Attempt(self.job.start(self.out), self.out, len(log(self.out)), self.reference.steps)
         try:
             attempt.kill(choice, chance)
         finally:
             self._end(attempt, choice)
-            words = said(self.out)[before:]
+            words = read_output(self.out)[before:]
             self._note_resumed(words, started="parameters on" in words)
         self.part.rows.append(examine(number, choice, attempt, self.reference))
 
@@ -243,7 +254,7 @@ class Chain:
         return wrong
 
 
-def run(part: Part, job: Job, written: Callable[[], None] = lambda: None) -> None:
+def run(part: CrashSection, job: Job, written: Callable[[], None] = lambda: None) -> None:
     """Run the number of kill trials given by `part.config`.
 
     Args:

@@ -106,14 +106,14 @@ class Job:
         try:
             code = process.wait(PATIENCE)
         except subprocess.TimeoutExpired:
-            raise JobError(f"the training run timed out after {PATIENCE:g} s:\n{said(out)}") from None
+            raise JobError(f"the training run timed out after {PATIENCE:g} s:\n{read_output(out)}") from None
         finally:
             process.terminate()  # the launcher stops its ranks; a no-op if it has already exited
         if code or not (out / "summary.json").exists():
-            raise JobError(f"the training run did not complete; exit code {code}:\n{said(out)}")
+            raise JobError(f"the training run did not complete; exit code {code}:\n{read_output(out)}")
 
 
-def said(out: Path) -> str:
+def read_output(out: Path) -> str:
     """Return the combined output of all launches of the run in `out`."""
     path = out / "output.txt"
     return path.read_text(errors="replace") if path.exists() else ""

@@ -106,7 +106,7 @@ class Trial(saved.Row):
         return [f"trial {self.number}, {self.victim}: {what}" for what in found]
 
 
-class Part(saved.Part):
+class CrashSection(saved.ReportPart):
     """Results of all crash trials with one set of training flags.
 
     Attributes:
@@ -137,7 +137,7 @@ differ from the reference run.
 """
 
 
-def text(report: saved.Report[Part], figures: Mapping[str, str]) -> str:
+def text(report: saved.Report[CrashSection], figures: Mapping[str, str]) -> str:
     """Render the report as Markdown."""
     body = [EXPLANATION]
     for name, part in report.parts.items():
@@ -145,7 +145,7 @@ def text(report: saved.Report[Part], figures: Mapping[str, str]) -> str:
     return page.page("Checkpoint crash test: random kills and resumes", report, body, "All checks passed.")
 
 
-def _lines(part: Part) -> Iterator[str]:
+def _lines(part: CrashSection) -> Iterator[str]:
     config, trials = part.config, part.rows
     yield (
         f"{config['ranks']} ranks train with a checkpoint every {config['every']} steps, written in the background by "

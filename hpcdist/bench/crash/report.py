@@ -10,15 +10,15 @@ import click
 from hpcdist.bench.crash import job
 from hpcdist.bench.crash.chain import run
 from hpcdist.bench.crash.job import EVERY, Job, JobError
-from hpcdist.bench.crash.record import Part, text
+from hpcdist.bench.crash.record import CrashSection, text
 from hpcdist.bench.harness import options
-from hpcdist.bench.harness.draft import Draft, Kind
+from hpcdist.bench.harness.draft import Draft, ReportKind
 
-KIND = Kind("crash", "checkpoints", Part, text)
+KIND = ReportKind("crash", "checkpoints", CrashSection, text)
 
 
 def measure(
-    draft: Draft[Part],
+    draft: Draft[CrashSection],
     trials: int,
     each_setting: int,
     only: str,
@@ -37,7 +37,7 @@ def measure(
         part = draft.start_here(name)
         part.config = {**draft.config, "trials": number}
 
-        def written(part: Part = part) -> None:
+        def written(part: CrashSection = part) -> None:
             click.echo(f"{len(part.rows)} trials, {part.seconds:.0f} s, {len(part.problems())} problems", err=True)
             draft.write()
 
@@ -49,7 +49,7 @@ def measure(
             part.wrong.append(str(error))
 
 
-command = options.verb(
+command = options.subcommand(
     KIND,
     "crash",
     "Kill training runs at random moments, resume them, and verify their checkpoints and logs.",

@@ -14,11 +14,11 @@ from mpi4py import MPI
 from torch import nn
 
 from hpcdist.adapters.torch import Distributed
-from hpcdist.bench.ddp.report import ALONE, DDP, OURS, Found, Part
+from hpcdist.bench.ddp.report import ALONE, DDP, OURS, DdpResult, DdpSection
 from hpcdist.bench.harness import rank_results
-from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.bench.harness.sampling import rounds, together, until
-from hpcdist.train.threads import share
+from hpcdist.train.threads import threads_per_rank
 from hpcdist.util.sampling import Spread
 
 SAMPLES, CLASSES = 32, 10  # batch size per rank; number of classes
@@ -57,7 +57,7 @@ MODELS: dict[str, Callable[[], nn.Sequential]] = {
 }
 
 
-class Way:
+class TrainedModel:
     """A model and optimizer that synchronize gradients with hpcdist, with DDP or not at all. Collective."""
 
     def __init__(self, comm: MPI.Intracomm, name: str, make: Callable[[], nn.Sequential]) -> None:
@@ -84,22 +84,22 @@ class Way:
             self.distributed.close()
 
 
-def measure(comm: MPI.Intracomm, name: str, most: int, seconds: float) -> Found:
+def measure(comm: MPI.Intracomm, name: str, most: int, seconds: float) -> DdpResult:
     """Time training steps of the model `name` with each synchronization method. Collective over `comm`."""
-    ways = {way: Way(comm, way, MODELS[name]) for way in (ALONE, DDP, OURS)}
+    ways = {way: TrainedModel(comm, way, MODELS[name]) for way in (ALONE, DDP, OURS)}
     losses = {way: [trained.step() for _ in range(ALIKE)] for way, trained in ways.items()}
     apart = max(abs(ours - theirs) / theirs for ours, theirs in zip(losses[OURS], losses[DDP], strict=True))
     once = comm.allreduce(max(together(comm, trained.step) for trained in ways.values()), MPI.MAX)
     steps = max(2, round(seconds / most / len(ways) / once))
 
-    def sample(trained: Way) -> float:
+    def sample(trained: TrainedModel) -> float:
         trained.step()  # untimed warm-up after switching methods
         return together(comm, lambda: [trained.step() for _ in range(steps)]) / steps
 
     times = rounds({way: partial(sample, trained) for way, trained in ways.items()}, until(comm, LEAST, most, seconds))
     for trained in ways.values():
         trained.close()
-    return Found(
+    return DdpResult(
         name,
         sum(each.numel() * each.element_size() for each in ways[OURS].model.parameters()),
         {way: Spread.of(values) for way, values in times.items()},
@@ -108,10 +108,10 @@ def measure(comm: MPI.Intracomm, name: str, most: int, seconds: float) -> Found:
     )
 
 
-def work(found: Findings[Part], rounds: int, seconds: float) -> None:
+def work(found: ResultCollector[DdpSection], rounds: int, seconds: float) -> None:
     """Set up the Gloo process group and measure every model in `MODELS`. Collective."""
     comm = found.comm
-    torch.set_num_threads(share(comm))
+    torch.set_num_threads(threads_per_rank(comm))
     with tempfile.TemporaryDirectory(prefix="hpcdist-bench-") as folder:
         store = comm.bcast(Path(folder) / "store")
         torch.distributed.init_process_group("gloo", f"file://{store}", PATIENCE, comm.size, comm.rank)
@@ -122,4 +122,4 @@ def work(found: Findings[Part], rounds: int, seconds: float) -> None:
 
 
 if __name__ == "__main__":
-    rank_results.main(work, Part)
+    rank_results.main(work, DdpSection)

@@ -10,9 +10,9 @@ import click
 from msgspec import field
 
 from hpcdist.bench.harness import options, page, saved
-from hpcdist.bench.harness.draft import Draft, Kind
-from hpcdist.bench.harness.jobs import everywhere
-from hpcdist.bench.harness.peers import GLOO, Missing, peer_of
+from hpcdist.bench.harness.draft import Draft, ReportKind
+from hpcdist.bench.harness.jobs import run_jobs
+from hpcdist.bench.harness.peers import GLOO, PeerUnavailable, peer_of
 from hpcdist.util.sampling import Spread
 from hpcdist.util.sizes import format_bytes
 
@@ -29,7 +29,7 @@ to 90th percentile in parentheses.
 """
 
 
-class Found(saved.Row):
+class DdpResult(saved.Row):
     """Step timings of one model.
 
     Attributes:
@@ -51,13 +51,13 @@ class Found(saved.Row):
         return [f"{self.model}: relative loss difference is {self.apart:.2g}"] if not self.apart < ROUNDING else []
 
 
-class Part(saved.Part):
+class DdpSection(saved.ReportPart):
     """Results for one rank count or host count."""
 
-    rows: list[Found] = field(default_factory=list)
+    rows: list[DdpResult] = field(default_factory=list)
 
 
-def text(report: saved.Report[Part], figures: Mapping[str, str]) -> str:
+def text(report: saved.Report[DdpSection], figures: Mapping[str, str]) -> str:
     """Render the report as Markdown."""
     body = [EXPLANATION]
     for name, part in report.parts.items():
@@ -68,28 +68,34 @@ def text(report: saved.Report[Part], figures: Mapping[str, str]) -> str:
 HEAD = ("model", "gradient size", "no communication", DDP, OURS, "hpcdist time / DDP time")
 
 
-def _lines(rows: Sequence[Found]) -> Iterator[list[str]]:
+def _lines(rows: Sequence[DdpResult]) -> Iterator[list[str]]:
     for row in rows:
         took = [f"{1e3 * row.seconds[way].median:.4g} ms" for way in (ALONE, DDP, OURS)]
         ratio = f"{row.ratio.median:.2f} ({row.ratio.low:.2f} to {row.ratio.high:.2f})"
         yield [row.model, format_bytes(row.nbytes), *took, ratio]
 
 
-KIND = Kind("ddp", "ddp", Part, text)
+KIND = ReportKind("ddp", "ddp", DdpSection, text)
 
 
 def measure(
-    draft: Draft[Part], torch: Path, ranks: tuple[int, ...], hosts: tuple[int, ...], rate: int, name: str, **asked: Any
+    draft: Draft[DdpSection],
+    torch: Path,
+    ranks: tuple[int, ...],
+    hosts: tuple[int, ...],
+    rate: int,
+    name: str,
+    **asked: Any,
 ) -> None:
     """Run one benchmark job per local rank count in `ranks`, then one per virtual host count in `hosts`."""
     try:
         peer = peer_of(GLOO, torch)
-    except Missing as why:
+    except PeerUnavailable as why:
         raise click.ClickException(f"PyTorch is not available (see --torch): {why}") from why
-    everywhere(draft, "hpcdist.bench.ddp.ranks", asked, ranks, hosts, rate, name, peer=peer)
+    run_jobs(draft, "hpcdist.bench.ddp.ranks", asked, ranks, hosts, rate, name, peer=peer)
 
 
-command = options.verb(
+command = options.subcommand(
     KIND,
     "ddp",
     "Compare the step time of hpcdist.adapters.torch with DistributedDataParallel over Gloo.",

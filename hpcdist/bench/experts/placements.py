@@ -8,7 +8,7 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from hpcdist.bench.experts.report import ANEW, REPAIRED, STALE, Placed
+from hpcdist.bench.experts.report import ANEW, REPAIRED, STALE, PlacementResult
 from hpcdist.parallel.experts import balance, repair
 
 LAYERS, EXPERTS, SLOTS, GPUS = 58, 256, 288, 32  # as in DeepSeek-V3 on 4 nodes of 8 GPUs
@@ -34,7 +34,7 @@ def busiest(phy2log: NDArray, load: NDArray, gpus: int) -> NDArray:
     return sums.max(axis=1) / sums.mean(axis=1)
 
 
-def placements() -> Iterator[Placed]:
+def placements() -> Iterator[PlacementResult]:
     """Yield the placement results for every load distribution and drift. The results are deterministic."""
     for name, draw in LOADS.items():
         for drift in DRIFTS:
@@ -45,4 +45,6 @@ def placements() -> Iterator[Placed]:
             anew = balance(load, SLOTS, 1, 1, GPUS, apart=True)[0]
             found = {STALE: before, REPAIRED: repair(before, load, GPUS), ANEW: anew}
             means = {way: float(busiest(each, load, GPUS).mean()) for way, each in found.items()}
-            yield Placed(name, drift, means, {way: float((each != before).mean()) for way, each in found.items()})
+            yield PlacementResult(
+                name, drift, means, {way: float((each != before).mean()) for way, each in found.items()}
+            )

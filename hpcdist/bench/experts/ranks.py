@@ -15,14 +15,24 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist.bench.experts.placements import placements
-from hpcdist.bench.experts.report import GLOO, GLOO_PIECES, MESSAGES, OURS, PIECES, PLAIN, PRIVATE, Found, Part
+from hpcdist.bench.experts.report import (
+    GLOO,
+    GLOO_PIECES,
+    MESSAGES,
+    OURS,
+    PIECES,
+    PLAIN,
+    PRIVATE,
+    DispatchResult,
+    ExpertsSection,
+)
 from hpcdist.bench.experts.workloads import WORKLOADS, chosen, owners
 from hpcdist.bench.harness import rank_results
-from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.bench.harness.sampling import rounds, together, until
 from hpcdist.kernels.rows import Sums, sum_rows
 from hpcdist.parallel.experts import Dispatcher
-from hpcdist.parallel.experts.workspace import Rows
+from hpcdist.parallel.experts.workspace import RowBuffer
 from hpcdist.util.sampling import Spread
 
 LEAST = 3  # minimum number of rounds
@@ -41,14 +51,14 @@ class Micro(NamedTuple):
     weights: NDArray[np.float32]
 
 
-class Ours:
+class HpcdistDispatch:
     """Dispatch and combine with hpcdist's `Dispatcher`. `sent` counts the bytes of this rank's last dispatch."""
 
     def __init__(
         self, comm: MPI.Intracomm, experts: int, width: int, topology: Sequence[int] | None = None, shared: bool = False
     ) -> None:
         self._dispatcher, self._shared = Dispatcher(comm, experts, width, topology=topology), shared
-        self._rank, self._inputs, self._sums, self.sent = comm.rank, *(Rows(width, FLOAT) for _ in range(2)), 0
+        self._rank, self._inputs, self._sums, self.sent = comm.rank, *(RowBuffer(width, FLOAT) for _ in range(2)), 0
 
     def __call__(self, micro: Micro, multiplied: bool = False) -> NDArray:
         """Dispatch and combine `micro`, and return the weighted sums. Collective.
@@ -73,11 +83,11 @@ class AllToAll:
     def __init__(self, comm: MPI.Intracomm, experts: int, width: int, exchange: Exchange, pieces: bool) -> None:
         self._comm, self._exchange, self._pieces = comm, exchange, pieces
         self._ends = np.arange(comm.size + 1) * experts // comm.size
-        self._here, self._there, self._sums, self.sent = *(Rows(width, FLOAT) for _ in range(3)), 0
-        self._inputs = Rows(width, FLOAT)
+        self._here, self._there, self._sums, self.sent = *(RowBuffer(width, FLOAT) for _ in range(3)), 0
+        self._inputs = RowBuffer(width, FLOAT)
 
     def __call__(self, micro: Micro, multiplied: bool = False) -> NDArray:
-        """Dispatch and combine `micro`, and return the weighted sums; see `Ours.__call__`. Collective."""
+        """Dispatch and combine `micro`, and return the weighted sums; see `HpcdistDispatch.__call__`. Collective."""
         comm, ends, top_k = self._comm, self._ends, micro.experts.shape[1]
         flat = micro.experts.reshape(-1)
         order = np.argsort(flat, kind="stable")
@@ -105,7 +115,7 @@ class AllToAll:
         return sums
 
 
-Way = Ours | AllToAll
+DispatchMethod = HpcdistDispatch | AllToAll
 
 
 def by_mpi(comm: MPI.Intracomm, here: NDArray, out: Sequence[int], there: NDArray, into: Sequence[int]) -> None:
@@ -147,7 +157,7 @@ def micro_batches(comm: MPI.Intracomm, workload: str, tokens: int, width: int, e
     return found
 
 
-def must_leave(micro: Micro, part: NDArray, mine: int) -> int:
+def min_bytes_sent(micro: Micro, part: NDArray, mine: int) -> int:
     """Return the minimum bytes that this rank must send: one copy of each token per remote rank or node it needs.
 
     Args:
@@ -161,14 +171,14 @@ def must_leave(micro: Micro, part: NDArray, mine: int) -> int:
 
 
 def measure(
-    found: Findings[Part],
+    found: ResultCollector[ExpertsSection],
     workload: str,
-    ways: dict[str, Way],
+    ways: dict[str, DispatchMethod],
     micros: list[Micro],
     experts: int,
     most: int,
     seconds: float,
-) -> Found:
+) -> DispatchResult:
     """Verify and time one workload with every dispatch method. Collective."""
     comm, owner = found.comm, owners(experts, found.comm.size)
     parts = {OURS: np.array(found.topology)[owner], MESSAGES: owner}
@@ -179,15 +189,15 @@ def measure(
         for name, way in ways.items():
             wrong[name] += int(np.count_nonzero(way(micro, multiplied=True) != wanted))
             sent[name] += way.sent
-    least = {name: sum(must_leave(micro, part, own[name]) for micro in micros) for name, part in parts.items()}
+    least = {name: sum(min_bytes_sent(micro, part, own[name]) for micro in micros) for name, part in parts.items()}
 
-    def sample(way: Way) -> float:
+    def sample(way: DispatchMethod) -> float:
         return sum(together(comm, partial(way, micro)) for micro in micros) / len(micros)
 
     cases = {name: partial(sample, way) for name, way in ways.items()}
     times = rounds(cases, until(comm, LEAST, most, seconds))
     nbytes = comm.allreduce(sum(micro.x.nbytes for micro in micros))
-    return Found(
+    return DispatchResult(
         workload,
         {name: Spread.of(values) for name, values in times.items()},
         {name: Spread.of(np.divide(values, times[OURS])) for name, values in times.items() if name != OURS},
@@ -197,14 +207,22 @@ def measure(
     )
 
 
-def work(found: Findings[Part], tokens: int, width: int, experts: int, top_k: int, rounds: int, seconds: float) -> None:
+def work(
+    found: ResultCollector[ExpertsSection],
+    tokens: int,
+    width: int,
+    experts: int,
+    top_k: int,
+    rounds: int,
+    seconds: float,
+) -> None:
     """Measure every workload, then evaluate expert placements on rank 0. Collective."""
     comm = found.comm
     with gloo(comm) as by_gloo:
-        ways: dict[str, Way] = {
-            OURS: Ours(comm, experts, width, shared=True),
-            PRIVATE: Ours(comm, experts, width),
-            MESSAGES: Ours(comm, experts, width, range(comm.size)),
+        ways: dict[str, DispatchMethod] = {
+            OURS: HpcdistDispatch(comm, experts, width, shared=True),
+            PRIVATE: HpcdistDispatch(comm, experts, width),
+            MESSAGES: HpcdistDispatch(comm, experts, width, range(comm.size)),
             PLAIN: AllToAll(comm, experts, width, partial(by_mpi, comm), pieces=False),
             PIECES: AllToAll(comm, experts, width, partial(by_mpi, comm), pieces=True),
         }
@@ -221,4 +239,4 @@ def work(found: Findings[Part], tokens: int, width: int, experts: int, top_k: in
 
 
 if __name__ == "__main__":
-    rank_results.main(work, Part)
+    rank_results.main(work, ExpertsSection)

@@ -10,10 +10,10 @@ import click
 from msgspec import field
 
 from hpcdist.bench.harness import options, page, saved
-from hpcdist.bench.harness.draft import Draft, Kind
-from hpcdist.bench.harness.jobs import OURS as HERE
-from hpcdist.bench.harness.jobs import everywhere
-from hpcdist.bench.harness.peers import GLOO, Missing, peer_of
+from hpcdist.bench.harness.draft import Draft, ReportKind
+from hpcdist.bench.harness.jobs import CURRENT_ENVIRONMENT as HERE
+from hpcdist.bench.harness.jobs import run_jobs
+from hpcdist.bench.harness.peers import GLOO, PeerUnavailable, peer_of
 from hpcdist.util.sampling import Spread
 
 # Dispatch methods and placement strategies, as stored in the JSON report.
@@ -52,7 +52,7 @@ from scratch. The percentage of expert slots that change is in parentheses.
 """
 
 
-class Found(saved.Row):
+class DispatchResult(saved.Row):
     """Results of one routing workload. Every dictionary is keyed by dispatch method.
 
     Attributes:
@@ -78,7 +78,7 @@ class Found(saved.Row):
         return wrong + [f"{self.workload}: {way} sent too many copies per token: {self.sent[way]:.3f}" for way in many]
 
 
-class Placed(saved.Row):
+class PlacementResult(saved.Row):
     """Load balance of each placement strategy after the load has drifted.
 
     Attributes:
@@ -94,14 +94,14 @@ class Placed(saved.Row):
     changed: dict[str, float]
 
 
-class Part(saved.Part):
+class ExpertsSection(saved.ReportPart):
     """Dispatch timings for one rank count or host count, and the placement results."""
 
-    rows: list[Found] = field(default_factory=list)
-    placed: list[Placed] = field(default_factory=list)
+    rows: list[DispatchResult] = field(default_factory=list)
+    placed: list[PlacementResult] = field(default_factory=list)
 
 
-def text(report: saved.Report[Part], figures: Mapping[str, str]) -> str:
+def text(report: saved.Report[ExpertsSection], figures: Mapping[str, str]) -> str:
     """Render the report as Markdown."""
     body = [EXPLANATION]
     for name, part in report.parts.items():
@@ -119,7 +119,7 @@ def _label(name: str) -> str:
     return LABELS.get(name, name)
 
 
-def _lines(rows: Sequence[Found], ways: Sequence[str]) -> Iterator[list[str]]:
+def _lines(rows: Sequence[DispatchResult], ways: Sequence[str]) -> Iterator[list[str]]:
     for row in rows:
         took = [f"{page.milliseconds(row.seconds[way])} ms" for way in ways]
         others = [way for way in ways if way in row.ratio]
@@ -127,17 +127,17 @@ def _lines(rows: Sequence[Found], ways: Sequence[str]) -> Iterator[list[str]]:
         yield [row.workload, *took, sent, ", ".join(f"{row.ratio[way].median:.2f}" for way in others)]
 
 
-def _placed(rows: Sequence[Placed]) -> Iterator[list[str]]:
+def _placed(rows: Sequence[PlacementResult]) -> Iterator[list[str]]:
     for row in rows:
         found = [f"{busiest:.3f} ({100 * row.changed[way]:.1f} %)" for way, busiest in row.busiest.items()]
         yield [row.load, f"{100 * row.drift:.0f} %", *found]
 
 
-KIND = Kind("experts", "experts", Part, text)
+KIND = ReportKind("experts", "experts", ExpertsSection, text)
 
 
 def measure(
-    draft: Draft[Part],
+    draft: Draft[ExpertsSection],
     torch: Path | None,
     ranks: tuple[int, ...],
     hosts: tuple[int, ...],
@@ -148,12 +148,12 @@ def measure(
     """Run one benchmark job per local rank count in `ranks`, then one per virtual host count in `hosts`."""
     try:
         peer = peer_of(GLOO, torch) if torch else HERE
-    except Missing as why:
+    except PeerUnavailable as why:
         raise click.ClickException(f"PyTorch is not available (see --torch): {why}") from why
-    everywhere(draft, "hpcdist.bench.experts.ranks", asked, ranks, hosts, rate, name, peer=peer)
+    run_jobs(draft, "hpcdist.bench.experts.ranks", asked, ranks, hosts, rate, name, peer=peer)
 
 
-command = options.verb(
+command = options.subcommand(
     KIND,
     "experts",
     "Compare mixture-of-experts dispatch and combine with all-to-all, and evaluate expert rebalancing.",

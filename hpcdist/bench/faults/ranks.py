@@ -12,9 +12,9 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 import hpcdist
-from hpcdist.bench.faults.report import EVEN, RING, SEEN, SHADOW, SLOW, SPARING, WITH, WITHOUT, Found, Part
+from hpcdist.bench.faults.report import EVEN, RING, SEEN, SHADOW, SLOW, SPARING, WITH, WITHOUT, FaultResult, Part
 from hpcdist.bench.harness import rank_results
-from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.bench.harness.sampling import rounds, together
 from hpcdist.executor.bind import BoundProgram
 from hpcdist.executor.python import PythonRunner
@@ -83,7 +83,7 @@ def seen(comm: MPI.Intracomm, buffer: NDArray) -> Calls:
 MAKE = {SHADOW: shadow, SLOW: slow, SEEN: seen}
 
 
-def work(found: Findings[Part], what: str, nbytes: int, sums: int, turns: int) -> None:
+def work(found: ResultCollector[Part], what: str, nbytes: int, sums: int, turns: int) -> None:
     """Run the benchmark `what` for `turns` rounds of `sums` calls per variant. Collective."""
     comm = found.comm
 
@@ -92,7 +92,7 @@ def work(found: Findings[Part], what: str, nbytes: int, sums: int, turns: int) -
 
     calls = {name: partial(together_all, call) for name, call in MAKE[what](comm, np.zeros(nbytes // 4, "f4")).items()}
     for name, times in rounds(calls, range(turns)).items():
-        found.part.rows += [Found(name, seconds) for seconds in times]
+        found.part.rows += [FaultResult(name, seconds) for seconds in times]
     found.write()
 
 

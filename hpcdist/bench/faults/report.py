@@ -13,10 +13,10 @@ import click
 from hpcdist import algorithms
 from hpcdist.bench.faults import training
 from hpcdist.bench.harness import jobs, options, page, saved
-from hpcdist.bench.harness.draft import Draft, Kind
+from hpcdist.bench.harness.draft import Draft, ReportKind
 from hpcdist.bench.harness.launch import Hosts
 from hpcdist.cluster import plan
-from hpcdist.faults.injection.command import play
+from hpcdist.faults.injection.command import run_with_faults
 from hpcdist.faults.injection.injector import KILL
 from hpcdist.util.sampling import Spread, digits
 from hpcdist.util.sizes import BYTES
@@ -57,7 +57,7 @@ the 10th to 90th percentile in parentheses. Ratios are medians paired by round, 
 """
 
 
-class Found(saved.Row):
+class FaultResult(saved.Row):
     """One sample of a fault-tolerance benchmark.
 
     Attributes:
@@ -75,14 +75,14 @@ class Found(saved.Row):
         return [f"{self.case}: {self.wrong} elements wrong"] if self.wrong else []
 
 
-Part = saved.Part[Found]
+Part = saved.ReportPart[FaultResult]
 
 
 def losses(seed: int, ranks: int = RANKS) -> tuple[list[dict[str, Any]], list[int]]:
     """Generate all-reduce calls that each kill one or two ranks, until two ranks remain.
 
     Returns:
-        The calls, in the format of `faults.injection.command.play`, and the surviving ranks.
+        The calls, in the format of `faults.injection.command.run_with_faults`, and the surviving ranks.
     """
     draw = random.Random(seed)
     left, calls = [*range(ranks)], []
@@ -102,14 +102,14 @@ def _kill(draft: Draft[Part], kills: int, seed: int) -> None:
     while kills > 0:
         calls, left = losses(seed)
         try:
-            found = play(RANKS, NBYTES, calls)
+            found = run_with_faults(RANKS, NBYTES, calls)
         except click.ClickException as error:
             part.wrong.append(f"seed {seed}: {error.message}")
         else:
             if found["survivors"] != left:
                 part.wrong.append(f"seed {seed}: the surviving ranks are {found['survivors']}, expected {left}")
             for call, seconds in zip(calls, found["recovery_s"], strict=True):
-                part.rows.append(Found(f"{len(call['events'])} at once", seconds))
+                part.rows.append(FaultResult(f"{len(call['events'])} at once", seconds))
             part.rows[-1].wrong = found["wrong"]
         kills, seed = kills - RANKS + len(left), seed + 1
         part.seconds = time.monotonic() - begun
@@ -155,7 +155,7 @@ def _over(cases: Mapping[str, Sequence[float]], ours: str, other: str) -> str:
 
 
 text = page.by_part("Fault tolerance", EXPLANATION, _section, "All surviving ranks had correct results.")
-KIND = Kind("faults", "faults", Part, text)
+KIND = ReportKind("faults", "faults", Part, text)
 
 
 def _measure(
@@ -173,7 +173,7 @@ def _measure(
 ) -> None:
     if kills:
         _kill(draft, kills, seed)
-    ranks = partial(jobs.everywhere, draft, "hpcdist.bench.faults.ranks")
+    ranks = partial(jobs.run_jobs, draft, "hpcdist.bench.faults.ranks")
     if nbytes:
         ranks({"what": SHADOW, "nbytes": nbytes, **STEPS}, (), [count + 1 for count in hosts], rate, name)
     for count in hosts if slow_nbytes else ():
@@ -185,14 +185,14 @@ def _measure(
 
         def train(place: Hosts, part: Part = part, begun: float = begun) -> None:
             for case, accuracy in training.runs(place, seeds, period):
-                part.rows.append(Found(case, accuracy))
+                part.rows.append(FaultResult(case, accuracy))
                 part.seconds = time.monotonic() - begun
                 draft.write()
 
         draft.on_hosts(part, plan.network(count, rate), name, train)
 
 
-command = options.verb(
+command = options.subcommand(
     KIND,
     KIND.name,
     "Measure recovery from rank and host failures, and the overhead of the fault-tolerance features.",

@@ -24,12 +24,12 @@ from numpy.typing import NDArray
 from hpcdist.bench.gpu import services
 from hpcdist.bench.gpu.report import LARGE, LEAST, ROW, TURN, Limit, Part, Record
 from hpcdist.bench.gpu.services import NAME, Nccl
-from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.device import Accelerator
 from hpcdist.device.paths import STAGED
 from hpcdist.mpi.collective_errors import agree, on_all
 from hpcdist.sweep import paths as routes
-from hpcdist.sweep.measure import Bench, Case, Effort, Point
+from hpcdist.sweep.measure import Bench, Case, Point, SamplingBudget
 from hpcdist.sweep.paths import Paths
 from hpcdist.sweep.record import LIBRARY, bandwidths
 from hpcdist.util.sampling import Spread
@@ -86,7 +86,7 @@ class DeviceBench(Bench):
 
     def measure(self, rounds: int, seconds: float) -> None:
         """Time all cases for the same number of rounds: at most `rounds`, and about `seconds` for the slowest case."""
-        self.warm_up(Effort(samples=rounds, iterations=20, seconds=seconds))
+        self.warm_up(SamplingBudget(samples=rounds, iterations=20, seconds=seconds))
         number = max(LEAST, min(case.samples for case in self.cases))
         for case in self.cases:
             case.samples = number
@@ -141,7 +141,7 @@ def _copies(accelerator: Accelerator, pairs: Sequence[Sequence[Any]], row: int) 
 
 
 def work(
-    found: Findings[Part],
+    found: ResultCollector[Part],
     sizes: Sequence[int],
     algorithms: Sequence[str],
     paths: Sequence[str],

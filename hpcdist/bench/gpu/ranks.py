@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from hpcdist.bench.gpu.report import Part
-from hpcdist.sweep.command import device_or_why
+from hpcdist.sweep.command import device_or_error
 
 
 def main() -> None:
     """Select this rank's GPU and run the benchmark through `rank_results.main`."""
-    accelerator, no_device = device_or_why("cuda")  # must precede MPI initialization
+    accelerator, no_device = device_or_error("cuda")  # must precede MPI initialization
     from hpcdist.bench.gpu.bench import work
     from hpcdist.bench.harness import rank_results
 

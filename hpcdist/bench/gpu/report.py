@@ -9,9 +9,9 @@ import click
 
 from hpcdist.algorithms import ALLREDUCE, SHARED, check
 from hpcdist.bench.harness import options, page, saved
-from hpcdist.bench.harness.draft import Draft, Kind
-from hpcdist.bench.harness.jobs import everywhere
-from hpcdist.device.paths import ASKABLE, AUTO, AWARE, PEER, STAGED
+from hpcdist.bench.harness.draft import Draft, ReportKind
+from hpcdist.bench.harness.jobs import run_jobs
+from hpcdist.device.paths import AUTO, AWARE, PEER, SELECTABLE_PATHS, STAGED
 from hpcdist.kernels.device import cupy_with_gpu
 from hpcdist.sweep.record import LIBRARY, of_library
 from hpcdist.util.parameters import Chosen, Listed
@@ -20,7 +20,7 @@ from hpcdist.util.sizes import format_bytes
 
 SIZES = "4KiB,16KiB,64KiB,256KiB,1MiB,4MiB,16MiB,64MiB,256MiB"
 ALGORITHMS = ",".join((*(name for name in ALLREDUCE if name != "hierarchical"), SHARED))  # single node only
-PATHS = tuple(path for path in ASKABLE if path != AUTO)
+PATHS = tuple(path for path in SELECTABLE_PATHS if path != AUTO)
 LEAST = 5  # minimum rounds per size, regardless of the time budget
 ROW = 10  # consecutive copies per call for large buffers
 LARGE = 1 << 20  # buffers of at least this many bytes count as large
@@ -82,7 +82,7 @@ class Record(saved.Row, tag="record"):
         return [what] if self.wrong else []
 
 
-Part = saved.Part[Limit | Record]
+Part = saved.ReportPart[Limit | Record]
 
 
 EXPLANATION = f"""\
@@ -164,7 +164,7 @@ def _times(ratio: float | None) -> str:
 
 
 text = page.by_part("GPU all-reduce on a single node", EXPLANATION, _section, "All results were correct.")
-KIND = Kind("gpu", "gpu", Part, text)
+KIND = ReportKind("gpu", "gpu", Part, text)
 
 
 def measure(draft: Draft[Part], ranks: tuple[int, ...], **asked: Any) -> None:
@@ -173,10 +173,10 @@ def measure(draft: Draft[Part], ranks: tuple[int, ...], **asked: Any) -> None:
         cupy_with_gpu()
     except RuntimeError as error:
         raise click.ClickException(f"cannot run the GPU benchmark: {error}") from None
-    everywhere(draft, "hpcdist.bench.gpu.ranks", asked, ranks)
+    run_jobs(draft, "hpcdist.bench.gpu.ranks", asked, ranks)
 
 
-command = options.verb(
+command = options.subcommand(
     KIND,
     "gpu",
     "Measure all-reduce of device buffers on this machine. Ranks share GPUs if there are fewer GPUs than ranks.",

@@ -10,9 +10,19 @@ import numpy as np
 from mpi4py import MPI
 from threadpoolctl import threadpool_limits
 
-from hpcdist.bench.gradients.report import APART, BACKWARD, BUCKETS, COMPUTES, SLEEPS, SPLIT, Found, Part, least
+from hpcdist.bench.gradients.report import (
+    APART,
+    BACKWARD,
+    BUCKETS,
+    COMPUTES,
+    SLEEPS,
+    SPLIT,
+    GradientOverlapResult,
+    Part,
+    least,
+)
 from hpcdist.bench.harness import rank_results
-from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.bench.harness.sampling import rounds, together
 from hpcdist.bench.harness.timed_kernels import Device
 from hpcdist.bench.overlap.ranks import Work
@@ -100,7 +110,9 @@ def products(comm: MPI.Intracomm) -> Compute:
     return lambda seconds: work.do(round(seconds / once), PRODUCTS)
 
 
-def measure(steps: Steps, model: str, compute: Compute, ratio: float, most: int, seconds: float) -> Found:
+def measure(
+    steps: Steps, model: str, compute: Compute, ratio: float, most: int, seconds: float
+) -> GradientOverlapResult:
     """Time each overlap strategy with a backward pass of `ratio` times the communication time. Collective."""
     messages = steps.comm.bcast(float(np.median([steps.messages() for _ in range(5)])))
     backward = messages * ratio
@@ -110,7 +122,7 @@ def measure(steps: Steps, model: str, compute: Compute, ratio: float, most: int,
     times = rounds(cases, range(number))
     best = least(forward, backward, messages, len(steps.buckets))
     pairs = [*zip(*(times[way] for way in (APART, BUCKETS, SPLIT)), strict=True)]
-    return Found(
+    return GradientOverlapResult(
         model,
         ratio,
         steps.gradient.nbytes,
@@ -123,7 +135,7 @@ def measure(steps: Steps, model: str, compute: Compute, ratio: float, most: int,
     )
 
 
-def work(found: Findings[Part], nbytes: int, bucket_bytes: int, rounds: int, seconds: float) -> None:
+def work(found: ResultCollector[Part], nbytes: int, bucket_bytes: int, rounds: int, seconds: float) -> None:
     """Measure every combination of compute model and backward-pass length. Collective."""
     with threadpool_limits(1, "blas"):
         steps = Steps(found.comm, nbytes, bucket_bytes)

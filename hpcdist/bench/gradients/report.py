@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 import click
 
 from hpcdist.bench.harness import jobs, options, page, saved
-from hpcdist.bench.harness.draft import Kind
+from hpcdist.bench.harness.draft import ReportKind
 from hpcdist.util.sampling import Spread
 from hpcdist.util.sizes import BYTES, format_bytes
 
@@ -31,7 +31,7 @@ Figures are medians over rounds, with the 10th to 90th percentile in parentheses
 """
 
 
-class Found(saved.Row):
+class GradientOverlapResult(saved.Row):
     """Step timings for one compute model and backward-pass length.
 
     Attributes:
@@ -61,7 +61,7 @@ class Found(saved.Row):
         return [f"{self.model}: {self.wrong} wrong elements"] if self.wrong else []
 
 
-Part = saved.Part[Found]
+Part = saved.ReportPart[GradientOverlapResult]
 
 
 def least(forward: float, backward: float, messages: float, buckets: int) -> float:
@@ -91,7 +91,7 @@ def _section(name: str, part: Part) -> Iterator[str]:
     yield from page.rows(HEAD, _lines(part.rows))
 
 
-def _lines(rows: Sequence[Found]) -> Iterator[list[str]]:
+def _lines(rows: Sequence[GradientOverlapResult]) -> Iterator[list[str]]:
     for row in rows:
         took = {way: f"{1e3 * spread.median:.4g} ms" for way, spread in row.seconds.items()}
         faster = f"{row.faster.median:.2f} ({row.faster.low:.2f} to {row.faster.high:.2f})"
@@ -102,9 +102,9 @@ def _lines(rows: Sequence[Found]) -> Iterator[list[str]]:
 text = page.by_part(
     "Overlap of gradient communication and computation", EXPLANATION, _section, "All results were correct."
 )
-KIND = Kind("gradients", "gradients", Part, text)
+KIND = ReportKind("gradients", "gradients", Part, text)
 
-command = jobs.verb(
+command = jobs.job_subcommand(
     KIND,
     "hpcdist.bench.gradients.ranks",
     "Measure how much gradient communication overlaps with computation, bucketed and with a sharded optimizer.",

@@ -11,20 +11,20 @@ from typing import Any, Generic, TypeVar
 import click
 
 from hpcdist.bench.harness.launch import Hosts, cluster
-from hpcdist.bench.harness.saved import Part, Report, read
+from hpcdist.bench.harness.saved import Report, ReportPart, read
 from hpcdist.cluster.namespaces import NamespaceError
 from hpcdist.cluster.plan import Network
 from hpcdist.cluster.state import StateError
 from hpcdist.util import atomic_files
 from hpcdist.util.parameters import reported
 from hpcdist.util.sampling import now
-from hpcdist.util.signals import endings_as_exceptions
+from hpcdist.util.signals import interrupt_on_termination
 
-P = TypeVar("P", bound=Part)
+P = TypeVar("P", bound=ReportPart)
 
 
 @dataclass(frozen=True)
-class Kind(Generic[P]):
+class ReportKind(Generic[P]):
     """Describes a type of benchmark report: its file names, its schema and how it is rendered.
 
     Attributes:
@@ -58,7 +58,7 @@ class Draft(Generic[P]):
         ValueError: If the JSON file is not a report of this type.
     """
 
-    def __init__(self, kind: Kind[P], out: Path, json: Path | None = None) -> None:
+    def __init__(self, kind: ReportKind[P], out: Path, json: Path | None = None) -> None:
         self.kind, self.out, self.json = kind, out, json or out / f"{kind.name}.json"
         self.report: Report[P] = read(self.json, kind.part) if self.json.exists() else Report({})
         self.config: dict[str, Any] = {}
@@ -119,13 +119,13 @@ class Draft(Generic[P]):
         click.echo(f"wrote {self.out / f'{self.kind.name}.md'}", err=True)
 
 
-def measured(draft: Draft, measure: Callable[[], None]) -> None:
+def run_and_report(draft: Draft, measure: Callable[[], None]) -> None:
     """Call `measure`, write the report even after Ctrl-C or a termination signal, and exit the process.
 
     The exit status is 1 if a measurement failed or was interrupted, or if a result is incorrect.
     """
     try:
-        with endings_as_exceptions():
+        with interrupt_on_termination():
             measure()
     except KeyboardInterrupt:
         if draft.part is not None:
@@ -135,4 +135,4 @@ def measured(draft: Draft, measure: Callable[[], None]) -> None:
     sys.exit(int(bool(draft.failed or draft.report.wrong or draft.kind.failed(draft.report))))
 
 
-drafted = reported(OSError, ValueError)(Draft)  # Draft, with errors reported as command-line errors
+open_draft = reported(OSError, ValueError)(Draft)  # Draft, with errors reported as command-line errors

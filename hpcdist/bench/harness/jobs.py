@@ -16,19 +16,19 @@ from typing import Any
 import click
 
 from hpcdist.bench.harness import options
-from hpcdist.bench.harness.draft import Draft, Kind
-from hpcdist.bench.harness.launch import Here, Place, place_of
+from hpcdist.bench.harness.draft import Draft, ReportKind
+from hpcdist.bench.harness.launch import LocalMachine, Place, place_of
 from hpcdist.bench.harness.peers import Peer
 from hpcdist.bench.harness.processes import call
-from hpcdist.bench.harness.saved import Part, builtins
+from hpcdist.bench.harness.saved import ReportPart, builtins
 from hpcdist.cluster import plan
 from hpcdist.mpi.launcher import started
 from hpcdist.util import typed_json
 
-OURS = Peer("this environment", Path(sys.executable), "")
+CURRENT_ENVIRONMENT = Peer("this environment", Path(sys.executable), "")
 
 
-def everywhere(
+def run_jobs(
     draft: Draft,
     module: str,
     asked: Mapping[str, Any],
@@ -37,7 +37,7 @@ def everywhere(
     rate: int = 0,
     name: str = "",
     scratch: Path | None = None,
-    peer: Peer = OURS,
+    peer: Peer = CURRENT_ENVIRONMENT,
     **network: Any,
 ) -> None:
     """Run one job per local rank count and one per virtual host count. Each job becomes a part of the report.
@@ -63,7 +63,7 @@ def everywhere(
         return
     for count in filter(None, ranks):
         part = draft.start(f"{count} rank{'s' if count > 1 else ''}")
-        _job(draft, part, module, asked, scratch, peer, count, Here())
+        _job(draft, part, module, asked, scratch, peer, count, LocalMachine())
     for count in filter(None, hosts):
         laid_out = plan.network(count, rate, **network)
         part = draft.start(f"{count} hosts, {place_of(laid_out)}")
@@ -71,8 +71,8 @@ def everywhere(
         draft.on_hosts(part, laid_out, name, job)
 
 
-def verb(kind: Kind, module: str, words: str, *given: Callable) -> click.Command:
-    """Build a subcommand that runs `module` through `everywhere`, with help text `words` and click options `given`."""
+def job_subcommand(kind: ReportKind, module: str, words: str, *given: Callable) -> click.Command:
+    """Build a subcommand that runs `module` through `run_jobs`, with help text `words` and click options `given`."""
 
     def measure(
         draft: Draft,
@@ -83,14 +83,14 @@ def verb(kind: Kind, module: str, words: str, *given: Callable) -> click.Command
         scratch: Path | None = None,
         **asked: Any,
     ) -> None:
-        everywhere(draft, module, asked, ranks, hosts, rate, name, scratch)
+        run_jobs(draft, module, asked, ranks, hosts, rate, name, scratch)
 
-    return options.verb(kind, kind.name, words, measure, *given)
+    return options.subcommand(kind, kind.name, words, measure, *given)
 
 
 def _job(
     draft: Draft,
-    part: Part,
+    part: ReportPart,
     module: str,
     asked: Mapping[str, Any],
     scratch: Path | None,

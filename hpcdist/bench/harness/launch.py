@@ -25,7 +25,10 @@ COMMIT_PROGRAM = Path(__file__).parents[1] / "standalone" / "commit_job.py"
 
 # With more ranks than cores, a rank that waits for a message must yield its core. `hpcdist run` and
 # `hpcdist cluster run` already configure this for Open MPI and MPICH.
-CROWDED = {INTEL: {"I_MPI_THREAD_YIELD": "2", "I_MPI_PIN": "0"}, MPICH: {"MPIR_CVAR_POLLS_BEFORE_YIELD": "1"}}
+OVERSUBSCRIBED_VARIABLES = {
+    INTEL: {"I_MPI_THREAD_YIELD": "2", "I_MPI_PIN": "0"},
+    MPICH: {"MPIR_CVAR_POLLS_BEFORE_YIELD": "1"},
+}
 # Restrict the libraries to TCP between virtual hosts.
 TCP = {
     MPICH: {"UCX_TLS": "tcp,self", "UCX_NET_DEVICES": "eth0", "FI_PROVIDER": "tcp"},
@@ -52,7 +55,7 @@ class Place(Protocol):
         """Return one command per Gloo rank, each running `peer`'s Python with `program`."""
 
 
-class Here:
+class LocalMachine:
     """Runs benchmark jobs on the local machine."""
 
     name = HERE
@@ -61,7 +64,7 @@ class Here:
         """Return an `hpcdist run` command in `peer`'s environment, which picks the options that its MPI needs."""
         crowded = count > len(os.sched_getaffinity(0))
         start = [str(peer.python), *CLI, "run", "-n", str(count), "--", str(peer.python), *program]
-        return [Process(start, CROWDED.get(peer.name, {}) if crowded else {})]
+        return [Process(start, OVERSUBSCRIBED_VARIABLES.get(peer.name, {}) if crowded else {})]
 
     def gloo(self, peer: Peer, count: int, program: Sequence[str]) -> list[Process]:
         """Return one command per Gloo rank. Ranks connect over loopback TCP, Gloo's only intra-node transport."""
@@ -91,7 +94,7 @@ class Hosts:
         used = ",".join(host.name for host in self.network.hosts[:count])
         hydra = [str(peer.python.with_name("mpiexec.hydra")), launcher, "ssh", agent, str(self.agent)]
         placed = [*hydra, "-hosts", used, "-ppn", "1", "-n", str(count)]
-        variables = {**CROWDED[peer.name], **TCP[peer.name], "OMP_NUM_THREADS": "1"}
+        variables = {**OVERSUBSCRIBED_VARIABLES[peer.name], **TCP[peer.name], "OMP_NUM_THREADS": "1"}
         return [Process([*cluster, "exec", "--name", self.cluster, "--", *placed, *command], variables)]
 
     def gloo(self, peer: Peer, count: int, program: Sequence[str]) -> list[Process]:

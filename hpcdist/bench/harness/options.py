@@ -8,14 +8,14 @@ from typing import Any
 
 import click
 
-from hpcdist.bench.harness.draft import Kind, drafted, measured
+from hpcdist.bench.harness.draft import ReportKind, open_draft, run_and_report
 from hpcdist.cluster import plan
 from hpcdist.cluster.command import RATE
 from hpcdist.util.parameters import Listed, options
 from hpcdist.util.sizes import parse_bytes
 
 
-def files(kind: Kind) -> Callable:
+def files(kind: ReportKind) -> Callable:
     """Return the `--out` and `--json` options, which set the output paths of a report."""
     return options(
         click.option(
@@ -33,15 +33,17 @@ def files(kind: Kind) -> Callable:
     )
 
 
-def verb(kind: Kind, name: str, words: str, measure: Callable[..., None], *given: Callable) -> click.Command:
+def subcommand(
+    kind: ReportKind, name: str, words: str, measure: Callable[..., None], *given: Callable
+) -> click.Command:
     """Build a benchmark subcommand that calls `measure(draft, **options)` and writes the report.
 
     `words` is the help text, and `given` are the subcommand's own click options.
     """
 
     def run(out: Path, json: Path | None, **asked: Any) -> None:
-        draft = drafted(kind, out, json)
-        measured(draft, lambda: measure(draft.asked(asked), **asked))
+        draft = open_draft(kind, out, json)
+        run_and_report(draft, lambda: measure(draft.asked(asked), **asked))
 
     words += (
         "\n\nResults are merged into an existing report: repeating a measurement replaces only that part. Ctrl-C keeps "
@@ -71,8 +73,8 @@ def numbers(name: str, default: str, words: str, least: int = 2, none: bool = Fa
     def read(text: str) -> int:
         if none and text == "0":
             return 0
-        if not text.isdecimal() or not least <= int(text) <= plan.MOST_HOSTS:
-            raise ValueError(f"rank or host count must be an integer from {least} to {plan.MOST_HOSTS}, got {text!r}")
+        if not text.isdecimal() or not least <= int(text) <= plan.MAX_HOSTS:
+            raise ValueError(f"rank or host count must be an integer from {least} to {plan.MAX_HOSTS}, got {text!r}")
         return int(text)
 
     return click.option(name, type=Listed("numbers", read), default=default, show_default=True, help=words)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, groupby
 from typing import Any
 
-from hpcdist.bench.harness.saved import Part, Report
+from hpcdist.bench.harness.saved import Report, ReportPart
 from hpcdist.util.sampling import Spread, digits
 
 
@@ -55,7 +55,7 @@ def _head(title: str, report: Report, notes: Callable[[str], str]) -> Iterator[s
         yield from [f"    {command}", "", *(f"- {name}: {_provenance(part)}{notes(name)}." for name, part in parts), ""]
 
 
-def _provenance(part: Part) -> str:
+def _provenance(part: ReportPart) -> str:
     took = f"{part.seconds / 60:.0f} min" if part.seconds else ""
     return ", ".join(filter(None, [part.start_time, took, *_machine(part.machine), *part.software()]))
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from hpcdist.bench.harness.processes import last_words
+from hpcdist.bench.harness.processes import output_tail
 from hpcdist.mpi.launcher import maker
 
 OPEN_MPI, MPICH, INTEL, GLOO = "Open MPI", "MPICH", "Intel MPI", "Gloo"
@@ -32,7 +32,7 @@ print(json.dumps({"library": "torch " + torch.__version__}))
 """
 
 
-class Missing(Exception):
+class PeerUnavailable(Exception):
     """Raised when a peer library is not installed or not usable; the message gives the reason."""
 
 
@@ -70,7 +70,7 @@ def find(names: Sequence[str], folder: Path, torch: Path) -> tuple[list[Peer], l
     for name in names:
         try:
             usable.append(peer_of(name, torch if name == GLOO else folder / FOLDERS[name] / "bin" / "python"))
-        except Missing as why:
+        except PeerUnavailable as why:
             missing.append(f"{name}: {why}")
     return usable, missing
 
@@ -82,15 +82,15 @@ def peer_of(name: str, python: Path) -> Peer:
         Missing: If the interpreter does not exist, cannot load the library, or loads a different one.
     """
     if not python.exists():
-        raise Missing(f"{python} does not exist; {_install_hint(python)}")
+        raise PeerUnavailable(f"{python} does not exist; {_install_hint(python)}")
     done = subprocess.run(
         [python, "-c", ASK_TORCH if name == GLOO else ASK_MPI], capture_output=True, text=True, check=False
     )
     if done.returncode:
-        raise Missing(f"{python} cannot load the library: {last_words(done.stderr)}")
+        raise PeerUnavailable(f"{python} cannot load the library: {output_tail(done.stderr)}")
     found = json.loads(done.stdout.splitlines()[-1])
     if name in MPIS and maker(found["library"]) != name:
-        raise Missing(f"{python} loads {found['library']} instead")
+        raise PeerUnavailable(f"{python} loads {found['library']} instead")
     library = found.pop("library")
     versions = ", ".join([library, *(f"{other} {number}" for other, number in found.items())])
     return Peer(name, python.absolute(), versions)
@@ -101,5 +101,5 @@ def _install_hint(python: Path) -> str:
     environment = python.parent.parent
     log = environment.with_name(f"{environment.name}.log")
     if log.exists() and log.stat().st_size:
-        return f"the installation log ends with: {last_words(log.read_text())}"
+        return f"the installation log ends with: {output_tail(log.read_text())}"
     return "run `make bench-peers` to create it"

@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from time import monotonic, sleep
 
-PATIENCE = 20.0  # seconds to wait for processes to exit after each signal
-LOOK = 0.2  # polling interval in seconds; polling more often would disturb the measurement
-LAST_WORDS = 300  # characters of a failed job's output to quote
+EXIT_TIMEOUT = 20.0  # seconds to wait for processes to exit after each signal
+POLL_SECONDS = 0.2  # polling interval in seconds; polling more often would disturb the measurement
+OUTPUT_TAIL_LENGTH = 300  # characters of a failed job's output to quote
 
 
 @dataclass(frozen=True)
@@ -34,7 +34,7 @@ def call(processes: Sequence[Process], seconds: float, variables: dict[str, str]
         finally:
             _terminate(started)
         log.seek(0)
-        return f"{why}: {last_words(log.read())}" if why else ""
+        return f"{why}: {output_tail(log.read())}" if why else ""
 
 
 def _start(process: Process, environment: dict[str, str], log: int) -> subprocess.Popen[bytes]:
@@ -58,7 +58,7 @@ def _wait(started: Sequence[subprocess.Popen[bytes]], end: float) -> str:
             return ""
         if monotonic() > end:
             return "the job timed out and was terminated"
-        sleep(LOOK)
+        sleep(POLL_SECONDS)
 
 
 def _terminate(started: Sequence[subprocess.Popen[bytes]]) -> None:
@@ -67,11 +67,11 @@ def _terminate(started: Sequence[subprocess.Popen[bytes]]) -> None:
         running = [each for each in started if each.poll() is None]
         for each in running:
             os.killpg(each.pid, number)
-        end = monotonic() + PATIENCE
+        end = monotonic() + EXIT_TIMEOUT
         while any(each.poll() is None for each in running) and monotonic() < end:
-            sleep(LOOK)
+            sleep(POLL_SECONDS)
 
 
-def last_words(text: str) -> str:
-    """Return the last `LAST_WORDS` characters of a program's output, collapsed into one line."""
-    return " ".join(text.split())[-LAST_WORDS:]
+def output_tail(text: str) -> str:
+    """Return the last `OUTPUT_TAIL_LENGTH` characters of a program's output, collapsed into one line."""
+    return " ".join(text.split())[-OUTPUT_TAIL_LENGTH:]

@@ -10,7 +10,7 @@ from typing import Any, Generic, TypeVar
 
 from mpi4py import MPI
 
-from hpcdist.bench.harness.saved import Part, builtins
+from hpcdist.bench.harness.saved import ReportPart, builtins
 from hpcdist.errors import AgreedError
 from hpcdist.mpi import machine
 from hpcdist.mpi.collective_errors import agree
@@ -18,10 +18,10 @@ from hpcdist.mpi.world import run_on_world, topology_of
 from hpcdist.util import atomic_files, typed_json
 from hpcdist.util.sizes import format_bytes
 
-P = TypeVar("P", bound=Part)
+P = TypeVar("P", bound=ReportPart)
 
 
-class Findings(Generic[P]):
+class ResultCollector(Generic[P]):
     """Collects the results of a benchmark job in a report part. All methods are collective over `comm`.
 
     Args:
@@ -58,11 +58,13 @@ class Findings(Generic[P]):
             atomic_files.write_text(self.out, typed_json.text(builtins(self.part), None))
 
 
-def main(work: Callable[..., None], part: type[Part], accelerator: Any = None, no_device: str | None = None) -> None:
+def main(
+    work: Callable[..., None], part: type[ReportPart], accelerator: Any = None, no_device: str | None = None
+) -> None:
     """Run a benchmark on this rank, as `python -m MODULE TASK`, where TASK is a JSON file of options.
 
     Args:
-        work: Called with a `Findings` object and the options as keyword arguments.
+        work: Called with a `ResultCollector` object and the options as keyword arguments.
         part: Class of the report part that holds the results.
         accelerator: This rank's device, if it has one.
         no_device: Reason why a required device is unavailable on this rank. If set, all ranks fail.
@@ -72,7 +74,7 @@ def main(work: Callable[..., None], part: type[Part], accelerator: Any = None, n
 
     def on_ranks(comm: MPI.Intracomm) -> int:
         agree(comm, no_device is None, f"nothing was measured: {no_device}")
-        work(Findings(comm, out, part(), accelerator), **asked)
+        work(ResultCollector(comm, out, part(), accelerator), **asked)
         return 0
 
     run_on_world(on_ranks)

@@ -24,7 +24,7 @@ class Row(msgspec.Struct, forbid_unknown_fields=True):
 R = TypeVar("R", bound=Row)
 
 
-class Part(msgspec.Struct, Generic[R], forbid_unknown_fields=True):
+class ReportPart(msgspec.Struct, Generic[R], forbid_unknown_fields=True):
     """One part of a benchmark report: its result rows and how they were produced.
 
     Attributes:
@@ -52,7 +52,7 @@ class Part(msgspec.Struct, Generic[R], forbid_unknown_fields=True):
         self.missing.append(what)
         click.echo(f"Missing: {what}", err=True)
 
-    def take(self, found: Part) -> None:
+    def take(self, found: ReportPart) -> None:
         """Copy a job's results into this part, keeping this part's command, start time, options and duration."""
         for name in set(self.__struct_fields__) - {"command", "start_time", "config", "seconds"}:
             setattr(self, name, getattr(found, name))
@@ -67,7 +67,7 @@ class Part(msgspec.Struct, Generic[R], forbid_unknown_fields=True):
         return [self.machine[name] for name in ("mpi",) if name in self.machine] + [" ".join(each) for each in found]
 
 
-P = TypeVar("P", bound=Part)
+P = TypeVar("P", bound=ReportPart)
 
 
 class Report(msgspec.Struct, Generic[P], forbid_unknown_fields=True, tag_field="version", tag=2):

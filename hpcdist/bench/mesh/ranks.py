@@ -13,16 +13,16 @@ from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 
 from hpcdist.bench.harness import rank_results
-from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.bench.harness.sampling import together
 from hpcdist.bench.harness.timed_kernels import Device
-from hpcdist.bench.mesh.report import BLOCKS, PLACED, Found, Part
+from hpcdist.bench.mesh.report import BLOCKS, PLACED, MeshResult, Part
 from hpcdist.cluster import plan
 from hpcdist.cluster.topology import topology_of
 from hpcdist.data.dataset import Dataset
 from hpcdist.mpi.world import sleeping_barrier
 from hpcdist.parallel.mesh import Mesh
-from hpcdist.parallel.pipeline.order import Cell, text_of
+from hpcdist.parallel.pipeline.order import Cell, format_cell
 from hpcdist.parallel.pipeline.simulation import Costs, simulate
 from hpcdist.parallel.pipeline.stage import Stage
 from hpcdist.parallel.traffic import traffic
@@ -38,7 +38,7 @@ from hpcdist.util.sampling import Spread
 SAMPLES = 4  # samples per rank in a micro-batch
 
 
-class Timed:
+class PaddedStage:
     """Wrapper that pads each pass of a pipeline stage to at least `seconds`, to simulate a device."""
 
     def __init__(self, stage: Stage, device: Device, seconds: float) -> None:
@@ -73,7 +73,7 @@ class Timed:
 
 
 def work(
-    found: Findings[Part],
+    found: ResultCollector[Part],
     stages: int,
     sharers: int,
     experts: int,
@@ -109,17 +109,19 @@ def _placed(config: Config, data: Dataset, network: plan.Network) -> list[int]:
     return place(np.sum([*sent.values()], axis=0), topology_of(network).distances()).tolist()
 
 
-def _measure(comm: MPI.Intracomm, config: Config, data: Dataset, seconds: float, steps: int, placement: str) -> Found:
+def _measure(
+    comm: MPI.Intracomm, config: Config, data: Dataset, seconds: float, steps: int, placement: str
+) -> MeshResult:
     """Time `steps` training steps whose passes are padded to `seconds`. Collective over `comm`."""
     mesh, order = Mesh.of(comm.size, comm.rank, config.pp, config.ep), order_of(config)
     times, losses, spans = list[float](), list[float](), list[tuple[int, str, float, float]]()
 
     def watch(cell: Cell, began: float) -> None:
-        spans.append((comm.rank, text_of(cell), began - zero, time.perf_counter() - zero))
+        spans.append((comm.rank, format_cell(cell), began - zero, time.perf_counter() - zero))
 
     trainer = MeshTrainer(comm, config, data, resume.execution(config, comm.size, 1, None), mesh, order)
     pipeline, share, device = trainer.pipeline, config.pp / order.depth, Device()
-    pipeline.stages = {number: Timed(stage, device, seconds * share) for number, stage in pipeline.stages.items()}
+    pipeline.stages = {number: PaddedStage(stage, device, seconds * share) for number, stage in pipeline.stages.items()}
     pipeline.watch = watch
     for _ in range(steps):
         spans.clear()
@@ -132,7 +134,7 @@ def _measure(comm: MPI.Intracomm, config: Config, data: Dataset, seconds: float,
     everywhere = sorted(span for each in comm.allgather(spans) for span in each)
     predicted = simulate(order, Costs(seconds, seconds, seconds)).seconds
     shape = mesh.copies, config.pp, config.ep, config.schedule, config.parts
-    return Found(
+    return MeshResult(
         *shape, seconds, predicted, Spread.of(times[1:] or times), comm.bcast(different), everywhere, placement
     )
 

@@ -9,11 +9,11 @@ from typing import Any
 import click
 
 from hpcdist.bench.harness import jobs, options, page, saved
-from hpcdist.bench.harness.draft import Draft, Kind
+from hpcdist.bench.harness.draft import Draft, ReportKind
 from hpcdist.parallel.mesh import Mesh
-from hpcdist.parallel.pipeline.order import Action, Cell, Order, cells_of
+from hpcdist.parallel.pipeline.order import Action, Cell, Order, parse_cells
 from hpcdist.parallel.pipeline.schedules import make
-from hpcdist.parallel.pipeline.simulation import Costs, Played, Span, simulate
+from hpcdist.parallel.pipeline.simulation import Costs, PipelineSimulation, Span, simulate
 from hpcdist.util.sampling import Spread
 
 BLOCKS, PLACED = "in blocks", "by hpcdist place"  # placements of ranks on hosts
@@ -29,7 +29,7 @@ can share a few CPU cores. Step times are medians, with the 10th to 90th percent
 """
 
 
-class Found(saved.Row):
+class MeshResult(saved.Row):
     """Step timings of one mesh and rank placement.
 
     Attributes:
@@ -63,7 +63,7 @@ class Found(saved.Row):
         return [f"losses differ from a single-rank run by {self.different:.2g}"] if self.different > 1e-3 else []
 
 
-Part = saved.Part[Found]
+Part = saved.ReportPart[MeshResult]
 HEAD = (
     "dp x pp x ep",
     "schedule",
@@ -116,11 +116,11 @@ def draw(folder: Path, report: saved.Report[Part]) -> list[Path]:
         for number, row in enumerate(part.rows):
             order = make(row.schedule, row.stages, row.micro_batches)
             combined = together(order, row)
-            measured = [Span(rank, next(cells_of([text], name)), start, end) for rank, text, start, end in row.spans]
+            measured = [Span(rank, next(parse_cells([text], name)), start, end) for rank, text, start, end in row.spans]
             end = max(span.end for span in measured)
             busy = sum(span.end - span.start for span in measured) / len(combined.rows)
             for kind, timeline in (
-                ("measured", Played(tuple(measured), end, 1 - busy / end, ())),
+                ("measured", PipelineSimulation(tuple(measured), end, 1 - busy / end, ())),
                 ("foreseen", simulate(combined, Costs(*[row.passes] * 3))),
             ):
                 files.append(folder / f"{_slug(name)}-{number}-{kind}.png")
@@ -128,7 +128,7 @@ def draw(folder: Path, report: saved.Report[Part]) -> list[Path]:
     return files
 
 
-def together(order: Order, row: Found) -> Order:
+def together(order: Order, row: MeshResult) -> Order:
     """Combine the schedules of all parallel pipelines into one `Order`, with a row per rank of the mesh."""
     size = row.copies * row.stages * row.sharers
     places = [Mesh.of(size, rank, row.stages, row.sharers, row.copies) for rank in range(size)]
@@ -145,15 +145,15 @@ def moved(cell: Cell, line: int, order: Order) -> Cell:
     return tuple(Action(stage + line * order.depth, kind, number + line * count) for stage, kind, number in cell)
 
 
-KIND = Kind("mesh", "mesh", Part, text, draw)
+KIND = ReportKind("mesh", "mesh", Part, text, draw)
 
 
 def _measure(draft: Draft[Part], ranks: tuple[int, ...], hosts: tuple[int, ...], name: str, **asked: Any) -> None:
     links = {each: asked.pop(each) for each in ("rate", "racks", "rack_rate")}
-    jobs.everywhere(draft, "hpcdist.bench.mesh.ranks", {**asked, "links": links}, ranks, hosts, name=name, **links)
+    jobs.run_jobs(draft, "hpcdist.bench.mesh.ranks", {**asked, "links": links}, ranks, hosts, name=name, **links)
 
 
-command = options.verb(
+command = options.subcommand(
     KIND,
     KIND.name,
     "Time training with combined data, pipeline and expert parallelism. With --racks, also test hpcdist place.",

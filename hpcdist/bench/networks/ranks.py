@@ -13,9 +13,9 @@ import numpy as np
 
 import hpcdist
 from hpcdist.bench.harness import rank_results
-from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.bench.harness.sampling import slowest
-from hpcdist.bench.networks.report import ALONE, APART, KINDS, TOGETHER, Found, Part
+from hpcdist.bench.networks.report import ALONE, APART, KINDS, TOGETHER, NetworkResult, Part
 from hpcdist.checkpoint import Store
 from hpcdist.data import prefetch
 from hpcdist.data.dataset import Dataset
@@ -38,7 +38,7 @@ class _Storage:
     store: Store | None = None
 
 
-def work(found: Findings[Part], nbytes: int, batch_bytes: int, steps: int, back: str, front: str) -> None:
+def work(found: ResultCollector[Part], nbytes: int, batch_bytes: int, steps: int, back: str, front: str) -> None:
     """Time `steps` steps of each case, switching cases every `PERIOD` steps. Collective.
 
     `back` and `front` are mounts of the same directory over the all-reduce network and over the second network.
@@ -90,7 +90,7 @@ def work(found: Findings[Part], nbytes: int, batch_bytes: int, steps: int, back:
         seconds = slowest(comm, *times[kind])
         per_step = {way: _per_step(traffic[kind], way, len(seconds)) for way in ("sent", "received")}
         found.part.rows.append(
-            Found(kind, len(seconds), Spread.of(seconds), float(np.percentile(seconds, 95)), **per_step)
+            NetworkResult(kind, len(seconds), Spread.of(seconds), float(np.percentile(seconds, 95)), **per_step)
         )
     for each_way in ways.values():
         if each_way.store:

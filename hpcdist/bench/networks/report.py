@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from hpcdist.bench.harness import jobs, options, page, saved
-from hpcdist.bench.harness.draft import Draft, Kind
+from hpcdist.bench.harness.draft import Draft, ReportKind
 from hpcdist.cluster import plan, state
 from hpcdist.cluster.command import RATE
 from hpcdist.util.sampling import Spread, digits
@@ -29,7 +29,7 @@ is relative to the case without storage traffic.
 """
 
 
-class Found(saved.Row):
+class NetworkResult(saved.Row):
     """Step timings of one network configuration.
 
     Attributes:
@@ -49,7 +49,7 @@ class Found(saved.Row):
     received: dict[str, int]
 
 
-Part = saved.Part[Found]
+Part = saved.ReportPart[NetworkResult]
 HEAD = (
     "case",
     "steps",
@@ -75,17 +75,17 @@ def _lines(part: Part) -> Iterator[list[str]]:
 
 
 text = page.by_part("Storage traffic on a shared or a separate network", EXPLANATION, _section)
-KIND = Kind("networks", "networks", Part, text)
+KIND = ReportKind("networks", "networks", Part, text)
 
 
 def _measure(draft: Draft[Part], hosts: tuple[int, ...], rate: int, front_rate: int, name: str, **asked: Any) -> None:
     with tempfile.TemporaryDirectory(prefix="hpcdist-bench-") as folder:
         points = {way: state.folder(name) / way for way in ("back", plan.FRONT)}
         more: dict[str, Any] = {"front_rate": front_rate, "folder": folder}
-        jobs.everywhere(draft, "hpcdist.bench.networks.ranks", {**asked, **points}, (), hosts, rate, name, **more)
+        jobs.run_jobs(draft, "hpcdist.bench.networks.ranks", {**asked, **points}, (), hosts, rate, name, **more)
 
 
-command = options.verb(
+command = options.subcommand(
     KIND,
     KIND.name,
     "Measure training step time when data, log and checkpoint traffic uses the same or a separate network.",

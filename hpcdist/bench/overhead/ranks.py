@@ -19,9 +19,9 @@ from mpi4py import MPI
 from threadpoolctl import threadpool_limits
 
 from hpcdist.bench.harness import rank_results
-from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.bench.harness.sampling import slowest
-from hpcdist.bench.overhead.report import BACKGROUND, KINDS, SINGLE, Part, Period
+from hpcdist.bench.overhead.report import BACKGROUND, KINDS, SINGLE, OverheadSection, Period
 from hpcdist.checkpoint import Store
 from hpcdist.data import dataset
 from hpcdist.models.mlp import MLP
@@ -30,7 +30,7 @@ from hpcdist.train.config import Config
 from hpcdist.train.resume import execution
 from hpcdist.train.saver import Saver
 from hpcdist.train.setup import Run
-from hpcdist.train.threads import share
+from hpcdist.train.threads import threads_per_rank
 from hpcdist.train.trainer import Trainer
 from hpcdist.util.sampling import order
 
@@ -88,7 +88,13 @@ class Bench:
 
 
 def work(
-    found: Findings[Part], state: int, batch: int, every: float, seconds: float, rounds: int, scratch: str
+    found: ResultCollector[OverheadSection],
+    state: int,
+    batch: int,
+    every: float,
+    seconds: float,
+    rounds: int,
+    scratch: str,
 ) -> None:
     """Time `rounds` rounds, each with one period of about `seconds` per checkpointing mode. Collective."""
     with _bench(found.comm, state, batch, Path(found.comm.bcast(scratch))) as bench:
@@ -110,7 +116,7 @@ def _bench(comm: MPI.Intracomm, nbytes: int, batch: int, folder: Path) -> Iterat
     on_root(comm, lambda: _write_noise(Path(config.data)))
     with dataset.Dataset(Path(config.data)) as data:
         model = MLP(data.sample_shape, data.classes, hidden=hidden_units(nbytes))
-        trainer = Trainer(comm, config, model, data, execution(config, comm.size, share(comm), None))
+        trainer = Trainer(comm, config, model, data, execution(config, comm.size, threads_per_rank(comm), None))
         stores = {
             BACKGROUND: Store(comm, folder / "background"),
             SINGLE: Store(comm, folder / "single", layout="single", background=False),
@@ -130,4 +136,4 @@ def _write_noise(path: Path) -> None:
 
 
 if __name__ == "__main__":
-    rank_results.main(work, Part)
+    rank_results.main(work, OverheadSection)

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 import click
 
 from hpcdist.bench.harness import jobs, options, page, saved
-from hpcdist.bench.harness.draft import Kind
+from hpcdist.bench.harness.draft import ReportKind
 from hpcdist.util.sampling import Spread
 from hpcdist.util.sizes import BYTES, format_bytes
 
@@ -28,7 +28,7 @@ class Period(saved.Row):
     blocking: list[float]
 
 
-class Part(saved.Part[Period]):
+class OverheadSection(saved.ReportPart[Period]):
     """Results for one rank count. Each round adds one period per mode in `KINDS`.
 
     Attributes:
@@ -57,7 +57,7 @@ numeric column and over rounds in the others.
 HEAD = ("checkpointing mode", "blocking time per checkpoint [ms]", "share of run time blocked", "run time increase")
 
 
-def _section(name: str, part: Part) -> Iterator[str]:
+def _section(name: str, part: OverheadSection) -> Iterator[str]:
     yield from [f"## {name}", ""]
     yield (
         f"The model is an MLP with {format_bytes(part.state)} of parameters and momentum, and a step takes "
@@ -81,9 +81,9 @@ def costs(rows: Sequence[Period]) -> Iterator[list[str]]:
 
 
 text = page.by_part("Checkpointing overhead in training", EXPLANATION, _section)
-KIND = Kind("overhead", "checkpoints", Part, text)
+KIND = ReportKind("overhead", "checkpoints", OverheadSection, text)
 
-command = jobs.verb(
+command = jobs.job_subcommand(
     KIND,
     "hpcdist.bench.overhead.ranks",
     "Measure how much checkpointing slows down a data-parallel training run.",

@@ -18,9 +18,9 @@ from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 
 from hpcdist.bench.harness import rank_results
-from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.bench.harness.sampling import rounds, timed, together
-from hpcdist.bench.overlap.report import LIBRARY, OURS, WORK, Found, Part
+from hpcdist.bench.overlap.report import LIBRARY, OURS, WORK, OverlapResult, Part
 from hpcdist.collectives import calls
 from hpcdist.collectives.plan import Plan
 from hpcdist.executor.progress_thread import CALLS, THREAD
@@ -48,7 +48,7 @@ class Work:
 
 
 @dataclass(frozen=True)
-class Way:
+class ProgressMode:
     """One progress mode of a non-blocking all-reduce.
 
     Attributes:
@@ -82,15 +82,15 @@ class _MpiIallreduce:
         self._request.Wait()
 
 
-def ways(comm: MPI.Intracomm, buffer: NDArray, plan: Plan) -> list[Way]:
+def ways(comm: MPI.Intracomm, buffer: NDArray, plan: Plan) -> list[ProgressMode]:
     """Return the progress modes to measure: those of hpcdist's `plan`, then those of MPI_Iallreduce."""
     library = _MpiIallreduce(comm, buffer)
     return [
-        Way("calls before and after the work", OURS, partial(plan.start, CALLS), plan.wait),
-        Way("test() after each piece", OURS, partial(plan.start, CALLS), plan.wait, plan.test),
-        Way("thread", OURS, partial(plan.start, THREAD), plan.wait),
-        Way("MPI_Iallreduce", LIBRARY, library.start, library.wait),
-        Way("MPI_Iallreduce, MPI_Test after each piece", LIBRARY, library.start, library.wait, library.test),
+        ProgressMode("calls before and after the work", OURS, partial(plan.start, CALLS), plan.wait),
+        ProgressMode("test() after each piece", OURS, partial(plan.start, CALLS), plan.wait, plan.test),
+        ProgressMode("thread", OURS, partial(plan.start, THREAD), plan.wait),
+        ProgressMode("MPI_Iallreduce", LIBRARY, library.start, library.wait),
+        ProgressMode("MPI_Iallreduce, MPI_Test after each piece", LIBRARY, library.start, library.wait, library.test),
     ]
 
 
@@ -104,7 +104,9 @@ def hidden(alone: Sequence[float], work: Sequence[float], both: Sequence[float])
     return Spread.of([(first + second - together) / min(first, second) for first, second, together in rows])
 
 
-def measure(comm: MPI.Intracomm, nbytes: int, work: Work, looks: int, most: int, seconds: float, **how: Any) -> Found:
+def measure(
+    comm: MPI.Intracomm, nbytes: int, work: Work, looks: int, most: int, seconds: float, **how: Any
+) -> OverlapResult:
     """Measure every progress mode at one buffer size. Collective over `comm`.
 
     The operation is an in-place float32 maximum, so the result is the same after any number of calls.
@@ -138,22 +140,24 @@ def measure(comm: MPI.Intracomm, nbytes: int, work: Work, looks: int, most: int,
     wrong = comm.allreduce(int(np.count_nonzero(buffer != np.arange(count, dtype=np.float32) + (comm.size - 1))))
     plan.close()
     shares = {way.name: hidden(times[way.alone], times[WORK], times[way.name]) for way in found}
-    return Found(nbytes, plan.algorithm, products, {name: Spread.of(t) for name, t in times.items()}, shares, wrong)
+    return OverlapResult(
+        nbytes, plan.algorithm, products, {name: Spread.of(t) for name, t in times.items()}, shares, wrong
+    )
 
 
-def _alone(way: Way) -> None:
+def _alone(way: ProgressMode) -> None:
     way.start()
     way.wait()
 
 
-def _both(work: Work, products: int, piece: int, way: Way) -> None:
+def _both(work: Work, products: int, piece: int, way: ProgressMode) -> None:
     way.start()
     work.do(products, piece, way.look)
     way.wait()
 
 
 def work(
-    found: Findings[Part],
+    found: ResultCollector[Part],
     sizes: Sequence[int],
     algorithm: str,
     segment_bytes: int | None,

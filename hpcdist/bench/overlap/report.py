@@ -8,7 +8,7 @@ import click
 
 from hpcdist.algorithms import check
 from hpcdist.bench.harness import jobs, options, page, saved
-from hpcdist.bench.harness.draft import Kind
+from hpcdist.bench.harness.draft import ReportKind
 from hpcdist.util.parameters import Parsed
 from hpcdist.util.sampling import Spread
 from hpcdist.util.sizes import BYTES, format_bytes
@@ -37,7 +37,7 @@ time.
 """
 
 
-class Found(saved.Row):
+class OverlapResult(saved.Row):
     """Overlap results at one buffer size.
 
     Attributes:
@@ -61,7 +61,7 @@ class Found(saved.Row):
         return [f"{format_bytes(self.nbytes)}: {self.wrong} wrong elements"] if self.wrong else []
 
 
-Part = saved.Part[Found]
+Part = saved.ReportPart[OverlapResult]
 
 
 def _section(name: str, part: Part) -> Iterator[str]:
@@ -69,7 +69,7 @@ def _section(name: str, part: Part) -> Iterator[str]:
     yield from page.rows(["", *(format_bytes(each.nbytes) for each in part.rows)], _lines(part.rows))
 
 
-def _lines(found: Sequence[Found]) -> Iterator[list[str]]:
+def _lines(found: Sequence[OverlapResult]) -> Iterator[list[str]]:
     yield ["algorithm", *(each.algorithm for each in found)]
     yield ["rounds", *(str(each.seconds[WORK].count) for each in found)]
     for name in found[0].seconds:
@@ -80,9 +80,9 @@ def _lines(found: Sequence[Found]) -> Iterator[list[str]]:
 
 
 text = page.by_part("Overlap of all-reduce and computation", EXPLANATION, _section, "All results were correct.")
-KIND = Kind("overlap", "overlap", Part, text)
+KIND = ReportKind("overlap", "overlap", Part, text)
 
-command = jobs.verb(
+command = jobs.job_subcommand(
     KIND,
     "hpcdist.bench.overlap.ranks",
     "Measure the overlap of all-reduce and computation with polling, a progress thread and MPI_Iallreduce.",

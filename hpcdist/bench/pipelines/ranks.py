@@ -11,11 +11,11 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist.bench.harness import rank_results
-from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.bench.harness.sampling import rounds as in_rounds
 from hpcdist.bench.harness.sampling import together
 from hpcdist.bench.harness.timed_kernels import Device
-from hpcdist.bench.pipelines.report import Found, Part
+from hpcdist.bench.pipelines.report import PipelineResult, PipelinesSection
 from hpcdist.parallel.pipeline.order import Order
 from hpcdist.parallel.pipeline.run import Pipeline
 from hpcdist.parallel.pipeline.schedules import NAMES, make
@@ -71,14 +71,19 @@ def pipeline(comm: MPI.Intracomm, order: Order, seconds: float, traffic: float) 
     return Pipeline(comm, order, {stage: Sleeper(device, seconds * share, traffic * share) for stage in mine})
 
 
-def work(found: Findings[Part], micro_batches: Sequence[int], **how: Any) -> None:
+def work(found: ResultCollector[PipelinesSection], micro_batches: Sequence[int], **how: Any) -> None:
     """Measure all schedules that support this rank count, for each count in `micro_batches`. Collective."""
     for number in micro_batches:
         measure(found, number, **how)
 
 
 def measure(
-    found: Findings[Part], micro_batches: int, milliseconds: float, traffic: float, nbytes: int, rounds: int
+    found: ResultCollector[PipelinesSection],
+    micro_batches: int,
+    milliseconds: float,
+    traffic: float,
+    nbytes: int,
+    rounds: int,
 ) -> None:
     """Time and simulate each schedule for one micro-batch count, with and without expert traffic. Collective."""
     comm, seconds, x = found.comm, milliseconds / 1e3, np.zeros(max(1, nbytes // 4), np.float32)
@@ -103,10 +108,12 @@ def measure(
         busy = 3 * seconds * micro_batches
         took = Spread.of(times[case])
         waited = 2 * wait * micro_batches
-        found.part.rows.append(Found(name, micro_batches, simulated.seconds, took, busy, max(simulated.peaks), waited))
+        found.part.rows.append(
+            PipelineResult(name, micro_batches, simulated.seconds, took, busy, max(simulated.peaks), waited)
+        )
         run.close()
     found.write()
 
 
 if __name__ == "__main__":
-    rank_results.main(work, Part)
+    rank_results.main(work, PipelinesSection)

@@ -9,8 +9,8 @@ import click
 from msgspec import field
 
 from hpcdist.bench.harness import options, page, saved
-from hpcdist.bench.harness.draft import Draft, Kind
-from hpcdist.bench.harness.jobs import everywhere
+from hpcdist.bench.harness.draft import Draft, ReportKind
+from hpcdist.bench.harness.jobs import run_jobs
 from hpcdist.util.sampling import Spread
 from hpcdist.util.sizes import BYTES
 
@@ -29,7 +29,7 @@ rounds, with the 10th to 90th percentile in parentheses.
 """
 
 
-class Found(saved.Row):
+class PipelineResult(saved.Row):
     """Measured and simulated batch time of one pipeline schedule.
 
     Attributes:
@@ -51,13 +51,13 @@ class Found(saved.Row):
     tokens: float = 0.0
 
 
-class Part(saved.Part):
+class PipelinesSection(saved.ReportPart):
     """Results for one rank count or host count."""
 
-    rows: list[Found] = field(default_factory=list)
+    rows: list[PipelineResult] = field(default_factory=list)
 
 
-def text(report: saved.Report[Part], figures: Mapping[str, str]) -> str:
+def text(report: saved.Report[PipelinesSection], figures: Mapping[str, str]) -> str:
     """Render the report as Markdown."""
     body = [EXPLANATION]
     for name, part in report.parts.items():
@@ -79,7 +79,7 @@ HEAD = (
 )
 
 
-def _lines(rows: Sequence[Found]) -> Iterator[list[str]]:
+def _lines(rows: Sequence[PipelineResult]) -> Iterator[list[str]]:
     for row in sorted(rows, key=lambda row: (row.micro_batches, row.foreseen)):
         took, waits = row.seconds, [1 - row.busy / seconds for seconds in (row.foreseen, row.seconds.median)]
         ratio = f"{took.median / row.foreseen:.3f} ({took.low / row.foreseen:.3f} to {took.high / row.foreseen:.3f})"
@@ -91,7 +91,7 @@ def _lines(rows: Sequence[Found]) -> Iterator[list[str]]:
 EXPOSED = ("schedule", "micro-batches", "expert communication", "exposed, predicted", "exposed, measured")
 
 
-def _exposed(rows: Sequence[Found]) -> Iterator[list[str]]:
+def _exposed(rows: Sequence[PipelineResult]) -> Iterator[list[str]]:
     """Yield a table row per schedule with the fraction of expert communication that is not overlapped."""
     without = {(row.schedule, row.micro_batches): row for row in rows if not row.tokens}
     for row in sorted((row for row in rows if row.tokens), key=lambda row: row.foreseen):
@@ -101,17 +101,17 @@ def _exposed(rows: Sequence[Found]) -> Iterator[list[str]]:
         yield [row.schedule, str(row.micro_batches), f"{1e3 * row.tokens:.4g} ms", *parts]
 
 
-KIND = Kind("pipelines", "pipelines", Part, text)
+KIND = ReportKind("pipelines", "pipelines", PipelinesSection, text)
 
 
 def measure(
-    draft: Draft[Part], ranks: tuple[int, ...], hosts: tuple[int, ...], rate: int, name: str, **asked: Any
+    draft: Draft[PipelinesSection], ranks: tuple[int, ...], hosts: tuple[int, ...], rate: int, name: str, **asked: Any
 ) -> None:
     """Run one benchmark job per local rank count in `ranks`, then one per virtual host count in `hosts`."""
-    everywhere(draft, "hpcdist.bench.pipelines.ranks", asked, ranks, hosts, rate, name)
+    run_jobs(draft, "hpcdist.bench.pipelines.ranks", asked, ranks, hosts, rate, name)
 
 
-command = options.verb(
+command = options.subcommand(
     KIND,
     "pipelines",
     "Time pipeline schedules with fixed-duration passes, and compare them with the pipeline simulator.",

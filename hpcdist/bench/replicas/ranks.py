@@ -10,9 +10,9 @@ from mpi4py import MPI
 
 import hpcdist
 from hpcdist.bench.harness import rank_results
-from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.bench.harness.sampling import rounds, slowest, until
-from hpcdist.bench.replicas.report import CHECKSUMS, DATA, PLAIN, WAYS, Found, Part
+from hpcdist.bench.replicas.report import CHECKSUMS, DATA, PLAIN, WAYS, Part, ReplicationResult
 from hpcdist.faults.replication.traffic import traffic
 from hpcdist.simulate.cost import Model, count, predict
 from hpcdist.sweep.measure import sample
@@ -23,7 +23,7 @@ CALLS = 5  # consecutive calls per sample, to use up the burst allowance of rate
 
 
 def work(
-    found: Findings[Part], sizes: tuple[int, ...], algorithm: str, replicas: int, most: int, seconds: float
+    found: ResultCollector[Part], sizes: tuple[int, ...], algorithm: str, replicas: int, most: int, seconds: float
 ) -> None:
     """Time and predict each all-reduce variant at every size in `sizes`. Collective."""
     comm = found.comm
@@ -33,7 +33,7 @@ def work(
     alone = MPI.Intracomm(comm.Split(0 if is_first else MPI.UNDEFINED, world.group))
     model = comm.bcast(fit(alone, range(alone.size)) if is_first else None)
 
-    def measure(nbytes: int, left: int) -> Iterator[Found]:
+    def measure(nbytes: int, left: int) -> Iterator[ReplicationResult]:
         array = np.zeros(nbytes // 4, np.float32)  # zeros stay zeros under repeated in-place sums
         plans: dict[str, Callable[[], object]] = {
             way: each.plan(array, algorithm=algorithm) for way, each in worlds.items()
@@ -43,7 +43,9 @@ def work(
         times = rounds(cases, until(comm, 3, most, seconds / left))
         for way in WAYS:
             ratio = Spread.of([one / plain for one, plain in zip(times[way], times[PLAIN], strict=True)])
-            yield Found(way, nbytes, Spread.of(times[way]), ratio, *_predicted(way, world.size, nbytes, model))
+            yield ReplicationResult(
+                way, nbytes, Spread.of(times[way]), ratio, *_predicted(way, world.size, nbytes, model)
+            )
 
     def _predicted(way: str, size: int, nbytes: int, model: Model) -> tuple[float, int]:
         """Return the predicted seconds and the bytes sent by the busiest rank."""

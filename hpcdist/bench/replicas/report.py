@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from hpcdist.bench.harness import jobs, options, page, saved
-from hpcdist.bench.harness.draft import Draft, Kind
+from hpcdist.bench.harness.draft import Draft, ReportKind
 from hpcdist.util.sampling import Spread, digits
 from hpcdist.util.sizes import format_bytes
 
@@ -27,7 +27,7 @@ applies a cost model, fitted on the baseline's ranks, to the messages of each va
 """
 
 
-class Found(saved.Row):
+class ReplicationResult(saved.Row):
     """Timing of one all-reduce variant at one buffer size.
 
     Attributes:
@@ -47,7 +47,7 @@ class Found(saved.Row):
     sent: int
 
 
-Part = saved.Part[Found]
+Part = saved.ReportPart[ReplicationResult]
 HEAD = ("size", "variant", "measured", "predicted", "time relative to unreplicated", "sent by the busiest rank")
 
 
@@ -56,22 +56,22 @@ def _section(name: str, part: Part) -> Iterator[str]:
     yield from page.rows(HEAD, map(_line, part.rows))
 
 
-def _line(row: Found) -> list[str]:
+def _line(row: ReplicationResult) -> list[str]:
     times = (f"{digits(1e3 * each)} ms" for each in (row.seconds.median, row.predicted))
     ratio = f"{row.ratio.median:.2f} ({row.ratio.low:.2f} to {row.ratio.high:.2f})"
     return [format_bytes(row.nbytes), LABELS.get(row.way, row.way), *times, ratio, format_bytes(row.sent)]
 
 
 text = page.by_part("Cost of the replicated all-reduce", EXPLANATION, _section)
-KIND = Kind("replicas", "replicas", Part, text)
+KIND = ReportKind("replicas", "replicas", Part, text)
 
 
 def _measure(draft: Draft[Part], hosts: tuple[int, ...], rate: int, name: str, **asked: Any) -> None:
     os.environ.update(OMPI_MCA_mpi_ft_enable="1")  # replication requires a fault-tolerant MPI, even without failures
-    jobs.everywhere(draft, "hpcdist.bench.replicas.ranks", asked, (), hosts, rate, name)
+    jobs.run_jobs(draft, "hpcdist.bench.replicas.ranks", asked, (), hosts, rate, name)
 
 
-command = options.verb(
+command = options.subcommand(
     KIND,
     KIND.name,
     "Compare the replicated, fault-tolerant all-reduce with an unreplicated one.",

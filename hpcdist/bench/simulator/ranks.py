@@ -15,9 +15,9 @@ from mpi4py import MPI
 
 import hpcdist
 from hpcdist.bench.harness import rank_results
-from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.bench.harness.sampling import rounds, slowest, until
-from hpcdist.bench.simulator.report import Found, Part
+from hpcdist.bench.simulator.report import Part, SimulatorResult
 from hpcdist.cluster import plan
 from hpcdist.cluster.topology import topology_of
 from hpcdist.collectives.plan import Plan
@@ -25,7 +25,7 @@ from hpcdist.mpi.world import sleeping_barrier
 from hpcdist.simulate.cost import Model
 from hpcdist.simulate.network import Network
 from hpcdist.simulate.topology import Topology, fitted
-from hpcdist.simulate.virtual_time import play_plan
+from hpcdist.simulate.virtual_time import simulate_plan
 from hpcdist.sweep.measure import collector_paused, sample
 from hpcdist.sweep.model import fit, fit_burst, fit_latencies
 from hpcdist.transport.mpi import transport_of
@@ -41,7 +41,7 @@ PRICES = "prices"  # calibration case; it runs in every round because CPU speed 
 
 
 def work(
-    found: Findings[Part],
+    found: ResultCollector[Part],
     sizes: tuple[int, ...],
     names: tuple[str, ...],
     rate: int,
@@ -58,7 +58,7 @@ def work(
     beta = 8 / min(rate, rack_rate or rate)
     lull = beta * plan.BUCKET
 
-    def measure(nbytes: int, _: int) -> list[Found]:
+    def measure(nbytes: int, _: int) -> list[SimulatorResult]:
         array = np.zeros(nbytes // 4, np.float32)
         plans = {name: hpcdist.plan(comm, array, algorithm=name) for name in names}
         calls = max(FEWEST, min(MOST, math.ceil(CALLS * rate / (16 * nbytes))))  # each sends about twice its bytes
@@ -66,12 +66,12 @@ def work(
         samples = _sampled(cases, partial(_calibrate, comm, beta), until(comm, LEAST, most, seconds))
         alpha, gap, copying = np.median(samples[PRICES], axis=0).tolist()
         topology = fitted(links, Model(alpha, gamma=gamma, gap=gap, burst_beta=copying))
-        rows: list[Found] = []
+        rows: list[SimulatorResult] = []
         parameters = f"alpha {1e6 * alpha:.0f} us, gap {1e6 * gap:.0f} us, copying {1e9 * copying:.2f} ns/B"
         for name in names if comm.rank == 0 else ():
             as_packets, as_flows = _simulated(plans[name], nbytes, topology, calls)
             case, measured = f"{name}, {format_bytes(nbytes)}", Spread.of(samples[name])
-            rows.append(Found(case, as_packets, measured, note="" if rows else parameters, flows=as_flows))
+            rows.append(SimulatorResult(case, as_packets, measured, note="" if rows else parameters, flows=as_flows))
         sleeping_barrier(comm)
         for each in plans.values():
             each.close()
@@ -116,7 +116,7 @@ def _simulated(called: Plan, nbytes: int, topology: Topology, calls: int) -> lis
     """Return the simulated seconds per call with the packet-level model and with the flow-level model."""
     networks = Network(topology), Network(replace(topology, window=0))
     with collector_paused():
-        return [play_plan(called.schedule, nbytes, network, calls).seconds / calls for network in networks]
+        return [simulate_plan(called.schedule, nbytes, network, calls).seconds / calls for network in networks]
 
 
 if __name__ == "__main__":

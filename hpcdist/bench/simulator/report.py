@@ -16,13 +16,13 @@ import numpy as np
 from hpcdist import algorithms
 from hpcdist.algorithms.in_network import in_network, pieces_of
 from hpcdist.bench.harness import jobs, options, page, saved
-from hpcdist.bench.harness.draft import Draft, Kind
+from hpcdist.bench.harness.draft import Draft, ReportKind
 from hpcdist.parallel.language_model import MODELS, LanguageModel
-from hpcdist.parallel.training_step import Split, TrainingStep
+from hpcdist.parallel.training_step import ParallelDegrees, TrainingStep
 from hpcdist.simulate import collective
 from hpcdist.simulate.cost import Model
 from hpcdist.simulate.network import Network
-from hpcdist.simulate.topology import Switches, made, named, priced
+from hpcdist.simulate.topology import Switches, from_cost_model, named, uniform_topology
 from hpcdist.simulate.workload import Workload
 from hpcdist.util.parameters import Chosen, Listed
 from hpcdist.util.sampling import Spread, digits
@@ -40,7 +40,7 @@ fitted in every round, using messages of 8 B and of 12 to 192 KiB. In both measu
 """
 
 
-class Found(saved.Row):
+class SimulatorResult(saved.Row):
     """One simulated case and its reference time.
 
     Attributes:
@@ -64,7 +64,7 @@ class Found(saved.Row):
         return seconds / self.beside.median - 1 if self.beside else 0.0
 
 
-Part = saved.Part[Found]
+Part = saved.ReportPart[SimulatorResult]
 MOST_ROWS, WORST = 60, 10
 # Display labels of the notes that are stored in the JSON report.
 NOTES = {"all GPUs": "the reference is a simulation of all GPUs"}
@@ -89,7 +89,7 @@ def _errors(title: str, errors: list[float]) -> Iterator[str]:
         yield from [f"{title}: median {np.median(sizes):.1%}, maximum {sizes.max():.1%} ({len(sizes)} cases).", ""]
 
 
-def _line(row: Found) -> dict[str, str]:
+def _line(row: SimulatorResult) -> dict[str, str]:
     return {
         "case": row.case,
         "simulated": f"{digits(1e3 * row.simulated)} ms",
@@ -102,14 +102,18 @@ def _line(row: Found) -> dict[str, str]:
 
 
 text = page.by_part("Simulator accuracy", EXPLANATION, _section)
-KIND = Kind("simulator", "simulator", Part, text)
+KIND = ReportKind("simulator", "simulator", Part, text)
 
 
-def _timed(case: str, simulate: Callable[..., Any], *given: Any, beside: float = 0.0, note: str = "") -> Found:
+def _timed(
+    case: str, simulate: Callable[..., Any], *given: Any, beside: float = 0.0, note: str = ""
+) -> SimulatorResult:
     """Call `simulate(*given)`, time it, and return a result row with the reference time `beside` (0 for none)."""
     began = perf_counter()
     seconds = simulate(*given).seconds
-    return Found(case, seconds, Spread(beside, beside, beside, 1) if beside else None, perf_counter() - began, note)
+    return SimulatorResult(
+        case, seconds, Spread(beside, beside, beside, 1) if beside else None, perf_counter() - began, note
+    )
 
 
 # --- closed-form results ---
@@ -117,10 +121,10 @@ def _timed(case: str, simulate: Callable[..., Any], *given: Any, beside: float =
 PRICES = Model(alpha=5e-6, beta=1e-10, gamma=1e-11)
 
 
-def _formulas() -> Iterator[Found]:
+def _formulas() -> Iterator[SimulatorResult]:
     """Compare ring, halving-doubling and a 1F1B pipeline with their closed-form times."""
     for size in (8, 64, 1024, 16384):
-        network = Network(priced(PRICES, size))
+        network = Network(from_cost_model(PRICES, size))
         for nbytes in (1 << 10, 1 << 26):
             part = (size - 1) / size * nbytes
             for name, steps in (("ring", size - 1), ("halving_doubling", np.log2(size))):
@@ -129,9 +133,9 @@ def _formulas() -> Iterator[Found]:
                 yield _timed(case, collective.simulate, schedule, nbytes, network, beside=wanted)
     plain = LanguageModel(layers=16, hidden=4096, attention=1e8, scores=0, mlp=3e8, vocabulary=0, sequence=4096)
     for stages in (4, 16):
-        topology = replace(made(stages), nic=1e30, latency=0.0, flops=1e14)
+        topology = replace(uniform_topology(stages), nic=1e30, latency=0.0, flops=1e14)
         wanted = 6 * plain.parameters * plain.sequence / topology.flops * (32 + stages - 1) / stages
-        step = TrainingStep(plain, Split(1, stages, 1), "1f1b", 32)
+        step = TrainingStep(plain, ParallelDegrees(1, stages, 1), "1f1b", 32)
         yield _timed(f"1f1b, {stages} stages, 32 micro-batches", step.play, Network(topology), beside=wanted)
 
 
@@ -140,10 +144,10 @@ def _formulas() -> Iterator[Found]:
 SETS, HOSTS, RACKS, APART = 200, 16, 4, 1e4  # flow sets, hosts, racks, and seconds between set starts
 
 
-def _simgrid(python: Path) -> Iterator[Found]:
+def _simgrid(python: Path) -> Iterator[SimulatorResult]:
     """Compare with SimGrid on random sets of messages between hosts in oversubscribed racks."""
     random = np.random.default_rng(0)
-    network = Network(made(HOSTS, [Switches(HOSTS // RACKS, oversubscription=2)], nic=1e9, latency=0.0))
+    network = Network(uniform_topology(HOSTS, [Switches(HOSTS // RACKS, oversubscription=2)], nic=1e9, latency=0.0))
     sets = []
     for _ in range(SETS):
         count = int(random.integers(2, 41))
@@ -169,9 +173,9 @@ def _simgrid(python: Path) -> Iterator[Found]:
 # --- published figures ---
 
 
-def _published() -> Iterator[Found]:
+def _published() -> Iterator[SimulatorResult]:
     """Compare with published measurements whose setups are documented well enough to simulate."""
-    split = Split(2, 16, 64)
+    split = ParallelDegrees(2, 16, 64)
     step = TrainingStep(MODELS["deepseek-v3"], split, "dualpipe", 120)
     rate = split.size * 1e12 / (180e3 * 3600)  # tokens/s, from 180,000 GPU hours per 10**12 tokens
     yield _timed(
@@ -191,7 +195,7 @@ def _published() -> Iterator[Found]:
 
 def _in_network(nbytes: int, latency: float) -> collective.Simulated:
     """Simulate an in-network all-reduce on 128 hosts, with 18 hosts per switch and 256-byte reduction units."""
-    topology = made(128, [Switches(18)], nic=12.5e9, latency=latency, switch=latency / 4)
+    topology = uniform_topology(128, [Switches(18)], nic=12.5e9, latency=latency, switch=latency / 4)
     schedule = in_network(128, [host // 18 for host in range(128)], pieces_of(nbytes, 256))
     return collective.simulate(schedule, nbytes, Network(topology))
 
@@ -199,7 +203,7 @@ def _in_network(nbytes: int, latency: float) -> collective.Simulated:
 # --- scalability ---
 
 
-def _scale() -> Iterator[Found]:
+def _scale() -> Iterator[SimulatorResult]:
     """Simulate a training step on increasing GPU counts, using one data-parallel replica to represent all.
 
     Up to 256 GPUs, the reference is a full simulation of all replicas.
@@ -213,7 +217,7 @@ def _scale() -> Iterator[Found]:
         (16, 16, 64),
         (64, 16, 64),
     ):
-        split = Split(copies, ranks, sharers)
+        split = ParallelDegrees(copies, ranks, sharers)
         step, topology = TrainingStep(MODELS["deepseek-v3"], split, "dualpipe", 32), named("h800", split.size)
         whole = step.play(Network(topology), whole=True).seconds if split.size <= 256 else 0.0
         case, one = f"{split.size} GPUs, {copies} x {ranks} x {sharers}", Network(topology.of(ranks * sharers))
@@ -223,7 +227,7 @@ def _scale() -> Iterator[Found]:
 # --- the command ---
 
 ON_HOSTS = "hosts"
-PARTS: dict[str, Callable[..., Iterator[Found]]] = {
+PARTS: dict[str, Callable[..., Iterator[SimulatorResult]]] = {
     "formulas": _formulas,
     "SimGrid": _simgrid,
     "published figures": _published,
@@ -255,10 +259,10 @@ def _measure(
     if ON_HOSTS in only:
         network: dict[str, Any] = {"racks": racks, "rack_rate": rack_rate, "lossless": lossless}
         module = "hpcdist.bench.simulator.ranks"
-        jobs.everywhere(draft, module, {**asked, **network, "rate": rate}, (), hosts, rate, name, **network)
+        jobs.run_jobs(draft, module, {**asked, **network, "rate": rate}, (), hosts, rate, name, **network)
 
 
-command = options.verb(
+command = options.subcommand(
     KIND,
     KIND.name,
     "Validate the simulator against virtual hosts, closed-form results, SimGrid and published figures.",

@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 from harness import Case, Turns, float32s, task_of, write
 
-PATIENCE = timedelta(minutes=10)
+TIMEOUT = timedelta(minutes=10)
 
 
 class Gloo:
@@ -60,7 +60,7 @@ def main(path: str) -> None:
     """Initialize Gloo and measure every size in the task file `path`."""
     task = task_of(path)
     torch.set_num_threads(1)
-    dist.init_process_group("gloo", timeout=PATIENCE)
+    dist.init_process_group("gloo", timeout=TIMEOUT)
     write(task, dist.get_rank(), (measure(nbytes, task) for nbytes in task.sizes))
     dist.barrier()
     dist.destroy_process_group()

@@ -21,7 +21,7 @@ SMALL, LARGEST = -100, 127  # base-2 exponents: the scale of the timed values, a
 SUM_BITS = 24  # float32 represents integers of up to 24 bits exactly
 
 
-class Numbers(NamedTuple):
+class InputData(NamedTuple):
     """One rank's test data for one dtype, as tiles that are repeated to fill a buffer.
 
     Attributes:
@@ -37,11 +37,11 @@ class Numbers(NamedTuple):
     calls: int
 
 
-def float32s(rank: int, size: int) -> Numbers:
+def float32s(rank: int, size: int) -> InputData:
     """Return the float32 test data of `rank` in a job of `size` ranks."""
     every = [np.random.default_rng(each).integers(1, (1 << SUM_BITS) // size, TILE) for each in range(size)]
     own, total = (numbers.astype(np.float32) for numbers in (every[rank], np.sum(every, axis=0)))
-    return Numbers(own, total, np.ldexp(own, SMALL), sums_in_place(size, LARGEST - SMALL - SUM_BITS))
+    return InputData(own, total, np.ldexp(own, SMALL), sums_in_place(size, LARGEST - SMALL - SUM_BITS))
 
 
 def sums_in_place(size: int, powers: int) -> int:
@@ -79,7 +79,7 @@ class Ranks(Protocol):
         """A function that sends a given number of bytes to the next rank and receives as many from the previous."""
 
 
-class OfMpi:
+class MpiRanks:
     """Implements `Ranks` on an mpi4py communicator. The ring exchange uses MPI unless `exchange` is given."""
 
     def __init__(self, comm: Any, exchange: Callable[[int], None] | None = None) -> None:
@@ -117,7 +117,7 @@ class Case:
 
     name: str
     call: Callable[[], object]
-    numbers: Numbers
+    numbers: InputData
     buffer: NDArray | None = None
     result: NDArray | None = None
     copies: bool = False  # the expected result is a copy of the input, not the sum
@@ -129,7 +129,7 @@ class Case:
     cores: Cores = field(default_factory=Cores)
 
 
-class Turns:
+class InterleavedCases:
     """Verifies and times the interleaved cases of one buffer size. All methods are collective.
 
     Args:

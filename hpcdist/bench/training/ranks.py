@@ -9,7 +9,7 @@ from mpi4py import MPI
 from threadpoolctl import threadpool_limits
 
 from hpcdist.bench.harness import rank_results
-from hpcdist.bench.harness.rank_results import Findings
+from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.bench.training.report import BATCH, BESIDE, CASES, PLAIN, Part, Trained
 from hpcdist.data.dataset import Dataset
 from hpcdist.errors import AgreedError
@@ -17,18 +17,18 @@ from hpcdist.models import MODELS
 from hpcdist.train.config import Config
 from hpcdist.train.resume import execution
 from hpcdist.train.setup import open_data
-from hpcdist.train.threads import share
+from hpcdist.train.threads import threads_per_rank
 from hpcdist.train.trainer import Trainer
 
 
-def work(found: Findings[Part], data: str, epochs: int, seeds: int, only: str) -> None:
+def work(found: ResultCollector[Part], data: str, epochs: int, seeds: int, only: str) -> None:
     """Train every case in the group `only` (or "all") and its baseline, with `seeds` seeds each. Collective."""
     groups = {title: cases for title, cases in CASES.items() if only in ("all", title.partition(",")[0])}
     cases: dict[str, dict[str, Any]] = {
         name: {"optimizer": name} for name in (BESIDE.get(title, PLAIN) for title in groups)
     }
     cases |= {name: settings for group in groups.values() for name, settings in group.items()}
-    with open_data(found.comm, Config(data=data)) as opened, threadpool_limits(share(found.comm), "blas"):
+    with open_data(found.comm, Config(data=data)) as opened, threadpool_limits(threads_per_rank(found.comm), "blas"):
         for seed in range(seeds):
             for name, settings in cases.items():
                 config = Config(**{"batch": BATCH, **settings, "data": data, "epochs": epochs, "seed": seed})
@@ -42,7 +42,7 @@ def work(found: Findings[Part], data: str, epochs: int, seeds: int, only: str) -
 def train(comm: MPI.Intracomm, config: Config, data: Dataset, case: str) -> Trained:
     """Train one configuration to completion and return its test accuracy and run time. Collective over `comm`."""
     model = MODELS[config.model](data.sample_shape, data.classes)
-    trainer = Trainer(comm, config, model, data, execution(config, comm.size, share(comm), None))
+    trainer = Trainer(comm, config, model, data, execution(config, comm.size, threads_per_rank(comm), None))
     began = time.perf_counter()
     try:
         while trainer.seen < trainer.samples:

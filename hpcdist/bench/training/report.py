@@ -12,7 +12,7 @@ import click
 import numpy as np
 
 from hpcdist.bench.harness import jobs, options, page, saved
-from hpcdist.bench.harness.draft import Kind
+from hpcdist.bench.harness.draft import ReportKind
 from hpcdist.gradients.methods import METHODS
 from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.policy import POLICIES
@@ -66,7 +66,7 @@ class Trained(saved.Row):
     seconds: float
 
 
-Part = saved.Part[Trained]
+Part = saved.ReportPart[Trained]
 
 
 EXPLANATION = f"""\
@@ -106,9 +106,9 @@ def _section(name: str, part: Part) -> Iterator[str]:
 
 
 text = page.by_part("Accuracy of training configurations", EXPLANATION, _section)
-KIND = Kind("training", "training", Part, text)
+KIND = ReportKind("training", "training", Part, text)
 
-command = jobs.verb(
+command = jobs.job_subcommand(
     KIND,
     "hpcdist.bench.training.ranks",
     "Compare the test accuracy of optimizers, learning-rate policies, precisions, batch sizes and codecs.",

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from hpcdist.checkpoint import layout
 from hpcdist.checkpoint.host import in_host, raw
 from hpcdist.checkpoint.layout import Manifest, Piece, Shapes, digest, piece_nbytes, row_nbytes, rows_of
-from hpcdist.checkpoint.part import Part
+from hpcdist.checkpoint.part import WriterResult
 from hpcdist.checkpoint.partition import Share
 from hpcdist.checkpoint.reader import DamagedCheckpoint
 from hpcdist.util.atomic_files import opened
@@ -21,7 +21,7 @@ from hpcdist.util.atomic_files import opened
 Bytes = NDArray[np.uint8]
 
 
-class Cut(NamedTuple):
+class ShardPiece(NamedTuple):
     """One piece of a shard: rows [start, stop) of the array `name`, stored at the byte range `where` of the file."""
 
     name: str
@@ -40,7 +40,7 @@ def nbytes_of(share: Share, shapes: Shapes) -> int:
     return sum((end - first) * row_nbytes(shapes[name]) for name, (first, end) in share.items())
 
 
-def cut(share: Share, shapes: Shapes) -> Iterator[Cut]:
+def cut(share: Share, shapes: Shapes) -> Iterator[ShardPiece]:
     """Split a shard into pieces of at most `layout.PIECE` bytes. An array with zero rows gives one empty piece."""
     at = 0
     for name, (first, end) in share.items():
@@ -49,7 +49,7 @@ def cut(share: Share, shapes: Shapes) -> Iterator[Cut]:
         for start in range(first, end, most) or [first]:
             stop = min(end, start + most)
             size = (stop - start) * nbytes
-            yield Cut(name, start, stop, slice(at, at + size))
+            yield ShardPiece(name, start, stop, slice(at, at + size))
             at += size
 
 
@@ -59,12 +59,12 @@ def fill(memory: Bytes, arrays: Mapping[str, NDArray], share: Share, shapes: Sha
         memory[where] = raw(np.ascontiguousarray(in_host(rows_of(arrays[name], start, stop))))
 
 
-def describe(memory: Bytes, file: str, share: Share, shapes: Shapes) -> Part:
+def describe(memory: Bytes, file: str, share: Share, shapes: Shapes) -> WriterResult:
     """Checksum the shard buffer `memory` and return its pieces, for the manifest."""
     pieces: dict[str, tuple[Piece, ...]] = dict.fromkeys(share, ())
     for name, start, stop, where in cut(share, shapes):
         pieces[name] += (Piece(file, start - share[name][0], start, stop, digest(memory[where])),)
-    return Part({file: memory.nbytes}, pieces)
+    return WriterResult({file: memory.nbytes}, pieces)
 
 
 def read(path: Path, manifest: Manifest, share: str, memory_of: Callable[[str, Piece], Bytes | None]) -> None:

@@ -16,12 +16,12 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist.checkpoint.layout import Manifest, Shapes, shapes_of, stored_facts
-from hpcdist.checkpoint.part import Part, assemble
+from hpcdist.checkpoint.part import WriterResult, assemble
 from hpcdist.checkpoint.partition import Share, shares
 from hpcdist.checkpoint.partner import recovery as recovering
 from hpcdist.checkpoint.partner.contents import Bytes, describe, fill, nbytes_of, share_name
 from hpcdist.checkpoint.partner.memory import COPY, KEY, SHARED_MEMORY, TOKEN, NodeMemory, generation, reserve
-from hpcdist.checkpoint.partner.placement import Place, exchange
+from hpcdist.checkpoint.partner.placement import RankPlacement, exchange
 from hpcdist.checkpoint.partner.recovery import Recovery, Search
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.mpi.collective_errors import agree, agree_on, on_all, raise_together
@@ -35,7 +35,7 @@ ONE_NODE = (
 
 
 @dataclass(frozen=True)
-class Order:
+class PartnerSaveSpec:
     """The description of one in-memory save, the same on all ranks: generation name, step, metadata and sharding."""
 
     name: str
@@ -87,7 +87,7 @@ class PartnerCopies:
         nodes = self._transport.topology if topology is None else tuple(topology)
         self.token: str = self._transport.from_rank_0(token or uuid.uuid4().hex[:12], "receive the run's token")
         self._agree_on_arguments(key, nodes)
-        self._place = Place(comm.rank, nodes)
+        self._place = RankPlacement(comm.rank, nodes)
         self._node = NodeMemory(Path(folder), key)
         self._hosts = self._transport.exchange(socket.gethostname(), "exchange host names")
         self._old: set[str] | None = None  # generations to remove after the next commit; None until listed
@@ -145,7 +145,7 @@ class PartnerCopies:
     def _comm(self) -> MPI.Intracomm:
         return self._transport.comm
 
-    def _agree_on(self, step: int, arrays: Mapping[str, NDArray], facts: dict[str, Any]) -> Order:
+    def _agree_on(self, step: int, arrays: Mapping[str, NDArray], facts: dict[str, Any]) -> PartnerSaveSpec:
         problem = self._problem_of(step, arrays, facts)
         shapes = shapes_of(arrays) if problem is None else {}
         checksum = zlib.crc32(repr((step, list(shapes.items()))).encode())
@@ -158,7 +158,7 @@ class PartnerCopies:
                 f"but rank {other} differs from rank 0"
             )
         facts = self._transport.from_rank_0(stored_facts(facts), "receive the checkpoint metadata from rank 0")
-        return Order(generation(step, self.token), step, facts, shapes, shares(shapes, self._transport.size))
+        return PartnerSaveSpec(generation(step, self.token), step, facts, shapes, shares(shapes, self._transport.size))
 
     def _problem_of(self, step: int, arrays: Mapping[str, NDArray], facts: dict[str, Any]) -> str | None:
         if not isinstance(step, int) or step < 0:
@@ -174,7 +174,7 @@ class PartnerCopies:
             return str(error)
         return None
 
-    def _begin(self, order: Order) -> None:
+    def _begin(self, order: PartnerSaveSpec) -> None:
         """Remove unusable generations and create the draft directory, on the first rank of each node."""
         if not self._place.leads:
             return
@@ -184,24 +184,24 @@ class PartnerCopies:
         self._useless = set()
         self._node.begin(order.name, self._needed(order))
 
-    def _needed(self, order: Order) -> int:
+    def _needed(self, order: PartnerSaveSpec) -> int:
         """Return the bytes that this node's shard files need, each rounded up to whole pages."""
         shares = [share for rank in self._place.neighbours for share in (rank, *self._place.kept(rank))]
         return sum(-(-order.nbytes(share) // mmap.PAGESIZE) * mmap.PAGESIZE for share in shares)
 
-    def _reserve(self, order: Order, files: dict[int, Bytes]) -> None:
+    def _reserve(self, order: PartnerSaveSpec, files: dict[int, Bytes]) -> None:
         """Create and map the files for this rank's shard and for the partner shards that it will receive."""
         rank, draft = self._place.rank, self._node.draft(order.name)
         files[rank] = reserve(draft / order.file(rank), order.nbytes(rank))
         for other in self._place.kept(rank):
             files[other] = reserve(draft / (order.file(other) + COPY), order.nbytes(other))
 
-    def _fill(self, order: Order, files: Mapping[int, Bytes], arrays: Mapping[str, NDArray]) -> None:
+    def _fill(self, order: PartnerSaveSpec, files: Mapping[int, Bytes], arrays: Mapping[str, NDArray]) -> None:
         """Copy this rank's rows into its mapped shard file."""
         rank = self._place.rank
         fill(files[rank], arrays, order.shares[rank], order.shapes)
 
-    def _exchange(self, order: Order, files: Mapping[int, Bytes]) -> Manifest:
+    def _exchange(self, order: PartnerSaveSpec, files: Mapping[int, Bytes]) -> Manifest:
         """Exchange shards with the partners, check that both copies of each match, and return the manifest."""
         rank = self._place.rank
         partner = self._place.partners[rank]
@@ -210,7 +210,7 @@ class PartnerCopies:
         agree(self._comm, trouble is None, str(trouble))
         found = {other: describe(memory, order.file(other), order.shares[other], order.shapes)
                  for other, memory in files.items()}  # fmt: skip
-        everywhere: list[dict[int, Part]] = self._transport.exchange(found, "compare their partner copies")
+        everywhere: list[dict[int, WriterResult]] = self._transport.exchange(found, "compare their partner copies")
         for owner, partner in enumerate(self._place.partners):
             if everywhere[owner][owner] != everywhere[partner][owner]:
                 raise AgreedError(f"the shard of rank {owner} was corrupted in transfer to rank {partner}")
@@ -218,17 +218,17 @@ class PartnerCopies:
         facts = {"facts": order.facts, "holders": self._holders(order)}
         return assemble(order.step, self.token, facts, order.shapes, parts)
 
-    def _holders(self, order: Order) -> dict[str, list[tuple[int, str]]]:
+    def _holders(self, order: PartnerSaveSpec) -> dict[str, list[tuple[int, str]]]:
         """Return the (rank, host) pairs that store each shard, for error messages."""
         pairs = enumerate(self._place.partners)
         return {order.file(own): [(rank, self._hosts[rank]) for rank in sorted({own, other})] for own, other in pairs}
 
-    def _commit(self, order: Order, manifest: Manifest) -> None:
+    def _commit(self, order: PartnerSaveSpec, manifest: Manifest) -> None:
         if self._place.leads:
             self._old = (self._old or set()) | {order.name}  # if another node fails, the next save removes it
             self._node.commit(order.name, manifest)
 
-    def _remove_old(self, order: Order) -> None:
+    def _remove_old(self, order: PartnerSaveSpec) -> None:
         """Remove the generations that preceded this save, but none that another launch has written since."""
         if self._place.leads:
             self._node.remove((self._old or set()) - {order.name})

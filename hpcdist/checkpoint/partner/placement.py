@@ -18,7 +18,7 @@ from hpcdist.util import watchdog
 
 
 @dataclass(frozen=True)
-class Place:
+class RankPlacement:
     """A rank's position in the job, and the partner assignment. `topology` holds the node number of every rank."""
 
     rank: int

@@ -10,13 +10,13 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.checkpoint.host import Landing, raw
-from hpcdist.checkpoint.layout import Entry, Manifest, Piece, piece_nbytes, step_of
+from hpcdist.checkpoint.host import RestoreBuffers, raw
+from hpcdist.checkpoint.layout import ArrayEntry, Manifest, Piece, piece_nbytes, step_of
 from hpcdist.checkpoint.partner.contents import Bytes, read
 from hpcdist.checkpoint.partner.memory import COPY, NodeMemory
-from hpcdist.checkpoint.partner.placement import Place
+from hpcdist.checkpoint.partner.placement import RankPlacement
 from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint
-from hpcdist.checkpoint.restoring import agree_on_arrays, give_to_all
+from hpcdist.checkpoint.restoring import agree_on_arrays, broadcast_pieces
 from hpcdist.compat.deprecation import warn_deprecated
 from hpcdist.mpi.collective_errors import on_all
 from hpcdist.transport.mpi import MpiTransport
@@ -56,14 +56,14 @@ class Recovery(Checkpoint):
         return self.manifest.token
 
     @property
-    def arrays(self) -> Mapping[str, Entry]:
+    def arrays(self) -> Mapping[str, ArrayEntry]:
         """Deprecated: use `manifest.arrays`."""
         warn_deprecated("Recovery.arrays", "Recovery.manifest.arrays", callers=1)
         return self.manifest.arrays
 
 
 @dataclass(frozen=True)
-class Seen:
+class NodeGeneration:
     """One saved generation as found on one node: its manifest or the error from reading it, and its shard files."""
 
     manifest: Manifest | None
@@ -77,10 +77,10 @@ Listed = tuple[str | None, list[str]]  # a node's manifest error, if any, and it
 class Search:
     """A collective search for the newest complete partner copies. `notes` collects the damage found along the way."""
 
-    def __init__(self, transport: MpiTransport, place: Place, node: NodeMemory) -> None:
+    def __init__(self, transport: MpiTransport, place: RankPlacement, node: NodeMemory) -> None:
         self.transport, self.place, self.node = transport, place, node
         self.notes: list[str] = []
-        self._seen: dict[str, Seen] = {}
+        self._seen: dict[str, NodeGeneration] = {}
 
     def newest(self) -> Recovery | None:
         """Return the newest state with an intact copy of every shard, or None. Collective."""
@@ -94,16 +94,16 @@ class Search:
                 return recovery
         return None
 
-    def _scan_node(self) -> dict[str, Seen]:
+    def _scan_node(self) -> dict[str, NodeGeneration]:
         """Return the committed generations on this node. Empty on all but the node's first rank."""
         names = self.node.names() if self.place.leads else set()
         return {name: self._read_generation(name) for name in names if not name.endswith(".tmp")}
 
-    def _read_generation(self, name: str) -> Seen:
+    def _read_generation(self, name: str) -> NodeGeneration:
         try:
-            return Seen(self.node.look(name), None, self.node.files(name))
+            return NodeGeneration(self.node.look(name), None, self.node.files(name))
         except DamagedCheckpoint as error:
-            return Seen(None, str(error), self.node.files(name))
+            return NodeGeneration(None, str(error), self.node.files(name))
 
     def _examine(self, name: str, listed: Mapping[int, Listed]) -> Recovery | None:
         """Return generation `name` if it has a manifest and an intact copy of every shard, else None. Collective."""
@@ -135,7 +135,7 @@ class Search:
         checked = on_all(self.transport.comm, lambda: self._check_files(name, manifest, part))
         everywhere = self.transport.exchange(checked, "check their partner copies")
         self.notes += [why for each in everywhere for why in each.values() if why]
-        return share_out(manifest, everywhere)
+        return assign_readers(manifest, everywhere)
 
     def _check_files(self, name: str, manifest: Manifest, files: Sequence[str]) -> dict[str, str | None]:
         """Verify shard files. Return an error message per file, or None for an intact file."""
@@ -155,7 +155,7 @@ class Search:
         return found
 
 
-def share_out(manifest: Manifest, everywhere: Sequence[Mapping[str, str | None]]) -> dict[str, Reader]:
+def assign_readers(manifest: Manifest, everywhere: Sequence[Mapping[str, str | None]]) -> dict[str, Reader]:
     """Assign each shard to a reader: the rank with the fewest bytes so far among those that verified a copy.
 
     Args:
@@ -196,13 +196,15 @@ def _pieces(manifest: Manifest) -> list[tuple[str, Piece]]:
 def restore(transport: MpiTransport, recovery: Recovery, into: Mapping[str, NDArray]) -> None:
     """Read every shard on one rank and send it to all ranks. Collective. Implements `PartnerCopies.restore`."""
     agree_on_arrays(transport.comm, recovery.manifest.arrays, into, "the partner copies")
-    landing = Landing(into)
+    landing = RestoreBuffers(into)
     on_all(transport.comm, lambda: _read_own(transport.rank, recovery, into, landing))
     pieces = ((name, piece) for name, piece in _pieces(recovery.manifest) if name in into)
-    give_to_all(transport.comm, landing, [(recovery.readers[piece.file].rank, name, piece) for name, piece in pieces])
+    broadcast_pieces(
+        transport.comm, landing, [(recovery.readers[piece.file].rank, name, piece) for name, piece in pieces]
+    )
 
 
-def _read_own(rank: int, recovery: Recovery, into: Container[str], landing: Landing) -> None:
+def _read_own(rank: int, recovery: Recovery, into: Container[str], landing: RestoreBuffers) -> None:
     """Read the shards assigned to this rank directly into their destination buffers."""
     manifest = recovery.manifest
 

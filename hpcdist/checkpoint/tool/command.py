@@ -15,8 +15,8 @@ from hpcdist.checkpoint.tool import convert as conversion
 from hpcdist.checkpoint.tool import export as exporting
 from hpcdist.checkpoint.tool import listing
 from hpcdist.checkpoint.tool import prune as pruning
-from hpcdist.checkpoint.tool.find import all_below, is_checkpoint, meant, whole
-from hpcdist.checkpoint.tool.owner import Owned
+from hpcdist.checkpoint.tool.find import all_below, is_checkpoint, resolve_checkpoint, whole
+from hpcdist.checkpoint.tool.owner import DirectoryInUse
 from hpcdist.checkpoint.tool.progress import Bar
 from hpcdist.checkpoint.tool.rows import state_nbytes
 from hpcdist.checkpoint.tool.verify import damages, fact_differences, state_differences
@@ -40,7 +40,13 @@ def _error_text(error: Exception) -> str:
 
 
 _reported = reported(
-    DamagedCheckpoint, NewerFormatError, FencedOut, Owned, pruning.NoneWhole, OSError, words=_error_text
+    DamagedCheckpoint,
+    NewerFormatError,
+    FencedOut,
+    DirectoryInUse,
+    pruning.NoIntactCheckpoint,
+    OSError,
+    words=_error_text,
 )
 
 
@@ -257,7 +263,7 @@ def export(path: Path, file: Path, only: str) -> None:
 
 def _resolve(path: Path) -> Path:
     """Resolve a path argument to one checkpoint. If it selects the newest in a directory, report which on stderr."""
-    found = meant(path)
+    found = resolve_checkpoint(path)
     if found != path:
         click.echo(f"{path}: the newest is {found.name}", err=True)
     return found

@@ -7,10 +7,10 @@ import shutil
 from pathlib import Path
 
 from hpcdist.checkpoint.fence import Fence
-from hpcdist.checkpoint.layout import STATE, Kind, Manifest, Shapes, directory_name, shard_name
-from hpcdist.checkpoint.part import Part, assemble, write_index, write_part
+from hpcdist.checkpoint.layout import STATE, ArraySpec, Manifest, Shapes, directory_name, shard_name
+from hpcdist.checkpoint.part import WriterResult, assemble, write_index, write_part
 from hpcdist.checkpoint.partition import LEAST, PER_NODE, Share, shares
-from hpcdist.checkpoint.reader import Checkpoint, Contents
+from hpcdist.checkpoint.reader import Checkpoint, PieceReader
 from hpcdist.checkpoint.tool.owner import refuse_if_owned
 from hpcdist.checkpoint.tool.progress import Advance
 from hpcdist.checkpoint.tool.rows import read_rows, state_nbytes
@@ -56,7 +56,7 @@ def convert(source: Checkpoint, directory: Path, writers: int, compression: str,
 
 
 def _shapes(source: Checkpoint) -> Shapes:
-    return {name: Kind(entry.shape, entry.dtype) for name, entry in source.manifest.arrays.items()}
+    return {name: ArraySpec(entry.shape, entry.dtype) for name, entry in source.manifest.arrays.items()}
 
 
 def _write(
@@ -64,7 +64,7 @@ def _write(
 ) -> Manifest:
     """Write all data files into the draft directory, and return the manifest without writing it."""
     names = [STATE] if len(parts) == 1 else [shard_name(k, len(parts)) for k in range(len(parts))]
-    with Contents(source) as contents:
+    with PieceReader(source) as contents:
         written = [
             _write_part(contents, draft, name, share, compression, advance)
             for name, share in zip(names, parts, strict=True)
@@ -75,7 +75,9 @@ def _write(
     return manifest
 
 
-def _write_part(contents: Contents, draft: Path, file: str, share: Share, compression: str, advance: Advance) -> Part:
+def _write_part(
+    contents: PieceReader, draft: Path, file: str, share: Share, compression: str, advance: Advance
+) -> WriterResult:
     rows = {name: read_rows(contents, name, first, end) for name, (first, end) in share.items()}
     part = write_part(draft, file, rows, share, compression)
     advance(sum(values.nbytes for values in rows.values()))

@@ -14,16 +14,16 @@ from numpy.typing import NDArray
 
 from hpcdist.checkpoint import hdf5
 from hpcdist.checkpoint.layout import rows
-from hpcdist.checkpoint.reader import Checkpoint, Contents
+from hpcdist.checkpoint.reader import Checkpoint, PieceReader
 from hpcdist.checkpoint.tool.progress import Advance
-from hpcdist.checkpoint.tool.rows import entry_nbytes, read_rows, stand_in
+from hpcdist.checkpoint.tool.rows import entry_nbytes, placeholder_array, read_rows
 from hpcdist.util.atomic_files import replacing
 
 
 class Arrays(Mapping[str, NDArray]):
     """A lazy mapping of selected checkpoint arrays. Each access reads and verifies the array; nothing is cached."""
 
-    def __init__(self, contents: Contents, names: list[str], advance: Advance) -> None:
+    def __init__(self, contents: PieceReader, names: list[str], advance: Advance) -> None:
         self._contents, self._names, self._advance = contents, names, advance
 
     def __getitem__(self, name: str) -> NDArray:
@@ -40,7 +40,7 @@ class Arrays(Mapping[str, NDArray]):
 
     def stand_ins(self) -> dict[str, NDArray]:
         """Return placeholder arrays with the same shapes and dtypes that take no memory."""
-        return {name: stand_in(self._contents.entries[name]) for name in self._names}
+        return {name: placeholder_array(self._contents.entries[name]) for name in self._names}
 
 
 def matching(checkpoint: Checkpoint, pattern: str) -> list[str]:
@@ -71,7 +71,7 @@ def export(checkpoint: Checkpoint, names: list[str], file: Path, advance: Advanc
         DamagedCheckpoint: One of the arrays is damaged. `file` is unchanged.
         OSError: The file cannot be written.
     """
-    with Contents(checkpoint) as contents, replacing(file) as draft:
+    with PieceReader(checkpoint) as contents, replacing(file) as draft:
         try:
             WRITERS[file.suffix](draft, Arrays(contents, names, advance))
         except OSError as error:

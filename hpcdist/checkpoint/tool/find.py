@@ -11,7 +11,7 @@ from hpcdist.checkpoint.layout import COMMITTED, MANIFEST, rows
 from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, committed, inspect
 
 
-def meant(path: Path) -> Path:
+def resolve_checkpoint(path: Path) -> Path:
     """Return `path` if it is a checkpoint, or else the newest checkpoint in the directory `path`.
 
     The newest is returned even if it is damaged, so that the damage is reported instead of hidden by a fallback.

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcdist.checkpoint.layout import MANIFEST, Entry, Manifest
+from hpcdist.checkpoint.layout import MANIFEST, ArrayEntry, Manifest
 from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, committed
 from hpcdist.checkpoint.tool.find import whole
 from hpcdist.checkpoint.tool.owner import Owner, owner_of
@@ -20,7 +20,7 @@ from hpcdist.util.sizes import format_bytes
 
 
 @dataclass(frozen=True)
-class Line:
+class ListingRow:
     """One committed checkpoint in a directory listing.
 
     Attributes:
@@ -46,7 +46,7 @@ class Listing:
 
     directory: Path
     owner: Owner | None
-    checkpoints: list[Line]
+    checkpoints: list[ListingRow]
     damaged: list[str]
     drafts: list[str]
 
@@ -63,7 +63,7 @@ def listing(directory: Path) -> Listing:
     return Listing(directory, owner_of(directory), lines, damaged, drafts)
 
 
-def _line(path: Path) -> Line | None:
+def _line(path: Path) -> ListingRow | None:
     try:
         checkpoint, damage = whole(path), None
     except FileNotFoundError:
@@ -75,7 +75,7 @@ def _line(path: Path) -> Line | None:
         written = committed_at(path)
     except FileNotFoundError:
         return None
-    return Line(path.name, int(path.name.removeprefix("step-")), written, nbytes, writers(checkpoint), damage)
+    return ListingRow(path.name, int(path.name.removeprefix("step-")), written, nbytes, writers(checkpoint), damage)
 
 
 def committed_at(path: Path) -> str:
@@ -124,7 +124,7 @@ def manifest_text(path: Path, manifest: Manifest) -> Iterator[str]:
     yield from _section("arrays", [heads, *(_array(name, entry) for name, entry in manifest.arrays.items())])
 
 
-def _array(name: str, entry: Entry) -> tuple[str, ...]:
+def _array(name: str, entry: ArrayEntry) -> tuple[str, ...]:
     kind = np.dtype(entry.dtype)
     files = sorted({piece.file for piece in entry.pieces})
     where = files[0] if len(files) == 1 else f"{files[0]} .. {files[-1]}"

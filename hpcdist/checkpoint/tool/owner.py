@@ -23,7 +23,7 @@ SLACK = 2.0  # tolerance in seconds when comparing a process's start time with t
 TIME = "%Y-%m-%d %H:%M:%S %z"
 
 
-class Owned(RuntimeError):
+class DirectoryInUse(RuntimeError):
     """Raised when the checkpoint directory belongs to a run that may still be active."""
 
 
@@ -66,7 +66,7 @@ def refuse_if_owned(directory: Path) -> None:
     owner = owner_of(directory)
     if owner is not None and owner.running is not False:
         state = "is in use by" if owner.running else "may be in use by"
-        raise Owned(
+        raise DirectoryInUse(
             f"{directory} {state} {owner.who}: {owner.why}. Claiming it would stop that run at its next checkpoint; "
             "wait for the run to finish, or pass --force if it has ended or should be stopped"
         )

@@ -15,7 +15,7 @@ from hpcdist.checkpoint.tool.rows import state_nbytes
 from hpcdist.checkpoint.tool.verify import damages
 
 
-class NoneWhole(RuntimeError):
+class NoIntactCheckpoint(RuntimeError):
     """Raised when pruning is refused because every checkpoint that would be kept is damaged."""
 
 
@@ -62,7 +62,7 @@ def prune(directory: Path, keep: int, force: bool, damaged: bool = False) -> Pru
     if too_many:
         whole, seen = _newest_intact(kept)
         if whole is None:
-            raise NoneWhole(
+            raise NoIntactCheckpoint(
                 f"nothing was removed, because all checkpoints to keep are damaged: {'; '.join(map(str, seen))}"
             )
         removed = writer.prune(fence, keep)

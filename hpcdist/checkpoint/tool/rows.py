@@ -8,16 +8,16 @@ from collections.abc import Iterator
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.checkpoint.layout import Entry
-from hpcdist.checkpoint.reader import Checkpoint, Contents
+from hpcdist.checkpoint.layout import ArrayEntry
+from hpcdist.checkpoint.reader import Checkpoint, PieceReader
 
 
-def stand_in(entry: Entry) -> NDArray:
+def placeholder_array(entry: ArrayEntry) -> NDArray:
     """Return a read-only placeholder array with the entry's shape and dtype that takes no memory."""
     return np.broadcast_to(np.empty((), entry.dtype), entry.shape)
 
 
-def entry_nbytes(entry: Entry) -> int:
+def entry_nbytes(entry: ArrayEntry) -> int:
     """Return the size in bytes of the array that a manifest entry describes."""
     return math.prod(entry.shape) * np.dtype(entry.dtype).itemsize
 
@@ -27,12 +27,12 @@ def state_nbytes(checkpoint: Checkpoint) -> int:
     return sum(entry_nbytes(entry) for entry in checkpoint.manifest.arrays.values())
 
 
-def empty_rows(entry: Entry, count: int) -> NDArray:
+def empty_rows(entry: ArrayEntry, count: int) -> NDArray:
     """Allocate an uninitialized buffer for `count` rows of an array. A 0-d array counts as one row."""
     return np.empty((count, *entry.shape[1:]) if entry.shape else (), entry.dtype)
 
 
-def read_rows(contents: Contents, name: str, first: int, end: int) -> NDArray:
+def read_rows(contents: PieceReader, name: str, first: int, end: int) -> NDArray:
     """Read and verify rows [first, end) of the array `name`. The range may span several pieces.
 
     Raises:
@@ -50,7 +50,7 @@ def read_rows(contents: Contents, name: str, first: int, end: int) -> NDArray:
     return values
 
 
-def in_step(one: Contents, other: Contents, name: str) -> Iterator[tuple[int, NDArray, NDArray]]:
+def in_step(one: PieceReader, other: PieceReader, name: str) -> Iterator[tuple[int, NDArray, NDArray]]:
     """Iterate over one array in two checkpoints in lockstep. Shape and dtype must match; piece boundaries may differ.
 
     Yields:
@@ -66,7 +66,7 @@ def in_step(one: Contents, other: Contents, name: str) -> Iterator[tuple[int, ND
 class Cursor:
     """A sequential reader over one array that loads each piece once."""
 
-    def __init__(self, contents: Contents, name: str) -> None:
+    def __init__(self, contents: PieceReader, name: str) -> None:
         self._contents, self._name = contents, name
         self._left = iter(contents.entries[name].pieces)
         self._values = np.empty(0)

@@ -14,12 +14,12 @@ import h5py
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.checkpoint.layout import STATE, Entry, Piece, digest, piece_nbytes
+from hpcdist.checkpoint.layout import STATE, ArrayEntry, Piece, digest, piece_nbytes
 from hpcdist.checkpoint.reader import (
     UNREADABLE,
     Checkpoint,
-    Contents,
     DamagedCheckpoint,
+    PieceReader,
     check_size,
     named,
     open_state,
@@ -45,7 +45,7 @@ def damages(checkpoint: Checkpoint, advance: Advance = lambda nbytes: None) -> I
             check_size(checkpoint.path, name, nbytes)
         except DamagedCheckpoint as error:
             yield error.why + _affected_arrays(checkpoint, name)
-    with Contents(checkpoint) as contents, View(checkpoint) as view:
+    with PieceReader(checkpoint) as contents, IndexChecker(checkpoint) as view:
         for name, entry in checkpoint.manifest.arrays.items():
             yield from _array(contents, view, name, entry, advance)
 
@@ -57,7 +57,7 @@ def _affected_arrays(checkpoint: Checkpoint, file: str) -> str:
     return f"; affected arrays: {', '.join(names)}" if names else ""
 
 
-def _array(contents: Contents, view: View, name: str, entry: Entry, advance: Advance) -> Iterator[str]:
+def _array(contents: PieceReader, view: IndexChecker, name: str, entry: ArrayEntry, advance: Advance) -> Iterator[str]:
     """Yield a message for each damaged piece of an array, and for each intact piece that state.h5 maps incorrectly."""
     reported = set()
     for piece in entry.pieces:
@@ -69,7 +69,7 @@ def _array(contents: Contents, view: View, name: str, entry: Entry, advance: Adv
         advance(piece_nbytes(entry, piece))
 
 
-def _piece(contents: Contents, view: View, name: str, entry: Entry, piece: Piece) -> str | None:
+def _piece(contents: PieceReader, view: IndexChecker, name: str, entry: ArrayEntry, piece: Piece) -> str | None:
     rows = empty_rows(entry, piece.stop - piece.start)
     try:
         contents.read(name, piece, rows)
@@ -80,7 +80,7 @@ def _piece(contents: Contents, view: View, name: str, entry: Entry, piece: Piece
     return view.problem(name, entry, piece, rows)
 
 
-class View(ExitStack):
+class IndexChecker(ExitStack):
     """Reads arrays through state.h5 as a plain HDF5 reader would, to check the index against the manifest."""
 
     def __init__(self, checkpoint: Checkpoint) -> None:
@@ -88,7 +88,7 @@ class View(ExitStack):
         self._path = checkpoint.path / STATE
         self._file: h5py.File | None = None
 
-    def problem(self, name: str, entry: Entry, piece: Piece, rows: NDArray) -> str | None:
+    def problem(self, name: str, entry: ArrayEntry, piece: Piece, rows: NDArray) -> str | None:
         """Return a message if state.h5 does not give the piece's data, else None. Overwrites the buffer `rows`."""
         if not self._path.exists():
             return None  # already reported as missing
@@ -122,12 +122,12 @@ def state_differences(one: Checkpoint, other: Checkpoint, advance: Advance) -> I
     """
     if one.step != other.step:
         yield f"step: {one.step} and {other.step}"
-    with Contents(one) as mine, Contents(other) as theirs:
+    with PieceReader(one) as mine, PieceReader(other) as theirs:
         for name in dict.fromkeys([*mine.entries, *theirs.entries]):
             yield from _difference(mine, theirs, name, advance)
 
 
-def _difference(mine: Contents, theirs: Contents, name: str, advance: Advance) -> Iterator[str]:
+def _difference(mine: PieceReader, theirs: PieceReader, name: str, advance: Advance) -> Iterator[str]:
     kinds = [
         f"{entry.dtype}{list(entry.shape)}" if (entry := contents.entries.get(name)) else "missing"
         for contents in (mine, theirs)
@@ -143,7 +143,7 @@ def _difference(mine: Contents, theirs: Contents, name: str, advance: Advance) -
                 advance(piece_nbytes(entry, piece))
 
 
-def _values(mine: Contents, theirs: Contents, name: str, entry: Entry, advance: Advance) -> Iterator[str]:
+def _values(mine: PieceReader, theirs: PieceReader, name: str, entry: ArrayEntry, advance: Advance) -> Iterator[str]:
     """Yield a message with the count and the first position of unequal elements, if the two arrays differ."""
     count, first = 0, ""
     for start, here, there in in_step(mine, theirs, name):
@@ -165,7 +165,7 @@ def unequal_elements(one: NDArray, other: NDArray) -> NDArray[np.bool_]:
     return unequal if word == one.itemsize else unequal.reshape(-1, one.itemsize // word).any(axis=1)
 
 
-def _first(entry: Entry, start: int, unequal: NDArray[np.bool_], here: NDArray, there: NDArray) -> str:
+def _first(entry: ArrayEntry, start: int, unequal: NDArray[np.bool_], here: NDArray, there: NDArray) -> str:
     """Format the index of the first unequal element and its two values."""
     at = int(np.argmax(unequal))
     values = f"{here.reshape(-1)[at]} and {there.reshape(-1)[at]}"

@@ -16,7 +16,7 @@ from hpcdist.executor.intranode.bounce_job import ADVANCE, BEGIN, DONE, PENDING,
 from hpcdist.executor.lifecycle import BLOCKED, IDLE, Bound
 from hpcdist.kernels.machine_code import code_of
 from hpcdist.schedule.ir import Schedule
-from hpcdist.transport.barrier_flags import AT, MANY_LOOKS
+from hpcdist.transport.barrier_flags import AT, MAX_POLLS
 from hpcdist.transport.mpi import MpiTransport, give_mpi_a_turn
 from hpcdist.transport.shared_memory import views
 
@@ -90,10 +90,10 @@ class BouncedProgram(Bound):
         try:
             if self._pair:
                 np.copyto(self._inner, self._pair[0])
-            code = self._run_kernel(self._address, MANY_LOOKS)
+            code = self._run_kernel(self._address, MAX_POLLS)
             while code == PENDING:
                 give_mpi_a_turn()
-                code = self._advance(self._address, MANY_LOOKS)
+                code = self._advance(self._address, MAX_POLLS)
             self._after(code == DONE)
         except BaseException as error:
             self._fail(error)
@@ -112,7 +112,7 @@ class BouncedProgram(Bound):
         return self._after(self._advance(self._address, 1) == DONE)
 
     def _complete(self) -> None:
-        while self._advance(self._address, MANY_LOOKS) == PENDING:
+        while self._advance(self._address, MAX_POLLS) == PENDING:
             give_mpi_a_turn()
         self._after(True)
 

@@ -13,20 +13,20 @@ from functools import partial
 import numpy as np
 
 from hpcdist.device.accelerator import Accelerator, DeviceArray, Event, accelerator_of
-from hpcdist.executor.bind import READY, WRITTEN, boxes_for
+from hpcdist.executor.bind import READY, WRITTEN, allocate_scratch
 from hpcdist.executor.calls import Call
 from hpcdist.executor.gpu_streams import prepare
 from hpcdist.executor.lifecycle import Bound
 from hpcdist.executor.python import PythonRunner
-from hpcdist.schedule.order import Act
-from hpcdist.schedule.program import HERE, Kind, Memory, Operation, Place, Program
+from hpcdist.schedule.order import ExecutorAction
+from hpcdist.schedule.program import HERE, Location, Memory, Operation, OpKind, Program
 from hpcdist.transport import Request
 from hpcdist.transport.barrier import Barrier, MessageBarrier
 from hpcdist.transport.cuda_ipc import TOKEN, PeerMemory, TokenBarrier, packed
 from hpcdist.transport.mpi import MpiTransport, give_mpi_a_turn
 
 
-class OnDevice:
+class DeviceRequest:
     """A `Request` that enqueues device work and completes when the event recorded after that work does."""
 
     native = None
@@ -86,7 +86,7 @@ class PeerMemoryProgram(Bound):
         prepare(accelerator, op, self.dtype)
         self._transport = transport
         source = buffer if program.reads_input else None
-        memory = Memory(out, source, boxes_for(program, self.dtype, accelerator))
+        memory = Memory(out, source, allocate_scratch(program, self.dtype, accelerator))
         peers = _PeerArrays(transport, program, accelerator, tag, [out] if source is None else [out, source])
         copied = None if buffer is out or program.reads_input else (out, buffer)
         self._calls = list(_Work(accelerator, op, memory, peers, copied).calls(program))
@@ -143,15 +143,15 @@ class _Work:
 
         A run first waits for the caller's stream, which may still be writing the input or reading the last result.
         """
-        yield from _start_and_wait(OnDevice(self._first))
+        yield from _start_and_wait(DeviceRequest(self._first))
         for group in _fused(program.operations):
             operation = group[0]
-            if operation.kind is Kind.BARRIER:
-                yield from _start_and_wait(OnDevice(self._stream.record), operation)
+            if operation.kind is OpKind.BARRIER:
+                yield from _start_and_wait(DeviceRequest(self._stream.record), operation)
                 yield from _start_and_wait(self._peers.barrier(), operation)
             else:
-                yield Call(Act.START, operation, OnDevice(partial(self._submit, group)))
-        yield from _start_and_wait(OnDevice(self._stream.record))
+                yield Call(ExecutorAction.START, operation, DeviceRequest(partial(self._submit, group)))
+        yield from _start_and_wait(DeviceRequest(self._stream.record))
 
     def _first(self) -> Event:
         """Enqueue the initial copy, if any, after the caller's work, and return an event that follows both."""
@@ -165,17 +165,17 @@ class _Work:
     def _submit(self, group: Sequence[Operation]) -> Event:
         """Enqueue one group of fused operations and return an event that follows it."""
         first = group[0]
-        targets = [self._view(Place(each.owner, each.start), each.count) for each in group]
+        targets = [self._view(Location(each.owner, each.start), each.count) for each in group]
         sources = [self._view(place, first.count) for place in first.operands]
-        if first.kind is Kind.DIVIDE:
+        if first.kind is OpKind.DIVIDE:
             self._stream.average(targets[0], targets[0], first.divisor)
-        elif first.kind is Kind.REDUCE:
+        elif first.kind is OpKind.REDUCE:
             self._stream.combine(self._op, targets, sources)
         else:
             self._stream.copy(targets[0], sources[0])
         return self._stream.record()
 
-    def _view(self, place: Place, count: int) -> DeviceArray:
+    def _view(self, place: Location, count: int) -> DeviceArray:
         memory = self._memory if place.rank == HERE else self._peers.memory(place.rank)
         return memory.view(place.start, count)
 
@@ -187,8 +187,8 @@ def _fused(operations: Sequence[Operation]) -> list[list[Operation]]:
         made = groups[-1][0] if groups else None
         copies_it = (
             made is not None
-            and (made.kind, operation.kind) == (Kind.REDUCE, Kind.COPY)
-            and operation.operands == (Place(HERE, made.start),)
+            and (made.kind, operation.kind) == (OpKind.REDUCE, OpKind.COPY)
+            and operation.operands == (Location(HERE, made.start),)
             and operation.count == made.count
         )
         if copies_it:
@@ -233,5 +233,5 @@ class _PeerArrays:
 
 def _start_and_wait(request: Request, operation: Operation | None = None) -> Iterator[Call]:
     """Yield the calls that start `request` and wait for it."""
-    yield Call(Act.START, operation, request)
-    yield Call(Act.WAIT, operation, request)
+    yield Call(ExecutorAction.START, operation, request)
+    yield Call(ExecutorAction.WAIT, operation, request)

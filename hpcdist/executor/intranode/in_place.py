@@ -21,7 +21,7 @@ from hpcdist.schedule.program import Memory
 from hpcdist.transport import barrier_flags
 from hpcdist.transport.barrier import Barrier, FlagBarrier, MessageBarrier
 from hpcdist.transport.mpi import MpiTransport, give_mpi_a_turn
-from hpcdist.transport.shared_memory import home_of, memory_of, views
+from hpcdist.transport.shared_memory import memory_of, pool_of, views
 
 
 def compiled_on_all(transport: MpiTransport) -> bool:
@@ -78,7 +78,7 @@ def peers_in_place(
             slice of the same allocation.
         source: This rank's input, if the program also reads the other ranks' inputs.
     """
-    compiled, home = compiled_on_all(transport), home_of(transport)
+    compiled, home = compiled_on_all(transport), pool_of(transport)
     results = views(transport, result, ranks)
     inputs: list[NDArray] | list[None] = [None] * len(ranks)
     if source is not None:

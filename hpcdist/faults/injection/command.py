@@ -15,7 +15,7 @@ from typing import Any
 import click
 
 from hpcdist import algorithms
-from hpcdist.faults.injection.injector import KILL, STOP, Injector, strike
+from hpcdist.faults.injection.injector import KILL, STOP, Injector, inject_faults
 from hpcdist.kernels.jit import SWITCH
 from hpcdist.mpi.launcher import environment, find, launch, own_memory
 from hpcdist.util import atomic_files
@@ -25,7 +25,7 @@ from hpcdist.util.sampling import digits
 from hpcdist.util.sizes import BYTES
 
 RECOVERY = "recovery"
-NOTICED = 1.0  # seconds after which the watchdog evicts a stopped rank
+EVICT_TIMEOUT = 1.0  # seconds after which the watchdog evicts a stopped rank
 
 Event = tuple[int, str]  # (rank, WHEN)
 
@@ -131,7 +131,12 @@ def run(
         )
     algorithms.check(algorithm)
     call = {"algorithm": algorithm, "events": {rank: (how, _step(when)) for rank, how, when in events}}
-    result = {"ranks": ranks, "algorithm": algorithm, "nbytes": nbytes, **play(ranks, nbytes, [call], timeout, slow)}
+    result = {
+        "ranks": ranks,
+        "algorithm": algorithm,
+        "nbytes": nbytes,
+        **run_with_faults(ranks, nbytes, [call], timeout, slow),
+    }
     result["recovery_s"] = max(result["recovery_s"], default=0.0)
     _report(result, bool(events), out)
     sys.exit(int(result["wrong"] > 0 or result["survivors"] != sorted(set(range(ranks)) - hit)))
@@ -161,9 +166,9 @@ def _report(result: Mapping[str, Any], lost: bool, out: str | None) -> None:
 
 def _run_command(strikes: Sequence[Injector], ranks: int, command: Sequence[str], timeout: float) -> int:
     """Launch a user's command, inject faults into its ranks and return its exit code."""
-    argv, where = launched(ranks, command)
+    argv, where = launch_command(ranks, command)
     with subprocess.Popen(argv, env=where) as job:
-        strike(job.pid, strikes, ranks)
+        inject_faults(job.pid, strikes, ranks)
         try:
             return job.wait(timeout)
         except subprocess.TimeoutExpired:
@@ -171,14 +176,14 @@ def _run_command(strikes: Sequence[Injector], ranks: int, command: Sequence[str]
             raise click.ClickException(f"the surviving ranks did not finish within {timeout:g} s (--timeout)") from None
 
 
-def launched(ranks: int, command: Sequence[str]) -> tuple[list[str], dict[str, str]]:
+def launch_command(ranks: int, command: Sequence[str]) -> tuple[list[str], dict[str, str]]:
     """Return the command line and environment that launch `command` as a job that survives rank failures."""
     launcher, cores = find(None), len(os.sched_getaffinity(0))
     argv, variables = launch(launcher, ranks, command, cores, root=os.geteuid() == 0, survive=True)
     return argv, environment(os.environ, variables | own_memory(launcher), terminal=False)
 
 
-def play(
+def run_with_faults(
     ranks: int,
     nbytes: int,
     calls: Sequence[Mapping[str, Any]],
@@ -206,10 +211,10 @@ def play(
     with tempfile.TemporaryDirectory(prefix="hpcdist-faults-") as folder:
         task, found = Path(folder) / "task.json", Path(folder) / "found.json"
         task.write_text(json.dumps({"nbytes": nbytes, "calls": calls, "slow": slow, "out": str(found)}))
-        argv, where = launched(ranks, [sys.executable, "-m", "hpcdist.faults.injection.job", str(task)])
+        argv, where = launch_command(ranks, [sys.executable, "-m", "hpcdist.faults.injection.job", str(task)])
         where.setdefault(SWITCH, "0")  # skip compiled kernels, which take seconds to load
         if any(how == STOP for call in calls for how, _ in call["events"].values()):
-            where |= {"HPCDIST_TIMEOUT": str(NOTICED), "HPCDIST_TIMEOUT_ACTION": "evict"}
+            where |= {"HPCDIST_TIMEOUT": str(EVICT_TIMEOUT), "HPCDIST_TIMEOUT_ACTION": "evict"}
         try:
             done = subprocess.run(argv, env=where, capture_output=True, text=True, timeout=timeout, check=False)
         except subprocess.TimeoutExpired:

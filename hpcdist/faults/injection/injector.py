@@ -15,7 +15,7 @@ from hpcdist.mpi.launcher import RANK_VARIABLES
 
 KILL, STOP = "kill", "stop"
 SIGNALS = {KILL: signal.SIGKILL, STOP: signal.SIGSTOP}
-LOOK = 0.01  # polling interval in seconds
+POLL_INTERVAL = 0.01  # polling interval in seconds
 
 
 class Injector(NamedTuple):
@@ -43,14 +43,14 @@ def ranks_of(job: int) -> dict[int, psutil.Process]:
     return supervisors | found
 
 
-def strike(job: int, strikes: Iterable[Injector], ranks: int) -> None:
+def inject_faults(job: int, strikes: Iterable[Injector], ranks: int) -> None:
     """Wait until the launcher with PID `job` has started all ranks, then inject each fault at its scheduled time."""
     with suppress(psutil.NoSuchProcess):
         while len(ranks_of(job)) < ranks:
-            time.sleep(LOOK)
+            time.sleep(POLL_INTERVAL)
         began = time.monotonic()
         for each in sorted(strikes, key=lambda each: each.after):
             while time.monotonic() < began + each.after and psutil.Process(job).children():
-                time.sleep(LOOK)
+                time.sleep(POLL_INTERVAL)
             if each.rank in (found := ranks_of(job)):
                 found[each.rank].send_signal(SIGNALS[each.how])

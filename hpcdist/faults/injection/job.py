@@ -19,7 +19,7 @@ from hpcdist.collectives.plan import Plan
 from hpcdist.executor.bind import BoundProgram
 from hpcdist.faults.injection.injector import SIGNALS
 from hpcdist.faults.resilient import Resilient
-from hpcdist.faults.retry import Group, ResilientPlan
+from hpcdist.faults.retry import FaultTolerantGroup, ResilientPlan
 from hpcdist.util import atomic_files
 
 RECOVERY = -1  # special step number: during the recovery from the first failure
@@ -31,7 +31,7 @@ def numbers(rank: int, call: int, count: int) -> NDArray[np.int64]:
     return (np.arange(count) * 1009 + rank * 65537 + call * 101).astype(np.int64)
 
 
-def _arm_fault(world: Group, plan: ResilientPlan, how: str, step: int) -> None:
+def _arm_fault(world: FaultTolerantGroup, plan: ResilientPlan, how: str, step: int) -> None:
     """Make this rank kill or stop itself at `step` of the plan's next run, or during recovery if `step` is -1."""
     inject = partial(os.kill, os.getpid(), SIGNALS[how])
     if step == RECOVERY:
@@ -52,7 +52,7 @@ def _program(plan: ResilientPlan) -> BoundProgram | None:
     return bound.bound if isinstance(bound, Plan) and isinstance(bound.bound, BoundProgram) else None
 
 
-def _allreduce(world: Group, values: Sequence[float], op: str) -> list[float]:
+def _allreduce(world: FaultTolerantGroup, values: Sequence[float], op: str) -> list[float]:
     """Reduce `values` element-wise over the surviving ranks."""
     combined = np.array(values, float)
     world.plan(combined, op)()
@@ -86,7 +86,9 @@ def main(path: str) -> None:
         atomic_files.write_text(Path(task["out"]), json.dumps(result))
 
 
-def _slowed(world: Group, buffer: NDArray, algorithm: str, rank: int, factor: float) -> tuple[float, float]:
+def _slowed(
+    world: FaultTolerantGroup, buffer: NDArray, algorithm: str, rank: int, factor: float
+) -> tuple[float, float]:
     """Return the all-reduce time in seconds, without and with `rank` taking `factor` times as long per step."""
     plan = world.plan(buffer, algorithm=algorithm)
     usual = _seconds(plan)

@@ -15,7 +15,7 @@ from hpcdist.faults.raft.messages import Campaign, Compact, Event, Message, Prop
 from hpcdist.transport import Messenger
 from hpcdist.transport.keyed import Key
 
-PATIENCE = 0.2  # election timeout in seconds, in case the first surviving member does not win
+ELECTION_TIMEOUT = 0.2  # election timeout in seconds, in case the first surviving member does not win
 
 
 class GroupLog:
@@ -37,7 +37,7 @@ class GroupLog:
     ) -> None:
         self.settled: dict[Key, Any] = {}
         self.present: set[Key] = set()
-        self.raft = State(messenger.rank, Group(members, heartbeat=PATIENCE, patience=PATIENCE))
+        self.raft = State(messenger.rank, Group(members, heartbeat=ELECTION_TIMEOUT, patience=ELECTION_TIMEOUT))
         self._messenger, self._clock, self._members = messenger, clock, members
         self._applied = 0  # index of the last entry applied to `settled`
         self._vacant, self._last_poll = 0.0, clock()  # seconds without a leader; time of the last poll

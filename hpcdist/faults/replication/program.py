@@ -8,14 +8,14 @@ from functools import partial
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.executor.averaged import Averaged, room_for
+from hpcdist.executor.averaged import Averaged, accumulator_format
 from hpcdist.executor.bind import BoundProgram
 from hpcdist.executor.lifecycle import IDLE, Bound
 from hpcdist.faults.replication.replica import Bytes, Replica
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.lower import lower
-from hpcdist.schedule.program import Kind, Program
+from hpcdist.schedule.program import OpKind, Program
 from hpcdist.transport.keyed import Key
 from hpcdist.util.backoff import wait_until
 
@@ -28,7 +28,7 @@ class GroupTransport:
 
     def __init__(self, replica: Replica, program: Program) -> None:
         self.replica, self.rank, self.size = replica, replica.group, len(replica.groups)
-        self._keys = (op.key for op in program.operations if op.kind in (Kind.SEND, Kind.RECV))
+        self._keys = (op.key for op in program.operations if op.kind in (OpKind.SEND, OpKind.RECV))
 
     def send(self, memory: NDArray, peer: int, tag: int) -> _Send:
         """Create a persistent send to the group `peer`."""
@@ -91,7 +91,7 @@ class ReplicatedProgram(Bound):
         """
         self.replica, self._buffer = replica, _bytes_of(buffer)
         self.name = f"{schedule.name} of {buffer.size} {buffer.dtype} ({op})"
-        room = room_for(buffer.dtype, op, at_once=False)
+        room = accumulator_format(buffer.dtype, op, at_once=False)
         chunk_map = ChunkMap.near_equal(schedule, buffer.size)
         if room.each > 1:
             chunk_map = chunk_map.stretched(room.each)
@@ -103,8 +103,8 @@ class ReplicatedProgram(Bound):
         else:
             array = np.empty(room.each * buffer.size, room.dtype)
             self.inner = Averaged(bind(array), array, buffer, buffer, schedule.size, None)
-        self._source_groups = {op.peer for op in program.operations if op.kind is Kind.RECV}
-        self._target_groups = {op.peer for op in program.operations if op.kind is Kind.SEND}
+        self._source_groups = {op.peer for op in program.operations if op.kind is OpKind.RECV}
+        self._target_groups = {op.peer for op in program.operations if op.kind is OpKind.SEND}
         self._rest: Iterator[str] = iter(())
         self._waits_for = ""
         self.requests, self.payload = [], self.inner.payload

@@ -58,7 +58,7 @@ class Done(NamedTuple):
     run: int
 
 
-class Trouble(NamedTuple):
+class FatalError(NamedTuple):
     """A fatal error, sent to all ranks so that each one raises it."""
 
     text: str
@@ -237,7 +237,7 @@ class Replica:
                         self.messenger.send(src, chunk)
             case Done(run):
                 self._done[src] = run
-            case Trouble(text):
+            case FatalError(text):
                 self._error = text
                 raise AgreedError(text)
 
@@ -259,6 +259,6 @@ class Replica:
         """Raise AgreedError with the message `text` on all ranks."""
         for rank in self._done:
             if rank != self.rank:
-                self.messenger.send(rank, Trouble(text))
+                self.messenger.send(rank, FatalError(text))
         self._error = text
         raise AgreedError(text)

@@ -58,7 +58,7 @@ class Replicated:
             raise ArgumentError(f"replicas must be 3 or 5 and divide the number of ranks ({comm.size}), got {replicas}")
         abort_on_error()
         hosts = topology_of(comm)
-        self.groups = spread(hosts, replicas)
+        self.groups = assign_groups(hosts, replicas)
         self.size = len(self.groups)
         self.apart = all(len({hosts[rank] for rank in ranks}) == replicas for ranks in self.groups)
         self._replica = Replica(self.groups, MpiMessenger(comm), by_data)
@@ -108,7 +108,7 @@ class Replicated:
         return None
 
 
-def spread(hosts: Sequence[int], replicas: int) -> list[list[int]]:
+def assign_groups(hosts: Sequence[int], replicas: int) -> list[list[int]]:
     """Assign ranks to replica groups, with the replicas of a group on different hosts where possible.
 
     Ranks are sorted by host and dealt out round-robin. Two replicas of a group therefore share a host only if that host

@@ -24,9 +24,9 @@ from hpcdist.device import accelerator_of, problem_with
 from hpcdist.errors import ArgumentError
 from hpcdist.kernels.reduce import DTYPES
 from hpcdist.kernels.rows import Sums, spread_rows, sum_rows
-from hpcdist.mpi.collective_errors import agree_on, raise_together, who_says
-from hpcdist.parallel.experts.plan import Choices, Copies, NodePlan, choices_of, present
-from hpcdist.parallel.experts.workspace import Rows, Workspace
+from hpcdist.mpi.collective_errors import agree_on, format_rank_messages, raise_together
+from hpcdist.parallel.experts.plan import Choices, NodePlan, TokenCopies, choices_of, destination_mask
+from hpcdist.parallel.experts.workspace import RowBuffer, Workspace
 from hpcdist.transport.exchange import exchange_sparsely, exchanging
 from hpcdist.transport.mpi import transport_of
 from hpcdist.util import watchdog
@@ -83,7 +83,7 @@ class Dispatcher:
         together: Any = self.transport.comm.Split(int(node[rank]), rank)
         self._comm: MPI.Intracomm = together
         self.room, self.inputs = (Workspace(transport_of(self._comm)) for _ in range(2))
-        self.copies, self.totals = (Rows(width, self.dtype) for _ in range(2))
+        self.copies, self.totals = (RowBuffer(width, self.dtype) for _ in range(2))
         self.peers = [int(ranks[self.room.me % len(ranks)]) for ranks in members]
         self.node_of = node[owner]
         self.member = np.where(
@@ -152,7 +152,7 @@ class Dispatcher:
         if most[0] or most[1] != -most[2]:
             raise_together(transport.exchange(wrong, "report argument errors"), ArgumentError)
             said = transport.exchange(f"top_k is {top_k}", "report their top_k")
-            raise ArgumentError(f"top_k must be the same on all ranks. {who_says(said)}")
+            raise ArgumentError(f"top_k must be the same on all ranks. {format_rank_messages(said)}")
         return not most[3]
 
     def close(self) -> None:
@@ -179,7 +179,7 @@ class Batch:
 
     def __init__(self, dispatcher: Dispatcher, choices: Choices) -> None:
         transport, room = dispatcher.transport, dispatcher.room
-        goes = present(dispatcher.node_of[choices[:, 0]], len(dispatcher.peers))
+        goes = destination_mask(dispatcher.node_of[choices[:, 0]], len(dispatcher.peers))
         self.sent = {peer: np.flatnonzero(its) for peer, its in zip(dispatcher.peers, goes.T, strict=True)}
         messages = {peer: choices[its] for peer, its in self.sent.items()}
         held = {transport.rank: messages.pop(transport.rank)}
@@ -189,7 +189,7 @@ class Batch:
             held |= {source: each.view(np.int32).reshape(-1, *choices.shape[1:]) for source, each in came.items()}
         held = dict(sorted(held.items()))
         self._dispatcher, self._shape, self._me = dispatcher, choices[:, 0].shape, transport.rank
-        self._held, self._back, self._copies = _parts(held), _parts(self.sent), Copies.of(goes)
+        self._held, self._back, self._copies = _parts(held), _parts(self.sent), TokenCopies.of(goes)
         told = room.node.exchange(np.concatenate([*held.values()]), "exchange their routing decisions")
         self._plan, self._count = NodePlan(told, dispatcher.member, room.me), len(told[room.me])
         self.experts = self._plan.experts

@@ -9,14 +9,14 @@ from __future__ import annotations
 import numpy as np
 from mpi4py import MPI
 
-from hpcdist.models.layers import Arrays, Kept, Layer, Owed, Said, Shape, product
+from hpcdist.models.layers import Arrays, Intermediates, Layer, NameCallback, SavedActivations, Shape, product
 from hpcdist.models.model import views
 from hpcdist.models.transformer import Transformer
 from hpcdist.parallel.experts.dispatch import Dispatcher
 from hpcdist.parallel.experts.routing import Router, rebias
 
 BALANCE = ".balance"  # name suffix of the load-balancing biases, which are not trained
-COUNTED = 1 / 1024  # added per token to the bias's gradient slot; small so that float16 does not overflow
+TOKEN_COUNT_SCALE = 1 / 1024  # added per token to the bias's gradient slot; small so that float16 does not overflow
 
 
 class Experts(Layer):
@@ -49,7 +49,7 @@ class Experts(Layer):
             each for expert, both in enumerate(self.names) if expert not in dispatcher.mine for each in both
         }
 
-    def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, Kept]:
+    def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, SavedActivations]:
         """Route the tokens through their experts; return the output, shaped like `x`, and the saved activations."""
         logits = product(x, weights[self.gate])
         chosen, shares = self.router.choose(logits, weights[self.bias])
@@ -62,7 +62,9 @@ class Experts(Layer):
             outputs[part] = product(inner[part], weights[second])
         return batch.combine(outputs), (x, logits, chosen, batch, inputs, inner, outputs)
 
-    def by_input(self, weights: Arrays, kept: Kept, delta: np.ndarray, wanted: bool = True) -> tuple[np.ndarray, Owed]:
+    def by_input(
+        self, weights: Arrays, kept: SavedActivations, delta: np.ndarray, wanted: bool = True
+    ) -> tuple[np.ndarray, Intermediates]:
         """Backpropagate through the experts and the routing weights.
 
         Returns the input gradient and the intermediate gradients that `by_weights` needs.
@@ -80,7 +82,7 @@ class Experts(Layer):
         by_x = batch.combine(by_inputs, weighted=False) + product(by_logits, weights[self.gate].T)
         return by_x, (slopes, by_inner, by_logits)
 
-    def by_weights(self, kept: Kept, owed: Owed, gradients: Arrays, ready: Said) -> None:
+    def by_weights(self, kept: SavedActivations, owed: Intermediates, gradients: Arrays, ready: NameCallback) -> None:
         """Compute the weight gradients.
 
         The gradients of local experts are sums over the tokens of all ranks. The gate gradient and the token counts
@@ -94,7 +96,9 @@ class Experts(Layer):
             ready(second)
             product(inputs[part].T, by_inner[part], out=gradients[first])
             ready(first)
-        gradients[self.bias][...] = np.bincount(chosen.reshape(-1), minlength=self.dispatcher.experts) * COUNTED
+        gradients[self.bias][...] = (
+            np.bincount(chosen.reshape(-1), minlength=self.dispatcher.experts) * TOKEN_COUNT_SCALE
+        )
         ready(self.bias)
         product(x.T, by_logits, out=gradients[self.gate])
         ready(self.gate)

@@ -21,14 +21,14 @@ def choices_of(experts: NDArray, weights: NDArray) -> Choices:
     return np.stack([experts.astype(np.int32), weights.astype(np.float32).view(np.int32)], axis=1)
 
 
-def present(parts: Ints, count: int) -> NDArray[np.bool_]:
+def destination_mask(parts: Ints, count: int) -> NDArray[np.bool_]:
     """Return a [tokens, count] mask of each token's destinations, given their indices `parts`, [tokens, top_k]."""
     found = np.zeros((len(parts), count), bool)
     found.reshape(-1)[np.arange(len(parts))[:, None] * count + parts] = True
     return found
 
 
-class Copies(NamedTuple):
+class TokenCopies(NamedTuple):
     """The layout of a buffer with one copy of each token per destination, sorted by destination and then by token.
 
     Attributes:
@@ -40,15 +40,15 @@ class Copies(NamedTuple):
     sums: Sums
 
     @classmethod
-    def of(cls, goes: NDArray[np.bool_]) -> Copies:
-        """Build the layout from a [tokens, destinations] mask, as returned by `present`."""
+    def of(cls, goes: NDArray[np.bool_]) -> TokenCopies:
+        """Build the layout from a [tokens, destinations] mask, as returned by `destination_mask`."""
         part, token = np.nonzero(goes.T)
         first = np.searchsorted(part, np.arange(goes.shape[1] + 1))
         terms = np.bincount(token, minlength=len(goes))
         return cls(first, Sums(np.argsort(token, kind="stable"), terms, np.ones(len(token), np.float32)))
 
 
-class Partial(NamedTuple):
+class PartialSums(NamedTuple):
     """Partial sums that this rank writes for local rank `holder`, starting at row `first` of that rank's workspace."""
 
     holder: int
@@ -129,10 +129,10 @@ class NodePlan:
         return np.concatenate(self._tokens)[:, 1].reshape(-1)[self.choices].view(np.float32)
 
     @cached_property
-    def given(self) -> list[Partial]:
+    def given(self) -> list[PartialSums]:
         """The partial sums that this rank writes for other holders: one row per token that uses a local expert."""
         return [
-            Partial(holder, int(self._first[holder, self._me]), sums._replace(terms=sums.terms[sums.terms > 0]))
+            PartialSums(holder, int(self._first[holder, self._me]), sums._replace(terms=sums.terms[sums.terms > 0]))
             for holder, sums in enumerate(self.by_holder)
             if holder != self._me
         ]
@@ -140,7 +140,9 @@ class NodePlan:
     @cached_property
     def taken(self) -> list[Sums]:
         """For each other member, the rows of this rank's workspace that hold the member's partial sums."""
-        goes = present(self._member[self._tokens[self._me][:, 0]], len(self._tokens) + 1).T.astype(np.int64, order="C")
+        goes = destination_mask(self._member[self._tokens[self._me][:, 0]], len(self._tokens) + 1).T.astype(
+            np.int64, order="C"
+        )
         return [
             Sums(first + np.arange(terms.sum()), terms, np.ones(terms.sum(), np.float32))
             for member, (first, terms) in enumerate(zip(self._first[self._me], goes[:-1], strict=True))

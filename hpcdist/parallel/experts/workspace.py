@@ -8,12 +8,12 @@ from numpy.typing import NDArray
 from hpcdist.errors import AgreedError
 from hpcdist.transport.barrier import MessageBarrier
 from hpcdist.transport.mpi import MpiTransport
-from hpcdist.transport.shared_memory import home_of, memory_of, views
+from hpcdist.transport.shared_memory import memory_of, pool_of, views
 from hpcdist.util import watchdog
 from hpcdist.util.backoff import wait_until
 
 
-class Rows:
+class RowBuffer:
     """A growable private buffer of rows, reused because the first access to fresh memory is slow."""
 
     def __init__(self, width: int, dtype: np.dtype) -> None:
@@ -59,7 +59,7 @@ class Workspace:
             self.parts = [self._own]
             return None
         try:
-            self._own = home_of(self.node).allocate(nbytes, "the token dispatch workspace")
+            self._own = pool_of(self.node).allocate(nbytes, "the token dispatch workspace")
         except AgreedError as error:
             return str(error)
         self.parts = views(self.node, self._own, range(self.node.size))

@@ -11,7 +11,7 @@ from rich.console import Console
 from rich.table import Table
 
 from hpcdist.errors import ScheduleError
-from hpcdist.parallel.pipeline.order import Cell, Order, read, text_of
+from hpcdist.parallel.pipeline.order import Cell, Order, format_cell, read
 from hpcdist.parallel.pipeline.schedules import NAMES, make
 from hpcdist.parallel.pipeline.simulation import Costs, simulate
 from hpcdist.util.lazy_group import CONTEXT
@@ -118,7 +118,7 @@ def _in_slots(order: Order) -> list[list[str]]:
     """Return each rank's cells by time slot, with empty strings for idle slots and no trailing idle slots."""
     rows: list[list[str]] = [[] for _ in order.rows]
     for rank, cell, start, _ in simulate(order, _Slots(order.depth / len(order.rows))).spans:
-        rows[rank] += [""] * (round(start) - len(rows[rank])) + [text_of(cell)]
+        rows[rank] += [""] * (round(start) - len(rows[rank])) + [format_cell(cell)]
     return rows
 
 

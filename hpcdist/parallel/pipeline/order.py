@@ -20,7 +20,7 @@ from typing import NamedTuple
 from hpcdist.errors import ScheduleError
 
 FORWARD, BACKWARD, INPUT, WEIGHT = KINDS = "F", "B", "I", "W"  # B can be split into I and W
-WORDS = {FORWARD: "forward", BACKWARD: "backward", INPUT: "input gradient", WEIGHT: "weight gradient"}
+KIND_LABELS = {FORWARD: "forward", BACKWARD: "backward", INPUT: "input gradient", WEIGHT: "weight gradient"}
 
 _ACTION = re.compile(r"(\d+)([FBIW])(\d+)")
 _MESSAGE = re.compile(r"\d+(SEND_[FB]|RECV_[FB]|UNSHARD|RESHARD|REDUCE_GRAD)\d*")
@@ -101,10 +101,10 @@ class Order:
         return frozenset(action for row in self.rows for cell in row for action in cell)
 
     def __str__(self) -> str:
-        return "\n".join(",".join(map(text_of, row)) for row in self.rows)
+        return "\n".join(",".join(map(format_cell, row)) for row in self.rows)
 
 
-def text_of(cell: Cell) -> str:
+def format_cell(cell: Cell) -> str:
     """Format a cell in the notation of torch.distributed.pipelining. An empty cell gives an empty string."""
     return f"({cell[0]};{cell[1]})OVERLAP_F_B" if len(cell) == 2 else "".join(map(str, cell))
 
@@ -122,12 +122,12 @@ def read(text: str, name: str) -> Order:
         ScheduleError: If a cell cannot be parsed or the schedule is invalid; see `checked`.
     """
     lines = enumerate(filter(None, csv.reader(io.StringIO(text))))
-    rows = [tuple(cells_of(line, f"{name}, rank {rank}")) for rank, line in lines]
+    rows = [tuple(parse_cells(line, f"{name}, rank {rank}")) for rank, line in lines]
     path = {action.stage for row in rows for cell in row for action in cell if action.micro_batch == 0}
     return checked(Order(name, tuple(rows), max(1, len(path))))
 
 
-def cells_of(texts: Iterable[str], where: str) -> Iterator[Cell]:
+def parse_cells(texts: Iterable[str], where: str) -> Iterator[Cell]:
     """Parse cell strings, skipping empty cells and communication cells. `where` prefixes error messages."""
     for number, text in enumerate(map(str.strip, texts)):
         pair = _PAIR.fullmatch(text)

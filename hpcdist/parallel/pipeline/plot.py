@@ -8,8 +8,8 @@ from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch, Rectangle
 
-from hpcdist.parallel.pipeline.order import BACKWARD, FORWARD, INPUT, WEIGHT, WORDS, Order
-from hpcdist.parallel.pipeline.simulation import Played
+from hpcdist.parallel.pipeline.order import BACKWARD, FORWARD, INPUT, KIND_LABELS, WEIGHT, Order
+from hpcdist.parallel.pipeline.simulation import PipelineSimulation
 from hpcdist.util import atomic_files
 
 COLOURS = {  # (a rank's first stage, its other stages)
@@ -20,7 +20,7 @@ COLOURS = {  # (a rank's first stage, its other stages)
 }
 
 
-def draw(order: Order, played: Played, path: Path, unit: str = "") -> None:
+def draw(order: Order, played: PipelineSimulation, path: Path, unit: str = "") -> None:
     """Save a Gantt chart of a simulated schedule to `path` (.png, .svg or .pdf).
 
     Overlapped passes are drawn as two boxes of half the height. `unit` labels the time axis.
@@ -49,7 +49,7 @@ def draw(order: Order, played: Played, path: Path, unit: str = "") -> None:
     axes.set_yticks(range(ranks), [str(rank) for rank in range(ranks)])
     axes.set_title(f"{order.name}, {order.micro_batches} micro-batches: {played.bubble:.1%} idle time", fontsize=10)
     axes.spines[["top", "right"]].set_visible(False)
-    handles = [Patch(facecolor=kinds[kind], label=WORDS[kind]) for kind in WORDS if kind in kinds]
+    handles = [Patch(facecolor=kinds[kind], label=KIND_LABELS[kind]) for kind in KIND_LABELS if kind in kinds]
     figure.legend(handles=handles, loc="outside lower center", ncols=len(handles), fontsize="small", frameon=False)
     with atomic_files.replacing(path) as draft:
         figure.savefig(draft, dpi=150)

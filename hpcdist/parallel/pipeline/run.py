@@ -13,11 +13,11 @@ import xxhash
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.executor.progress_thread import let_messages_travel
+from hpcdist.executor.progress_thread import background_progress
 from hpcdist.mpi.collective_errors import agree_on, on_all
 from hpcdist.mpi.world import abort_on_error
-from hpcdist.parallel.pipeline.order import BACKWARD, FORWARD, INPUT, WEIGHT, Action, Cell, Order, row_of, text_of
-from hpcdist.parallel.pipeline.simulation import Agenda, simulate
+from hpcdist.parallel.pipeline.order import BACKWARD, FORWARD, INPUT, WEIGHT, Action, Cell, Order, format_cell, row_of
+from hpcdist.parallel.pipeline.simulation import ActionQueue, simulate
 from hpcdist.parallel.pipeline.stage import Stage
 from hpcdist.transport.mailbox import Mailbox
 from hpcdist.util import watchdog
@@ -107,11 +107,11 @@ class Pipeline:
             raise RuntimeError(f"this pipeline cannot run: {self._unusable}.")
         self._unusable = "an earlier call did not complete; create a new Pipeline with new stages"
         losses: dict[int, float] = {}
-        agenda, done = Agenda(order, self.comm.rank, self._room), set[Action]()
+        agenda, done = ActionQueue(order, self.comm.rank, self._room), set[Action]()
         while agenda.left:
             cell = self._next(agenda, done)
             began = perf_counter()
-            with let_messages_travel():
+            with background_progress():
                 # Copy the context, because NumPy's floating-point error settings are context variables.
                 overlapped = [
                     self._overlap_thread.submit(copy_context().run, self._execute, action, feed, loss, losses)
@@ -133,7 +133,7 @@ class Pipeline:
     def _where(self) -> str:
         return f"rank {self.comm.rank} of {self.comm.size} in {self.order.name}"
 
-    def _next(self, agenda: Agenda, done: set[Action]) -> tuple[Action, ...]:
+    def _next(self, agenda: ActionQueue, done: set[Action]) -> tuple[Action, ...]:
         """Block until a cell is ready to run, and return it."""
 
         def available(need: Action) -> bool:
@@ -154,7 +154,7 @@ class Pipeline:
     def _describe_wait(self, cell: tuple[Action, ...], available: Callable[[Action], bool]) -> str:
         """Return the watchdog message that lists the actions that `cell` is still waiting for."""
         missing = [str(need) for action in cell for need in self._needs[action] if not available(need)]
-        return f"{self._where} cannot start {text_of(cell)} and is waiting for {', '.join(missing)}"
+        return f"{self._where} cannot start {format_cell(cell)} and is waiting for {', '.join(missing)}"
 
     def _execute(self, action: Action, feed: Feed, loss: Loss, losses: dict[int, float]) -> None:
         """Run one action and send its result to the stage that needs it."""

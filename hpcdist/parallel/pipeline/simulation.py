@@ -16,7 +16,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 from hpcdist.errors import ScheduleError
-from hpcdist.parallel.pipeline.order import BACKWARD, FORWARD, INPUT, WEIGHT, Action, Cell, Order, row_of, text_of
+from hpcdist.parallel.pipeline.order import BACKWARD, FORWARD, INPUT, WEIGHT, Action, Cell, Order, format_cell, row_of
 
 
 class Costs(NamedTuple):
@@ -63,7 +63,7 @@ class Span(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Played:
+class PipelineSimulation:
     """The result of simulating a pipeline schedule.
 
     Attributes:
@@ -79,7 +79,7 @@ class Played:
     peaks: tuple[float, ...]
 
 
-class Kept(NamedTuple):
+class ActivationDelta(NamedTuple):
     """A cell and its effect on the number of stored activations: `more` while it runs, `change` after it ends."""
 
     cell: Cell
@@ -87,22 +87,22 @@ class Kept(NamedTuple):
     change: int
 
     @classmethod
-    def of(cls, cell: Cell) -> Kept:
+    def of(cls, cell: Cell) -> ActivationDelta:
         """Compute the effect of `cell`. A forward pass stores an activation, and the weight gradient frees it."""
         kinds = [action.kind for action in cell]
         more = kinds.count(FORWARD)
         return cls(cell, more, more - kinds.count(BACKWARD) - kinds.count(WEIGHT))
 
 
-def most_kept(cells: Iterable[Cell]) -> int:
+def peak_activations(cells: Iterable[Cell]) -> int:
     """Return the peak number of activations (one per micro-batch and stage) stored while running `cells` in order."""
     now = most = 0
-    for _, more, change in map(Kept.of, cells):
+    for _, more, change in map(ActivationDelta.of, cells):
         most, now = max(most, now + more), now + change
     return most
 
 
-class Agenda:
+class ActionQueue:
     """The queue of a rank's remaining cells, which selects the next one to run within the rank's memory limit.
 
     Args:
@@ -119,8 +119,8 @@ class Agenda:
     def __init__(self, order: Order, rank: int, room: int | None) -> None:
         cells, self.strict = order.rows[rank], room is None
         apart = cells if room is None else row_of([action for cell in cells for action in cell])
-        self.left = [*map(Kept.of, apart)]
-        self.room = most_kept(cells) + (room or 0) * (order.depth // len(order.rows))
+        self.left = [*map(ActivationDelta.of, apart)]
+        self.room = peak_activations(cells) + (room or 0) * (order.depth // len(order.rows))
         self.now = self.peak = 0
 
     def take(self, ready: Callable[[Action], bool]) -> Cell | None:
@@ -154,7 +154,7 @@ def simulate(
     *,
     room: int | None = None,
     jitter: Callable[[Action], float] = lambda action: 1.0,
-) -> Played:
+) -> PipelineSimulation:
     """Simulate one step of a pipeline schedule.
 
     Args:
@@ -178,7 +178,7 @@ def simulate(
         for cell in row
         for action in cell
     }
-    ranks = [Agenda(order, rank, room) for rank in range(len(order.rows))]
+    ranks = [ActionQueue(order, rank, room) for rank in range(len(order.rows))]
     free = [0.0] * len(ranks)  # the time at which each rank becomes idle
     ends: dict[Action, float] = {}
     spans: list[Span] = []
@@ -207,15 +207,15 @@ def simulate(
     seconds = max(free)
     busy = sum(span.end - span.start for span in spans) / len(ranks)
     bubble = 1 - busy / seconds if seconds else 0.0
-    return Played(tuple(spans), seconds, bubble, tuple(rank.peak * share for rank in ranks))
+    return PipelineSimulation(tuple(spans), seconds, bubble, tuple(rank.peak * share for rank in ranks))
 
 
-def _describe_deadlock(order: Order, ranks: Sequence[Agenda], ends: dict[Action, float]) -> str:
+def _describe_deadlock(order: Order, ranks: Sequence[ActionQueue], ends: dict[Action, float]) -> str:
     """Describe each blocked rank's next cell and its missing dependencies, for the deadlock error."""
     waits = []
     for number, rank in enumerate(ranks):
         if rank.left:
             cell = rank.left[0].cell
             missing = [str(need) for action in cell for need in order.needs(action) if need not in ends]
-            waits.append(f"rank {number} at {text_of(cell)} is waiting for {', '.join(missing) or 'memory'}")
+            waits.append(f"rank {number} at {format_cell(cell)} is waiting for {', '.join(missing) or 'memory'}")
     return "; ".join(waits)

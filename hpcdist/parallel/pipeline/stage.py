@@ -10,8 +10,8 @@ from typing import Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.models.layers import Arrays, Chain, Kept, Layer, Owed, Said
-from hpcdist.models.model import Model, unheard, views
+from hpcdist.models.layers import Arrays, Chain, Intermediates, Layer, NameCallback, SavedActivations
+from hpcdist.models.model import Model, ignore_name, views
 from hpcdist.parallel.pipeline.order import Order
 
 
@@ -53,14 +53,16 @@ class Layers:
         gradients: Views into `gradient`, keyed by parameter name.
     """
 
-    def __init__(self, layers: Sequence[Layer], weights: Arrays, first: bool = False, added: Said = unheard) -> None:
+    def __init__(
+        self, layers: Sequence[Layer], weights: Arrays, first: bool = False, added: NameCallback = ignore_name
+    ) -> None:
         self.layers, self.weights, self._first, self._added = Chain(*layers), weights, first, added
         shapes, self._dtype = self.layers.shapes, np.result_type(*weights.values())
         size = sum(map(math.prod, shapes.values()))
         self.gradient = np.zeros(size, np.result_type(self._dtype, np.float32))
         self.gradients, self._one = views(self.gradient, shapes), views(np.empty(size, self._dtype), shapes)
-        self._kept: dict[int, Kept] = {}
-        self._owed: dict[int, Owed] = {}
+        self._kept: dict[int, SavedActivations] = {}
+        self._owed: dict[int, Intermediates] = {}
 
     def forward(self, number: int, x: NDArray) -> NDArray:
         """Run the forward pass of micro-batch `number`, store its activations and return the output."""
@@ -116,7 +118,9 @@ def parts_of(model: Model, order: Order, rank: int) -> dict[int, slice]:
     return {stage: parts[stage % order.depth] for stage, home in sorted(order.rank_of.items()) if home == rank}
 
 
-def stages_of(model: Model, parameters: NDArray, order: Order, rank: int, added: Said = unheard) -> dict[int, Layers]:
+def stages_of(
+    model: Model, parameters: NDArray, order: Order, rank: int, added: NameCallback = ignore_name
+) -> dict[int, Layers]:
     """Build the stages that a schedule assigns to a rank.
 
     Args:

@@ -72,7 +72,9 @@ def named(records: Sequence[Record], form: Format, nodes: int | None) -> list[Re
     Raises:
         ValueError: If there are no such records. The message gives the reason.
     """
-    fixed = [record for record in tune.right(records) if record.algorithm.startswith(FIXED) and record.ranks > 1]
+    fixed = [
+        record for record in tune.correct_records(records) if record.algorithm.startswith(FIXED) and record.ranks > 1
+    ]
     if not fixed:
         raise ValueError(
             "no usable results for the MPI library's own algorithms on 2 or more ranks, which a tuning file needs; "

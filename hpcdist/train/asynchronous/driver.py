@@ -11,9 +11,9 @@ from mpi4py import MPI
 from rich.console import Console
 from threadpoolctl import threadpool_limits
 
-from hpcdist.asynchrony.event_loop import live
+from hpcdist.asynchrony.event_loop import run_event_loop
 from hpcdist.asynchrony.local_steps import Delays
-from hpcdist.asynchrony.log import Record
+from hpcdist.asynchrony.log import DecisionLog
 from hpcdist.asynchrony.messages import Line, Snapshot, Stop
 from hpcdist.asynchrony.server import Server
 from hpcdist.asynchrony.worker_pool import WorkerPool
@@ -23,19 +23,19 @@ from hpcdist.checkpoint.writer import claim
 from hpcdist.data.dataset import Dataset
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.faults.resilient import Resilient
-from hpcdist.mpi.collective_errors import naming, on_all, on_root
+from hpcdist.mpi.collective_errors import format_ranks, on_all, on_root
 from hpcdist.mpi.failures import survives
 from hpcdist.train.asynchronous.recorder import LINES, MERGES, RunRecorder
 from hpcdist.train.asynchronous.roles import RoleAssignment, RoleFactory
 from hpcdist.train.asynchronous.startup import Start, begin
 from hpcdist.train.config import Config
-from hpcdist.train.config_warnings import doubts
+from hpcdist.train.config_warnings import setting_warnings
 from hpcdist.train.loop import Outcome
 from hpcdist.train.models import model_for
 from hpcdist.train.results import Results
 from hpcdist.train.setup import open_data, open_store
 from hpcdist.train.signals import StopRequest
-from hpcdist.train.threads import share
+from hpcdist.train.threads import threads_per_rank
 from hpcdist.train.trainer import Execution
 from hpcdist.transport.messenger import MpiMessenger
 from hpcdist.transport.mpi import transport_of
@@ -102,7 +102,7 @@ class RankContext:
                     self.messenger.send(rank, Stop())
 
         with threadpool_limits(self.threads, "blas"):
-            live(self.role, self.messenger, poll_stop)
+            run_event_loop(self.role, self.messenger, poll_stop)
 
     def end(self, troubles: list[str], nbytes: int, traffic: dict[str, Any]) -> Outcome | str | None:
         """Close this rank's files and, on rank 0, write the final results.
@@ -176,8 +176,8 @@ def prepare(comm: MPI.Intracomm, settings: dict[str, Any], console: Console, del
     arrays = on_all(comm, lambda: read_checkpoint(start.checkpoint) if start.checkpoint and serves else {})
     log = arrays.pop(LINES).tobytes().decode() if arrays else ""
     data = open_data(comm, config, examined)
-    threads = start.record.heads[0]["threads"] if start.record else config.threads or share(comm)
-    first = max(Record(log.splitlines()).ranks, default=-1) + 1 if log else 0
+    threads = start.record.heads[0]["threads"] if start.record else config.threads or threads_per_rank(comm)
+    first = max(DecisionLog(log.splitlines()).ranks, default=-1) + 1 if log else 0
     cast = RoleAssignment.of(config, comm.size, comm.bcast(first))
     if start.record:  # a replay keeps the recorded worker count, which determines the data shards
         cast = replace(cast, workers=len(start.record.heads[0]["ranks"]))
@@ -202,7 +202,7 @@ def report_dry_run(comm: MPI.Intracomm, settings: dict[str, Any], console: Conso
     """Print the roles and settings of an asynchronous run without training. Collective over `comm`."""
     start = on_root(comm, lambda: begin(settings))
     with open_data(comm, start.config) as data:
-        threads = start.config.threads or share(comm)
+        threads = start.config.threads or threads_per_rank(comm)
 
         def describe() -> None:
             cast, model = (
@@ -247,8 +247,8 @@ def _describe(factory: RoleFactory, start: Start, console: Console, threads: int
     """Print the run's size, its synchronization rules and which rank failures it tolerates."""
     config, cast, count = factory.config, factory.cast, factory.data.sizes["train"]
     steps = -(-config.epochs * count // config.batch)
-    servers = naming(range(cast.servers))
-    notes = [*start.notes, *factory.data.notes, *doubts(config, steps, count)]
+    servers = format_ranks(range(cast.servers))
+    notes = [*start.notes, *factory.data.notes, *setting_warnings(config, steps, count)]
     notes.append(
         f"{servers} {'serves' if cast.servers == 1 else 'serve'} the parameters, and a server failure ends the run; "
         + ("worker failures are tolerated" if survives() else "use hpcdist run --survive to tolerate worker failures")

@@ -20,7 +20,7 @@ from hpcdist.data.dataset import Dataset
 from hpcdist.errors import AgreedError
 from hpcdist.models import Model
 from hpcdist.models.model import views
-from hpcdist.train.accuracy import judge
+from hpcdist.train.accuracy import evaluate_test_set
 from hpcdist.train.asynchronous.roles import stored_name
 from hpcdist.train.config import Config
 from hpcdist.train.log import Row
@@ -142,7 +142,7 @@ class RunRecorder:
         seen, epoch = min(part.seen for part in self.parts.values()), self._data.sizes["train"]
         if self.complete or seen // epoch > self._tested // epoch:
             self._tested = seen
-            self.tested = judge(MPI.COMM_SELF, self._model, self.whole(PARAMETERS), self._data)
+            self.tested = evaluate_test_set(MPI.COMM_SELF, self._model, self.whole(PARAMETERS), self._data)
             if self._sums[0]:
                 self._log()
                 self._row = self._new_row()

@@ -12,9 +12,9 @@ from numpy.typing import NDArray
 
 from hpcdist.asynchrony.decisions import MergePolicy
 from hpcdist.asynchrony.local_steps import Delays, LocalSteps
-from hpcdist.asynchrony.log import Record, Replay
+from hpcdist.asynchrony.log import DecisionLog, Replay
 from hpcdist.asynchrony.presets import GRADIENTS
-from hpcdist.asynchrony.samples import Clients, Everything, Samples, deal
+from hpcdist.asynchrony.samples import FederatedSamples, GlobalBatchSamples, Samples, dirichlet_partition
 from hpcdist.asynchrony.server import Recorder, Send, Server
 from hpcdist.asynchrony.shard import KNOWN, PARAMETERS, Shard
 from hpcdist.asynchrony.worker import Worker
@@ -104,7 +104,7 @@ class RoleFactory:
     model: Model
     data: Dataset
     send: Send
-    record: Record | None = None
+    record: DecisionLog | None = None
     delays: Delays = field(default_factory=Delays)
 
     @property
@@ -215,9 +215,9 @@ class RoleFactory:
         config, rules, sizes = self.config, self.config.waits, self.data.sizes
         if not rules.clients:
             sampler = Sampler(sizes["train"], config.seed, self.data.block, self.data.window)
-            return Everything(sampler, config.batch, self.cast.workers)
-        owned = deal(self.data.labels("train"), rules.clients, rules.skew, config.seed)
-        return Clients(owned, config.batch, self.cast.workers, rules.steps, config.seed)
+            return GlobalBatchSamples(sampler, config.batch, self.cast.workers)
+        owned = dirichlet_partition(self.data.labels("train"), rules.clients, rules.skew, config.seed)
+        return FederatedSamples(owned, config.batch, self.cast.workers, rules.steps, config.seed)
 
 
 def whole(arrays: Mapping[str, NDArray[Any]], name: str, layers: list[str]) -> NDArray[Any]:

@@ -6,13 +6,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from hpcdist.asynchrony.log import Record, read
+from hpcdist.asynchrony.log import DecisionLog, read
 from hpcdist.checkpoint import Checkpoint, DamagedCheckpoint, Fence
 from hpcdist.checkpoint.reader import check
 from hpcdist.checkpoint.writer import set_aside
 from hpcdist.train import resume
 from hpcdist.train.asynchronous.recorder import DECISIONS, MERGES
-from hpcdist.train.config import AUTO, Config, flag, places_of
+from hpcdist.train.config import AUTO, Config, flag, launch_config
 
 
 @dataclass(frozen=True)
@@ -28,7 +28,7 @@ class Start:
 
     config: Config
     checkpoint: Checkpoint | None = None
-    record: Record | None = None
+    record: DecisionLog | None = None
     notes: list[str] = field(default_factory=list)
 
 
@@ -45,7 +45,7 @@ def begin(settings: dict[str, Any], fence: Fence | None = None) -> Start:
         OSError: The decision log cannot be read.
         DamagedCheckpoint: The checkpoint that `resume` names by path is damaged.
     """
-    places = places_of(settings)
+    places = launch_config(settings)
     if places.replay:
         return _start_replay(places, settings)
     start = resume.begin(settings, fence)
@@ -68,7 +68,7 @@ def begin(settings: dict[str, Any], fence: Fence | None = None) -> Start:
 
 def preset_of(settings: dict[str, Any]) -> str:
     """Return the run's preset (possibly from its checkpoint), a placeholder for a replay, or "" if synchronous."""
-    return "a log" if places_of(settings).replay else resume.begin(settings).config.preset
+    return "a log" if launch_config(settings).replay else resume.begin(settings).config.preset
 
 
 def _start_replay(places: Config, settings: dict[str, Any]) -> Start:

@@ -8,7 +8,7 @@ from hpcdist import algorithms, verify
 from hpcdist.kernels.reduce import DTYPES, OPS, PIECE, combine_in_order
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.lower import lower
-from hpcdist.schedule.program import HERE, Kind
+from hpcdist.schedule.program import HERE, OpKind
 from hpcdist.schedule.reach import reach
 from hpcdist.simulate import cost
 
@@ -54,7 +54,7 @@ def test_the_ranks_of_a_node_reduce_the_whole_buffer_once(topology):
     for rank, program in programs(schedule, topology, 10_007):
         ranks = [other for other, where in enumerate(topology) if where == topology[rank]]
         for op in program.operations:
-            if op.kind is Kind.REDUCE and any(place.rank != HERE for place in op.operands):
+            if op.kind is OpKind.REDUCE and any(place.rank != HERE for place in op.operands):
                 assert [rank if place.rank == HERE else place.rank for place in op.operands] == ranks
                 assert {place.start for place in op.operands} == {op.start}
                 reduced[topology[rank]][op.start : op.stop] += 1
@@ -68,10 +68,10 @@ def test_messages_go_between_nodes_only_and_others_are_read_and_written_inside(t
     schedule = algorithms.allreduce("shared", len(topology), topology)
     for rank, program in programs(schedule, topology, 10_007):
         for op in program.operations:
-            outside = op.kind in (Kind.SEND, Kind.RECV)
+            outside = op.kind in (OpKind.SEND, OpKind.RECV)
             if outside or op.owner != HERE:
                 assert outside == (topology[rank] != topology[op.peer])
-        barriers = sum(op.kind is Kind.BARRIER for op in program.operations)
+        barriers = sum(op.kind is OpKind.BARRIER for op in program.operations)
         assert barriers == (2 if topology.count(topology[rank]) > 1 else 0)
 
 

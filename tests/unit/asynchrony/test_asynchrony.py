@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 from asynchronous_job import SIZE, Bowl, job
 
-from hpcdist.asynchrony.fragment import Learnt
-from hpcdist.asynchrony.log import Record
+from hpcdist.asynchrony.fragment import StepStats
+from hpcdist.asynchrony.log import DecisionLog
 from hpcdist.asynchrony.messages import Answer
 from hpcdist.asynchrony.presets import PRESETS, rules_of
 from hpcdist.asynchrony.worker import Worker
@@ -144,7 +144,7 @@ def test_a_log_that_was_torn_is_repeated_as_far_as_it_goes():
 
 def test_a_file_that_is_no_log_is_refused():
     with pytest.raises(ValueError, match="not a decision log"):
-        Record(['{"part": 0}'])
+        DecisionLog(['{"part": 0}'])
 
 
 def test_local_steps_send_a_hundredth_and_two_bits_a_fifteenth_of_that():
@@ -168,7 +168,7 @@ def test_local_steps_send_a_hundredth_and_two_bits_a_fifteenth_of_that():
 
 def test_a_worker_that_never_waits_counts_steps_and_samples_from_the_last_merge():
     bowl, sent, seen = Bowl(), [], []
-    bowl.learn = lambda worker, step, samples, moves: seen.append(samples) or Learnt(1)
+    bowl.learn = lambda worker, step, samples, moves: seen.append(samples) or StepStats(1)
     rules = rules_of("decoupled-diloco", "steps=4")
     worker = Worker(0, bowl, rules, [(slice(0, SIZE), 0)], lambda rank, update: sent.append(update.step), batch=10)
     for version, samples, steps in ((0, 0, 6), (1, 25, 4)):  # the merge comes two steps late, and of slower workers

@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 
 from hpcdist.asynchrony.messages import Update
-from hpcdist.asynchrony.samples import Clients, Everything, deal
+from hpcdist.asynchrony.samples import FederatedSamples, GlobalBatchSamples, dirichlet_partition
 from hpcdist.asynchrony.shard import Shard
-from hpcdist.asynchrony.wire import makes_up
+from hpcdist.asynchrony.wire import has_error_feedback
 from hpcdist.codecs import CODECS
 from hpcdist.data.sampler import Sampler
 from hpcdist.optim.layers import layers_of
@@ -15,7 +15,7 @@ from hpcdist.optim.sgd import Momentum
 
 @pytest.mark.parametrize("workers", [1, 3, 7])
 def test_workers_share_a_batch_and_together_go_through_all_samples(workers):
-    samples = Everything(Sampler(100, seed=4), 20, workers)
+    samples = GlobalBatchSamples(Sampler(100, seed=4), 20, workers)
     for first, epoch in ((0, 0), (0, 1), (workers, 0)):
         steps = [[samples.of(first + each, 5 * epoch + step) for each in range(workers)] for step in range(5)]
         assert [sum(map(len, step)) for step in steps] == [20] * 5
@@ -26,7 +26,7 @@ def test_workers_share_a_batch_and_together_go_through_all_samples(workers):
 @pytest.mark.parametrize(("clients", "skew"), [(1, 0.3), (8, 0.01), (8, 0.3), (8, 1e4), (100, 0.05)])
 def test_clients_share_out_all_samples_and_none_has_nothing(clients, skew):
     labels = np.arange(600) % 10
-    owned = deal(labels, clients, skew, seed=3)
+    owned = dirichlet_partition(labels, clients, skew, seed=3)
     assert sorted(np.concatenate(owned).tolist()) == [*range(600)]
     assert min(map(len, owned)) >= 1
 
@@ -36,7 +36,7 @@ def test_a_small_parameter_makes_clients_unlike():
 
     def largest(skew):
         """Mean part of a client's samples that are of its most frequent class."""
-        counts = [np.bincount(labels[each], minlength=10) for each in deal(labels, 8, skew, seed=1)]
+        counts = [np.bincount(labels[each], minlength=10) for each in dirichlet_partition(labels, 8, skew, seed=1)]
         return np.mean([each.max() / each.sum() for each in counts])
 
     assert largest(0.1) > 0.35 > 0.12 > largest(1e4)
@@ -44,7 +44,7 @@ def test_a_small_parameter_makes_clients_unlike():
 
 def test_a_client_is_done_with_a_round_when_it_has_gone_through_its_samples():
     owned = tuple(np.arange(100 * client, 100 * client + size) for client, size in enumerate([5, 60, 17]))
-    clients = Clients(owned, batch=8, workers=2, steps=10, seed=0)
+    clients = FederatedSamples(owned, batch=8, workers=2, steps=10, seed=0)
     for number in range(20):
         played = []
         for worker in range(2):
@@ -54,7 +54,7 @@ def test_a_client_is_done_with_a_round_when_it_has_gone_through_its_samples():
         assert played[0] != played[1]
 
 
-@pytest.mark.parametrize("codec", ["", *(name for name in CODECS if makes_up(name))])
+@pytest.mark.parametrize("codec", ["", *(name for name in CODECS if has_error_feedback(name))])
 def test_all_that_follow_a_part_have_the_same_bits(codec):
     """One that hears of every version, one that misses some, and one that comes late."""
     draw, start = np.random.default_rng(0), np.linspace(-1, 1, 600).astype(np.float32)

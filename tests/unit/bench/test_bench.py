@@ -25,12 +25,12 @@ from hpcdist.bench.allreduce import (
     table,
     tuning,
 )
-from hpcdist.bench.allreduce.cases import Size
+from hpcdist.bench.allreduce.cases import SizeCases
 from hpcdist.bench.allreduce.compare import groups, slower
 from hpcdist.bench.allreduce.peer_report import KIND
 from hpcdist.bench.allreduce.ratios import Side, best, link_bytes, name_of, paired, ratio, share
-from hpcdist.bench.allreduce.record import AGAIN, WRONG, Judgement, Part, Report, Row, part_of
-from hpcdist.bench.allreduce.rounds import Asked, Rounds, case_seconds
+from hpcdist.bench.allreduce.record import AGAIN, WRONG, AllreducePart, Report, Row, TuningAccuracy, part_of
+from hpcdist.bench.allreduce.rounds import Rounds, RoundSettings, case_seconds
 from hpcdist.bench.allreduce.task import ADDRESSED, AUTO, COPY, KINDS, LIBRARY, RAW, REGISTERED, Link, Task, addressed
 from hpcdist.bench.allreduce.task import NAMES as ALGORITHMS
 from hpcdist.bench.harness import launch, peers, processes
@@ -62,7 +62,7 @@ def of(rows):
     """A report of these rows."""
     found = Report({})
     for each in rows:
-        found.parts.setdefault(part_of(each.part, each.place, each.ranks), Part()).rows.append(each)
+        found.parts.setdefault(part_of(each.part, each.place, each.ranks), AllreducePart()).rows.append(each)
     return found
 
 
@@ -226,7 +226,7 @@ def test_sizes_at_which_a_commit_is_slower_are_measured_once_more(tmp_path, monk
         tmp_path, "commits", "--old", "HEAD", "--sizes", "8,64", "--ranks", "2", "--hosts", "0", "--rounds", "5"
     )
     assert done.exit_code == 1, done.output
-    rows = read(tmp_path / "bench.json", Part).rows
+    rows = read(tmp_path / "bench.json", AllreducePart).rows
     assert {row.nbytes for row in rows if row.part == commits.PART} == {8, 64}
     assert {row.nbytes for row in rows if row.part == AGAIN} == {8}
 
@@ -268,7 +268,7 @@ class Nowhere:
 
 
 def rounds(place, asked, names=NAMES, sizes=(1, 100), tables=None):
-    part = Part()
+    part = AllreducePart()
     task = Task(sizes, (), "", 0.1, 1, 1, 1, 1, 0)
     there = [Peer(name, Path("python"), "") for name in names]
     Rounds(SimpleNamespace(write=lambda: None), part, place, there, asked, task, node.cases, tables).run()
@@ -277,14 +277,14 @@ def rounds(place, asked, names=NAMES, sizes=(1, 100), tables=None):
 
 def test_libraries_take_turns_in_an_order_that_is_rotated_and_reversed():
     place = Nowhere()
-    report = rounds(place, Asked("node", 2, 3, 3, 0.0, ()))
+    report = rounds(place, RoundSettings("node", 2, 3, 3, 0.0, ()))
     assert place.started == [*NAMES, *NAMES[::-1], *NAMES[1:], NAMES[0]]
     assert len(report.rows) == 3 * len(NAMES) * 2
     assert report.machine == {"cpu": "a processor"}
 
 
 def test_sizes_that_have_had_their_part_of_the_time_get_the_least_rounds():
-    report = rounds(Nowhere(), Asked("node", 2, 5, 2, 20.0, ()), [OPEN_MPI])
+    report = rounds(Nowhere(), RoundSettings("node", 2, 5, 2, 20.0, ()), [OPEN_MPI])
     assert sorted((row.nbytes, row.round) for row in report.rows) == [
         *((1, number) for number in range(5)),
         *((100, number) for number in range(2)),
@@ -293,12 +293,12 @@ def test_sizes_that_have_had_their_part_of_the_time_get_the_least_rounds():
 
 def test_without_sizes_nothing_is_started():
     place = Nowhere()
-    assert rounds(place, Asked("node", 2, 5, 2, 20.0, ()), sizes=()).rows == place.started == []
+    assert rounds(place, RoundSettings("node", 2, 5, 2, 20.0, ()), sizes=()).rows == place.started == []
 
 
 def test_a_library_that_fails_twice_is_left_out_and_named():
     place = Nowhere(failing=[MPICH])
-    report = rounds(place, Asked("node", 2, 4, 4, 0.0, ()), [OPEN_MPI, MPICH])
+    report = rounds(place, RoundSettings("node", 2, 4, 4, 0.0, ()), [OPEN_MPI, MPICH])
     assert place.started.count(MPICH) == 2
     assert place.started.count(OPEN_MPI) == 4
     first, _, last = report.missing
@@ -307,7 +307,7 @@ def test_a_library_that_fails_twice_is_left_out_and_named():
 
 
 def test_a_size_without_room_is_named_and_costs_no_other():
-    report = rounds(Nowhere(missing=["1 TiB left out: no room"]), Asked("node", 2, 3, 3, 0.0, ()), [OPEN_MPI])
+    report = rounds(Nowhere(missing=["1 TiB left out: no room"]), RoundSettings("node", 2, 3, 3, 0.0, ()), [OPEN_MPI])
     first, *_ = missing = report.missing
     assert first == "2 ranks: Open MPI, round 1: 1 TiB left out: no room"
     assert len(missing) == 3
@@ -315,13 +315,15 @@ def test_a_size_without_room_is_named_and_costs_no_other():
 
 
 def test_rows_say_whether_there_was_a_table_and_what_buckets_held():
-    report = rounds(Nowhere(), Asked("node", 2, 1, 1, 0.0, ()), [OPEN_MPI, MPICH], tables={MPICH: Path("table")})
+    report = rounds(
+        Nowhere(), RoundSettings("node", 2, 1, 1, 0.0, ()), [OPEN_MPI, MPICH], tables={MPICH: Path("table")}
+    )
     assert {each.peer: each.tuned for each in report.rows} == {OPEN_MPI: False, MPICH: True}
     assert report.rows[0].refill[AUTO] == 123460.0
 
 
 def test_a_case_has_its_part_of_the_time_and_never_none():
-    asked = Asked("node", 2, 10, 10, 1000.0, ())
+    asked = RoundSettings("node", 2, 10, 10, 1000.0, ())
     assert case_seconds(asked, peers=4, sizes=3, cases=7) == pytest.approx((25 - 4) / 21)
     assert case_seconds(asked, peers=400, sizes=3, cases=7) == 0.002
 
@@ -338,14 +340,14 @@ def test_one_process_that_fails_ends_the_others():
 
 
 def test_sizes_that_do_not_fit_into_memory_are_left_out_and_named():
-    part = Part()
+    part = AllreducePart()
     assert node.fitting(part, (8, 1 << 40), 2) == (8,)
     assert part.missing[0].startswith("2 ranks: 1 TiB left out: needs about 12 TiB")
 
 
 def test_registered_arrays_must_fit_into_shared_memory(monkeypatch):
     monkeypatch.setattr(node, "SHARED_MEMORY", Path("/proc"))  # where nothing is free
-    part = Part()
+    part = AllreducePart()
     assert node.fitting(part, (1 << 20,), 2) == ()
     assert part.missing == [
         "2 ranks: 1 MiB left out: registered arrays need 2 MiB, but /proc has 0 B free",
@@ -357,7 +359,7 @@ def test_registered_arrays_must_fit_into_shared_memory(monkeypatch):
 
 def test_all_cases_of_a_size_are_called_as_often_in_a_sample():
     task = Task((), (LIBRARY, COPY), "", 0.1, 1, 1, 40, 1, 0)
-    with Size(MPI.COMM_SELF, 64, task, None) as size:
+    with SizeCases(MPI.COMM_SELF, 64, task, None) as size:
         size.prepare()
         assert size.cases[0].call.args[1][1] == MPI.FLOAT  # mpi4py need not look for the type
         calls = []
@@ -370,7 +372,7 @@ def test_all_cases_of_a_size_are_called_as_often_in_a_sample():
 
 
 def test_cases_of_addresses_begin_where_they_say_and_are_right():
-    with Size(MPI.COMM_SELF, 64, Task((), tuple(ADDRESSED), "", 0.1, 1, 1, 1, 1, 0), None) as size:
+    with SizeCases(MPI.COMM_SELF, 64, Task((), tuple(ADDRESSED), "", 0.1, 1, 1, 1, 1, 0), None) as size:
         size.prepare()
         for case in size.cases:
             source, target = ADDRESSED[case.name][1]
@@ -385,7 +387,7 @@ def test_cases_of_addresses_begin_where_they_say_and_are_right():
 
 
 def test_buckets_refill_at_the_rate_of_the_link_until_they_are_full():
-    turns = harness.Turns(harness.OfMpi(MPI.COMM_SELF), 8, SimpleNamespace(link=Link(8 * 10**6, 1000)))
+    turns = harness.InterleavedCases(harness.MpiRanks(MPI.COMM_SELF), 8, SimpleNamespace(link=Link(8 * 10**6, 1000)))
     assert turns.refill([100e-6, 900e-6, 200e-6]) == pytest.approx(200)
     assert turns.refill([1.0]) == 1000
 
@@ -500,7 +502,7 @@ def report(parts=("node", "algorithms", "halves", "network")):
         part.command, part.start_time, part.seconds = ["hpcdist", "bench", name], "2026-01-01", 60.0
         part.machine, part.peers = machine, {OPEN_MPI: "Open MPI v5"}
     if "network" in parts:
-        judgement = Judgement(CLUSTER, 5, {"alpha": 1e-6}, 0.2, 10, {"4096": 1.2})
+        judgement = TuningAccuracy(CLUSTER, 5, {"alpha": 1e-6}, 0.2, 10, {"4096": 1.2})
         found.parts[part_of("network", CLUSTER, 5)].judgement = judgement
     return found
 
@@ -508,20 +510,20 @@ def report(parts=("node", "algorithms", "halves", "network")):
 def test_a_report_is_read_as_it_was_written(tmp_path):
     made = report()
     made.write(tmp_path / "bench.json")
-    assert read(tmp_path / "bench.json", Part) == made
+    assert read(tmp_path / "bench.json", AllreducePart) == made
     assert json.loads((tmp_path / "bench.json").read_text())["version"] == 2
 
 
 def test_an_empty_report_is_one_too(tmp_path):
     Report({}).write(tmp_path / "bench.json")
-    assert read(tmp_path / "bench.json", Part) == Report({})
+    assert read(tmp_path / "bench.json", AllreducePart) == Report({})
 
 
 @pytest.mark.parametrize("text", ["", "[]", '{"version": 1}', '{"version": 2, "parts": {"node": {"rows": [{}]}}}'])
 def test_what_is_no_report_is_refused(tmp_path, text):
     (tmp_path / "bench.json").write_text(text)
     with pytest.raises(ValueError, match=r"bench\.json: "):
-        read(tmp_path / "bench.json", Part)
+        read(tmp_path / "bench.json", AllreducePart)
 
 
 def test_a_part_that_is_measured_again_replaces_what_there_was_of_it(tmp_path):
@@ -609,7 +611,7 @@ def test_a_wrong_result_of_ours_stands_in_the_place_of_its_ratio():
 )
 def test_the_text_says_by_which_tables_auto_went(tuned, said):
     rows = [row(peer, round=i, tuned=peer in tuned) for peer in (OPEN_MPI, MPICH) for i in range(2)]
-    made = Report({"node": Part(["hpcdist"], "then", rows=[*rows, timed(GLOO, 0, library=1.0)])})
+    made = Report({"node": AllreducePart(["hpcdist"], "then", rows=[*rows, timed(GLOO, 0, library=1.0)])})
     assert f"node: then{said}" in table.text(made)
 
 
@@ -690,7 +692,7 @@ def test_a_table_is_right_where_its_choice_is_within_5_percent_of_the_best(tmp_p
 
     judgement = tuning.judge("200mbit", 7, chosen_from(tmp_path, "ring"), records)
     assert judgement.near is None
-    judgement = tuning.judge_again(judgement, tmp_path / "table.json", records, meet)
+    judgement = tuning.validate_table(judgement, tmp_path / "table.json", records, meet)
     cases = (("ring", 65536), ("tree", 65536))
     assert met == [tuning.Duel(512, cases), tuning.Duel(4096, cases)]  # those that seem to be behind
     assert judgement.near == 0.75

@@ -7,7 +7,7 @@ from click.testing import CliRunner
 
 from hpcdist.bench.allreduce import algorithms, by_algorithm, figure, table
 from hpcdist.bench.allreduce.compare import groups
-from hpcdist.bench.allreduce.record import ALGORITHMS, Part, Report, Row, part_of
+from hpcdist.bench.allreduce.record import ALGORITHMS, AllreducePart, Report, Row, part_of
 from hpcdist.bench.allreduce.task import AUTO, LIBRARY, RAW
 from hpcdist.bench.harness.launch import place_of
 from hpcdist.bench.harness.peers import OPEN_MPI
@@ -33,7 +33,7 @@ def row(nbytes=MIB, round=0, place="200mbit", predicted=1000.0, wrong=None, **ti
 def report(*rows):
     found = Report({})
     for each in rows:
-        part = Part(["python"], "2026-01-31", seconds=1.0, machine=MACHINE, model=MODEL)
+        part = AllreducePart(["python"], "2026-01-31", seconds=1.0, machine=MACHINE, model=MODEL)
         found.parts.setdefault(part_of(each.part, each.place, each.ranks), part).rows.append(each)
     return found
 
@@ -154,7 +154,7 @@ def test_hierarchical_is_measured_only_in_racks_and_shared_never_on_hosts(monkey
     asked = []
 
     draft = SimpleNamespace(on_hosts=lambda part, network, name, measure: measure(network))
-    beside = SimpleNamespace(begin=lambda draft, name, names: (Part(), names))
+    beside = SimpleNamespace(begin=lambda draft, name, names: (AllreducePart(), names))
 
     def rounds(draft, part, place, peers, effort, task, cases):
         asked.append((cases(OPEN_MPI), task.racks))

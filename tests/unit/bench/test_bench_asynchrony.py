@@ -5,8 +5,8 @@ from collections import Counter
 import pytest
 
 from hpcdist.asynchrony.decisions import Decision
-from hpcdist.asynchrony.log import behind
-from hpcdist.bench.asynchrony.report import ALONE, KILLED, KIND, SLOW, Part, Row
+from hpcdist.asynchrony.log import staleness_histogram
+from hpcdist.bench.asynchrony.report import ALONE, KILLED, KIND, SLOW, AsynchronyResult, Part
 from hpcdist.bench.asynchrony.runs import Trial
 from hpcdist.bench.harness.saved import Report, read
 
@@ -14,7 +14,7 @@ from hpcdist.bench.harness.saved import Report, read
 def row(way="synchronous", case=ALONE, curve=((10.0, 0.5), (20.0, 0.9)), **more):
     usual = {"seed": 0, "workers": 8, "batch": 64, "epochs": 6, "samples": 100, "goodput": 0.9, "capacity": 1.0}
     usual |= {"place": "8 hosts", "nbytes": 1000, "merges": 12, "behind": [6, 2], "deaths": 0}
-    return Row(way=way, case=case, curve=[*curve], **usual | more)
+    return AsynchronyResult(way=way, case=case, curve=[*curve], **usual | more)
 
 
 def test_times_are_beside_undisturbed_ones_by_the_capacity_that_is_left():
@@ -75,4 +75,4 @@ def test_versions_behind_are_counted_from_where_an_update_began():
         Decision({(0, 2): 1.0}, ((0, 2),)),
         Decision({(1, 1): 0.5, (0, 3): 0.5}, ((0, 3), (1, 1))),
     ]
-    assert behind(log) == Counter({0: 3, 2: 1})
+    assert staleness_histogram(log) == Counter({0: 3, 2: 1})

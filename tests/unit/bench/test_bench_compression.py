@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from hpcdist.bench.compression.report import DENSE, Found, Part, text
+from hpcdist.bench.compression.report import DENSE, CompressionResult, Part, text
 from hpcdist.bench.harness.saved import Report
 from hpcdist.gradients.break_even import Cost
 from hpcdist.util.sampling import Spread
@@ -37,7 +37,7 @@ def test_at_the_even_rate_a_codec_takes_as_long_as_plain_messages():
 def row(codec, rate, cost):
     """Return a result row whose communication time is the one that `cost` predicts."""
     spread = Spread(cost.took(rate or 1e15), 0, 0, 1)
-    return Found(codec, rate, cost.buckets, int(cost.payload), 0, spread, spread, spread, 0, cost.own)
+    return CompressionResult(codec, rate, cost.buckets, int(cost.payload), 0, spread, spread, spread, 0, cost.own)
 
 
 @pytest.mark.parametrize(

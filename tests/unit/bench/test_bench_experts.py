@@ -4,7 +4,17 @@ import numpy as np
 import pytest
 
 from hpcdist.bench.experts import report
-from hpcdist.bench.experts.report import ANEW, MESSAGES, OURS, PLAIN, REPAIRED, STALE, Found, Part, Placed
+from hpcdist.bench.experts.report import (
+    ANEW,
+    MESSAGES,
+    OURS,
+    PLAIN,
+    REPAIRED,
+    STALE,
+    DispatchResult,
+    ExpertsSection,
+    PlacementResult,
+)
 from hpcdist.bench.experts.workloads import BALANCED, BURST, HOT, HOT_RANK, IDLE, RAGGED, ROTATING, WORKLOADS, chosen
 from hpcdist.bench.harness.saved import Report
 from hpcdist.util.sampling import Spread
@@ -13,7 +23,7 @@ from hpcdist.util.sampling import Spread
 def found(sent=1.0, wrong=0):
     once = Spread.of([0.02])
     ways = (OURS, MESSAGES, PLAIN)
-    return Found(
+    return DispatchResult(
         BALANCED,
         dict.fromkeys(ways, once),
         dict.fromkeys(ways[1:], Spread.of([1.5])),
@@ -32,8 +42,10 @@ def test_wrong_sums_and_copies_in_vain_are_told():
 
 
 def test_tables():
-    placed = Placed("Zipf", 0.05, {STALE: 1.2, REPAIRED: 1.04, ANEW: 1.01}, {STALE: 0.0, REPAIRED: 0.03, ANEW: 0.9})
-    text = report.text(Report({"2 ranks": Part(rows=[found()], placed=[placed])}), {})
+    placed = PlacementResult(
+        "Zipf", 0.05, {STALE: 1.2, REPAIRED: 1.04, ANEW: 1.01}, {STALE: 0.0, REPAIRED: 0.03, ANEW: 0.9}
+    )
+    text = report.text(Report({"2 ranks": ExpertsSection(rows=[found()], placed=[placed])}), {})
     assert "| balanced | 20 (20-20) ms | 20 (20-20) ms | 20 (20-20) ms | 0.00, 1.00, 2.00 | 1.50, 1.50 |" in text
     assert "| Zipf | 5 % | 1.200 (0.0 %) | 1.040 (3.0 %) | 1.010 (90.0 %) |" in text
 

@@ -136,8 +136,8 @@ def test_files_that_were_just_written_are_in_the_cache_until_it_is_dropped(tmp_p
 
 
 def test_what_does_not_fit_is_said_with_numbers(tmp_path):
-    assert state.lacking(MPI.COMM_SELF, MIB, tmp_path) == ""
-    assert f"4096 TiB are needed on {tmp_path}" in state.lacking(MPI.COMM_SELF, 1 << 50, tmp_path)
+    assert state.why_state_does_not_fit(MPI.COMM_SELF, MIB, tmp_path) == ""
+    assert f"4096 TiB are needed on {tmp_path}" in state.why_state_does_not_fit(MPI.COMM_SELF, 1 << 50, tmp_path)
     assert "needs 1024 TiB of extra memory per node" in state.too_large(MPI.COMM_SELF, 1 << 50, (0, 1))
     assert state.too_large(MPI.COMM_SELF, 1 << 50, (0, 0)) == ""
 
@@ -237,7 +237,7 @@ def test_costs_are_ratios_within_a_round():
     background, single = costs.costs(rows)
     assert background[2:] == ["2.00 % (2.00 to 2.00)", "10.00 % (10.00 to 10.00)"]
     assert single[1:] == ["4000 (2000-8000)", "26.67 % (26.67 to 26.67)", "50.00 % (50.00 to 50.00)"]
-    part = costs.Part(["hpcdist"], "now", rows=rows, state=8 * MIB, steps=20, saves=2, seconds_per_step=0.5)
+    part = costs.OverheadSection(["hpcdist"], "now", rows=rows, state=8 * MIB, steps=20, saves=2, seconds_per_step=0.5)
     words = costs.text(saved.Report({"4 ranks": part}), {})
     assert f"| {' | '.join(background)} |" in words
     assert "8 MiB of parameters and momentum, and a step takes 0.50 s." in words

@@ -13,7 +13,7 @@ from mpi4py import MPI
 from hpcdist.bench.crash import job
 from hpcdist.bench.crash.chain import DRAFT, Choice, examine
 from hpcdist.bench.crash.job import Reference, resumed_from
-from hpcdist.bench.crash.record import COMMIT, IDLE, PARTS, PRUNE, Part, Trial, leftovers, stage, text
+from hpcdist.bench.crash.record import COMMIT, IDLE, PARTS, PRUNE, CrashSection, Trial, leftovers, stage, text
 from hpcdist.bench.harness.saved import Report, read
 from hpcdist.checkpoint import Store
 from hpcdist.checkpoint.layout import digest
@@ -135,7 +135,7 @@ def test_a_row_of_the_log_that_is_not_as_it_was_is_found(killed):
 
 def report(*trials, **fields):
     config = {"trials": 3, "ranks": 4, "writers": 4, "every": 8}
-    part = Part(["hpcdist", "x"], "2025-01-01T00:00:00+00:00", config, rows=list(trials), **fields)
+    part = CrashSection(["hpcdist", "x"], "2025-01-01T00:00:00+00:00", config, rows=list(trials), **fields)
     return Report({"crash": part})
 
 
@@ -154,7 +154,7 @@ def test_the_table_counts_stages_by_victim(tmp_path):
     assert "All checks passed." in words
     assert "The test stopped after" not in words
     one.write(tmp_path / "crash.json")
-    assert read(tmp_path / "crash.json", Part) == one
+    assert read(tmp_path / "crash.json", CrashSection) == one
 
 
 def test_problems_are_said_in_the_report():

@@ -34,10 +34,10 @@ from hpcdist.checkpoint import (
     reader,
     writer,
 )
-from hpcdist.checkpoint.incremental import Previous, head
+from hpcdist.checkpoint.incremental import PreviousCheckpoint, head
 from hpcdist.checkpoint.layout import MANIFEST, STATE, directory_name, shapes_of, shard_name
 from hpcdist.checkpoint.partition import own_rows, writers_of
-from hpcdist.checkpoint.saving import Order, Saving
+from hpcdist.checkpoint.saving import BackgroundSave, SaveSpec
 from hpcdist.checkpoint.writer import claim
 
 KILLED = 9
@@ -58,8 +58,8 @@ def save(owner: Fence, step: int, *, keep: int = 3, writers: int = 1, state: Any
     """Save as so many ranks do; returns the committed checkpoint."""
     state = arrays(step) if state is None else state
     plan = writers_of(state, range(writers), writers)
-    order = Order(owner, writer.begin(owner, step), step, FACTS, shapes_of(state), plan, keep, **options)
-    ranks = [Saving(order, rank) for rank in range(writers)]
+    order = SaveSpec(owner, writer.begin(owner, step), step, FACTS, shapes_of(state), plan, keep, **options)
+    ranks = [BackgroundSave(order, rank) for rank in range(writers)]
     for rank in ranks:
         rank.start(own_rows(state, order.share(rank.rank)))
     for rank in ranks:
@@ -278,8 +278,8 @@ def test_what_is_compressed_goes_through_the_window_too(tmp_path: Path, monkeypa
 
 def test_a_part_that_never_comes_is_not_waited_for_once_the_save_is_given_up(tmp_path: Path) -> None:
     owner, state = claim(tmp_path), arrays(1)
-    order = Order(owner, writer.begin(owner, 1), 1, FACTS, shapes_of(state), writers_of(state, range(2), 2), 3)
-    root = Saving(order, 0)
+    order = SaveSpec(owner, writer.begin(owner, 1), 1, FACTS, shapes_of(state), writers_of(state, range(2), 2), 3)
+    root = BackgroundSave(order, 0)
     root.start(own_rows(state, order.share(0)))
     root.wait_written()
     root.abandon()
@@ -630,14 +630,14 @@ def chain(tmp_path: Path, states: list[dict[str, np.ndarray]], keep: int = 99) -
     """Save states one after the other, each knowing the one before; returns the checkpoints."""
     owner, previous, paths = claim(tmp_path), None, []
     for step, state in enumerate(states, 1):
-        order = Order(
+        order = SaveSpec(
             owner, writer.begin(owner, step), step, FACTS, shapes_of(state), writers_of(state, range(1), 1), keep
         )
-        rank = Saving(order, 0, previous)
+        rank = BackgroundSave(order, 0, previous)
         rank.start(own_rows(state, order.share(0)))
         paths.append(rank.outcome()[0])
         assert rank.part
-        previous = Previous(paths[-1], rank.part.pieces, rank.part.files, rank.part.heads)
+        previous = PreviousCheckpoint(paths[-1], rank.part.pieces, rank.part.files, rank.part.heads)
     return paths
 
 
@@ -713,9 +713,11 @@ def test_a_file_that_was_cut_short_is_not_kept(tmp_path: Path) -> None:
     first = inspect(save(owner, 1)).manifest
     path = tmp_path / directory_name(1)
     os.truncate(path / STATE, first.files[STATE] - 1)
-    order = Order(owner, writer.begin(owner, 2), 2, FACTS, shapes_of(arrays(1)), writers_of(arrays(1), range(1), 1), 3)
+    order = SaveSpec(
+        owner, writer.begin(owner, 2), 2, FACTS, shapes_of(arrays(1)), writers_of(arrays(1), range(1), 1), 3
+    )
     pieces = {name: entry.pieces for name, entry in first.arrays.items()}
-    rank = Saving(order, 0, Previous(path, pieces, first.files, heads_of(arrays(1))))
+    rank = BackgroundSave(order, 0, PreviousCheckpoint(path, pieces, first.files, heads_of(arrays(1))))
     rank.start(arrays(1))
     assert same(read(inspect(rank.outcome()[0])), arrays(1))
     assert sorted(file.name for file in order.draft.with_name(directory_name(2)).iterdir()) == [MANIFEST, STATE]
@@ -739,8 +741,8 @@ def test_what_comes_earlier_than_others_is_not_saved(tmp_path: Path) -> None:
 
 def test_a_run_whose_draft_is_taken_away_ends(tmp_path: Path) -> None:
     owner, state = claim(tmp_path), arrays(1)
-    order = Order(owner, writer.begin(owner, 1), 1, FACTS, shapes_of(state), writers_of(state, range(2), 2), 3)
-    root = Saving(order, 0)
+    order = SaveSpec(owner, writer.begin(owner, 1), 1, FACTS, shapes_of(state), writers_of(state, range(2), 2), 3)
+    root = BackgroundSave(order, 0)
     root.start(own_rows(state, order.share(0)))
     root.wait_written()
     claim(tmp_path)  # the other part never comes
@@ -754,7 +756,9 @@ def test_a_checkpoint_that_is_gone_cannot_be_linked_to(tmp_path: Path) -> None:
     pieces = {name: entry.pieces for name, entry in inspect(first).manifest.arrays.items()}
     size = (first / STATE).stat().st_size
     shutil.rmtree(first)
-    order = Order(owner, writer.begin(owner, 2), 2, FACTS, shapes_of(arrays(1)), writers_of(arrays(1), range(1), 1), 3)
-    rank = Saving(order, 0, Previous(first, pieces, {STATE: size}, heads_of(arrays(1))))
+    order = SaveSpec(
+        owner, writer.begin(owner, 2), 2, FACTS, shapes_of(arrays(1)), writers_of(arrays(1), range(1), 1), 3
+    )
+    rank = BackgroundSave(order, 0, PreviousCheckpoint(first, pieces, {STATE: size}, heads_of(arrays(1))))
     rank.start(arrays(1))
     assert same(read(inspect(rank.outcome()[0])), arrays(1))

@@ -328,7 +328,7 @@ def test_an_index_that_shows_other_rows_is_damage(tmp_path: Path) -> None:
     entries = read_manifest(path).arrays
     x = entries["x"]
     moved = [layout.Piece(p.file, p.at + 1, p.start, p.stop, p.digest) for p in x.pieces]
-    replace_index(path, {**entries, "x": layout.Entry(x.shape, x.dtype, tuple(moved))})
+    replace_index(path, {**entries, "x": layout.ArrayEntry(x.shape, x.dtype, tuple(moved))})
     text = failed("verify", path)
     assert "state.h5 disagrees with shard-0000-of-0003.h5 on rows 50 to 65 of x" in text
     assert " of y" not in text
@@ -337,11 +337,11 @@ def test_an_index_that_shows_other_rows_is_damage(tmp_path: Path) -> None:
 def test_an_index_of_another_dtype_is_damage(tmp_path: Path) -> None:
     path = save(tmp_path, writers=2, values={"x": np.arange(100.0), "y": np.arange(4.0)})
     entries = read_manifest(path).arrays
-    replace_index(path, {**entries, "x": layout.Entry((100,), "<f4", entries["x"].pieces)})
+    replace_index(path, {**entries, "x": layout.ArrayEntry((100,), "<f4", entries["x"].pieces)})
     assert failed("verify", path).count("state.h5 holds x as <f4[100], not <f8[100]") == 1
 
 
-def replace_index(path: Path, entries: Mapping[str, layout.Entry]) -> None:
+def replace_index(path: Path, entries: Mapping[str, layout.ArrayEntry]) -> None:
     (path / STATE).unlink()
     rewrite(path, files={**read_manifest(path).files, STATE: write_index(path, entries)})
 
@@ -356,7 +356,7 @@ def test_pieces_that_leave_rows_out_are_damage(tmp_path: Path) -> None:
     path = save(tmp_path)
     entries = read_manifest(path).arrays
     entry = entries["parameters"]
-    rewrite(path, arrays={**entries, "parameters": layout.Entry(entry.shape, entry.dtype, entry.pieces[:-1])})
+    rewrite(path, arrays={**entries, "parameters": layout.ArrayEntry(entry.shape, entry.dtype, entry.pieces[:-1])})
     for verb in ("verify", "show"):
         assert "do not cover each of its 500 rows exactly once" in failed(verb, path)
 
@@ -541,7 +541,7 @@ def test_a_damaged_checkpoint_is_not_converted(tmp_path: Path) -> None:
 
 
 def test_what_does_not_read_back_is_not_committed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def forgetful(folder: Path, entries: Mapping[str, layout.Entry]) -> int:
+    def forgetful(folder: Path, entries: Mapping[str, layout.ArrayEntry]) -> int:
         return write_index(folder, {name: entry for name, entry in entries.items() if name != "parameters"})
 
     source = save(tmp_path / "a")

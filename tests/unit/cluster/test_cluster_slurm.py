@@ -9,14 +9,14 @@ from click.testing import CliRunner
 from hpcdist.cluster import launch, namespaces, plan, slurm, state
 from hpcdist.cluster.command import cluster as command
 from hpcdist.cluster.namespaces import NamespaceError, Process
-from hpcdist.cluster.plan import Equipment
+from hpcdist.cluster.plan import NodeResources
 from hpcdist.cluster.state import Cluster
 
 NETWORK = plan.network(3, 10**9, racks=2, rack_rate=10**8)
 FOLDER = Path("/run/hpcdist/toy")
 
 
-PLAIN = Equipment()
+PLAIN = NodeResources()
 
 
 def conf(equipment=PLAIN, memory=2000):
@@ -36,22 +36,22 @@ def test_every_host_is_a_node_at_its_address():
 
 
 def test_nodes_have_what_they_are_said_to_have():
-    plain = conf(Equipment(cores=7), memory=123)
+    plain = conf(NodeResources(cores=7), memory=123)
     assert "CoresPerSocket=7 " in plain
     assert "RealMemory=123 State" in plain
     assert "pu:" not in plain
     assert "GresTypes" not in settings(plain)
-    gpus = conf(Equipment(gpus=2))
+    gpus = conf(NodeResources(gpus=2))
     assert "RealMemory=2000 Gres=gpu:2 State" in gpus
     assert settings(gpus)["GresTypes"] == "gpu"
 
 
 def test_each_gpu_has_a_device_in_the_cluster_s_folder():
-    assert slurm.gres_conf(Equipment(gpus=2), FOLDER).splitlines() == [
+    assert slurm.gres_conf(NodeResources(gpus=2), FOLDER).splitlines() == [
         "Name=gpu File=/run/hpcdist/toy/slurm/gpu0",
         "Name=gpu File=/run/hpcdist/toy/slurm/gpu1",
     ]
-    assert slurm.gres_conf(Equipment(), FOLDER) == ""
+    assert slurm.gres_conf(NodeResources(), FOLDER) == ""
 
 
 def test_all_files_are_in_the_folder_of_the_cluster_and_those_of_hosts_where_each_has_its_own():
@@ -74,7 +74,7 @@ def example(equipment):
     return Cluster("toy", NETWORK, process, dict.fromkeys(("n1", "n2", "n3"), process), equipment)
 
 
-@pytest.mark.parametrize("equipment", [None, Equipment(3, 2)])
+@pytest.mark.parametrize("equipment", [None, NodeResources(3, 2)])
 def test_it_is_remembered_whether_a_cluster_has_a_slurm(monkeypatch, tmp_path, equipment):
     monkeypatch.setattr(state, "root", lambda: tmp_path)
     cluster = example(equipment)
@@ -87,7 +87,7 @@ def test_a_command_finds_this_installation_and_the_cluster_s_slurm_not_another(m
     monkeypatch.setattr(state, "root", lambda: tmp_path)
     monkeypatch.setenv("SLURM_CONF", "/etc/slurm/slurm.conf")
     monkeypatch.setenv("PATH", "/opt/bin")
-    found = launch.surroundings(example(Equipment()))
+    found = launch.command_environment(example(NodeResources()))
     assert found["SLURM_CONF"] == f"{tmp_path}/toy/slurm/slurm.conf"
     assert found["PATH"] == f"{Path(sys.executable).parent}:/opt/bin"
 
@@ -96,7 +96,7 @@ def test_open_mpi_is_told_what_a_user_has_not_told_it(monkeypatch, tmp_path):
     monkeypatch.setattr(state, "root", lambda: tmp_path)
     monkeypatch.setenv("OMPI_MCA_pml", "cm")
     monkeypatch.delenv("OMPI_MCA_btl_tcp_if_include", raising=False)
-    found = launch.surroundings(example(None))
+    found = launch.command_environment(example(None))
     assert found["OMPI_MCA_pml"] == "cm"
     assert found["OMPI_MCA_btl_tcp_if_include"] == "eth0"
     assert found["PRTE_MCA_hwloc_default_binding_policy"] == "none"
@@ -105,7 +105,7 @@ def test_open_mpi_is_told_what_a_user_has_not_told_it(monkeypatch, tmp_path):
 def test_without_a_slurm_a_command_gets_none(monkeypatch, tmp_path):
     monkeypatch.setattr(state, "root", lambda: tmp_path)
     monkeypatch.delenv("SLURM_CONF", raising=False)
-    assert "SLURM_CONF" not in launch.surroundings(example(None))
+    assert "SLURM_CONF" not in launch.command_environment(example(None))
 
 
 def test_missing_tools_are_named_with_their_packages(monkeypatch):

@@ -7,7 +7,7 @@ from hpcdist.collectives.facts import NO_FLAGS, NOT_ONE_NODE, Facts
 from hpcdist.collectives.signature import Signature
 from hpcdist.device import paths
 from hpcdist.errors import ArgumentError
-from hpcdist.transport.shared_memory import NOBODY
+from hpcdist.transport.shared_memory import NO_SHARED_BUFFERS
 from hpcdist.tuning.table import Bracket, Rule, Selection
 
 ONE, TWO = (0, 0, 0, 0), (0, 0, 1, 1)
@@ -17,7 +17,7 @@ RING = Selection([Rule(4, 1, "float32", [Bracket(None, "ring", 1 << 16)])])
 
 def facts(algorithm="auto", nbytes=1 << 20, hosts=ONE, **known):
     signature = Signature("allreduce", nbytes // 4, "float32", "sum", algorithm)
-    usual = {"compiled": True, "not_in_place": NOBODY, "not_bounced": None if hosts == ONE else NOT_ONE_NODE}
+    usual = {"compiled": True, "not_in_place": NO_SHARED_BUFFERS, "not_bounced": None if hosts == ONE else NOT_ONE_NODE}
     return Facts(signature, hosts, hosts, **usual | known)
 
 
@@ -78,9 +78,9 @@ def test_what_is_asked_for_and_cannot_be_is_refused(known, why):
 @pytest.mark.parametrize(
     ("device", "path", "algorithm"),
     [
-        (paths.Facts(1, None, None, None, "nobody"), "peer", "shared"),
-        (paths.Facts(2, None, None, True, "a probe"), "aware", "binary_blocks"),
-        (paths.Facts(2, None, None, None, "nobody"), "staged", "binary_blocks"),
+        (paths.PathFacts(1, None, None, None, "nobody"), "peer", "shared"),
+        (paths.PathFacts(2, None, None, True, "a probe"), "aware", "binary_blocks"),
+        (paths.PathFacts(2, None, None, None, "nobody"), "staged", "binary_blocks"),
     ],
 )
 def test_the_path_of_device_memory_decides_with(device, path, algorithm):

@@ -7,7 +7,7 @@ from hpcdist.collectives.decide import LARGEST_MESSAGE, SEGMENTS, _segments
 from hpcdist.collectives.facts import Facts
 from hpcdist.collectives.signature import Signature
 from hpcdist.device.paths import AWARE, HOST, PEER, STAGED
-from hpcdist.schedule.lower import LARGEST_AT_ONCE
+from hpcdist.schedule.lower import MAX_EAGER_BUFFER
 from hpcdist.transport.mpi import transport_of
 
 KIB, MIB = 1 << 10, 1 << 20
@@ -30,8 +30,8 @@ def test_what_is_not_known_to_be_sent_at_once_is_the_default_everywhere(path):
     ("case", "expected"),
     [
         ({}, (60 * KIB, 4 * MIB)),
-        ({"nbytes": LARGEST_AT_ONCE}, (60 * KIB, 4 * MIB)),
-        ({"nbytes": LARGEST_AT_ONCE + 4}, (4 * MIB, 4 * MIB)),
+        ({"nbytes": MAX_EAGER_BUFFER}, (60 * KIB, 4 * MIB)),
+        ({"nbytes": MAX_EAGER_BUFFER + 4}, (4 * MIB, 4 * MIB)),
         ({"sent_at_once": 32 * MIB}, (4 * MIB, 4 * MIB)),
         ({"path": STAGED}, (MIB, MIB)),
     ],

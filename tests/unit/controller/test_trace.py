@@ -13,7 +13,7 @@ from hpcdist.graph.graph import Form
 from hpcdist.graph.lower import lower
 from hpcdist.graph.serial import run_serially
 from hpcdist.schedule.layout import Layout
-from hpcdist.schedule.program import Kind
+from hpcdist.schedule.program import OpKind
 
 
 @sharded
@@ -187,7 +187,7 @@ def test_a_sum_over_slices_sends_the_least_between_them(sizes):
     graph = trace(allreduce, ([scattered(np.zeros(720 * len(each)), each) for each in slices],)).graph
     for each in slices:
         for device in each.devices:
-            sends = [op for op in lower(graph, device).operations if op.kind is Kind.SEND]
+            sends = [op for op in lower(graph, device).operations if op.kind is OpKind.SEND]
             assert (
                 sum(op.count for op in sends if op.peer not in each.devices) * len(each) == 1440 * (count - 1) / count
             )

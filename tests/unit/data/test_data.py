@@ -171,7 +171,7 @@ def test_packed_samples_that_do_not_fit_are_said(tmp_path: Path, monkeypatch: py
     with Dataset(path) as data:
         (note,) = data.notes
     assert "train/x is compressed (gzip)" in note
-    assert "samples are mixed 64 at a time" in note
+    assert "shuffled in windows of 64" in note
     assert "h5repack" in note
 
 

@@ -18,7 +18,7 @@ from kernel_twins import KERNELS
 
 from hpcdist.device import Share, accelerator_of, problem_with
 from hpcdist.device.cuda import CudaAccelerator
-from hpcdist.device.ipc_handles import Foreign, Opened, token
+from hpcdist.device.ipc_handles import IpcAllocation, MappingCache, token
 from hpcdist.kernels import combine
 from hpcdist.kernels.reduce import DTYPES, OPS, average
 
@@ -59,7 +59,9 @@ def other(cupy, kernels):
 
     def foreign(array):
         mine = share(array)
-        return replace(mine, allocation=replace(Foreign.unpack(mine.allocation), process=b"another process.").pack())
+        return replace(
+            mine, allocation=replace(IpcAllocation.unpack(mine.allocation), process=b"another process.").pack()
+        )
 
     other.share = foreign
     return other
@@ -336,7 +338,7 @@ def test_what_cannot_be_opened_says_why(gpu, other, cupy):
 
 def test_the_way_to_another_gpu_is_looked_at_before_its_memory_is_opened(gpu, other, cupy):
     share = other.share(other.put(np.arange(7.0)))
-    theirs = replace(Foreign.unpack(share.allocation), device=cupy_on_host.PCI[1])
+    theirs = replace(IpcAllocation.unpack(share.allocation), device=cupy_on_host.PCI[1])
     gpu.opened(replace(share, allocation=theirs.pack()), np.float64)
     cupy.cuda.runtime.peers = False
     theirs = replace(theirs, number=999)
@@ -349,11 +351,11 @@ def test_the_way_to_another_gpu_is_looked_at_before_its_memory_is_opened(gpu, ot
 # ---- names of allocations
 
 
-MINE = Foreign(b"a" * 16, 7, 0x1000, 0x200, bytes(range(64)), "0000:3B:00.0")
+MINE = IpcAllocation(b"a" * 16, 7, 0x1000, 0x200, bytes(range(64)), "0000:3B:00.0")
 
 
 def test_a_name_survives_the_journey():
-    assert Foreign.unpack(MINE.pack()) == MINE
+    assert IpcAllocation.unpack(MINE.pack()) == MINE
     assert len(MINE.pack()) < 160
     assert not MINE.own
     assert replace(MINE, process=token(os.getpid())).own
@@ -386,7 +388,7 @@ else: os.wait(); print(token(os.getpid()).hex())
 )
 def test_an_allocation_where_another_one_was_closes_that(change, stale):
     calls = []
-    opened = Opened(
+    opened = MappingCache(
         lambda allocation: calls.append(("open", allocation.number)) or allocation.number,
         lambda at: calls.append(("close", at)),
     )

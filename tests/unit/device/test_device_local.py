@@ -7,7 +7,7 @@ import cupy_on_host
 import pytest
 
 from hpcdist.device import local
-from hpcdist.device.local import Booking, choose, crowded, double_booked, local_rank, missing, named
+from hpcdist.device.local import GpuAssignment, choose, crowded, double_booked, local_rank, missing, named
 
 
 @pytest.fixture
@@ -100,20 +100,23 @@ def test_a_rank_that_is_no_number_is_an_error(cupy):
 def test_what_a_rank_tells_the_others(cupy):
     cupy.cuda.runtime.count = 2
     gpu = local.CudaAccelerator(1, cupy, driver=cupy_on_host.driver)
-    assert local.booking(gpu) == Booking("0000:5E:00.0", ("0000:3B:00.0", "0000:5E:00.0"))
+    assert local.gpu_assignment(gpu) == GpuAssignment("0000:5E:00.0", ("0000:3B:00.0", "0000:5E:00.0"))
 
 
 A, B = "0000:3B:00.0", "0000:5E:00.0"
 
 
 def test_two_nodes_with_gpus_of_the_same_addresses_share_none():
-    bookings = [Booking(A, (A, B)), Booking(B, (A, B))] * 2
+    bookings = [GpuAssignment(A, (A, B)), GpuAssignment(B, (A, B))] * 2
     assert double_booked([0, 0, 1, 1], bookings) is None
     assert crowded([0, 0, 1, 1], bookings) is None
 
 
 def test_two_ranks_on_one_gpu_though_there_is_another_are_wrong():
-    for bookings in ([Booking(A, (A, B))] * 2, [Booking(A, (A,)), Booking(B, (B,)), Booking(A, (A, B, "C"))]):
+    for bookings in (
+        [GpuAssignment(A, (A, B))] * 2,
+        [GpuAssignment(A, (A,)), GpuAssignment(B, (B,)), GpuAssignment(A, (A, B, "C"))],
+    ):
         node = [4] * len(bookings)
         said = double_booked(node, bookings)
         assert said.startswith(f"ranks 0, {len(node) - 1} share GPU {A} ({len(node)} visible for {len(node)} ranks). ")
@@ -121,7 +124,7 @@ def test_two_ranks_on_one_gpu_though_there_is_another_are_wrong():
 
 
 def test_more_ranks_than_gpus_are_told_and_not_wrong():
-    bookings = [Booking(A, (A,))] * 3
+    bookings = [GpuAssignment(A, (A,))] * 3
     assert double_booked([0, 0, 0], bookings) is None
     assert crowded([0, 0, 0], bookings) == f"ranks 0, 1, 2 share GPU {A} (1 visible for 3 ranks)"
 

@@ -7,7 +7,7 @@ import pytest
 
 from hpcdist.device import cuda_aware, paths
 from hpcdist.device.cuda_aware import UNKNOWN, Awareness
-from hpcdist.device.paths import AUTO, AWARE, PEER, STAGED, Facts, decide
+from hpcdist.device.paths import AUTO, AWARE, PEER, STAGED, PathFacts, decide
 from hpcdist.doctor import aware, gpu
 from hpcdist.doctor.aware import Verdict
 from hpcdist.doctor.finding import FAIL, OK, SKIP, WARN
@@ -19,7 +19,7 @@ ASK_THE_DOCTOR = "not probed yet; run `hpcdist doctor`"
 
 
 def facts(nodes=1, unshareable=None, unopened=None, aware=None, source=ASK_THE_DOCTOR):
-    return Facts(nodes, unshareable, unopened, aware, source)
+    return PathFacts(nodes, unshareable, unopened, aware, source)
 
 
 @pytest.fixture(autouse=True)
@@ -238,8 +238,8 @@ def test_the_doctor_tries_once_and_plans_read_what_it_found(monkeypatch, tmp_pat
     monkeypatch.setattr(aware.importlib.util, "find_spec", lambda name: True)
     monkeypatch.setattr(aware, "libraries", lambda: [__file__])
     monkeypatch.setattr(aware, "run", lambda memory: tries.append(memory) or Verdict(found, "tried"))
-    assert aware.try_it() == Verdict(found, "tried")
-    assert aware.try_it() == Verdict(found, "tried" if found is None else "cached")
+    assert aware.cached_probe() == Verdict(found, "tried")
+    assert aware.cached_probe() == Verdict(found, "tried" if found is None else "cached")
     assert tries == [aware.DEVICE] * (2 if found is None else 1)
     assert cuda_aware.known(__file__, os.environ).aware is found
 

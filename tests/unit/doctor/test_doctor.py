@@ -25,10 +25,10 @@ from hpcdist.doctor import (
     storage,
 )
 from hpcdist.doctor.aware import Verdict
-from hpcdist.doctor.cores import Share
+from hpcdist.doctor.cores import RankCpuInfo
 from hpcdist.doctor.finding import FAIL, OK, SKIP, WARN, WIDTH, Finding, listing, summary
-from hpcdist.doctor.job import Limit, Places
-from hpcdist.doctor.memory import Room
+from hpcdist.doctor.job import CheckWatchdog, RankPlacement
+from hpcdist.doctor.memory import HostMemory
 from hpcdist.doctor.mounts import Mount
 from hpcdist.doctor.network import Link
 from hpcdist.mpi import launcher
@@ -81,7 +81,7 @@ SRUN = launcher.started({"SLURM_STEP_NUM_TASKS": "4"})
 
 
 def test_hosts_of_one_name_are_told_apart():
-    places = Places((0, 0, 1, 2), ("a", "a", "b", "a"))
+    places = RankPlacement((0, 0, 1, 2), ("a", "a", "b", "a"))
     assert places.names == ["a#0", "b", "a#2"]
     assert places.heads == [0, 2, 3]
     assert places.by_host(["w", "x", "y", "z"]) == {"a#0": "w", "b": "y", "a#2": "z"}
@@ -117,12 +117,12 @@ def test_one_process_of_many_worlds_speaks(environment, first):
 
 
 def test_an_mpich_under_pmix_is_doubted_before_it_starts():
-    found = start.doubt({"PMIX_RANK": "0", "OMPI_COMM_WORLD_SIZE": "2"}, "MPICH Version: 5.0.2")
+    found = start.launcher_mismatch_warning({"PMIX_RANK": "0", "OMPI_COMM_WORLD_SIZE": "2"}, "MPICH Version: 5.0.2")
     assert found.level == WARN
     assert "Open MPI's mpirun" in found.found
     assert "srun --mpi=pmi2" in found.todo
-    assert start.doubt({"PMIX_RANK": "0"}, "Open MPI v5.0.11") is None
-    assert start.doubt({"PMI_RANK": "0"}, "MPICH Version: 5.0.2") is None
+    assert start.launcher_mismatch_warning({"PMIX_RANK": "0"}, "Open MPI v5.0.11") is None
+    assert start.launcher_mismatch_warning({"PMI_RANK": "0"}, "MPICH Version: 5.0.2") is None
 
 
 def test_a_part_of_the_ranks_in_a_world_is_a_failure():
@@ -229,20 +229,24 @@ def host(*shares):
 
 
 def test_a_core_for_every_rank_is_well():
-    assert [found.level for found in cores.judge(host(Share(frozenset({0})), Share(frozenset({1}))))] == [OK]
+    assert [found.level for found in cores.judge(host(RankCpuInfo(frozenset({0})), RankCpuInfo(frozenset({1}))))] == [
+        OK
+    ]
 
 
 def test_ranks_that_spin_on_too_few_cores_fail_and_ranks_that_yield_are_warned_of():
     two = frozenset({0, 1})
-    (spin,) = cores.judge(host(*[Share(two, installed=64)] * 3))
+    (spin,) = cores.judge(host(*[RankCpuInfo(two, installed=64)] * 3))
     assert (spin.level, spin.found) == (FAIL, "oversubscribed. n1: 3 ranks on 2 cores (of its 64)")
     assert "let ranks yield" in spin.todo
-    (wait,) = cores.judge(host(*[Share(two, yields=True)] * 3))
+    (wait,) = cores.judge(host(*[RankCpuInfo(two, yields=True)] * 3))
     assert (wait.level, wait.found) == (WARN, "oversubscribed. n1: 3 ranks on 2 cores")
 
 
 def test_ranks_bound_to_the_same_core_are_named():
-    (found,) = cores.judge(host(Share(frozenset({5})), Share(frozenset({5})), Share(frozenset({6, 7}))))
+    (found,) = cores.judge(
+        host(RankCpuInfo(frozenset({5})), RankCpuInfo(frozenset({5})), RankCpuInfo(frozenset({6, 7})))
+    )
     assert found.level == FAIL
     assert "n1: ranks 0-1 may use only 1 core (5)" in found.found
     assert "--cpu-bind" in found.todo
@@ -250,29 +254,29 @@ def test_ranks_bound_to_the_same_core_are_named():
 
 def test_more_threads_than_cores_are_warned_of():
     four = frozenset(range(4))
-    (found,) = cores.judge(host(Share(four, threads=4), Share(four, threads=4)))
+    (found,) = cores.judge(host(RankCpuInfo(four, threads=4), RankCpuInfo(four, threads=4)))
     assert (found.level, found.found) == (WARN, "n1: 8 threads from 2 ranks on 4 cores")
     assert "OMP_NUM_THREADS" in found.todo
 
 
 def test_a_quota_below_the_number_of_ranks_is_warned_of():
-    (found,) = cores.judge(host(*[Share(frozenset(range(4)), quota=1.5)] * 2))
+    (found,) = cores.judge(host(*[RankCpuInfo(frozenset(range(4)), quota=1.5)] * 2))
     assert (found.level, found.found) == (WARN, "n1: CPU quota of 1.5 cores for 2 ranks")
 
 
 def test_a_small_or_missing_shared_memory_is_told():
-    found = memory.judge_shm({"n1": Room(64 << 20, 1), "n2": Room(8 << 30, 1)}, {"n1": 8, "n2": 8})
+    found = memory.judge_shm({"n1": HostMemory(64 << 20, 1), "n2": HostMemory(8 << 30, 1)}, {"n1": 8, "n2": 8})
     assert (found.level, found.found) == (WARN, "n1: 64 MiB for 8 ranks")
-    assert memory.judge_shm({"n1": Room(None, 1)}, {"n1": 2}).level == FAIL
-    assert memory.judge_shm({"n1": Room(8 << 30, 1)}, {"n1": 2}).level == OK
+    assert memory.judge_shm({"n1": HostMemory(None, 1)}, {"n1": 2}).level == FAIL
+    assert memory.judge_shm({"n1": HostMemory(8 << 30, 1)}, {"n1": 2}).level == OK
 
 
 def test_little_locked_memory_matters_where_there_is_infiniband():
     gib = 1 << 30
-    assert memory.judge_locked({"n1": Room(0, gib, (), 65536)}).level == SKIP
-    found = memory.judge_locked({"n1": Room(0, gib, ("mlx5_0",), 65536)})
+    assert memory.judge_locked({"n1": HostMemory(0, gib, (), 65536)}).level == SKIP
+    found = memory.judge_locked({"n1": HostMemory(0, gib, ("mlx5_0",), 65536)})
     assert (found.level, found.found) == (WARN, "low memlock limit on n1: 64 KiB")
-    assert memory.judge_locked({"n1": Room(0, gib, ("mlx5_0",), None)}).level == OK
+    assert memory.judge_locked({"n1": HostMemory(0, gib, ("mlx5_0",), None)}).level == OK
 
 
 # --- HDF5 ---
@@ -329,7 +333,7 @@ def test_a_child_that_does_not_come_to_send_says_nothing_of_mpi():
 
 def test_a_child_keeps_transports_and_forgets_the_launcher():
     environment = {"OMPI_COMM_WORLD_RANK": "3", "SLURM_PROCID": "3", "PMI_FD": "7", "OMPI_MCA_pml": "ucx", "HOME": "/h"}
-    assert aware.alone(environment) == {"OMPI_MCA_pml": "ucx", "HOME": "/h"}
+    assert aware.singleton_environment(environment) == {"OMPI_MCA_pml": "ucx", "HOME": "/h"}
 
 
 def test_what_was_tried_counts_more_than_what_was_said():
@@ -351,20 +355,20 @@ ALL_PEERS = frozenset((i, j) for i in range(4) for j in range(4) if i != j)
 
 
 def test_a_device_for_every_rank_is_well():
-    found = gpu.judge_booking(Places((0,) * 4, ("n1",) * 4), [Devices(FOUR)] * 4)
+    found = gpu.judge_gpu_assignment(RankPlacement((0,) * 4, ("n1",) * 4), [Devices(FOUR)] * 4)
     assert found.level == OK
-    assert gpu.judge_booking(Places((0, 1), ("n1", "n2")), [Devices(FOUR[:1])] * 2).level == OK
+    assert gpu.judge_gpu_assignment(RankPlacement((0, 1), ("n1", "n2")), [Devices(FOUR[:1])] * 2).level == OK
 
 
 def test_a_device_booked_twice_and_a_rank_without_one_are_named():
-    found = gpu.judge_booking(Places((0,) * 3, ("n1",) * 3), [Devices(FOUR[:2])] * 3)
+    found = gpu.judge_gpu_assignment(RankPlacement((0,) * 3, ("n1",) * 3), [Devices(FOUR[:2])] * 3)
     assert (found.level, found.found) == (FAIL, "GPUs shared by ranks: n1 0000:00:00.0: ranks 0, 2")
-    found = gpu.judge_booking(Places((0,) * 2, ("n1",) * 2), [Devices(FOUR), Devices(())])
+    found = gpu.judge_gpu_assignment(RankPlacement((0,) * 2, ("n1",) * 2), [Devices(FOUR), Devices(())])
     assert (found.level, found.found) == (FAIL, "no GPU is visible to rank 1")
 
 
 def test_ranks_that_see_one_gpu_each_are_isolated():
-    places = Places((0,) * 2, ("n1",) * 2)
+    places = RankPlacement((0,) * 2, ("n1",) * 2)
     found = gpu.judge_peers(places, [Devices(FOUR[:1]), Devices(FOUR[1:2])])
     assert found.level == WARN
     assert "--gpu-bind=none" in found.todo
@@ -572,7 +576,7 @@ def test_a_host_that_is_slow_inside_is_named():
 def test_a_check_that_does_not_come_back_is_reported_with_what_it_is_at(capsys):
     events = []
     ended = threading.Event()
-    limit = Limit(0.2, events.append, lambda: (events.append("end"), ended.set()))
+    limit = CheckWatchdog(0.2, events.append, lambda: (events.append("end"), ended.set()))
     limit.who = "rank 7 on n3"
     with limit.on("storage"), limit.busy("take locks"):
         assert ended.wait(20)
@@ -582,7 +586,7 @@ def test_a_check_that_does_not_come_back_is_reported_with_what_it_is_at(capsys):
 
 def test_a_check_that_only_waits_for_others_says_nothing(capsys):
     ended = threading.Event()
-    limit = Limit(0.2, lambda check: None, ended.set)
+    limit = CheckWatchdog(0.2, lambda check: None, ended.set)
     with limit.on("storage"):
         assert ended.wait(20)
     assert capsys.readouterr().err == ""
@@ -590,7 +594,7 @@ def test_a_check_that_only_waits_for_others_says_nothing(capsys):
 
 def test_checks_in_time_are_left_alone():
     events = []
-    limit = Limit(0.3, events.append, lambda: events.append("end"))
+    limit = CheckWatchdog(0.3, events.append, lambda: events.append("end"))
     for _ in range(4):
         with limit.on("storage"):
             time.sleep(0.15)

@@ -9,7 +9,7 @@ import pytest
 from buffers import bits, check, distinct, special
 
 from hpcdist import algorithms
-from hpcdist.executor.averaged import Averaged, room_for
+from hpcdist.executor.averaged import Averaged, accumulator_format
 from hpcdist.executor.bind import BoundProgram
 from hpcdist.executor.lifecycle import BLOCKED
 from hpcdist.kernels.reduce import DTYPES, OPS
@@ -26,7 +26,7 @@ SIZES = (*range(1, 17), 24, 32)
 
 def bind(schedule, transport, buffer, segment=1 << 20, **how):
     """This rank's part of `schedule`, bound."""
-    source, room = how.get("source"), room_for(buffer.dtype, how.get("op", "sum"), at_once=False)
+    source, room = how.get("source"), accumulator_format(buffer.dtype, how.get("op", "sum"), at_once=False)
     chunk_map = ChunkMap.near_equal(schedule, buffer.size, 0 if source is None else source.size)
     if room.each > 1:
         chunk_map = chunk_map.stretched(room.each)

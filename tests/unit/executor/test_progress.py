@@ -8,7 +8,7 @@ import pytest
 from mpi4py import MPI
 
 from hpcdist.executor import progress_thread
-from hpcdist.executor.progress_thread import AUTO, CALLS, THREAD, BackgroundRun, ProgressThread, chosen
+from hpcdist.executor.progress_thread import AUTO, CALLS, THREAD, BackgroundRun, ProgressThread, resolve_progress_mode
 
 ONE_NODE, TWO_NODES = (0, 0), (0, 1)
 ENDLESS = 10**9
@@ -197,17 +197,17 @@ def no_thread():
 
 def test_by_itself_a_thread_is_for_messages_between_nodes():
     assert MPI.Query_thread() == MPI.THREAD_MULTIPLE
-    assert chosen(AUTO, TWO_NODES) == THREAD
-    assert chosen(AUTO, ONE_NODE) == CALLS
-    assert chosen(THREAD, ONE_NODE) == THREAD
-    assert chosen(CALLS, TWO_NODES) == CALLS
+    assert resolve_progress_mode(AUTO, TWO_NODES) == THREAD
+    assert resolve_progress_mode(AUTO, ONE_NODE) == CALLS
+    assert resolve_progress_mode(THREAD, ONE_NODE) == THREAD
+    assert resolve_progress_mode(CALLS, TWO_NODES) == CALLS
 
 
 def test_an_mpi_without_threads_is_said_and_needs_none(monkeypatch):
     monkeypatch.setattr(MPI, "Query_thread", lambda: MPI.THREAD_SERIALIZED)
-    assert chosen(AUTO, TWO_NODES) == CALLS
+    assert resolve_progress_mode(AUTO, TWO_NODES) == CALLS
     with pytest.raises(RuntimeError, match="MPI_THREAD_MULTIPLE"):
-        chosen(THREAD, TWO_NODES)
+        resolve_progress_mode(THREAD, TWO_NODES)
 
 
 def test_another_word_is_refused_before_anything_begins():

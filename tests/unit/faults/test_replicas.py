@@ -11,7 +11,7 @@ from replica_trials import contributions, draw, on_threads, plain
 from hpcdist import algorithms
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.faults.replication.program import ReplicatedProgram
-from hpcdist.faults.replication.replicated import Replicated, spread
+from hpcdist.faults.replication.replicated import Replicated, assign_groups
 from hpcdist.faults.replication.traffic import traffic
 from hpcdist.simulate.cost import count as counted
 from hpcdist.transport.messenger import pack, unpack
@@ -96,7 +96,7 @@ def test_a_host_has_two_ranks_of_a_group_only_if_it_must():
     for _ in range(300):
         replicas, size = draws.choice([3, 5]), draws.randint(1, 6)
         hosts = [draws.randrange(draws.choice([3, 5, 9])) for _ in range(size * replicas)]
-        groups = spread(hosts, replicas)
+        groups = assign_groups(hosts, replicas)
         assert sorted(rank for ranks in groups for rank in ranks) == list(range(size * replicas))
         apart = all(len({hosts[rank] for rank in ranks}) == replicas for ranks in groups)
         assert apart == (max(map(hosts.count, hosts)) <= size)

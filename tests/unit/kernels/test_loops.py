@@ -16,7 +16,7 @@ from hpcdist.kernels import machine_code
 from hpcdist.kernels.jit import SWITCH, compiled_or_none
 from hpcdist.kernels.loops import loop
 from hpcdist.kernels.reduce import DTYPES, OPS, combination
-from hpcdist.schedule.order import Act
+from hpcdist.schedule.order import ExecutorAction
 
 pytestmark = pytest.mark.compiled
 
@@ -170,7 +170,7 @@ def test_compiled_code_is_called_with_as_many_arguments_as_it_takes():
 )
 def test_arrays_that_do_not_fit_each_other_are_refused(op, arrays):
     with pytest.raises(ValueError, match="must have the same size and dtype"):
-        CompiledRunner([Call(Act.DO, op=op, sources=tuple(arrays[:-1]), targets=(arrays[-1],))])
+        CompiledRunner([Call(ExecutorAction.DO, op=op, sources=tuple(arrays[:-1]), targets=(arrays[-1],))])
 
 
 def broken():

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from hpcdist.doctor import memory
 from hpcdist.doctor.finding import OK, WARN
-from hpcdist.doctor.memory import SOME, Room
+from hpcdist.doctor.memory import MAX_STALE_FILES, HostMemory
 from hpcdist.mpi import shm_cleanup
 
 USER = os.geteuid()
@@ -61,6 +61,6 @@ def test_where_there_is_no_shared_memory_nothing_is_found(tmp_path):
 
 
 def test_the_doctor_says_so_of_many():
-    assert memory.judge_leftovers({"n1": Room(1, 1, leftovers=SOME)}).level == OK
-    found = memory.judge_leftovers({"n1": Room(1, 1), "n2": Room(1, 1, leftovers=137)})
+    assert memory.judge_leftovers({"n1": HostMemory(1, 1, leftovers=MAX_STALE_FILES)}).level == OK
+    found = memory.judge_leftovers({"n1": HostMemory(1, 1), "n2": HostMemory(1, 1, leftovers=137)})
     assert (found.level, "n2: 137" in found.found, "n1" in found.found) == (WARN, True, False)

@@ -16,7 +16,7 @@ from hpcdist.kernels.sgd import KERNELS
 from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.layers import layers_of
 from hpcdist.optim.optimizer import clip, norm_of
-from hpcdist.optim.precision import HOPELESS, PATIENCE, LossScale
+from hpcdist.optim.precision import GROWTH_INTERVAL, MAX_SKIPPED_STEPS, LossScale
 from hpcdist.optim.sgd import LARS, Momentum, kernels_for
 
 
@@ -199,17 +199,17 @@ def test_a_loss_scale_goes_down_on_overflow_and_up_again() -> None:
     first = loss_scale.scale
     assert not loss_scale.take(False)
     assert loss_scale.scale == first / 2
-    assert all(loss_scale.take(True) for _ in range(PATIENCE))
+    assert all(loss_scale.take(True) for _ in range(GROWTH_INTERVAL))
     assert loss_scale.scale == first
 
 
 @pytest.mark.parametrize(("constant", "end"), [(0.0, "1"), (8.0, r"8 \(use --loss-scale 0 for dynamic loss scaling\)")])
 def test_a_loss_scale_gives_up_where_none_can_help(constant: float, end: str) -> None:
     loss_scale = LossScale(constant)
-    for _ in range(HOPELESS - 1):
+    for _ in range(MAX_SKIPPED_STEPS - 1):
         loss_scale.take(False)
     with pytest.raises(OverflowError, match=rf"steps in a row had infinite gradients.* {end}$"):
-        [loss_scale.take(False) for _ in range(HOPELESS)]
+        [loss_scale.take(False) for _ in range(MAX_SKIPPED_STEPS)]
 
 
 @pytest.mark.parametrize(("constant", "wanted"), [(128.0, 128.0), (0.0, 2.0**24), (1e30, 1e30)])

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from hpcdist.optim.noise import NoiseScale
-from hpcdist.optim.policy import GROWTHS, MEASURED, POLICIES, Policy, StepParams
+from hpcdist.optim.policy import GROWTHS, NOISE_SCALE_POLICY, POLICIES, Policy, StepParams
 
 BATCH, SAMPLES = 10, 2000
 
@@ -86,7 +86,7 @@ def test_one_part_alone_says_nothing_of_noise() -> None:
 
 
 def test_a_batch_follows_the_noise_up_to_the_most() -> None:
-    policy = Policy(MEASURED, 0.5, BATCH, SAMPLES, 0, 80)
+    policy = Policy(NOISE_SCALE_POLICY, 0.5, BATCH, SAMPLES, 0, 80)
     found = {noise: policy.at(9, 90, noise)[:2] for noise in (np.nan, 9.0, 59.7, 60.0, 285.0, 960.0, np.inf)}
     assert [batch for _, batch in found.values()] == [10, 10, 10, 20, 80, 80, 80]
     assert [rate for rate, _ in found.values()] == pytest.approx([0.5, 0.5, 0.5, 0.5, 0.5, 0.25, 0.008])

@@ -11,7 +11,7 @@ from hpcdist.models.model import cross_entropy, views
 from hpcdist.parallel.pipeline.command import pipeline
 from hpcdist.parallel.pipeline.order import BACKWARD, FORWARD, Action, Order, checked, read
 from hpcdist.parallel.pipeline.schedules import NAMES, make
-from hpcdist.parallel.pipeline.simulation import Costs, most_kept, simulate
+from hpcdist.parallel.pipeline.simulation import Costs, peak_activations, simulate
 from hpcdist.parallel.pipeline.stage import Layers
 
 ZBV = """\
@@ -107,7 +107,7 @@ def test_no_order_taken_as_a_hint_leads_to_a_deadlock(seeds):
         played = simulate(order, costs, room=room, jitter=lambda action, draw=generator: draw.lognormal(0, 0.5))
         share = ranks / order.depth
         for row, peak in zip(order.rows, played.peaks, strict=True):
-            assert peak <= most_kept(row) * share + room
+            assert peak <= peak_activations(row) * share + room
 
 
 @pytest.mark.sampled

@@ -12,12 +12,12 @@ from hpcdist.schedule import lower as lowering
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.ir import Rows, Step
 from hpcdist.schedule.lower import lower
-from hpcdist.schedule.order import Act, in_order
-from hpcdist.schedule.program import HERE, Kind
+from hpcdist.schedule.order import ExecutorAction, in_order
+from hpcdist.schedule.program import HERE, OpKind
 from hpcdist.schedule.reach import reach
 from hpcdist.simulate import interleavings
 from hpcdist.simulate.interleavings import accesses, meet
-from hpcdist.simulate.interleavings import rehearse as play
+from hpcdist.simulate.interleavings import check_interleaving as play
 
 DRIVERS = ["any", "in_order"]
 STAGED = pytest.mark.parametrize("staged", [False, True], ids=["", "staged"])
@@ -123,7 +123,7 @@ def test_ranks_that_overwrite_what_others_read_put_it_aside_first():
     found = reach(schedule, range(4))
     assert found.boxed == {0, 1}
     kinds = [op.kind for op in lowered(schedule, 8, 8, reachable=found).operations]
-    assert kinds == [Kind.BARRIER, Kind.COPY, Kind.BARRIER, Kind.REDUCE] * 2  # none reads after the last one
+    assert kinds == [OpKind.BARRIER, OpKind.COPY, OpKind.BARRIER, OpKind.REDUCE] * 2  # none reads after the last one
 
 
 def test_a_barrier_that_is_missing_is_found_out(monkeypatch):
@@ -131,11 +131,11 @@ def test_a_barrier_that_is_missing_is_found_out(monkeypatch):
     for name in ("shared", "ring", "recursive_doubling"):
         schedule = algorithms.allreduce(name, 3)
         whole = lowered(schedule, 9, 9, reachable=reach(schedule, range(3))).operations
-        for missing in range(sum(op.kind is Kind.BARRIER for op in whole)):
+        for missing in range(sum(op.kind is OpKind.BARRIER for op in whole)):
 
             def careless(*arguments, missing=missing, **how):
                 made = lower(*arguments, **how)
-                gone = [number for number, op in enumerate(made.operations) if op.kind is Kind.BARRIER][missing]
+                gone = [number for number, op in enumerate(made.operations) if op.kind is OpKind.BARRIER][missing]
                 operations = [
                     replace(op, after=tuple(n - (n > gone) for n in op.after if n != gone))
                     for number, op in enumerate(made.operations)
@@ -180,10 +180,10 @@ def test_operations_that_meet_are_ordered(name, size, staged):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("kind", [kind for kind in Kind if kind not in (Kind.COMPUTE, Kind.WAIT_COUNT)])
+@pytest.mark.parametrize("kind", [kind for kind in OpKind if kind not in (OpKind.COMPUTE, OpKind.WAIT_COUNT)])
 def test_an_edge_that_is_missing_is_found(kind):
     """Where several say the same, all of an operation go; of each kind at least one is needed by somebody."""
-    if kind is Kind.BARRIER:
+    if kind is OpKind.BARRIER:
         pytest.skip("orders ranks: see below")
     found = 0
     operations = lowered(algorithms.ring(5), 23, 2, staged=True, average=True).operations
@@ -191,7 +191,7 @@ def test_an_edge_that_is_missing_is_found(kind):
         if op.kind is kind and op.after:
             broken = (*operations[:number], replace(op, after=()), *operations[number + 1 :])
             found += bool(list(unordered(broken)))
-    assert found >= (3 if kind is Kind.DIVIDE else 5)
+    assert found >= (3 if kind is OpKind.DIVIDE else 5)
 
 
 # --- the rehearsal on trial: each of these breaks one rule of lowering or of the driver ---
@@ -220,7 +220,10 @@ def test_operations_without_dependencies_are_found_out(name, staged, monkeypatch
     assert found(algorithms.allreduce(name, 4, [0, 0, 1, 1]), "any", staged=staged)
 
 
-BOXES = {"outbox": (Kind.COPY, Kind.SEND), "inbox": (Kind.RECV, Kind.REDUCE)}  # who writes, and who must be done first
+BOXES = {
+    "outbox": (OpKind.COPY, OpKind.SEND),
+    "inbox": (OpKind.RECV, OpKind.REDUCE),
+}  # who writes, and who must be done first
 
 
 @pytest.mark.parametrize("box", BOXES)
@@ -281,7 +284,7 @@ def test_a_receive_over_what_is_being_sent_is_found_to_deadlock(monkeypatch):
 
 def test_a_driver_that_does_not_wait_is_found_out(monkeypatch):
     def hasty(operations):
-        return [(act, number) for act, number in in_order(operations) if act is not Act.WAIT]
+        return [(act, number) for act, number in in_order(operations) if act is not ExecutorAction.WAIT]
 
     monkeypatch.setattr(interleavings, "in_order", hasty)
     assert any("before its dependencies are complete" in said for said in found(algorithms.ring(4), "in_order"))
@@ -290,7 +293,9 @@ def test_a_driver_that_does_not_wait_is_found_out(monkeypatch):
 def test_a_driver_that_lets_messages_of_a_pair_overtake_is_found_out(monkeypatch):
     def unordered(operations):
         order = in_order(operations)
-        sends = [i for i, (act, n) in enumerate(order) if act is Act.START and operations[n].kind is Kind.SEND]
+        sends = [
+            i for i, (act, n) in enumerate(order) if act is ExecutorAction.START and operations[n].kind is OpKind.SEND
+        ]
         order[sends[0]], order[sends[1]] = order[sends[1]], order[sends[0]]
         return order
 
@@ -303,13 +308,13 @@ def test_a_driver_that_lets_messages_of_a_pair_overtake_is_found_out(monkeypatch
 
 def test_with_segments_a_chunk_is_forwarded_as_soon_as_its_own_segment_is_there():
     operations = lowered(algorithms.ring(4), 40, 2, rank=1).operations
-    forwarded = [op for op in operations if op.kind is Kind.SEND and op.step > 0]
+    forwarded = [op for op in operations if op.kind is OpKind.SEND and op.step > 0]
     assert len(forwarded) == 5 * 5
     for op in forwarded:
         (number,) = op.after
         source = operations[number]
         assert (source.start, source.stop, source.step) == (op.start, op.stop, op.step - 1)
-        assert source.kind is (Kind.REDUCE if op.step <= 3 else Kind.RECV)
+        assert source.kind is (OpKind.REDUCE if op.step <= 3 else OpKind.RECV)
 
 
 def test_every_message_is_received_in_as_many_pieces_as_it_is_sent():
@@ -317,8 +322,8 @@ def test_every_message_is_received_in_as_many_pieces_as_it_is_sent():
     programs = [lowered(schedule, 31, 3, rank).operations for rank in range(6)]
     for src, operations in enumerate(programs):
         for dst in range(6):
-            sent = [op.count for op in operations if op.kind is Kind.SEND and op.peer == dst]
-            received = [op.count for op in programs[dst] if op.kind is Kind.RECV and op.peer == src]
+            sent = [op.count for op in operations if op.kind is OpKind.SEND and op.peer == dst]
+            received = [op.count for op in programs[dst] if op.kind is OpKind.RECV and op.peer == src]
             assert sent == received
 
 
@@ -338,7 +343,7 @@ def test_chunks_without_elements_move_nothing():
 def test_the_operand_of_the_lower_rank_comes_first():
     for rank in range(4):
         for op in lowered(algorithms.recursive_doubling(4), 4, 4, rank).operations:
-            if op.kind is Kind.REDUCE:
+            if op.kind is OpKind.REDUCE:
                 incoming = [place.start >= 4 for place in op.operands]  # in the inbox, behind the buffer
                 assert incoming == ([True, False] if op.peer < rank else [False, True])
 
@@ -358,15 +363,15 @@ def test_a_staged_program_sends_from_the_outbox_and_receives_into_the_inbox(name
         made = lower(schedule, rank, chunk_map, 2, staged=True)
         end = made.outbox_start + made.outbox
         for op in made.operations:
-            if op.kind is Kind.SEND:
+            if op.kind is OpKind.SEND:
                 assert made.outbox_start <= op.start < op.stop <= end
-            elif op.kind is Kind.RECV:
+            elif op.kind is OpKind.RECV:
                 assert made.inbox_start <= op.start < op.stop <= made.outbox_start
             elif op.start < made.inbox_start:
                 assert op.stop <= chunk_map.count
                 assert all(place.start + op.count <= made.outbox_start for place in op.operands)
             else:
-                assert op.kind is Kind.COPY
+                assert op.kind is OpKind.COPY
                 assert made.outbox_start <= op.start < op.stop <= end
                 assert all(place.start + op.count <= chunk_map.length for place in op.operands)
 
@@ -374,7 +379,7 @@ def test_a_staged_program_sends_from_the_outbox_and_receives_into_the_inbox(name
 def test_what_goes_to_several_ranks_is_copied_out_once():
     made = lowered(algorithms.direct(5), 50, 100, staged=True)
     assert [
-        (op.step, op.count) for op in made.operations if op.start >= made.outbox_start and op.kind is Kind.COPY
+        (op.step, op.count) for op in made.operations if op.start >= made.outbox_start and op.kind is OpKind.COPY
     ] == [
         *[(0, 10)] * 4,
         (1, 10),
@@ -401,9 +406,9 @@ def test_in_order_starts_each_message_waits_for_it_and_does_everything_once(stag
         operations = lowered(algorithms.allreduce(name, 5), 23, 2, 2, staged).operations
         order = in_order(operations)
         for number, op in enumerate(operations):
-            messages = op.kind in (Kind.SEND, Kind.RECV)
+            messages = op.kind in (OpKind.SEND, OpKind.RECV)
             acts = [act for act, n in order if n == number]
-            assert acts == ([Act.START, Act.WAIT] if messages else [Act.DO])
+            assert acts == ([ExecutorAction.START, ExecutorAction.WAIT] if messages else [ExecutorAction.DO])
 
 
 def test_a_rank_or_segment_that_makes_no_sense_is_refused():

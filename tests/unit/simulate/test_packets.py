@@ -16,8 +16,8 @@ from hpcdist.simulate import packets
 from hpcdist.simulate.cost import Model
 from hpcdist.simulate.network import Network
 from hpcdist.simulate.packets import HEADERS, PACKET
-from hpcdist.simulate.topology import Switches, fitted, made
-from hpcdist.simulate.virtual_time import play_plan, simulate
+from hpcdist.simulate.topology import Switches, fitted, uniform_topology
+from hpcdist.simulate.virtual_time import simulate, simulate_plan
 from hpcdist.simulate.workload import Workload
 
 ACK = HEADERS / PACKET  # seconds on a link
@@ -26,7 +26,7 @@ ACK = HEADERS / PACKET  # seconds on a link
 def hosts(count, switches=(), window=1000, latency=0.0, eager=1000 * PACKET, **others):
     """Whose links pass a packet in a second; the window is in packets."""
     others |= {"latency": latency, "eager": eager, "window": window * PACKET}
-    return Network(made(count, switches, nic=float(PACKET), **others))
+    return Network(uniform_topology(count, switches, nic=float(PACKET), **others))
 
 
 def times(network, *messages, expected=0.0, busy=(), within=1e-6):
@@ -127,7 +127,9 @@ def test_rendezvous_take_what_was_measured_on_virtual_hosts(name, seconds):
     """8 hosts at 200 Mbit/s, 20 MiB, two calls in a row. Fair shares say 4.7, 1.9 and 2.5 s."""
     links = topology_of(plan.network(8, 200 * 10**6, lossless=True))
     network = Network(fitted(links, Model(1.1e-4, gamma=1e-10, gap=6e-5, burst_beta=4e-9)))
-    assert play_plan(algorithms.allreduce(name, 8), 20 << 20, network, 2).seconds / 2 == pytest.approx(seconds, 0.15)
+    assert simulate_plan(algorithms.allreduce(name, 8), 20 << 20, network, 2).seconds / 2 == pytest.approx(
+        seconds, 0.15
+    )
 
 
 def programs_of(name, size, count):
@@ -149,6 +151,6 @@ def test_programs_have_the_events_of_flows_and_a_critical_path_without_gaps(name
 
 def test_a_tree_takes_what_was_measured_on_virtual_hosts():
     """8 hosts at 200 Mbit/s, 256 KiB, calls in a row: 34.0 ms each. Fair shares say 41."""
-    network = Network(made(8, nic=24.8e6, latency=1e-4, eager=61440, burst=256 << 10, window=4 << 20))
+    network = Network(uniform_topology(8, nic=24.8e6, latency=1e-4, eager=61440, burst=256 << 10, window=4 << 20))
     first, last = (simulate(programs_of("tree", 8, 65536), network, runs=runs).seconds for runs in (3, 13))
     assert (last - first) / 10 == pytest.approx(34.0e-3, rel=0.03)

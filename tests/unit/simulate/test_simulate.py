@@ -15,7 +15,7 @@ from hpcdist.cli.main import main
 from hpcdist.cluster import plan
 from hpcdist.errors import ScheduleError
 from hpcdist.parallel.language_model import MODELS, LanguageModel
-from hpcdist.parallel.training_step import Split, TrainingStep
+from hpcdist.parallel.training_step import ParallelDegrees, TrainingStep
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.ir import Step
 from hpcdist.schedule.lower import lower
@@ -23,7 +23,7 @@ from hpcdist.schedule.verify import verify
 from hpcdist.simulate import chakra, collective
 from hpcdist.simulate.cost import Model, predict
 from hpcdist.simulate.network import ECMP, Network
-from hpcdist.simulate.topology import Switches, Topology, fitted, made, named, priced
+from hpcdist.simulate.topology import Switches, Topology, fitted, from_cost_model, named, uniform_topology
 from hpcdist.simulate.virtual_time import simulate
 from hpcdist.simulate.workload import Workload
 
@@ -59,7 +59,7 @@ def test_rates_are_fair(seed):
     random = np.random.default_rng(seed)
     hosts = int(random.integers(2, 9)) * 2
     switches = [Switches(2, oversubscription=float(random.uniform(0.5, 4)))] if seed % 2 else []
-    network = Network(made(hosts, switches, **PLAIN))
+    network = Network(uniform_topology(hosts, switches, **PLAIN))
     for number in range(hosts):
         network.slow(network.nics[:1], number, float(random.uniform(0.1, 1)))
     src, dst = random.integers(hosts, size=(2, 30))
@@ -75,12 +75,12 @@ def test_rates_are_fair(seed):
 
 @pytest.mark.parametrize("count", [1, 2, 7, 30])
 def test_messages_into_one_link_take_turns(count):
-    work, _ = sent(Network(made(count + 1, **PLAIN)), np.arange(1, count + 1), 0, 1e9)
+    work, _ = sent(Network(uniform_topology(count + 1, **PLAIN)), np.arange(1, count + 1), 0, 1e9)
     assert work.play().seconds == pytest.approx(count)
 
 
 def test_a_link_that_was_idle_lets_a_burst_through():
-    network = Network(made(2, **PLAIN))
+    network = Network(uniform_topology(2, **PLAIN))
     network.burst[:], network.saved[:] = 1e10, 1e9
     work = Workload(network)
     (early,) = work.send("messages", 0, 1, 1e9)
@@ -98,14 +98,14 @@ def test_a_link_that_was_idle_lets_a_burst_through():
 @pytest.mark.parametrize("name", ["ring", "halving_doubling", "recursive_doubling", "direct"])
 def test_steps_take_what_prices_say(name, size):
     schedule = algorithms.allreduce(name, size)
-    made_ = collective.simulate(schedule, 1 << 20, Network(priced(PRICES, size)))
+    made_ = collective.simulate(schedule, 1 << 20, Network(from_cost_model(PRICES, size)))
     assert made_.seconds == pytest.approx(predict(schedule, 1 << 20, PRICES), rel=1e-6)
 
 
 @pytest.mark.parametrize("size", [3, 8, 13])
 def test_programs_take_what_steps_take_where_messages_are_whole(size):
     schedule = algorithms.ring(size)
-    network = Network(priced(PRICES, size))
+    network = Network(from_cost_model(PRICES, size))
     programs = [lower(schedule, rank, ChunkMap.near_equal(schedule, size * 1000), size * 1000) for rank in range(size)]
     assert simulate(programs, network).seconds == pytest.approx(
         collective.simulate(schedule, size * 4000, network).seconds, rel=1e-6
@@ -115,19 +115,19 @@ def test_programs_take_what_steps_take_where_messages_are_whole(size):
 def test_a_long_run_of_equal_steps_is_played_in_part(monkeypatch):
     schedule, network = algorithms.ring(96), Network(named("h100", 96))
     whole = collective.simulate(schedule, 1 << 26, network)
-    monkeypatch.setattr(collective, "MANY", 20_000)
+    monkeypatch.setattr(collective, "MAX_TASKS", 20_000)
     part = collective.simulate(schedule, 1 << 26, network)
     assert part.outcome.workload.count < whole.outcome.workload.count / 2
     assert part.seconds == pytest.approx(whole.seconds, rel=0.002)
     with pytest.raises(ValueError, match=r"direct on 300 ranks has 1\.8e\+05 messages: too many"):
-        collective.simulate(algorithms.direct(300), 1 << 20, Network(priced(PRICES, 300)))
+        collective.simulate(algorithms.direct(300), 1 << 20, Network(from_cost_model(PRICES, 300)))
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", algorithms.ALLREDUCE[:-1])
 def test_all_end_on_any_number_of_ranks(name):
     for size in (1, 2, 3, 5, 7, 16, 33, 64, 96):
-        topology = made(size, [Switches(8, oversubscription=2)] if size > 8 else [], switch=1e-6)
+        topology = uniform_topology(size, [Switches(8, oversubscription=2)] if size > 8 else [], switch=1e-6)
         schedule = algorithms.allreduce(name, size)
         if size > 1:
             made_ = collective.simulate(schedule, 1 << 20, Network(topology))
@@ -144,7 +144,7 @@ def ring_on(topology, change=lambda network: None, **more):
 
 
 def test_what_is_slower_is_named():
-    topology = made(16, [Switches(4, oversubscription=1)], reducing=1e-12, switch=1e-6)
+    topology = uniform_topology(16, [Switches(4, oversubscription=1)], reducing=1e-12, switch=1e-6)
     plain = ring_on(topology)
     straggler = ring_on(topology, lambda network: network.slow([network.processors], 5, 0.001))
     link = ring_on(topology, lambda network: network.slow(network.nics, 9, 0.1))
@@ -153,17 +153,17 @@ def test_what_is_slower_is_named():
     assert link.outcome.parts()[0].most.endswith("of n9")
     assert "of leaf switch" in crowded.outcome.parts()[0].most
     assert min(each.seconds for each in (straggler, link, crowded)) > 1.5 * plain.seconds
-    slower = ring_on(made(16, [Switches(4, oversubscription=8)], reducing=1e-12, switch=1e-6))
+    slower = ring_on(uniform_topology(16, [Switches(4, oversubscription=8)], reducing=1e-12, switch=1e-6))
     assert slower.seconds > 1.5 * plain.seconds
 
 
 def test_a_link_that_failed_is_named():
     with pytest.raises(ScheduleError, match=r"never ends: NIC (in|out) of n3 has a rate of zero"):
-        ring_on(made(4), lambda network: network.slow(network.nics, 3, 0.0))
+        ring_on(uniform_topology(4), lambda network: network.slow(network.nics, 3, 0.0))
 
 
 def test_hashed_ways_meet_where_spread_ones_do_not():
-    topology = made(32, [Switches(16, links=16)], **PLAIN)
+    topology = uniform_topology(32, [Switches(16, links=16)], **PLAIN)
     ends = {}
     for routing in ("spread", ECMP):
         work, _ = sent(Network(topology, routing), np.arange(16), np.arange(16, 32), 1e9)
@@ -173,9 +173,9 @@ def test_hashed_ways_meet_where_spread_ones_do_not():
 
 
 def test_jitter_is_drawn_by_its_seed():
-    seconds = [ring_on(made(8), jitter=0.3, seed=seed).seconds for seed in (1, 1, 2)]
+    seconds = [ring_on(uniform_topology(8), jitter=0.3, seed=seed).seconds for seed in (1, 1, 2)]
     assert seconds[0] == seconds[1] != seconds[2]
-    assert seconds[0] > ring_on(made(8)).seconds
+    assert seconds[0] > ring_on(uniform_topology(8)).seconds
 
 
 # --- training steps ---
@@ -189,7 +189,7 @@ SMALL = LanguageModel(
 @pytest.mark.sampled
 @pytest.mark.parametrize("schedule", ["1f1b", "zbv", "dualpipe"])
 def test_one_copy_of_a_model_stands_for_all(schedule):
-    step = TrainingStep(SMALL, Split(4, 4, 16), schedule, 8)
+    step = TrainingStep(SMALL, ParallelDegrees(4, 4, 16), schedule, 8)
     topology = named("h100", step.split.size)
     one = step.play(Network(topology.of(64)))
     assert one.seconds == pytest.approx(step.play(Network(topology), whole=True).seconds, rel=0.005)
@@ -199,14 +199,14 @@ def test_one_copy_of_a_model_stands_for_all(schedule):
 def test_a_pipeline_without_messages_has_the_bubble_of_the_books(stages, micro_batches):
     plain = LanguageModel(layers=8, hidden=1024, attention=1e7, scores=0, mlp=3e7, vocabulary=0, sequence=1024)
     topology = Topology(("n0",) * stages, nic=1e30, latency=0.0, flops=1e12)
-    made_ = TrainingStep(plain, Split(1, stages, 1), "1f1b", micro_batches).play(Network(topology))
+    made_ = TrainingStep(plain, ParallelDegrees(1, stages, 1), "1f1b", micro_batches).play(Network(topology))
     whole = 6 * plain.own(0) * plain.layers * plain.sequence / topology.flops
     assert made_.seconds == pytest.approx(whole * (micro_batches + stages - 1) / stages, rel=1e-9)
 
 
 def test_unequal_experts_and_slow_ranks_take_longer():
     topology = named("h100", 64)
-    equal, unequal = (TrainingStep(SMALL, Split(1, 4, 16), "1f1b", 8, skew) for skew in (0.0, 1.0))
+    equal, unequal = (TrainingStep(SMALL, ParallelDegrees(1, 4, 16), "1f1b", 8, skew) for skew in (0.0, 1.0))
     network = Network(topology)
     seconds = equal.play(network).seconds
     assert unequal.play(network).seconds > 1.1 * seconds
@@ -323,12 +323,14 @@ def test_groups_without_a_tree_fall_back():
 @pytest.mark.parametrize("lull", [1.0, 1234.567, 1e5 / 3])
 def test_a_burst_ends_however_late_it_comes(lull):
     """Though what is left of it may be too short for the clock."""
-    work = Workload(Network(made(2, nic=25e6, latency=0.0, burst=250e3)))
+    work = Workload(Network(uniform_topology(2, nic=25e6, latency=0.0, burst=250e3)))
     work.send("messages", 0, 1, 1e6, after=[work.compute("pause", 0, lull)])
     assert work.play().seconds - lull == pytest.approx(0.03, rel=1e-3)
 
 
 def test_hosts_that_share_cores_take_as_long_as_was_measured_on_them():
     model = Model(alpha=4e-4, beta=1e-15, gamma=0.0, gap=2e-4, burst_beta=8e-9)
-    found = collective.simulate(algorithms.allreduce("ring", 16), 16 * 4096, Network(fitted(made(16, nic=1e15), model)))
+    found = collective.simulate(
+        algorithms.allreduce("ring", 16), 16 * 4096, Network(fitted(uniform_topology(16, nic=1e15), model))
+    )
     assert found.seconds == pytest.approx(30 * (model.alpha + 4096 * model.burst_beta), rel=1e-3)

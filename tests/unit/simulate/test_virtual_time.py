@@ -14,7 +14,7 @@ from hpcdist.graph.graph import Form, Graph
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.layout import Layout
 from hpcdist.schedule.lower import lower
-from hpcdist.schedule.program import Kind
+from hpcdist.schedule.program import OpKind
 from hpcdist.simulate import timeline
 from hpcdist.simulate.cost import Model
 from hpcdist.simulate.draw_timeline import draw
@@ -155,7 +155,7 @@ def test_a_run_and_its_prediction_make_one_kind_of_trace(tmp_path):
 
 def test_ranks_that_send_to_all_others_never_begin_with_the_same():
     peers = [
-        [op.peer for op in each.operations if op.kind is Kind.SEND]
+        [op.peer for op in each.operations if op.kind is OpKind.SEND]
         for each in programs(algorithms.allreduce("direct", 5), 10)
     ]
     assert [sorted(at_once) for at_once in zip(*peers, strict=True)] == [[*range(5)]] * 8

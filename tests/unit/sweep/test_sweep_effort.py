@@ -8,7 +8,7 @@ from sweep_records import pair
 
 from hpcdist.simulate import cost
 from hpcdist.sweep import limits, model
-from hpcdist.sweep.measure import Effort
+from hpcdist.sweep.measure import SamplingBudget
 
 WORLD = MPI.COMM_WORLD
 
@@ -16,17 +16,17 @@ WORLD = MPI.COMM_WORLD
 @pytest.mark.parametrize(
     ("effort", "operation", "shares"),
     [
-        (Effort(samples=20, iterations=20, seconds=0.1), 1e-6, (20, 20)),
-        (Effort(samples=20, iterations=20, seconds=0.1), 1e-3, (20, 5)),
-        (Effort(samples=20, iterations=20, seconds=0.1), 0.01, (10, 1)),
-        (Effort(samples=20, iterations=20, seconds=0.1), 10, (3, 1)),
-        (Effort(samples=2, iterations=1, seconds=0.1), 10, (2, 1)),
-        (Effort(samples=20, iterations=20, seconds=0.2, least=0.08), 4e-3, (3, 20)),
-        (Effort(samples=20, iterations=20, seconds=0.2, least=0.08), 0.01, (3, 8)),
-        (Effort(samples=20, iterations=20, seconds=0.2, least=0.08), 1e-4, (3, 800)),
-        (Effort(samples=20, iterations=1, seconds=0.2, least=0.08), 4e-3, (3, 20)),
-        (Effort(samples=2, iterations=20, seconds=0.2, least=0.08), 4e-3, (2, 20)),
-        (Effort("barrier", samples=20, iterations=20, seconds=0.1), 1e-3, (100, 1)),
+        (SamplingBudget(samples=20, iterations=20, seconds=0.1), 1e-6, (20, 20)),
+        (SamplingBudget(samples=20, iterations=20, seconds=0.1), 1e-3, (20, 5)),
+        (SamplingBudget(samples=20, iterations=20, seconds=0.1), 0.01, (10, 1)),
+        (SamplingBudget(samples=20, iterations=20, seconds=0.1), 10, (3, 1)),
+        (SamplingBudget(samples=2, iterations=1, seconds=0.1), 10, (2, 1)),
+        (SamplingBudget(samples=20, iterations=20, seconds=0.2, least=0.08), 4e-3, (3, 20)),
+        (SamplingBudget(samples=20, iterations=20, seconds=0.2, least=0.08), 0.01, (3, 8)),
+        (SamplingBudget(samples=20, iterations=20, seconds=0.2, least=0.08), 1e-4, (3, 800)),
+        (SamplingBudget(samples=20, iterations=1, seconds=0.2, least=0.08), 4e-3, (3, 20)),
+        (SamplingBudget(samples=2, iterations=20, seconds=0.2, least=0.08), 4e-3, (2, 20)),
+        (SamplingBudget("barrier", samples=20, iterations=20, seconds=0.1), 1e-3, (100, 1)),
     ],
 )
 def test_the_effort_is_bounded(effort, operation, shares):
@@ -35,14 +35,14 @@ def test_the_effort_is_bounded(effort, operation, shares):
 
 def test_a_call_is_foretold_by_the_line_through_the_two_largest_sizes():
     records = [*pair(nbytes=8, us=(9.0, 9.0)), *pair(nbytes=1000, us=(50.0, 10.0)), *pair(nbytes=2000, us=(30.0, 40.0))]
-    assert limits.foretold(records, 4000) == pytest.approx(70e-6)
-    assert limits.foretold(records, 2000) == pytest.approx(30e-6)
-    assert limits.foretold(records[:2], 4000) == pytest.approx(9e-6)
-    assert limits.foretold([], 4000) == 0
+    assert limits.extrapolate_seconds(records, 4000) == pytest.approx(70e-6)
+    assert limits.extrapolate_seconds(records, 2000) == pytest.approx(30e-6)
+    assert limits.extrapolate_seconds(records[:2], 4000) == pytest.approx(9e-6)
+    assert limits.extrapolate_seconds([], 4000) == 0
 
 
 def test_what_would_take_far_longer_than_its_limit_is_left_out_with_the_limit_that_it_wants():
-    effort = Effort(samples=20, seconds=0.5, warmup=3)
+    effort = SamplingBudget(samples=20, seconds=0.5, warmup=3)
     assert limits.problem(10.4 / 7, effort) is None
     assert limits.problem(2.0, effort) == (
         "it needs at least 7 calls of about 2 s each; use --time-limit 14 to measure it"
@@ -84,7 +84,7 @@ def test_links_without_a_burst_to_speak_of_have_none(monkeypatch, burst, burst_b
 
 def test_samples_outlast_bursts_only_where_bytes_cost_twice_what_messages_do():
     model = replace(cost.DEFAULT, alpha=1e-4, beta=4e-8, burst=1e5)
-    least = {nbytes: Effort(seconds=0.3).beyond_bursts(nbytes, model) for nbytes in (8, 5000, 5001, 1 << 20)}
+    least = {nbytes: SamplingBudget(seconds=0.3).beyond_bursts(nbytes, model) for nbytes in (8, 5000, 5001, 1 << 20)}
     assert {effort.seconds for effort in least.values()} == {0.3}
     long = pytest.approx(0.032)
     assert {nbytes: effort.least for nbytes, effort in least.items()} == {8: 0, 5000: 0, 5001: long, 1 << 20: long}

@@ -175,16 +175,16 @@ def test_the_answer_is_the_fastest_of_ours_at_each_size_beside_the_library():
         for name, us in times.items()
         for each in pair(name, nbytes, (us[number], us[number]), **({"segment_nbytes": None} if "MPI" in name else {}))
     ]
-    told = [line.split() for line in report.answer([*records, *pair("direct", 8, (1.0, 1.0), wrong=1)])]
+    told = [line.split() for line in report.fastest_summary([*records, *pair("direct", 8, (1.0, 1.0), wrong=1)])]
     assert " ".join(told[1]) == "# Fastest hpcdist algorithm: all-reduce, 8 ranks on 2 nodes, float32"
     assert told[3] == ["#", "8", "B", "tree", "64KiB", "4", "5", "0.80"]
     assert told[4] == ["#", "1", "MiB", "ring", "64KiB", "80", "160", "0.50"]
 
 
 def test_without_the_library_the_answer_is_ours_alone_and_without_ours_there_is_none():
-    assert [*report.answer(pair("ring", 8, (9.0, 9.0)))][-1].split()[-3:] == ["9", "-", "-"]
-    assert not [*report.answer(pair("MPI_Allreduce", 8, (9.0, 9.0)))]
-    assert not [*report.answer([])]
+    assert [*report.fastest_summary(pair("ring", 8, (9.0, 9.0)))][-1].split()[-3:] == ["9", "-", "-"]
+    assert not [*report.fastest_summary(pair("MPI_Allreduce", 8, (9.0, 9.0)))]
+    assert not [*report.fastest_summary([])]
 
 
 def test_long_comments_are_wrapped_without_splitting_options():
@@ -198,7 +198,7 @@ def test_long_comments_are_wrapped_without_splitting_options():
 def test_a_table_is_told_in_words():
     us = {("tree", 8): 1.0, ("ring", 8): 9.0, ("ring", 1024): 1.0, ("tree", 1024): 9.0}
     rules = tune.rules([each for (name, nbytes), time in us.items() for each in pair(name, nbytes, (time, time))])
-    assert [line.split() for line in report.in_words(rules)] == [
+    assert [line.split() for line in report.format_rules(rules)] == [
         ["#", "Selection", "table:", "all-reduce,", "8", "ranks", "on", "2", "nodes,", "float32"],
         ["#", "up", "to", "91", "B", "tree,", "segments:", "64KiB"],
         ["#", "larger", "sizes", "ring,", "segments:", "64KiB"],

@@ -5,7 +5,7 @@ from dataclasses import asdict, replace
 import pytest
 
 from hpcdist.train.config import Config
-from hpcdist.train.config_warnings import doubts, jump
+from hpcdist.train.config_warnings import learning_rate_jump_warnings, setting_warnings
 
 USUAL = Config(warmup=4, batch=32)
 
@@ -30,33 +30,33 @@ ODD = {
 
 @pytest.mark.parametrize(("settings", "said"), ODD.values(), ids=ODD)
 def test_a_setting_without_effect_is_said(settings, said):
-    (note,) = doubts(replace(USUAL, **settings), 5, 320)
+    (note,) = setting_warnings(replace(USUAL, **settings), 5, 320)
     assert said in note
 
 
 def test_segments_of_messages_that_are_not_sent_are_said():
-    (note,) = doubts(replace(USUAL, segment="1KiB"), 100, 320, messages=False)
+    (note,) = setting_warnings(replace(USUAL, segment="1KiB"), 100, 320, messages=False)
     assert "--segment 1KiB has no effect" in note
-    assert not [*doubts(replace(USUAL, segment="1KiB"), 100, 320)]
+    assert not [*setting_warnings(replace(USUAL, segment="1KiB"), 100, 320)]
 
 
 def test_noise_that_one_rank_cannot_measure_is_said():
-    (note,) = doubts(replace(USUAL, policy="noise-scale"), 100, 320, ranks=1)
+    (note,) = setting_warnings(replace(USUAL, policy="noise-scale"), 100, 320, ranks=1)
     assert "--lr-schedule noise-scale has no effect on one rank" in note
-    assert not [*doubts(replace(USUAL, policy="noise-scale"), 100, 320)]
+    assert not [*setting_warnings(replace(USUAL, policy="noise-scale"), 100, 320)]
 
 
 def test_ordinary_settings_are_not_doubted():
-    assert not [*doubts(USUAL, 100, 320)]
-    assert not [*doubts(replace(USUAL, selection="t.json"), 100, 320)]
-    assert not [*doubts(replace(USUAL, checkpoint_compression="gzip", checkpoint_every=5), 100, 320)]
-    assert not [*doubts(replace(USUAL, warmup=99), 100, 320)]
+    assert not [*setting_warnings(USUAL, 100, 320)]
+    assert not [*setting_warnings(replace(USUAL, selection="t.json"), 100, 320)]
+    assert not [*setting_warnings(replace(USUAL, checkpoint_compression="gzip", checkpoint_every=5), 100, 320)]
+    assert not [*setting_warnings(replace(USUAL, warmup=99), 100, 320)]
 
 
 def test_a_learning_rate_that_jumps_at_a_resume_is_said():
     stored = asdict(replace(USUAL, epochs=2))
-    (note,) = jump(replace(USUAL, epochs=20), stored, 18, 18 * 32, 320)
+    (note,) = learning_rate_jump_warnings(replace(USUAL, epochs=20), stored, 18, 18 * 32, 320)
     assert "the learning rate of step 19 is " in note
     assert "--epochs (2 -> 20)" in note
-    assert not [*jump(replace(USUAL, epochs=2), stored, 18, 18 * 32, 320)]
-    assert not [*jump(replace(USUAL, epochs=20), stored, 20, 20 * 32, 320)]  # it was complete
+    assert not [*learning_rate_jump_warnings(replace(USUAL, epochs=2), stored, 18, 18 * 32, 320)]
+    assert not [*learning_rate_jump_warnings(replace(USUAL, epochs=20), stored, 20, 20 * 32, 320)]  # it was complete

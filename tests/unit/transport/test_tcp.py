@@ -8,13 +8,13 @@ import stat
 import numpy as np
 import pytest
 
-from hpcdist.controller.attach import announced, look_up, reach
+from hpcdist.controller.attach import announced, reach, read_address
 from hpcdist.errors import LaunchError
 from hpcdist.transport import TransferError
 from hpcdist.transport.keyed import KeyedReceive
 from hpcdist.transport.tcp import TcpTransport
 from hpcdist.util.backoff import wait_until
-from hpcdist.util.listener import LENGTH, NONCE, Listener, ask, prove, write
+from hpcdist.util.listener import LENGTH, NONCE, Listener, ask, authenticate, write
 
 SECRET = b"known to both"
 KEY = np.arange(7)
@@ -87,7 +87,7 @@ def test_a_stranger_who_talks_at_once_is_cut_off_and_others_are_answered(listene
 def test_a_question_without_end_is_not_read(listener):
     found, heard = listener
     with socket.create_connection(("127.0.0.1", found.contact.port)) as line:
-        prove(line, SECRET, listens=False)
+        authenticate(line, SECRET, listens=False)
         line.sendall(LENGTH.pack(1 << 31))
         assert line.recv(1) == b""
     assert heard == []
@@ -102,11 +102,11 @@ def test_only_its_user_can_read_where_a_controller_is(tmp_path, listener):
     try:
         with announced(file, listener[0].contact, SECRET):
             assert stat.S_IMODE(file.stat().st_mode) == 0o600
-            assert look_up(file).contact == listener[0].contact
+            assert read_address(file).contact == listener[0].contact
             assert reach(file, "anything", 0)[1] == "yes"
             file.chmod(0o640)
             with pytest.raises(LaunchError, match="inaccessible to other users"):
-                look_up(file)
+                read_address(file)
     finally:
         os.umask(before)
     assert not file.exists()
@@ -117,7 +117,7 @@ def test_a_file_of_a_later_controller_stays(tmp_path, listener):
     with announced(file, listener[0].contact, SECRET):
         later = announced(file, listener[0].contact, b"another")
         later.__enter__()
-    assert look_up(file).secret == b"another".hex()
+    assert read_address(file).secret == b"another".hex()
 
 
 @pytest.mark.parametrize(
@@ -128,7 +128,7 @@ def test_a_file_that_is_none_of_a_controllers_is_refused(tmp_path, text):
     file.touch(0o600)
     file.write_text(text)
     with pytest.raises(LaunchError, match="is not a valid controller file"):
-        look_up(file)
+        read_address(file)
 
 
 def test_a_controller_that_is_gone_is_said_to_be(tmp_path, listener):

@@ -6,7 +6,7 @@ import pytest
 
 from hpcdist.algorithms import ALLREDUCE, allreduce
 from hpcdist.simulate import cost
-from hpcdist.tuning.auto import ENVIRONMENT, NOT_BY_PRICE, choose_by_price, loaded, resolve
+from hpcdist.tuning.auto import ENVIRONMENT, TABLE_ONLY, choose_by_cost_model, load_selection, resolve
 from hpcdist.tuning.table import Bracket, Rule, Selection
 
 MODEL = cost.Model(1e-6, 1e-10, 1e-11)
@@ -80,25 +80,25 @@ def test_a_table_comes_by_argument_path_or_environment(given, written, monkeypat
     if given == "environment":
         monkeypatch.setenv(ENVIRONMENT, str(written))
     table = {"argument": TABLE, "path": written, "environment": None}[given]
-    assert resolve(loaded(table), 4, (0, 0, 1, 1), "float32", 9).algorithm == "tree"
+    assert resolve(load_selection(table), 4, (0, 0, 1, 1), "float32", 9).algorithm == "tree"
 
 
 def test_an_argument_goes_before_the_environment(written, monkeypatch):
     monkeypatch.setenv(ENVIRONMENT, "/nowhere")
-    assert resolve(loaded(written), 4, (0, 0, 1, 1), "float32", 9).algorithm == "tree"
+    assert resolve(load_selection(written), 4, (0, 0, 1, 1), "float32", 9).algorithm == "tree"
 
 
 def test_without_a_rule_the_table_s_own_model_decides():
     choice = resolve(TABLE, 3, (0, 0, 0), "float32", 1 << 20)
-    assert choice.algorithm == choose_by_price(3, (0, 0, 0), 1 << 20, MODEL).algorithm
+    assert choice.algorithm == choose_by_cost_model(3, (0, 0, 0), 1 << 20, MODEL).algorithm
     assert choice.why.startswith("a.json has no rule for 3 ranks on 1 node and float32; lowest predicted time")
 
 
 @pytest.mark.parametrize("nbytes", [8, 4096, 1 << 26])
 @pytest.mark.parametrize("size", [1, 2, 7, 8])
 def test_the_price_chosen_is_the_lowest(size, nbytes):
-    choice = choose_by_price(size, None, nbytes, MODEL)
-    flat = set(ALLREDUCE) - {"hierarchical"} - NOT_BY_PRICE
+    choice = choose_by_cost_model(size, None, nbytes, MODEL)
+    flat = set(ALLREDUCE) - {"hierarchical"} - TABLE_ONLY
     prices = {name: cost.predict(allreduce(name, size), nbytes, MODEL) for name in flat}
     assert prices[choice.algorithm] == min(prices.values())
     assert f"{choice.algorithm} {prices[choice.algorithm] * 1e6:.4g} us" in choice.why
@@ -107,17 +107,17 @@ def test_the_price_chosen_is_the_lowest(size, nbytes):
 
 @pytest.mark.parametrize("topology", [None, (0, 0, 0, 0), (0, 1, 2, 3)])
 def test_hierarchical_is_no_choice_where_there_is_no_hierarchy(topology):
-    assert "hierarchical" not in choose_by_price(4, topology, 1 << 26, cost.DEFAULT).why
+    assert "hierarchical" not in choose_by_cost_model(4, topology, 1 << 26, cost.DEFAULT).why
 
 
 def test_hierarchical_is_a_choice_where_nodes_hold_several_ranks():
     slow_between_nodes = cost.Model(1e-3, 1e-6, 0.0, node_alpha=1e-9, node_beta=1e-12)
-    assert choose_by_price(8, (0, 1) * 4, 1 << 20, slow_between_nodes).algorithm == "hierarchical"
+    assert choose_by_cost_model(8, (0, 1) * 4, 1 << 20, slow_between_nodes).algorithm == "hierarchical"
 
 
 def test_without_any_table_the_default_prices_decide():
     topology = (0, 0, 1, 1)
-    assert resolve(None, 4, topology, "float32", 64) == choose_by_price(4, topology, 64, cost.DEFAULT)
+    assert resolve(None, 4, topology, "float32", 64) == choose_by_cost_model(4, topology, 64, cost.DEFAULT)
 
 
 def edited(change):
@@ -210,12 +210,12 @@ def test_what_is_nested_too_deeply_or_no_text_is_refused(tmp_path, text):
 @pytest.mark.parametrize("table", [5, 0, b"a.json", ["a.json"]])
 def test_what_is_neither_table_nor_path_is_refused(table):
     with pytest.raises(TypeError, match="selection must be a Selection, a file path or None"):
-        loaded(table)
+        load_selection(table)
 
 
 def test_a_table_that_is_not_there_is_an_error_and_no_default():
     with pytest.raises(FileNotFoundError):
-        loaded("/nowhere/table.json")
+        load_selection("/nowhere/table.json")
 
 
 DEVICE_RULES = (

@@ -4,7 +4,7 @@ import psutil
 import pytest
 
 from hpcdist.doctor.mounts import mount_of
-from hpcdist.doctor.storage import judge_ways
+from hpcdist.doctor.storage import judge_routes
 from hpcdist.util import interfaces
 
 
@@ -32,8 +32,8 @@ def test_a_mount_says_its_server(tmp_path):
 
 
 def test_ways():
-    assert interfaces.leading_to("127.0.0.1") == "lo"
-    assert interfaces.leading_to("no.such.host.invalid") == ""
+    assert interfaces.interface_for_host("127.0.0.1") == "lo"
+    assert interfaces.interface_for_host("no.such.host.invalid") == ""
     assert set(interfaces.traffic()) >= set(psutil.net_io_counters(pernic=True)) - {"lo"}
 
 
@@ -46,8 +46,8 @@ def test_what_went_through_since(monkeypatch):
 
 
 def test_the_doctor_says_what_shares_a_network():
-    assert not [*judge_ways({"n1": ("", "", "eth0")})]
-    (apart,) = judge_ways({"n1": ("nas", "eth1", "ib0")})
+    assert not [*judge_routes({"n1": ("", "", "eth0")})]
+    (apart,) = judge_routes({"n1": ("nas", "eth1", "ib0")})
     assert apart.found == "file server nas via eth1, other ranks via ib0"
-    (together,) = judge_ways({"n1": ("nas", "ib0", "ib0")})
+    (together,) = judge_routes({"n1": ("nas", "ib0", "ib0")})
     assert "share this interface: use --checkpoint-rate" in together.found

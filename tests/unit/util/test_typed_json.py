@@ -1,4 +1,4 @@
-"""JSON that every reader takes: no infinities, no NaN; what must not change on its way is refused instead."""
+"""Strict JSON output, and JSON input that is checked against types."""
 
 import json
 import math
@@ -22,16 +22,6 @@ def test_numbers_that_are_none_are_null_wherever_they_stand():
     }  # fmt: skip
     assert strict(typed_json.text([1, 2.5], None)) == [1, 2.5]
     assert typed_json.text({}).endswith("\n")
-
-
-@pytest.mark.parametrize("value", [math.inf, math.nan, {1, 2}, object()])
-def test_what_must_not_change_is_refused(value):
-    with pytest.raises(ValueError, match=r"^the facts cannot be stored as JSON: "):
-        typed_json.exact({"best": [value]}, "the facts")
-
-
-def test_what_json_can_hold_comes_back_as_it_will_be_read():
-    assert typed_json.exact({"a": (1, 2), "b": None}, "the facts") == {"a": [1, 2], "b": None}
 
 
 @pytest.mark.parametrize("depth", [0, 1, 2, 9])
