@@ -74,6 +74,7 @@ SHADOWED = "shadowed"  # all-reduce in which the last rank receives the result b
 SHARED = "shared"  # all-reduce through shared memory
 
 settled = _custom.settled
+names_code = _custom.names_code
 
 
 def _choose(table: dict[str, Callable[[int], Schedule]], name: str, what: str) -> Callable[[int], Schedule]:
@@ -151,7 +152,7 @@ def check(name: str) -> str:
     """
     family, _, parts = name.partition(":")
     if _custom.is_custom(name):
-        _custom.function_of(name.partition("@")[0])
+        _custom.function_of(_custom.without_digest(name))
     elif family == SPARING:
         _ranks(parts)
     else:

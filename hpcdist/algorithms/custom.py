@@ -15,6 +15,7 @@ import traceback
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cache
+from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from typing import Any
 
@@ -45,6 +46,19 @@ def is_custom(name: str) -> bool:
     return name in _registered or FILE in name or "@" in name
 
 
+def without_digest(name: str) -> str:
+    """Return `name` without its final "@digest". An "@" in the path of a file is kept."""
+    return re.sub(r"@\w*\Z", "", name)
+
+
+def names_code(name: str) -> bool:
+    """Return whether `name`, with or without "@digest", has the form FILE.py:FUNCTION. No file is opened.
+
+    No other name makes hpcdist execute a file.
+    """
+    return name.rpartition(":")[0].endswith(".py")
+
+
 def function_of(name: str) -> ScheduleFactory:
     """Return the function for a registered name or for "FILE.py:FUNCTION".
 
@@ -53,6 +67,8 @@ def function_of(name: str) -> ScheduleFactory:
     """
     if name in _registered:
         return _registered[name]
+    if not names_code(name):
+        raise ValueError(f"{name!r} is neither a registered algorithm nor of the form FILE.py:FUNCTION")
     file, _, function = name.rpartition(":")
     path = Path(file)
     try:
@@ -68,7 +84,8 @@ def function_of(name: str) -> ScheduleFactory:
 @cache
 def _module(path: Path, _changed: int) -> Any:
     """Execute a Python file and return it as a module. Cached per path and modification time."""
-    spec = importlib.util.spec_from_file_location(f"hpcdist_own_{xxhash.xxh32_hexdigest(bytes(path))}", path)
+    name = f"hpcdist_own_{xxhash.xxh32_hexdigest(bytes(path))}"
+    spec = importlib.util.spec_from_file_location(name, path, loader=SourceFileLoader(name, str(path)))
     assert spec
     module = importlib.util.module_from_spec(spec)
     sys.modules[spec.name] = module  # dataclasses look up their module in sys.modules
@@ -85,7 +102,8 @@ def make(name: str, size: int, topology: Sequence[int] | None) -> Schedule:
     Raises:
         ValueError: If the function fails, returns an unsuitable schedule, or does not match the digest in `name`.
     """
-    base, _, digest = name.partition("@")
+    base = without_digest(name)
+    digest = name[len(base) + 1 :]
     if digest and name in _kept:
         found = _kept[name]
         if isinstance(found, ValueError):
@@ -124,12 +142,12 @@ def settled(algorithm: Any, size: int, topology: Sequence[int] | None) -> str:
     name = algorithm.name if given else str(algorithm)
     try:
         schedule = _checked(algorithm, name, size) if given else make(name, size, topology)
-        name = f"{name.partition('@')[0]}@{digest_of(schedule)}"
+        name = f"{without_digest(name)}@{digest_of(schedule)}"
         if not isinstance(_kept.get(name), Schedule):
             verify(schedule)
             _keep(name, schedule)
     except ValueError as error:
-        name = name if "@" in name else f"{name}@none"
+        name = name if name != without_digest(name) else f"{name}@none"
         _keep(name, error)
     return name
 

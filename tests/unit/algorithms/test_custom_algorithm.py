@@ -151,3 +151,20 @@ def test_the_verbs_take_it():
     refused = called("verify", FORGETFUL, "-n", "4")
     assert refused.exit_code == 1
     assert "<-- here" in refused.output
+
+
+@pytest.mark.parametrize("name", ["mine.py:f", "mine.py:f@1f3a", "/a@b/c:d/mine.py:f", "ring:mine.py:f"])
+def test_names_code_recognizes_a_file_and_a_function(name):
+    assert algorithms.names_code(name)
+
+
+@pytest.mark.parametrize("file", ["mine", "mine.txt", "mine.pyc", "mine.PY", "mine.py:x.pyc", "mine.py"])
+@pytest.mark.parametrize("ending", ["", "@1f3a", ":f", ":f@1f3a", ":f@"])
+def test_no_other_spelling_executes_a_file(tmp_path, file, ending):
+    marker = tmp_path / "marker"
+    (tmp_path / file).write_text(f"open({str(marker)!r}, 'w').close()\n")
+    name = f"{tmp_path / file}{ending}"
+    for use in (algorithms.check, lambda name: algorithms.allreduce(name, 2)):
+        with pytest.raises(ValueError, match="mine"):
+            use(name)
+    assert marker.exists() == algorithms.names_code(name) == (file == "mine.py" and ending.startswith(":"))
