@@ -158,7 +158,7 @@ def test_names_code_recognizes_a_file_and_a_function(name):
     assert algorithms.names_code(name)
 
 
-@pytest.mark.parametrize("file", ["mine", "mine.txt", "mine.pyc", "mine.PY", "mine.py:x.pyc", "mine.py"])
+@pytest.mark.parametrize("file", ["mine", "mine.txt", "mine.pyc", "mine.PY", "mine.py.pyc", "mine.py"])
 @pytest.mark.parametrize("ending", ["", "@1f3a", ":f", ":f@1f3a", ":f@"])
 def test_no_other_spelling_executes_a_file(tmp_path, file, ending):
     marker = tmp_path / "marker"
