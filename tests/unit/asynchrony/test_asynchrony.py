@@ -1,4 +1,4 @@
-"""Servers and workers in virtual time: all presets learn, no death at any moment holds others up, replays are exact."""
+"""Servers and workers in virtual time: every preset converges, no failure blocks other ranks, and replay is exact."""
 
 import random
 
@@ -16,7 +16,7 @@ CODECS = ["", "", "topk:0.2", "levels:4"]
 
 
 def repeated(log, seed, preset, changes="", **how):
-    """The result of a run that repeats another one, while all takes other times than then."""
+    """Replay a decision log with different timings and return the result."""
     network, kept = job(preset, changes, seed=seed, log=log, **how)
     network.run()
     return kept.result
@@ -26,7 +26,7 @@ def repeated(log, seed, preset, changes="", **how):
 @pytest.mark.paired
 @pytest.mark.parametrize("servers", [1, 2])
 @pytest.mark.parametrize("preset", PRESETS)
-def test_all_presets_learn_and_are_repeated_bit_for_bit(preset, servers):
+def test_every_preset_converges_and_replays_bit_for_bit(preset, servers):
     how = {"workers": 4, "servers": servers, "samples": 4000}
     network, kept = job(preset, **how)
     network.run()
@@ -35,15 +35,15 @@ def test_all_presets_learn_and_are_repeated_bit_for_bit(preset, servers):
     other, others = job(preset, seed=2, **how)
     other.run()
     waits = preset in ("synchronous", "local-sgd", "diloco", "streaming-diloco", "fedavg")
-    assert np.array_equal(others.result, kept.result) == waits  # the others depend on time
+    assert np.array_equal(others.result, kept.result) == waits  # the other presets depend on timing
 
 
 def drawn(seed):
-    """A run with some ranks that die; (what to do, who dies when)."""
+    """Draw a random run with failures; return (preset, job options, kill time by rank)."""
     draw = random.Random(seed)
     workers, spares, servers = draw.choice([2, 3, 5]), draw.choice([0, 1, 2]), draw.choice([1, 1, 2])
     how = {"workers": workers, "spares": spares, "servers": servers, "samples": 900, "codec": draw.choice(CODECS)}
-    how["changes"] = "patience=1e6"  # so that waiting for each other is a hang
+    how["changes"] = "patience=1e6"  # no timeout, so that a deadlock shows as a hang
     others = range(servers, servers + workers + spares)
     killed = {rank: draw.uniform(0, 80) for rank in draw.sample(others, draw.randrange(1, len(others)))}
     return draw.choice([*PRESETS]), how, killed
@@ -61,21 +61,21 @@ def see(seed):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("first", range(0, 40, 10))
-def test_deaths_of_workers_hold_nobody_up_and_are_repeated(first):
+def test_worker_failures_block_no_rank_and_replay_exactly(first):
     for seed in range(first, first + 10):
         see(seed)
 
 
 @pytest.mark.long
 @pytest.mark.limit(900)
-def test_many_deaths():
+def test_worker_failures_over_many_seeds():
     for seed in range(1000, 1100):
         see(seed)
 
 
 @pytest.mark.parametrize("servers", [1, 2])
 @pytest.mark.parametrize("time", [0.0, 7.0, 60.0])
-def test_the_death_of_a_server_ends_the_others_with_a_reason(time, servers):
+def test_server_failure_stops_the_other_ranks_with_an_error(time, servers):
     network, _ = job("server", workers=3, servers=servers, spares=1, samples=4000)
     network.kill(servers - 1, time)
     network.run()
@@ -86,14 +86,14 @@ def test_the_death_of_a_server_ends_the_others_with_a_reason(time, servers):
 
 
 @pytest.mark.parametrize("servers", [1, 2])
-def test_a_run_that_is_complete_when_it_begins_ends(servers):
+def test_run_with_no_samples_left_terminates(servers):
     network, kept = job("diloco", servers=servers, samples=0)
     network.run()
     assert not kept.merges
     assert len(kept.result) == SIZE
 
 
-def test_when_all_workers_are_dead_the_server_ends_and_keeps_what_they_learnt():
+def test_server_stops_and_keeps_the_parameters_when_all_workers_fail():
     network, kept = job("diloco", workers=2, samples=4000)
     network.kill(1, 30.0)
     network.kill(2, 31.0)
@@ -103,7 +103,7 @@ def test_when_all_workers_are_dead_the_server_ends_and_keeps_what_they_learnt():
     assert len(kept.result) == SIZE
 
 
-def test_a_spare_takes_the_place_of_a_lost_worker_and_its_updates_count():
+def test_spare_replaces_a_failed_worker_and_its_updates_are_merged():
     network, kept = job("local-sgd", workers=3, spares=1, samples=4000)
     network.kill(2, 60.0)
     network.run()
@@ -112,7 +112,7 @@ def test_a_spare_takes_the_place_of_a_lost_worker_and_its_updates_count():
     assert workers[-1] == {0, 2, 3}
 
 
-def test_a_synchronous_run_goes_on_without_a_worker_that_is_stopped_and_takes_it_back():
+def test_synchronous_run_drops_a_paused_worker_and_readmits_it():
     network, kept = job("synchronous", workers=3, samples=5000)
     network.stop(2, 20.0, until=300.0)
     network.run()
@@ -121,7 +121,7 @@ def test_a_synchronous_run_goes_on_without_a_worker_that_is_stopped_and_takes_it
     assert {0, 2} in workers
 
 
-def test_nobody_is_further_ahead_than_ssp_allows():
+def test_ssp_bounds_how_far_a_worker_runs_ahead():
     network, kept = job("ssp", "ahead=2", workers=4, samples=3000)
     network.run()
     done = dict.fromkeys(range(4), 0)
@@ -131,7 +131,7 @@ def test_nobody_is_further_ahead_than_ssp_allows():
             assert number <= min(done.values()) + 3
 
 
-def test_a_log_that_was_torn_is_repeated_as_far_as_it_goes():
+def test_truncated_log_replays_up_to_the_truncation():
     network, kept = job("server", workers=3, samples=2000)
     network.run()
     cut = len(kept.lines) // 2
@@ -142,14 +142,14 @@ def test_a_log_that_was_torn_is_repeated_as_far_as_it_goes():
     assert 0 < len(half.merges) < len(kept.merges)
 
 
-def test_a_file_that_is_no_log_is_refused():
+def test_invalid_decision_log_is_rejected():
     with pytest.raises(ValueError, match="not a decision log"):
         DecisionLog(['{"part": 0}'])
 
 
-def test_local_steps_send_a_hundredth_and_two_bits_a_fifteenth_of_that():
+def test_local_steps_and_quantization_reduce_the_bytes_sent():
     def sent(preset, changes="", codec=""):
-        """Bytes for each step, without those that workers begin with."""
+        """Return a short and a long run; their difference excludes the initial parameter transfer."""
         return [job(preset, changes, samples=samples, codec=codec) for samples in (12_000, 24_000)]
 
     def rate(runs):
@@ -166,12 +166,12 @@ def test_local_steps_send_a_hundredth_and_two_bits_a_fifteenth_of_that():
     assert local / rate(sent("local-sgd", "steps=100", "levels:4")) > 7
 
 
-def test_a_worker_that_never_waits_counts_steps_and_samples_from_the_last_merge():
+def test_nonblocking_worker_counts_steps_and_samples_from_the_last_merge():
     bowl, sent, seen = Bowl(), [], []
     bowl.learn = lambda worker, step, samples, moves: seen.append(samples) or StepStats(1)
     rules = rules_of("decoupled-diloco", "steps=4")
     worker = Worker(0, bowl, rules, [(slice(0, SIZE), 0)], lambda rank, update: sent.append(update.step), batch=10)
-    for version, samples, steps in ((0, 0, 6), (1, 25, 4)):  # the merge comes two steps late, and of slower workers
+    for version, samples, steps in ((0, 0, 6), (1, 25, 4)):  # the merge is two steps late, from slower workers
         worker.hear(Answer(0, 0, version, samples, -1, (np.zeros(SIZE, np.float32),)))
         for _ in range(steps):
             worker.act()
@@ -180,8 +180,8 @@ def test_a_worker_that_never_waits_counts_steps_and_samples_from_the_last_merge(
 
 
 @pytest.mark.parametrize("rules", ["", "steps=4", "overlap=0", "overlap=5"])
-def test_newcomers_and_the_others_never_wait_for_each_other_at_different_fragments(rules):
-    """Nobody is given up for being late, which would hide it."""
+def test_joining_workers_do_not_deadlock_on_different_fragments(rules):
+    """The timeout is disabled, because dropping a late worker would hide the deadlock."""
     for seed in range(12):
         how = {"changes": f"patience=1e6,{rules}", "servers": 1 + seed % 2, "spares": 2, "samples": 900}
         network, kept = job("streaming-diloco", seed=seed, **how)

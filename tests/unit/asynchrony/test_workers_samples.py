@@ -1,4 +1,4 @@
-"""Which samples workers take, and how parts of the parameters travel to them."""
+"""Assignment of samples to workers, and delivery of parameter shards to them."""
 
 import numpy as np
 import pytest
@@ -14,7 +14,7 @@ from hpcdist.optim.sgd import Momentum
 
 
 @pytest.mark.parametrize("workers", [1, 3, 7])
-def test_workers_share_a_batch_and_together_go_through_all_samples(workers):
+def test_workers_split_each_batch_and_cover_all_samples(workers):
     samples = GlobalBatchSamples(Sampler(100, seed=4), 20, workers)
     for first, epoch in ((0, 0), (0, 1), (workers, 0)):
         steps = [[samples.of(first + each, 5 * epoch + step) for each in range(workers)] for step in range(5)]
@@ -24,25 +24,25 @@ def test_workers_share_a_batch_and_together_go_through_all_samples(workers):
 
 
 @pytest.mark.parametrize(("clients", "skew"), [(1, 0.3), (8, 0.01), (8, 0.3), (8, 1e4), (100, 0.05)])
-def test_clients_share_out_all_samples_and_none_has_nothing(clients, skew):
+def test_dirichlet_partition_covers_all_samples_and_leaves_no_client_empty(clients, skew):
     labels = np.arange(600) % 10
     owned = dirichlet_partition(labels, clients, skew, seed=3)
     assert sorted(np.concatenate(owned).tolist()) == [*range(600)]
     assert min(map(len, owned)) >= 1
 
 
-def test_a_small_parameter_makes_clients_unlike():
+def test_small_dirichlet_concentration_skews_client_labels():
     labels = np.arange(6000) % 10
 
     def largest(skew):
-        """Mean part of a client's samples that are of its most frequent class."""
+        """Return the mean fraction of a client's samples that belong to its most frequent class."""
         counts = [np.bincount(labels[each], minlength=10) for each in dirichlet_partition(labels, 8, skew, seed=1)]
         return np.mean([each.max() / each.sum() for each in counts])
 
     assert largest(0.1) > 0.35 > 0.12 > largest(1e4)
 
 
-def test_a_client_is_done_with_a_round_when_it_has_gone_through_its_samples():
+def test_client_round_ends_after_one_pass_over_its_samples():
     owned = tuple(np.arange(100 * client, 100 * client + size) for client, size in enumerate([5, 60, 17]))
     clients = FederatedSamples(owned, batch=8, workers=2, steps=10, seed=0)
     for number in range(20):
@@ -55,8 +55,8 @@ def test_a_client_is_done_with_a_round_when_it_has_gone_through_its_samples():
 
 
 @pytest.mark.parametrize("codec", ["", *(name for name in CODECS if has_error_feedback(name))])
-def test_all_that_follow_a_part_have_the_same_bits(codec):
-    """One that hears of every version, one that misses some, and one that comes late."""
+def test_all_copies_of_a_shard_are_bitwise_equal(codec):
+    """One worker receives every version, one skips versions, and one joins late."""
     draw, start = np.random.default_rng(0), np.linspace(-1, 1, 600).astype(np.float32)
     stepping = Momentum(start.copy(), layers_of({"w": (600,)}), ranges=[(100, 500)], momentum=0.0)
     shard = Shard(0, slice(100, 500), stepping, codec)

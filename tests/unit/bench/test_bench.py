@@ -54,12 +54,12 @@ def row(peer=OPEN_MPI, nbytes=SIZES[0], round=0, part="node", place=HERE, ranks=
 
 
 def timed(peer, round, **us):
-    """A row with so many microseconds of each case."""
+    """Return a row with the given time in microseconds for each case."""
     return row(peer, round=round, us={name.replace("_", " "): value for name, value in us.items()})
 
 
 def of(rows):
-    """A report of these rows."""
+    """Return a report that contains `rows`."""
     found = Report({})
     for each in rows:
         found.parts.setdefault(part_of(each.part, each.place, each.ranks), AllreducePart()).rows.append(each)
@@ -69,12 +69,12 @@ def of(rows):
 # --- ratios ---
 
 
-def test_ratios_of_a_job_are_paired_by_sample_before_the_median_is_taken():
+def test_ratios_within_a_job_are_paired_by_sample_before_the_median():
     times = {AUTO: [1.0, 2.0, 9.0], LIBRARY: [2.0, 9.0, 1.0]}
     assert paired(times, [(AUTO, LIBRARY)]) == {"auto / library": 0.5}  # the ratio of the medians is 1
 
 
-def test_pairs_that_were_not_both_measured_are_left_out():
+def test_incomplete_pairs_are_skipped():
     assert paired({LIBRARY: [1.0]}, node.PAIRS) == {}
 
 
@@ -87,12 +87,12 @@ def test_ratios_across_libraries_are_paired_by_round_before_the_median_is_taken(
     assert found.median == 2.0
 
 
-def test_within_a_library_the_ratio_is_that_of_its_jobs():
+def test_ratio_within_one_library_uses_the_per_job_ratios():
     rows = [row(round=i, ratios={name_of(AUTO, LIBRARY): value}) for i, value in enumerate((0.5, 0.7, 0.6))]
     assert ratio(rows, Side(OPEN_MPI, AUTO), Side(OPEN_MPI, LIBRARY)).median == 0.6
 
 
-def test_rounds_that_only_one_took_part_in_are_left_out():
+def test_unpaired_rounds_are_skipped():
     rows = [timed(OPEN_MPI, 0, auto=8.0), timed(OPEN_MPI, 1, auto=3.0), timed(MPICH, 1, library=2.0)]
     assert ratio(rows, Side(OPEN_MPI, AUTO), Side(MPICH, LIBRARY)).median == 1.5
     assert ratio(rows[:1], Side(OPEN_MPI, AUTO), Side(MPICH, LIBRARY)) is None
@@ -105,19 +105,19 @@ def test_a_link_carries_2_p_minus_1_over_p_of_the_buffer():
     assert share(8, 1000, 2 * 1750 * 8 / 1e6, 1e6) == pytest.approx(0.5)
 
 
-def test_the_buckets_are_as_deep_as_tc_is_told():
+def test_token_bucket_size_matches_the_tc_burst():
     command = plan.shape("eth0", 10**9)
     assert int(command[command.index("burst") + 1]) == Link(10**9).bucket
 
 
-def test_the_best_library_is_chosen_by_all_rounds_together():
+def test_best_library_is_chosen_over_all_rounds():
     rows = [timed(OPEN_MPI, i, library=us) for i, us in enumerate((1.0, 9.0, 9.0))]
     rows += [timed(MPICH, i, library=us) for i, us in enumerate((5.0, 5.0, 5.0))]
     assert best(rows, LIBRARY) == Side(MPICH, LIBRARY)
     assert best(rows, AUTO) is None
 
 
-def test_a_library_with_a_lucky_round_is_not_the_best():
+def test_best_library_must_have_run_in_half_of_the_rounds():
     rows = [timed(OPEN_MPI, i, auto=5.0, library=10.0) for i in range(11)]
     rows += [timed(MPICH, i, auto=4.0, library=1.0) for i in range(5)]
     (point,) = next(groups(rows, "node")).points
@@ -126,7 +126,7 @@ def test_a_library_with_a_lucky_round_is_not_the_best():
     assert best([*rows, timed(MPICH, 5, library=1.0)], LIBRARY) == Side(MPICH, LIBRARY)  # in half of the rounds
 
 
-def test_results_that_are_wrong_do_not_count():
+def test_incorrect_results_are_excluded_from_ratios():
     bad = {LIBRARY: 7}
     rows = [row(MPICH, round=i, us={LIBRARY: us}, wrong=bad if i else {}) for i, us in enumerate((8.0, 1.0, 1.0))]
     rows += [timed(OPEN_MPI, i, auto=6.0, library=9.0) for i in range(3)]
@@ -137,7 +137,7 @@ def test_results_that_are_wrong_do_not_count():
     assert point.beside_best(AUTO).median == pytest.approx(6 / 9)
 
 
-def test_ours_stands_where_it_is_best_beside_the_best_library():
+def test_hpcdist_on_its_fastest_mpi_is_compared_with_the_best_library():
     rows = [timed(OPEN_MPI, 0, auto=6.0, library=4.0), timed(MPICH, 0, auto=3.0, library=5.0)]
     (point,) = next(groups(rows, "node")).points
     assert (point.home(AUTO), point.rival) == (Side(MPICH, AUTO), Side(OPEN_MPI, LIBRARY))
@@ -145,23 +145,23 @@ def test_ours_stands_where_it_is_best_beside_the_best_library():
 
 
 @pytest.mark.parametrize(("count", "rank"), [(4, 0), (5, 1), (7, 1), (8, 2), (11, 3), (30, 11)])
-def test_bounds_are_order_statistics_that_the_median_is_beyond_in_5_percent_at_most(count, rank):
+def test_median_bounds_are_one_sided_95_percent_order_statistics(count, rank):
     found = Spread.bounded([float(value) for value in range(count, 0, -1)])
     assert (found.low, found.high) == ((rank, count + 1 - rank) if rank else (0, np.inf))
     assert (found.median, found.count) == ((count + 1) / 2, count)
 
 
 def at(peer, round, nbytes=4096, **us):
-    """A row of addresses with so many microseconds of ours and of the library, in place at offsets 0 and 16."""
+    """Return an `addresses` row with the microseconds of hpcdist and the library, in place at offsets 0 and 16."""
     named = zip((addressed(case, name) for case in (AUTO, LIBRARY) for name in ("0", "16")), us.values(), strict=True)
     return row(peer, nbytes, round, "addresses", us=dict(named), wrong={})
 
 
-def test_ours_stands_beside_the_best_library_at_the_same_address():
+def test_hpcdist_is_compared_with_the_best_library_at_the_same_alignment():
     rows = [at(OPEN_MPI, i, auto=8.0, auto_16=9.0, library=10.0, library_16=6.0) for i in range(5)]
     rows += [at(MPICH, i, auto=9.0, auto_16=9.0, library=8.0, library_16=9.0) for i in range(5)]
     (point,) = next(groups(rows, "addresses")).points
-    assert point.at_address("0") == Spread(1.125, 1.125, 1.125, 5)  # on MPICH, though Open MPI would suit ours better
+    assert point.at_address("0") == Spread(1.125, 1.125, 1.125, 5)  # on MPICH, although hpcdist is faster on Open MPI
     assert point.at_address("16") == Spread(1.5, 1.5, 1.5, 5)
     assert point.worst_over_best([addressed(AUTO, "0"), addressed(AUTO, "16")]).median == pytest.approx(1.125)
     assert point.at_address("64") is None
@@ -170,7 +170,7 @@ def test_ours_stands_beside_the_best_library_at_the_same_address():
 
 
 @pytest.mark.parametrize(("nbytes", "missed"), [(1024, False), (4096, True)])
-def test_addresses_are_missed_by_the_upper_bound(nbytes, missed):
+def test_alignment_target_is_judged_by_the_upper_bound(nbytes, missed):
     rows = [at(MPICH, i, nbytes, a=10.0, b=12.0, c=10.0 if i else 9.0, d=12.0) for i in range(5)]
     line, *_ = lines_with(f"| {nbytes // 1024} KiB |", table.text(of(rows)))
     told = "1.00 (1.00-1.11, n=5)"
@@ -182,7 +182,7 @@ def test_addresses_are_missed_by_the_upper_bound(nbytes, missed):
 
 
 def two(us, part=commits.PART, rounds=5):
-    """Rows of rounds in which the old commit takes 10 us."""
+    """Return rows in which the old commit takes 10 us and the new one takes `us`."""
     return [row(peer, 8, i, part, us={AUTO: each}) for i in range(rounds) for peer, each in ((OLD, 10.0), (NEW, us))]
 
 
@@ -196,19 +196,19 @@ def two(us, part=commits.PART, rounds=5):
         ([*two(10.6), *two(10.7, AGAIN)], True),
     ],
 )
-def test_a_commit_is_slower_by_the_lower_bound_and_what_is_measured_once_more_counts(rows, behind):
+def test_regression_is_judged_by_the_lower_bound_and_a_rerun_takes_precedence(rows, behind):
     assert slower(of(rows)) == behind
 
 
-def test_both_measurements_of_a_commit_are_told():
+def test_commit_table_shows_the_first_measurement_and_the_rerun():
     text = table.text(of([*two(10.6), *two(9.0, AGAIN)]))
     assert "| 8 B | **1.06 (1.06-1.06, n=5)** | 0.90 (0.90-0.90, n=5) | ring/4MiB | ring/4MiB | 5 |" in text
     assert AGAIN not in [group.part for group in groups(two(10.6), commits.PART)]
 
 
-def test_sizes_at_which_a_commit_is_slower_are_measured_once_more(tmp_path, monkeypatch):
+def test_regressed_sizes_are_measured_again(tmp_path, monkeypatch):
     class Slower(Nowhere):
-        """The new one takes twice as long as the old one at 8 B."""
+        """A launcher on which the new commit takes twice as long as the old one at 8 B."""
 
         def ranks(self, peer, count, program):
             processes = super().ranks(peer, count, program)
@@ -235,7 +235,7 @@ def test_sizes_at_which_a_commit_is_slower_are_measured_once_more(tmp_path, monk
 
 
 class Nowhere:
-    """A place whose jobs write what they were told; `failing` ones end with an error."""
+    """A fake launcher whose jobs write synthetic results; jobs of the `failing` libraries exit with an error."""
 
     name = HERE
 
@@ -275,7 +275,7 @@ def rounds(place, asked, names=NAMES, sizes=(1, 100), tables=None):
     return part
 
 
-def test_libraries_take_turns_in_an_order_that_is_rotated_and_reversed():
+def test_library_order_is_rotated_and_reversed_between_rounds():
     place = Nowhere()
     report = rounds(place, RoundSettings("node", 2, 3, 3, 0.0, ()))
     assert place.started == [*NAMES, *NAMES[::-1], *NAMES[1:], NAMES[0]]
@@ -283,7 +283,7 @@ def test_libraries_take_turns_in_an_order_that_is_rotated_and_reversed():
     assert report.machine == {"cpu": "a processor"}
 
 
-def test_sizes_that_have_had_their_part_of_the_time_get_the_least_rounds():
+def test_sizes_over_their_time_budget_get_the_minimum_rounds():
     report = rounds(Nowhere(), RoundSettings("node", 2, 5, 2, 20.0, ()), [OPEN_MPI])
     assert sorted((row.nbytes, row.round) for row in report.rows) == [
         *((1, number) for number in range(5)),
@@ -291,12 +291,12 @@ def test_sizes_that_have_had_their_part_of_the_time_get_the_least_rounds():
     ]
 
 
-def test_without_sizes_nothing_is_started():
+def test_no_job_is_started_without_sizes():
     place = Nowhere()
     assert rounds(place, RoundSettings("node", 2, 5, 2, 20.0, ()), sizes=()).rows == place.started == []
 
 
-def test_a_library_that_fails_twice_is_left_out_and_named():
+def test_library_that_fails_twice_is_dropped_and_reported():
     place = Nowhere(failing=[MPICH])
     report = rounds(place, RoundSettings("node", 2, 4, 4, 0.0, ()), [OPEN_MPI, MPICH])
     assert place.started.count(MPICH) == 2
@@ -306,7 +306,7 @@ def test_a_library_that_fails_twice_is_left_out_and_named():
     assert "MPICH: dropped after round 2" in last
 
 
-def test_a_size_without_room_is_named_and_costs_no_other():
+def test_size_that_does_not_fit_is_reported_and_other_sizes_still_run():
     report = rounds(Nowhere(missing=["1 TiB left out: no room"]), RoundSettings("node", 2, 3, 3, 0.0, ()), [OPEN_MPI])
     first, *_ = missing = report.missing
     assert first == "2 ranks: Open MPI, round 1: 1 TiB left out: no room"
@@ -314,7 +314,7 @@ def test_a_size_without_room_is_named_and_costs_no_other():
     assert len(report.rows) == 3 * 2
 
 
-def test_rows_say_whether_there_was_a_table_and_what_buckets_held():
+def test_rows_record_tuning_and_token_bucket_refill():
     report = rounds(
         Nowhere(), RoundSettings("node", 2, 1, 1, 0.0, ()), [OPEN_MPI, MPICH], tables={MPICH: Path("table")}
     )
@@ -322,31 +322,31 @@ def test_rows_say_whether_there_was_a_table_and_what_buckets_held():
     assert report.rows[0].refill[AUTO] == 123460.0
 
 
-def test_a_case_has_its_part_of_the_time_and_never_none():
+def test_time_budget_per_case_is_an_equal_share_with_a_minimum():
     asked = RoundSettings("node", 2, 10, 10, 1000.0, ())
     assert case_seconds(asked, peers=4, sizes=3, cases=7) == pytest.approx((25 - 4) / 21)
     assert case_seconds(asked, peers=400, sizes=3, cases=7) == 0.002
 
 
-def test_a_job_that_takes_too_long_is_ended():
+def test_job_is_terminated_on_timeout():
     why = processes.call([processes.Process([sys.executable, "-c", "import time; time.sleep(100)"])], 0.2)
     assert why.startswith("the job timed out")
 
 
-def test_one_process_that_fails_ends_the_others():
+def test_failing_process_terminates_the_others():
     sleeper = processes.Process([sys.executable, "-c", "import time; time.sleep(100)"])
     failing = processes.Process([sys.executable, "-c", "raise SystemExit('gone')"])
     assert processes.call([sleeper, failing], 60) == "the job exited with 1: gone"
 
 
-def test_sizes_that_do_not_fit_into_memory_are_left_out_and_named():
+def test_sizes_that_exceed_memory_are_skipped_and_reported():
     part = AllreducePart()
     assert node.fitting(part, (8, 1 << 40), 2) == (8,)
     assert part.missing[0].startswith("2 ranks: 1 TiB left out: needs about 12 TiB")
 
 
 def test_registered_arrays_must_fit_into_shared_memory(monkeypatch):
-    monkeypatch.setattr(node, "SHARED_MEMORY", Path("/proc"))  # where nothing is free
+    monkeypatch.setattr(node, "SHARED_MEMORY", Path("/proc"))  # /proc reports no free space
     part = AllreducePart()
     assert node.fitting(part, (1 << 20,), 2) == ()
     assert part.missing == [
@@ -354,24 +354,24 @@ def test_registered_arrays_must_fit_into_shared_memory(monkeypatch):
     ]
 
 
-# --- what ranks do ---
+# --- per-rank measurement ---
 
 
-def test_all_cases_of_a_size_are_called_as_often_in_a_sample():
+def test_all_cases_get_the_same_number_of_calls_per_sample():
     task = Task((), (LIBRARY, COPY), "", 0.1, 1, 1, 40, 1, 0)
     with SizeCases(MPI.COMM_SELF, 64, task, None) as size:
         size.prepare()
-        assert size.cases[0].call.args[1][1] == MPI.FLOAT  # mpi4py need not look for the type
+        assert size.cases[0].call.args[1][1] == MPI.FLOAT  # mpi4py does not have to infer the datatype
         calls = []
         for case in size.cases:
             case.call = lambda name=case.name: calls.append(name)
         size.cases[1].call = lambda: (calls.append(COPY), time.sleep(0.02))
         assert size.measure() == 1
-    timed = calls[2:]  # those behind the one that warms up
+    timed = calls[2:]  # skip the warm-up calls
     assert 1 <= timed.count(LIBRARY) == timed.count(COPY) <= 5
 
 
-def test_cases_of_addresses_begin_where_they_say_and_are_right():
+def test_alignment_cases_use_the_stated_offsets_and_give_correct_results():
     with SizeCases(MPI.COMM_SELF, 64, Task((), tuple(ADDRESSED), "", 0.1, 1, 1, 1, 1, 0), None) as size:
         size.prepare()
         for case in size.cases:
@@ -383,10 +383,10 @@ def test_cases_of_addresses_begin_where_they_say_and_are_right():
         assert not any(case.wrong for case in size.cases)
         size.cases[-1].call = lambda: None
         size.check()
-        assert size.cases[-1].wrong == 16  # what the one before has written does not count
+        assert size.cases[-1].wrong == 16  # the previous call's output must not pass as a result
 
 
-def test_buckets_refill_at_the_rate_of_the_link_until_they_are_full():
+def test_token_bucket_refills_at_the_link_rate_until_full():
     turns = harness.InterleavedCases(harness.MpiRanks(MPI.COMM_SELF), 8, SimpleNamespace(link=Link(8 * 10**6, 1000)))
     assert turns.refill([100e-6, 900e-6, 200e-6]) == pytest.approx(200)
     assert turns.refill([1.0]) == 1000
@@ -394,22 +394,22 @@ def test_buckets_refill_at_the_rate_of_the_link_until_they_are_full():
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("size", [1, 2, 5, 50])
-def test_numbers_of_programs_without_this_package_have_exact_sums(size):
+def test_standalone_harness_inputs_have_exact_sums(size):
     found = [harness.float32s(rank, size) for rank in range(size)]
     assert np.sum([each.own.astype(float) for each in found], axis=0).tolist() == found[0].sum.astype(float).tolist()
     assert all(each.own.min() > 0 for each in found)
     assert np.log2(found[0].small.max()) + found[0].calls * np.log2(size) <= harness.LARGEST
 
 
-def test_all_take_turns_in_the_same_order():
+def test_standalone_harness_uses_the_same_case_order():
     for number in range(7):
         assert harness.order([*"abc"], number) == order([*"abc"], number)
 
 
-# --- starting ---
+# --- launching ---
 
 
-def test_hydra_enters_hosts_by_an_agent_and_gloo_enters_each_host():
+def test_hydra_launches_through_an_agent_and_gloo_launches_on_each_host():
     hosts = launch.Hosts("name", plan.network(3, 10**9), "1gbit", Path("/agent"))
     (process,) = hosts.ranks(Peer(MPICH, Path("/m/bin/python"), ""), 2, ["-m", "program"])
     words = " ".join(process.argv)
@@ -424,7 +424,7 @@ def test_hydra_enters_hosts_by_an_agent_and_gloo_enters_each_host():
     assert [process.argv[process.argv.index("--host") + 1] for process in processes] == ["n1", "n2", "n3"]
 
 
-def test_a_library_that_is_not_there_is_missing_with_the_reason(tmp_path):
+def test_missing_library_is_reported_with_the_reason(tmp_path):
     (tmp_path / "mpich.log").write_text("ERROR: no matching\n distribution\n")
     found, missing = peers.find((OPEN_MPI, MPICH, GLOO), tmp_path, tmp_path / "python")
     assert found == []
@@ -433,7 +433,7 @@ def test_a_library_that_is_not_there_is_missing_with_the_reason(tmp_path):
     assert missing[1].endswith("the installation log ends with: ERROR: no matching distribution")
 
 
-def test_a_python_that_cannot_use_it_is_missing_with_its_last_words(tmp_path):
+def test_library_import_failure_is_reported_with_its_error_output(tmp_path):
     python = tmp_path / "python"
     python.write_text("#!/bin/sh\necho no module named torch >&2\nexit 1\n")
     python.chmod(0o755)
@@ -443,12 +443,12 @@ def test_a_python_that_cannot_use_it_is_missing_with_its_last_words(tmp_path):
     )
 
 
-# --- numbers in buffers ---
+# --- buffer contents ---
 
 
 @pytest.mark.parametrize("dtype", cases.SMALL)
 @pytest.mark.parametrize("size", [2, 4, 7])
-def test_small_numbers_bear_as_many_sums_as_they_say_and_are_never_zero(dtype, size):
+def test_small_inputs_stay_normal_and_finite_for_the_stated_number_of_calls(dtype, size):
     numbers = cases.numbers_of(0, size, dtype)
     largest, least = (float(pick(np.abs(numbers.small.astype(float)))) for pick in (np.max, np.min))
     assert least >= float(2.0 ** (1 - cases.LARGEST[dtype]))  # no subnormal number
@@ -459,7 +459,7 @@ def test_small_numbers_bear_as_many_sums_as_they_say_and_are_never_zero(dtype, s
 
 
 @pytest.mark.parametrize("count", [1, harness.TILE - 1, harness.TILE, 3 * harness.TILE + 5])
-def test_buffers_are_filled_and_what_is_wrong_is_counted(count):
+def test_buffers_are_filled_and_incorrect_elements_are_counted(count):
     buffer, tile = np.zeros(count, "f4"), np.arange(1, harness.TILE + 1, dtype="f4")
     harness.fill(buffer, tile)
     assert harness.wrong(buffer, tile) == 0
@@ -468,7 +468,7 @@ def test_buffers_are_filled_and_what_is_wrong_is_counted(count):
     assert harness.wrong(buffer, tile) == 1
 
 
-def test_a_chunk_that_comes_to_a_wrong_place_is_wrong():
+def test_misplaced_chunk_is_detected():
     buffer, tile = np.zeros(1 << 20, "f4"), cases.numbers_of(1, 4, "float32").sum
     harness.fill(buffer, tile)
     half = buffer.size // 2
@@ -507,26 +507,26 @@ def report(parts=("node", "algorithms", "halves", "network")):
     return found
 
 
-def test_a_report_is_read_as_it_was_written(tmp_path):
+def test_report_round_trips_through_json(tmp_path):
     made = report()
     made.write(tmp_path / "bench.json")
     assert read(tmp_path / "bench.json", AllreducePart) == made
     assert json.loads((tmp_path / "bench.json").read_text())["version"] == 2
 
 
-def test_an_empty_report_is_one_too(tmp_path):
+def test_empty_report_round_trips_through_json(tmp_path):
     Report({}).write(tmp_path / "bench.json")
     assert read(tmp_path / "bench.json", AllreducePart) == Report({})
 
 
 @pytest.mark.parametrize("text", ["", "[]", '{"version": 1}', '{"version": 2, "parts": {"node": {"rows": [{}]}}}'])
-def test_what_is_no_report_is_refused(tmp_path, text):
+def test_invalid_report_file_is_rejected(tmp_path, text):
     (tmp_path / "bench.json").write_text(text)
     with pytest.raises(ValueError, match=r"bench\.json: "):
         read(tmp_path / "bench.json", AllreducePart)
 
 
-def test_a_part_that_is_measured_again_replaces_what_there_was_of_it(tmp_path):
+def test_rerunning_a_part_replaces_its_previous_results(tmp_path):
     made = report()
     made.write(tmp_path / "bench.json")
     draft = Draft(KIND, tmp_path)
@@ -540,7 +540,7 @@ def test_a_part_that_is_measured_again_replaces_what_there_was_of_it(tmp_path):
     assert not any(part.judgement for part in draft.report.parts.values())
 
 
-def test_a_task_is_read_as_it_was_written(tmp_path):
+def test_task_round_trips_through_json(tmp_path):
     for link in (None, Link(10**9, 1 << 18)):
         task = Task((8, 64), (AUTO, LIBRARY), "out", 0.5, 1, 5, 1, 0, 3, link)
         task.write(tmp_path / "task.json")
@@ -554,7 +554,7 @@ def lines_with(words, text):
     return [line for line in text.splitlines() if words in line]
 
 
-def test_the_text_has_all_parts_and_bold_is_what_was_missed():
+def test_text_has_all_parts_and_marks_missed_targets_in_bold():
     text = table.text(report(), {"node-2": "node-2.png"})
     assert "![2 ranks, one machine](node-2.png)" in text
     assert "- hpcdist / best: at most 1.05 at 3 of 3 sizes (faster at 3, a tie at 0), from 0.90 to 0.90." in text
@@ -579,20 +579,20 @@ def test_a_ratio_above_a_tie_is_bold():
 
 
 @pytest.mark.parametrize(("us", "told"), [(9.4, "faster at 1, a tie at 0"), (9.6, "faster at 0, a tie at 1")])
-def test_a_little_faster_is_a_tie_too(us, told):
+def test_speedup_within_5_percent_is_a_tie(us, told):
     assert f"- hpcdist / best: at most 1.05 at 1 of 1 sizes ({told})" in table.text(
         of([timed(OPEN_MPI, 0, library=10.0, auto=us)])
     )
 
 
-def test_a_size_without_a_ratio_is_one_of_all_sizes():
+def test_size_without_a_ratio_counts_toward_the_total():
     rows = [timed(OPEN_MPI, 0, library=10.0, auto=5.0), row(OPEN_MPI, 64, us={AUTO: 5.0})]
     text = table.text(of(rows))
     assert "at most 1.05 at 1 of 2 sizes (faster at 1, a tie at 0, no ratio at 1), from 0.50 to 0.50." in text
     assert lines_with("| 64 B | - |", text)
 
 
-def test_a_wrong_result_of_ours_stands_in_the_place_of_its_ratio():
+def test_incorrect_hpcdist_result_is_shown_instead_of_its_ratio():
     rows = [timed(peer, i, library=10.0, auto=5.0) for peer in (OPEN_MPI, MPICH) for i in range(3)]
     rows[1] = row(OPEN_MPI, round=1, us=rows[1].us, wrong={AUTO: 1})
     text = table.text(of(rows))
@@ -609,13 +609,13 @@ def test_a_wrong_result_of_ours_stands_in_the_place_of_its_ratio():
         ((), "; `auto` used the default cost model."),
     ],
 )
-def test_the_text_says_by_which_tables_auto_went(tuned, said):
+def test_text_states_whether_auto_used_selection_tables(tuned, said):
     rows = [row(peer, round=i, tuned=peer in tuned) for peer in (OPEN_MPI, MPICH) for i in range(2)]
     made = Report({"node": AllreducePart(["hpcdist"], "then", rows=[*rows, timed(GLOO, 0, library=1.0)])})
     assert f"node: then{said}" in table.text(made)
 
 
-def test_parts_without_tables_do_not_speak_of_them():
+def test_untuned_parts_do_not_mention_selection_tables():
     made = report()
     assert table.TABLES_OF_THE_NETWORK in table.text(made)
     text = table.text(report(["algorithms", "halves"]))
@@ -624,7 +624,7 @@ def test_parts_without_tables_do_not_speak_of_them():
     assert table.TABLES_OF_THE_NETWORK not in table.text(of([row(part="network", place=CLUSTER)]))
 
 
-def test_shares_are_those_of_the_limit():
+def test_efficiency_is_relative_to_the_link_limit():
     nbytes = 1 << 24
     seconds = 2 * 4 / 5 * nbytes * 8 / 200e6
     us = {LIBRARY: 2e6 * seconds, AUTO: 1e6 * seconds}
@@ -633,7 +633,7 @@ def test_shares_are_those_of_the_limit():
     assert "| 100% (100%-100%, n=1) | - | 50% (50%-50%, n=1) |" in line
 
 
-def test_refills_are_parts_of_what_links_carry():
+def test_refill_is_shown_as_a_fraction_of_link_traffic():
     refill = {AUTO: 4096.0, LIBRARY: 65536.0}
     rows = [row(OPEN_MPI, nbytes, 0, "network", "1gbit", 2, refill=refill) for nbytes in (8, 1 << 18)]
     small, large = (lines_with(f"| {size} |", table.text(of(rows)))[0] for size in ("8 B", "256 KiB"))
@@ -641,7 +641,7 @@ def test_refills_are_parts_of_what_links_carry():
     assert large.endswith("| 2% | 25% | 1 |")
 
 
-def test_what_is_missing_or_wrong_is_in_the_text():
+def test_text_lists_missing_and_incorrect_results():
     made = report(["node"])
     made.parts["node"].missing.append("Gloo: there is none")
     made.parts["node"].rows.append(row(wrong={AUTO: 3}))
@@ -652,12 +652,12 @@ def test_what_is_missing_or_wrong_is_in_the_text():
     assert "were correct in every element." not in text
 
 
-def test_a_library_without_results_leaves_no_hole_in_silence():
+def test_missing_ratios_are_shown_as_dashes():
     text = table.text(of([timed(GLOO, 0, library=3.0)]))
     assert "| 8 B | - | - | Gloo |" in text
 
 
-def test_figures_are_drawn_of_all_groups_also_with_little_in_them(tmp_path):
+def test_figures_are_drawn_for_all_groups_even_with_sparse_data(tmp_path):
     files = figure.write(tmp_path, report())
     assert {file.name for file in files} == {"node-2.png", "network-200mbit-5.png"}
     assert all(file.stat().st_size > 10_000 for file in files)
@@ -665,7 +665,7 @@ def test_figures_are_drawn_of_all_groups_also_with_little_in_them(tmp_path):
     assert figure.write(tmp_path, of([row(wrong={AUTO: 1, LIBRARY: 1})]))
 
 
-# --- tables for auto ---
+# --- selection tables for auto ---
 
 
 def chosen_from(tmp_path, algorithm):
@@ -674,7 +674,7 @@ def chosen_from(tmp_path, algorithm):
 
 
 def sweep(times):
-    """Records of one size after the other: microseconds of ring and tree."""
+    """Return sweep records from {size: (ring microseconds, tree microseconds)}."""
     return [
         swept(algorithm=name, nbytes=nbytes, segment_nbytes=65536, ranks=7, nodes=1, us=us, predicted_us=100.0)
         for nbytes, each in times.items()
@@ -682,7 +682,7 @@ def sweep(times):
     ]
 
 
-def test_a_table_is_right_where_its_choice_is_within_5_percent_of_the_best(tmp_path):
+def test_table_choice_is_accurate_within_5_percent_of_the_best(tmp_path):
     records = sweep({8: (100, 200), 64: (104, 100), 512: (110, 100), 4096: (120, 100)})
     met = []
 
@@ -694,17 +694,17 @@ def test_a_table_is_right_where_its_choice_is_within_5_percent_of_the_best(tmp_p
     assert judgement.near is None
     judgement = tuning.validate_table(judgement, tmp_path / "table.json", records, meet)
     cases = (("ring", 65536), ("tree", 65536))
-    assert met == [tuning.Duel(512, cases), tuning.Duel(4096, cases)]  # those that seem to be behind
+    assert met == [tuning.Duel(512, cases), tuning.Duel(4096, cases)]  # only where the choice appears slower
     assert judgement.near == 0.75
     assert judgement.worse == {"4096": pytest.approx(1.08)}
 
 
-def test_a_duel_names_both_cases_and_their_segments_once():
+def test_duel_flags_list_each_algorithm_and_segment_size_once():
     flags = tuning.Duel(512, (("ring", 65536), ("ring", None))).flags()
     assert flags[flags.index("--algorithms") + 1 :] == ["ring", "--segment-bytes", "65536,0"]
 
 
-def test_the_error_of_the_model_is_relative_to_what_was_measured():
+def test_cost_model_error_is_relative_to_the_measured_time():
     assert tuning.error(sweep({8: (200, 50), 64: (100, 400)})) == pytest.approx((0.5 + 0.75) / 2)
 
 
@@ -718,18 +718,18 @@ def called(tmp_path, verb, *words):
     return CliRunner().invoke(main, ["bench", verb, *places, *words])
 
 
-def test_text_and_figures_are_made_anew_from_the_numbers(tmp_path):
+def test_table_subcommand_regenerates_text_and_figures_from_json(tmp_path):
     report().write(tmp_path / "bench.json")
     done = called(tmp_path, "table")
     assert done.exit_code == 0, done.output
     assert "![2 ranks, one machine](node-2.png)" in (tmp_path / "bench.md").read_text()
 
 
-def test_without_numbers_there_is_no_text(tmp_path):
+def test_table_subcommand_needs_existing_results(tmp_path):
     assert "run a benchmark first" in called(tmp_path, "table").output
 
 
-def test_without_any_library_the_report_says_so_and_the_command_fails(tmp_path):
+def test_command_fails_and_reports_when_no_library_is_installed(tmp_path):
     done = called(tmp_path, "node", "--torch", str(tmp_path / "none"), "--no-tune")
     assert done.exit_code == 1
     text = (tmp_path / "bench.md").read_text()
@@ -747,13 +747,13 @@ def test_without_any_library_the_report_says_so_and_the_command_fails(tmp_path):
         (["commits", "--old", "HEAD", "--hosts", "1"], "rank or host count must be"),
     ],
 )
-def test_what_cannot_be_measured_is_refused(tmp_path, words, said):
+def test_invalid_arguments_are_rejected(tmp_path, words, said):
     done = called(tmp_path, *words)
     assert done.exit_code == 2
     assert said in done.output
 
 
-def test_all_shares_its_seconds_out(tmp_path, monkeypatch):
+def test_all_subcommand_divides_its_time_budget_among_parts(tmp_path, monkeypatch):
     given = {}
     for part in (node, algorithms, half_precision, addresses, network):
         monkeypatch.setattr(
@@ -766,13 +766,13 @@ def test_all_shares_its_seconds_out(tmp_path, monkeypatch):
     assert seconds["node"] / seconds["network"] == pytest.approx(node.SECONDS / network.SECONDS)
 
 
-def test_a_commit_that_git_does_not_have_is_refused(tmp_path):
+def test_unknown_commit_is_rejected(tmp_path):
     done = called(tmp_path, "commits", "--old", "no-such-commit")
     assert done.exit_code == 1
     assert "Error: fatal: " in done.output
     assert not (tmp_path / "bench.json").exists()
 
 
-def test_each_kind_of_report_can_be_written_anew():
+def test_every_report_kind_is_registered_for_regeneration():
     folders = {path.parent.name for path in Path(all_reports.__file__).parent.glob("*/report.py")}
     assert folders <= {kind.name for kind in all_reports.KINDS}

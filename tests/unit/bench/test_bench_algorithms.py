@@ -39,7 +39,7 @@ def report(*rows):
 
 
 def told(*rows):
-    """The text, and the cells of its last table by the names of their columns."""
+    """Return the report text and the first row of its last table, keyed by column name."""
     text = table.text(report(*rows))
     lines = [line for line in text.splitlines() if line.startswith("|")]
     start = max(number for number, line in enumerate(lines) if line.startswith("| size |"))
@@ -49,11 +49,11 @@ def told(*rows):
 @pytest.mark.parametrize(
     ("ours", "verdict"), [(94, "wins"), (96, "even"), (100, "even"), (104, "even"), (106, "loses"), (1000, "loses")]
 )
-def test_a_small_difference_is_none(ours, verdict):
+def test_difference_within_5_percent_is_a_tie(ours, verdict):
     assert by_algorithm.verdict(ours, [300, 100]) == verdict
 
 
-def test_binary_blocks_may_win_against_the_classics_and_lose_against_all_of_ours():
+def test_binary_blocks_has_separate_verdicts_against_classic_and_all_algorithms():
     _, cells = told(row())
     verdicts = [
         cells[f"binary_blocks vs {among}, {kind}"]
@@ -63,7 +63,7 @@ def test_binary_blocks_may_win_against_the_classics_and_lose_against_all_of_ours
     assert verdicts == ["wins", "even", "loses", "even"]
 
 
-def test_the_library_raw_tcp_and_auto_are_none_of_the_others():
+def test_verdicts_ignore_the_library_raw_tcp_and_auto():
     fast = {RAW: 1.0, LIBRARY: 1.0, AUTO: 1.0}
     _, cells = told(row(**fast))
     assert cells["binary_blocks vs all, measured"] == "loses"  # against circulant, not against these
@@ -71,20 +71,20 @@ def test_the_library_raw_tcp_and_auto_are_none_of_the_others():
     assert cells["binary_blocks vs all, measured"] == "wins"
 
 
-def test_the_choice_of_auto_is_beside_the_fastest_and_the_library():
+def test_auto_is_compared_with_the_fastest_algorithm_and_the_library():
     _, cells = told(row())
     assert cells["auto's choice"] == "ring/whole"
     assert cells["auto / fastest algorithm"] == "1.50 (circulant)"
     assert cells[f"auto / {OPEN_MPI}"].startswith("0.75 ")
 
 
-def test_times_stand_beside_what_was_foreseen():
+def test_measured_times_are_shown_with_their_ratio_to_the_prediction():
     text, _ = told(row())
     assert "| 1 MiB | 500 | 1600 | 1000 x1.00 | 2000 x2.00 | 900 x0.90 | 3000 x3.00 | 800 x0.80 | 1200 x1.20 |" in text
     assert "`auto` used a cost model fitted in the first job: alpha 50 us/message, beta 40 ns/B" in text
 
 
-def test_the_error_is_the_median_of_what_is_off_either_way():
+def test_model_error_is_the_median_absolute_relative_error():
     points = next(groups([row(8, ring=500.0), row(64, ring=1100.0), row(512, ring=4000.0)], ALGORITHMS)).points
     assert by_algorithm.error(points, ["ring"]) == pytest.approx(0.5)
     assert by_algorithm.error(points, [LIBRARY]) is None
@@ -92,22 +92,22 @@ def test_the_error_is_the_median_of_what_is_off_either_way():
     assert "median of |measured / predicted - 1|: 20%; ring 0%, halving_doubling 100%, binary_blocks 10%" in text
 
 
-def test_shares_are_those_of_the_links_rate_also_in_racks():
+def test_efficiency_is_relative_to_the_host_link_rate_even_with_racks():
     bits = 2 * 5 / 6 * MIB * 8
     for place in ("200mbit", RACKS):
         text, _ = told(row(place=place, ring=2 * bits / 200))
         assert "| 1 MiB | >100% | >100% | 50% |" in text
 
 
-def test_a_wrong_result_is_said_and_does_not_count():
+def test_incorrect_result_is_reported_and_excluded():
     text, cells = told(row(wrong={"circulant": 3}))
     where = f"200mbit, 6 ranks, {OPEN_MPI}, circulant, 1 MiB, round 1"
     assert f"- algorithms, 200mbit, 6 ranks: {where}: 3 incorrect elements" in text
-    assert text.count("**WRONG**") == 2  # its share and its time
+    assert text.count("**WRONG**") == 2  # its efficiency and its time
     assert cells["auto / fastest algorithm"] == "1.33 (binary_blocks)"
 
 
-def test_each_cluster_is_a_part_by_itself_and_has_a_figure(tmp_path):
+def test_each_cluster_has_its_own_section_and_figure(tmp_path):
     found = report(row(), row(place=RACKS))
     assert list(found.parts) == ["algorithms, 200mbit, 6 ranks", f"algorithms, {RACKS}, 6 ranks"]
     text = table.text(found, {"algorithms-200mbit-2-racks-100mbit-to-each-6": "racks.png"})
@@ -129,7 +129,7 @@ def test_a_figure_has_a_line_for_each_case_and_raw_tcp_is_dashed_in_black():
     assert (lines[RAW].get_color(), lines[RAW].get_linestyle()) == ("black", "--")
 
 
-def test_the_place_says_the_racks():
+def test_cluster_label_includes_the_racks():
     assert place_of(plan.network(5, 200_000_000)) == "200mbit"
     assert place_of(plan.network(6, 200_000_000, 2, 100_000_000)) == RACKS
 
@@ -143,7 +143,7 @@ def test_the_place_says_the_racks():
         (["--hosts", "1"], "rank or host count must be"),
     ],
 )
-def test_what_makes_no_measurement_is_refused(tmp_path, words, said):
+def test_invalid_arguments_are_rejected(tmp_path, words, said):
     done = CliRunner().invoke(main, ["bench", "algorithms", "--out", str(tmp_path / "out"), *words])
     assert done.exit_code == 2
     assert said in " ".join(done.output.replace("│", "").split())

@@ -17,7 +17,7 @@ def row(way="synchronous", case=ALONE, curve=((10.0, 0.5), (20.0, 0.9)), **more)
     return AsynchronyResult(way=way, case=case, curve=[*curve], **usual | more)
 
 
-def test_times_are_beside_undisturbed_ones_by_the_capacity_that_is_left():
+def test_slowdown_relative_to_the_undisturbed_run_is_scaled_by_remaining_capacity():
     slow = row("ssp", SLOW, ((30.0, 0.89), (40.0, 0.91)), capacity=0.75)
     rows = [row(), row("ssp", nbytes=10), slow, row("ssp", KILLED, deaths=3)]
     text = KIND.text(Report({"8 hosts": Part(rows=rows)}), {"staleness": "staleness.png"})
@@ -28,14 +28,14 @@ def test_times_are_beside_undisturbed_ones_by_the_capacity_that_is_left():
     assert "](staleness.png)" in text
 
 
-def test_accuracy_is_beside_synchronous_runs_of_the_same_seed_and_length_wherever_they_ran():
+def test_accuracy_baseline_is_any_synchronous_run_with_the_same_seed_and_epochs():
     plain = [row(seed=seed, curve=[(1.0, each)], place="elsewhere") for seed, each in enumerate((0.8, 0.9))]
     ours = [row("diloco", seed=seed, curve=[(1.0, each)], nbytes=0) for seed, each in enumerate((0.79, 0.87))]
     text = KIND.text(Report({"": Part(rows=[*plain, row(epochs=40, place="longer"), *ours])}), {})
     assert "| diloco | undisturbed | 2 | 83.00 % | -2.00 (-8.31) | 12 | 0.25 |\n" in text
 
 
-def test_a_report_is_read_back(tmp_path):
+def test_report_round_trips_through_json(tmp_path):
     Report({"a": Part(rows=[row(), row("ssp")])}).write(tmp_path / "found.json")
     assert read(tmp_path / "found.json", Part).rows == [row(), row("ssp")]
 
@@ -53,7 +53,7 @@ def trial(**how):
     return Trial({}, **{"hosts": 5, "step": 0.1, "slow": False, "period": 10.0, "seconds": 53.0, **how})
 
 
-def test_each_spare_rank_is_where_the_one_was_that_it_replaces():
+def test_spare_runs_on_the_host_of_the_rank_it_replaces():
     each = trial()
     assert each.places == [0, 0, 1, 2, 3, 4, 1, 2, 3, 1, 2, 3, 1]
     for deaths in range(each.spares):
@@ -62,13 +62,13 @@ def test_each_spare_rank_is_where_the_one_was_that_it_replaces():
     assert [each.working(1, deaths) for deaths in range(5)] == [2, 6, 6, 6, 9]
 
 
-def test_what_hosts_could_have_computed():
+def test_capacity_accounts_for_slow_and_failed_hosts():
     assert trial(period=0.0).capacity(50.0, []) == pytest.approx(2500)
     assert trial(period=0.0, slow=True).capacity(50.0, []) == pytest.approx(2125)
-    assert trial().capacity(50.0, [10.0, 45.0, 60.0]) == pytest.approx(2350)  # away for 10 s and for 5 s
+    assert trial().capacity(50.0, [10.0, 45.0, 60.0]) == pytest.approx(2350)  # down for 10 s and for 5 s
 
 
-def test_versions_behind_are_counted_from_where_an_update_began():
+def test_staleness_is_counted_from_the_version_an_update_started_at():
     log = [
         Decision({}, ((0, 0), (1, 0))),
         Decision({(0, 1): 1.0}, ((0, 1),)),

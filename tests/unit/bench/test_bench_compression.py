@@ -17,18 +17,18 @@ PLAIN, CODED = Cost(8e6, 0.1), Cost(1e6, 0.5)
     [
         (CODED, 8e6, 1.5),  # encoded, then sent
         (CODED, 8e15, 0.5),
-        (CODED._replace(buckets=5), 8e6, 1.1),  # all but the first are encoded while another is on its way
-        (CODED._replace(own=0.25), 8e7, 0.5),  # three others use the cores while one sends
+        (CODED._replace(buckets=5), 8e6, 1.1),  # encoding overlaps sending for all but the first bucket
+        (CODED._replace(own=0.25), 8e7, 0.5),  # three other ranks use the cores while one sends
         (CODED._replace(own=0.25), 8e6, 1.125),
     ],
 )
-def test_ranks_compute_and_send_in_turn_but_leave_their_cores_to_others(cost, rate, seconds):
+def test_cost_model_combines_encoding_sending_and_shared_cores(cost, rate, seconds):
     assert cost.took(rate) == pytest.approx(seconds)
 
 
-def test_at_the_even_rate_a_codec_takes_as_long_as_plain_messages():
+def test_codec_matches_uncompressed_time_at_the_break_even_rate():
     rate = CODED.even(PLAIN)
-    assert rate == pytest.approx(7 * 8e6 / 0.4, rel=2e-3)  # seven eighths of the bytes take as long as to encode
+    assert rate == pytest.approx(7 * 8e6 / 0.4, rel=2e-3)  # the 7/8 of the bytes saved pay for the encoding
     assert CODED.took(rate) == pytest.approx(PLAIN.took(rate), rel=2e-3)
     assert PLAIN._replace(payload=1e6).even(PLAIN) == math.inf
     assert PLAIN._replace(payload=9e6).even(PLAIN) == 0
@@ -43,12 +43,12 @@ def row(codec, rate, cost):
 @pytest.mark.parametrize(
     ("coded", "line"),
     [
-        (CODED, "141mbit | 140mbit | 1.00"),  # read off a straight line
+        (CODED, "141mbit | 140mbit | 1.00"),  # linear interpolation
         (Cost(8e6 - 1, 0.1), "over 200mbit | any | "),
         (Cost(1e6, 100.0), "under 100mbit | 561kbit | "),
     ],
 )
-def test_a_report_reads_the_even_rate_off_the_times_that_were_measured(coded, line):
+def test_report_derives_the_break_even_rate_from_measured_times(coded, line):
     rows = [
         row(codec, rate, cost) for rate in (2 * 10**8, 10**8, 0) for codec, cost in ((DENSE, PLAIN), ("onebit", coded))
     ]

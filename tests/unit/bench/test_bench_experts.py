@@ -33,7 +33,7 @@ def found(sent=1.0, wrong=0):
     )
 
 
-def test_wrong_sums_and_copies_in_vain_are_told():
+def test_incorrect_results_and_redundant_copies_are_reported():
     assert found().problems() == []
     assert found(sent=1.001, wrong=7).problems() == [
         "balanced: 7 wrong elements with hpcdist",
@@ -51,7 +51,7 @@ def test_tables():
 
 
 @pytest.mark.parametrize("workload", WORKLOADS)
-def test_loads_are_what_they_are_called(workload):
+def test_workloads_produce_the_load_pattern_they_are_named_for(workload):
     size, tokens, experts, top_k = 4, 500, 16, 4
     loads = []
     for step in range(4):

@@ -32,7 +32,7 @@ ASKED = {
     "seconds": 0.01,
 }
 
-# What every rank runs, with a device that is simulated.
+# The program that every rank runs, on a simulated device.
 PROGRAM = f"""
 import sys
 sys.path.insert(0, {str(TESTS)!r})
@@ -86,16 +86,16 @@ def report(*records, **fields):
 
 
 def rows(text, title):
-    """The cells of the table below a title: {(algorithm, path): cells}."""
+    """Return the cells of the table under `title` as {(algorithm, path): cells}."""
     lines = text.split(f"## {title}\n\n")[1].split("\n\n")[0].splitlines()[2:]
     cells = [[cell.strip() for cell in line.strip("|").split("|")] for line in lines]
     return {tuple(row[:2]): row[2:] for row in cells}
 
 
-# --- numbers ---
+# --- NCCL availability ---
 
 
-def test_nccl_wants_a_gpu_for_each_rank():
+def test_nccl_needs_one_gpu_per_rank():
     module = object()
     assert services._why_unavailable(4, [1, 1, 1, 1], module) == ""
     assert services._why_unavailable(4, [4], module) == "NCCL needs one GPU per rank, but 4 ranks share 1 GPU(s)"
@@ -108,26 +108,26 @@ def test_nccl_wants_a_gpu_for_each_rank():
 
 @pytest.fixture
 def daemon(tmp_path):
-    """A process of the daemon's name."""
+    """Start a process that has the name of the MPS daemon."""
     (tmp_path / DAEMON).symlink_to(shutil.which("sleep"))
     process = subprocess.Popen([tmp_path / DAEMON, "60"])
     while not Path(f"/proc/{process.pid}/cmdline").read_bytes().startswith(os.fsencode(tmp_path)):
-        time.sleep(0.01)  # until it has become another program
+        time.sleep(0.01)  # wait for the exec
     yield process
     process.kill()
     process.wait()
 
 
-def test_without_daemon_and_pipe_it_does_not_run(tmp_path):
+def test_mps_is_not_running_without_daemon_and_pipe(tmp_path):
     assert mps_state({VARIABLE: str(tmp_path)}) == "does not run: ranks that share a GPU take turns on it"
 
 
-def test_a_pipe_without_a_daemon_is_no_proof(tmp_path):
+def test_mps_state_is_unknown_with_a_pipe_but_no_daemon(tmp_path):
     os.mkfifo(tmp_path / "control")
     assert mps_state({VARIABLE: str(tmp_path)}).startswith(f"unknown: {tmp_path}/control exists")
 
 
-def test_a_daemon_runs_if_its_pipe_is_where_ranks_look_for_it(tmp_path, daemon):
+def test_mps_is_running_only_if_its_pipe_is_in_the_configured_directory(tmp_path, daemon):
     assert mps_state({VARIABLE: str(tmp_path)}).startswith("does not serve these ranks")
     os.mkfifo(tmp_path / "control")
     assert mps_state({VARIABLE: str(tmp_path)}).startswith(f"runs: {DAEMON} is process {daemon.pid}")
@@ -136,7 +136,7 @@ def test_a_daemon_runs_if_its_pipe_is_where_ranks_look_for_it(tmp_path, daemon):
 # --- files ---
 
 
-def test_a_report_is_read_as_it_was_written(tmp_path):
+def test_report_round_trips_through_json(tmp_path):
     written = report(record(), record(path="staged"), record(share=None))
     written.write(tmp_path / "a.json")
     assert read(tmp_path / "a.json", Part) == written
@@ -145,7 +145,7 @@ def test_a_report_is_read_as_it_was_written(tmp_path):
 @pytest.mark.parametrize(
     "text", ["", "{}", '{"version": 1, "parts": {}}', '{"version": 2, "parts": {"a": {"rows": [{}]}}}']
 )
-def test_what_is_no_report_is_refused_by_name(tmp_path, text):
+def test_invalid_report_is_rejected_with_the_file_name(tmp_path, text):
     (tmp_path / "a.json").write_text(text)
     with pytest.raises(ValueError, match=r"a\.json: "):
         read(tmp_path / "a.json", Part)
@@ -170,14 +170,14 @@ def test_bad_arguments_exit_with_2_and_say_what_is_allowed(flags, message):
 # --- tables ---
 
 
-def test_the_machine_its_driver_and_the_multi_process_service_are_told():
+def test_report_states_the_machine_driver_and_mps_state():
     told = text(report(record()))
     assert "1 x A GPU, driver 550.1, 2 cores of a processor, CUDA's Multi-Process Service does not run" in told
     assert "take turns on it, Open MPI v5.0.0, hpcdist 1.0." in told
     assert "    hpcdist x\n" in told
 
 
-def test_every_row_has_its_share_of_the_floor():
+def test_every_row_shows_efficiency_relative_to_the_lower_bound():
     tree = record("tree", share=Spread(0.5, 0.2, 0.5, 9))
     told = text(report(record(), tree, record(nbytes=4 * MIB)))
     assert "| lower bound [us] | 25 | 25 |" in told
@@ -185,7 +185,7 @@ def test_every_row_has_its_share_of_the_floor():
     assert found == {("ring", "peer"): ["25 % (20 to 50)"] * 2, ("tree", "peer"): ["50 % (20 to 50)", "-"]}
 
 
-def test_peer_stands_beside_staged_by_algorithm_and_at_its_best():
+def test_peer_path_is_compared_with_staged_per_algorithm_and_at_its_fastest():
     told = text(
         report(
             record("ring", "staged", us=300.0),
@@ -203,18 +203,18 @@ def test_peer_stands_beside_staged_by_algorithm_and_at_its_best():
     assert beside["MPI_Allreduce", "aware"] == ["4.00"]
 
 
-def test_without_the_path_peer_there_is_no_fastest_one():
+def test_fastest_row_is_a_dash_without_peer_results():
     found = rows(text(report(record(path="staged"))), "4 ranks: speedup over the same algorithm on the staged path")
     assert found == {("fastest", "peer"): ["-"]}
 
 
-def test_a_lone_rank_has_its_times_and_no_shares():
+def test_single_rank_has_times_but_no_efficiency_table():
     told = text(report(record(ranks=1, share=None)))
     assert "## 1 rank: time [us]" in told
     assert "1 rank: efficiency" not in told
 
 
-def test_what_is_wrong_or_missing_is_said():
+def test_report_lists_incorrect_and_missing_results():
     told = text(report(record(), replace(record(), wrong=7), missing=["path aware left out"]))
     assert "- 4 ranks: ring peer, 1 MiB: 7 wrong elements" in told
     assert "- 4 ranks: path aware left out" in told
@@ -226,7 +226,7 @@ def test_what_is_wrong_or_missing_is_said():
 
 
 @pytest.mark.skipif(find_spec("cupy") is not None, reason="there is a CuPy here, and maybe a GPU")
-def test_without_a_gpu_nothing_is_measured_and_the_reason_said(tmp_path):
+def test_command_fails_with_a_reason_without_a_gpu(tmp_path):
     result = CliRunner().invoke(main, ["bench", "gpu", "--out", str(tmp_path / "a")])
     assert result.exit_code == 1
     assert "cannot run the GPU benchmark: " in result.output
@@ -235,7 +235,7 @@ def test_without_a_gpu_nothing_is_measured_and_the_reason_said(tmp_path):
 
 
 def draft(tmp_path, program, monkeypatch):
-    """A report whose ranks run `simulated`, this program."""
+    """Write `program` as the module `simulated` and return a draft report for it."""
     (tmp_path / "simulated.py").write_text(program)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     return Draft(KIND, tmp_path / "out")
@@ -243,7 +243,7 @@ def draft(tmp_path, program, monkeypatch):
 
 @pytest.mark.soak
 @pytest.mark.limit(300)
-def test_all_numbers_of_ranks_are_measured_by_real_ranks_and_are_one_report(tmp_path, monkeypatch):
+def test_real_jobs_for_all_rank_counts_produce_one_report(tmp_path, monkeypatch):
     monkeypatch.setenv("HPCDIST_CUDA_AWARE", "0")
     made = draft(tmp_path, PROGRAM, monkeypatch)
     run_jobs(made, "simulated", ASKED, [1, 2])
@@ -259,7 +259,7 @@ def test_all_numbers_of_ranks_are_measured_by_real_ranks_and_are_one_report(tmp_
     assert "## 2 ranks: efficiency" in (tmp_path / "out" / "gpu.md").read_text()
 
 
-def test_a_run_that_fails_is_missing_and_does_not_end_the_report(tmp_path, monkeypatch):
+def test_failed_job_is_listed_as_missing_and_the_report_is_still_written(tmp_path, monkeypatch):
     made = draft(tmp_path, "raise SystemExit(3)", monkeypatch)
     run_jobs(made, "simulated", ASKED, [1])
     assert made.failed

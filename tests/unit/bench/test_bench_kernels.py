@@ -1,4 +1,4 @@
-"""The report on CUDA kernels without a GPU: its arithmetic, its table, and what it says of none."""
+"""The CUDA kernel benchmark report, tested without a GPU: arithmetic, table and error messages."""
 
 import pytest
 from click.testing import CliRunner
@@ -10,18 +10,18 @@ SUM = next(case for case in kernels.CASES if case.name == "sum of 2, float32")
 
 
 def rounds(queued=True):
-    """Copies of 2 us, and kernels that move half as many bytes again in 4 us."""
+    """Return rounds with a 2 us copy and a kernel that moves 1.5 times as many bytes in 4 us."""
     return [((2e-6, True), (4e-6, queued))] * 3
 
 
-def test_a_share_is_of_the_copys_bandwidth():
+def test_efficiency_is_relative_to_copy_bandwidth():
     record = kernels.record(SUM, 1 << 20, rounds())
     assert record.floor_nbytes == 3 << 20
     assert record.share.median == pytest.approx(1.5 / 2)
     assert record.copy_GBps == pytest.approx(2 * (1 << 20) / 2e-6 / 1e9)
 
 
-def test_the_table_marks_where_python_was_too_slow():
+def test_table_marks_results_limited_by_python_launch_overhead():
     part = kernels.Part(rows=[kernels.record(SUM, nbytes, rounds(nbytes > 2048)) for nbytes in (1024, 4096)])
     text = kernels.text(Report({"a GPU": part}), {})
     assert "| sum of 2, float32 | 75%* | 75% |" in text

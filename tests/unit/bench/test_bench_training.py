@@ -12,18 +12,18 @@ def runs(case, accuracies, seconds=1.0):
     return [Trained(case, seed, 100, accuracy, seconds) for seed, accuracy in enumerate(accuracies)]
 
 
-def test_a_case_is_judged_by_pairs_of_one_seed():
+def test_accuracy_differences_are_paired_by_seed():
     rows = runs(PLAIN, [0.5, 0.7, 0.9]) + runs("lamb", [0.52, 0.72, 0.92], seconds=3.0)
     assert [*report.lines(rows, ["lamb", "adam"])] == [["lamb", "100", "72.00 %", "+2.00", "+2.00", "3.00"]]
 
 
-def test_a_bound_holds_in_so_many_cases():
+def test_confidence_bound_has_95_percent_coverage():
     draws = np.random.default_rng(0).normal(1.0, 2.0, (4000, 5))
     held = np.mean([values.mean() - report.margin(values) <= 1.0 for values in draws])
     assert held == pytest.approx(0.95, abs=0.01)
 
 
-def test_every_case_has_its_table_and_settings_that_exist():
+def test_tables_show_known_cases_and_omit_unknown_ones():
     rows = runs(PLAIN, [0.5]) + runs("LARS, of another report", [0.5])
     text = report.text(Report({"2 ranks": report.Part(rows=rows)}), {})
     assert "## 2 ranks: optimizers" in text

@@ -59,28 +59,28 @@ def report(**fields):
     return Report({"4 ranks": Part(["hpcdist", "x"], "then", machine=machine, rows=[*saves, load()], **fields)})
 
 
-# --- numbers ---
+# --- statistics ---
 
 
-def test_shares_are_paired_by_round_before_the_median_is_taken():
+def test_efficiencies_are_paired_by_round_before_the_median():
     limit, ours = [1.0, 2.0, 9.0], [2.0, 20.0, 10.0]
     assert Spread.paired(limit, ours).median == 0.5
     assert np.median(limit) / np.median(ours) != 0.5
 
 
-def test_rounds_that_do_not_fit_together_are_refused():
+def test_round_lists_of_different_length_are_rejected():
     with pytest.raises(ValueError, match="shorter"):
         Spread.paired([1.0, 2.0], [1.0])
 
 
-def test_bandwidth_is_that_of_the_median():
+def test_bandwidth_uses_the_median_time():
     assert save(seconds=0.5, nbytes=64 * MIB).bandwidth == 128 * MIB
 
 
-# --- what is saved, and where ---
+# --- benchmark state and files ---
 
 
-def test_the_state_is_random_bits_of_the_size_asked_for_and_its_names_can_be_forgotten():
+def test_state_is_random_has_the_requested_size_and_can_be_unlinked():
     with State(MPI.COMM_SELF, 4 * UNIT) as state:
         assert sum(values.nbytes for values in state.arrays.values()) == 4 * UNIT
         folder = state.folder
@@ -90,7 +90,7 @@ def test_the_state_is_random_bits_of_the_size_asked_for_and_its_names_can_be_for
         assert len(np.unique(every)) == len(every)
 
 
-def test_a_state_that_has_changed_begins_otherwise_everywhere():
+def test_changing_the_state_changes_every_block():
     with State(MPI.COMM_SELF, 4 * HEAD * UNIT // 8) as state:
         before = {name: values.copy() for name, values in state.arrays.items()}
         state.change()
@@ -98,7 +98,7 @@ def test_a_state_that_has_changed_begins_otherwise_everywhere():
             assert (values.reshape(-1, HEAD // 8) != before[name].reshape(-1, HEAD // 8)).any(axis=1).all()
 
 
-def test_ours_is_one_store_that_writes_all_of_the_state_each_time(tmp_path, monkeypatch):
+def test_hpcdist_case_reuses_one_store_and_writes_the_full_state_each_round(tmp_path, monkeypatch):
     made = []
 
     def store(*given, **how):
@@ -115,7 +115,7 @@ def test_ours_is_one_store_that_writes_all_of_the_state_each_time(tmp_path, monk
         assert [path.name for path in (tmp_path / BACKGROUND).iterdir() if path.is_dir()] == []
 
 
-def test_the_parts_of_raw_writers_are_the_whole_state(tmp_path):
+def test_raw_writer_parts_cover_the_whole_state(tmp_path):
     arrays = {"a": np.arange(10), "b": np.arange(100, 107)}
     for part in range(3):
         files.write(tmp_path / str(part), arrays, part, 3)
@@ -125,17 +125,17 @@ def test_the_parts_of_raw_writers_are_the_whole_state(tmp_path):
     assert files.read(tmp_path / "0", memoryview(bytearray(16))) == (tmp_path / "0").stat().st_size
 
 
-def test_files_that_were_just_written_are_in_the_cache_until_it_is_dropped(tmp_path):
+def test_written_files_stay_in_the_page_cache_until_dropped(tmp_path):
     with open(tmp_path / "file", "wb") as file:
         file.write(b"x" * MIB)
         file.flush()
         os.fsync(file.fileno())
     assert files.cached(tmp_path) == 1
     files.drop(tmp_path)
-    assert files.cached(tmp_path) < 1  # on a file system that is memory, there is nothing else; so not in /dev/shm
+    assert files.cached(tmp_path) < 1  # would fail on an in-memory file system such as /dev/shm
 
 
-def test_what_does_not_fit_is_said_with_numbers(tmp_path):
+def test_state_that_does_not_fit_is_reported_with_sizes(tmp_path):
     assert state.why_state_does_not_fit(MPI.COMM_SELF, MIB, tmp_path) == ""
     assert f"4096 TiB are needed on {tmp_path}" in state.why_state_does_not_fit(MPI.COMM_SELF, 1 << 50, tmp_path)
     assert "needs 1024 TiB of extra memory per node" in state.too_large(MPI.COMM_SELF, 1 << 50, (0, 1))
@@ -145,7 +145,7 @@ def test_what_does_not_fit_is_said_with_numbers(tmp_path):
 # --- the report ---
 
 
-def test_a_report_comes_back_from_its_file(tmp_path):
+def test_report_round_trips_through_json(tmp_path):
     one = report(missing=["8 ranks: left out"])
     one.write(tmp_path / "report.json")
     assert saved.read(tmp_path / "report.json", Part) == one
@@ -154,13 +154,13 @@ def test_a_report_comes_back_from_its_file(tmp_path):
 @pytest.mark.parametrize(
     "text", ["", "[]", "{}", '{"version": 99}', '{"version": 2, "parts": {"4 ranks": {"rows": [{"type": "save"}]}}}']
 )
-def test_what_is_no_report_is_refused(tmp_path, text):
+def test_invalid_report_file_is_rejected(tmp_path, text):
     (tmp_path / "file").write_text(text)
     with pytest.raises(ValueError, match=str(tmp_path)):
         saved.read(tmp_path / "file", Part)
 
 
-def test_the_text_says_command_machine_ways_numbers_and_what_is_missing():
+def test_text_shows_command_machine_methods_results_and_missing_cases():
     told = text(report(missing=["no room"]), {"checkpoints": "checkpoints.png"})
     for words in ("hpcdist x", "a processor", "ext4", "torch 2.9", "checkpoints.png", "- 4 ranks: no room"):
         assert words in told
@@ -171,7 +171,7 @@ def test_the_text_says_command_machine_ways_numbers_and_what_is_missing():
     assert "bit for bit" in told
 
 
-def test_what_was_wrong_is_not_called_right():
+def test_incorrect_restore_is_reported():
     one = report()
     one.rows[-1].wrong = True
     told = text(one, {})
@@ -179,7 +179,7 @@ def test_what_was_wrong_is_not_called_right():
     assert "bit for bit" not in told
 
 
-def test_a_way_that_was_left_out_at_one_size_has_a_dash_there():
+def test_method_skipped_at_one_size_shows_a_dash():
     one = report()
     part = one.parts["4 ranks"]
     part.rows = [each for each in part.rows if (each.way, each.nbytes) != (PLAIN, MIB)]
@@ -199,16 +199,16 @@ def test_the_figure_has_two_panels_for_each_number_of_ranks(tmp_path, monkeypatc
     assert draw(tmp_path, Report({})) == []
 
 
-# --- the cost in a run ---
+# --- overhead during training ---
 
 
-def test_the_model_is_as_large_as_was_asked_for():
+def test_model_has_the_requested_size():
     nbytes = 10**8
     model = MLP((overhead.FEATURES,), overhead.CLASSES, hidden=overhead.hidden_units(nbytes))
     assert nbytes <= 8 * model.size < nbytes + 8 * overhead.WEIGHTS
 
 
-def test_every_step_changes_nearly_all_of_the_state_as_what_has_not_changed_is_not_written(tmp_path):
+def test_each_step_changes_nearly_all_state_so_saves_are_not_incremental(tmp_path):
     with overhead._bench(MPI.COMM_SELF, MIB, 64, tmp_path) as bench:
         bench.trainer.step()
         before = {name: values.copy() for name, values in bench.trainer.state_dict().items()}

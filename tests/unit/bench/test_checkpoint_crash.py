@@ -39,7 +39,7 @@ SHARDS = {"shard-0000-of-0002.h5", "shard-0001-of-0002.h5"}
         ({"step-what.tmp-0123456789ab": set()}, 0, IDLE),
     ],
 )
-def test_the_stage_is_told_by_what_was_left(drafts, newest, expected):
+def test_stage_is_inferred_from_leftover_files(drafts, newest, expected):
     assert stage(drafts, newest) == expected
 
 
@@ -65,36 +65,36 @@ def test_a_trial_that_resumed_from_the_newest_has_no_problem():
 
 
 @pytest.mark.parametrize("resumed", [32, 0, 48])
-def test_resuming_from_another_than_the_newest_is_a_problem(resumed):
+def test_resuming_from_any_but_the_newest_checkpoint_is_a_problem(resumed):
     assert trial(resumed=resumed).problems() == [
         f"trial 3, one rank: resumed from step {resumed}, but the newest was step 40"
     ]
 
 
-def test_an_orphan_may_have_committed_another_one():
+def test_orphaned_ranks_may_commit_a_newer_checkpoint():
     assert trial(resumed=48, orphans=True).problems() == []
     assert trial(resumed=32, orphans=True).problems()
 
 
 @pytest.mark.parametrize("fields", [{"unreadable": ["x"]}, {"different": ["x"]}, {"log_differs": True}])
-def test_whatever_is_not_as_it_was_is_a_problem(fields):
+def test_unreadable_or_changed_output_is_a_problem(fields):
     assert trial(resumed=40, **fields).problems()
 
 
-def test_what_a_start_says_tells_where_it_went_on():
+def test_resume_step_is_parsed_from_the_startup_output():
     assert resumed_from("note: resumed from run/checkpoints/step-00000040 after 40 of 480 steps\n") == 40
     assert resumed_from("mlp of 9610 parameters on digits: 480 steps\n") is None
 
 
-# --- what is looked at after a kill ---
+# --- checks after a kill ---
 
 
 @pytest.fixture
 def killed(tmp_path):
-    """A run of two steps with a checkpoint after each, as a kill may have left it, and what it should be."""
+    """Return a killed two-step run with a checkpoint after each step, and its reference."""
     rows = [{"step": "1", "loss": "0.5"}, {"step": "2", "loss": "0.25"}]
     with open(tmp_path / "log.csv", "w") as file:
-        file.write("step,loss,seconds\n1,0.5,0.1\n2,0.25,0.1\n3,0.1")  # its last line is torn
+        file.write("step,loss,seconds\n1,0.5,0.1\n2,0.25,0.1\n3,0.1")  # the last line is truncated
     with Store(MPI.COMM_SELF, tmp_path / "checkpoints", background=False) as store:
         for step in (1, 2):
             store.save(step, {"x": np.full(9, float(step))}, {})
@@ -105,12 +105,12 @@ def killed(tmp_path):
 CHOICE = Choice(job.RANK, DRAFT, 1, 0.0)
 
 
-def test_a_whole_run_has_nothing_wrong(killed):
+def test_intact_run_has_no_problems(killed):
     found = examine(0, CHOICE, *killed)
     assert (found.logged, found.committed, found.stage, found.problems()) == (2, [1, 2], IDLE, [])
 
 
-def test_a_byte_of_an_older_checkpoint_that_has_changed_is_found(killed):
+def test_corruption_in_an_older_checkpoint_is_detected(killed):
     (state,) = (killed[0].out / "checkpoints" / "step-00000001").glob("state.h5")
     raw = state.read_bytes()
     state.write_bytes(raw.replace(np.float64(1).tobytes() * 9, np.float64(1).tobytes() * 8 + np.float64(3).tobytes()))
@@ -120,12 +120,12 @@ def test_a_byte_of_an_older_checkpoint_that_has_changed_is_found(killed):
     assert "step-00000001" in found.unreadable[0]
 
 
-def test_a_checkpoint_of_another_run_is_found(killed):
+def test_checkpoint_that_differs_from_the_reference_is_detected(killed):
     killed[1].digests[2]["x"] = digest(np.zeros(9))
     assert examine(0, CHOICE, *killed).different == ["step-00000002"]
 
 
-def test_a_row_of_the_log_that_is_not_as_it_was_is_found(killed):
+def test_log_row_that_differs_from_the_reference_is_detected(killed):
     killed[1].log[1]["loss"] = "0.26"
     assert examine(0, CHOICE, *killed).log_differs
 
@@ -157,7 +157,7 @@ def test_the_table_counts_stages_by_victim(tmp_path):
     assert read(tmp_path / "crash.json", CrashSection) == one
 
 
-def test_problems_are_said_in_the_report():
+def test_report_lists_problems():
     words = text(report(trial(resumed=32, unreadable=["torn"]), wrong=["ranks kept running"]), {})
     assert "| one rank | 1 | 0 | 1 | 0 | 0 | 1 | 0 of 1 | 0 | 13 (13) |" in words
     assert "## WRONG\n\n- crash: trial 3, one rank: unreadable: torn" in words
@@ -169,7 +169,7 @@ def test_problems_are_said_in_the_report():
 # --- choices ---
 
 
-def test_the_same_numbers_choose_the_same_and_victims_come_in_turn():
+def test_kill_choices_are_reproducible_and_victims_rotate():
     first = [Choice.of(number, random.Random(f"0 {number}")) for number in range(40)]
     assert first == [Choice.of(number, random.Random(f"0 {number}")) for number in range(40)]
     assert [choice.victim for choice in first[:4]] == list(job.VICTIMS)

@@ -1,4 +1,4 @@
-"""Checkpoints under killed writers, damage, and two runs that want the same directory. Ranks are threads here."""
+"""Checkpoints with killed writers, corruption, and two runs competing for a directory. Threads stand in for ranks."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def arrays(step: int) -> dict[str, np.ndarray]:
 
 
 def save(owner: Fence, step: int, *, keep: int = 3, writers: int = 1, state: Any = None, **options: Any) -> Path:
-    """Save as so many ranks do; returns the committed checkpoint."""
+    """Save with `writers` ranks and return the committed checkpoint."""
     state = arrays(step) if state is None else state
     plan = writers_of(state, range(writers), writers)
     order = SaveSpec(owner, writer.begin(owner, step), step, FACTS, shapes_of(state), plan, keep, **options)
@@ -74,7 +74,7 @@ def save(owner: Fence, step: int, *, keep: int = 3, writers: int = 1, state: Any
 
 
 def steps(directory: Path) -> list[int]:
-    """Steps of all committed checkpoints, each of which is read and compared with what was saved."""
+    """Return the steps of all committed checkpoints, after comparing each with what was saved."""
     found = [inspect(path) for path in committed(directory)]
     for checkpoint in found:
         got, expected = read(checkpoint), arrays(checkpoint.step)
@@ -105,7 +105,7 @@ def writers(request: pytest.FixtureRequest) -> int:
 @pytest.mark.sampled
 @pytest.mark.parametrize("compression", layout.COMPRESSIONS)
 @pytest.mark.parametrize(("piece", "block"), [(100, 1 << 20), (300, 70), (64 << 20, 1 << 20), (64 << 20, 4096)])
-def test_what_is_saved_comes_back(
+def test_saved_arrays_round_trip(
     tmp_path: Path, writers: int, compression: str, piece: int, block: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(layout, "PIECE", piece)
@@ -121,7 +121,7 @@ def test_what_is_saved_comes_back(
 
 
 @pytest.mark.parametrize("writers", [1, 2, 5])
-def test_state_h5_shows_the_whole_to_whatever_reads_hdf5(tmp_path: Path, writers: int) -> None:
+def test_state_h5_exposes_the_full_arrays_to_any_hdf5_reader(tmp_path: Path, writers: int) -> None:
     path = save(claim(tmp_path), 7, writers=writers)
     moved = path.rename(tmp_path / "elsewhere")  # names in the index are relative
     with h5py.File(moved / STATE) as file:
@@ -129,7 +129,7 @@ def test_state_h5_shows_the_whole_to_whatever_reads_hdf5(tmp_path: Path, writers
     assert len(list(moved.glob("shard-*"))) == (0 if writers == 1 else writers)
 
 
-def test_a_lost_shard_shows_as_nan_in_the_index_and_as_damage_to_a_reader(tmp_path: Path) -> None:
+def test_missing_shard_reads_as_nan_in_the_index_and_is_reported_as_damage(tmp_path: Path) -> None:
     path = save(claim(tmp_path), 7, writers=3)
     (path / shard_name(1, 3)).unlink()
     with h5py.File(path / STATE) as file:
@@ -149,7 +149,7 @@ def test_rows_are_written_once_and_in_equal_parts(tmp_path: Path) -> None:
     assert max(nbytes.values()) - min(nbytes.values()) <= 24 + 8  # a row, and the scalar
 
 
-def test_only_the_newest_are_kept(tmp_path: Path, writers: int) -> None:
+def test_only_the_newest_checkpoints_are_kept(tmp_path: Path, writers: int) -> None:
     owner = claim(tmp_path)
     for step in (1, 2, 3, 4):
         save(owner, step, keep=2, writers=writers)
@@ -162,7 +162,7 @@ def test_only_the_newest_are_kept(tmp_path: Path, writers: int) -> None:
     ]
 
 
-def test_a_committed_step_is_never_written_over(tmp_path: Path) -> None:
+def test_committed_step_is_never_overwritten(tmp_path: Path) -> None:
     owner = claim(tmp_path)
     save(owner, 5)
     with pytest.raises(FileExistsError, match="never overwritten"):
@@ -170,30 +170,28 @@ def test_a_committed_step_is_never_written_over(tmp_path: Path) -> None:
     assert steps(tmp_path) == [5]
 
 
-def test_the_files_are_plain_enough_for_old_readers(tmp_path: Path, writers: int) -> None:
+def test_files_are_readable_by_hdf5_1_8(tmp_path: Path, writers: int) -> None:
     for path in save(claim(tmp_path), 1, writers=writers).glob("*.h5"):
         raw = path.read_bytes()
         assert raw[:8] == b"\x89HDF\r\n\x1a\n"
         assert raw[8] <= 2  # superblock; HDF5 1.8 and later read version 2
 
 
-def test_arrays_start_on_stripes(tmp_path: Path) -> None:
+def test_large_arrays_are_aligned_to_stripes(tmp_path: Path) -> None:
     path = save(claim(tmp_path), 1, state={"large": np.ones(1 << 20), "larger": np.ones(1 << 21)})
     with h5py.File(path / STATE) as file:
         assert [file[name].id.get_offset() % hdf5.ALIGNMENT for name in ("large", "larger")] == [0, 0]
 
 
 def written(path: Path) -> dict[str, np.ndarray]:
-    """A file of many small arrays and large ones is written; what was put in."""
+    """Write a file with many small arrays and a large one, and return the arrays."""
     state = {f"small{number}": np.arange(number + 1.0) for number in range(200)}
     state["large"] = np.random.default_rng(0).normal(size=(7 * hdf5.BLOCK + 12_345) // 8)
     hdf5.write(path, hdf5.lay_out(state), state)
     return state
 
 
-def test_the_disk_gets_every_block_and_is_waited_for_within_a_window(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_writeback_covers_every_block_within_a_bounded_window(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     begun: list[tuple[int, int]] = []
     waited: list[tuple[int, int]] = []
     dropped: list[tuple[int, int]] = []
@@ -232,7 +230,7 @@ def failing(code: int, in_what: int) -> Callable[..., int]:
     return fail
 
 
-def test_a_writer_keeps_to_its_rate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_writer_respects_its_rate_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     state = {"a": np.random.default_rng(0).random(1 << 16)}  # 512 KiB
     clock = [100.0]
 
@@ -249,9 +247,7 @@ def test_a_writer_keeps_to_its_rate(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 @pytest.mark.parametrize("in_what", [hdf5.SYNC_FILE_RANGE_WRITE, hdf5.SYNC_FILE_RANGE_WAIT_AFTER])
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC])
-def test_a_disk_that_fails_meanwhile_is_told(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int, in_what: int
-) -> None:
+def test_writeback_error_is_raised(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int, in_what: int) -> None:
     monkeypatch.setattr(hdf5, "_sync_file_range", failing(code, in_what))
     with pytest.raises(OSError, match="could not be written") as caught:
         written(tmp_path / "file.h5")
@@ -259,14 +255,14 @@ def test_a_disk_that_fails_meanwhile_is_told(
 
 
 @pytest.mark.parametrize("code", [errno.ENOSYS, errno.EPERM])
-def test_a_system_without_sync_file_range_will_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int) -> None:
+def test_writing_works_without_sync_file_range(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int) -> None:
     monkeypatch.setattr(hdf5, "_sync_file_range", failing(code, hdf5.SYNC_FILE_RANGE_WRITE))
     state = written(tmp_path / "file.h5")
     with h5py.File(tmp_path / "file.h5") as file:
         np.testing.assert_array_equal(file["large"][:], state["large"])
 
 
-def test_what_is_compressed_goes_through_the_window_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compressed_writes_also_use_the_writeback_window(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     dropped = []
     monkeypatch.setattr(os, "posix_fadvise", lambda descriptor, offset, nbytes, advice: dropped.append(nbytes))
     state = {"noise": np.random.default_rng(0).integers(0, 256, 9 * hdf5.BLOCK, dtype=np.uint8)}
@@ -276,7 +272,7 @@ def test_what_is_compressed_goes_through_the_window_too(tmp_path: Path, monkeypa
         np.testing.assert_array_equal(file["noise"][:], state["noise"])
 
 
-def test_a_part_that_never_comes_is_not_waited_for_once_the_save_is_given_up(tmp_path: Path) -> None:
+def test_abandoned_save_stops_waiting_for_missing_parts(tmp_path: Path) -> None:
     owner, state = claim(tmp_path), arrays(1)
     order = SaveSpec(owner, writer.begin(owner, 1), 1, FACTS, shapes_of(state), writers_of(state, range(2), 2), 3)
     root = BackgroundSave(order, 0)
@@ -288,7 +284,7 @@ def test_a_part_that_never_comes_is_not_waited_for_once_the_save_is_given_up(tmp
     assert sorted(path.name for path in tmp_path.iterdir()) == [fence.LOCK, fence.OWNER]
 
 
-def test_parts_that_are_not_the_whole_are_not_committed(tmp_path: Path) -> None:
+def test_incomplete_parts_are_not_committed(tmp_path: Path) -> None:
     state = arrays(1)
     plan = writers_of(state, range(3), 3)
     parts = [
@@ -302,7 +298,7 @@ def test_parts_that_are_not_the_whole_are_not_committed(tmp_path: Path) -> None:
 
 
 def die_at(call: int) -> None:
-    """Make this process vanish, as by kill -9, just before its `call`-th change of the file system."""
+    """Exit abruptly, as on kill -9, just before this process's `call`-th file system change."""
     left = [call]
 
     def deadly(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -319,7 +315,7 @@ def die_at(call: int) -> None:
 
 
 def save_and_die(directory: Path, step: int, call: int, writers: int) -> bool:
-    """In a process of its own, start a run and save; returns whether it died before its end."""
+    """Start a run and save in a child process; return whether the child was killed before it finished."""
     child = os.fork()
     if child == 0:
         try:
@@ -334,7 +330,7 @@ def save_and_die(directory: Path, step: int, call: int, writers: int) -> bool:
 
 
 @pytest.mark.limit(300)
-def test_a_writer_killed_anywhere_leaves_only_whole_checkpoints(tmp_path: Path, writers: int) -> None:
+def test_writer_killed_at_any_point_leaves_only_intact_checkpoints(tmp_path: Path, writers: int) -> None:
     start = tmp_path / "start"
     owner = claim(start)
     for step in (1, 2):
@@ -344,7 +340,7 @@ def test_a_writer_killed_anywhere_leaves_only_whole_checkpoints(tmp_path: Path, 
         directory = tmp_path / str(call)
         shutil.copytree(start, directory)
         killed = save_and_die(directory, 3, call, writers)
-        steps(directory)  # whatever has the name of a checkpoint is whole, before anybody cleans up
+        steps(directory)  # every committed checkpoint is intact even before cleanup
 
         owner = claim(directory)
         found.append(newest_step(directory))
@@ -355,7 +351,7 @@ def test_a_writer_killed_anywhere_leaves_only_whole_checkpoints(tmp_path: Path, 
             break
     assert not killed
     assert set(found) == {2, 3}
-    if writers == 1:  # with several, the order of their calls is another each time
+    if writers == 1:  # with several writers the call order is nondeterministic
         assert found == sorted(found)  # 2 until the commit, 3 from then on
     assert found.count(2) > 10 // every
     assert found.count(3) > 5 // every
@@ -408,7 +404,7 @@ DAMAGES: dict[str, tuple[Callable[[Path], Any], str]] = {
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
-def test_a_damaged_checkpoint_is_named_skipped_and_kept(tmp_path: Path, damage: str) -> None:
+def test_damaged_checkpoint_is_reported_skipped_and_set_aside(tmp_path: Path, damage: str) -> None:
     harm, why = DAMAGES[damage]
     save(claim(tmp_path), 1)
     path = save(claim(tmp_path), 2)
@@ -421,12 +417,12 @@ def test_a_damaged_checkpoint_is_named_skipped_and_kept(tmp_path: Path, damage: 
     writer.set_aside(owner, path)
     assert newest_step(tmp_path) == 1
 
-    save(owner, 2, keep=1)  # the run comes to the same step again
+    save(owner, 2, keep=1)  # the run reaches the same step again
     assert steps(tmp_path) == [2]
     assert len(list(tmp_path.glob("step-00000002.damaged-*"))) == 1
 
 
-def test_what_reached_the_file_changed_is_found_when_it_is_read(
+def test_corruption_during_write_is_detected_on_read(
     tmp_path: Path, writers: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pwrite = os.pwrite
@@ -443,7 +439,7 @@ def test_what_reached_the_file_changed_is_found_when_it_is_read(
         read(inspect(path))
 
 
-def test_nothing_old_is_removed_if_the_new_one_cannot_be_written(
+def test_old_checkpoints_are_kept_if_the_new_one_cannot_be_written(
     tmp_path: Path, writers: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     owner = claim(tmp_path)
@@ -480,7 +476,7 @@ def test_a_checkpoint_that_cannot_be_read_is_damaged(
     assert os.strerror(code) in str(damaged[0])
 
 
-def test_looking_for_the_newest_changes_nothing(tmp_path: Path) -> None:
+def test_finding_the_newest_checkpoint_modifies_nothing(tmp_path: Path) -> None:
     save(claim(tmp_path), 1)
     (save(claim(tmp_path), 2) / MANIFEST).unlink()
     before = sorted(tmp_path.rglob("*"))
@@ -490,7 +486,9 @@ def test_looking_for_the_newest_changes_nothing(tmp_path: Path) -> None:
     assert sorted(tmp_path.rglob("*")) == before
 
 
-def test_a_checkpoint_removed_while_we_look_is_not_damaged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checkpoint_pruned_during_a_scan_is_not_reported_as_damaged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     owner = claim(tmp_path)
     save(owner, 1)
 
@@ -507,7 +505,7 @@ def test_a_checkpoint_removed_while_we_look_is_not_damaged(tmp_path: Path, monke
 
 
 @pytest.mark.parametrize("room", [0, 3000])
-def test_a_full_disk_is_an_error_and_leaves_what_was_there(
+def test_full_disk_raises_and_preserves_existing_checkpoints(
     tmp_path: Path, writers: int, monkeypatch: pytest.MonkeyPatch, room: int
 ) -> None:
     owner = claim(tmp_path)
@@ -530,7 +528,7 @@ def test_a_full_disk_is_an_error_and_leaves_what_was_there(
 
 
 @pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("mount"), reason="only root can make a small disk")
-def test_a_disk_that_is_really_full_does_not_crash(tmp_path: Path, writers: int) -> None:
+def test_full_tmpfs_raises_and_later_saves_succeed(tmp_path: Path, writers: int) -> None:
     mount = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4M", "none", str(tmp_path)], capture_output=True)
     if mount.returncode:
         pytest.skip(f"cannot mount here: {mount.stderr.decode()}")
@@ -591,7 +589,7 @@ def test_a_run_that_was_replaced_cannot_prune(tmp_path: Path) -> None:
     assert steps(tmp_path) == [1, 2]
 
 
-def test_leftovers_of_others_are_removed_but_not_ones_own(tmp_path: Path) -> None:
+def test_leftover_drafts_of_other_runs_are_removed_and_own_drafts_are_kept(tmp_path: Path) -> None:
     owner = claim(tmp_path)
     dead, own = tmp_path / "step-00000009.tmp-dead", tmp_path / f"step-00000009.tmp-{owner.token}"
     for path in (dead, own):
@@ -602,7 +600,7 @@ def test_leftovers_of_others_are_removed_but_not_ones_own(tmp_path: Path) -> Non
     assert own.exists()
 
 
-def test_a_lock_that_is_never_given_back_is_reported(tmp_path: Path) -> None:
+def test_waiting_for_a_held_lock_times_out(tmp_path: Path) -> None:
     claim(tmp_path)
     with (
         fence.lock(tmp_path),
@@ -618,16 +616,16 @@ def test_the_lock_of_a_killed_process_is_free(tmp_path: Path) -> None:
         with fence.lock(tmp_path):
             os._exit(KILLED)
     _, status = os.waitpid(child, 0)
-    assert os.waitstatus_to_exitcode(status) == KILLED  # so it had the lock
+    assert os.waitstatus_to_exitcode(status) == KILLED  # confirms that the child held the lock
     with fence.lock(tmp_path, patience=0.05):
         pass
 
 
-# --- what has not changed is not written again ---------------------------------------------------------------
+# --- incremental checkpoints ------------------------------------------------------------------------------
 
 
 def chain(tmp_path: Path, states: list[dict[str, np.ndarray]], keep: int = 99) -> list[Path]:
-    """Save states one after the other, each knowing the one before; returns the checkpoints."""
+    """Save each state incrementally on top of the previous one and return the checkpoints."""
     owner, previous, paths = claim(tmp_path), None, []
     for step, state in enumerate(states, 1):
         order = SaveSpec(
@@ -642,7 +640,7 @@ def chain(tmp_path: Path, states: list[dict[str, np.ndarray]], keep: int = 99) -
 
 
 def frozen_but(step: int) -> dict[str, np.ndarray]:
-    """A state of which few rows change from step to step."""
+    """Return a state in which only a few rows change from step to step."""
     state = arrays(1)
     state["parameters"][100 * step + 10 : 100 * step + 40] = step  # in the middle of a piece of 200 bytes
     state["scalar"] = np.array(step)
@@ -650,7 +648,7 @@ def frozen_but(step: int) -> dict[str, np.ndarray]:
 
 
 def heads_of(state: dict[str, np.ndarray]) -> dict[str, tuple[str, ...]]:
-    """Of arrays that are one piece each."""
+    """Return the head digests of arrays that consist of one piece each."""
     return {name: (head(values),) for name, values in state.items()}
 
 
@@ -671,7 +669,7 @@ def test_unchanged_pieces_are_links_and_all_comes_back(
     assert (paths[-1] / shard_name(0, 1)).stat().st_size < kept.stat().st_size / 2
 
 
-def test_what_a_link_holds_outlives_the_checkpoint_it_was_written_for(
+def test_linked_data_survives_pruning_of_the_original_checkpoint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(layout, "PIECE", 200)
@@ -680,7 +678,7 @@ def test_what_a_link_holds_outlives_the_checkpoint_it_was_written_for(
     assert same(read(inspect(paths[-1])), frozen_but(5))
 
 
-def test_what_begins_with_a_change_is_not_read_twice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_piece_with_a_changed_head_is_not_read_twice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     read_before = []
 
     def note(values: np.ndarray) -> str:
@@ -692,13 +690,15 @@ def test_what_begins_with_a_change_is_not_read_twice(tmp_path: Path, monkeypatch
     assert read_before == [40, 40]
 
 
-def test_where_most_has_changed_all_is_written(tmp_path: Path) -> None:
+def test_mostly_changed_state_is_written_in_full(tmp_path: Path) -> None:
     paths = chain(tmp_path, [arrays(1), arrays(2)])
     assert sorted(path.name for path in paths[-1].iterdir()) == [MANIFEST, STATE]
 
 
 @pytest.mark.parametrize("code", [errno.EPERM, errno.EMLINK, errno.EXDEV])
-def test_without_hard_links_all_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int) -> None:
+def test_state_is_written_in_full_without_hard_links(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int
+) -> None:
     def refuse(*arguments: Any) -> None:
         raise OSError(code, os.strerror(code))
 
@@ -708,7 +708,7 @@ def test_without_hard_links_all_is_written(tmp_path: Path, monkeypatch: pytest.M
     assert same(read(inspect(paths[-1])), frozen_but(1))
 
 
-def test_a_file_that_was_cut_short_is_not_kept(tmp_path: Path) -> None:
+def test_truncated_file_is_not_reused(tmp_path: Path) -> None:
     owner = claim(tmp_path)
     first = inspect(save(owner, 1)).manifest
     path = tmp_path / directory_name(1)
@@ -729,7 +729,7 @@ def test_compressed_files_are_not_padded(tmp_path: Path) -> None:
     assert (path / STATE).stat().st_size < state["zeros"].nbytes / 50
 
 
-def test_what_comes_earlier_than_others_is_not_saved(tmp_path: Path) -> None:
+def test_saving_an_earlier_or_negative_step_is_rejected(tmp_path: Path) -> None:
     owner = claim(tmp_path)
     save(owner, 5)
     with pytest.raises(FileExistsError, match="step 5, which is later than 4"):
@@ -739,18 +739,18 @@ def test_what_comes_earlier_than_others_is_not_saved(tmp_path: Path) -> None:
     assert steps(tmp_path) == [5]
 
 
-def test_a_run_whose_draft_is_taken_away_ends(tmp_path: Path) -> None:
+def test_pending_save_fails_when_another_run_takes_over(tmp_path: Path) -> None:
     owner, state = claim(tmp_path), arrays(1)
     order = SaveSpec(owner, writer.begin(owner, 1), 1, FACTS, shapes_of(state), writers_of(state, range(2), 2), 3)
     root = BackgroundSave(order, 0)
     root.start(own_rows(state, order.share(0)))
     root.wait_written()
-    claim(tmp_path)  # the other part never comes
+    claim(tmp_path)  # the second part never arrives
     with pytest.raises(FencedOut):
         root.outcome()
 
 
-def test_a_checkpoint_that_is_gone_cannot_be_linked_to(tmp_path: Path) -> None:
+def test_save_succeeds_when_the_previous_checkpoint_was_deleted(tmp_path: Path) -> None:
     owner = claim(tmp_path)
     first = save(owner, 1)
     pieces = {name: entry.pieces for name, entry in inspect(first).manifest.arrays.items()}

@@ -1,4 +1,4 @@
-"""`hpcdist checkpoint` on real checkpoints of every layout, whole and damaged."""
+"""`hpcdist checkpoint` on real checkpoints of every layout, intact and damaged."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def _small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def arrays(step: int = 1) -> dict[str, np.ndarray]:
-    """Arrays of 1, 2, 3 and no axes, without rows, without columns, and with names in groups."""
+    """Return arrays with 0 to 3 dimensions, with no rows, with no columns, and with nested names."""
     random = np.random.default_rng(step)
     return {
         "parameters": random.normal(size=500).astype(np.float32),
@@ -66,7 +66,7 @@ def save(
     facts: dict[str, Any] | None = None,
     compression: str = "none",
 ) -> Path:
-    """Commit a checkpoint by a run that ends with that."""
+    """Commit a checkpoint and mark its owner as exited."""
     values = arrays(step) if values is None else values
     fence = Fence(directory)
     draft = begin(fence, step)
@@ -88,7 +88,7 @@ def own(directory: Path, **fields: Any) -> None:
 
 
 def ended() -> int:
-    """Number of a process that has ended."""
+    """Return the PID of a process that has exited."""
     child = subprocess.Popen(["true"])
     child.wait()
     return child.pid
@@ -118,7 +118,7 @@ def flip(file: Path, offset: int) -> None:
 
 
 def flip_row(path: Path, name: str, row: int) -> str:
-    """Flip a bit in a row of an array; returns the file's name."""
+    """Flip a bit in one row of an array and return the name of the affected file."""
     entry = inspect(path).manifest.arrays[name]
     piece = next(piece for piece in entry.pieces if piece.start <= row < piece.stop)
     with h5py.File(path / piece.file, locking=False) as file:
@@ -128,7 +128,7 @@ def flip_row(path: Path, name: str, row: int) -> str:
 
 
 def rewrite(path: Path, **fields: Any) -> None:
-    """Change a manifest, with a digest that fits."""
+    """Change manifest fields and update the digest to match."""
     manifest = read_manifest(path)
     (path / MANIFEST).write_text(replace(manifest, **fields).to_json())
 
@@ -136,7 +136,7 @@ def rewrite(path: Path, **fields: Any) -> None:
 # --- list -------------------------------------------------------------------------------------------------
 
 
-def test_list_shows_what_is_there(tmp_path: Path) -> None:
+def test_list_shows_intact_damaged_and_draft_checkpoints(tmp_path: Path) -> None:
     save(tmp_path, 20)
     os.truncate(save(tmp_path, 30) / STATE, 100)
     (save(tmp_path, 40) / MANIFEST).unlink()
@@ -158,7 +158,7 @@ def test_list_shows_what_is_there(tmp_path: Path) -> None:
     assert lines["step-00000120.tmp-abc"].endswith("left over")
 
 
-def test_list_in_json_has_every_number(tmp_path: Path) -> None:
+def test_list_json_includes_all_fields(tmp_path: Path) -> None:
     path = save(tmp_path, 20, writers=2)
     found = json.loads(good("list", tmp_path, "--json"))
     line = found["checkpoints"][0]
@@ -169,7 +169,7 @@ def test_list_in_json_has_every_number(tmp_path: Path) -> None:
     assert found["damaged"] == found["drafts"] == []
 
 
-def test_list_knows_a_draft_that_is_being_written(tmp_path: Path) -> None:
+def test_list_distinguishes_active_from_leftover_drafts(tmp_path: Path) -> None:
     draft = begin(Fence(tmp_path), 7).name
     (tmp_path / "step-00000006.tmp-abc").mkdir()
     text = good("list", tmp_path)
@@ -184,11 +184,11 @@ def test_list_of_an_empty_directory(tmp_path: Path) -> None:
     assert good("list", tmp_path).splitlines() == [f"{tmp_path}: no owner", "  no checkpoints"]
 
 
-def test_list_of_a_checkpoint_is_a_wrong_use(tmp_path: Path) -> None:
+def test_list_on_a_single_checkpoint_is_a_usage_error(tmp_path: Path) -> None:
     assert "pass its parent directory" in failed("list", save(tmp_path), code=2)
 
 
-# --- show and which checkpoint is meant ---------------------------------------------------------------------
+# --- show and checkpoint selection ------------------------------------------------------------------------
 
 
 def test_show_prints_facts_files_and_arrays(tmp_path: Path) -> None:
@@ -205,7 +205,7 @@ def test_show_prints_facts_files_and_arrays(tmp_path: Path) -> None:
     assert done.stderr == f"{tmp_path}: the newest is step-00000020\n"
 
 
-def test_show_of_a_torn_checkpoint_still_shows_the_manifest(tmp_path: Path) -> None:
+def test_show_prints_the_manifest_of_a_damaged_checkpoint(tmp_path: Path) -> None:
     path = save(tmp_path)
     (path / STATE).unlink()
     text = failed("show", path)
@@ -215,7 +215,7 @@ def test_show_of_a_torn_checkpoint_still_shows_the_manifest(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("verb", ["show", "verify"])
-def test_the_newest_is_meant_even_if_it_is_damaged(tmp_path: Path, verb: str) -> None:
+def test_directory_selects_the_newest_checkpoint_even_if_damaged(tmp_path: Path, verb: str) -> None:
     save(tmp_path, 1)
     (save(tmp_path, 2) / MANIFEST).unlink()
     text = failed(verb, tmp_path)
@@ -224,7 +224,7 @@ def test_the_newest_is_meant_even_if_it_is_damaged(tmp_path: Path, verb: str) ->
 
 
 @pytest.mark.parametrize("verb", [["show"], ["verify"], ["verify", "--all"]])
-def test_where_no_checkpoint_is_the_use_is_wrong(tmp_path: Path, verb: list[str]) -> None:
+def test_directory_without_checkpoints_is_a_usage_error(tmp_path: Path, verb: list[str]) -> None:
     assert "contains no checkpoints" in failed(*verb, tmp_path, code=2)
     assert "does not exist" in failed(*verb, tmp_path / "lost", code=2)
 
@@ -234,12 +234,12 @@ def test_where_no_checkpoint_is_the_use_is_wrong(tmp_path: Path, verb: list[str]
 
 @pytest.mark.parametrize("writers", [1, 2, 5, 40])
 @pytest.mark.parametrize("compression", ["none", "gzip"])
-def test_whole_checkpoints_of_all_layouts_are_whole(tmp_path: Path, writers: int, compression: str) -> None:
+def test_verify_accepts_intact_checkpoints_of_all_layouts(tmp_path: Path, writers: int, compression: str) -> None:
     path = save(tmp_path, writers=writers, compression=compression)
     assert good("verify", path) == f"{path}: intact, 6 arrays, 5.242 KiB\n"
 
 
-def test_every_damage_is_named(tmp_path: Path) -> None:
+def test_verify_reports_all_damage(tmp_path: Path) -> None:
     path = save(tmp_path, writers=4)
     pieces = read_manifest(path).arrays["parameters"].pieces
     first = flip_row(path, "parameters", 0)
@@ -255,7 +255,7 @@ def test_every_damage_is_named(tmp_path: Path) -> None:
     assert re.search(r"checksum mismatch in .* of layers/0/weight,", lines[3])
 
 
-def test_a_truncated_file_loses_only_what_was_in_its_end(tmp_path: Path) -> None:
+def test_verify_reports_a_truncated_file_and_its_lost_data(tmp_path: Path) -> None:
     path = save(tmp_path)
     with h5py.File(path / STATE, locking=False) as file:
         end = max(data.id.get_offset() or 0 for data in (file["parameters"], file["layers/0/weight"]))
@@ -265,14 +265,14 @@ def test_a_truncated_file_loses_only_what_was_in_its_end(tmp_path: Path) -> None
     assert len(lines) > 1
 
 
-def test_a_torn_header_is_named_for_every_array_in_the_file(tmp_path: Path) -> None:
+def test_corrupt_header_is_reported_for_every_array_in_the_file(tmp_path: Path) -> None:
     path = save(tmp_path)
     flip(path / STATE, 0)
     text = failed("verify", path)
     assert all(f"state.h5: {name} cannot be read" in text for name in arrays())
 
 
-def test_damage_in_what_is_compressed_is_named_and_the_rest_is_read(tmp_path: Path) -> None:
+def test_corrupt_compressed_array_is_reported_and_the_others_are_read(tmp_path: Path) -> None:
     path = save(tmp_path, compression="gzip", values={"x": np.arange(500.0), "y": np.arange(300.0)})
     with h5py.File(path / STATE, locking=False) as file:
         offset = file["x"].id.get_chunk_info(0).byte_offset
@@ -282,7 +282,7 @@ def test_damage_in_what_is_compressed_is_named_and_the_rest_is_read(tmp_path: Pa
     assert not re.search(r" y\b", text)
 
 
-def test_all_checkpoints_are_verified_after_a_damaged_one(tmp_path: Path) -> None:
+def test_verify_all_continues_after_a_damaged_checkpoint(tmp_path: Path) -> None:
     for step in (1, 2, 3):
         save(tmp_path, step)
     flip_row(tmp_path / "step-00000002", "parameters", 5)
@@ -297,7 +297,9 @@ def test_all_checkpoints_are_verified_after_a_damaged_one(tmp_path: Path) -> Non
     good("verify", tmp_path, "--all")
 
 
-def test_what_a_run_removes_meanwhile_is_not_damaged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checkpoint_pruned_during_verify_is_not_reported_as_damaged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for step in (1, 2, 3):
         save(tmp_path, step)
 
@@ -315,14 +317,14 @@ def test_what_a_run_removes_meanwhile_is_not_damaged(tmp_path: Path, monkeypatch
 
 
 @pytest.mark.parametrize("name", ["parameters", "empty", "optimizer/steps"])
-def test_an_index_without_an_array_is_damage(tmp_path: Path, name: str) -> None:
+def test_verify_detects_an_array_missing_from_the_index(tmp_path: Path, name: str) -> None:
     path = save(tmp_path, writers=3)
     entries = read_manifest(path).arrays
     replace_index(path, {n: entry for n, entry in entries.items() if n != name})
     assert f"{name} cannot be read through state.h5: " in failed("verify", path)
 
 
-def test_an_index_that_shows_other_rows_is_damage(tmp_path: Path) -> None:
+def test_verify_detects_an_index_that_maps_the_wrong_rows(tmp_path: Path) -> None:
     values = {"x": np.arange(100.0), "y": np.arange(100.0)}
     path = save(tmp_path, writers=3, values=values)
     entries = read_manifest(path).arrays
@@ -334,7 +336,7 @@ def test_an_index_that_shows_other_rows_is_damage(tmp_path: Path) -> None:
     assert " of y" not in text
 
 
-def test_an_index_of_another_dtype_is_damage(tmp_path: Path) -> None:
+def test_verify_detects_an_index_with_the_wrong_dtype(tmp_path: Path) -> None:
     path = save(tmp_path, writers=2, values={"x": np.arange(100.0), "y": np.arange(4.0)})
     entries = read_manifest(path).arrays
     replace_index(path, {**entries, "x": layout.ArrayEntry((100,), "<f4", entries["x"].pieces)})
@@ -346,13 +348,13 @@ def replace_index(path: Path, entries: Mapping[str, layout.ArrayEntry]) -> None:
     rewrite(path, files={**read_manifest(path).files, STATE: write_index(path, entries)})
 
 
-def test_a_lost_index_is_named_once(tmp_path: Path) -> None:
+def test_missing_index_is_reported_once(tmp_path: Path) -> None:
     path = save(tmp_path, writers=3)
     (path / STATE).unlink()
     assert failed("verify", path) == f"{path}: state.h5 is missing\n"
 
 
-def test_pieces_that_leave_rows_out_are_damage(tmp_path: Path) -> None:
+def test_pieces_that_do_not_cover_all_rows_are_reported_as_damage(tmp_path: Path) -> None:
     path = save(tmp_path)
     entries = read_manifest(path).arrays
     entry = entries["parameters"]
@@ -361,7 +363,7 @@ def test_pieces_that_leave_rows_out_are_damage(tmp_path: Path) -> None:
         assert "do not cover each of its 500 rows exactly once" in failed(verb, path)
 
 
-def test_a_renamed_checkpoint_is_damage(tmp_path: Path) -> None:
+def test_renamed_checkpoint_is_reported_as_damaged(tmp_path: Path) -> None:
     path = save(tmp_path, 5).rename(tmp_path / "step-00000006")
     for verb in ("verify", "show"):
         assert "manifest has step 5, but the directory name has step 6" in failed(verb, path)
@@ -373,7 +375,7 @@ def test_a_checkpoint_set_aside_can_be_verified_by_its_name(tmp_path: Path) -> N
     assert "rows 0 to 99 of parameters" in failed("verify", path)
 
 
-def test_one_piece_at_a_time_is_in_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_verify_and_compare_hold_one_piece_in_memory_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     values = {"x": np.zeros(16 << 20, np.uint8), "y": np.zeros((16, 1 << 20), np.uint8)}
     monkeypatch.setattr(layout, "PIECE", 1 << 20)
     path, other = save(tmp_path / "a", writers=3, values=values), save(tmp_path / "b", values=values)
@@ -393,7 +395,7 @@ print(peak(large) - before)
     for verb in (["verify", path], ["verify", other], ["compare", path, other]):
         command = [sys.executable, "-c", program, small, *verb]
         more = int(subprocess.run(command, capture_output=True, text=True, check=True).stdout)
-        assert more < 12 << 20  # of 32 MiB
+        assert more < 12 << 20  # the state is 32 MiB
 
 
 # --- compare ----------------------------------------------------------------------------------------------
@@ -407,7 +409,7 @@ def test_equal_states_are_equal_in_all_layouts(tmp_path: Path, writers: tuple[in
     assert done == "equal bit for bit: step 7, 6 arrays, 5.242 KiB\n"
 
 
-def test_states_cut_into_other_pieces_are_compared(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compare_handles_different_piece_sizes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     one = save(tmp_path / "a", writers=3)
     monkeypatch.setattr(layout, "PIECE", 136)
     other = save(tmp_path / "b", writers=2)
@@ -440,7 +442,7 @@ def test_every_difference_is_printed(tmp_path: Path) -> None:
     assert lines[7:] == ["new: missing and <f4[500]"]
 
 
-def test_bits_count_and_not_values(tmp_path: Path) -> None:
+def test_compare_is_bitwise(tmp_path: Path) -> None:
     zero = save(tmp_path / "a", values={"x": np.array([0.0, np.nan])})
     minus = save(tmp_path / "b", values={"x": np.array([-0.0, np.nan])})
     good("compare", zero, zero)
@@ -458,7 +460,7 @@ def test_elements_of_every_size_are_compared(tmp_path: Path, dtype: str) -> None
     good("compare", other, other)
 
 
-def test_facts_count_only_if_asked_for(tmp_path: Path) -> None:
+def test_metadata_differences_fail_only_with_the_facts_flag(tmp_path: Path) -> None:
     facts = {"configuration": {"lr": 0.2, "model": "mlp"}, "new": None}
     one, other = save(tmp_path / "a"), save(tmp_path / "b", facts=facts)
     told = [
@@ -473,10 +475,10 @@ def test_facts_count_only_if_asked_for(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("damaged", [0, 1])
 @pytest.mark.parametrize("name", ["parameters", "only"])
-def test_damage_in_either_is_an_error(tmp_path: Path, damaged: int, name: str) -> None:
+def test_compare_fails_if_either_checkpoint_is_damaged(tmp_path: Path, damaged: int, name: str) -> None:
     values = arrays() | {"only": np.arange(300.0)}
     paths = [save(tmp_path / side, values=values, writers=2) for side in "ab"]
-    if name == "only":  # an array that there is nothing to compare with
+    if name == "only":  # an array that the other checkpoint lacks
         paths[1 - damaged] = save(tmp_path / "without")
     flip_row(paths[damaged], name, 250)
     text = failed("compare", *paths)
@@ -484,7 +486,7 @@ def test_damage_in_either_is_an_error(tmp_path: Path, damaged: int, name: str) -
     assert re.search(rf"checksum mismatch in .* of {name},", text)
 
 
-def test_a_wrong_call_of_compare(tmp_path: Path) -> None:
+def test_compare_with_one_argument_is_a_usage_error(tmp_path: Path) -> None:
     failed("compare", save(tmp_path), code=2)
 
 
@@ -494,7 +496,7 @@ def test_a_wrong_call_of_compare(tmp_path: Path) -> None:
 @pytest.mark.sampled
 @pytest.mark.parametrize("writers", [1, 3, 7])
 @pytest.mark.parametrize("options", [[], ["--writers", "4"], ["--layout", "single"], ["--compression", "gzip"]])
-def test_what_is_converted_has_the_same_content(tmp_path: Path, writers: int, options: list[str]) -> None:
+def test_convert_preserves_the_contents(tmp_path: Path, writers: int, options: list[str]) -> None:
     save(tmp_path / "a", 12, writers)
     source = tmp_path / "a" / "step-00000012"
     text = good("convert", source, tmp_path / "deep" / "er", *options)
@@ -524,13 +526,13 @@ def test_compressed_files_are_smaller(tmp_path: Path) -> None:
     assert (tmp_path / "b" / source.name / STATE).stat().st_size < 8000
 
 
-def test_nothing_is_converted_over_a_checkpoint(tmp_path: Path) -> None:
+def test_convert_never_overwrites_a_checkpoint(tmp_path: Path) -> None:
     source, other = save(tmp_path / "a"), save(tmp_path / "b", values={"x": np.arange(3)})
     token = (tmp_path / "b" / OWNER).read_text()
     assert "never overwritten" in failed("convert", source, tmp_path / "b")
     assert "never overwritten" in failed("convert", source, tmp_path / "a")
     assert list(read(inspect(other))) == ["x"]
-    assert (tmp_path / "b" / OWNER).read_text() == token  # nobody was fenced out for nothing
+    assert (tmp_path / "b" / OWNER).read_text() == token  # the failed conversion did not fence out the owner
 
 
 def test_a_damaged_checkpoint_is_not_converted(tmp_path: Path) -> None:
@@ -540,7 +542,7 @@ def test_a_damaged_checkpoint_is_not_converted(tmp_path: Path) -> None:
     assert sorted(file.name for file in (tmp_path / "b").iterdir()) == [LOCK, OWNER]
 
 
-def test_what_does_not_read_back_is_not_committed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_conversion_that_fails_read_back_is_not_committed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def forgetful(folder: Path, entries: Mapping[str, layout.ArrayEntry]) -> int:
         return write_index(folder, {name: entry for name, entry in entries.items() if name != "parameters"})
 
@@ -551,12 +553,12 @@ def test_what_does_not_read_back_is_not_committed(tmp_path: Path, monkeypatch: p
     assert sorted(file.name for file in (tmp_path / "b").iterdir()) == [LOCK, OWNER]
 
 
-def test_a_layout_that_cannot_be(tmp_path: Path) -> None:
+def test_single_layout_with_several_writers_is_a_usage_error(tmp_path: Path) -> None:
     text = failed("convert", save(tmp_path), tmp_path / "b", "--layout", "single", "--writers", 2, code=2)
     assert "--layout single writes one file" in text
 
 
-def test_the_directory_of_a_run_that_goes_on_is_not_converted_into(tmp_path: Path) -> None:
+def test_convert_into_a_directory_in_use_needs_force(tmp_path: Path) -> None:
     source = save(tmp_path / "a")
     fence = Fence(tmp_path / "b")
     assert "is in use by" in failed("convert", source, tmp_path / "b")
@@ -586,7 +588,7 @@ def test_prune_keeps_the_newest(tmp_path: Path) -> None:
     ]  # fmt: skip
 
 
-def test_drafts_and_damaged_ones_go_however_few_checkpoints_there_are(tmp_path: Path) -> None:
+def test_prune_removes_drafts_and_damaged_checkpoints_regardless_of_keep(tmp_path: Path) -> None:
     save(tmp_path)
     draft, aside = tmp_path / "step-00000041.tmp-abc", tmp_path / "step-00000002.damaged-abc"
     draft.mkdir()
@@ -600,7 +602,7 @@ def test_drafts_and_damaged_ones_go_however_few_checkpoints_there_are(tmp_path: 
     assert len(steps(tmp_path)) == 1
 
 
-def test_prune_with_nothing_to_remove_takes_nothing(tmp_path: Path) -> None:
+def test_prune_with_nothing_to_remove_does_not_take_ownership(tmp_path: Path) -> None:
     save(tmp_path)
     token = (tmp_path / OWNER).read_text()
     assert "no old checkpoints to remove" in good("prune", tmp_path, "--keep", 1)
@@ -632,7 +634,7 @@ def three(tmp_path: Path) -> Path:
 
 
 def refused(directory: Path, why: str) -> None:
-    """See that nothing is removed, unless by force."""
+    """Check that prune removes nothing without --force."""
     text = failed("prune", directory, "--keep", 1)
     assert "in use by" in text
     assert why in text
@@ -641,7 +643,7 @@ def refused(directory: Path, why: str) -> None:
     assert steps(directory) == [3]
 
 
-def test_a_living_process_keeps_its_directory(three: Path) -> None:
+def test_prune_refuses_while_the_owner_is_alive(three: Path) -> None:
     child = subprocess.Popen(["sleep", "100"])
     try:
         own(three, process=child.pid, time=time.strftime("%Y-%m-%d %H:%M:%S %z"))
@@ -651,12 +653,12 @@ def test_a_living_process_keeps_its_directory(three: Path) -> None:
         child.wait()
 
 
-def test_a_process_that_took_over_the_number_of_an_owner_is_not_the_owner(three: Path) -> None:
+def test_process_that_reused_the_owner_pid_is_not_the_owner(three: Path) -> None:
     own(three, process=os.getpid(), time="2020-01-01 00:00:00 +0000")
     good("prune", three, "--keep", 1)
 
 
-def test_a_dead_process_that_nobody_has_waited_for_is_not_alive(three: Path) -> None:
+def test_zombie_owner_counts_as_exited(three: Path) -> None:
     child = subprocess.Popen(["true"])
     os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
     own(three, process=child.pid)
@@ -664,12 +666,12 @@ def test_a_dead_process_that_nobody_has_waited_for_is_not_alive(three: Path) -> 
     child.wait()
 
 
-def test_of_a_process_elsewhere_nothing_is_known(three: Path) -> None:
+def test_prune_refuses_if_the_owner_is_on_another_host(three: Path) -> None:
     own(three, host="elsewhere", process=os.getpid(), time=time.strftime("%Y-%m-%d %H:%M:%S %z"))
     refused(three, "can only be checked on elsewhere")
 
 
-def test_an_owner_that_cannot_be_read_may_be_running(three: Path) -> None:
+def test_prune_refuses_if_the_owner_file_is_unreadable(three: Path) -> None:
     (three / OWNER).write_text("{")
     refused(three, "cannot be read")
 
@@ -690,7 +692,7 @@ SQUEUE = """#!/bin/sh
         ("echo 'slurm_load_jobs error: Invalid job id specified' >&2; exit 1", None),
     ],
 )
-def test_slurm_is_asked_for_a_job(
+def test_prune_checks_the_owner_job_with_squeue(
     three: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, body: str, why: str | None
 ) -> None:
     put_squeue(tmp_path, monkeypatch, body)
@@ -702,7 +704,7 @@ def test_slurm_is_asked_for_a_job(
 
 
 def put_squeue(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, body: str) -> None:
-    """A stand-in that answers as Slurm 22.05 was seen to; without one, a unit test has no other."""
+    """Put a fake squeue on PATH that replies as Slurm 22.05 does; unit tests have no real Slurm."""
     folder = tmp_path / "bin"
     folder.mkdir()
     (folder / "squeue").write_text(SQUEUE.format(body=body))
@@ -710,7 +712,9 @@ def put_squeue(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, body: str) -> No
     monkeypatch.setenv("PATH", f"{folder}:{os.environ['PATH']}")
 
 
-def test_without_slurm_nothing_is_known_of_a_job(three: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_prune_refuses_if_squeue_is_unavailable_for_the_owner_job(
+    three: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     own(three, job="77")
     refused(three, "cannot run squeue to check job 77")
@@ -736,15 +740,15 @@ def test_parameters_are_exported_to_hdf5(tmp_path: Path, writers: int) -> None:
         np.testing.assert_array_equal(file["parameters"][:], arrays()["parameters"], strict=True)
 
 
-def test_all_is_exported_to_hdf5(tmp_path: Path) -> None:
+def test_all_arrays_are_exported_to_hdf5(tmp_path: Path) -> None:
     good("export", save(tmp_path, writers=3), tmp_path / "p.h5", "--only", "*")
     with h5py.File(tmp_path / "p.h5", locking=False) as file:
         for name, values in arrays().items():
             np.testing.assert_array_equal(np.array(file[name][()]), values, strict=True)
 
 
-def test_all_is_exported_to_npz(tmp_path: Path) -> None:
-    values = arrays() | {"file": np.arange(3)}  # a name that numpy.savez does not take
+def test_all_arrays_are_exported_to_npz(tmp_path: Path) -> None:
+    values = arrays() | {"file": np.arange(3)}  # a name that numpy.savez rejects
     good("export", save(tmp_path, writers=3, values=values), tmp_path / "p.npz", "--only", "*")
     with np.load(tmp_path / "p.npz") as found:
         assert set(found) == set(values)
@@ -762,12 +766,12 @@ def test_parameters_are_exported_to_torch(tmp_path: Path) -> None:
         np.testing.assert_array_equal(found[name].numpy(), values[name].astype(values[name].dtype.newbyteorder("=")))
 
 
-def test_without_torch_the_export_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_export_to_pt_reports_missing_torch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "torch", None)
     assert "writing .pt needs torch" in failed("export", save(tmp_path), tmp_path / "p.pt")
 
 
-def test_what_cannot_be_exported(tmp_path: Path) -> None:
+def test_export_rejects_unknown_arrays_and_suffixes(tmp_path: Path) -> None:
     path = save(tmp_path)
     text = failed("export", path, tmp_path / "p.h5", "--only", "weights", code=2)
     assert "no array of" in text
@@ -792,7 +796,7 @@ def test_every_suffix_has_a_test() -> None:
 # --- the command itself -----------------------------------------------------------------------------------
 
 
-def test_it_needs_no_mpi(tmp_path: Path) -> None:
+def test_command_works_without_mpi(tmp_path: Path) -> None:
     path = save(tmp_path / "a", writers=2)
     program = """
 import sys
@@ -806,7 +810,7 @@ main(["checkpoint", *sys.argv[1:]])
 
 
 @pytest.mark.parametrize("verb", ["verify", pytest.param("compare", marks=pytest.mark.long)])
-def test_a_bar_is_shown_on_a_terminal_only_and_out_of_the_way(tmp_path: Path, verb: str) -> None:
+def test_progress_bar_appears_only_on_a_terminal_and_does_not_garble_output(tmp_path: Path, verb: str) -> None:
     path, other = save(tmp_path / "a", 1), save(tmp_path / "b", 2)
     if verb == "verify":
         flip_row(path, "parameters", 0)
@@ -821,17 +825,17 @@ def test_a_bar_is_shown_on_a_terminal_only_and_out_of_the_way(tmp_path: Path, ve
     for line in silent.stdout.splitlines():
         before, found, _ = screen.partition(line)
         assert found
-        assert before.rpartition("\x1b[2K")[2].strip("\r\n") == ""  # the bar's line is wiped, or it is a new one
+        assert before.rpartition("\x1b[2K")[2].strip("\r\n") == ""  # the bar was erased, or the text starts a new line
 
 
 def on_terminal(arguments: Sequence[str | Path], **options: Any) -> tuple[str, str]:
-    """Run a command with a terminal; what it wrote to stdout, if that is a pipe, and what came to the screen."""
+    """Run a command on a pseudo-terminal; return its piped stdout, if any, and the terminal output."""
     master, slave = os.openpty()
     environment = {**os.environ, "TERM": "xterm", "COLUMNS": "300"}
     child = subprocess.Popen(arguments, env=environment, text=True, **{"stdout": slave, "stderr": slave, **options})
     os.close(slave)
     screen = b""
-    with contextlib.suppress(OSError):  # it is an error to read when all writers have gone
+    with contextlib.suppress(OSError):  # reading a pty fails once all writers have closed it
         while raw := os.read(master, 1 << 16):
             screen += raw
     os.close(master)
@@ -847,7 +851,7 @@ def blocks(language: str) -> Sequence[str]:
     return re.findall(rf"```{language}\n(.*?)```", FORMAT.read_text(encoding="utf-8"), re.DOTALL)
 
 
-def test_the_short_script_of_the_format_page_reads_parameters(tmp_path: Path) -> None:
+def test_documented_short_script_reads_parameters(tmp_path: Path) -> None:
     script = blocks("python")[0]
     assert sum(bool(line) for line in script.splitlines()) <= 5
     assert "hpcdist" not in script
@@ -859,7 +863,7 @@ def test_the_short_script_of_the_format_page_reads_parameters(tmp_path: Path) ->
         assert printed.stdout == "bias (3,) 3.0\nweight (40, 3) 120.0\n"
 
 
-def test_the_checking_script_of_the_format_page_reads_and_checks(tmp_path: Path) -> None:
+def test_documented_checking_script_reads_arrays_and_detects_damage(tmp_path: Path) -> None:
     names: dict[str, Any] = {}
     exec(blocks("python")[1], names)
     for writers in (1, 4):
@@ -875,7 +879,7 @@ def test_the_checking_script_of_the_format_page_reads_and_checks(tmp_path: Path)
         names["read"](path)
 
 
-def test_the_example_of_the_format_page_is_a_manifest() -> None:
+def test_documented_example_manifest_is_valid() -> None:
     manifest = Manifest.from_json(blocks("json")[0])
     first, second = manifest.arrays["parameters"].pieces
     values = np.arange(6, dtype="<f4")
@@ -883,7 +887,7 @@ def test_the_example_of_the_format_page_is_a_manifest() -> None:
     assert manifest.arrays["optimizer/steps"].pieces[0].digest == digest(np.array(120))
 
 
-def test_an_index_shows_what_is_not_there_as_the_format_page_warns(tmp_path: Path) -> None:
+def test_index_reads_a_missing_shard_as_nan_as_documented(tmp_path: Path) -> None:
     path = save(tmp_path, writers=3)
     (path / shard_name(0, 3)).unlink()
     with h5py.File(path / STATE, locking=False) as file:

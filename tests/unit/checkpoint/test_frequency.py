@@ -1,4 +1,4 @@
-"""How often to save."""
+"""Checkpoint frequency: fixed intervals, overhead budgets and Young's interval."""
 
 import math
 
@@ -17,7 +17,7 @@ def saves(frequency, steps, begin=0):
     return found
 
 
-def test_every_so_many_steps():
+def test_saves_at_a_fixed_interval():
     assert saves(Frequency(every=4), 14) == [4, 8, 12]
 
 
@@ -25,13 +25,13 @@ def test_a_resumed_run_saves_at_the_same_steps():
     assert saves(Frequency(every=4), 14, begin=6) == [8, 12]
 
 
-def test_nothing_is_saved_unless_it_is_wanted():
+def test_nothing_is_saved_by_default():
     frequency = Frequency()
     assert not frequency.on
     assert saves(frequency, 100) == []
 
 
-def test_the_first_save_measures():
+def test_adaptive_frequency_saves_early_to_measure_the_cost():
     assert saves(Frequency(budget=0.01), 2 * FIRST - 1) == [FIRST]
     assert saves(Frequency(mtbf=3600), FIRST + 99, begin=99) == [FIRST + 99]
 
@@ -45,15 +45,15 @@ def test_checkpoints_stay_within_their_budget():
 
 
 @pytest.mark.parametrize(("cost", "mtbf"), [(1.0, 3600.0), (30.0, 86400.0)])
-def test_young_s_interval_loses_the_least_time(cost, mtbf):
+def test_young_interval_minimizes_lost_time(cost, mtbf):
     def lost(interval):
-        return cost / interval + interval / 2 / mtbf  # to saving, and to work done again
+        return cost / interval + interval / 2 / mtbf  # time spent saving, plus recomputation
 
     best = Frequency(mtbf=mtbf).interval(cost)
     assert best == pytest.approx(math.sqrt(2 * cost * mtbf))
     assert lost(best) < min(lost(0.9 * best), lost(1.1 * best))
 
 
-def test_the_budget_is_kept_whatever_may_fail():
+def test_budget_sets_a_lower_limit_on_the_mtbf_interval():
     assert Frequency(budget=0.001, mtbf=10.0).interval(1.0) == pytest.approx(1000.0)
     assert Frequency(budget=0.5, mtbf=1e6).interval(1.0) == pytest.approx(math.sqrt(2e6))

@@ -1,4 +1,4 @@
-"""Which states outside the checkpoint directory still count."""
+"""Run history: which states saved outside the checkpoint directory are still valid."""
 
 from hpcdist.checkpoint.history import history_of, is_stale, note_start
 from hpcdist.checkpoint.writer import claim
@@ -11,7 +11,7 @@ def start(directory, step):
     return fence
 
 
-def test_a_history_keeps_its_name_until_a_run_is_begun_anew(tmp_path):
+def test_history_keeps_its_name_until_a_fresh_start(tmp_path):
     before, name = history_of(claim(tmp_path), anew=True)
     assert before == ""
     assert history_of(claim(tmp_path), anew=False) == (name, name)
@@ -19,7 +19,7 @@ def test_a_history_keeps_its_name_until_a_run_is_begun_anew(tmp_path):
     assert (again, other != name) == (name, True)
 
 
-def test_what_a_start_left_counts_while_later_ones_go_on_from_it(tmp_path):
+def test_state_stays_valid_when_later_runs_resume_from_it(tmp_path):
     first = start(tmp_path, 0)
     assert not is_stale(first, first.token, 180)
     second = start(tmp_path, 180)
@@ -27,14 +27,14 @@ def test_what_a_start_left_counts_while_later_ones_go_on_from_it(tmp_path):
     assert not is_stale(second, second.token, 300)
 
 
-def test_what_a_later_start_has_gone_past_counts_no_more(tmp_path):
+def test_state_is_stale_after_a_later_run_resumes_from_an_earlier_step(tmp_path):
     first = start(tmp_path, 0)
-    second = start(tmp_path, 100)  # it did not see the first one's state of step 180
+    second = start(tmp_path, 100)  # it did not see the first run's state at step 180
     assert is_stale(second, first.token, 180)
     assert not is_stale(second, first.token, 100)
     third = start(tmp_path, 150)
     assert is_stale(third, second.token, 170)
 
 
-def test_of_a_start_that_is_not_known_nothing_counts(tmp_path):
+def test_state_from_an_unknown_run_is_stale(tmp_path):
     assert is_stale(start(tmp_path, 0), "another", 10)

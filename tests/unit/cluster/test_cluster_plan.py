@@ -22,9 +22,9 @@ def test_rates_are_powers_of_1000(text, bits):
     assert plan.parse_rate(plan.format_rate(bits)) == bits
 
 
-# tc would take mbps for bytes per second
+# tc would read mbps as megabytes per second
 @pytest.mark.parametrize("text", ["200", "200mbps", "200 MB", "mbit", "-1mbit", "0mbit", "1bit", "1e3mbit"])
-def test_what_is_no_rate_is_refused(text):
+def test_invalid_rate_is_rejected(text):
     with pytest.raises(ValueError, match=r"rate|slow"):
         plan.parse_rate(text)
 
@@ -44,7 +44,7 @@ def test_the_largest_cluster_has_addresses_and_short_enough_names():
     assert all(0 < int(part) < 255 for host in network.hosts for part in host.address.split("."))
     commands = plan.switch_commands(network) + [c for h in network.hosts for c in plan.port_commands(network, h, 1)]
     devices = {command[3] for command in commands if command[:3] == ("ip", "link", "add")}
-    assert len(devices) == 1 + 200 * 3  # the core; for each rack its bridge, its link up, its only host's port
+    assert len(devices) == 1 + 200 * 3  # the core, plus a bridge, an uplink and one host port per rack
     assert max(map(len, devices)) <= 15  # the kernel's limit
 
 
@@ -59,17 +59,17 @@ def test_the_largest_cluster_has_addresses_and_short_enough_names():
         ({"slow": {"n9": MBIT}}, "unknown host 'n9'.*n1 to n8"),
     ],
 )
-def test_what_makes_no_cluster_is_refused(arguments, complaint):
+def test_invalid_cluster_is_rejected(arguments, complaint):
     with pytest.raises(ValueError, match=complaint):
         plan.network(**{"hosts": 8, "rate": MBIT, **arguments})
 
 
 def shapes(commands):
-    """Device -> rate [bit/s] of all token buckets."""
+    """Return the token bucket rate in bit/s for each device."""
     return {c[c.index("dev") + 1]: int(c[c.index("rate") + 1].removesuffix("bit")) for c in commands if c[0] == "tc"}
 
 
-def test_a_host_is_limited_in_what_it_sends_and_in_what_it_receives():
+def test_host_links_are_rate_limited_in_both_directions():
     network = plan.network(3, 200 * MBIT, slow={"n2": 20 * MBIT})
     for host, rate in zip(network.hosts, (200, 20, 200), strict=True):
         assert shapes(plan.host_commands(network, host)) == {"eth0": rate * MBIT}
@@ -77,7 +77,7 @@ def test_a_host_is_limited_in_what_it_sends_and_in_what_it_receives():
     assert shapes(plan.switch_commands(network)) == {}
 
 
-def test_a_second_network_has_rates_and_names_of_its_own():
+def test_front_network_has_its_own_rates_and_host_names():
     network = plan.network(2, 200 * MBIT, front_rate=100 * MBIT)
     host = network.hosts[1]
     assert shapes(plan.host_commands(network, host)) == {"eth0": 200 * MBIT, "eth1": 100 * MBIT}
@@ -86,7 +86,7 @@ def test_a_second_network_has_rates_and_names_of_its_own():
     assert "front" not in plan.hosts_file(plan.network(2, 200 * MBIT))
 
 
-def test_racks_are_limited_both_ways_and_only_by_them_joined():
+def test_racks_connect_only_through_uplinks_limited_in_both_directions():
     network = plan.network(4, 200 * MBIT, racks=2, rack_rate=50 * MBIT)
     commands = plan.switch_commands(network)
     assert shapes(commands) == dict.fromkeys(("up1", "down1", "up2", "down2"), 50 * MBIT)
@@ -96,7 +96,7 @@ def test_racks_are_limited_both_ways_and_only_by_them_joined():
     assert [c[c.index("master") + 1] for c in ports] == ["rack1", "rack1", "rack2", "rack2"]
 
 
-def test_addresses_are_known_for_good():
+def test_mac_addresses_are_fixed_and_rack_bridges_disable_arp():
     network = plan.network(4, MBIT, racks=2, rack_rate=MBIT)
     core = next(c for c in plan.switch_commands(network) if c[:4] == ("ip", "link", "add", "core"))
     assert core[core.index("address") + 1] == "02:00:0a:4d:ff:fe"
@@ -111,7 +111,7 @@ def test_without_racks_hosts_are_plugged_into_the_core():
     assert all("core" in plan.port_commands(network, host, 77)[-1] for host in network.hosts)
 
 
-def test_every_host_knows_every_other_by_name():
+def test_hosts_file_lists_every_host():
     lines = plan.hosts_file(plan.network(3, MBIT)).splitlines()
     names = {line.split()[1]: line.split()[0] for line in lines}
     assert names == {
@@ -144,7 +144,7 @@ def example(pid=1):
     return Cluster("toy", plan.network(3, MBIT), process, dict.fromkeys(("n1", "n2", "n3"), process))
 
 
-def test_mpirun_gets_the_hosts_that_have_ranks_and_no_memory_between_them(monkeypatch, tmp_path):
+def test_mpirun_gets_only_hosts_with_ranks_and_uses_tcp_between_them(monkeypatch, tmp_path):
     monkeypatch.setattr(state, "root", lambda: tmp_path)
     argv = launch.mpirun(example(), "/opt/mpirun", [2, 1, 0], ["python", "a b.py"])
     assert argv[0] == "/opt/mpirun"
@@ -155,7 +155,7 @@ def test_mpirun_gets_the_hosts_that_have_ranks_and_no_memory_between_them(monkey
     assert argv[argv.index("pml") + 1] == "ob1"
 
 
-def test_a_cluster_is_remembered(monkeypatch, tmp_path):
+def test_cluster_state_is_saved_loaded_and_removed(monkeypatch, tmp_path):
     monkeypatch.setattr(state, "root", lambda: tmp_path)
     cluster = example()
     cluster.folder.mkdir()
@@ -168,7 +168,7 @@ def test_a_cluster_is_remembered(monkeypatch, tmp_path):
         state.load("toy")
 
 
-def test_a_cluster_is_not_up_if_another_process_has_the_number_of_its_first(monkeypatch, tmp_path):
+def test_cluster_is_not_up_if_its_switch_pid_was_reused(monkeypatch, tmp_path):
     monkeypatch.setattr(state, "root", lambda: tmp_path)
     cluster = example()
     later = Process(cluster.switch.pid, cluster.switch.born + 1)
@@ -178,7 +178,7 @@ def test_a_cluster_is_not_up_if_another_process_has_the_number_of_its_first(monk
 
 
 @pytest.mark.parametrize("name", ["", "../x", "A", "-x", "a b", "x" * 32])
-def test_a_name_that_would_be_a_bad_folder_is_refused(name):
+def test_invalid_cluster_name_is_rejected(name):
     with pytest.raises(StateError, match="name"):
         state.folder(name)
 
@@ -187,7 +187,7 @@ def test_a_process_is_alive_until_it_has_ended():
     child = subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE)
     process = Process.of(child.pid)
     assert process.alive()
-    process.kill()  # returns although the child is not collected yet
+    process.kill()  # returns although the child has not been reaped
     assert not process.alive()
     child.communicate()
     assert not process.alive()
@@ -210,12 +210,12 @@ def test_missing_tools_are_named_with_their_package(monkeypatch):
         (["up", "--hosts", "2", "--rate", "1mbit", "--slow", "n3=1mbit"], "unknown host 'n3'"),
     ],
 )
-def test_the_command_line_refuses_what_cannot_be_before_it_does_anything(arguments, complaint):
+def test_invalid_arguments_are_rejected_before_any_setup(arguments, complaint):
     result = CliRunner().invoke(command, arguments)
     assert result.exit_code == 2
     assert complaint in result.output
 
 
-def test_the_readme_names_every_command():
+def test_docs_mention_every_subcommand():
     text = (ROOT / "docs" / "virtual-hosts.md").read_text()
     assert all(f"hpcdist cluster {name}" in text for name, each in command.commands.items() if not each.hidden)

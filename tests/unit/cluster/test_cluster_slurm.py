@@ -24,7 +24,7 @@ def conf(equipment=PLAIN, memory=2000):
 
 
 def settings(text):
-    """Name -> value of the lines with one setting."""
+    """Return {name: value} for the lines that hold a single setting."""
     lines = [line for line in text.splitlines() if not line.startswith(("#", "NodeName", "PartitionName"))]
     return dict(line.split("=", 1) for line in lines)
 
@@ -35,7 +35,7 @@ def test_every_host_is_a_node_at_its_address():
     assert settings(conf())["SlurmctldHost"] == "head(10.77.255.254)"
 
 
-def test_nodes_have_what_they_are_said_to_have():
+def test_nodes_have_the_requested_cores_memory_and_gpus():
     plain = conf(NodeResources(cores=7), memory=123)
     assert "CoresPerSocket=7 " in plain
     assert "RealMemory=123 State" in plain
@@ -46,7 +46,7 @@ def test_nodes_have_what_they_are_said_to_have():
     assert settings(gpus)["GresTypes"] == "gpu"
 
 
-def test_each_gpu_has_a_device_in_the_cluster_s_folder():
+def test_each_gpu_has_a_device_file_in_the_cluster_directory():
     assert slurm.gres_conf(NodeResources(gpus=2), FOLDER).splitlines() == [
         "Name=gpu File=/run/hpcdist/toy/slurm/gpu0",
         "Name=gpu File=/run/hpcdist/toy/slurm/gpu1",
@@ -54,7 +54,7 @@ def test_each_gpu_has_a_device_in_the_cluster_s_folder():
     assert slurm.gres_conf(NodeResources(), FOLDER) == ""
 
 
-def test_all_files_are_in_the_folder_of_the_cluster_and_those_of_hosts_where_each_has_its_own():
+def test_slurm_files_are_in_the_cluster_directory_and_per_host_files_in_its_tmp():
     paths = {name: value for name, value in settings(conf()).items() if "/run/" in value}
     assert all(value.startswith(("/run/hpcdist/toy/", "socket=/run/hpcdist/toy/")) for value in paths.values())
     assert {name for name, value in paths.items() if value.startswith("/run/hpcdist/toy/tmp")} == {
@@ -75,7 +75,7 @@ def example(equipment):
 
 
 @pytest.mark.parametrize("equipment", [None, NodeResources(3, 2)])
-def test_it_is_remembered_whether_a_cluster_has_a_slurm(monkeypatch, tmp_path, equipment):
+def test_cluster_state_records_the_slurm_resources(monkeypatch, tmp_path, equipment):
     monkeypatch.setattr(state, "root", lambda: tmp_path)
     cluster = example(equipment)
     cluster.folder.mkdir()
@@ -83,7 +83,7 @@ def test_it_is_remembered_whether_a_cluster_has_a_slurm(monkeypatch, tmp_path, e
     assert state.load("toy").slurm == equipment
 
 
-def test_a_command_finds_this_installation_and_the_cluster_s_slurm_not_another(monkeypatch, tmp_path):
+def test_command_environment_selects_this_installation_and_the_cluster_slurm(monkeypatch, tmp_path):
     monkeypatch.setattr(state, "root", lambda: tmp_path)
     monkeypatch.setenv("SLURM_CONF", "/etc/slurm/slurm.conf")
     monkeypatch.setenv("PATH", "/opt/bin")
@@ -92,7 +92,7 @@ def test_a_command_finds_this_installation_and_the_cluster_s_slurm_not_another(m
     assert found["PATH"] == f"{Path(sys.executable).parent}:/opt/bin"
 
 
-def test_open_mpi_is_told_what_a_user_has_not_told_it(monkeypatch, tmp_path):
+def test_open_mpi_defaults_do_not_override_user_settings(monkeypatch, tmp_path):
     monkeypatch.setattr(state, "root", lambda: tmp_path)
     monkeypatch.setenv("OMPI_MCA_pml", "cm")
     monkeypatch.delenv("OMPI_MCA_btl_tcp_if_include", raising=False)
@@ -102,7 +102,7 @@ def test_open_mpi_is_told_what_a_user_has_not_told_it(monkeypatch, tmp_path):
     assert found["PRTE_MCA_hwloc_default_binding_policy"] == "none"
 
 
-def test_without_a_slurm_a_command_gets_none(monkeypatch, tmp_path):
+def test_slurm_conf_is_not_set_for_a_cluster_without_slurm(monkeypatch, tmp_path):
     monkeypatch.setattr(state, "root", lambda: tmp_path)
     monkeypatch.delenv("SLURM_CONF", raising=False)
     assert "SLURM_CONF" not in launch.command_environment(example(None))
@@ -116,7 +116,7 @@ def test_missing_tools_are_named_with_their_packages(monkeypatch):
         slurm.check_tools()
 
 
-def test_a_user_is_told_that_slurm_needs_root(monkeypatch):
+def test_slurm_requires_root(monkeypatch):
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     monkeypatch.setattr(namespaces.shutil, "which", lambda tool: f"/bin/{tool}")
     with pytest.raises(NamespaceError, match="--slurm needs root"):
@@ -124,12 +124,12 @@ def test_a_user_is_told_that_slurm_needs_root(monkeypatch):
 
 
 @pytest.mark.parametrize("options", [["--cores", "2"], ["--gpus", "1"]])
-def test_cores_and_gpus_without_a_slurm_are_refused(options):
+def test_cores_and_gpus_options_require_slurm(options):
     result = CliRunner().invoke(command, ["up", "--hosts", "2", "--rate", "1mbit", *options])
     assert result.exit_code == 2
     assert "add --slurm" in result.output
 
 
-def test_a_state_is_usable_unless_down_or_silent():
+def test_node_is_usable_unless_down_or_not_responding():
     usable = [name for name in ("idle", "mixed", "drained", "idle*", "down", "down*", "unk*") if slurm.usable(name)]
     assert usable == ["idle", "mixed", "drained"]

@@ -1,4 +1,4 @@
-"""Codecs: how much they lose, and that nothing is lost twice."""
+"""Codecs: compression error, and lossless re-encoding of decoded values."""
 
 import numpy as np
 import pytest
@@ -9,7 +9,7 @@ from hpcdist.gradients.methods import check
 
 
 def passed(codec, values):
-    """(what a message stands for, its bytes)."""
+    """Encode and decode `values`; return the decoded values and the message size in bytes."""
     message, found = np.empty(codec.nbytes(len(values)), np.uint8), np.full(len(values), 9, np.float32)
     codec.encode(values, message)
     codec.decode(message, found)
@@ -23,7 +23,7 @@ def numbers(count, seed=0, spread=1.0):
 @pytest.mark.sampled
 @pytest.mark.parametrize("count", [0, 1, 2, 87, 88, 89, 511, 512, 513, 5000])
 @pytest.mark.parametrize("name", [*CODECS, "topk:1", "qsgd:3", "blockwise8:1", "multihop:1000", "votes:8000000"])
-def test_what_was_decoded_is_encoded_without_loss(name, count):
+def test_re_encoding_decoded_values_is_lossless(name, count):
     codec = codec_of(name)
     for seed, spread in enumerate((1e-30, 1e-3, 1, 1e20)):
         values = numbers(count, seed, spread)
@@ -44,7 +44,7 @@ def test_what_was_decoded_is_encoded_without_loss(name, count):
         ("topk", 0.65, 1),
     ],
 )
-def test_bits_and_errors_of_normal_numbers(name, bits, error):
+def test_bits_per_value_and_error_on_gaussian_input(name, bits, error):
     values = numbers(88 * 512 * 10)
     found, nbytes = passed(codec_of(name), values)
     assert 8 * nbytes / len(values) <= bits
@@ -52,7 +52,7 @@ def test_bits_and_errors_of_normal_numbers(name, bits, error):
 
 
 @pytest.mark.parametrize("name", ["qsgd", "terngrad"])
-def test_chance_is_right_in_the_mean(name):
+def test_stochastic_rounding_is_unbiased(name):
     codec, values = codec_of(name), np.linspace(-1, 1, 512, dtype=np.float32)
     mean = np.mean([passed(codec, values)[0] for _ in range(2000)], axis=0)
     assert np.abs(mean - values).max() < 0.06
@@ -60,7 +60,7 @@ def test_chance_is_right_in_the_mean(name):
 
 @pytest.mark.parametrize("trouble", [np.inf, -np.inf, np.nan])
 @pytest.mark.parametrize("name", CODECS)
-def test_what_is_no_number_is_seen_by_who_decodes(name, trouble):
+def test_non_finite_values_reach_the_decoder(name, trouble):
     values = numbers(1000)
     values[700] = trouble
     assert not np.isfinite(passed(codec_of(name), values)[0]).all()
@@ -80,9 +80,9 @@ def test_topk_keeps_the_largest(count, part, kept):
     assert nbytes == 8 * kept
 
 
-def test_topk_finds_the_largest_where_a_sample_misleads():
+def test_topk_is_exact_when_its_sample_is_unrepresentative():
     values = np.zeros(100_000, np.float32)
-    values[:: len(values) // 4096] = 1  # all that is looked at
+    values[:: len(values) // 4096] = 1  # exactly the sampled positions
     values[5:45] = 2
     found, _ = passed(codec_of("topk:0.0004"), values)
     assert found.nonzero()[0].tolist() == [*range(5, 45)]
@@ -96,8 +96,8 @@ def test_votes_are_exact():
 
 @pytest.mark.compiled
 @pytest.mark.parametrize("name", ["blockwise8", "multihop:40", "levels", "qsgd", "terngrad", "onebit", "votes:6"])
-def test_plain_and_compiled_code_make_the_same_bits(monkeypatch, name):
-    values = numbers(100_003)  # more than two tiles of words, and a part of a block
+def test_python_and_compiled_codecs_are_bitwise_equal(monkeypatch, name):
+    values = numbers(100_003)  # more than two tiles of words, and a partial block
     values[1000:2200], values[2500], values[5000:7000], values[9000:9002] = 0, np.nan, 1e-44, (9, -9)
     values[12000:14000] = -np.abs(values[12000:14000])
     assert all(map(words.loop, ("pack", "unpack", "largest", "to_levels", "from_levels", "to_signs", "from_signs")))
@@ -106,7 +106,7 @@ def test_plain_and_compiled_code_make_the_same_bits(monkeypatch, name):
     assert found.tobytes() == passed(codec_of(name), values)[0].tobytes()
 
 
-def test_digits_of_any_base_come_back():
+def test_digit_packing_round_trips_in_any_base():
     random = np.random.default_rng(0)
     for base in (*range(3, 257), 65536, 65537, 2_642_245, 2_642_246, 1 << 24):
         codes = random.choice([0, 1, base // 2, base - 1], (words.digits_in(base), 200)).astype(np.float32)
@@ -117,7 +117,7 @@ def test_digits_of_any_base_come_back():
         np.testing.assert_array_equal(words.unpack(packed, base), codes.reshape(-1), f"base {base}")
 
 
-def test_a_link_on_which_a_codec_takes_as_long_is_told():
+def test_cost_model_finds_the_break_even_link_rate():
     plain, cost = Cost(payload=8e6, cores=0.01, buckets=8), Cost(payload=1e6, cores=0.3)
     rate = cost.even(plain)
     assert cost.took(rate) == pytest.approx(plain.took(rate), rel=1e-2)
@@ -139,7 +139,7 @@ def test_a_link_on_which_a_codec_takes_as_long_is_told():
         ("multihop:inf", "the argument must be the block size"),
     ],
 )
-def test_what_is_no_codec_is_said(name, says):
+def test_invalid_codec_is_rejected(name, says):
     with pytest.raises(ValueError, match=says):
         codec_of(name)
 
@@ -156,6 +156,6 @@ def test_what_is_no_codec_is_said(name, says):
         ("", "unknown codec ''"),
     ],
 )
-def test_what_is_no_codec_for_gradients_is_said(name, says):
+def test_invalid_gradient_codec_is_rejected(name, says):
     with pytest.raises(ValueError, match=says):
         check(name)

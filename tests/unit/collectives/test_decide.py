@@ -1,4 +1,4 @@
-"""What is decided from what ranks know, as a table: no rank is asked."""
+"""Algorithm selection as a pure function of the gathered facts, tested without communication."""
 
 import pytest
 
@@ -38,26 +38,26 @@ def facts(algorithm="auto", nbytes=1 << 20, hosts=ONE, **known):
         (facts("shared:ring", hosts=TWO, not_in_place=None), "shared:ring", False),
     ],
 )
-def test_the_algorithm_and_whether_arrays_pass_through_bounce_buffers(known, algorithm, bounced):
+def test_choice_of_algorithm_and_bounce_buffers(known, algorithm, bounced):
     decision = decide(known, None)
     assert (decision.signature.algorithm, decision.bounced) == (algorithm, bounced)
     assert decision.path == "host"
 
 
-def test_few_bytes_in_memory_of_others_are_sent_where_waiting_is_not_compiled():
+def test_small_shared_arrays_use_messages_without_compiled_polling():
     known = facts(nbytes=512, not_in_place=None, not_bounced=NO_FLAGS, compiled=False)
     decision = decide(known, None)
     assert decision.signature.algorithm != "shared"
     assert "messages are faster" in decision.why
 
 
-def test_between_nodes_arrays_that_are_shared_are_used_inside():
+def test_shared_arrays_on_several_nodes_use_no_bounce_buffers():
     decision = decide(facts(hosts=TWO, not_in_place=None, nbytes=1 << 24), None)
     assert decision.signature.algorithm.partition(":")[0] in ("shared", "ring", "halving_doubling")
     assert not decision.bounced
 
 
-def test_a_table_goes_before_bounce_buffers():
+def test_selection_table_takes_precedence_over_bounce_buffers():
     decision = decide(facts(), RING)
     assert (decision.signature.algorithm, decision.segment_nbytes, decision.bounced) == ("ring", 1 << 16, False)
 
@@ -70,7 +70,7 @@ def test_a_table_goes_before_bounce_buffers():
         (facts("shared", hosts=TWO, not_in_place=PLACES), "different hpcdist.empty calls"),
     ],
 )
-def test_what_is_asked_for_and_cannot_be_is_refused(known, why):
+def test_unavailable_requested_algorithm_is_rejected(known, why):
     with pytest.raises(ArgumentError, match=why):
         decide(known, None)
 
@@ -83,12 +83,12 @@ def test_what_is_asked_for_and_cannot_be_is_refused(known, why):
         (paths.PathFacts(2, None, None, None, "nobody"), "staged", "binary_blocks"),
     ],
 )
-def test_the_path_of_device_memory_decides_with(device, path, algorithm):
+def test_device_path_affects_the_algorithm(device, path, algorithm):
     decision = decide(facts(device=device), None)
     assert (decision.path, decision.signature.algorithm, decision.bounced) == (path, algorithm, False)
 
 
-def test_a_decision_says_why():
+def test_decision_includes_its_reason():
     decision = decide(facts(not_in_place=PLACES), None)
     assert "zero-copy is unavailable" in decision.why
     assert "all ranks are on one node" in decision.why

@@ -1,4 +1,4 @@
-"""The segments that are chosen, for networks that are not here."""
+"""Choice of segment sizes for synthetic network topologies."""
 
 import pytest
 from mpi4py import MPI
@@ -15,13 +15,13 @@ ONE, TWO = (0, 0, 0), (0, 0, 1)
 
 
 def chosen(topology=TWO, path=HOST, nbytes=MIB, asked=None, sent_at_once=60 * KIB):
-    """(between nodes, inside one) of ranks like these."""
+    """Return the (inter-node, intra-node) segment sizes for this configuration."""
     signature = Signature("allreduce", nbytes // 4, "float32", "sum", "ring")
     return _segments(Facts(signature, topology, topology, sent_at_once), path, asked)
 
 
 @pytest.mark.parametrize("path", [HOST, STAGED, AWARE, PEER])
-def test_what_is_not_known_to_be_sent_at_once_is_the_default_everywhere(path):
+def test_default_segments_are_used_when_the_eager_limit_is_unknown(path):
     assert chosen(path=path, sent_at_once=None) == (SEGMENTS[path],) * 2
     assert chosen(ONE, path=path, sent_at_once=None) == (SEGMENTS[path],) * 2
 
@@ -36,7 +36,7 @@ def test_what_is_not_known_to_be_sent_at_once_is_the_default_everywhere(path):
         ({"path": STAGED}, (MIB, MIB)),
     ],
 )
-def test_what_is_sent_at_once_is_for_small_buffers_between_nodes(case, expected):
+def test_eager_limit_applies_to_small_buffers_between_nodes(case, expected):
     assert chosen(**case) == expected
 
 
@@ -49,14 +49,14 @@ def test_what_is_sent_at_once_is_for_small_buffers_between_nodes(case, expected)
         (1 << 40, (LARGEST_MESSAGE, LARGEST_MESSAGE)),
     ],
 )
-def test_what_is_asked_for_is_for_the_network_where_there_is_one(asked, expected):
+def test_requested_segment_size_applies_between_nodes_if_there_are_several(asked, expected):
     assert chosen(asked=asked) == expected
     assert chosen(ONE, asked=asked) == (expected[0],) * 2
 
 
-def test_the_defaults_are_those_that_the_readme_states():
+def test_default_segment_sizes_match_the_docs():
     assert SEGMENTS == {HOST: 4 * MIB, STAGED: MIB, AWARE: 4 * MIB, PEER: 16 * MIB}
 
 
-def test_ranks_of_one_host_send_nothing_over_tcp():
+def test_single_host_has_no_tcp_eager_limit():
     assert transport_of(MPI.COMM_WORLD).sent_at_once is None

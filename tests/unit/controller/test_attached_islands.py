@@ -1,4 +1,4 @@
-"""Islands that attach themselves while programs run, are let go, and die: here, threads with jobs of their own."""
+"""Islands that attach, are drained and fail while programs run. Each island is a thread with its own communicator."""
 
 import random
 import threading
@@ -19,16 +19,16 @@ from hpcdist.errors import ArgumentError
 from hpcdist.executor import lifecycle
 from hpcdist.util.backoff import wait_until
 
-DOOMED = set()  # threads that die with the next function that they call
+DOOMED = set()  # threads that die on their next function call
 GATE = threading.Semaphore(0)
 
 
 class Killed(BaseException):
-    """What no host catches."""
+    """Simulates a kill: hosts do not catch this exception."""
 
 
 def mortal(function):
-    """Functions in which hosts can die."""
+    """Make a sharded function that kills the calling host if it is in DOOMED."""
 
     def call(x, *rest):
         if threading.get_ident() in DOOMED:
@@ -67,7 +67,7 @@ def die_at_the_gate(x):
 
 
 class Preempted:
-    """A lock before which something else happens, as if another thread had got it first."""
+    """A lock that runs a callback before each acquisition, as if another thread had acquired it first."""
 
     def __init__(self, lock, meanwhile):
         self.lock, self.meanwhile = lock, meanwhile
@@ -82,7 +82,7 @@ class Preempted:
 
 
 class Islands:
-    """Of one host each."""
+    """Starts islands of one host each."""
 
     def __init__(self, file):
         self.file, self.threads = file, []
@@ -95,12 +95,12 @@ class Islands:
         try:
             start.attach(self.file, comm)
         except Killed:
-            lifecycle._IN_FLIGHT.clear()  # as the end of a process does, or the watchdog would wait for it
+            lifecycle._IN_FLIGHT.clear()  # as process exit would; otherwise the watchdog waits for it
         finally:
-            DOOMED.discard(threading.get_ident())  # which the next thread may get
+            DOOMED.discard(threading.get_ident())  # a later thread may reuse this identifier
 
     def run(self, program, count=2, **how):
-        """Let a client begin with so many; returns what it does."""
+        """Run `program` with `count` initial islands and return its result."""
         for _ in range(count):
             self.attach()
         try:
@@ -116,7 +116,7 @@ def islands(tmp_path):
 
 
 def kill(client, island):
-    """Let its host die with the next function; returns its rank."""
+    """Make the island's host die on its next function call, and return its rank."""
     devices = client.allocate(1, island)
     (ident,) = thread.on(devices)(client.scatter(np.zeros(1), devices)).get()
     rank = client.dispatcher.resources.rank_of[devices.devices[0]]
@@ -134,7 +134,7 @@ def numbers(client):
     return [each.number for each in client.islands()]
 
 
-def test_a_program_on_two_islands_gives_what_one_rank_gives(islands):
+def test_program_on_two_islands_matches_the_serial_result(islands):
     def main(client):
         one, other = client.allocate(1, 0), client.allocate(1, 1)
 
@@ -154,7 +154,7 @@ def test_a_program_on_two_islands_gives_what_one_rank_gives(islands):
     np.testing.assert_array_equal(islands.run(main), (x, y))
 
 
-def test_an_island_that_comes_takes_part_from_then_on(islands):
+def test_newly_attached_island_can_be_used(islands):
     def main(client):
         x = client.scatter(np.zeros(1), client.allocate(1))
         with pytest.raises(ArgumentError, match="island must be between 0 and 0, got 1"):
@@ -168,7 +168,7 @@ def test_an_island_that_comes_takes_part_from_then_on(islands):
     assert islands.run(main, 1)
 
 
-def test_an_island_is_let_go_and_nobody_notices(islands):
+def test_draining_an_island_is_transparent_to_the_client(islands):
     def main(client):
         one, other = client.allocate(1, 0), client.allocate(1, 1)
         x, kept = client.scatter(np.zeros(3), one), client.scatter(np.arange(5), one)
@@ -187,7 +187,7 @@ def test_an_island_is_let_go_and_nobody_notices(islands):
     assert islands.run(main) == [20, 20, 20]
 
 
-def test_an_array_of_a_closed_client_does_not_follow_its_devices(islands):
+def test_array_of_a_closed_client_is_not_migrated(islands):
     def main(client):
         devices = client.allocate(1, 0)
         with client.new_client() as own:
@@ -199,7 +199,7 @@ def test_an_array_of_a_closed_client_does_not_follow_its_devices(islands):
     islands.run(main)
 
 
-def test_the_last_island_with_room_stays(islands):
+def test_drain_is_rejected_if_slices_cannot_move_or_the_island_is_unknown(islands):
     def main(client):
         client.allocate(1, 0)
         with pytest.raises(
@@ -214,7 +214,7 @@ def test_the_last_island_with_room_stays(islands):
     assert islands.run(main, 1) == [0]
 
 
-def test_what_an_island_had_under_way_when_it_died_begins_again_elsewhere(islands):
+def test_work_in_flight_on_a_failed_island_restarts_elsewhere(islands):
     def main(client):
         one, other = client.allocate(1, 0), client.allocate(1, 1)
         x = client.scatter(np.arange(4.0), one)
@@ -227,7 +227,7 @@ def test_what_an_island_had_under_way_when_it_died_begins_again_elsewhere(island
     assert islands.run(main) in (1, 2)
 
 
-def test_what_only_a_dead_island_had_fails_with_the_reason_and_others_go_on(islands):
+def test_arrays_lost_with_an_island_raise_and_other_arrays_stay_usable(islands):
     def main(client):
         one, other = client.allocate(1, 0), client.allocate(1, 1)
         x, y = client.scatter(np.arange(4.0), one), client.scatter(np.arange(4.0), other)
@@ -244,7 +244,7 @@ def test_what_only_a_dead_island_had_fails_with_the_reason_and_others_go_on(isla
 
 @pytest.mark.limit(30)
 @pytest.mark.parametrize("moment", range(4))
-def test_an_array_fails_whenever_its_loss_is_noticed_while_it_is_fetched(islands, moment):
+def test_get_raises_whenever_the_loss_is_detected_during_the_fetch(islands, moment):
     def main(client):
         one, other, dispatcher, moments = client.allocate(1, 0), client.allocate(1, 1), client.dispatcher, count()
         x = client.program(lambda x: double.on(one)(die_at_the_gate.on(other)(x)))(client.scatter([1], other))
@@ -261,7 +261,7 @@ def test_an_array_fails_whenever_its_loss_is_noticed_while_it_is_fetched(islands
     islands.run(main)
 
 
-def test_an_array_is_kept_when_its_new_island_is_let_go_just_as_it_arrives(islands):
+def test_array_survives_a_drain_of_the_island_it_just_migrated_to(islands):
     def main(client):
         x, members = client.scatter([7], client.allocate(1, 0)), client.dispatcher.members
 
@@ -278,7 +278,7 @@ def test_an_array_is_kept_when_its_new_island_is_let_go_just_as_it_arrives(islan
     assert islands.run(main, 3) == [7]
 
 
-def test_without_room_for_them_slices_wait_for_the_next_island(islands):
+def test_slices_with_no_island_left_wait_for_a_new_one(islands):
     def main(client):
         devices = client.allocate(1)
         x = client.scatter(np.ones(1), devices)
@@ -294,8 +294,7 @@ def test_without_room_for_them_slices_wait_for_the_next_island(islands):
     assert islands.run(main, 1) == [2]
 
 
-def test_hosts_say_so_when_the_controller_dies(islands, monkeypatch):
-    """And end."""
+def test_hosts_report_and_stop_when_the_controller_dies(islands, monkeypatch):
 
     def main(client):
         client.dispatcher.links.others.end()
@@ -311,14 +310,14 @@ def test_hosts_say_so_when_the_controller_dies(islands, monkeypatch):
 
 
 @pytest.mark.parametrize("seed", [*range(2), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 34))])
-def test_whatever_comes_and_goes_results_are_right_or_lost(islands, seed):
-    """Two clients on islands that attach themselves, are let go and die at random. Nothing hangs."""
+def test_random_membership_changes_give_correct_results_or_loss_errors(islands, seed):
+    """Two clients run while islands attach, are drained and fail at random. Nothing may hang."""
     luck = random.Random(seed)
 
     def work(client, seed):
         luck, losses = random.Random(seed), 0
         slices = [client.allocate(1) for _ in range(3)]
-        wanted, x = np.arange(3), None  # integers, which overflow alike here and there
+        wanted, x = np.arange(3), None  # integers overflow identically in both computations
         for _ in range(60):
             one, other = luck.choice(slices), luck.choice(slices)
             try:
@@ -352,5 +351,5 @@ def test_whatever_comes_and_goes_results_are_right_or_lost(islands, seed):
 
     try:
         islands.run(main)
-    except HostError as error:  # of what nobody has asked for
+    except HostError as error:  # from a result that no client fetched
         see_that_it_is_a_loss(error)

@@ -1,4 +1,4 @@
-"""The controller's pure parts: who gets which devices, and in which order islands run what many clients want."""
+"""The controller's pure logic: device allocation, and the order in which islands run the clients' programs."""
 
 import random
 from collections import Counter
@@ -12,7 +12,7 @@ from hpcdist.errors import ArgumentError
 # --- devices ---
 
 
-def test_slices_go_where_the_load_is_least():
+def test_slices_are_placed_on_the_least_loaded_devices():
     resources = Resources([(1, 2, 3, 4), (5, 6)])
     first, second, third = (resources.allocate(2) for _ in range(3))
     assert [resources.islands_with(each.devices) for each in (first, second, third)] == [[0], [0], [1]]
@@ -22,7 +22,7 @@ def test_slices_go_where_the_load_is_least():
     assert [resources.rank_of[device] for device in again.devices] == [1, 3, 4]
 
 
-def test_a_slice_has_parts():
+def test_slice_can_be_indexed_and_iterated():
     mesh = Resources([range(8)]).allocate((2, 3))
     assert [part.devices for part in mesh] == [(0, 1, 2), (3, 4, 5)]
     assert mesh[1][2].devices == (5,)
@@ -39,7 +39,7 @@ def test_a_slice_has_parts():
         (1, 2, "island must be between 0 and 1, got 2"),
     ],
 )
-def test_what_cannot_be_had_is_refused_whole(shape, island, said):
+def test_invalid_allocation_is_rejected_and_allocates_nothing(shape, island, said):
     resources = Resources([(1, 2, 3), (4, 5)])
     with pytest.raises(ArgumentError, match=said):
         resources.allocate(shape, island)
@@ -47,7 +47,7 @@ def test_what_cannot_be_had_is_refused_whole(shape, island, said):
     assert resources.islands_with(resources.allocate(3).devices) == [0]
 
 
-def test_slices_move_whole_where_a_rank_is_lost():
+def test_slices_move_as_a_unit_when_a_rank_is_lost():
     resources = Resources([(1, 2), (3, 4), (5,)])
     pair, other, single = resources.allocate(2, 0), resources.allocate(2, 1), resources.allocate(1, 0)
     assert resources.remove({2}) == {0, 1}
@@ -60,12 +60,12 @@ def test_slices_move_whole_where_a_rank_is_lost():
         resources.release(each)
 
 
-# --- the order of an island ---
+# --- scheduling within an island ---
 
 
 @pytest.mark.parametrize("seconds", [1.0, 2**-13])
 def test_shares_hold_within_1_2_slots(seconds):
-    """The order for weights 1, 2, 4 and 8, from the reference, and how far it ever is from ideal shares."""
+    """Check the reference order for weights 1, 2, 4 and 8, and its largest deviation from the ideal shares."""
     scheduler = GangScheduler("share")
     weights = (1, 2, 4, 8)
     for account in [scheduler.account(weight) for weight in weights]:
@@ -82,7 +82,7 @@ def test_shares_hold_within_1_2_slots(seconds):
     assert deviation == pytest.approx(1.133, abs=1e-3)
 
 
-def test_shares_are_of_time_and_not_of_slots():
+def test_shares_are_measured_in_time_rather_than_slots():
     scheduler = GangScheduler("share")
     long, short = scheduler.account(), scheduler.account()
     for account, seconds in ((long, 3.0), (short, 1.0)):
@@ -92,7 +92,7 @@ def test_shares_are_of_time_and_not_of_slots():
     assert found == {long: 10, short: 30}
 
 
-def test_who_was_away_has_saved_up_nothing():
+def test_idle_client_accumulates_no_credit():
     scheduler = GangScheduler("share")
     there, away = scheduler.account(), scheduler.account()
     for _ in range(50):
@@ -106,7 +106,7 @@ def test_who_was_away_has_saved_up_nothing():
     assert order.count(away) in (5, 6)
 
 
-def test_priority_comes_first_and_between_the_computations_of_others():
+def test_higher_priority_job_runs_between_the_computations_of_another():
     scheduler = GangScheduler("priority")
     low, high = scheduler.account(1), scheduler.account(2)
     long = scheduler.submit(low, {0: [1.0] * 4})
@@ -124,18 +124,18 @@ def test_a_program_alone_gets_all_its_slots_at_once():
     assert scheduler.place(1, most=1000) == (job, 0, 1)
 
 
-def test_what_is_no_policy_or_weight_is_refused():
+def test_invalid_policy_or_weight_is_rejected():
     with pytest.raises(ArgumentError, match="policy must be one of fifo, share, priority, got 'fair'"):
         GangScheduler("fair")
     with pytest.raises(ArgumentError, match="greater than 0, got 0"):
         GangScheduler().account(0)
 
 
-# --- islands that wait for each other ---
+# --- deadlock between islands ---
 
 
 class Gang:
-    """A computation of a program: where it runs, and which earlier ones of the program it takes data of."""
+    """One computation of a program: its island, and the earlier computations that it depends on."""
 
     def __init__(self, program, place, island, needs):
         self.program, self.place, self.island, self.needs = program, place, island, needs
@@ -145,7 +145,7 @@ class Gang:
 
 
 def random_programs(rng, islands):
-    """Each a list of computations, in the order in which the client called them."""
+    """Return random programs, each a list of computations in call order."""
     programs = []
     for number in range(rng.randint(2, 8)):
         gangs = []
@@ -157,7 +157,7 @@ def random_programs(rng, islands):
 
 
 def orders_of(programs, rng, policy, tickets, islands):
-    """By island, the order of computations that a scheduler gives out while programs still arrive."""
+    """Return the order of computations on each island, scheduled while programs are still arriving."""
     scheduler, orders, jobs = GangScheduler(policy, tickets), {island: [] for island in range(islands)}, {}
     accounts = [scheduler.account(rng.randint(1, 4)) for _ in range(3)]
     waiting, idle = list(programs), 0
@@ -176,7 +176,7 @@ def orders_of(programs, rng, policy, tickets, islands):
 
 
 def hung(orders, ranks):
-    """What devices that run these orders wait for when none can go on, in words; nothing if all comes to its end."""
+    """Simulate these orders and describe where each island is blocked; return an empty list if all finish."""
     done, at = set(), dict.fromkeys(orders, 0)
     moved = True
     while moved:
@@ -194,10 +194,10 @@ def hung(orders, ranks):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("policy", POLICIES)
-def test_islands_never_wait_for_each_other_for_ever(policy):
-    """1000 runs of 2 to 4 islands and 2 to 8 programs, which arrive meanwhile; without tickets some hang.
+def test_tickets_prevent_deadlock_between_islands(policy):
+    """Simulate 1000 runs with 2 to 4 islands and 2 to 8 programs arriving over time; without tickets some deadlock.
 
-    Not in the order in which they arrive, which is that of tickets anyway.
+    FIFO never deadlocks, because arrival order is already ticket order.
     """
     without = 0
     for seed in range(1000):
@@ -206,14 +206,14 @@ def test_islands_never_wait_for_each_other_for_ever(policy):
         ranks = [(2 * island + 1, 2 * island + 2) for island in range(islands)]
         programs = random_programs(rng, islands)
         orders = orders_of(programs, rng, policy, True, islands)
-        assert sum(map(len, orders.values())) == sum(map(len, programs))  # nobody is kept from its slots
+        assert sum(map(len, orders.values())) == sum(map(len, programs))  # every computation was scheduled
         assert not hung(orders, ranks), f"seed {seed}"
         without += bool(hung(orders_of(programs, rng, policy, False, islands), ranks))
     assert without == 0 if policy == "fifo" else without > 10
 
 
-def test_without_tickets_a_hang_is_found_with_slot_program_and_ranks():
-    """The counter-example: program 0 goes from X to Y, program 1 from Y to X, and each island is at the other's end."""
+def test_deadlock_without_tickets_is_reported_with_slot_program_and_ranks():
+    """Program 0 goes from island X to Y and program 1 from Y to X; each island schedules the receiving half first."""
     orders = {}
     for tickets in (True, False):
         scheduler = GangScheduler("priority", tickets)
@@ -222,7 +222,7 @@ def test_without_tickets_a_hang_is_found_with_slot_program_and_ranks():
         b2 = Gang(1, 0, 1, [])
         a2 = Gang(1, 1, 0, [b2])
         first = scheduler.submit(scheduler.account(1), {0: [1.0], 1: [1.0]})
-        order = [b1] if (slots := scheduler.place(1)) and slots.job is first else []  # Y is quick, X is not
+        order = [b1] if (slots := scheduler.place(1)) and slots.job is first else []  # Y schedules early, X late
         scheduler.submit(scheduler.account(2), {0: [1.0], 1: [1.0]})
         gangs = {0: {0: a1, 1: a2}, 1: {0: b1, 1: b2}}
         orders[tickets] = {

@@ -1,4 +1,4 @@
-"""Programs of sharded functions as graphs: what they mean, how large they are, and what is refused."""
+"""Tracing sharded functions into graphs: results, graph size and rejected programs."""
 
 import pickle
 
@@ -51,7 +51,7 @@ def replicated(array, devices):
 
 
 def results(program, *arrays):
-    """What a traced program returns for whole arrays, run in one process."""
+    """Run a traced program serially on unsharded arrays and return its results."""
     inputs = {}
     for name, array in zip(program.inputs, arrays, strict=True):
         layout = program.graph.buffers[name].form.layout
@@ -66,7 +66,7 @@ def results(program, *arrays):
     return found
 
 
-def test_the_program_of_the_paper():
+def test_example_program_from_the_pathways_paper():
     """Figure 2 of "Pathways": three functions on two devices each."""
     resources = Resources([(1, 2, 3), (4, 5, 6)])
     a, b, c = (function.on(resources.allocate(2)) for function in (double, increment, halve))
@@ -95,7 +95,7 @@ def test_the_program_of_the_paper():
 
 
 @pytest.mark.parametrize("devices", [1, 2, 5, 64])
-def test_a_step_of_training_has_as_many_nodes_on_any_number_of_devices(devices):
+def test_training_step_graph_size_is_independent_of_the_device_count(devices):
     mesh = Resources([range(devices)]).allocate(devices)
     rng = np.random.default_rng(devices)
     w, b, x, y = rng.normal(size=(3, 2)), rng.normal(size=(1, 2)), rng.normal(size=(70, 3)), rng.normal(size=(70, 2))
@@ -105,7 +105,7 @@ def test_a_step_of_training_has_as_many_nodes_on_any_number_of_devices(devices):
 
     weights = {"w": replicated(w, mesh), "b": replicated(b, mesh)}
     program = trace(step, (weights, scattered(x, mesh), scattered(y, mesh)))
-    assert len(program.graph.nodes) == 4  # two functions, and two sums
+    assert len(program.graph.nodes) == 4  # two functions and two all-reduces
     assert program.returned == {"w": ARRAY, "b": ARRAY}
     assert all(spec.replicated for spec in program.specs)
     error = x @ w + b - y
@@ -114,7 +114,7 @@ def test_a_step_of_training_has_as_many_nodes_on_any_number_of_devices(devices):
     np.testing.assert_allclose(new_b, b - 0.1 * error.sum(0, keepdims=True))
 
 
-def test_what_hosts_are_sent_finds_their_own_functions():
+def test_pickled_graph_resolves_its_functions():
     mesh = Resources([range(2)]).allocate(2)
     program = trace(double.on(mesh), (scattered(np.zeros(5), mesh),))
     graph = pickle.loads(pickle.dumps(program.graph))
@@ -123,7 +123,7 @@ def test_what_hosts_are_sent_finds_their_own_functions():
     assert lower(graph, 1).operations
 
 
-def test_an_array_moves_once_to_each_slice_that_wants_it():
+def test_array_is_transferred_once_per_consuming_slice():
     resources = Resources([range(4)])
     one, other = resources.allocate(2), resources.allocate(2)
 
@@ -148,7 +148,7 @@ def inverse(x):
     return np.linalg.inv(x)
 
 
-def test_rows_may_become_fewer():
+def test_function_may_return_fewer_rows():
     mesh = Resources([range(3)]).allocate(3)
     program = trace(first_row_only.on(mesh), (scattered(np.zeros(10), mesh),))
     assert results(program, np.arange(10.0))[0].tolist() == [0, 3, 6]
@@ -166,7 +166,7 @@ def test_rows_may_become_fewer():
     ],
     ids=["operator", "numpy", "constant", "no array", "uneven", "fails"],
 )
-def test_what_cannot_be_traced_is_refused(function, said):
+def test_untraceable_program_is_rejected(function, said):
     mesh = Resources([range(3)]).allocate(3)
     with pytest.raises((ArgumentError, TypeError), match=said):
         trace(function(mesh), (scattered(np.zeros(10), mesh),))
@@ -181,7 +181,7 @@ def test_an_array_of_another_program_is_refused():
 
 
 @pytest.mark.parametrize("sizes", [(4, 4), (2, 3, 4), (1, 6)])
-def test_a_sum_over_slices_sends_the_least_between_them(sizes):
+def test_allreduce_across_slices_minimizes_traffic_between_them(sizes):
     resources, count = Resources([range(20)]), len(sizes)
     slices = [resources.allocate(size) for size in sizes]
     graph = trace(allreduce, ([scattered(np.zeros(720 * len(each)), each) for each in slices],)).graph
@@ -194,7 +194,7 @@ def test_a_sum_over_slices_sends_the_least_between_them(sizes):
 
 
 @pytest.mark.parametrize("other", [np.zeros(6), np.zeros(5), np.zeros((4, 1)), np.zeros(4, np.float32)])
-def test_summands_that_differ_are_refused(other):
+def test_allreduce_rejects_mismatched_shapes_and_dtypes(other):
     devices = Resources([range(2)]).allocate(2)
     with pytest.raises(ArgumentError, match="needs the same shapes and dtype on all devices"):
         trace(allreduce, ([scattered(np.zeros(4), devices), scattered(other, devices)],))
@@ -204,7 +204,7 @@ def test_summands_that_differ_are_refused(other):
     ("schedule", "said"),
     [("zbv", "zbv on 2 slices needs 4 stages"), ("none", "no pipeline schedule 'none'"), ("1f1b", "needs scattered")],
 )
-def test_a_pipeline_that_cannot_be_is_refused(schedule, said):
+def test_invalid_pipeline_is_rejected(schedule, said):
     devices = Resources([range(2)]).allocate(2)
     x = spec_of(Form(Layout.replicated(4, devices.devices)), True)
     with pytest.raises(ArgumentError, match=said):

@@ -41,7 +41,7 @@ EXT4 = Mount("ext4", "/")
 # --- the report ---
 
 
-def test_what_is_well_takes_one_line_and_what_is_not_says_why_and_what_to_do():
+def test_ok_finding_is_one_line_and_a_warning_adds_reason_and_advice():
     assert str(Finding(OK, "cores", "4 per host")) == "ok    cores            4 per host"
     text = str(Finding(WARN, "fault tolerance", "none", "it matters", "do this"))
     assert text.splitlines() == [
@@ -51,7 +51,7 @@ def test_what_is_well_takes_one_line_and_what_is_not_says_why_and_what_to_do():
     ]
 
 
-def test_long_lines_are_wrapped_below_their_beginning_and_paths_are_not_cut():
+def test_long_lines_wrap_with_a_hanging_indent_and_paths_stay_unbroken():
     path = "/scratch/" + "x" * 120
     lines = str(Finding(FAIL, "shared", f"{'word ' * 40}{path}", "because " * 40)).splitlines()
     assert all(len(line) <= WIDTH or path in line for line in lines)
@@ -59,7 +59,7 @@ def test_long_lines_are_wrapped_below_their_beginning_and_paths_are_not_cut():
     assert {len(line) - len(line.lstrip()) for line in lines[1:]} == {23, 28}
 
 
-def test_levels_that_there_are_not_are_refused():
+def test_unknown_level_is_rejected():
     with pytest.raises(ValueError, match="level must be one of ok, warn, fail, skip, got 'bad'"):
         Finding("bad", "cores", "4")
 
@@ -69,7 +69,7 @@ def test_the_summary_counts_levels():
     assert summary(findings) == "5 findings: 2 ok, 1 with warnings, 1 failed, 1 skipped"
 
 
-def test_long_listings_say_how_many_more_there_are():
+def test_long_listings_are_truncated_with_a_count():
     assert listing(["a", "b", "a"]) == "a, b"
     assert listing(range(100), most=2) == "0, 1 and 98 more"
 
@@ -80,7 +80,7 @@ SRUN = launcher.started({"SLURM_STEP_NUM_TASKS": "4"})
 # --- hosts ---
 
 
-def test_hosts_of_one_name_are_told_apart():
+def test_hosts_with_the_same_name_are_distinguished():
     places = RankPlacement((0, 0, 1, 2), ("a", "a", "b", "a"))
     assert places.names == ["a#0", "b", "a#2"]
     assert places.heads == [0, 2, 3]
@@ -98,7 +98,7 @@ def test_hosts_of_one_name_are_told_apart():
         ({"OMPI_COMM_WORLD_SIZE": "8", "SLURM_STEP_NUM_TASKS": "2"}, ("Open MPI's mpirun", 8)),  # via srun
     ],
 )
-def test_the_innermost_launcher_says_how_many_it_started(environment, expected):
+def test_process_count_comes_from_the_innermost_launcher(environment, expected):
     said = launcher.started(environment)
     assert (said and said[:2]) == expected
 
@@ -112,11 +112,11 @@ def test_the_innermost_launcher_says_how_many_it_started(environment, expected):
         ({"SLURM_PROCID": "1"}, False),
     ],
 )
-def test_one_process_of_many_worlds_speaks(environment, first):
+def test_only_the_first_launched_process_reports(environment, first):
     assert start.is_first(environment) is first
 
 
-def test_an_mpich_under_pmix_is_doubted_before_it_starts():
+def test_mpich_under_pmix_warns_before_initialization():
     found = start.launcher_mismatch_warning({"PMIX_RANK": "0", "OMPI_COMM_WORLD_SIZE": "2"}, "MPICH Version: 5.0.2")
     assert found.level == WARN
     assert "Open MPI's mpirun" in found.found
@@ -125,7 +125,7 @@ def test_an_mpich_under_pmix_is_doubted_before_it_starts():
     assert start.launcher_mismatch_warning({"PMI_RANK": "0"}, "MPICH Version: 5.0.2") is None
 
 
-def test_a_part_of_the_ranks_in_a_world_is_a_failure():
+def test_world_smaller_than_the_launched_process_count_fails():
     found = launch.judge_size(2, 1, SRUN)
     assert found.level == FAIL
     assert "started 4 processes, but this world has 2 ranks" in found.found
@@ -151,11 +151,11 @@ def test_two_mpi_libraries_in_one_process_are_a_failure():
         ("/opt/cray/libmpi_gtl_cuda.so.0", False),
     ],
 )
-def test_libraries_of_mpi_are_known_by_their_names(path, is_library):
+def test_mpi_libraries_are_recognized_by_file_name(path, is_library):
     assert bool(loaded.LIBMPI.search(path)) is is_library
 
 
-def test_different_versions_name_the_ranks():
+def test_version_mismatch_lists_the_ranks():
     same, other = {"python": "3.11", "MPI": "a"}, {"python": "3.12", "MPI": "a"}
     found = launch.judge_versions([same, same, other])
     assert found.level == FAIL
@@ -166,7 +166,7 @@ def test_different_versions_name_the_ranks():
 # --- the library ---
 
 
-def test_the_library_in_use_answers_through_its_tool_interface():
+def test_loaded_library_can_be_queried_through_the_mpi_tool_interface():
     yielding, polls = map(value_of, ("mpi_yield_when_idle", "MPIR_CVAR_POLLS_BEFORE_YIELD"))
     assert (yielding is None) != (polls is None)  # Open MPI has one of them, MPICH the other
     assert value_of("there_is_no_such_variable") is None
@@ -176,7 +176,7 @@ def test_the_library_in_use_answers_through_its_tool_interface():
     assert loaded.query("/there/is/no/libmpi.so", "MPIX_Query_cuda_support") is None
 
 
-def test_a_thread_level_below_multiple_is_told_where_it_matters():
+def test_thread_level_below_multiple_warns_only_if_the_watchdog_needs_it():
     multiple, serialized, single = 3, 2, 0
     levels = dict(zip((single, 1, serialized, multiple), library.LEVELS, strict=True))
     assert library.judge_threads(levels[multiple], {"HPCDIST_TIMEOUT_ACTION": "abort"}).level == OK
@@ -195,7 +195,7 @@ def test_a_thread_level_below_multiple_is_told_where_it_matters():
         (False, None, WARN, "pip install 'hpcdist[fast]'"),
     ],
 )
-def test_plans_in_plain_python_are_said(numba, said, level, words):
+def test_uncompiled_executor_warns(numba, said, level, words):
     found = library.judge_executor(numba, said)
     assert found.level == level
     assert found.todo == (words or "")
@@ -214,7 +214,7 @@ def test_plans_in_plain_python_are_said(numba, said, level, words):
         (True, None, ["mpiexec", "-disable-auto-cleanup"], OK, "ULFM is enabled"),
     ],
 )
-def test_ulfm_takes_a_library_a_switch_and_a_launcher(revoke, enabled, launcher, level, words):
+def test_ulfm_needs_library_support_enabling_and_launcher_flags(revoke, enabled, launcher, level, words):
     found = library.judge_tolerance("Open MPI", revoke, enabled, launcher)
     assert found.level == level
     assert words in found.found
@@ -228,13 +228,13 @@ def host(*shares):
     return {"n1": dict(enumerate(shares))}
 
 
-def test_a_core_for_every_rank_is_well():
+def test_one_core_per_rank_is_ok():
     assert [found.level for found in cores.judge(host(RankCpuInfo(frozenset({0})), RankCpuInfo(frozenset({1}))))] == [
         OK
     ]
 
 
-def test_ranks_that_spin_on_too_few_cores_fail_and_ranks_that_yield_are_warned_of():
+def test_oversubscription_fails_if_ranks_spin_and_warns_if_they_yield():
     two = frozenset({0, 1})
     (spin,) = cores.judge(host(*[RankCpuInfo(two, installed=64)] * 3))
     assert (spin.level, spin.found) == (FAIL, "oversubscribed. n1: 3 ranks on 2 cores (of its 64)")
@@ -252,26 +252,26 @@ def test_ranks_bound_to_the_same_core_are_named():
     assert "--cpu-bind" in found.todo
 
 
-def test_more_threads_than_cores_are_warned_of():
+def test_more_threads_than_cores_warns():
     four = frozenset(range(4))
     (found,) = cores.judge(host(RankCpuInfo(four, threads=4), RankCpuInfo(four, threads=4)))
     assert (found.level, found.found) == (WARN, "n1: 8 threads from 2 ranks on 4 cores")
     assert "OMP_NUM_THREADS" in found.todo
 
 
-def test_a_quota_below_the_number_of_ranks_is_warned_of():
+def test_cpu_quota_below_the_rank_count_warns():
     (found,) = cores.judge(host(*[RankCpuInfo(frozenset(range(4)), quota=1.5)] * 2))
     assert (found.level, found.found) == (WARN, "n1: CPU quota of 1.5 cores for 2 ranks")
 
 
-def test_a_small_or_missing_shared_memory_is_told():
+def test_small_or_missing_shared_memory_is_reported():
     found = memory.judge_shm({"n1": HostMemory(64 << 20, 1), "n2": HostMemory(8 << 30, 1)}, {"n1": 8, "n2": 8})
     assert (found.level, found.found) == (WARN, "n1: 64 MiB for 8 ranks")
     assert memory.judge_shm({"n1": HostMemory(None, 1)}, {"n1": 2}).level == FAIL
     assert memory.judge_shm({"n1": HostMemory(8 << 30, 1)}, {"n1": 2}).level == OK
 
 
-def test_little_locked_memory_matters_where_there_is_infiniband():
+def test_low_memlock_limit_warns_only_with_infiniband():
     gib = 1 << 30
     assert memory.judge_locked({"n1": HostMemory(0, gib, (), 65536)}).level == SKIP
     found = memory.judge_locked({"n1": HostMemory(0, gib, ("mlx5_0",), 65536)})
@@ -291,7 +291,7 @@ def test_an_h5py_with_another_mpi_or_another_version_fails():
     assert hdf5.judge_version([one, {**one, "version": "HDF5 1"}]).level == FAIL
 
 
-def test_a_locking_variable_that_differs_or_means_nothing_is_told():
+def test_inconsistent_or_invalid_hdf5_locking_variable_warns():
     assert hdf5.judge_locking([None, None]).level == OK
     assert hdf5.judge_locking(["FALSE", "FALSE"]).level == OK
     assert hdf5.judge_locking([None, "FALSE"]).level == WARN
@@ -310,33 +310,33 @@ def right(x): return True
 """
 
 
-def test_a_child_that_can_send_its_memory_says_so():
+def test_probe_succeeds_on_host_memory():
     assert aware.run(aware.HOST) == Verdict(True, "messages of 8 B to 16 MiB arrived intact")
 
 
-def test_a_child_that_crashes_on_an_address_it_cannot_read_is_an_mpi_that_does_not_take_it():
+def test_probe_crash_means_mpi_is_not_cuda_aware():
     verdict = aware.run(WILD)
     assert verdict.aware is False
     assert "SIG" in verdict.how or "exited" in verdict.how
 
 
-def test_a_child_that_receives_other_bytes_is_an_mpi_that_does_not_take_it():
+def test_probe_data_corruption_means_mpi_is_not_cuda_aware():
     verdict = aware.run(aware.HOST.replace("(x == 7)", "(x == 8)"))
     assert verdict == Verdict(False, "the received data was corrupted")
 
 
-def test_a_child_that_does_not_come_to_send_says_nothing_of_mpi():
+def test_probe_that_exits_before_sending_is_inconclusive():
     verdict = aware.run("raise SystemExit('there is no device')")
     assert verdict.aware is None
     assert "there is no device" in verdict.how
 
 
-def test_a_child_keeps_transports_and_forgets_the_launcher():
+def test_probe_environment_keeps_transport_settings_and_drops_launcher_variables():
     environment = {"OMPI_COMM_WORLD_RANK": "3", "SLURM_PROCID": "3", "PMI_FD": "7", "OMPI_MCA_pml": "ucx", "HOME": "/h"}
     assert aware.singleton_environment(environment) == {"OMPI_MCA_pml": "ucx", "HOME": "/h"}
 
 
-def test_what_was_tried_counts_more_than_what_was_said():
+def test_probe_result_overrides_claimed_cuda_support():
     assert aware.judge({"MPIX_Query_cuda_support": True}, Verdict(False, "crashed")).level == FAIL
     assert aware.judge({}, Verdict(False, "crashed")).level == WARN
     assert aware.judge({"MPIX_Query_cuda_support": False}, Verdict(True, "cached")).level == OK
@@ -344,7 +344,7 @@ def test_what_was_tried_counts_more_than_what_was_said():
     assert aware.judge({"MPIX_Query_cuda_support": True}, None).level == SKIP
 
 
-def test_who_claims_what_is_told():
+def test_cuda_support_claims_are_listed_by_source():
     said = aware.claims(loaded.libraries()[0], {"MPICH_GPU_SUPPORT_ENABLED": "0"})
     assert said["MPICH_GPU_SUPPORT_ENABLED"] is False
     assert set(said) <= {"MPICH_GPU_SUPPORT_ENABLED", "MPIX_Query_cuda_support", "mpi_memory_alloc_kinds"}
@@ -354,20 +354,20 @@ FOUR = tuple(f"0000:0{i}:00.0" for i in range(4))
 ALL_PEERS = frozenset((i, j) for i in range(4) for j in range(4) if i != j)
 
 
-def test_a_device_for_every_rank_is_well():
+def test_one_gpu_per_rank_is_ok():
     found = gpu.judge_gpu_assignment(RankPlacement((0,) * 4, ("n1",) * 4), [Devices(FOUR)] * 4)
     assert found.level == OK
     assert gpu.judge_gpu_assignment(RankPlacement((0, 1), ("n1", "n2")), [Devices(FOUR[:1])] * 2).level == OK
 
 
-def test_a_device_booked_twice_and_a_rank_without_one_are_named():
+def test_shared_gpu_and_rank_without_a_gpu_are_reported():
     found = gpu.judge_gpu_assignment(RankPlacement((0,) * 3, ("n1",) * 3), [Devices(FOUR[:2])] * 3)
     assert (found.level, found.found) == (FAIL, "GPUs shared by ranks: n1 0000:00:00.0: ranks 0, 2")
     found = gpu.judge_gpu_assignment(RankPlacement((0,) * 2, ("n1",) * 2), [Devices(FOUR), Devices(())])
     assert (found.level, found.found) == (FAIL, "no GPU is visible to rank 1")
 
 
-def test_ranks_that_see_one_gpu_each_are_isolated():
+def test_ranks_without_peer_access_warn():
     places = RankPlacement((0,) * 2, ("n1",) * 2)
     found = gpu.judge_peers(places, [Devices(FOUR[:1]), Devices(FOUR[1:2])])
     assert found.level == WARN
@@ -396,7 +396,7 @@ TABLE = r"""22 1 0:1 / / rw - ext4 /dev/vda rw
 @pytest.mark.parametrize(
     ("path", "expected"),
     [
-        ("/scratch/me/run", "lustre at /scratch (flock)"),  # the last one hides the one before
+        ("/scratch/me/run", "lustre at /scratch (flock)"),  # a later mount hides an earlier one
         ("/scratch2", "ext4 at /"),
         ("/home", "nfs4 at /home"),
         ("/my disk/x", "xfs at /my disk"),
@@ -421,14 +421,14 @@ def test_a_host_that_does_not_see_the_directory_is_named():
     assert storage.judge_shared({"n1": 0.0}, kinds).level == SKIP
 
 
-def test_the_delay_of_a_file_is_measured(tmp_path):
+def test_file_visibility_delay_is_measured(tmp_path):
     late = threading.Timer(0.2, (tmp_path / "late").write_text, ["here"])
     late.start()
     assert storage.delay(tmp_path / "late") > 0.05
     assert storage.delay(tmp_path / "never", patience=0.1) is None
 
 
-def test_little_space_and_files_in_memory_are_warned_of():
+def test_low_disk_space_and_in_memory_file_systems_warn():
     assert storage.judge_space(1 << 20, 1 << 40, -1).level == WARN
     assert storage.judge_space(1 << 40, 1 << 41, 10).level == WARN
     assert storage.judge_space(1 << 40, 1 << 41, -1).level == OK
@@ -466,13 +466,13 @@ def remove_and_write(path):
 
 
 @pytest.mark.parametrize("write", [write_over, remove_and_write])
-def test_a_file_that_is_not_replaced_at_once_is_seen(write, tmp_path):
+def test_non_atomic_replacement_is_detected(write, tmp_path):
     seen = seen_while(write, tmp_path / "file")
     assert seen.torn or seen.missing
     assert shared_files.judge_renames({"rank 1": seen}).level == FAIL
 
 
-def test_a_reader_that_stays_with_the_old_file_is_warned_of(tmp_path):
+def test_reader_that_only_sees_the_old_file_warns(tmp_path):
     (tmp_path / "file").write_text("0\n" * shared_files.LINES)
     assert (
         shared_files.judge_renames({"rank 1": shared_files.read_often(tmp_path / "file", patience=0.0)}).level == WARN
@@ -496,7 +496,7 @@ def test_a_lock_that_is_held_is_refused(tmp_path):
         (shared_files.GRANTED, os.strerror(errno.ENOSYS), FAIL),
     ],
 )
-def test_what_a_lock_is_worth(taken, other, level):
+def test_file_locking_verdicts(taken, other, level):
     found = shared_files.judge_lock(
         "flock", taken, {"rank 2 on n2": other}, {"n1": Mount("lustre", "/s", ("localflock",))}
     )
@@ -513,7 +513,7 @@ def test_what_a_lock_is_worth(taken, other, level):
 
 
 @pytest.mark.parametrize("count", range(2, 18))
-def test_a_tournament_has_every_pair_once_and_nobody_twice_in_a_round(count):
+def test_tournament_has_every_pair_once_and_no_host_twice_per_round(count):
     games = network.tournament(count)
     assert sorted(pair for pairs in games for pair in pairs) == list(combinations(range(count), 2))
     assert all(len(set(sum(pairs, ()))) == 2 * len(pairs) for pairs in games)
@@ -521,7 +521,7 @@ def test_a_tournament_has_every_pair_once_and_nobody_twice_in_a_round(count):
 
 
 @pytest.mark.parametrize("count", [17, 18, 101])
-def test_of_many_hosts_a_ring_and_random_pairs_are_measured(count):
+def test_large_clusters_measure_a_ring_and_random_pairs(count):
     games, words = network.plan(count)
     assert len(games) == 15
     assert "random" in words
@@ -531,7 +531,7 @@ def test_of_many_hosts_a_ring_and_random_pairs_are_measured(count):
     assert network.plan(count) == (games, words)  # the same on all ranks
 
 
-def test_partners_are_each_other_s():
+def test_partner_relation_is_symmetric():
     assert [network.partner(((0, 3), (1, 2)), player) for player in range(5)] == [3, 2, 1, 0, None]
 
 
@@ -551,18 +551,18 @@ def test_a_slow_host_is_named_and_the_others_are_not(count):
     assert "--exclude=n1" in found[0].todo
 
 
-def test_a_slow_link_between_sound_hosts_is_named():
+def test_slow_link_between_healthy_hosts_is_reported():
     _, found = network.judge_between(links(["a", "b", "c", "d"], [("a", "c")]), "all pairs")
     assert (found.level, found.name) == (WARN, "slow links")
     assert found.found.startswith("a-c (1 us, 100 MB/s), others have 1 GB/s")
 
 
-def test_equal_links_are_well():
+def test_equally_fast_links_are_ok():
     assert [each.level for each in network.judge_between(links(["a", "b", "c"]), "all pairs")] == [OK]
     assert [each.level for each in network.judge_between(links(["a", "b"]), "all pairs")] == [OK]
 
 
-def test_a_host_that_is_slow_inside_is_named():
+def test_host_with_slow_intra_node_transfers_is_reported():
     inside = {"a": Link(1e-6, 8e9), "b": Link(1e-6, 8e9), "c": Link(1e-6, 1e9)}
     found = network.judge_inside(inside)
     assert found.level == WARN
@@ -570,10 +570,10 @@ def test_a_host_that_is_slow_inside_is_named():
     assert network.judge_inside({}).level == SKIP
 
 
-# --- time ---
+# --- timeouts ---
 
 
-def test_a_check_that_does_not_come_back_is_reported_with_what_it_is_at(capsys):
+def test_hung_check_is_reported_with_its_current_step(capsys):
     events = []
     ended = threading.Event()
     limit = CheckWatchdog(0.2, events.append, lambda: (events.append("end"), ended.set()))
@@ -584,7 +584,7 @@ def test_a_check_that_does_not_come_back_is_reported_with_what_it_is_at(capsys):
     assert "rank 7 on n3 timed out in step: take locks (check: storage)" in capsys.readouterr().err
 
 
-def test_a_check_that_only_waits_for_others_says_nothing(capsys):
+def test_rank_that_only_waits_for_others_times_out_silently(capsys):
     ended = threading.Event()
     limit = CheckWatchdog(0.2, lambda check: None, ended.set)
     with limit.on("storage"):
@@ -592,7 +592,7 @@ def test_a_check_that_only_waits_for_others_says_nothing(capsys):
     assert capsys.readouterr().err == ""
 
 
-def test_checks_in_time_are_left_alone():
+def test_watchdog_ignores_checks_that_finish_in_time():
     events = []
     limit = CheckWatchdog(0.3, events.append, lambda: events.append("end"))
     for _ in range(4):
