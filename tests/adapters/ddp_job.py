@@ -1,4 +1,4 @@
-"""On all ranks: a model by our adapter beside the same by DistributedDataParallel over Gloo. Prints "equal"."""
+"""MPI job that compares the hpcdist adapter with DistributedDataParallel over Gloo. Prints "equal" on success."""
 
 import sys
 import tempfile
@@ -12,7 +12,7 @@ from hpcdist.adapters.torch import Distributed
 
 
 def model():
-    torch.manual_seed(comm.rank)  # others than on rank 0 are overwritten
+    torch.manual_seed(comm.rank)  # rank 0's parameters must overwrite those of the other ranks
     return torch.nn.Sequential(
         torch.nn.Linear(12, 40), torch.nn.BatchNorm1d(40), torch.nn.ReLU(), torch.nn.Linear(40, 3)
     )
@@ -44,7 +44,7 @@ found = losses(ours, optimizer, distributed.wait)
 np.testing.assert_allclose(found, wanted, rtol=2e-3)
 assert len({*comm.allgather(sum(each.double().sum().item() for each in ours.parameters()))}) == 1
 
-# two types, a layer without a gradient, one that has it from the first pass only, and passes that add up
+# Gradient accumulation with two dtypes, an unused layer, and a layer that only the first pass uses.
 mixed = torch.nn.ModuleDict(
     {
         "a": torch.nn.Linear(4, 4),

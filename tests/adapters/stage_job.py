@@ -1,4 +1,4 @@
-"""A model of PyTorch whose stages are on several ranks: the gradients that it has as a whole."""
+"""MPI job that checks that a pipelined PyTorch model has the same gradients as the unpartitioned model."""
 
 import numpy as np
 import torch
@@ -14,7 +14,7 @@ torch.manual_seed(3)
 layers = [torch.nn.Sequential(torch.nn.Linear(6, 6), torch.nn.GELU()) for _ in range(2 * comm.size)]
 codes = np.random.default_rng(1).integers(0, 9, (parts, 5))
 labels = np.random.default_rng(2).integers(0, 6, (parts, 5))
-layers[0] = torch.nn.Embedding(9, 6)  # whose input has no gradient
+layers[0] = torch.nn.Embedding(9, 6)  # an embedding's input has no gradient
 
 
 def loss(number, logits):

@@ -1,4 +1,4 @@
-"""On all ranks: steps as people take them in other ways than one backward pass, one step. Prints "equal"."""
+"""MPI job that checks training loops other than one backward pass per optimizer step. Prints "equal" on success."""
 
 import sys
 import warnings
@@ -22,34 +22,34 @@ def backward():
 
 
 def copies():
-    """How many different models there are."""
+    """Return the number of distinct models across the ranks."""
     return len({*comm.allgather(tuple(model.weight.flatten().tolist()))})
 
 
 def changed(step):
-    """Whether a step changes the model, to the same on all ranks."""
+    """Return whether `step` changes the model and leaves it identical on all ranks."""
     before = model.weight.detach().clone()
     step()
     return copies() == 1 and not torch.equal(model.weight, before)
 
 
-# the last rank has no samples
+# The last rank has an empty batch.
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")
     if comm.rank < comm.size - 1 or comm.size == 1:
         backward()
     assert changed(optimizer.step)
 
-# gradients come only when the optimizer asks for them
+# A closure computes the gradients inside the optimizer step.
 assert changed(lambda: optimizer.step(backward))
 assert changed(lambda: optimizer.step(closure=backward))
 
-# all passes were to be added up, and none was the last
+# Every backward pass runs under accumulating(), so none starts the all-reduce.
 with distributed.accumulating():
     backward()
 assert changed(optimizer.step)
 
-# the same model again, and at the end each for itself
+# The model can be wrapped again after close(). Once closed, the ranks train independently.
 distributed.close()
 distributed = Distributed(comm, model, optimizer)
 backward()
@@ -59,7 +59,7 @@ backward()
 optimizer.step()
 assert copies() == comm.size
 
-# models that are not the same
+# Models that differ between ranks are rejected.
 said = ""
 try:
     Distributed(comm, torch.nn.Linear(3 + (comm.rank == 1), 1), optimizer)

@@ -1,4 +1,4 @@
-"""PyTorch models on several ranks, beside torch's own way, and the programs that people start from."""
+"""Tests of the PyTorch adapter on several ranks, compared with plain PyTorch, and of the example programs."""
 
 import re
 import subprocess
@@ -19,21 +19,21 @@ def run(ranks, program):
 
 
 @pytest.mark.parametrize("ranks", [1, 2, 3])
-def test_losses_are_those_of_ddp_with_gloo(ranks):
+def test_losses_match_ddp_with_gloo(ranks):
     assert "equal" in run(ranks, Path(__file__).with_name("ddp_job.py"))
 
 
 @pytest.mark.parametrize("ranks", [1, 3])
-def test_all_ranks_take_the_same_step_however_gradients_come(ranks):
+def test_ranks_stay_in_sync_with_empty_batches_closures_and_accumulation(ranks):
     assert "equal" in run(ranks, Path(__file__).with_name("steps_job.py"))
 
 
 @pytest.mark.parametrize("ranks", [1, 3])
-def test_modules_are_stages_of_a_pipeline(ranks):
+def test_torch_modules_work_as_pipeline_stages(ranks):
     assert "equal" in run(ranks, Path(__file__).with_name("stage_job.py"))
 
 
-def test_the_program_for_all_ranks_learns_as_the_one_for_one():
+def test_distributed_example_matches_the_losses_of_the_single_process_example():
     alone, together = (
         re.findall(r"epoch (\d): loss (\S+)", run(ranks, SCRIPTS / name))
         for ranks, name in ((1, "torch_alone.py"), (4, "torch_together.py"))

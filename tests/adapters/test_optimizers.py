@@ -1,4 +1,4 @@
-"""Our optimizers beside torch's, over 200 steps with random gradients."""
+"""Compare hpcdist's optimizers with PyTorch's over 200 steps with random gradients."""
 
 import numpy as np
 import pytest
@@ -21,7 +21,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_steps_are_those_of_torch_to_rounding(name):
+def test_optimizer_steps_match_torch_up_to_rounding(name):
     make, ours, theirs = CASES[name]
     generator = np.random.default_rng(0)
     begin = generator.normal(size=COUNT).astype(np.float32)

@@ -1,4 +1,4 @@
-"""Our pipeline schedules beside those of torch.distributed.pipelining."""
+"""Compare hpcdist's pipeline schedules with those of torch.distributed.pipelining."""
 
 from unittest.mock import Mock
 
@@ -19,7 +19,7 @@ THEIRS = {
 
 @pytest.mark.parametrize("shape", [(2, 4), (2, 6), (4, 8), (4, 16), (8, 16)])
 @pytest.mark.parametrize("name", THEIRS)
-def test_orders_are_those_of_torch(name, shape):
+def test_pipeline_schedules_match_torch(name, shape):
     (ranks, count), (kind, each) = shape, THEIRS[name]
     stages = [Mock(num_stages=ranks * each, group_size=ranks, group_rank=0) for _ in range(each)]
     theirs = getattr(torch_schedules, kind)(stages, count, loss_fn=lambda *_: None).pipeline_order

@@ -1,4 +1,4 @@
-"""Real virtual hosts: needs root, or a kernel that lets users have namespaces, and iproute2."""
+"""Tests of `hpcdist cluster` on virtual hosts. Requires iproute2, and root or user namespaces."""
 
 import os
 import shutil
@@ -15,7 +15,7 @@ from hpcdist.cluster import namespaces, shared_folder, state
 from hpcdist.data import teacher
 
 HPCDIST = [str(Path(sys.executable).with_name("hpcdist"))]
-NAME = f"test-{os.getpid()}"  # of the cluster that most tests share; other people's are left alone
+NAME = f"test-{os.getpid()}"  # the cluster that most tests share; the PID avoids clashes with other clusters
 OWN = f"{NAME}-own"
 
 
@@ -27,7 +27,7 @@ pytestmark = [
 
 
 def hpcdist(*arguments, name=NAME, check=True, timeout=60):
-    """Run `hpcdist cluster ...` on our cluster."""
+    """Run `hpcdist cluster ...` on the test cluster."""
     verb, *rest = arguments
     done = subprocess.run(
         [*HPCDIST, "cluster", verb, "--name", name, *rest], capture_output=True, text=True, timeout=timeout, check=False
@@ -37,12 +37,12 @@ def hpcdist(*arguments, name=NAME, check=True, timeout=60):
 
 
 def python(ranks, program, *options):
-    """What `ranks` ranks of a Python program print, as a sorted list of lines."""
+    """Run a Python program on `ranks` ranks and return its sorted output lines."""
     return sorted(hpcdist("run", "-n", str(ranks), *options, "--", "python", "-c", program).stdout.splitlines())
 
 
 def members(name=NAME):
-    """All processes of a cluster: those started with its folder on their command line, and what came of them."""
+    """Return a cluster's processes: those with its directory on their command line, and their descendants."""
     folder = str(state.folder(name))
     roots = [p for p in psutil.process_iter(["cmdline"]) if folder in (p.info["cmdline"] or [])]
     return {p for root in roots for p in (root, *_children(root))}
@@ -67,19 +67,19 @@ def _status(process):
 
 
 def states(name=NAME):
-    """Host -> its state, as `status` prints it."""
+    """Return each host's state, as `status` prints it."""
     lines = hpcdist("status", name=name).stdout.splitlines()[2:]
     return {line.split()[0]: line.split()[4] for line in lines}
 
 
 def processes():
-    """Host -> how many processes it has, as `status` prints it."""
+    """Return each host's process count, as `status` prints it."""
     return {line.split()[0]: int(line.split()[5]) for line in hpcdist("status").stdout.splitlines()[2:]}
 
 
 @pytest.fixture
 def own():
-    """The name of a cluster that the test makes for itself."""
+    """Yield a name for a cluster that the test creates, and remove that cluster afterwards."""
     yield OWN
     hpcdist("down", name=OWN, check=False)
     assert not living(members(OWN))
@@ -87,7 +87,7 @@ def own():
 
 @pytest.fixture(scope="module")
 def four():
-    """Four hosts with 20 Mbit/s each, in two racks with 10 Mbit/s between them; n2 has half of that."""
+    """Start four hosts with 20 Mbit/s links (n2: 5 Mbit/s) in two racks with 10 Mbit/s between them."""
     racks = ["--racks", "2", "--rack-rate", "10mbit"]
     hpcdist("up", "--hosts", "4", "--rate", "20mbit", "--slow", "n2=5mbit", *racks)
     yield
@@ -103,11 +103,11 @@ print(MPI.COMM_WORLD.rank, socket.gethostname(), *topology_of(MPI.COMM_WORLD))
 """
 
 
-def test_every_rank_has_a_host_of_its_own(four):
+def test_each_rank_runs_on_its_own_host(four):
     assert python(4, WHERE) == [f"{rank} n{rank + 1} 0 1 2 3" for rank in range(4)]
 
 
-def test_ranks_go_where_a_file_says(four, tmp_path):
+def test_order_file_sets_the_rank_placement(four, tmp_path):
     program = "from mpi4py import MPI; import socket; print(MPI.COMM_WORLD.rank, socket.gethostname())"
     (tmp_path / "hosts").write_text("n3\nn1\nn3\n")
     assert python(3, program, "--order", str(tmp_path / "hosts")) == ["0 n3", "1 n1", "2 n3"]
@@ -115,7 +115,7 @@ def test_ranks_go_where_a_file_says(four, tmp_path):
     assert "lists 3 hosts for 4 ranks" in few.stderr
 
 
-def test_ranks_share_the_memory_of_their_host_only(four):
+def test_ranks_share_memory_only_within_a_host(four):
     assert python(5, WHERE, "--ppn", "2") == [f"{rank} n{rank // 2 + 1} 0 0 1 1 2" for rank in range(5)]
 
 
@@ -132,7 +132,7 @@ print(world.rank, sent() - before >= 10**6)
 """
 
 
-def test_what_ranks_of_different_hosts_send_crosses_their_links(four):
+def test_traffic_between_hosts_crosses_their_links(four):
     assert python(2, SENT) == ["0 True", "1 True"]
 
 
@@ -166,16 +166,16 @@ def test_a_link_is_no_faster_than_its_rate(own):
     assert seconds(2, 4_000_000, own) >= 0.8 * 4_000_000 / (20e6 / 8)
 
 
-def test_a_slow_host_is_slow(four):
+def test_slow_option_limits_the_rate_of_one_host(four):
     assert seconds(2, 2_000_000) >= 0.8 * 2_000_000 / (5e6 / 8)
 
 
-def test_racks_are_joined_by_links_of_their_own_rate(four):
+def test_rack_rate_limits_traffic_between_racks(four):
     assert seconds(4, 3_000_000) >= 0.8 * 3_000_000 / (10e6 / 8)
 
 
 def reaches(host, other):
-    """Whether a TCP connection request of one host is answered by the other: refused means answered."""
+    """Return whether `other` answers a TCP connection request from `host`. A refusal counts as an answer."""
     cluster = state.load(NAME)
     address = cluster.network.host(other).address
     program = f"""
@@ -205,7 +205,7 @@ def test_a_host_that_is_cut_off_is_unreachable_until_it_is_healed(four):
 
 
 def started(ranks, *command, name=NAME):
-    """A job that goes on until it is ended, once all its ranks are there."""
+    """Start a long-running job and return it once all its ranks are running."""
     argv = [*HPCDIST, "cluster", "run", "--name", name, "-n", str(ranks), "--", *command]
     job = subprocess.Popen(argv, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
     everywhere = {f"n{i + 1}" for i in range(ranks)}
@@ -219,7 +219,7 @@ def started(ranks, *command, name=NAME):
 
 
 def _host_of(process, name):
-    """The host whose process namespace a process is in, or None."""
+    """Return the host whose PID namespace contains `process`, or None."""
     cluster = state.load(name)
     here = {os.readlink(f"/proc/{first.pid}/ns/pid"): name for name, first in cluster.hosts.items() if first.alive()}
     try:
@@ -228,7 +228,7 @@ def _host_of(process, name):
         return None
 
 
-def test_a_host_that_is_killed_ends_the_job_and_can_be_started_again(four):
+def test_killing_a_host_aborts_the_job_and_the_host_can_be_restarted(four):
     job = started(4, "sleep", "1001")
     hpcdist("kill", "n2")
     errors = job.communicate(timeout=30)[1]
@@ -258,17 +258,17 @@ print(rank, world.ranks)
 """
 
 
-def test_ranks_outlive_one_on_another_host_that_some_have_never_spoken_to(four):
+def test_ranks_tolerate_the_failure_of_a_remote_rank_that_some_never_contacted(four):
     done = hpcdist("run", "-n", "8", "--survive", "--", "python", "-c", GO_ON, check=False)
     left = [0, 1, 2, 3, 4, 6, 7]
     assert sorted(done.stdout.split("\n"))[1:] == [f"{rank} {left}" for rank in left], done.stderr
 
 
-def test_the_exit_code_of_a_job_is_that_of_its_ranks(four):
+def test_job_returns_the_exit_code_of_its_ranks(four):
     assert hpcdist("run", "-n", "2", "--", "sh", "-c", "exit 3", check=False).returncode == 3
 
 
-def test_a_job_whose_launcher_is_killed_leaves_nothing_on_the_hosts(four):
+def test_killing_the_launcher_leaves_no_processes_on_the_hosts(four):
     job = started(4, "sleep", "1002")
     assert all(processes().values())
     job.kill()
@@ -276,7 +276,7 @@ def test_a_job_whose_launcher_is_killed_leaves_nothing_on_the_hosts(four):
     assert eventually(lambda: not any(processes().values())), processes()
 
 
-def test_a_job_that_is_asked_to_end_does(four):
+def test_sigterm_ends_the_job_on_all_hosts(four):
     job = started(2, "sleep", "1003")
     job.send_signal(signal.SIGTERM)
     job.communicate(timeout=30)
@@ -285,11 +285,11 @@ def test_a_job_that_is_asked_to_end_does(four):
 
 
 def ours(listing):
-    """Names in a listing that only a cluster of ours would have put there."""
+    """Return the names in `listing` that only an hpcdist cluster would create."""
     return [word for word in listing.split() if word.startswith(("port-", "rack", "core", "up1", "down1", "n1@"))]
 
 
-def test_nothing_is_left_after_down_even_if_a_job_runs(own):
+def test_down_cleans_up_even_while_a_job_runs(own):
     hpcdist("up", "--hosts", "3", "--rate", "100mbit", name=own)
     job = started(3, "sleep", "1004", name=own)
     there = members(own) | {psutil.Process(job.pid), *_children(psutil.Process(job.pid))}
@@ -306,7 +306,7 @@ def test_nothing_is_left_after_down_even_if_a_job_runs(own):
     assert "no cluster" in gone.stderr
 
 
-def test_nothing_is_left_when_up_is_killed_half_way(own):
+def test_killing_up_midway_leaves_no_processes(own):
     argv = [*HPCDIST, "cluster", "up", "--name", own, "--hosts", "200", "--rate", "100mbit"]
     building = subprocess.Popen(argv, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     assert eventually(lambda: len(living(members(own))) > 12), "no host started"
@@ -326,7 +326,7 @@ def test_up_refuses_a_name_that_is_taken(four):
     assert len(states()) == 4
 
 
-def test_two_clusters_do_not_know_of_each_other(four, own):
+def test_two_clusters_are_isolated(four, own):
     hpcdist("up", "--hosts", "2", "--rate", "100mbit", name=own)
     job = started(4, "sleep", "1005")
     done = hpcdist("run", "-n", "2", "--", "python", "-c", WHERE, name=own)
@@ -339,7 +339,7 @@ def test_two_clusters_do_not_know_of_each_other(four, own):
     assert set(states().values()) == {"up"}
 
 
-def test_a_second_network_and_a_folder_over_both(own, tmp_path):
+def test_shared_folder_is_mounted_over_the_front_end_and_back_end_networks(own, tmp_path):
     if any(shutil.which(tool) is None for tool in shared_folder.PACKAGES):
         pytest.skip("needs sshfs, socat and openssh-sftp-server")
     (tmp_path / "given").write_text("x" * (1 << 20))
@@ -370,7 +370,7 @@ def test_a_second_network_and_a_folder_over_both(own, tmp_path):
     assert hpcdist("exec", "--host", "n2", "--", "cat", f"{front}/eth1", name=own).stdout == "y"
 
 
-def test_lossless_hosts_have_small_windows_and_long_queues_also_when_they_are_healed(own):
+def test_lossless_hosts_keep_small_tcp_windows_and_long_queues_after_healing(own):
     hpcdist("up", "--hosts", "2", "--rate", "200mbit", "--lossless", name=own)
     hpcdist("kill", "n2", name=own)
     hpcdist("heal", "n2", name=own)

@@ -22,7 +22,7 @@ pytestmark = [
 
 @pytest.fixture(scope="module", autouse=True)
 def four():
-    """Four hosts with 200 Mbit/s each; n3 has a tenth of that."""
+    """Start four hosts with 200 Mbit/s links (n3: 20 Mbit/s)."""
     cluster("up", "--hosts", "4", "--rate", "200mbit", "--slow", "n3=20mbit")
     yield
     cluster("down")
@@ -59,12 +59,12 @@ def _unmount(command):
 
 @pytest.fixture
 def folder(tmp_path):
-    """A folder below which hosts may mount things; the mounts' own files are root's."""
+    """Yield a directory for the hosts' mount points. Files that the mounts create belong to root."""
     yield tmp_path
     shutil.rmtree(tmp_path, ignore_errors=True)
 
 
-def test_a_slow_host_is_named_and_a_shared_directory_is_well(folder):
+def test_slow_host_is_reported_and_a_shared_directory_passes(folder):
     shared = folder / "shared"
     code, found = doctor(5, folder / "found.json", "--checkpoint-dir", shared)
     assert code == 0, found
@@ -82,10 +82,10 @@ def test_a_slow_host_is_named_and_a_shared_directory_is_well(folder):
     assert not shared.exists()
 
 
-def test_locks_that_hold_on_one_host_only_fail(folder):
-    """Each host has an overlay of its own over one directory: the files are shared, and a lock is the mount's own.
+def test_host_local_locks_fail_the_check(folder):
+    """Each host mounts its own overlay on one directory, so files are shared but locks are local to a mount.
 
-    So it is with Lustre mounted with localflock, and NFS with local_lock.
+    Lustre mounted with localflock and NFS with local_lock behave the same way.
     """
     for each in ("lower", "files", "seen", *(f"work-n{i}" for i in range(1, 5))):
         (folder / each).mkdir()
@@ -98,7 +98,7 @@ def test_locks_that_hold_on_one_host_only_fail(folder):
     assert flock["level"] == "fail"
     for host in ("rank 2 on n2", "rank 3 on n3", "rank 4 on n4"):
         assert host in flock["found"]
-    assert "rank 1 on n1" not in flock["found"]  # of rank 0's own host, where the lock holds
+    assert "rank 1 on n1" not in flock["found"]  # rank 1 shares rank 0's host, where the lock works
     assert "overlay at" in flock["found"]
     assert "-o flock" in flock["todo"]
     assert "local_lock" in flock["todo"]
@@ -106,7 +106,7 @@ def test_locks_that_hold_on_one_host_only_fail(folder):
     assert os.listdir(folder / "files") == []
 
 
-def test_a_directory_that_each_host_has_for_itself_fails(folder):
+def test_host_local_directory_fails_the_check(folder):
     (folder / "own").mkdir()
     with mounted(folder / "own", ["mount", "-t", "tmpfs", "tmpfs"]):
         code, found = doctor(4, folder / "found.json", "--no-network", "--checkpoint-dir", folder / "own")

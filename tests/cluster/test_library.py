@@ -1,4 +1,4 @@
-"""The MPI library's own algorithms on several nodes, where Open MPI would leave them to another of its components."""
+"""Tests of selecting Open MPI's all-reduce algorithms across nodes, where another component would take over."""
 
 import json
 import re
@@ -28,21 +28,21 @@ if MPI.COMM_WORLD.rank == 0:
 
 @pytest.fixture(scope="module", autouse=True)
 def hosts():
-    """Two virtual hosts."""
+    """Start two virtual hosts."""
     cluster("up", "--hosts", "2", "--rate", "1gbit")
     yield
     cluster("down")
 
 
 def bits(**variables):
-    """What tells in which order the library adds."""
+    """Return a checksum of an all-reduce result, which identifies the library's reduction order."""
     done = cluster("run", "-n", RANKS, sys.executable, "-c", BITS, **variables)
     return re.search(r"BITS (\d+)", done.stdout)[1]
 
 
-def test_each_algorithm_is_really_run_and_a_file_of_ours_is_obeyed(tmp_path):
+def test_each_library_algorithm_runs_and_the_exported_tuning_file_takes_effect(tmp_path):
     sweep = tmp_path / "sweep.json"
-    # The sweep itself refuses a library that adds in the same order whatever is chosen.
+    # The sweep itself fails if the library reduces in the same order for every selected algorithm.
     cluster(
         "run", "-n", RANKS, HPCDIST, "sweep", "--library-algorithms", "--algorithms", "ring", "--min-bytes", NBYTES,
         "--max-bytes", NBYTES, "--samples", 1, "--iterations", 1, "--warmup", 1, "--json", sweep,

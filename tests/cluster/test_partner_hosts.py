@@ -1,4 +1,4 @@
-"""Partner copies on real virtual hosts: each has a /dev/shm of its own, which is lost with it."""
+"""Tests of partner copies on virtual hosts. Each host has its own /dev/shm, which is lost when the host is killed."""
 
 import signal
 import subprocess
@@ -14,8 +14,8 @@ pytestmark = [
     pytest.mark.limit(300),
 ]
 
-# A run whose state is the same after as many steps on any number of ranks, bit for bit, as it is of whole numbers. Says
-# what it starts from, and after every step of which copies are kept; ends at step `last`, or when it is killed.
+# A run with integer state, so that each step gives the same bits on any number of ranks. It logs its starting point
+# and every step whose partner copies are saved, and runs until step `last` or until it is killed.
 RUN = """
 import pathlib, sys
 import numpy as np
@@ -73,7 +73,7 @@ say("complete")
 
 @pytest.fixture
 def four():
-    """Four hosts; killing one ends its /dev/shm."""
+    """Start four hosts. Killing a host discards its /dev/shm."""
     cluster("up", "--hosts", "4", "--rate", "200mbit")
     yield
     cluster("down")
@@ -90,13 +90,13 @@ def lines(log, word):
 
 
 def kept(log):
-    """Step of the newest state that the run has said to be kept."""
+    """Return the newest step that the run has logged as saved."""
     found = lines(log, "kept")
     return int(found[-1].split()[1]) if found else 0
 
 
 def run_until(log, ranks, step, *hosts):
-    """Start a run, kill hosts under it after some step, and wait for its end; returns the last step it has said."""
+    """Start a run, kill `hosts` once it has saved `step`, wait for it to exit, and return the last saved step."""
     running = subprocess.Popen(job(ranks, log, 1_000_000), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     give_up = time.monotonic() + 60
     while kept(log) < step and running.poll() is None and time.monotonic() < give_up:
@@ -109,7 +109,7 @@ def run_until(log, ranks, step, *hosts):
 
 
 def end(running):
-    """Some of a job's ranks may wait for ever for those that are dead."""
+    """Wait for a job to fail, and terminate it if its ranks hang waiting for dead ranks."""
     try:
         running.communicate(timeout=20)
     except subprocess.TimeoutExpired:
@@ -128,7 +128,7 @@ def memory_of(host):
     return cluster("exec", "--host", host, "--", "sh", "-c", "cd /dev/shm && find . -name 'hpcdist*'").stdout.split()
 
 
-def test_the_state_survives_a_host_in_the_memory_of_the_others(four, tmp_path):
+def test_state_is_restored_from_other_hosts_after_a_host_is_lost(four, tmp_path):
     log = tmp_path / "log"
     said = run_until(log, 8, 5, "n4")
     assert memory_of("n1") == ["./hpcdist-0"]
@@ -142,8 +142,8 @@ def test_the_state_survives_a_host_in_the_memory_of_the_others(four, tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["log"]  # no file system was needed
 
 
-def test_hosts_are_lost_one_after_another(four, tmp_path):
-    """Each is replaced by a fresh one, and its share is in two places again before the next is lost."""
+def test_state_survives_successive_host_losses(four, tmp_path):
+    """Each lost host is replaced, and its shard has two copies again before the next host is lost."""
     log = tmp_path / "log"
     said = 0
     for host in ("n2", "n4", "n1"):
@@ -155,9 +155,9 @@ def test_hosts_are_lost_one_after_another(four, tmp_path):
     assert len(lines(log, "from the beginning")) == 1
 
 
-def test_what_is_missing_is_said_when_partners_are_lost_together(four, tmp_path):
+def test_missing_shards_are_reported_when_both_partners_are_lost(four, tmp_path):
     log = tmp_path / "log"
-    said = run_until(log, 4, 3, "n4", "n3")  # no partners
+    said = run_until(log, 4, 3, "n4", "n3")  # these hosts are not partners
     cluster("heal", "n3")
     cluster("heal", "n4")
     said = run_until(log, 4, said + 3, "n1", "n3")

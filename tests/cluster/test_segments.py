@@ -1,4 +1,4 @@
-"""Between hosts messages are as large as Open MPI sends at once over TCP; inside a host they stay large."""
+"""Tests that messages between hosts are segmented to Open MPI's TCP eager limit, and those within a host are not."""
 
 import sys
 
@@ -28,43 +28,43 @@ largest = max(8 * op.count for op in sent)
 print("CUT", comm.rank, plan.segment_nbytes, largest, flush=True)
 """
 DEFAULT, PIECE = 4 << 20, 60 << 10
-THIRD = 8 * -(-(1 << 20) // 3)  # bytes of a chunk of the ring
+THIRD = 8 * -(-(1 << 20) // 3)  # bytes per ring chunk
 
 
 @pytest.fixture(scope="module", autouse=True)
 def hosts():
-    """Two virtual hosts."""
+    """Start two virtual hosts."""
     cluster("up", "--hosts", "2", "--rate", "1gbit")
     yield
     cluster("down")
 
 
 def cut(asked=-1, ppn=2, **variables):
-    """For each rank, the segment that its plan tells, and the bytes of the largest message that it sends."""
+    """Return (the plan's segment size, the largest message sent) for each rank, in bytes."""
     said = cluster("run", "-n", RANKS, "--ppn", ppn, "--", sys.executable, "-c", CUT, asked, **variables)
     lines = sorted(line.split()[1:] for line in said.stdout.splitlines() if line.startswith("CUT"))
     return [tuple(map(int, line[1:])) for line in lines]
 
 
-def test_messages_between_hosts_stay_below_the_limit_and_those_inside_one_do_not():
+def test_only_messages_between_hosts_are_segmented_to_the_eager_limit():
     # rank 0 sends to rank 1 on its own host, which sends to rank 2 on the other, which sends to rank 0
     assert cut() == [(PIECE, THIRD), (PIECE, PIECE), (PIECE, PIECE)]
 
 
-def test_the_limit_is_the_library_s_own():
+def test_eager_limit_is_read_from_the_library():
     assert cut(OMPI_MCA_btl_tcp_eager_limit=str(128 << 10))[1:] == [(124 << 10, 124 << 10)] * 2
 
 
-def test_a_limit_that_is_of_no_use_is_left_alone():
+def test_very_small_eager_limit_is_ignored():
     assert cut(OMPI_MCA_btl_tcp_eager_limit=str(8 << 10)) == [(DEFAULT, THIRD)] * 3
 
 
-def test_what_is_asked_for_is_for_messages_between_hosts():
+def test_explicit_segment_size_applies_to_messages_between_hosts():
     assert cut(asked=1 << 20) == [(1 << 20, THIRD), (1 << 20, 1 << 20), (1 << 20, 1 << 20)]
     assert cut(asked=0)[1:] == [(1 << 30, THIRD)] * 2
 
 
-def test_one_host_has_no_limit():
+def test_eager_limit_is_ignored_on_a_single_host():
     assert cut(ppn=3) == [(DEFAULT, THIRD)] * 3
 
 
@@ -78,6 +78,6 @@ print("LEAST", transport_of(MPI.COMM_WORLD).sent_at_once, flush=True)
 """
 
 
-def test_ranks_with_unlike_limits_take_the_lowest():
+def test_ranks_with_different_eager_limits_use_the_lowest():
     said = cluster("run", "-n", 2, "--ppn", 1, "--", sys.executable, "-c", UNLIKE).stdout
     assert said.split() == ["LEAST", str(40000 - 4096)] * 2

@@ -1,4 +1,4 @@
-"""Hosts behind a slow link, and links that are cut: both are named, and an island behind one is done without."""
+"""Tests that slow and cut links are reported, and that a client continues without an island that is cut off."""
 
 import subprocess
 import sys
@@ -24,7 +24,7 @@ if comm.rank == 0:
     print("slow:", found)
 """
 
-# Rank 0 waits for rank 1, whose host its own cannot reach any more.
+# Rank 0 waits for rank 1, whose host has become unreachable from rank 0's host.
 CUT = """
 import pathlib, subprocess, sys, time
 import numpy as np
@@ -48,21 +48,21 @@ def four():
 
 
 def python(program, *arguments, **variables):
-    """What a program says on a rank of each host."""
+    """Run a program with one rank per host and return its output."""
     done = cluster("run", "-n", 4, "--", sys.executable, "-c", program, *arguments, check=False, **variables)
     return done.stdout + done.stderr
 
 
-def test_ranks_behind_a_slow_link_are_found():
+def test_ranks_behind_a_slow_link_are_detected():
     assert "slow: [2]" in python(SLOW)
 
 
-def test_a_cut_link_is_told_from_a_dead_host():
+def test_cut_link_is_distinguished_from_a_dead_host():
     said = python(CUT, "10.77.1.2/32", HPCDIST_TIMEOUT="2", HPCDIST_TIMEOUT_ACTION="abort")
     assert "rank 1 on n2 cannot be reached: the link from n1 is cut, as n" in said
 
 
-# Two islands, of which one is cut off in the middle of large messages.
+# Two islands, one of which is cut off while large messages are in flight.
 ISLANDS = """
 import time
 import numpy as np
@@ -88,7 +88,7 @@ controller.run(main)
 """
 
 
-def test_an_island_that_is_cut_off_is_missed_by_its_client(tmp_path):
+def test_client_continues_after_an_island_is_cut_off(tmp_path):
     (tmp_path / "islands.py").write_text(ISLANDS)
 
     def start(host, *command, **how):

@@ -1,4 +1,4 @@
-"""Whether there can be virtual hosts here, and the clusters that tests make of them."""
+"""Utilities for checking that virtual hosts are available and for creating test clusters."""
 
 import os
 import subprocess
@@ -13,13 +13,13 @@ HPCDIST = str(Path(sys.executable).with_name("hpcdist"))
 
 
 class Cluster:
-    """A cluster of a test file's own, and other people's left alone; calling it runs `hpcdist cluster` on it."""
+    """A uniquely named cluster for one test file. Calling it runs `hpcdist cluster` on that cluster."""
 
     def __init__(self, name):
         self.name = f"{name}-{os.getpid()}"
 
     def __call__(self, verb, *arguments, check=True, **variables):
-        """The process of a verb, when it has ended; `variables` are set in its environment."""
+        """Run a subcommand with `variables` added to its environment and return the completed process."""
         command = [HPCDIST, "cluster", verb, "--name", self.name, *map(str, arguments)]
         how = {"capture_output": True, "text": True, "errors": "replace", "timeout": 150, "check": False}
         done = subprocess.run(command, env=os.environ | variables, **how)
@@ -28,7 +28,7 @@ class Cluster:
 
 
 def eventually(condition, seconds=120):
-    """Wait until something holds; whether it does."""
+    """Poll `condition` for up to `seconds` and return its final value."""
     give_up = time.monotonic() + seconds
     while not condition() and time.monotonic() < give_up:
         time.sleep(0.05)
@@ -36,7 +36,7 @@ def eventually(condition, seconds=120):
 
 
 def missing(*kinds):
-    """Why there can be no hosts with namespaces of these kinds, given as unshare's options, or None."""
+    """Return why virtual hosts are unavailable, or None. `kinds` are the required namespaces, as unshare options."""
     try:
         namespaces.check_tools()
     except NamespaceError as error:

@@ -1,6 +1,6 @@
-"""kill -9 at random moments of a training run, which is then resumed at once.
+"""Tests that send SIGKILL and other signals to a training run at arbitrary moments and then resume it.
 
-A few trials belong to every test run; HPCDIST_KILL_TRIALS=500 makes it a night's work.
+Every test run includes a few kill trials. Set HPCDIST_KILL_TRIALS=500 for an overnight run.
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ RANKS, EVERY, STEPS = 4 if WHOLE else 2, 3, 120
 COMMAND = [sys.executable, "-m", "hpcdist"]
 LAUNCH = [*COMMAND, "run", "-n", str(RANKS), "--", *COMMAND]
 TRAIN = ["train", "--epochs", "10", "--batch", "128", "--seed", "5", "--model", "softmax"]
-PATIENCE = 120.0  # seconds, for a machine that is busy with other things
+PATIENCE = 120.0  # seconds; generous, because the machine may be under load
 
 
 @pytest.fixture(scope="module")
 def environment(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     own = {"XDG_CACHE_HOME": str(tmp_path_factory.mktemp("cache")), "OMP_NUM_THREADS": "1"}
-    return {**os.environ, **own, SWITCH: "0"}  # without compiled code, which takes longer to load than these runs last
+    return {**os.environ, **own, SWITCH: "0"}  # compiled code takes longer to load than these runs last
 
 
 @pytest.fixture(scope="module")
 def uninterrupted(tmp_path_factory: pytest.TempPathFactory, environment: dict[str, str]) -> list[dict[str, str]]:
-    """The log of a run that nobody killed."""
+    """Return the log of an uninterrupted run."""
     out = tmp_path_factory.mktemp("uninterrupted")
     finish(out, environment, "never")
     rows = log(out)
@@ -74,7 +74,7 @@ def wait_for_step(process: subprocess.Popen[str], out: Path, step: int) -> None:
         time.sleep(0.001)
 
 
-def test_a_rank_told_to_stop_makes_all_save_and_exit_with_85(
+def test_sigusr1_on_one_rank_makes_all_ranks_checkpoint_and_exit_with_85(
     tmp_path: Path, environment: dict[str, str], uninterrupted: list[dict[str, str]]
 ) -> None:
     process = start(tmp_path, environment, "never")
@@ -89,14 +89,14 @@ def test_a_rank_told_to_stop_makes_all_save_and_exit_with_85(
     assert log(tmp_path) == uninterrupted
 
 
-def test_ctrl_c_saves_and_the_run_goes_on_later(
+def test_ctrl_c_saves_a_checkpoint_and_the_run_resumes(
     tmp_path: Path, environment: dict[str, str], uninterrupted: list[dict[str, str]]
 ) -> None:
     process = start(tmp_path, environment, "never")
     wait_for_step(process, tmp_path, 50)
-    os.killpg(process.pid, signal.SIGINT)  # as a terminal does: to the launcher and its ranks
+    os.killpg(process.pid, signal.SIGINT)  # like a terminal, signal the launcher and its ranks
     assert process.wait(PATIENCE) != 0
-    # Open MPI's launcher kills ranks a second or two later, in which a busy machine may not have saved the last step
+    # Open MPI's launcher kills the ranks after a second or two, so a busy machine may not have saved the last step.
     steps, newest = len(log(tmp_path)), inspect(committed(tmp_path / "checkpoints")[-1]).step
     assert steps < STEPS
     assert newest in (steps, (steps - 1) // EVERY * EVERY)
@@ -105,11 +105,9 @@ def test_ctrl_c_saves_and_the_run_goes_on_later(
     assert log(tmp_path) == uninterrupted
 
 
-def test_a_signal_at_any_time_since_the_start_is_heard_and_breaks_nothing(
-    tmp_path: Path, environment: dict[str, str]
-) -> None:
+def test_repeated_signals_during_startup_stop_the_run_cleanly(tmp_path: Path, environment: dict[str, str]) -> None:
     options = ["--out", str(tmp_path), "--checkpoint-every", str(EVERY)]
-    before = signal.signal(signal.SIGUSR1, signal.SIG_IGN)  # born deaf, as job scripts see to, until it has a handler
+    before = signal.signal(signal.SIGUSR1, signal.SIG_IGN)  # as in the job scripts: ignored until a handler is set
     process = subprocess.Popen([*COMMAND, *TRAIN, *options], env=environment)
     signal.signal(signal.SIGUSR1, before)
     deadline = time.monotonic() + PATIENCE
@@ -120,8 +118,8 @@ def test_a_signal_at_any_time_since_the_start_is_heard_and_breaks_nothing(
     assert [inspect(path).step for path in committed(tmp_path / "checkpoints")] == [1]
 
 
-@pytest.mark.limit(0)  # each wait has a limit of its own
-def test_a_killed_run_resumes_from_its_newest_checkpoint_as_if_nothing_had_happened(
+@pytest.mark.limit(0)  # each wait has its own timeout
+def test_killed_run_resumes_from_its_newest_checkpoint_with_identical_results(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(SWITCH, "0")

@@ -1,4 +1,4 @@
-"""kill -9 at every point of saving partner copies: what other ranks then find is whole, and not older than before."""
+"""Tests that SIGKILL at any point while saving partner copies leaves a complete state, no older than the last one."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from matrix import WHOLE
 pytestmark = pytest.mark.long
 
 COMMAND = [sys.executable, "-m", "hpcdist"]
-PATIENCE = 60.0  # seconds, for a machine that is busy with other things
+PATIENCE = 60.0  # seconds; generous, because the machine may be under load
 
 COMMON = """
 import json, os, pathlib, signal, sys
@@ -35,7 +35,7 @@ def begin(directory, nodes):
     return PartnerCopies(COMM, "run", folder, [rank % nodes for rank in range(COMM.size)])
 """
 
-# Save twice; within the second save, one rank vanishes just before its n-th change of the file system.
+# Save twice. During the second save, one rank is killed just before its n-th file system operation.
 SAVE_AND_DIE = (
     COMMON
     + """
@@ -66,7 +66,7 @@ started.close()
 """
 )
 
-# What is found in each directory; then the run goes on and is complete.
+# Restore from each directory and report the step found, then save once more and clean up.
 RECOVER = (
     COMMON
     + """
@@ -100,9 +100,9 @@ def launched(ranks: int, program: str, *arguments: object) -> subprocess.Complet
 
 
 def kill_everywhere(folder: Path, victim: int) -> list[Path]:
-    """The directories of jobs in which this rank was killed, each a point later than before; in the last it was not.
+    """Kill rank `victim` at successively later points of a save and return the directory of each job.
 
-    In the whole matrix at every point, else at every second.
+    The last job completes without a kill. The full test matrix tries every point, the default run every second one.
     """
     found: list[Path] = []
     for call in itertools.count(1, 1 if WHOLE else 2):
@@ -115,13 +115,13 @@ def kill_everywhere(folder: Path, victim: int) -> list[Path]:
 
 
 @pytest.mark.limit(600)
-def test_a_rank_killed_anywhere_in_a_save_leaves_a_whole_state(tmp_path: Path) -> None:
+def test_rank_killed_at_any_point_of_a_save_leaves_a_complete_state(tmp_path: Path) -> None:
     of_leader, of_other = kill_everywhere(tmp_path, 0), kill_everywhere(tmp_path, 3)
     done = launched(3, RECOVER, *of_leader, *of_other)
     assert done.returncode == 0, done.stderr
     steps = json.loads(done.stdout)
     found, others = steps[: len(of_leader)], steps[len(of_leader) :]
-    assert others == ([1, 1, 1, 1, 2] if WHOLE else [1, 1, 2])  # it makes two files and takes their memory
+    assert others == ([1, 1, 1, 1, 2] if WHOLE else [1, 1, 2])  # this rank creates and allocates two files
     assert found == sorted(found)  # 1 until the commit, 2 from then on
     assert found.count(1) > (5 if WHOLE else 2)
     assert found.count(2) > (4 if WHOLE else 2)

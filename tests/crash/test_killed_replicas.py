@@ -1,4 +1,4 @@
-"""Processes of MPI are killed in the midst of sums, one of each group of replicas: the others have the right bits."""
+"""Tests that kill one MPI process per replica group during all-reduces and check the survivors' results bitwise."""
 
 import json
 import subprocess
@@ -35,13 +35,13 @@ print(json.dumps(said))
 
 @pytest.mark.limit(300)
 @pytest.mark.parametrize("seed", [4, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(100, 108))])
-def test_those_that_are_left_have_the_bits_of_plain_ranks(seed):
+def test_surviving_replicas_match_an_unreplicated_run_bitwise(seed):
     died, wrong = on_processes(seed)
     assert not wrong
     assert died or seed != 4
 
 
-def test_what_cannot_be_is_refused_on_all_ranks():
+def test_invalid_arguments_are_rejected_on_all_ranks():
     run = [sys.executable, "-m", "hpcdist", "run", "-n", "3", "--survive", "--", sys.executable, "-c", REFUSED]
     done = subprocess.run(run, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

@@ -1,4 +1,4 @@
-"""Workers of a run with a preset are killed while it learns: the others end, and what they did can be repeated."""
+"""Tests that kill workers during asynchronous training: the surviving workers finish, and the run can be replayed."""
 
 import pytest
 from worker_trials import trained, trial
@@ -8,15 +8,15 @@ pytestmark = pytest.mark.digits
 
 @pytest.mark.limit(500)
 @pytest.mark.parametrize("seed", [8, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(9, 21))])
-def test_the_others_end_and_the_run_is_repeated(tmp_path, seed):
-    """Five kills in each, unless it ends before the last."""
+def test_surviving_workers_finish_and_the_run_can_be_replayed(tmp_path, seed):
+    """Each trial kills five workers, unless the run finishes first."""
     _, killed, wrong = trial(tmp_path, seed)
     assert not wrong
     assert killed
 
 
 @pytest.mark.long
-def test_the_death_of_the_only_server_ends_all_with_one_message_and_the_run_goes_on(tmp_path):
+def test_losing_the_only_server_aborts_with_one_message_and_the_run_can_resume(tmp_path):
     options = ["--preset", "server", "--epochs", "4", "--checkpoint-every", "20"]
     code, said, _ = trained(tmp_path, 4, {0: 400}, *options)
     assert code != 0
@@ -27,7 +27,7 @@ def test_the_death_of_the_only_server_ends_all_with_one_message_and_the_run_goes
 
 
 @pytest.mark.long
-def test_when_all_workers_are_killed_what_they_learnt_is_kept(tmp_path):
+def test_run_can_resume_after_all_workers_are_killed(tmp_path):
     options = ["--preset", "local-sgd", "--epochs", "4"]
     code, said, _ = trained(tmp_path, 3, {1: 30, 2: 31}, *options)
     assert code != 0

@@ -1,4 +1,4 @@
-"""Hosts of a controller are killed while its client goes on: its programs begin again on those that are left."""
+"""Tests that kill a controller's host while its client runs: the programs restart on the surviving hosts."""
 
 import subprocess
 import sys
@@ -68,7 +68,7 @@ controller.run(main, islands=2)
 
 @pytest.mark.limit(300)
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 11))])
-def test_a_client_goes_on_without_a_host(tmp_path, seed):
+def test_client_continues_after_a_host_is_killed(tmp_path, seed):
     (tmp_path / "program.py").write_text(PROGRAM)
     command = [sys.executable, "-m", "hpcdist", "run", "-n", "5", "--survive", "--", "python", "program.py", str(seed)]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=100, check=False)

@@ -1,4 +1,4 @@
-"""Ranks are killed in the midst of sums, also while others recover: those that are left end with the right ones."""
+"""Tests that kill ranks during all-reduces and during recovery: the surviving ranks get correct results."""
 
 import json
 import os
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.limit(300)
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 11))])
-def test_those_that_are_left_are_right(seed):
+def test_surviving_ranks_get_correct_results(seed):
     calls, left = losses(seed)
     found = run_with_faults(8, 100_000, calls, timeout=200)
     assert found["wrong"] == 0
@@ -52,13 +52,13 @@ print(f"rank {mine} is right")
 
 
 @pytest.mark.long
-def test_without_ulfm_a_quorum_says_who_is_left():
+def test_quorum_determines_the_surviving_ranks_without_ulfm():
     command = [*HPCDIST, "run", "-n", "5", "--survive", "--", sys.executable, "-c", BY_A_QUORUM]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
     assert sorted(done.stdout.splitlines()) == [f"rank {rank} is right" for rank in (0, 3, 4)], done.stderr
 
 
-def test_training_is_refused_where_the_others_would_wait_for_the_dead(tmp_path):
+def test_training_rejects_survive_without_ulfm(tmp_path):
     if find(None).maker == "Open MPI":
         pytest.skip("Open MPI 5 has ULFM")
     job = train(tmp_path, 2)
@@ -66,7 +66,7 @@ def test_training_is_refused_where_the_others_would_wait_for_the_dead(tmp_path):
     assert (tmp_path / "output.txt").read_text().count("Leave out --survive") == 2
 
 
-def test_the_command_says_what_became_of_them():
+def test_faults_run_reports_the_survivors_and_the_recovery_time():
     done = CliRunner().invoke(
         main, ["faults", "run", "-n", "3", "--algorithm", "tree", "--nbytes", "8KiB", "--kill", "0@1", "--json", "-"]
     )
@@ -76,7 +76,7 @@ def test_the_command_says_what_became_of_them():
     assert found["recovery_s"] > 0
 
 
-def test_a_stopped_rank_is_named_and_ended_and_a_slow_one_is_waited_for():
+def test_stopped_rank_is_reported_and_killed_but_a_slow_rank_is_kept():
     options = ["--stop", "1@2", "--slow", "2:5", "--json", "-"]
     done = CliRunner().invoke(main, ["faults", "run", "-n", "3", "--nbytes", "800KiB", *options])
     assert done.exit_code == 0, done.output
@@ -86,7 +86,7 @@ def test_a_stopped_rank_is_named_and_ended_and_a_slow_one_is_waited_for():
     assert found["slow_s"] > 2 * found["usual_s"] > 0
 
 
-def test_a_program_of_ones_own_is_hit():
+def test_faults_can_be_injected_into_a_user_program():
     program = [
         "python",
         "-c",
@@ -110,7 +110,7 @@ def test_a_program_of_ones_own_is_hit():
         ("--algorithm rong", "no all-reduce algorithm called 'rong'"),
     ],
 )
-def test_what_cannot_be_asked_for(arguments, why):
+def test_invalid_fault_options_are_usage_errors(arguments, why):
     done = CliRunner().invoke(main, f"faults run -n 3 {arguments}".split())
     assert done.exit_code == 2
     assert why in " ".join(done.output.split())
@@ -141,7 +141,7 @@ def train(folder, ranks, *options):
     ],
 )
 @pytest.mark.digits
-def test_training_goes_on_without_lost_ranks(tmp_path, ranks, lost, options, source):
+def test_training_continues_after_ranks_are_lost(tmp_path, ranks, lost, options, source):
     if find(None).maker != "Open MPI":
         pytest.skip("training goes on by ULFM, which Open MPI 5 has")
     job = train(tmp_path, ranks, *options)

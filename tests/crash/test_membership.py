@@ -1,4 +1,4 @@
-"""Processes that ask who is in the world; one that keeps the answer is killed, and the others go on."""
+"""Tests that processes keep reaching a quorum after one of the quorum servers is killed."""
 
 import multiprocessing
 import multiprocessing.connection
@@ -16,7 +16,7 @@ SECRET = b"of this test"
 
 
 def live(rank, listening, keepers, told):
-    """Ask again and again; say what came, and when."""
+    """Request quorums in a loop and send each one through the pipe `told`."""
     world = Membership(rank, listening, keepers, SECRET, RULES)
     while True:
         quorum = world.next(30)
@@ -24,13 +24,13 @@ def live(rank, listening, keepers, told):
         time.sleep(0.02)
 
 
-def test_others_go_on_without_a_keeper():
+def test_quorum_survives_the_loss_of_a_quorum_server():
     start = multiprocessing.get_context("spawn")
     sockets = [socket.socket(socket.AF_INET, socket.SOCK_DGRAM) for _ in range(5)]
     for each in sockets:
         each.bind(("127.0.0.1", 0))
     keepers = {rank: [sockets[rank].getsockname()] for rank in range(3)}
-    # A pipe for each: in a queue for all, a process that is killed while it writes would keep the others from it.
+    # One pipe per process: a process killed while writing to a shared queue would block the others.
     pipes = [start.Pipe(duplex=False) for _ in range(5)]
     ranks = [
         start.Process(target=live, args=(rank, sockets[rank], keepers, pipes[rank][1]), daemon=True)

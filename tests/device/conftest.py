@@ -1,6 +1,6 @@
-"""Tests on several ranks, with buffers in the memory of a simulated device.
+"""Fixtures for multi-rank tests with buffers on a simulated device.
 
-With GUARDED_AWARE=1 MPI is handed that memory, which it can then read; without, it would crash.
+GUARDED_AWARE=1 simulates a CUDA-aware MPI, which can read device memory. Otherwise such a read would crash.
 """
 
 import guarded
@@ -20,5 +20,5 @@ PATHS = [AWARE] if guarded.AWARE else [STAGED, PEER]
 
 @pytest.fixture(params=PATHS)
 def memory(request, monkeypatch):
-    """Where the shared cases have their buffers, and how these travel."""
+    """Return the memory kind and transfer path that the shared test cases use for their buffers."""
     return on_path(DEVICE, request.param, guarded.pool_array, monkeypatch)

@@ -1,4 +1,4 @@
-"""The collectives on buffers in the memory of the simulated device."""
+"""Run the shared collective test cases with buffers on the simulated device."""
 
 import pytest
 from collective_cases import *  # noqa: F403

@@ -1,4 +1,4 @@
-"""Bound programs on device memory by all three paths: the bits of the host's executor, whatever is late."""
+"""Tests that programs on device memory match the host executor bitwise on all three paths, despite slow kernels."""
 
 import gc
 import re
@@ -45,7 +45,7 @@ peer_only = pytest.mark.skipif(guarded.AWARE, reason="the path peer is tested wh
 
 @pytest.fixture
 def transport():
-    """The transport of a communicator that no other test uses."""
+    """Yield the transport of a communicator that no other test uses."""
     comm = COMM.Dup()
     yield transport_of(comm)
     comm.Free()
@@ -61,7 +61,7 @@ def named(name):
 
 
 def bind(path, transport, schedule, buffer, segment=1 << 20, **how):
-    """A schedule on device memory."""
+    """Lower a schedule and bind it to a device buffer."""
     source = how.get("source")
     chunk_map = ChunkMap.near_equal(schedule, buffer.size, 0 if source is None else source.size)
     program = lower(schedule, RANK, chunk_map, segment, path == STAGED, average=how.get("op") == "avg")
@@ -70,7 +70,7 @@ def bind(path, transport, schedule, buffer, segment=1 << 20, **how):
 
 
 def on_host(transport, schedule, values, segment=1 << 20, op="sum"):
-    """What the same schedule makes of this rank's values in host memory."""
+    """Run the schedule on this rank's values in host memory and return the result."""
     result = values.copy()
     program = lower(schedule, RANK, ChunkMap.near_equal(schedule, result.size), segment, average=op == "avg")
     BoundProgram(program, transport, result, op=op)()
@@ -78,25 +78,25 @@ def on_host(transport, schedule, values, segment=1 << 20, op="sum"):
 
 
 def fill(buffer, values, late=0.0):
-    """Have the device write values into a buffer, after a kernel that takes long."""
+    """Write `values` into a device buffer, after a kernel that takes `late` seconds."""
     if late:
         guarded.slow(guarded.current(), late)
     buffer[...] = guarded.put(values)
 
 
 def after_run(buffer):
-    """What a kernel sees that is started right after a run, in a stream of its own, which waits for nothing."""
+    """Read the buffer from a kernel on a new stream, without synchronizing with any other stream."""
     with guarded.stream():
         return (+buffer).get()
 
 
 def number_bits(array):
-    """Bits of host and device arrays alike."""
+    """View a host or device array as unsigned integers."""
     return array.view(f"u{array.dtype.itemsize}")
 
 
 def ops_of(dtype):
-    """The operations that a program does; averages of integers are made of sums."""
+    """Return the operations that a program supports for `dtype`. Integer averages are built from sums."""
     return [op for op in OPS if op != "avg" or DTYPES[dtype].kind != "i"]
 
 
@@ -108,7 +108,7 @@ def ops_of(dtype):
 @pytest.mark.paired
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("name", algorithms.ALLREDUCE)
-def test_the_bits_are_those_of_the_host(transport, path, name, dtype):
+def test_results_match_the_host_executor_bitwise(transport, path, name, dtype):
     schedule = named(name)
     for index, op in enumerate(ops_of(dtype)):
         count, segment = COUNTS[index - 1], (1 << 20, 7)[index % 2]
@@ -142,7 +142,7 @@ def test_every_count_in_place_and_out_of_place(transport, path, name):
 
 
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
-def test_zeros_of_both_signs_infinities_and_nans_end_the_same_on_all_ranks(transport, path, dtype):
+def test_signed_zeros_infinities_and_nans_are_identical_on_all_ranks(transport, path, dtype):
     for name in ("ring", "recursive_doubling", "direct"):
         for op in OPS:
             buffer = guarded.put(special(SIZE, 97, dtype)[RANK])
@@ -151,7 +151,7 @@ def test_zeros_of_both_signs_infinities_and_nans_end_the_same_on_all_ranks(trans
             np.testing.assert_array_equal(result, COMM.bcast(result))
 
 
-def test_the_relatives_of_all_reduce_work_too(transport, path):
+def test_alltoall_reduce_scatter_bcast_and_reduce_work_on_device_memory(transport, path):
     values = distinct(SIZE, 3 * SIZE, "int64")
     total = values.sum(axis=0)
     source, out = guarded.put(values[RANK]), guarded.put(np.full(3 * SIZE, -1))
@@ -169,8 +169,8 @@ def test_the_relatives_of_all_reduce_work_too(transport, path):
         np.testing.assert_array_equal(after_run(buffer), total)
 
 
-def test_large_messages_go_in_segments(transport, path):
-    """Beyond what an MPI buffers: a send is complete only when it was received."""
+def test_large_messages_are_segmented(transport, path):
+    """The messages exceed MPI's eager limit, so a send completes only once it has been received."""
     values = distinct(SIZE, 100_003, "int64")
     buffer = guarded.put(values[RANK])
     for name in ("ring", "halving_doubling"):
@@ -179,11 +179,11 @@ def test_large_messages_go_in_segments(transport, path):
         np.testing.assert_array_equal(after_run(buffer), values.sum(axis=0))
 
 
-# --- the caller's work ---
+# --- ordering with the caller's kernels ---
 
 
-def test_an_inbox_is_given_when_queued_work_no_longer_uses_its_memory():
-    """A pool gives away what queued work still reads; a receive does not go behind that."""
+def test_scratch_allocation_waits_for_queued_device_work():
+    """A pool can hand out memory that queued kernels still read, and a receive is not ordered after them."""
     schedule = algorithms.allreduce("ring", 2, [0, 0])
     program = lower(schedule, 0, ChunkMap.near_equal(schedule, 100), 1 << 20)
     guarded.slow(guarded.current(), 0.2)
@@ -193,8 +193,8 @@ def test_an_inbox_is_given_when_queued_work_no_longer_uses_its_memory():
     assert earlier.done()
 
 
-def test_a_run_comes_after_what_the_caller_has_submitted_and_all_of_it_is_done_at_the_end(transport, path):
-    """The caller's kernels are slow on one rank, and no stream of the caller's is waited for in between."""
+def test_run_waits_for_the_callers_kernels_and_is_complete_on_return(transport, path):
+    """The caller's kernels are slow on one rank, and the caller never synchronizes its stream."""
     values = distinct(SIZE, 1000, "float64")
     for name in ("ring", "recursive_doubling", "tree"):
         buffer = guarded.put(np.zeros(1000))
@@ -205,7 +205,7 @@ def test_a_run_comes_after_what_the_caller_has_submitted_and_all_of_it_is_done_a
             check(after_run(buffer), values * (run + 1), "sum")
 
 
-def test_the_callers_stream_is_the_one_it_has_when_a_run_starts(transport, path):
+def test_run_uses_the_stream_that_is_current_when_it_starts(transport, path):
     values = distinct(SIZE, 500, "int64")
     buffer = guarded.put(np.zeros(500, np.int64))
     program = bind(path, transport, named("halving_doubling"), buffer)
@@ -216,7 +216,7 @@ def test_the_callers_stream_is_the_one_it_has_when_a_run_starts(transport, path)
         np.testing.assert_array_equal(after_run(buffer), values.sum(axis=0))
 
 
-def test_an_input_is_read_when_it_was_made_and_the_last_result_is_used_before_it_is_overwritten(transport, path):
+def test_out_of_place_run_waits_for_input_writers_and_output_readers(transport, path):
     values = distinct(SIZE, 700, "int64")
     buffer, out = guarded.put(np.zeros(700, np.int64)), guarded.put(np.zeros(700, np.int64))
     program = bind(path, transport, named("ring"), out, 50, copy_from=buffer)
@@ -232,7 +232,7 @@ def test_an_input_is_read_when_it_was_made_and_the_last_result_is_used_before_it
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", algorithms.ALLREDUCE)
-def test_runs_started_and_polled_end_as_blocking_ones(transport, path, name):
+def test_polled_runs_match_blocking_runs(transport, path, name):
     values = distinct(SIZE, 3001, "int64")
     buffer = guarded.put(np.zeros(3001, np.int64))
     program = bind(path, transport, named(name), buffer, 300)
@@ -249,7 +249,7 @@ def test_runs_started_and_polled_end_as_blocking_ones(transport, path, name):
         np.testing.assert_array_equal(after_run(buffer), values.sum(axis=0))
 
 
-def test_plans_in_flight_together_do_not_mix(transport, path):
+def test_concurrent_plans_do_not_interfere(transport, path):
     names = algorithms.ALLREDUCE
     values = distinct(SIZE, 60 * len(names), "int64").reshape(SIZE, len(names), 60)
     buffers = [guarded.put(np.zeros(60, np.int64)) for _ in names]
@@ -271,7 +271,7 @@ def test_plans_in_flight_together_do_not_mix(transport, path):
 # --- memory ---
 
 
-def test_a_run_allocates_nothing_and_makes_no_stream(transport, path, monkeypatch):
+def test_run_allocates_no_memory_and_creates_no_stream(transport, path, monkeypatch):
     buffer = guarded.put(np.zeros(1000))
     program = bind(path, transport, named("ring"), buffer, 50, op="avg")
     program()
@@ -284,7 +284,7 @@ def test_a_run_allocates_nothing_and_makes_no_stream(transport, path, monkeypatc
     program()
 
 
-def test_a_plan_given_up_lets_go_of_its_memory_at_once(transport, path):
+def test_freeing_a_plan_releases_its_memory_immediately(transport, path):
     buffer = guarded.put(np.zeros(1000))
     program = bind(path, transport, named("recursive_doubling"), buffer)
     program()
@@ -296,7 +296,7 @@ def test_a_plan_given_up_lets_go_of_its_memory_at_once(transport, path):
         program()
 
 
-def test_bindings_that_never_run_together_share_their_boxes(transport, path):
+def test_programs_that_never_run_concurrently_can_share_scratch_memory(transport, path):
     values = distinct(SIZE, 300, "int64")
     buffers = [guarded.put(np.zeros(300, np.int64)) for _ in range(2)]
     schedule = named("recursive_doubling")
@@ -310,7 +310,7 @@ def test_bindings_that_never_run_together_share_their_boxes(transport, path):
 
 
 @pytest.mark.mpi(min_size=2)
-def test_a_plan_given_up_while_it_runs_keeps_its_memory(path):
+def test_plan_freed_while_running_keeps_its_memory(path):
     comm = COMM.Dup()
     transport = transport_of(comm)
     buffer = guarded.put(np.zeros(5000))
@@ -323,7 +323,7 @@ def test_a_plan_given_up_while_it_runs_keeps_its_memory(path):
     assert kept() is not None
     time.sleep(0.06)
     COMM.Barrier()
-    values = distinct(SIZE, 500, "int64")  # others go on as if nothing were
+    values = distinct(SIZE, 500, "int64")  # other plans are unaffected
     buffer = guarded.put(values[RANK])
     bind(path, transport, named("ring"), buffer, tag=5)()
     np.testing.assert_array_equal(after_run(buffer), values.sum(axis=0))
@@ -332,7 +332,7 @@ def test_a_plan_given_up_while_it_runs_keeps_its_memory(path):
 # --- faults ---
 
 
-def test_a_fault_of_the_device_is_the_error_of_the_run(transport, path):
+def test_device_fault_is_raised_by_the_run(transport, path):
     buffer = guarded.put(np.zeros(100))
     program = bind(path, transport, named("ring"), buffer)
 
@@ -348,7 +348,7 @@ def test_a_fault_of_the_device_is_the_error_of_the_run(transport, path):
         program()
 
 
-def test_a_device_without_working_kernels_is_an_error_when_a_plan_is_bound(transport, path, monkeypatch):
+def test_broken_device_kernels_raise_when_a_plan_is_bound(transport, path, monkeypatch):
     monkeypatch.setattr(gpu_streams, "_PREPARED", set())
     for name, op in (("combine", "sum"), ("average", "avg")):
         with monkeypatch.context() as broken:
@@ -360,8 +360,8 @@ def test_a_device_without_working_kernels_is_an_error_when_a_plan_is_bound(trans
 
 
 @pytest.mark.mpi(min_size=2)
-def test_ranks_with_different_counts_hear_of_it(path):
-    """Which the collectives refuse before they bind anything."""
+def test_mismatched_counts_raise_a_transfer_error(path):
+    """The public collectives reject this mismatch before binding, so the test binds a program directly."""
     pair = COMM.Split(0 if RANK < 2 else MPI.UNDEFINED)
     if pair == MPI.COMM_NULL:
         return
@@ -378,7 +378,7 @@ def test_ranks_with_different_counts_hear_of_it(path):
 
 @peer_only
 @pytest.mark.mpi(min_size=2)
-def test_a_sender_hears_that_its_bytes_are_refused(transport):
+def test_ipc_size_mismatch_raises_on_the_sender_and_the_receiver(transport):
     if RANK > 1:
         return
     memory, carrier = guarded.put(np.zeros(4 + RANK)), IpcTransport(transport, DEVICE)
@@ -391,8 +391,8 @@ def test_a_sender_hears_that_its_bytes_are_refused(transport):
 
 @peer_only
 @pytest.mark.mpi(min_size=2)
-def test_messages_of_a_pair_are_answered_in_their_order(transport):
-    """The receiver asks for the second first; the sender overwrites the first when it is told that it may."""
+def test_ipc_messages_between_two_ranks_are_acknowledged_in_order(transport):
+    """The receiver waits for the second message first. The sender overwrites the first once its send completes."""
     if RANK > 1:
         return
     values, carrier = distinct(2, 1000, "int64"), IpcTransport(transport, DEVICE)
@@ -421,8 +421,8 @@ def test_messages_of_a_pair_are_answered_in_their_order(transport):
 
 
 @pytest.mark.mpi(min_size=2)
-def test_who_is_waited_for_is_told(transport, path, tmp_path):
-    """Rank 0 waits in its run for the last rank, which waits for what a thread of rank 0 writes down."""
+def test_describe_names_the_rank_being_waited_for(transport, path, tmp_path):
+    """Rank 0 waits for the last rank, which starts only after a thread on rank 0 has saved the description."""
     seen = COMM.bcast(tmp_path / "seen")
     buffer = guarded.put(np.zeros(10))
     program = bind(path, transport, algorithms.direct(SIZE), buffer)
@@ -444,7 +444,7 @@ def test_who_is_waited_for_is_told(transport, path, tmp_path):
     assert "between two runs" in program.describe()
 
 
-def test_a_run_that_waits_for_the_callers_work_says_so(transport, path):
+def test_describe_reports_waiting_for_earlier_device_work(transport, path):
     buffer = guarded.put(np.zeros(10))
     program = bind(path, transport, named("ring"), buffer)
     guarded.slow(guarded.current(), 0.3)
@@ -453,11 +453,11 @@ def test_a_run_that_waits_for_the_callers_work_says_so(transport, path):
     program.wait()
 
 
-# --- the ranks of a node in each other's memory ---
+# --- peer memory within a node ---
 
 
 def shared_program(transport, buffer, out, op="sum", algorithm="shared", topology=NODES["one node"]):
-    """In memory that all ranks reach, whatever the topology says: that only shapes the schedule."""
+    """Bind a program in which all ranks access each other's memory. `topology` only shapes the schedule."""
     schedule = algorithms.allreduce(algorithm, SIZE, topology)
     chunk_map = ChunkMap.near_equal(schedule, out.size)
     everybody = reach(schedule, range(SIZE))
@@ -468,7 +468,7 @@ def shared_program(transport, buffer, out, op="sum", algorithm="shared", topolog
 
 
 def in_order(values, op):
-    """What one rank computes for all: the rows one after the other, sums of 16-bit types in float32, then rounded."""
+    """Return the reference result: reduce the rows in rank order, accumulating 16-bit types in float32."""
     wide = values.dtype if values.itemsize > 2 or op in ("max", "min") else np.dtype(np.float32)
     with np.errstate(all="ignore"):
         total = values[0].astype(wide)
@@ -483,7 +483,7 @@ def in_order(values, op):
 @pytest.mark.sampled
 @peer_only
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_shared_gives_the_ranks_in_order_bit_for_bit(transport, dtype):
+def test_shared_matches_a_rank_order_reduction_bitwise(transport, dtype):
     for index, count in enumerate([*COUNTS, 5003]):
         ops = ops_of(dtype)
         for op in ops if count in (37, 5003) else ops[index % len(ops) :][:1]:
@@ -504,7 +504,7 @@ def test_shared_gives_the_ranks_in_order_bit_for_bit(transport, dtype):
 @peer_only
 @pytest.mark.parametrize("topology", NODES.values(), ids=NODES)
 @pytest.mark.parametrize("algorithm", ["shared", "shared:tree", "ring", "recursive_doubling", "binary_blocks"])
-def test_any_schedule_runs_in_memory_of_peers(transport, topology, algorithm):
+def test_any_schedule_runs_in_peer_memory(transport, topology, algorithm):
     for op, dtype, count in (
         ("sum", "int64", 2011),
         ("avg", "float32", 5),
@@ -524,7 +524,7 @@ def test_any_schedule_runs_in_memory_of_peers(transport, topology, algorithm):
 
 
 @peer_only
-def test_shared_runs_back_to_back_see_no_value_of_another_run(transport):
+def test_back_to_back_shared_runs_do_not_interfere(transport):
     values = distinct(SIZE, 5000, "int64")
     buffer, total = guarded.put(np.zeros(5000, np.int64)), values.sum(axis=0)
     program = shared_program(transport, buffer, buffer)
@@ -532,12 +532,12 @@ def test_shared_runs_back_to_back_see_no_value_of_another_run(transport):
         fill(buffer, values[RANK] * run, late=0.004 * (run % SIZE == RANK))
         program()
         found = +buffer
-        buffer[...] = -1  # at once: no other rank may still read, or write
+        buffer[...] = -1  # overwrite immediately: no other rank may still be reading or writing
         np.testing.assert_array_equal(found.get(), total * run)
 
 
 @peer_only
-def test_shared_runs_started_and_polled_end_as_blocking_ones(transport):
+def test_polled_shared_runs_match_blocking_runs(transport):
     values = distinct(SIZE, 4000, "int64").reshape(SIZE, 4, 1000)
     buffers = [guarded.put(np.zeros(1000, np.int64)) for _ in range(4)]
     programs = [shared_program(transport, buffer, buffer) for buffer in buffers]
@@ -555,7 +555,7 @@ def test_shared_runs_started_and_polled_end_as_blocking_ones(transport):
 
 @peer_only
 @pytest.mark.mpi(min_size=2)
-def test_nothing_shared_is_complete_before_all_ranks_have_started(transport):
+def test_shared_run_does_not_complete_before_all_ranks_start(transport):
     buffer = guarded.put(np.full(100, RANK))
     program = shared_program(transport, buffer, buffer)
     if RANK != LAST:
@@ -572,8 +572,8 @@ def test_nothing_shared_is_complete_before_all_ranks_have_started(transport):
 
 @peer_only
 @pytest.mark.mpi(min_size=2)
-def test_a_rank_that_waits_for_a_device_lets_its_messages_go_on(transport):
-    """The others get rank 0's large message only while MPI has its turn there."""
+def test_mpi_makes_progress_while_a_rank_waits_for_the_device(transport):
+    """The other ranks receive rank 0's large message only if rank 0 keeps driving MPI progress."""
     big = np.arange(1 << 20) + (RANK == 0)
     buffer = guarded.put(np.ones(10))
     program = shared_program(transport, buffer, buffer)
@@ -587,7 +587,7 @@ def test_a_rank_that_waits_for_a_device_lets_its_messages_go_on(transport):
 
 
 @peer_only
-def test_a_shared_plan_given_up_lets_go_of_its_memory_but_not_while_it_runs(transport):
+def test_freeing_a_shared_plan_releases_its_memory_unless_it_is_running(transport):
     buffer, other = guarded.put(np.zeros(100)), guarded.put(np.zeros(100))
     kept = [weakref.ref(array.memory) for array in (buffer, other)]
     programs = [shared_program(transport, array, array) for array in (buffer, other)]
@@ -605,7 +605,7 @@ def test_a_shared_plan_given_up_lets_go_of_its_memory_but_not_while_it_runs(tran
 
 
 @peer_only
-def test_a_shared_run_that_failed_keeps_its_memory_even_if_nobody_else_does(transport, monkeypatch):
+def test_failed_shared_run_keeps_its_memory_alive(transport, monkeypatch):
     buffer = guarded.put(np.zeros(100))
     program, kept = shared_program(transport, buffer, buffer), weakref.ref(buffer.memory)
     monkeypatch.setattr(guarded.Stream, "combine", lambda *arguments: 1 / 0)
@@ -620,7 +620,7 @@ def test_a_shared_run_that_failed_keeps_its_memory_even_if_nobody_else_does(tran
 @peer_only
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("topology", [NODES["one node"], NODES["two nodes"]], ids=["one node", "two nodes"])
-def test_who_is_waited_for_in_shared_memory_is_told(transport, tmp_path, topology):
+def test_describe_reports_a_wait_in_peer_memory(transport, tmp_path, topology):
     seen = COMM.bcast(tmp_path / "seen")
     buffer = guarded.put(np.zeros(10))
     program = shared_program(transport, buffer, buffer, topology=topology)
@@ -641,6 +641,6 @@ def test_who_is_waited_for_in_shared_memory_is_told(transport, tmp_path, topolog
     assert "between two runs" in program.describe()
 
 
-def test_peer_memory_is_for_device_memory(transport):
+def test_peer_memory_program_rejects_host_buffers(transport):
     with pytest.raises(ValueError, match="out is in host memory"):
         shared_program(transport, np.zeros(4), np.zeros(4))

@@ -1,4 +1,4 @@
-"""Tokens in the memory of a simulated device."""
+"""Tests of expert dispatch with tokens on a simulated device."""
 
 import guarded
 import numpy as np
@@ -9,7 +9,7 @@ from hpcdist.parallel.experts import Dispatcher
 pytestmark = pytest.mark.mpi
 
 
-def test_what_comes_of_device_arrays_is_on_the_device(comm):
+def test_dispatching_device_arrays_returns_device_arrays(comm):
     dispatcher = Dispatcher(comm, 4, 3)
     choices = np.random.default_rng(comm.rank).integers(0, 4, (6, 2))
     x = np.arange(18, dtype=np.float32).reshape(6, 3) + comm.rank

@@ -1,4 +1,4 @@
-"""The sweep of device buffers on every rank: all paths, right and wrong results, what is written."""
+"""Multi-rank tests of the sweep on device buffers: transfer paths, result validation and output files."""
 
 import csv
 import json
@@ -39,39 +39,39 @@ FLOAT32 = np.dtype(np.float32)
 
 @pytest.fixture(autouse=True)
 def environment(monkeypatch):
-    """What is known of this MPI, and no path that another test has asked for."""
+    """Declare whether MPI is CUDA-aware, and clear any path that another test has set."""
     monkeypatch.delenv("HPCDIST_PATH", raising=False)
     monkeypatch.setenv("HPCDIST_CUDA_AWARE", str(int(guarded.AWARE)))
 
 
 @pytest.fixture
 def folder(tmp_path):
-    """One folder for all ranks."""
+    """Return a directory that all ranks share."""
     return Path(WORLD.bcast(str(tmp_path)))
 
 
 def options(**changes):
-    """The options of a sweep of a few milliseconds."""
+    """Return the options for a sweep that takes a few milliseconds."""
     usual = {"algorithms": ("ring", SHARED), "format": "wide", "device": "simulated", "path": ALL_PATHS}
     return sweep_cases.options(**{**usual, **changes})
 
 
 def bench(names, count=10, dtype=FLOAT32, op="sum", asked=ALL_PATHS, **more):
-    """A bench on device buffers, on those of the paths that can be taken."""
+    """Return a Bench on device buffers for those of the requested paths that are available."""
     return Bench(
         WORLD, Point(count, dtype, op), names, accelerator=DEVICE, paths=paths.find(WORLD, DEVICE, asked), **more
     )
 
 
 def only(names, path, placement, count=10):
-    """A bench with one case."""
+    """Return a Bench restricted to one case, and that case."""
     made = bench(names, count)
     made.cases = [case for case in made.cases if (case.path, case.placement) == (path, placement)]
     return made, made.cases[0]
 
 
 def after(case, last_rank_does):
-    """Let the last rank do something after each call."""
+    """Make the last rank call `last_rank_does` after each call of the case."""
     real = case.call
 
     def call():
@@ -82,14 +82,14 @@ def after(case, last_rank_does):
     case.call = call
 
 
-# --- right? ---
+# --- result validation ---
 
 
 @pytest.mark.paired
 @pytest.mark.limit(300)
 @pytest.mark.parametrize("op", OPS)
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_every_algorithm_is_right_on_every_path(dtype, op):
+def test_every_algorithm_is_correct_on_every_path(dtype, op):
     for count in (1, 61):
         point = Point(count, DTYPES[dtype], op)
         names = [name for name in ("ring", "tree", SHARED, LIBRARY) if not measure.skip_reason(name, point)]
@@ -106,7 +106,7 @@ def test_every_algorithm_is_right_on_every_path(dtype, op):
 
 @pytest.mark.parametrize("placement", ["in_place", "out_of_place"])
 @pytest.mark.parametrize(("name", "path"), [("ring", STAGED), ("ring", PEER), (SHARED, PEER), (LIBRARY, STAGED)])
-def test_a_wrong_element_on_one_rank_is_seen_by_all(name, path, placement):
+def test_wrong_element_on_one_rank_is_reported_on_all_ranks(name, path, placement):
     made, case = only([name], path, placement)
     after(case, lambda: made.target[3:5].fill(-0.5))
     made.check()
@@ -115,7 +115,7 @@ def test_a_wrong_element_on_one_rank_is_seen_by_all(name, path, placement):
     assert case.bad.want == inputs.expected(WORLD.size, 10, FLOAT32, "sum")[3]
 
 
-def test_an_input_that_had_to_stay_is_checked():
+def test_modified_out_of_place_input_is_detected():
     made, case = only([LIBRARY], STAGED, "out_of_place")
     after(case, lambda: made.source[7:8].fill(0))
     made.check()
@@ -123,7 +123,7 @@ def test_an_input_that_had_to_stay_is_checked():
 
 
 @pytest.mark.parametrize("placement", ["in_place", "out_of_place"])
-def test_an_operation_that_does_nothing_is_wrong(placement):
+def test_operation_that_does_nothing_fails_validation(placement):
     made, case = only(["ring"], STAGED, placement)
     case.call = lambda: None
     made.check()
@@ -133,7 +133,7 @@ def test_an_operation_that_does_nothing_is_wrong(placement):
         assert case.bad.wrong == 10 * WORLD.size
 
 
-def test_bits_count_and_not_values(monkeypatch):
+def test_validation_compares_bits_rather_than_values(monkeypatch):
     zeros = np.zeros(10, FLOAT32)
     monkeypatch.setattr(inputs, "inputs", lambda *_: zeros)
     monkeypatch.setattr(inputs, "expected", lambda *_: -zeros)
@@ -144,7 +144,7 @@ def test_bits_count_and_not_values(monkeypatch):
 
 @pytest.mark.parametrize("path", OF_LIBRARY)
 @pytest.mark.parametrize("placement", ["in_place", "out_of_place"])
-def test_the_library_waits_for_the_callers_own_work(path, placement):
+def test_library_call_waits_for_the_callers_kernels(path, placement):
     made, case = only([LIBRARY], path, placement, count=1000)
     buffer = made.target if case.in_place else made.source
     for number in (1, 2):
@@ -154,7 +154,7 @@ def test_the_library_waits_for_the_callers_own_work(path, placement):
         assert (guarded.peek(made.target) == number * WORLD.size).all(), "peek waits for nothing"
 
 
-def test_a_large_buffer_is_filled_to_its_end():
+def test_large_buffer_is_filled_completely():
     count = (1 << 18) + 7  # more than a piece
     with bench([LIBRARY], count) as made:
         made.buffers.fill(made.target, 0xA5)
@@ -164,7 +164,7 @@ def test_a_large_buffer_is_filled_to_its_end():
 # --- paths ---
 
 
-def test_a_path_that_auto_takes_is_measured_once():
+def test_path_that_auto_selects_is_measured_once():
     with bench(["ring"], asked=(PEER, AUTO)) as made:
         assert [(case.path, case.placement) for case in made.cases] == [
             (PEER, "out_of_place"),
@@ -174,7 +174,7 @@ def test_a_path_that_auto_takes_is_measured_once():
         assert [case.path for case in made.cases] == [PEER, PEER, STAGED, STAGED]
 
 
-def test_what_cannot_be_taken_is_left_out_with_the_reason():
+def test_unavailable_path_is_skipped_with_the_reason():
     found = paths.find(WORLD, DEVICE, ALL_PATHS)
     assert tuple(found.taken) == POSSIBLE
     if not guarded.AWARE:
@@ -182,12 +182,12 @@ def test_what_cannot_be_taken_is_left_out_with_the_reason():
 
 
 @pytest.mark.skipif(guarded.AWARE, reason="here, MPI takes device memory")
-def test_a_sweep_of_nothing_but_an_impossible_path_is_refused_on_all_ranks():
+def test_sweep_with_no_available_path_is_rejected_on_all_ranks():
     with pytest.raises(AgreedError, match=r"none of the paths in --path is available\. aware: .*HPCDIST_CUDA_AWARE=0"):
         Sweep(WORLD, options(path=(AWARE,)), DEVICE)
 
 
-def test_what_does_not_fit_on_one_rank_is_an_error_on_all(monkeypatch):
+def test_allocation_failure_on_one_rank_raises_on_all_ranks(monkeypatch):
     def no_room(count, dtype):
         raise MemoryError(f"no room for {count} elements")
 
@@ -207,7 +207,7 @@ def test_host_memory_is_needed_for_copies_and_staging(asked, buffers, inboxes):
     assert room.needed(0, (0, 0), options(**changes)) == (buffers << 20, inboxes * on_host[1])
 
 
-# --- what is written ---
+# --- output ---
 
 
 def test_a_sweep_writes_memory_and_path_of_every_row(folder, capsys):
@@ -237,7 +237,7 @@ def test_a_sweep_writes_memory_and_path_of_every_row(folder, capsys):
         assert ("note: path aware is skipped: " in text) == (not guarded.AWARE)
 
 
-def test_plans_on_device_buffers_choose_by_the_table_and_those_on_host_buffers_do_not(folder):
+def test_device_selection_table_applies_only_to_device_buffers(folder):
     asked = options(algorithms=("direct",), path=(STAGED,), tune=folder / "t.json", max_bytes=8)
     assert Sweep(WORLD, asked, DEVICE).run() == 0
     WORLD.Barrier()
@@ -250,7 +250,7 @@ def test_plans_on_device_buffers_choose_by_the_table_and_those_on_host_buffers_d
         plan.close()
 
 
-def test_types_that_mpi_does_not_know_are_measured_without_the_library(folder):
+def test_dtypes_that_mpi_lacks_are_measured_without_the_library(folder):
     asked = options(dtype=("bfloat16",), path=(STAGED, PEER), json=folder / "s.json", max_bytes=8)
     assert Sweep(WORLD, asked, DEVICE).run() == 0
     WORLD.Barrier()
@@ -269,13 +269,13 @@ def test_a_wrong_element_fails_the_sweep_and_its_path_is_named(monkeypatch, caps
         assert "ring, 8 B float32 sum, in_place, path peer:" in shown.err
 
 
-def test_without_the_path_peer_shared_is_left_out_with_a_note(capsys):
+def test_shared_is_skipped_with_a_note_without_the_peer_path(capsys):
     assert Sweep(WORLD, options(path=(STAGED,), max_bytes=8), DEVICE).run() == 0
     if WORLD.rank == 0:
         assert "# note: shared is skipped: it requires the peer path" in capsys.readouterr().out
 
 
-def test_all_names_are_measured_on_a_device():
+def test_all_algorithms_are_measured_on_a_device():
     with bench([*ALLREDUCE, SHARED], count=64, asked=(STAGED,)) as made:
         made.warm_up(SamplingBudget(samples=2, iterations=1))
         assert {case.algorithm for case in made.cases} == set(ALLREDUCE)
@@ -284,24 +284,24 @@ def test_all_names_are_measured_on_a_device():
         assert all((made.seconds(case) > 0).all() for case in made.cases)
 
 
-# --- the report on GPUs ---
+# --- the GPU benchmark ---
 
 OURS = ("ring", SHARED)
 
 
 def measured(out=None):
-    """What the ranks of the report find of two sizes."""
+    """Run the GPU benchmark for two sizes and return its report section."""
     found = ResultCollector(WORLD, out, Part(), DEVICE)
     work(found, (4096, 65536), OURS, ALL_PATHS, LEAST, 0.001)
     return found.part
 
 
 def limits(part):
-    """The sizes that were measured."""
+    """Return the sizes that were measured."""
     return [row.nbytes for row in part.rows if isinstance(row, Limit)]
 
 
-def test_the_floor_is_the_faster_way_to_copy_all_buffers_once():
+def test_time_lower_bound_is_the_faster_of_serial_and_concurrent_copies():
     found = paths.find(WORLD, DEVICE, ALL_PATHS)
     with DeviceBench(WORLD, DEVICE, 4096, OURS, found, sharers=WORLD.size) as made:
         made.check()
@@ -335,7 +335,7 @@ def test_copies_move_the_whole_buffer():
         assert (guarded.peek(made.target).view(np.uint8) == 7).all()
 
 
-def test_large_buffers_are_copied_in_turn_and_small_ones_once(monkeypatch):
+def test_copies_repeat_and_rotate_through_buffers_only_for_large_sizes(monkeypatch):
     monkeypatch.setattr(bench_module, "LARGE", 65536)
     monkeypatch.setattr(bench_module, "TURN", 4 * 2 * 65536)
     monkeypatch.setattr(bench_module, "ROW", 3)
@@ -355,7 +355,7 @@ def test_large_buffers_are_copied_in_turn_and_small_ones_once(monkeypatch):
             assert copied[turn:] == copied[:-turn] or turn == 1
 
 
-def test_what_was_found_is_written_and_says_what_was_left_out(folder):
+def test_results_are_saved_and_list_the_skipped_cases(folder):
     part = measured(folder / "a.json")
     WORLD.Barrier()
     assert typed_json.decode((folder / "a.json").read_bytes(), Part, "a.json") == part
@@ -367,7 +367,7 @@ def test_what_was_found_is_written_and_says_what_was_left_out(folder):
     assert ("path aware left out: " in missing) == (not guarded.AWARE)
 
 
-def test_a_size_without_room_is_missing_and_the_others_are_measured(monkeypatch):
+def test_size_that_does_not_fit_in_memory_is_skipped(monkeypatch):
     real = type(DEVICE).empty
 
     def no_room(self, count, dtype):
@@ -381,7 +381,7 @@ def test_a_size_without_room_is_missing_and_the_others_are_measured(monkeypatch)
     assert any("64 KiB left out: " in text and "no room" in text for text in part.missing)
 
 
-def test_a_wrong_element_is_found_in_every_row_and_said(monkeypatch, capsys):
+def test_wrong_element_is_detected_and_reported_for_every_row(monkeypatch, capsys):
     real = inputs.expected
     monkeypatch.setattr(inputs, "expected", lambda *arguments: real(*arguments) + 1)
     part = measured()

@@ -1,4 +1,4 @@
-"""Training on the simulated device; with GUARDED_AWARE=1 MPI is handed its memory."""
+"""Run the shared training test cases on the simulated device. GUARDED_AWARE=1 passes device memory to MPI."""
 
 import guarded
 import pytest

@@ -1,4 +1,4 @@
-"""Tests on one rank or several, with buffers on GPUs; skipped, with the reason, where there is none."""
+"""Fixtures for tests with GPU buffers on one or more ranks. The tests are skipped if no GPU is available."""
 
 import os
 
@@ -15,7 +15,7 @@ __all__ = ["comm", "pytest_collection_finish", "pytest_configure", "pytest_runte
 
 @pytest.fixture(scope="session")
 def gpu():
-    """This rank's GPU."""
+    """Return this rank's GPU."""
     try:
         return by_name("cuda")
     except RuntimeError as error:
@@ -24,7 +24,7 @@ def gpu():
 
 @pytest.fixture(params=[paths.STAGED, paths.AWARE, paths.PEER])
 def memory(request, gpu, monkeypatch):
-    """Where the shared cases have their buffers, and how these travel."""
+    """Return the memory kind and transfer path that the shared test cases use for their buffers."""
     known = cuda_aware.known(next(iter(libraries()), ""), os.environ)
     if request.param == paths.AWARE and not known.aware:
         pytest.skip(f"it is not known that this MPI takes device memory: {known.source}")
@@ -32,7 +32,7 @@ def memory(request, gpu, monkeypatch):
 
 
 def from_stream_ordered_pool(count, dtype):
-    """An array that other processes cannot open."""
+    """Return an array that other processes cannot open through CUDA IPC."""
     import cupy
 
     with cupy.cuda.using_allocator(cupy.cuda.malloc_async):

@@ -1,4 +1,4 @@
-"""The collectives on buffers in GPU memory; start it on several ranks, too: `hpcdist run -n 4 -- pytest --with-mpi`."""
+"""Run the shared collective test cases on GPUs. For several ranks: `hpcdist run -n 4 -- pytest --with-mpi`."""
 
 import pytest
 from collective_cases import *  # noqa: F403

@@ -1,4 +1,4 @@
-"""The GPU behind hpcdist.device: order of work, memory of all kinds, memory of other processes."""
+"""Tests of the CUDA backend of hpcdist.device: stream ordering, memory kinds and CUDA IPC."""
 
 import itertools
 import multiprocessing
@@ -18,7 +18,7 @@ from hpcdist.kernels.average import averaged
 from hpcdist.kernels.device import cupy_with_gpu
 from hpcdist.kernels.reduce import DTYPES, OPS
 
-LONG = 1 << 28  # clock cycles: some 0.15 s, in which the host gets far ahead of the device
+LONG = 1 << 28  # clock cycles: about 0.15 s, so that the host runs far ahead of the device
 SLOW = """
 extern "C" __global__ void wait(long long cycles) {
     long long begin = clock64();
@@ -34,7 +34,7 @@ def cupy(gpu):
 
 @pytest.fixture(scope="session")
 def slow(gpu, cupy):
-    """A kernel that takes long, put into a stream."""
+    """Return a function that submits a long-running kernel to a stream."""
     kernel = cupy.RawKernel(SLOW, "wait")
 
     def submit(stream, cycles=LONG):
@@ -55,7 +55,7 @@ def numbers(dtype, count=1000, seed=0):
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_there_and_back(gpu, dtype):
+def test_put_and_get_round_trip(gpu, dtype):
     values = numbers(dtype).reshape(20, 50)
     there = gpu.put(values)
     assert there.shape == (20, 50)
@@ -70,14 +70,14 @@ def test_a_device_has_one_identity_in_all_processes(gpu, cupy):
     assert gpu.unreachable(gpu.identity) is None
 
 
-def test_wrong_arrays_are_refused(gpu, cupy):
+def test_invalid_arrays_are_rejected(gpu, cupy):
     x = cupy.zeros((4, 6), cupy.float32)
     assert "is not contiguous" in problem_with("x", x[:, ::2], True)
     assert "has dtype complex64" in problem_with("x", cupy.zeros(3, cupy.complex64), True)
     assert "is a Other" in problem_with("x", x.view(type=type("Other", (cupy.ndarray,), {})), True)
 
 
-def test_buffers_are_plain_whatever_allocator_cupy_has(gpu, cupy):
+def test_buffers_are_ipc_shareable_regardless_of_the_cupy_allocator(gpu, cupy):
     before = cupy.cuda.get_allocator()
     cupy.cuda.set_allocator(cupy.cuda.MemoryAsyncPool().malloc)
     try:
@@ -87,10 +87,10 @@ def test_buffers_are_plain_whatever_allocator_cupy_has(gpu, cupy):
         cupy.cuda.set_allocator(before)
 
 
-# ---- order
+# ---- stream ordering
 
 
-def test_an_event_is_not_reached_before_the_work_in_front_of_it(gpu, slow):
+def test_event_completes_only_after_earlier_work(gpu, slow):
     stream = gpu.stream()
     slow(stream)
     event = stream.record()
@@ -99,7 +99,7 @@ def test_an_event_is_not_reached_before_the_work_in_front_of_it(gpu, slow):
     assert event.done()
 
 
-def test_a_stream_waits_for_no_other_by_itself(gpu, slow):
+def test_streams_do_not_synchronize_implicitly(gpu, slow):
     slow(gpu.current())
     late = gpu.current().record()
     stream = gpu.stream()
@@ -109,7 +109,7 @@ def test_a_stream_waits_for_no_other_by_itself(gpu, slow):
 
 
 @pytest.mark.parametrize("producer", ["current", "other"])
-def test_a_copy_that_follows_a_slow_kernel_sees_what_it_makes(gpu, cupy, slow, producer):
+def test_copy_that_follows_a_slow_kernel_sees_its_result(gpu, cupy, slow, producer):
     x, back = gpu.put(np.zeros(1000, np.float32)), gpu.pinned(1000, np.float32)
     back[...] = -1
     first, second = gpu.current() if producer == "current" else gpu.stream(), gpu.stream()
@@ -127,7 +127,7 @@ def test_a_copy_that_follows_a_slow_kernel_sees_what_it_makes(gpu, cupy, slow, p
     assert (back == 1).all()
 
 
-def test_copies_return_at_once(gpu, slow):
+def test_copies_are_asynchronous(gpu, slow):
     stream, there = gpu.stream(), gpu.empty(1 << 22, np.float32)
     host = gpu.pinned(1 << 22, np.float32)
     slow(stream)
@@ -139,7 +139,7 @@ def test_copies_return_at_once(gpu, slow):
     event.wait()
 
 
-def test_what_is_in_flight_need_not_be_on_the_main_thread(gpu):
+def test_work_can_be_submitted_from_another_thread(gpu):
     source, target = gpu.put(np.arange(100.0)), gpu.empty(100, np.float64)
 
     def work():
@@ -153,7 +153,7 @@ def test_what_is_in_flight_need_not_be_on_the_main_thread(gpu):
     np.testing.assert_array_equal(gpu.get(target), 3 * np.arange(100.0))
 
 
-def test_the_current_stream_is_cupys(gpu, cupy):
+def test_current_stream_is_the_current_cupy_stream(gpu, cupy):
     assert gpu.current().raw == cupy.cuda.get_current_stream()
     with cupy.cuda.Stream(non_blocking=True) as mine:
         assert gpu.current().raw.ptr == mine.ptr
@@ -162,7 +162,7 @@ def test_the_current_stream_is_cupys(gpu, cupy):
         gpu.current().record().wait()
 
 
-# ---- copies and combinations
+# ---- copies and reductions
 
 
 @pytest.mark.parametrize("count", [0, 1, 7, 100_000])
@@ -190,7 +190,7 @@ def test_pageable_memory_is_refused(gpu):
 @pytest.mark.limit(600)
 @pytest.mark.parametrize(("targets", "sources"), [(1, 1), (1, 2), (1, 16), (2, 2), (8, 8), (64, 64)])
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_a_combination_has_the_bits_of_its_twin(gpu, dtype, targets, sources):
+def test_combine_matches_the_numpy_reference_bitwise(gpu, dtype, targets, sources):
     stream = gpu.stream()
     for op, count in itertools.product(OPS, (1, 777, 40_000)):
         rows = [numbers(dtype, count, seed) for seed in range(sources)]
@@ -209,7 +209,7 @@ def test_a_combination_has_the_bits_of_its_twin(gpu, dtype, targets, sources):
 
 @pytest.mark.parametrize("dtype", [name for name, dtype in DTYPES.items() if dtype.kind != "i"])
 @pytest.mark.parametrize("size", [1, 3, 1000])
-def test_an_average_has_the_bits_of_its_twin(gpu, dtype, size):
+def test_average_matches_the_numpy_reference_bitwise(gpu, dtype, size):
     total = numbers(dtype)
     there = gpu.put(total)
     stream = gpu.stream()
@@ -218,8 +218,8 @@ def test_an_average_has_the_bits_of_its_twin(gpu, dtype, size):
     np.testing.assert_array_equal(bits(gpu.get(there)), bits(averaged(total, size, total.dtype)))
 
 
-def test_a_launch_copies_no_table_of_addresses(gpu, slow):
-    """One that did would wait for the stream, or for a copy in it."""
+def test_kernel_launch_does_not_copy_a_pointer_table(gpu, slow):
+    """A launch that copied a pointer table would block on the stream, or on a copy in it."""
     stream, arrays = gpu.stream(), [gpu.put(np.ones(8, np.float32)) for _ in range(3)]
     stream.combine("sum", arrays, arrays)  # compiles it
     slow(stream)
@@ -229,13 +229,13 @@ def test_a_launch_copies_no_table_of_addresses(gpu, slow):
     stream.record().wait()
 
 
-# ---- memory of other processes
+# ---- CUDA IPC
 
 STEPS = 60  # seconds that a process waits for the other
 
 
 def peer(pipe, number):
-    """The other process: it opens what it is sent, writes to it, and says what it has seen."""
+    """Run the second process: open each buffer received, double it in place, and reply with its earlier contents."""
     try:
         gpu = accelerator(number)
         stream, arrays = gpu.stream(), {}
@@ -256,7 +256,7 @@ def peer(pipe, number):
 
 @pytest.fixture
 def other(gpu, monkeypatch):
-    for name in set(os.environ) - set(singleton_environment(os.environ)):  # the child is no rank of this one's job
+    for name in set(os.environ) - set(singleton_environment(os.environ)):  # the child is not a rank of this job
         monkeypatch.delenv(name)
     context = multiprocessing.get_context("spawn")
     mine, theirs = context.Pipe()
@@ -291,7 +291,7 @@ def test_another_process_reads_and_writes_this_memory(gpu, other):
 
 
 @pytest.mark.limit(300)
-def test_memory_that_is_allocated_where_other_memory_was_is_opened_anew(gpu, cupy, other):
+def test_memory_reallocated_at_the_same_address_is_reopened(gpu, cupy, other):
     for turn in range(5):
         memory = cupy.cuda.Memory(1 << 22)  # its own cudaMalloc, mostly at the same address
         array = cupy.ndarray((1 << 20,), np.float32, cupy.cuda.MemoryPointer(memory, 0))
@@ -303,8 +303,8 @@ def test_memory_that_is_allocated_where_other_memory_was_is_opened_anew(gpu, cup
 
 
 @pytest.mark.limit(300)
-def test_memory_is_opened_anew_after_its_last_array_has_gone(gpu, other):
-    """The other process drops what it had under a name when it opens the next."""
+def test_memory_is_reopened_after_its_last_array_is_released(gpu, other):
+    """The second process drops the array stored under a name when it opens the next one with that name."""
     arrays = [gpu.put(np.full(1 << 20, value, np.float32)) for value in (1, 2)]
     for array in arrays * 3:
         before = gpu.get(array)
@@ -312,14 +312,14 @@ def test_memory_is_opened_anew_after_its_last_array_has_gone(gpu, other):
         np.testing.assert_array_equal(seen, before)
 
 
-def test_memory_of_this_process_is_not_opened(gpu):
+def test_opening_memory_of_the_same_process_returns_a_view(gpu):
     array = gpu.put(np.arange(10.0))
     view = gpu.opened(gpu.share(array[3:]), np.float64)
     assert view.data.ptr == array.data.ptr + 24
     np.testing.assert_array_equal(gpu.get(view), np.arange(3.0, 10.0))
 
 
-def test_nothing_can_be_shared_and_opened(gpu):
+def test_empty_array_can_be_shared_and_opened(gpu):
     assert gpu.share(gpu.empty(0, np.float32)) == Share(b"", 0, 0)
     assert gpu.opened(Share(b"", 0, 0), np.float32).size == 0
 

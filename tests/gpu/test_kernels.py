@@ -1,4 +1,4 @@
-"""The CUDA kernels beside their NumPy twins on a GPU: the same cases that tests/unit runs on the host."""
+"""Compare the CUDA kernels with their NumPy references on a GPU, using the cases that tests/unit runs on the host."""
 
 import numpy as np
 import pytest
@@ -20,7 +20,7 @@ def on():
 @pytest.mark.limit(600)
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.__name__)
 @pytest.mark.parametrize("seed", range(20))
-def test_a_kernel_has_the_bits_of_its_twin(on, case, seed):
+def test_kernel_matches_its_numpy_reference_bitwise(on, case, seed):
     case(on, seed)
 
 

@@ -1,4 +1,4 @@
-"""The sweep of device buffers and the report, on GPUs: small, but every element is checked."""
+"""Tests of the sweep and the GPU benchmark on real GPUs. The runs are small, but every element is validated."""
 
 import numpy as np
 import pytest
@@ -17,12 +17,12 @@ from hpcdist.sweep.record import LIBRARY
 pytestmark = pytest.mark.mpi
 
 WORLD = MPI.COMM_WORLD
-ALL_PATHS = tuple(path for path in SELECTABLE_PATHS if path != AUTO)  # those that are not possible here are left out
+ALL_PATHS = tuple(path for path in SELECTABLE_PATHS if path != AUTO)  # unavailable paths are skipped
 
 
 @pytest.mark.parametrize("op", OPS)
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_every_algorithm_is_right_on_every_path(gpu, dtype, op):
+def test_every_algorithm_is_correct_on_every_path(gpu, dtype, op):
     found = paths.find(WORLD, gpu, ALL_PATHS)
     for count in (1, 61, 100_003):
         point = Point(count, DTYPES[dtype], op)
@@ -34,7 +34,7 @@ def test_every_algorithm_is_right_on_every_path(gpu, dtype, op):
 
 
 @pytest.mark.limit(600)
-def test_the_report_is_right_and_no_faster_than_the_floor(gpu):
+def test_benchmark_results_are_correct_and_respect_the_time_lower_bound(gpu):
     found = ResultCollector(WORLD, None, Part(), gpu)
     work(found, (4096, 1 << 24), ("ring", SHARED), ALL_PATHS, LEAST, 0.1)
     assert not found.part.problems()
@@ -44,7 +44,7 @@ def test_the_report_is_right_and_no_faster_than_the_floor(gpu):
     assert all(0 < record.share.median < 1.2 for record in large), "a time below the floor would be none"
 
 
-def test_the_result_is_there_when_the_librarys_call_returns(gpu):
+def test_result_is_ready_when_the_library_call_returns(gpu):
     found = paths.find(WORLD, gpu, ALL_PATHS)
     with Bench(WORLD, Point(1 << 22, np.dtype("f4"), "sum"), [LIBRARY], accelerator=gpu, paths=found) as bench:
         for case in bench.cases:
@@ -54,6 +54,6 @@ def test_the_result_is_there_when_the_librarys_call_returns(gpu):
             assert bool((bench.target == WORLD.size).all()), f"{case.path} {case.placement}"
 
 
-def test_auto_takes_the_direct_path_where_it_can_be_taken(gpu):
+def test_auto_selects_the_peer_path_when_it_is_available(gpu):
     found = paths.find(WORLD, gpu, (AUTO, PEER))
     assert (found.taken[AUTO] == PEER) == (PEER in found.taken)

@@ -1,4 +1,4 @@
-"""A client whose islands are MPI jobs of their own: asked how they are, killed whole, and let go."""
+"""Tests of a controller whose islands are separate MPI jobs: querying their status, killing one and draining one."""
 
 import os
 import signal
@@ -64,7 +64,7 @@ HPCDIST = [sys.executable, "-m", "hpcdist"]
 
 
 @pytest.mark.long
-def test_islands_are_jobs_that_may_die_and_leave(tmp_path):
+def test_attached_islands_can_be_killed_replaced_and_drained(tmp_path):
     (tmp_path / "program.py").write_text(PROGRAM)
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
 
@@ -91,7 +91,7 @@ def test_islands_are_jobs_that_may_die_and_leave(tmp_path):
             assert client.stdout.readline() == "another\n"
             assert "cannot drain island 1: the active islands are [0, 2]" in ask("drain", "1").stderr
             left = next(island for island in islands if island.poll() is None)
-            os.kill(left.pid, signal.SIGUSR1)  # as if its time were nearly up
+            os.kill(left.pid, signal.SIGUSR1)  # simulates the warning before the job's time limit
             assert client.stdout.readline() == "True\n"
             client.stdin.close()
             assert client.wait() == 0

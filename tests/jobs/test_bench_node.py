@@ -28,7 +28,7 @@ BENCH = [sys.executable, "-m", "hpcdist", "bench"]
 
 @pytest.fixture
 def places(tmp_path):
-    """Options that name this environment as that of its MPI, and where the report goes."""
+    """Return options that select this environment as its MPI library's peer and set the output directory."""
     (tmp_path / FOLDERS[NAME]).symlink_to(sys.prefix)
     return ["--environments", str(tmp_path), "--out", str(tmp_path / "out"), "--peers", NAME]
 
@@ -37,7 +37,7 @@ def node(*words):
     return ["--ranks", "2", "--no-tune", "--seconds", "0", *words]
 
 
-def test_all_cases_are_measured_and_right(tmp_path, places):
+def test_node_benchmark_measures_and_validates_all_cases(tmp_path, places):
     command = [*BENCH, "node", *places, *node("--sizes", "8,300KiB", "--rounds", "2")]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     report = read(tmp_path / "out" / "bench.json", AllreducePart)
@@ -62,7 +62,7 @@ def test_all_cases_are_measured_and_right(tmp_path, places):
     ("part", "cases"),
     [("algorithms", (LIBRARY, *NAMES)), ("halves", tuple(KINDS)), ("addresses", tuple(ADDRESSED))],
 )
-def test_every_algorithm_half_type_and_address_is_measured_and_right(tmp_path, places, part, cases):
+def test_algorithm_half_precision_and_address_benchmarks_measure_all_cases(tmp_path, places, part, cases):
     command = [*BENCH, part, *places, "--sizes", "4KiB", "--rounds", "1", "--seconds", "0"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     report = read(tmp_path / "out" / "bench.json", AllreducePart)
@@ -73,7 +73,7 @@ def test_every_algorithm_half_type_and_address_is_measured_and_right(tmp_path, p
     assert set(row.us) == set(row.wrong) == set(cases)
 
 
-def test_prices_are_fitted_and_racks_taken_for_nodes(tmp_path):
+def test_cost_model_is_fitted_with_racks_treated_as_nodes(tmp_path):
     out, racks = tmp_path / "found.json", (1, 1, 2)
     cases = (LIBRARY, "ring", "hierarchical", AUTO)
     Task((8, 1 << 16), cases, str(out), 0.0, 1, 1, 1, 0, 0, priced=True, racks=racks).write(tmp_path / "task.json")
@@ -90,7 +90,7 @@ def test_prices_are_fitted_and_racks_taken_for_nodes(tmp_path):
 
 
 @pytest.mark.skipif(shutil.which("git") is None, reason="there is no git")
-def test_two_commits_are_measured_and_right(tmp_path, monkeypatch):
+def test_commits_benchmark_measures_and_validates_both_commits(tmp_path, monkeypatch):
     monkeypatch.setenv("HPCDIST_COMPILED", "0")  # compiling takes a minute
     root = tmp_path / "repository"
     shutil.copytree(Path(hpcdist.__file__).parent, root / "hpcdist", ignore=shutil.ignore_patterns("__pycache__"))
@@ -107,7 +107,7 @@ def test_two_commits_are_measured_and_right(tmp_path, monkeypatch):
     assert all(row.us[AUTO] > 0 and row.chosen for row in report.rows)
 
 
-def test_a_size_without_room_leaves_the_others(tmp_path):
+def test_size_that_does_not_fit_in_memory_is_skipped(tmp_path):
     task = Task((8, 1 << 40, 64), (REGISTERED, LIBRARY), str(tmp_path / "found.json"), 0.0, 1, 1, 1, 0, 0)
     task.write(tmp_path / "task.json")
     ranks = [sys.executable, "-m", "hpcdist.bench.allreduce.cases", str(tmp_path / "task.json")]
@@ -120,7 +120,7 @@ def test_a_size_without_room_leaves_the_others(tmp_path):
     assert missing.startswith("1 TiB left out: ")
 
 
-def test_what_was_measured_before_an_interrupt_is_kept(tmp_path, places):
+def test_interrupt_keeps_completed_measurements(tmp_path, places):
     command = [*BENCH, "node", *places, *node("--sizes", "8", "--rounds", "1000")]
     process = subprocess.Popen(command, stderr=subprocess.PIPE, text=True)
     deadline = time.monotonic() + 100
@@ -135,7 +135,7 @@ def test_what_was_measured_before_an_interrupt_is_kept(tmp_path, places):
     assert {row.round for row in report.rows} >= {0}
     assert report.parts["node"].missing[-1] == "interrupted: the remaining measurements were skipped"
     assert "- node: interrupted" in (tmp_path / "out" / "bench.md").read_text()
-    deadline = time.monotonic() + 20  # ranks see that their launcher has ended, and follow it
+    deadline = time.monotonic() + 20  # the ranks exit once they notice that their launcher has exited
     while left := [path for path in Path("/proc").glob("[0-9]*/cmdline") if _is_ours(path, str(tmp_path))]:
         assert time.monotonic() < deadline, left
         time.sleep(0.05)

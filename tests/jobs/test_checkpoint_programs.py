@@ -24,7 +24,7 @@ def states() -> set[Path]:
     return set(Path("/dev/shm").glob("hpcdist-state-*"))
 
 
-def test_the_report_has_all_ways_restores_right_and_leaves_nothing_behind(tmp_path):
+def test_checkpoint_benchmark_covers_all_methods_and_cleans_up(tmp_path):
     before = states()
     (tmp_path / "scratch").mkdir()
     options = ["--ranks", "1,2", "--sizes", "1MiB,9MiB", "--rounds", "3", "--seconds", "0"]
@@ -48,7 +48,7 @@ def test_the_report_has_all_ways_restores_right_and_leaves_nothing_behind(tmp_pa
     assert states() <= before
 
 
-def test_a_report_that_is_told_to_end_keeps_what_it_has_and_removes_its_folder(tmp_path):
+def test_sigterm_writes_a_partial_report_and_removes_scratch_files(tmp_path):
     (tmp_path / "scratch").mkdir()
     options = ["--ranks", "1,2", "--sizes", "1MiB", "--rounds", "1000", "--seconds", "1000"]
     places = ["--scratch", str(tmp_path / "scratch"), "--out", str(tmp_path / "out")]
@@ -65,7 +65,7 @@ def test_a_report_that_is_told_to_end_keeps_what_it_has_and_removes_its_folder(t
     assert list((tmp_path / "scratch").iterdir()) == []
 
 
-def test_the_cost_in_a_run_is_measured_on_real_periods(tmp_path):
+def test_overhead_benchmark_measures_periodic_checkpoints(tmp_path):
     options = ["--state", "9MiB", "--every", "0.2", "--seconds", "0.4", "--rounds", "2", "--ranks", "2"]
     places = ["--scratch", str(tmp_path), "--out", str(tmp_path / "out")]
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}

@@ -1,4 +1,4 @@
-"""Jobs whose ranks wait in compiled code: signals, threads and the watchdog have their turn there."""
+"""Tests that signals, threads and the watchdog still work while a rank waits in the compiled executor."""
 
 import os
 import signal
@@ -17,7 +17,7 @@ if comm.rank == 0:
 """
 
 
-def test_an_interrupt_ends_a_wait(tmp_path):
+def test_sigint_interrupts_a_compiled_wait(tmp_path):
     program = f"{WAITING}\nif comm.rank == 1:\n    print('pid', os.getpid(), flush=True)\nplan()\n"
     with Job(tmp_path, 2, program, HPCDIST_COMPILED="1", HPCDIST_TIMEOUT="0.4") as job:
         number = int(job.read_until("pid").split()[1])
@@ -29,7 +29,7 @@ def test_an_interrupt_ends_a_wait(tmp_path):
 
 
 @pytest.mark.long
-def test_threads_run_while_it_waits(tmp_path):
+def test_threads_run_during_a_compiled_wait(tmp_path):
     program = f"""{WAITING}
 def tell():
     time.sleep(0.2)
@@ -45,7 +45,7 @@ plan()
 
 
 @pytest.mark.long
-def test_the_watchdog_says_which_rank_waits_in_which_step_for_what(tmp_path):
+def test_watchdog_reports_the_rank_step_and_pending_transfer(tmp_path):
     with Job(tmp_path, 2, f"{WAITING}\nplan()\n", HPCDIST_COMPILED="1", HPCDIST_TIMEOUT="0.4") as job:
         line = job.read_until("in recursive_doubling")
         job.tell()
@@ -55,7 +55,7 @@ def test_the_watchdog_says_which_rank_waits_in_which_step_for_what(tmp_path):
 
 
 @pytest.mark.long
-def test_the_watchdog_can_end_the_job(tmp_path):
+def test_watchdog_can_abort_the_job(tmp_path):
     variables = {"HPCDIST_COMPILED": "1", "HPCDIST_TIMEOUT": "0.4", "HPCDIST_TIMEOUT_ACTION": "abort"}
     with Job(tmp_path, 2, f"{WAITING}\nplan()\n", **variables) as job:
         assert job.end() != 0

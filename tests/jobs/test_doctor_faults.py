@@ -56,10 +56,10 @@ def mpirun(ranks, *options):
     return [launcher.path, *crowd, *options, "-n", ranks]
 
 
-# --- nothing wrong ---
+# --- healthy setups ---
 
 
-def test_on_two_ranks_nothing_fails_and_nothing_is_left(tmp_path):
+def test_healthy_job_passes_and_leaves_no_files(tmp_path):
     (tmp_path / "mine").write_text("mine")
     done = run([*COMMAND, "run", "-n", "2", "--", *DOCTOR, "--json", "found.json"], tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -74,25 +74,25 @@ def test_on_two_ranks_nothing_fails_and_nothing_is_left(tmp_path):
     assert sorted(os.listdir(tmp_path)) == ["found.json", "mine"]
 
 
-def test_a_directory_that_was_not_there_is_not_there_afterwards(tmp_path):
+def test_checkpoint_directory_created_for_the_checks_is_removed(tmp_path):
     code, found, _ = doctor(2, tmp_path, "--checkpoint-dir", tmp_path / "new" / "run")
     assert code == 0
     assert found["writable"]["level"] == "ok"
     assert not (tmp_path / "new").exists()
 
 
-def test_json_on_stdout_is_all_there_is(tmp_path):
+def test_json_on_stdout_is_the_only_output(tmp_path):
     done = run([*COMMAND, "run", "-n", "2", "--", *DOCTOR, "--no-network", "--json", "-"], tmp_path)
     assert json.loads(done.stdout)["ranks"] == 2
 
 
-def test_a_file_for_which_there_is_no_folder_is_a_usage_error(tmp_path):
+def test_json_path_in_a_missing_directory_is_a_usage_error(tmp_path):
     done = run([*COMMAND, "run", "-n", "2", "--", *DOCTOR, "--json", "none/found.json"], tmp_path)
     assert done.returncode == 2
     assert done.stderr.count("is not a writable directory") == 1
 
 
-def test_one_process_without_a_launcher_is_told_to_use_one(tmp_path):
+def test_running_without_a_launcher_suggests_one(tmp_path):
     done = run([*DOCTOR, "--no-network"], tmp_path)
     assert done.returncode == 0, done.stderr
     assert "skip  launcher" in done.stdout
@@ -104,7 +104,7 @@ def test_one_process_without_a_launcher_is_told_to_use_one(tmp_path):
 
 @pytest.fixture(scope="session")
 def hydra(tmp_path_factory):
-    """The mpiexec of MPICH, from its wheel."""
+    """Install the MPICH wheel and return the path of its mpiexec."""
     folder = tmp_path_factory.mktemp("mpich")
     done = run([sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target", folder, "mpich"], folder)
     if done.returncode:
@@ -113,7 +113,7 @@ def hydra(tmp_path_factory):
 
 
 @open_mpi
-def test_a_wrong_launcher_is_found_once_with_the_right_one(hydra, tmp_path):
+def test_wrong_launcher_is_reported_once_and_the_correct_one_is_suggested(hydra, tmp_path):
     done = run([hydra, "-n", "3", *DOCTOR, "--json", "found.json"], tmp_path)
     assert done.returncode == 1
     assert done.stdout.count("fail  launcher") == 1
@@ -129,7 +129,7 @@ def test_a_wrong_launcher_is_found_once_with_the_right_one(hydra, tmp_path):
     assert os.listdir(tmp_path) == ["found.json"]
 
 
-def test_a_second_mpi_library_in_a_process_is_found(tmp_path):
+def test_second_mpi_library_in_a_process_is_detected(tmp_path):
     program = """
 import ctypes, shutil, sys
 from mpi4py import MPI
@@ -157,7 +157,7 @@ print(launch.judge_libraries([library.libraries()]))
         ([*launch.SURVIVE], {}, "ok", "ULFM is enabled"),
     ],
 )
-def test_ulfm_is_real_only_if_mpirun_was_told(options, variables, level, words, tmp_path):
+def test_ulfm_finding_depends_on_the_mpirun_options(options, variables, level, words, tmp_path):
     done = run([*mpirun(2, *options), *DOCTOR, "--no-network", "--json", "found.json"], tmp_path, **variables)
     assert done.returncode == 0, done.stdout + done.stderr
     found = read(tmp_path / "found.json")["fault tolerance"]
@@ -194,7 +194,7 @@ except MPI.Exception:
         (["--with-ft", "ulfm"], {}, True),
     ],
 )
-def test_what_the_doctor_says_of_ulfm_is_what_happens_when_a_rank_dies(options, variables, lives, tmp_path):
+def test_ranks_survive_a_failure_only_if_mpirun_enables_ulfm(options, variables, lives, tmp_path):
     done = run([*mpirun(3, *options), sys.executable, "-c", OUTLIVE], tmp_path, **variables)
     assert ("left: 2" in done.stdout) is lives, done.stdout + done.stderr
 
@@ -202,16 +202,16 @@ def test_what_the_doctor_says_of_ulfm_is_what_happens_when_a_rank_dies(options, 
 # --- oversubscription ---
 
 
-def test_more_ranks_than_cores_are_found_with_what_to_do(tmp_path):
+def test_oversubscription_gives_a_warning_with_advice(tmp_path):
     ranks = 2 * CORES + 1
     code, found, _ = doctor(ranks, tmp_path)
-    assert code == 0  # hpcdist run lets them yield
+    assert code == 0  # hpcdist run makes idle ranks yield
     assert found["cores"]["level"] == "warn"
     assert f"{ranks} ranks on {CORES} core" in found["cores"]["found"]
     assert "--ntasks-per-node" in found["cores"]["todo"]
 
 
-def test_more_ranks_than_cores_that_spin_are_a_failure(tmp_path):
+def test_oversubscription_with_busy_waiting_fails(tmp_path):
     ranks = CORES + 1
     spin = ["--mca", "mpi_yield_when_idle", "0"] if LIBRARY == "Open MPI" else []
     done = run([*mpirun(ranks, *spin), *DOCTOR, "--no-network", "--json", "found.json"], tmp_path)
@@ -231,7 +231,7 @@ def test_threads_of_all_ranks_are_counted(tmp_path):
 # --- storage ---
 
 
-def test_a_directory_that_cannot_be_made_fails(tmp_path):
+def test_directory_that_cannot_be_created_fails(tmp_path):
     (tmp_path / "file").write_text("")
     code, found, done = doctor(2, tmp_path, "--checkpoint-dir", tmp_path / "file" / "run")
     assert code == 1
@@ -306,7 +306,7 @@ run_checks(job, [Check(name, globals()[name]) for name in names], tell, alone=Fa
         ("fails_everywhere", "the check itself failed: ValueError: on all"),
     ],
 )
-def test_a_check_that_fails_is_a_finding_and_the_next_one_follows(check, words, tmp_path):
+def test_check_that_raises_becomes_a_finding_and_the_next_check_runs(check, words, tmp_path):
     done = run([*COMMAND, "run", "-n", "3", "--", sys.executable, "-c", CHECKS, check, "works"], tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
     assert done.stdout.startswith(f"fail  {check}")
@@ -314,7 +314,7 @@ def test_a_check_that_fails_is_a_finding_and_the_next_one_follows(check, words, 
     assert done.stdout.splitlines()[-1] == "ok    works            3"
 
 
-def test_a_check_that_hangs_is_named_with_the_rank_and_the_job_ends(tmp_path):
+def test_hanging_check_aborts_the_job_and_names_the_check_and_rank(tmp_path):
     done = run([*COMMAND, "run", "-n", "3", "--", sys.executable, "-c", CHECKS, "works", "hangs"], tmp_path)
     assert done.returncode != 0
     assert "overdue: hangs" in done.stdout
@@ -332,8 +332,8 @@ def rank(process):
     return next((variables[name] for name in launch.RANK_VARIABLES if name in variables), None)
 
 
-def test_a_rank_that_is_stopped_does_not_hang_the_doctor(tmp_path):
-    """Rank 1 is stopped as soon as its checks have begun, as when its host stalls."""
+def test_stopped_rank_does_not_hang_the_doctor(tmp_path):
+    """Stop rank 1 as soon as its checks have begun, to simulate a stalled host."""
     options = ["--timeout", "6", "--json", "found.json", "--no-network"]
     command = [*COMMAND, "run", "-n", "2", "--", *DOCTOR, *options]
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
@@ -359,7 +359,7 @@ def test_a_rank_that_is_stopped_does_not_hang_the_doctor(tmp_path):
 # --- a child of a rank ---
 
 
-def test_a_child_of_a_rank_is_a_job_of_its_own(tmp_path):
+def test_child_process_of_a_rank_runs_as_a_separate_mpi_job(tmp_path):
     program = "from mpi4py import MPI\nfrom hpcdist.doctor import aware\nprint(aware.run(aware.HOST).aware)"
     done = run([*COMMAND, "run", "-n", "2", "--", sys.executable, "-c", program], tmp_path)
     assert done.stdout.split() == ["True", "True"], done.stdout + done.stderr

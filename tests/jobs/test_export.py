@@ -1,6 +1,6 @@
-"""An MPI library that is given our file does what the file says: it adds in the order of the algorithm named there.
+"""Tests that the MPI library uses the all-reduce algorithm that an exported tuning file selects.
 
-Floating-point sums depend on the order of their operands, so the bits of a result tell which algorithm made it.
+Floating-point sums depend on the order of their operands, so the bits of a result identify the algorithm.
 """
 
 import json
@@ -14,14 +14,14 @@ from mpi4py import MPI
 
 from hpcdist.mpi import launcher
 
-RANKS = 5  # a number on which the algorithms differ
+RANKS = 5  # the algorithms give different bits on this number of ranks
 SMALL, LARGE = 160, 40960  # bytes
 HPCDIST = [sys.executable, "-m", "hpcdist"]
 MAKER = launcher.maker(MPI.Get_library_version())
 FORMAT = {"Open MPI": "openmpi-classic", "MPICH": "mpich-json"}.get(MAKER, "")
-# The fastest at the small and at the large size, as the file shall say; neither is what the library does by itself.
+# The algorithms that the file selects for the small and the large size. Neither is the library's default.
 CHOSEN = {"Open MPI": ("basic_linear", "ring"), "MPICH": ("recursive_multiplying", "tree")}.get(MAKER, ("", ""))
-NUMBER = {"basic_linear": "1", "ring": "4"}  # of Open MPI
+NUMBER = {"basic_linear": "1", "ring": "4"}  # Open MPI's algorithm numbers
 
 PROGRAM = f"""
 import zlib
@@ -60,14 +60,14 @@ def run(*command, ranks=RANKS, **variables):
 
 
 def bits(**variables):
-    """What each size on 5 and on 3 ranks comes to, as {(ranks, nbytes): checksum}."""
+    """Return the checksums of the all-reduce results on 5 and on 3 ranks, as {(ranks, nbytes): checksum}."""
     line = re.search(r"BITS(.*)", run(sys.executable, "-c", PROGRAM, **variables))
     cases = [(ranks, nbytes) for ranks in (RANKS, 3) for nbytes in (SMALL, LARGE)]
     return dict(zip(cases, line[1].split(), strict=True))
 
 
 def forced(algorithm):
-    """The variables with which the library itself is made to use one algorithm."""
+    """Return the environment variables that force the MPI library to use `algorithm`."""
     if MAKER == "Open MPI":
         number = NUMBER[algorithm]
         return {"OMPI_MCA_coll_tuned_use_dynamic_rules": "1", "OMPI_MCA_coll_tuned_allreduce_algorithm": number}
@@ -76,7 +76,7 @@ def forced(algorithm):
 
 @pytest.fixture(scope="module")
 def sweep(tmp_path_factory):
-    """A real sweep of two sizes, with times put into it that make the choice known."""
+    """Run a sweep of two sizes, then overwrite its timings so that the CHOSEN algorithms are the fastest."""
     path = tmp_path_factory.mktemp("sweep") / "sweep.json"
     run(
         *HPCDIST, "sweep", "--library-algorithms", "--algorithms", "ring", "--dtype", "float64", "--json", str(path),
@@ -93,7 +93,7 @@ def sweep(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def variables(sweep):
-    """What the command says is to be set."""
+    """Return the environment variables that `hpcdist export` prints."""
     rules = sweep.with_name("rules")
     done = subprocess.run(
         [*HPCDIST, "export", str(sweep), "--format", FORMAT, "-o", str(rules)],
@@ -106,14 +106,14 @@ def variables(sweep):
     return dict(re.findall(r"^export (\w+)=(.*)$", done.stdout, re.MULTILINE))
 
 
-def test_the_sweep_checked_each_algorithm_of_the_library(sweep):
+def test_sweep_validates_each_library_algorithm(sweep):
     rows = json.loads(sweep.read_text())["results"]
     names = {row["algorithm"] for row in rows}
     assert {f"library:{name}" for name in CHOSEN} | {"MPI_Allreduce", "ring"} <= names
     assert {row["wrong"] for row in rows} == {0}
 
 
-def test_the_library_takes_what_the_file_says_for_each_size_and_leaves_other_communicators_alone(variables):
+def test_library_follows_the_tuning_file_only_for_the_tuned_communicator_size(variables):
     alone, by_file = bits(), bits(**variables)
     small, large = (bits(**forced(algorithm)) for algorithm in CHOSEN)
     assert len({found[RANKS, SMALL] for found in (alone, small, large)}) == 3, "the bits must tell them apart"
@@ -126,7 +126,7 @@ def test_the_library_takes_what_the_file_says_for_each_size_and_leaves_other_com
     assert there != (alone[3, SMALL], alone[3, LARGE]), "the bits must tell whether the file was used there"
 
 
-def test_a_sweep_under_a_tuning_file_is_refused(variables):
+def test_sweep_is_rejected_while_a_tuning_file_is_active(variables):
     done = subprocess.run(
         [*HPCDIST, "run", "-n", "2", "--", *HPCDIST, "sweep", "--library-algorithms", "--max-bytes", "8"],
         env=os.environ | variables,

@@ -1,4 +1,4 @@
-"""What users run into: each command says in one line what is wrong, on all ranks alike, and leaves nothing behind."""
+"""Tests of common user errors: each command prints a single error line for all ranks and leaves no files behind."""
 
 import json
 import os
@@ -12,12 +12,15 @@ import pytest
 
 HPCDIST = [sys.executable, "-m", "hpcdist"]
 RUN = [*HPCDIST, "run", "-n", "2", "--"]
-RANK = "$((${OMPI_COMM_WORLD_RANK:-$PMI_RANK}))"  # Open MPI's, or hydra's
+RANK = "$((${OMPI_COMM_WORLD_RANK:-$PMI_RANK}))"  # set by Open MPI or by Hydra
 
 
 @pytest.fixture
 def data(tmp_path):
-    """400 samples of 8 numbers in 4 classes, the first 80 to judge by; a call changes them and gives the path."""
+    """Return a function that writes a data set, with optional replacement arrays, and returns its path.
+
+    The data set has 400 samples with 8 features in 4 classes. The first 80 samples are the test split.
+    """
 
     def make(**changes):
         x = np.random.default_rng(0).normal(size=(400, 8)).astype(np.float32)
@@ -37,7 +40,7 @@ def called(*command, folder, **how):
 
 
 def one_line(done, said):
-    """The command has failed with this in its only line of error."""
+    """Assert that the command failed with exactly one error line, which contains `said`."""
     assert done.returncode == 1, done.stdout + done.stderr
     errors = [line for line in done.stderr.splitlines() if line.startswith("Error: ")]
     assert len(errors) == 1, done.stderr
@@ -46,7 +49,7 @@ def one_line(done, said):
 
 
 @pytest.mark.long
-def test_a_label_that_is_none_is_named_before_anything_is_written(tmp_path, data):
+def test_invalid_label_is_reported_before_any_output_is_written(tmp_path, data):
     labels = np.arange(320) % 4
     labels[120] = -1
     done = called(*RUN, *HPCDIST, "train", "--data", data(train_y=labels), folder=tmp_path)
@@ -54,7 +57,7 @@ def test_a_label_that_is_none_is_named_before_anything_is_written(tmp_path, data
     assert [path.name for path in tmp_path.iterdir()] == ["data.h5"]
 
 
-def test_a_file_with_the_four_arrays_trains_as_it_is(tmp_path, data):
+def test_plain_hdf5_file_with_the_four_arrays_can_be_trained_on(tmp_path, data):
     done = called(*RUN, *HPCDIST, "train", "--data", data(), "--epochs", "1", "--warmup", "2", folder=tmp_path)
     assert done.returncode == 0, done.stderr
     assert "complete after 10 steps" in done.stdout
@@ -72,13 +75,13 @@ def test_a_file_with_the_four_arrays_trains_as_it_is(tmp_path, data):
     ],
     ids=["train", "sweep"],
 )
-def test_ranks_that_were_given_other_options_end_together(tmp_path, command, said):
+def test_options_that_differ_between_ranks_fail_on_all_ranks(tmp_path, command, said):
     one_line(called(*RUN, "sh", "-c", f"exec {sys.executable} -m hpcdist {command}", folder=tmp_path), said)
     assert not [*tmp_path.iterdir()]
 
 
 @pytest.mark.long
-def test_a_loop_over_lines_has_all_its_turns(tmp_path):
+def test_run_consumes_stdin_only_with_the_stdin_option(tmp_path):
     (tmp_path / "lines").write_text("one\ntwo\nthree\n")
     run = f"{sys.executable} -m hpcdist run"
     for options, turns in (("", 3), ("--stdin", 1)):
@@ -90,6 +93,6 @@ def test_a_loop_over_lines_has_all_its_turns(tmp_path):
 
 
 @pytest.mark.parametrize("verb", [["doctor"], ["train"], ["sweep"]], ids=lambda verb: verb[0])
-def test_without_any_mpi_it_says_what_to_install(tmp_path, verb):
+def test_missing_mpi_library_gives_a_one_line_error(tmp_path, verb):
     nowhere = {**os.environ, "MPI4PY_LIBMPI": str(Path(tmp_path, "libmpi.so"))}
     one_line(called(*HPCDIST, *verb, folder=tmp_path, env=nowhere), "mpi4py cannot find an MPI library")

@@ -1,4 +1,4 @@
-"""The guard around tests on several ranks: what fails on one fails on all, and nothing hangs."""
+"""Tests of the multi-rank pytest plugin: a failure on one rank fails the test on all ranks, and no test hangs."""
 
 import os
 import shutil
@@ -16,7 +16,7 @@ BEGIN = "import pytest\nfrom mpi4py import MPI\nCOMM = MPI.COMM_WORLD\npytestmar
 
 @pytest.fixture
 def run(tmp_path):
-    """Run these tests on two ranks under the guard; (exit code, output)."""
+    """Return a function that runs test source on two ranks under the plugin and returns (exit code, output)."""
 
     def run_tests(program, limit="60"):
         (tmp_path / "mpi").mkdir()
@@ -41,13 +41,13 @@ def run(tmp_path):
     return run_tests
 
 
-def test_what_passes_on_all_ranks_passes_once(run):
+def test_pass_on_all_ranks_is_reported_once(run):
     code, output = run("def test_it(tmp_path):\n    assert COMM.allreduce(1) == 2\n")
     assert code == 0, output
     assert output.count("1 passed") == 1
 
 
-def test_what_fails_on_one_rank_fails_on_all_with_its_report(run):
+def test_failure_on_one_rank_fails_on_all_and_shows_its_report(run):
     code, output = run(
         "def test_it():\n    assert COMM.allreduce(1) != 2 or COMM.rank == 0, 'not so here'\n"
         "def test_next():\n    COMM.Barrier()\n"
@@ -69,21 +69,21 @@ def test_a_fixture_that_fails_on_one_rank_fails_the_test_on_all(run):
 
 
 @pytest.mark.long
-def test_what_is_skipped_on_one_rank_only_fails(run):
+def test_skip_on_only_one_rank_fails_the_test(run):
     code, output = run("def test_it():\n    COMM.rank or pytest.skip('alone')\n")
     assert code == 1, output
     assert "rank 0 of 2:\nskipped here" in output
     assert "rank 1 of 2:\npassed here" in output
 
 
-def test_a_rank_that_fails_while_another_is_stuck_ends_the_job_with_its_report(run):
+def test_failure_while_another_rank_is_blocked_aborts_the_job_with_the_report(run):
     code, output = run("def test_it():\n    assert COMM.rank, 'the first gives up'\n    COMM.recv(source=0)\n")
     assert code != 0
     assert "test_it failed here while other ranks are stuck in it" in output
     assert "the first gives up" in output
 
 
-def test_a_deadlock_inside_mpi_ends_at_the_time_limit_with_the_line_that_is_stuck(run):
+def test_mpi_deadlock_times_out_and_shows_the_blocked_line(run):
     code, output = run("def test_it():\n    COMM.recv(source=1 - COMM.rank)\n", limit="1")
     assert code != 0
     assert "Timeout" in output
@@ -91,7 +91,7 @@ def test_a_deadlock_inside_mpi_ends_at_the_time_limit_with_the_line_that_is_stuc
 
 
 @pytest.mark.long
-def test_ranks_that_collect_different_tests_are_told_so(run):
+def test_ranks_that_collect_different_tests_report_the_mismatch(run):
     code, output = run("if COMM.rank:\n    def test_one():\n        pass\nelse:\n    def test_two():\n        pass\n")
     assert code == 1, output
     assert "rank 0 collected mpi/test_it.py::test_two where rank 1 collected mpi/test_it.py::test_one" in output

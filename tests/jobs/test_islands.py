@@ -1,4 +1,4 @@
-"""Islands that would wait for each other for ever, but for the tickets of programs that run on both."""
+"""Tests that tickets prevent deadlock between programs that span two islands, and tests of `bench controller`."""
 
 import os
 import subprocess
@@ -54,13 +54,13 @@ def start(folder, *arguments, **how):
     return subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, **how)
 
 
-def test_tickets_keep_islands_from_waiting_for_each_other(tmp_path):
+def test_tickets_prevent_deadlock_between_islands(tmp_path):
     with start(tmp_path, "tickets") as job:
         out, errors = job.communicate()
     assert out == "[2.] [2.]\n", errors
 
 
-def test_without_tickets_they_hang_and_say_where(tmp_path):
+def test_deadlock_without_tickets_is_reported_with_the_blocked_slots(tmp_path):
     wanted = {
         "rank 1 is at slot 1, waiting to run go#2 of back (run 4)",
         "rank 2 is at slot 0, waiting to run go#2 of there (run 3)",
@@ -75,7 +75,7 @@ def test_without_tickets_they_hang_and_say_where(tmp_path):
 
 
 def measured(folder, *options):
-    """The report of `bench controller`; its times say nothing here."""
+    """Run `bench controller` and return its report. The timings are not meaningful here."""
     command = [sys.executable, "-m", "hpcdist", "bench", "controller", "--rounds", "1", "--out", folder, *options]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
@@ -84,7 +84,7 @@ def measured(folder, *options):
 
 @pytest.mark.soak
 @pytest.mark.limit(600)
-def test_a_client_is_measured_beside_others(tmp_path):
+def test_controller_benchmark_reports_hpcdist_and_the_baselines(tmp_path):
     report = measured(tmp_path, "--only=calls,pipelines,scale", "--hosts=2", "--seconds=0.02", "--environments=none")
     assert [each.split()[2] for each in report.missing] == ["Ray", "Dask", "Monarch"]
     assert {row.who for row in report.rows if row.table == tables.RATES} == {tables.OURS, tables.FUTURES, tables.RANKS}
@@ -97,7 +97,7 @@ def test_a_client_is_measured_beside_others(tmp_path):
 
 @pytest.mark.soak
 @pytest.mark.limit(900)
-def test_results_are_right_whenever_an_island_is_killed(tmp_path):
+def test_results_stay_correct_whenever_an_island_is_killed(tmp_path):
     report = measured(tmp_path, "--only", "kills", "--kills", "30")
     assert report.wrong == []
     assert next(row.value.count for row in report.rows if row.what.startswith("kill")) == 30

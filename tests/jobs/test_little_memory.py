@@ -1,4 +1,4 @@
-"""Jobs whose shared memory is a small file system: what does not fit is refused, and nobody waits for ever."""
+"""Tests of jobs with a small shared-memory file system: allocations that do not fit fail, and no rank hangs."""
 
 import json
 import os
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.long
 
 @pytest.fixture
 def little(tmp_path):
-    """Makes a memory file system of so many KiB."""
+    """Yield a function that mounts a tmpfs of `kib` KiB and returns its path."""
     folder = tmp_path / "memory"
     folder.mkdir()
 
@@ -51,8 +51,8 @@ if comm.rank == 0:
 """
 
 
-def test_arrays_of_all_sizes_fit_or_are_refused(tmp_path, little):
-    """Among them those for which MPI has no room with what it adds."""
+def test_arrays_of_every_size_are_allocated_or_rejected(tmp_path, little):
+    """The sizes include arrays that would fit without MPI's own overhead."""
     with Job(tmp_path, 2, ALL_SIZES, **{BACKING: little(132)}) as job:
         assert job.end() == 0
     said = list(json.loads((tmp_path / "said.json").read_text()).values())
@@ -72,7 +72,7 @@ print(train(comm, settings, Console()))
 
 @pytest.mark.parametrize("kib", [84, 128], ids=["not for the gradients", "not for the flags"])
 @pytest.mark.digits
-def test_training_goes_on_without_shared_memory_and_says_so(tmp_path, little, kib):
+def test_training_falls_back_without_shared_memory_and_logs_a_note(tmp_path, little, kib):
     with Job(tmp_path, 2, TRAINING, **{BACKING: little(kib), "XDG_CACHE_HOME": str(tmp_path)}) as job:
         assert job.end() == 0
     what = {84: r"an array of \S+ KiB", 128: "a page of 512 flags"}[kib]

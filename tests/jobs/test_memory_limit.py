@@ -1,4 +1,4 @@
-"""Ranks in a control group that limits their memory, as a batch system makes one: refused, and not killed."""
+"""Tests under a cgroup memory limit, as batch systems set: an oversized allocation raises instead of being killed."""
 
 import os
 from pathlib import Path
@@ -7,13 +7,13 @@ import pytest
 from test_no_hang import Job
 
 GROUPS = Path("/sys/fs/cgroup")
-LIMITS = ("memory.limit_in_bytes", "memory.max")  # of versions 1 and 2
+LIMITS = ("memory.limit_in_bytes", "memory.max")  # cgroup v1 and v2
 MIB = 1 << 20
 
 
 @pytest.fixture
 def group():
-    """A control group with 256 MiB."""
+    """Yield a cgroup with a memory limit of 256 MiB."""
     for top in (GROUPS / "memory", GROUPS):
         folder = top / f"hpcdist-test-{os.getpid()}"
         try:
@@ -30,7 +30,7 @@ def group():
     pytest.skip("wants the right to make a control group that limits memory: root, outside most containers")
 
 
-def test_an_array_beyond_the_jobs_limit_is_refused_on_all_ranks_and_the_job_goes_on(tmp_path, group):
+def test_array_over_the_cgroup_limit_raises_on_all_ranks_and_the_job_continues(tmp_path, group):
     program = f"""
 open("{group}/cgroup.procs", "w").write(str(os.getpid()))
 comm.Barrier()

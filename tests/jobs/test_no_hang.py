@@ -1,6 +1,6 @@
-"""Jobs in which something goes wrong: each ends by itself, or says who waits for whom.
+"""Tests that a job with an error either exits or reports which rank is waiting for which.
 
-By the Python executor, which is loaded in half the time; `test_compiled.py` has what is special to compiled code.
+These tests use the Python executor, which loads in half the time. `test_compiled.py` covers the compiled executor.
 """
 
 import os
@@ -14,7 +14,7 @@ import pytest
 
 from hpcdist.kernels.jit import SWITCH
 
-PATIENCE = 60.0  # seconds; a job that needs them hangs
+PATIENCE = 60.0  # seconds; a job that takes longer is considered hung
 COMMAND = [sys.executable, "-m", "hpcdist"]
 FROM_A_LAUNCHER = ("OMPI_", "PMIX_", "PMI_", "PRTE_", "SLURM_", "HPCDIST_")
 CLEAN = {name: value for name, value in os.environ.items() if not name.startswith(FROM_A_LAUNCHER)}
@@ -34,7 +34,7 @@ def until_told():
 
 
 class Job:
-    """A program on several ranks, in a folder of its own."""
+    """A program that runs on several ranks in its own directory."""
 
     def __init__(self, folder, ranks, program, **variables):
         self.folder = Path(folder)
@@ -61,13 +61,13 @@ class Job:
         self.process.communicate()
 
     def end(self):
-        """Wait until the job has ended by itself; its exit code."""
+        """Wait for the job to exit and return its exit code."""
         rest, _ = self.process.communicate(timeout=PATIENCE)
         self.output += rest
         return self.process.returncode
 
     def read_until(self, text):
-        """Read the job's output up to a line with `text` in it, which is returned."""
+        """Read the job's output until a line contains `text`, and return that line."""
         for line in self.process.stdout:
             self.output += line
             if text in line:
@@ -75,19 +75,19 @@ class Job:
         raise AssertionError(f"no {text!r} in the output of the job:\n{self.output}")
 
     def tell(self):
-        """Let ranks that wait in `until_told` go on."""
+        """Release the ranks that are waiting in `until_told`."""
         (self.folder / "go").touch()
 
 
 def by_python(folder, ranks, program, **variables):
-    """A job whose plans are run by the Python executor."""
+    """Start a job that uses the Python executor."""
     return Job(folder, ranks, program, **{SWITCH: "0", **variables})
 
 
-# --- a rank that fails takes the others along ---
+# --- a failure on one rank aborts the job ---
 
 
-def test_an_exception_on_one_rank_ends_the_job_with_its_traceback(tmp_path):
+def test_exception_on_one_rank_aborts_the_job_with_its_traceback(tmp_path):
     program = """
 plan = hpcdist.plan(comm, buffer, algorithm="ring")
 if comm.rank == 1:
@@ -101,7 +101,7 @@ plan()
 
 
 @pytest.mark.long
-def test_an_exception_between_one_line_calls_ends_the_job_too(tmp_path):
+def test_exception_between_blocking_calls_aborts_the_job(tmp_path):
     program = """
 hpcdist.allreduce(comm, buffer)
 buffer[comm.rank * 50]  # rank 2 has no element 100
@@ -114,7 +114,7 @@ hpcdist.allreduce(comm, buffer)
 
 
 @pytest.mark.long
-def test_an_exception_in_a_pipeline_ends_the_job_too(tmp_path):
+def test_exception_in_a_pipeline_aborts_the_job(tmp_path):
     program = """
 from hpcdist.models import MLP
 from hpcdist.parallel.pipeline.run import Pipeline
@@ -138,7 +138,7 @@ pipeline(feed, lambda number, logits: (0.0, logits))
 
 
 @pytest.mark.long
-def test_an_error_that_ranks_agree_on_can_be_caught_and_the_job_goes_on(tmp_path):
+def test_error_raised_on_all_ranks_can_be_caught_and_the_job_continues(tmp_path):
     program = """
 try:
     hpcdist.allreduce(comm, buffer[: 50 + comm.rank])
@@ -154,7 +154,7 @@ except hpcdist.ArgumentError as error:
 # --- the watchdog ---
 
 
-def test_the_watchdog_says_which_rank_waits_in_which_step_for_what(tmp_path):
+def test_watchdog_reports_the_rank_step_and_pending_transfer(tmp_path):
     program = """
 plan = hpcdist.plan(comm, buffer, algorithm="recursive_doubling")
 if comm.rank == 0:
@@ -171,7 +171,7 @@ plan()
 
 
 @pytest.mark.long
-def test_the_watchdog_says_for_whom_gradients_wait(tmp_path):
+def test_watchdog_reports_a_stalled_gradient_reduction(tmp_path):
     program = """
 from hpcdist.gradients.buckets import buckets_of
 from hpcdist.gradients.reducer import Reducer
@@ -206,7 +206,7 @@ reducer.wait()
         ("plan = hpcdist.plan(comm, buffer)", "plan.close()", "waits for all ranks to close a plan"),
     ],
 )
-def test_the_watchdog_sees_that_a_rank_does_not_make_the_call(tmp_path, before, call, said):
+def test_watchdog_detects_a_rank_that_does_not_enter_a_collective_call(tmp_path, before, call, said):
     program = f"{before}\nif comm.rank == 1:\n    until_told()\n{call}\n"
     with by_python(tmp_path, 2, program, HPCDIST_TIMEOUT="0.4") as job:
         line = job.read_until(f"rank 0 of 2 {said}")
@@ -216,7 +216,7 @@ def test_the_watchdog_sees_that_a_rank_does_not_make_the_call(tmp_path, before, 
 
 
 @pytest.mark.long
-def test_the_watchdog_can_end_the_job(tmp_path):
+def test_watchdog_can_abort_the_job(tmp_path):
     program = """
 plan = hpcdist.plan(comm, buffer, algorithm="ring")
 if comm.rank == 2:
@@ -259,7 +259,7 @@ comm.Recv(buffer, (comm.rank + 1) % comm.size)
         ("SLURM_STEP_NUM_TASKS", "use srun --mpi=pmix for Open MPI, srun --mpi=pmi2 for MPICH"),
     ],
 )
-def test_processes_that_their_launcher_left_alone_say_which_flag_is_right(variable, advice):
+def test_launcher_mismatch_error_suggests_the_correct_launcher(variable, advice):
     command = [sys.executable, "-c", "from hpcdist.mpi.world import world; world()"]
     done = subprocess.run(
         command, env=CLEAN | {variable: "4"}, capture_output=True, text=True, timeout=PATIENCE, check=False
@@ -269,7 +269,7 @@ def test_processes_that_their_launcher_left_alone_say_which_flag_is_right(variab
     assert advice in done.stderr
 
 
-def test_the_folder_of_a_killed_launcher_of_the_same_number_is_no_hindrance(tmp_path):
+def test_stale_session_directory_with_the_same_pid_does_not_block_a_launch(tmp_path):
     killed_before = 'mkdir "$TMPDIR/ompi.$$" && touch "$TMPDIR/ompi.$$/pmix.vm.tool" && exec "$@"'
     command = [*COMMAND, "run", "-n", "1", "--", "echo", "started"]
     variables = CLEAN | {"TMPDIR": str(tmp_path)}
@@ -280,7 +280,7 @@ def test_the_folder_of_a_killed_launcher_of_the_same_number_is_no_hindrance(tmp_
 
 
 @pytest.mark.long
-def test_two_jobs_whose_files_open_mpi_gives_the_same_names_do_not_meet(tmp_path):
+def test_two_jobs_with_colliding_open_mpi_file_names_do_not_interfere(tmp_path):
     program = """
 comm.Barrier()
 print("here", flush=True)
@@ -288,7 +288,7 @@ until_told()
 for _ in range(1000):
     assert comm.allreduce(comm.rank + 1) == 3
 """
-    # Open MPI names them by 16 bits of the launcher's name, which ends in its process number, unless it is given one.
+    # Open MPI names its files after 16 bits of the launcher's name, which ends in the PID unless it is set explicitly.
     folders = [tmp_path / name for name in ("one", "other")]
     for folder in folders:
         folder.mkdir()

@@ -23,7 +23,7 @@ WAYS = [
 
 
 @pytest.mark.parametrize("algorithm", ["ring", "auto"])
-def test_all_ways_are_measured_and_leave_the_right_result(tmp_path, algorithm):
+def test_all_overlap_methods_are_measured_and_give_correct_results(tmp_path, algorithm):
     options = ["--sizes", "4KiB,1MiB", "--algorithm", algorithm, "--rounds", "3", "--looks", "7"]
     command = [*HPCDIST, "bench", "overlap", *options, "--out", str(tmp_path)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
@@ -38,7 +38,7 @@ def test_all_ways_are_measured_and_leave_the_right_result(tmp_path, algorithm):
     assert (tmp_path / "overlap.md").read_text().count("%") > 2 * len(WAYS)
 
 
-def test_ranks_that_a_launcher_has_started_are_measured_as_they_are(tmp_path):
+def test_benchmark_under_a_launcher_uses_the_existing_ranks(tmp_path):
     options = ["--sizes", "4KiB", "--ranks", "7", "--rounds", "3", "--out", str(tmp_path / "out")]
     command = [*HPCDIST, "run", "-n", "3", "--", *HPCDIST, "bench", "overlap", *options]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
@@ -49,7 +49,7 @@ def test_ranks_that_a_launcher_has_started_are_measured_as_they_are(tmp_path):
     assert (part.machine["ranks"], [each.nbytes for each in part.rows]) == (3, [4096])
 
 
-def test_a_job_that_fails_is_missing_and_fails_the_command(tmp_path):
+def test_failed_job_is_reported_as_missing_and_fails_the_command(tmp_path):
     command = [*HPCDIST, "bench", "overlap", "--sizes", "4KiB", "--out", str(tmp_path)]
     broken = {**os.environ, "HPCDIST_TIMEOUT": "never"}
     done = subprocess.run(command, capture_output=True, text=True, check=False, env=broken)
@@ -58,12 +58,12 @@ def test_a_job_that_fails_is_missing_and_fails_the_command(tmp_path):
     assert missing.startswith("2 ranks: the job exited with ")
 
 
-def test_what_is_hidden_is_the_shorter_one_none_of_it_or_less():
+def test_hidden_fraction_is_time_saved_over_the_shorter_duration():
     for alone, work, together, share in ((2, 3, 3, 1), (3, 2, 3, 1), (2, 3, 5, 0), (2, 3, 6, -0.5), (2, 2, 3, 0.5)):
         assert hidden([alone], [work], [together]).median == share
 
 
-def test_work_is_looked_at_after_each_piece():
+def test_work_polls_after_each_piece():
     from mpi4py import MPI
 
     work, looks = Work(MPI.COMM_SELF), []

@@ -1,4 +1,4 @@
-"""Every command and program of the pages, run as a reader would."""
+"""Run every command and program in the documentation as a reader would."""
 
 import pytest
 from pages import PAGES, ROOT, check, commands, prepare, programs, run
@@ -24,7 +24,7 @@ def test_commands_print_what_the_page_shows(page, tmp_path):
 
 
 @_with(lambda page: any(commands(page, "torch")))
-def test_programs_for_torch_print_what_the_page_shows(page, tmp_path):
+def test_torch_programs_print_what_the_page_shows(page, tmp_path):
     pytest.importorskip("torch")
     prepare(page, tmp_path)
     check(page, tmp_path, "torch")
@@ -37,7 +37,7 @@ def test_snippets_run_on_two_ranks(page, tmp_path):
 
 
 @pytest.mark.parametrize("name", sorted(path.name for path in (ROOT / "jobscripts").glob("*.py")))
-def test_programs_say_how_they_are_run(name, tmp_path):
+def test_example_programs_run_with_their_documented_commands(name, tmp_path):
     if name.startswith("torch"):
         pytest.importorskip("torch")
     prepare(ROOT / "README.md", tmp_path)

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.soak
 
 
 def measure(out, *command):
-    """The report's part for 2 ranks, and its text."""
+    """Run a benchmark on 2 ranks and return (report section, Markdown text)."""
     command = [sys.executable, "-m", "hpcdist", "bench", *command, "--ranks", "2", "--out", str(out)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -26,14 +26,14 @@ def measure(out, *command):
     return part, (out / f"{command[4]}.md").read_text()
 
 
-def test_steps_are_measured_in_all_ways_and_their_sums_are_right(tmp_path):
+def test_gradient_benchmark_measures_all_cases_with_correct_results(tmp_path):
     part, text = measure(tmp_path, "gradients", "--hosts", "0", "--nbytes", "64KiB", "--bucket-bytes", "9KiB")
     found = [(row.model, row.backward, row.buckets, row.wrong) for row in part.rows]
     assert found == [(model, ratio, 6, 0) for model in (gradients.SLEEPS, gradients.COMPUTES) for ratio in (1.0, 0.5)]
     assert "## 2 ranks: 64 KiB in 6 buckets" in text
 
 
-def test_tokens_travel_in_all_ways(tmp_path):
+def test_expert_benchmark_measures_all_dispatch_methods(tmp_path):
     part, text = measure(tmp_path, "experts", "--tokens", "50", "--width", "8", "--rounds", "1", "--seconds", "0")
     assert [row.workload for row in part.rows] == [*WORKLOADS]
     assert all({*row.wrong} == {*experts.WAYS} - {experts.GLOO, experts.GLOO_PIECES} for row in part.rows)
@@ -49,7 +49,7 @@ def test_no_pipeline_is_faster_than_its_kernels(tmp_path):
 
 
 @pytest.mark.digits
-def test_all_ways_to_train_are_measured(tmp_path):
+def test_training_benchmark_measures_all_cases(tmp_path):
     part, text = measure(tmp_path, "training", "--data", "digits", "--epochs", "1", "--seeds", "2")
     cases = {name for group in training.CASES.values() for name in group}
     assert {(row.case, row.seed) for row in part.rows} == {(case, seed) for case in cases for seed in (0, 1)}
@@ -58,7 +58,7 @@ def test_all_ways_to_train_are_measured(tmp_path):
 
 @pytest.mark.parametrize(
     ("backward", "messages", "seconds"),
-    [(4.0, 4.0, 5.0), (4.0, 0.4, 4.1), (0.4, 4.0, 4.1), (0.0, 4.0, 4.0)],  # the first waits, or the last is alone
+    [(4.0, 4.0, 5.0), (4.0, 0.4, 4.1), (0.4, 4.0, 4.1), (0.0, 4.0, 4.0)],  # one bucket is never overlapped
 )
-def test_the_least_is_the_longer_of_both_and_a_bucket(backward, messages, seconds):
+def test_step_time_lower_bound_is_the_longer_phase_plus_one_bucket(backward, messages, seconds):
     assert gradients.least(2.0, backward, messages, 4) == pytest.approx(2.0 + seconds)

@@ -1,4 +1,4 @@
-"""On every rank: save the state to DIRECTORY after STEP steps in LAYOUT."""
+"""Save the test state from all ranks. Usage: save.py DIRECTORY STEP LAYOUT."""
 
 import sys
 from pathlib import Path
@@ -8,8 +8,8 @@ from state import state
 from hpcdist.checkpoint import Store, collective, layout
 from hpcdist.mpi.world import world
 
-layout.PIECE = 1 << 16  # bytes: several transfers for an array
-collective.ALIGNMENT = 1 << 12  # and enough for every rank to have rows
+layout.PIECE = 1 << 16  # bytes; small, so that an array takes several transfers
+collective.ALIGNMENT = 1 << 12  # small, so that every rank gets rows
 
 
 def save(directory, step, how):

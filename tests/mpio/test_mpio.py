@@ -1,6 +1,6 @@
-"""`make test-mpio`: one file written by all ranks together holds what the other layouts hold, and failures end.
+"""Tests of the collective (MPI-IO) checkpoint layout and its failure handling. Run them with `make test-mpio`.
 
-HPCDIST_SERIAL_PYTHON: a Python whose h5py has no MPI, which must be able to read the files.
+HPCDIST_SERIAL_PYTHON names a Python whose h5py has no MPI support. It must be able to read the files.
 """
 
 import json
@@ -30,7 +30,7 @@ pytestmark = pytest.mark.skipif(
 
 
 def run(*command, **variables):
-    """Run a command beside the programs of this folder; (exit code, output)."""
+    """Run a command in this directory and return (exit code, output)."""
     done = subprocess.run(
         command,
         cwd=HERE,
@@ -51,7 +51,7 @@ def job(ranks, *command, **variables):
 
 @pytest.fixture(scope="module")
 def saved(tmp_path_factory):
-    """The checkpoint that so many ranks saved in a layout."""
+    """Return a cached function that saves a checkpoint on `ranks` ranks in `layout` and returns its path."""
 
     @cache
     def save(ranks, layout):
@@ -71,7 +71,7 @@ def assert_same(found):
 
 
 def in_file(path):
-    """What HDF5 itself finds in state.h5."""
+    """Read the arrays from state.h5 directly with h5py."""
     with h5py.File(path / STATE, "r", locking=False) as file:
         return {name: file[name][()] for name in state()}
 
@@ -89,7 +89,7 @@ def test_every_layout_holds_the_same_state(saved, ranks):
         assert code == 0, output
 
 
-def test_every_rank_writes_pieces_of_its_own(saved):
+def test_every_rank_writes_its_own_pieces(saved):
     manifest = json.loads((saved(4, "collective") / "manifest.json").read_text())["manifest"]
     pieces = manifest["arrays"]["weights"]["pieces"]
     assert {0, 250, 500, 750} < {piece["start"] for piece in pieces}
@@ -133,14 +133,14 @@ print("wrote", sum(len(pieces) for pieces in part.pieces.values()))
 
 
 @pytest.mark.parametrize("io", ["ompio", "romio341"])
-def test_hints_and_both_of_open_mpis_file_layers(tmp_path, io):
+def test_writing_with_hints_works_with_ompio_and_romio(tmp_path, io):
     code, output = job(4, "-c", PEER, tmp_path / STATE, OMPI_MCA_io=io)
     assert code == 0, output
     assert output.count("wrote") == 4
     assert_same(in_file(tmp_path))
 
 
-def test_arrays_are_cut_one_by_one_so_that_all_ranks_write_at_once():
+def test_each_array_is_sharded_separately_so_that_ranks_write_concurrently():
     arrays = {"large": np.zeros((1024, 1024)), "small": np.zeros(10), "none": np.zeros(0)}
     found = collective.shares_of(arrays, 4)
     assert [share["large"] for share in found] == [(0, 256), (256, 512), (512, 768), (768, 1024)]
@@ -161,13 +161,13 @@ assert_same(in_file(path))
 
 
 @pytest.mark.skipif(not SERIAL, reason="HPCDIST_SERIAL_PYTHON is not set")
-def test_an_h5py_without_mpi_reads_it(saved):
+def test_serial_h5py_reads_the_file(saved):
     code, output = run(SERIAL, "-c", READ, str(saved(4, "collective")))
     assert code == 0, output
 
 
 @pytest.mark.skipif(not shutil.which("h5dump"), reason="no h5dump here")
-def test_h5dump_reads_it(saved, tmp_path):
+def test_h5dump_reads_the_file(saved, tmp_path):
     file = saved(3, "collective") / STATE
     code, output = run("h5dump", "-d", "/weights", "-b", "LE", "-o", str(tmp_path / "raw"), str(file))
     assert code == 0, output
@@ -187,7 +187,7 @@ except RuntimeError as error:
 """
 
 
-def test_without_room_for_the_file_all_ranks_raise_and_nothing_is_left(tmp_path):
+def test_allocation_failure_raises_on_all_ranks_and_leaves_no_partial_checkpoint(tmp_path):
     assert job(3, "save.py", tmp_path, 1, "collective")[0] == 0
     code, output = job(3, "-c", NO_ROOM, tmp_path, 2, "collective")
     assert code == 0, output
@@ -209,13 +209,13 @@ save(*sys.argv[1:])
 """
 
 
-def test_every_rank_makes_durable_what_mpi_may_have_given_it_to_write(tmp_path):
+def test_every_rank_fsyncs_the_shared_file(tmp_path):
     code, output = job(3, "-c", DURABLE, tmp_path, 2, "collective")
     assert code == 0, output
     assert len(re.findall(rf"^durable \S*/{STATE}$", output, re.MULTILINE)) == 3
 
 
-# What a rank meets in its second transfer, while the others are in theirs: a limit stands for a disk that fails.
+# Injects a fault into the second transfer, while the other ranks are in theirs. A size limit simulates a disk failure.
 FAILING = """
 import os, resource, signal, sys
 from save import save
@@ -232,7 +232,7 @@ save(*sys.argv[1:])
 """
 NO_GROWTH = "resource.setrlimit(resource.RLIMIT_FSIZE, (4096, 4096))"
 ENDS = "aborts the job because other ranks are waiting for it"
-# Fault, variables, what the job then says. Open MPI's own layer loses the error, so that it is found by reading back.
+# (fault, environment, expected message). OMPIO drops the write error, so only reading the data back detects it.
 FAULTS = {
     "no growth, ompio": (NO_GROWTH, {"OMPI_MCA_io": "ompio"}, "does not read back as it was written"),
     "no growth, romio": (NO_GROWTH, {"OMPI_MCA_io": "romio341"}, ENDS),
@@ -242,7 +242,7 @@ FAULTS = {
 
 
 @pytest.mark.parametrize(("fault", "variables", "text"), FAULTS.values(), ids=FAULTS)
-def test_a_transfer_that_fails_ends_the_job_and_earlier_checkpoints_are_as_they_were(tmp_path, fault, variables, text):
+def test_failed_transfer_aborts_the_job_and_keeps_earlier_checkpoints(tmp_path, fault, variables, text):
     assert job(1, "save.py", tmp_path, 1, "collective")[0] == 0
     code, output = job(3, "-c", FAILING.format(fault=fault), tmp_path, 2, "collective", **variables)
     assert code != 0
@@ -265,7 +265,7 @@ print("left", *sorted(os.listdir(sys.argv[1])))
 """
 
 
-def test_a_rank_alone_raises_and_leaves_nothing(tmp_path):
+def test_failed_write_on_a_single_rank_raises_and_leaves_no_files(tmp_path):
     assert job(1, "save.py", tmp_path, 1, "collective")[0] == 0
     before = sorted(os.listdir(tmp_path))
     failing = FAILING.format(fault="1 / 0").replace("save(*sys.argv[1:])\n", LISTED)
@@ -278,16 +278,16 @@ def test_a_rank_alone_raises_and_leaves_nothing(tmp_path):
 # --- two MPI libraries ---
 
 LOADED = "; from hpcdist.mpi.library import libraries; print(len(libraries()))"
-BARE = {"LD_LIBRARY_PATH": ""}  # as under srun: mpirun would have said where the library is
+BARE = {"LD_LIBRARY_PATH": ""}  # as under srun, which unlike mpirun does not set the library path
 
 
 @pytest.mark.parametrize("module", ["train.command, hpcdist.train.loop", "checkpoint.store", "checkpoint.collective"])
-def test_mpi_is_loaded_before_hdf5_by_what_needs_both(module):
+def test_modules_that_need_both_load_mpi_before_hdf5(module):
     code, output = run(sys.executable, "-c", f"import hpcdist.{module}; import h5py{LOADED}", **BARE)
     assert (code, output.strip()) == (0, "1")
 
 
-def test_it_is_available_here_unless_hdf5_brought_an_mpi_library_of_its_own():
+def test_collective_layout_is_available_unless_hdf5_loads_a_second_mpi_library():
     program = "{}\nfrom hpcdist.checkpoint.collective import unavailable\nprint(unavailable())"
     assert run(sys.executable, "-c", program.format("from mpi4py import MPI"), **BARE) == (0, "None\n")
     code, output = run(sys.executable, "-c", program.format("import h5py"), **BARE)

@@ -1,4 +1,4 @@
-"""A real Slurm on four virtual hosts, for all tests of a session; needs root and Debian's packages."""
+"""Fixtures for a real Slurm on four virtual hosts, shared by all tests. Requires root and Debian's Slurm packages."""
 
 from pathlib import Path
 
@@ -14,7 +14,7 @@ def pytest_collection_modifyitems(items):
 
 @pytest.fixture(scope="session")
 def four():
-    """The name of a cluster of four hosts with four cores and two GPUs each, as Slurm thinks."""
+    """Start four hosts, each declared to Slurm with four cores and two GPUs, and yield the cluster's name."""
     hpcdist("up", "--hosts", "4", "--rate", "1gbit", "--slurm", "--gpus", "2")
     yield NAME
     hpcdist("down")
@@ -23,7 +23,7 @@ def four():
 
 @pytest.fixture
 def slurm(four, tmp_path):
-    """The cluster, without jobs, and with a new work folder."""
+    """Yield the cluster with an empty queue and a new working directory."""
     cluster = Slurm(four, tmp_path)
     yield cluster
     cluster.clear()

@@ -1,4 +1,4 @@
-"""The job scripts as people submit them, but for sizes, to a real Slurm on virtual hosts."""
+"""Tests that submit the shipped job scripts, with reduced sizes, to a real Slurm on virtual hosts."""
 
 import csv
 import json
@@ -28,7 +28,7 @@ def complete(slurm, job, seconds=150):
 
 
 def losses(folder):
-    """Step -> what was logged of it, but for the time it took."""
+    """Return the rows of the training log without the timing columns."""
     with (folder / "log.csv").open(newline="") as file:
         return [{name: value for name, value in row.items() if name not in TIMES} for row in csv.DictReader(file)]
 
@@ -60,10 +60,10 @@ def test_a_sweep_on_more_nodes_than_the_job_has_is_refused(slurm):
 
 
 @pytest.mark.parametrize("name", ["own_model.py", "torch_together.py"])
-def test_a_program_of_one_s_own_runs_on_all_ranks(slurm, name):
+def test_user_program_runs_on_all_ranks(slurm, name):
     env = {}
     if name.startswith("torch"):
-        env = {"HPCDIST_VENV": str(SCRIPTS.parent / ".venv-torch")}  # of `make test-torch`
+        env = {"HPCDIST_VENV": str(SCRIPTS.parent / ".venv-torch")}  # created by `make test-torch`
         if not Path(env["HPCDIST_VENV"]).exists():
             pytest.skip("there is no environment with torch; make test-torch makes it")
     job = submit(slurm, "program.sbatch", *TWO, arguments=["python", SCRIPTS / name], env=env)
@@ -73,7 +73,7 @@ def test_a_program_of_one_s_own_runs_on_all_ranks(slurm, name):
     assert len(lines) == (1 if name == "own_model.py" else 10), said
 
 
-def test_a_client_has_islands_that_are_jobs_of_their_own(slurm):
+def test_controller_client_uses_islands_from_separate_slurm_jobs(slurm):
     start = ["hpcdist", "controller", "start", "--", "python", SCRIPTS / "one_client.py"]
     client = submit(slurm, "program.sbatch", "--nodes=1", arguments=start)
     flags = ["--nodes=1", "--ntasks-per-node=2", "--array=1-2", f"--dependency=after:{client}"]
@@ -104,14 +104,14 @@ def test_training_is_cancelled_if_tuning_fails(slurm):
     assert not (slurm.folder / f"train-{train}").exists()
 
 
-def test_a_job_with_the_wrong_launcher_fails_and_says_what_to_do(slurm):
+def test_wrong_launcher_fails_the_job_with_advice(slurm):
     job = submit(slurm, "train.sbatch", *TWO, env={"LAUNCH": "srun --mpi=pmi2"})
     assert slurm.wait_for(job, *DONE) == "FAILED"
     assert "srun --mpi=pmix" in (slurm.folder / f"train-{job}.out").read_text()
 
 
 @pytest.mark.parametrize("launch", ["srun -K --mpi=pmix", "mpirun"])
-def test_training_cut_off_twice_ends_with_the_losses_of_an_uninterrupted_one(slurm, launch):
+def test_training_requeued_twice_matches_the_losses_of_an_uninterrupted_run(slurm, launch):
     arguments = [*TRAIN, "--epochs", "150"]
     whole = submit(slurm, "train.sbatch", *TWO, "--exclusive", arguments=arguments, env={"LAUNCH": launch})
     cut = submit(slurm, "resume.sbatch", *TWO, "--exclusive", arguments=arguments, env={"LAUNCH": launch})
@@ -132,7 +132,7 @@ def test_training_cut_off_twice_ends_with_the_losses_of_an_uninterrupted_one(slu
     assert (slurm.folder / f"resume-{cut}.out").read_text().count("stopped with a checkpoint; requeueing") == 2
 
 
-def test_training_is_warned_before_its_time_is_over_and_goes_on_in_another_allocation(slurm):
+def test_training_checkpoints_before_the_time_limit_and_resumes_in_a_new_allocation(slurm):
     arguments = [*TRAIN, "--epochs", "100000"]  # more than any allocation here has time for
     job = submit(slurm, "resume.sbatch", *TWO, "--time=1", "--signal=B:USR1@50", arguments=arguments)
     folder = slurm.folder / f"resume-{job}"
@@ -143,7 +143,7 @@ def test_training_is_warned_before_its_time_is_over_and_goes_on_in_another_alloc
     assert "resumed from" in (slurm.folder / f"resume-{job}.out").read_text()
 
 
-def test_an_urgent_job_preempts_training_which_goes_on_afterwards(slurm):
+def test_training_resumes_after_preemption_by_an_urgent_job(slurm):
     arguments = [*TRAIN, "--epochs", "60"]
     job = submit(slurm, "resume.sbatch", "--nodes=4", "--exclusive", arguments=arguments)
     folder = slurm.folder / f"resume-{job}"
@@ -155,7 +155,7 @@ def test_an_urgent_job_preempts_training_which_goes_on_afterwards(slurm):
     assert json.loads((folder / "summary.json").read_text())["resumed_from"] > 0
 
 
-def test_training_goes_on_on_other_hosts_when_one_dies(slurm):
+def test_training_resumes_on_other_hosts_after_a_host_failure(slurm):
     arguments = [*TRAIN, "--epochs", "60", "--checkpoint-every", "50"]
     job = submit(slurm, "resume.sbatch", *TWO, arguments=arguments)
     folder = slurm.folder / f"resume-{job}"
@@ -173,7 +173,7 @@ def test_training_goes_on_on_other_hosts_when_one_dies(slurm):
 
 
 @pytest.mark.parametrize("launch", ["srun -K --mpi=pmix --cpu-bind=cores", "mpirun"])
-def test_every_rank_has_its_own_gpu_first_and_sees_those_of_its_node(slurm, launch):
+def test_each_rank_sees_all_gpus_of_its_node_with_its_own_listed_first(slurm, launch):
     flags = [*TWO, "--gpus-per-node=2", "--ntasks-per-node=2", "--cpus-per-task=1"]
     tell = slurm.write("tell.sh", 'echo "$1 $CUDA_VISIBLE_DEVICES $UCX_NET_DEVICES" >> "told-$(hostname)"')
     tell.chmod(0o755)

@@ -1,4 +1,4 @@
-"""A real Slurm on virtual hosts: what job scripts can rely on there."""
+"""Tests of the Slurm behaviour that the job scripts rely on, using a real Slurm on virtual hosts."""
 
 import subprocess
 
@@ -19,7 +19,7 @@ if MPI.COMM_WORLD.rank == 0:
     Path("world").write_text(" ".join(names))
 """
 
-# A job that says what happens to it, and how many times it had been started before.
+# A shell function that logs an event together with the job's restart count.
 TELL = 'tell() { echo "$* ${SLURM_RESTART_COUNT:-0}" >> told; }'
 LINGER = "while :; do sleep 0.1; done"
 
@@ -63,14 +63,14 @@ def test_ranks_of_a_world_are_not_bound_to_the_same_core(slurm):
     assert (slurm.folder / "cores").read_text().split() == [str(len(psutil.Process().cpu_affinity()))] * 2
 
 
-def test_the_wrong_kind_of_srun_is_refused_with_a_hint(slurm):
+def test_wrong_srun_mpi_option_is_rejected_with_a_hint(slurm):
     done = slurm.exec("srun", "--ntasks=2", "--mpi=pmi2", "hpcdist", "sweep", "--max-bytes", "64", check=False)
     assert done.returncode == 1
     assert "each is a world of size 1 of its own" in done.stderr
     assert "srun --mpi=pmix" in done.stderr
 
 
-def test_the_doctor_finds_the_wrong_kind_of_srun_once_and_says_what_to_do(slurm):
+def test_doctor_reports_a_wrong_srun_mpi_option_once_with_advice(slurm):
     done = slurm.exec("srun", "--ntasks=2", "--mpi=pmi2", "hpcdist", "doctor", "--no-network", check=False)
     assert done.returncode == 1
     assert done.stdout.count("fail  launcher") == 1, done.stdout + done.stderr
@@ -85,7 +85,7 @@ def test_every_task_of_an_array_runs(slurm):
     assert {path.name for path in slurm.folder.glob("task-*")} == {"task-1", "task-2", "task-4"}
 
 
-def test_jobs_depend_on_how_others_end(slurm):
+def test_job_dependencies_follow_the_exit_status(slurm):
     good, bad = (slurm.submit(slurm.write(f"exit{code}.sbatch", f"exit {code}")) for code in (0, 3))
     script = slurm.write("after.sbatch", "exit 0")
     after = {
@@ -102,12 +102,12 @@ def test_jobs_depend_on_how_others_end(slurm):
     }
 
 
-def test_the_exit_code_of_a_job_is_its_script_s(slurm):
+def test_job_returns_the_exit_code_of_its_script(slurm):
     script = slurm.write("seven.sbatch", "exit 7")
     assert slurm.exec("sbatch", "--wait", script, check=False).returncode == 7
 
 
-def test_a_requeued_job_knows_that_it_was_started_before(slurm):
+def test_requeued_job_sees_its_restart_count(slurm):
     script = slurm.write("again.sbatch", TELL, "tell start", '[ "${SLURM_RESTART_COUNT:-0}" = 1 ] && exit 0', LINGER)
     job = slurm.submit(script, "--requeue")
     wait_until_told(slurm, "start 0")
@@ -125,8 +125,8 @@ def test_a_signal_reaches_the_script_of_a_job(slurm):
     assert told(slurm) == ["start 0", "heard 0"]
 
 
-def test_a_job_is_warned_before_its_time_is_over(slurm):
-    # Slurm warns up to 30 s earlier than it is asked to: with 50 it may be before the trap is set.
+def test_job_is_signalled_before_its_time_limit(slurm):
+    # Slurm signals up to 30 s earlier than requested, so with 50 s the signal could arrive before the trap is set.
     job = slurm.submit(
         slurm.write("limit.sbatch", TELL, "trap 'tell heard; exit 0' USR1", LINGER), "--time=1", "--signal=B:USR1@25"
     )
@@ -134,7 +134,7 @@ def test_a_job_is_warned_before_its_time_is_over(slurm):
     assert told(slurm) == ["heard 0"]
 
 
-def test_an_urgent_job_takes_the_hosts_of_a_normal_one_which_runs_again(slurm):
+def test_urgent_job_preempts_a_normal_job_which_is_requeued(slurm):
     normal = slurm.submit(
         slurm.write(
             "normal.sbatch",
@@ -158,7 +158,7 @@ def test_an_urgent_job_takes_the_hosts_of_a_normal_one_which_runs_again(slurm):
     assert told(slurm) == ["start 0", "heard 0", "urgent 0", "start 1"]
 
 
-def test_a_job_on_a_host_that_dies_runs_again_on_others(slurm):
+def test_job_is_requeued_on_other_hosts_after_a_host_failure(slurm):
     script = slurm.write(
         "dies.sbatch", TELL, 'tell "$SLURM_JOB_NODELIST"', '[ "${SLURM_RESTART_COUNT:-0}" = 1 ] && exit 0', LINGER
     )
@@ -185,17 +185,17 @@ def test_jobs_see_the_gpus_that_they_are_given(slurm):
     assert "not available" in refused.stderr
 
 
-def test_a_command_runs_on_the_head_or_on_a_host_in_the_caller_s_folder(slurm):
+def test_exec_runs_on_the_head_or_a_host_in_the_current_directory(slurm):
     where = ["sh", "-c", "hostname; pwd; exit 5"]
     head = slurm.cluster("exec", "--", *where, cwd=slurm.folder, check=False)
     assert (head.returncode, head.stdout.split()) == (5, ["head", str(slurm.folder)])
     host = slurm.cluster("exec", "--host", "n3", "--", *where, cwd=slurm.folder, check=False)
     assert (host.returncode, host.stdout.split()) == (5, ["n3", str(slurm.folder)])
     asked = slurm.cluster("exec", "--host", "n3", "--", "sh", "-c", "ps -e | grep -c slurmd")
-    assert asked.stdout.strip() == "1"  # it sees the processes of its host only
+    assert asked.stdout.strip() == "1"  # the command sees only its own host's processes
 
 
-def test_a_command_on_a_host_ends_with_the_one_that_asked_for_it(slurm):
+def test_killing_exec_ends_its_command_on_the_host(slurm):
     argv = [*HPCDIST, "cluster", "exec", "--name", slurm.name, "--host", "n1", "--", "sleep", "1006"]
     asked = subprocess.Popen(argv)
     eventually(lambda: _sleepers("1006"))
@@ -211,13 +211,13 @@ def _sleepers(seconds):
 
 @pytest.fixture
 def own():
-    """The name of a cluster that the test makes for itself."""
+    """Yield a name for a cluster that the test creates, and remove that cluster afterwards."""
     yield OWN
     hpcdist("down", name=OWN, check=False)
     assert_nothing_is_left(OWN)
 
 
-def test_clusters_do_not_know_of_each_other_and_leave_nothing(slurm, own):
+def test_two_clusters_are_isolated_and_down_cleans_up(slurm, own):
     hpcdist("up", "--hosts", "2", "--rate", "1gbit", "--slurm", "--cores", "1", name=own)
     sleeper = slurm.write("sleeper.sbatch", "srun sleep 1007")
     job = Slurm(own, slurm.folder).submit(sleeper, "--nodes=2", "--ntasks=2")
@@ -232,7 +232,7 @@ def test_clusters_do_not_know_of_each_other_and_leave_nothing(slurm, own):
     assert slurm.exec("srun", "--nodes=4", "hostname").stdout.split()
 
 
-def test_nothing_is_left_when_up_is_killed_half_way(own):
+def test_killing_up_midway_leaves_no_processes(own):
     argv = [*HPCDIST, "cluster", "up", "--name", own, "--hosts", "100", "--rate", "1gbit", "--slurm"]
     building = subprocess.Popen(argv, stdout=subprocess.DEVNULL)
     eventually(lambda: programs(members(own)).count("slurmd") > 2)
@@ -245,7 +245,7 @@ def test_nothing_is_left_when_up_is_killed_half_way(own):
     assert hpcdist("exec", "--", "srun", "hostname", name=own).stdout.strip() == "n1"
 
 
-def test_up_says_why_a_daemon_does_not_start(own):
+def test_up_reports_why_a_daemon_failed_to_start(own):
     argv = [*HPCDIST, "cluster", "up", "--name", own, "--hosts", "2", "--rate", "1gbit", "--slurm"]
     hidden = ["unshare", "--mount", "sh", "-c", 'umount --lazy /sys/fs/cgroup && exec "$@"', "sh"]
     done = subprocess.run([*hidden, *argv], capture_output=True, text=True, timeout=60, check=False)

@@ -1,4 +1,4 @@
-"""The commands of pages that want a Slurm on virtual hosts."""
+"""Run the documentation's commands that require Slurm on virtual hosts."""
 
 import pytest
 from pages import PAGES, check, cluster_of_pages, commands, prepare

@@ -1,4 +1,4 @@
-"""The job script for device buffers, submitted to a real Slurm; GPUs are none, and the device is simulated."""
+"""Tests that submit the GPU sweep job script to a real Slurm, with a simulated device instead of GPUs."""
 
 import json
 import os
@@ -13,7 +13,7 @@ DONE = ("COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "NODE_FAIL")
 HERE = ["--nodes=2", "--gpus-per-node=2", "--ntasks-per-node=2", "--cpus-per-task=1"]
 SMALL = ["--algorithms", "ring", "--min-bytes", "4KiB", "--max-bytes", "16KiB", "--time-limit", "0.01"]
 
-# What Python runs at its start, in every process of the job.
+# Installed as sitecustomize.py, so every Python process of the job runs it at startup.
 SIMULATED = """
 from hpcdist.device import kinds
 def simulated():
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.limit(400)
 
 
 @pytest.mark.parametrize("launch", ["srun -K --mpi=pmix --cpu-bind=cores", "mpirun"])
-def test_device_buffers_are_swept_over_every_path_that_works_and_merged_into_one_report(slurm, launch):
+def test_gpu_sweep_covers_every_available_path_and_merges_one_report(slurm, launch):
     (slurm.folder / "sitecustomize.py").write_text(SIMULATED)
     search = os.pathsep.join(map(str, (slurm.folder, TESTS)))
     env = {"LAUNCH": launch, "PYTHONPATH": search, "NICS": "card0 card1"}

@@ -1,4 +1,4 @@
-"""A Slurm on virtual hosts, as tests use it."""
+"""Utilities for driving Slurm on virtual hosts from tests."""
 
 import os
 import re
@@ -14,11 +14,11 @@ from hpcdist.cluster import slurm as installed
 from hpcdist.cluster.namespaces import NamespaceError
 
 HPCDIST = [str(Path(sys.executable).with_name("hpcdist"))]
-NAME = f"slurm-{os.getpid()}"  # other people's clusters are left alone
+NAME = f"slurm-{os.getpid()}"  # the PID avoids clashes with other clusters
 
 
 def _missing():
-    """Why there can be no Slurm here, or None."""
+    """Return why Slurm cannot run on this machine, or None."""
     try:
         installed.check_tools()
     except NamespaceError as error:
@@ -31,7 +31,7 @@ MISSING = _missing()
 
 
 def hpcdist(verb, *rest, name=NAME, check=True, timeout=90, **options):
-    """Run `hpcdist cluster ...` on a cluster of ours."""
+    """Run `hpcdist cluster ...` on a test cluster."""
     argv = [*HPCDIST, "cluster", verb, "--name", name, *rest]
     done = subprocess.run(argv, capture_output=True, text=True, timeout=timeout, check=False, **options)
     assert not check or done.returncode == 0, done.stdout + done.stderr
@@ -39,7 +39,7 @@ def hpcdist(verb, *rest, name=NAME, check=True, timeout=90, **options):
 
 
 class Slurm:
-    """The cluster `name`, as it is used in the folder `folder`."""
+    """A handle to the Slurm cluster `name`, with `folder` as the working directory."""
 
     def __init__(self, name, folder):
         self.name, self.folder = name, folder
@@ -49,9 +49,9 @@ class Slurm:
         return hpcdist(verb, *rest, name=self.name, **options)
 
     def exec(self, *command, env=None, check=True):
-        """Run a command on the head, in the work folder, with `env` added to our environment.
+        """Run a command on the head node in the working directory, with `env` added to the environment.
 
-        As `hpcdist cluster exec` does, but without a Python of its own, as tests ask for states all the time.
+        This is `hpcdist cluster exec` without starting another Python, because tests poll job states frequently.
         """
         cluster = state.load(self.name)
         argv = [*launch.on_head(cluster, str(self.folder)), *map(str, command)]
@@ -61,55 +61,55 @@ class Slurm:
         return done
 
     def write(self, name, *lines):
-        """A script in the work folder: lines after the first, `#!/bin/bash`."""
+        """Write `lines` as a Bash script in the working directory and return its path."""
         script = self.folder / name
         script.write_text("\n".join(["#!/bin/bash", *lines, ""]))
         return script
 
     def submit(self, script, *flags, arguments=(), env=None):
-        """sbatch a script, with sbatch's flags and the script's arguments; returns the job's number."""
+        """Submit a script with the sbatch options `flags` and the script's `arguments`, and return the job ID."""
         done = self.exec("sbatch", "--parsable", *flags, script, *arguments, env=env)
         return done.stdout.strip()
 
     def show(self, job):
-        """What `scontrol show job` says, as a dict; of an array, what it says of the task shown first."""
+        """Return the output of `scontrol show job` as a dict. For a job array, return the first task listed."""
         return self.tasks(job)[0]
 
     def tasks(self, job):
-        """What `scontrol show job` says of each task of an array."""
+        """Return the output of `scontrol show job` as one dict per array task."""
         lines = self.exec("scontrol", "--oneliner", "show", "job", job).stdout.splitlines()
         return [dict(re.findall(r"(\S+?)=(\S*)", line)) for line in lines if line]
 
     def job_state(self, job):
-        """The state of a job: "PENDING", "RUNNING", "COMPLETED", "FAILED", ..."""
+        """Return the job's state, such as "PENDING", "RUNNING", "COMPLETED" or "FAILED"."""
         return self.show(job)["JobState"]
 
     def wait_for(self, job, *states, seconds=60):
-        """Wait until a job is in one of `states`; returns which."""
+        """Wait until the job is in one of `states` and return that state."""
         eventually(lambda: self.job_state(job) in states, seconds, lambda: self.story(job))
         return self.job_state(job)
 
     def start_now(self, job):
-        """Let a requeued job start before Slurm's waiting time is over.
+        """Start a requeued job without waiting for Slurm's requeue delay.
 
-        Hosts refuse a start with a credential that is no younger, in whole seconds, than the job's end, and the job
-        has then failed: this is what the waiting time is for.
+        A host rejects a launch, failing the job, unless the credential is newer in whole seconds than the end of the
+        job's previous run. The requeue delay exists to prevent this, so a short sleep is still needed.
         """
         self.wait_for(job, "PENDING")
         time.sleep(2.5)
         self.exec("scontrol", "update", f"JobId={job}", "StartTime=now")
 
     def node(self, host):
-        """What Slurm thinks of a host."""
+        """Return the host's state as `sinfo` reports it."""
         return self.exec("sinfo", "--noheader", "--partition=normal", f"--nodes={host}", "--format=%T").stdout.strip()
 
     def story(self, job):
-        """All that is known of a job, for a test that fails."""
+        """Return the job's status, the node states and the working directory's files, for a failure message."""
         files = [f"--- {path.name}\n{path.read_text()}" for path in self.folder.glob("*") if path.is_file()]
         return "\n".join([self.exec("scontrol", "show", "job", job).stdout, self.exec("sinfo").stdout, *files])
 
     def clear(self):
-        """End all jobs, and wait until all hosts are free."""
+        """Cancel all jobs and wait until the queue is empty."""
         self.exec("scancel", "--user=root", check=False)
         self.exec("scancel", "--user=root", "--signal=KILL", "--full", check=False)
         eventually(lambda: not self.exec("squeue", "--noheader").stdout.strip(), 60)
@@ -124,14 +124,14 @@ def eventually(condition, seconds=60, story=lambda: ""):
 
 
 def members(name):
-    """All living processes of a cluster: those started with its folder on their command line, and what came of them."""
+    """Return a cluster's live processes: those with its directory on their command line, and their descendants."""
     folder = str(state.folder(name))
     roots = [p for p in psutil.process_iter(["cmdline"]) if folder in (p.info["cmdline"] or [])]
     return {p for root in roots for p in (root, *_children(root)) if lives(p)}
 
 
 def programs(processes):
-    """The names of processes, but for those that have ended."""
+    """Return the names of the processes that still exist."""
     return [name for process in processes if (name := _name(process))]
 
 
@@ -150,7 +150,7 @@ def _children(process):
 
 
 def lives(process):
-    """Whether it has not ended, even if its parent has not looked at that yet."""
+    """Return whether the process is running. A zombie counts as exited."""
     try:
         return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
@@ -158,7 +158,7 @@ def lives(process):
 
 
 def mounts(name):
-    """Mounts of this machine in the folder of a cluster."""
+    """Return this machine's mounts under the cluster's directory."""
     return [line for line in Path("/proc/self/mounts").read_text().splitlines() if f"{state.folder(name)}/" in line]
 
 
