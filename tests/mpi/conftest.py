@@ -1,4 +1,4 @@
-"""Tests on several ranks, with NumPy buffers."""
+"""Fixtures and hooks for multi-rank tests with NumPy buffers."""
 
 import sys
 
@@ -14,7 +14,7 @@ __all__ = ["comm", "pytest_collection_finish", "pytest_configure", "pytest_runte
 
 @pytest.fixture
 def lose_compiled_code(monkeypatch):
-    """Makes what comes after it do without the extra `fast`."""
+    """Return a function that simulates an installation without the `fast` extra."""
 
     def lose(patch=monkeypatch):
         patch.setitem(sys.modules, "llvmlite.binding", None)
@@ -25,5 +25,5 @@ def lose_compiled_code(monkeypatch):
 
 @pytest.fixture
 def memory():
-    """Where the shared cases have their buffers."""
+    """Return the memory kind in which the shared test cases allocate their buffers."""
     return HostMemory()

@@ -1,4 +1,4 @@
-"""Training with presets over MPI: it learns, can be stopped, goes on, and is repeated bit for bit."""
+"""Asynchronous training over MPI: convergence, stopping, resuming and bitwise replay."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ def train(out: Path, **settings: Any) -> Outcome:
 
 
 def digest(out: Path) -> str:
-    """Of the parameters at the end."""
+    """Return the digest of the final parameters."""
     last = (out / "decisions.jsonl").read_text().splitlines()[-1]
     assert json.loads((out / "summary.json").read_text())["digest"] == json.loads(last)["digest"]
     return str(json.loads(last)["digest"])
 
 
 class Soon:
-    """Asks to stop after so many looks."""
+    """A stop request that becomes true after it has been polled `looks` times."""
 
     def __init__(self, looks: int) -> None:
         self.looks = looks
@@ -59,18 +59,18 @@ class Soon:
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("preset", PRESETS)
-def test_digits_are_learnt_and_the_run_is_repeated(shared: Path, preset: str) -> None:
+def test_each_preset_learns_digits_and_replays_exactly(shared: Path, preset: str) -> None:
     outcome = train(shared / "run", preset=preset, epochs=8)
     assert outcome.completed
     assert outcome.test_accuracy is not None
-    # Where workers never wait it depends on time: 30 runs on 3 ranks had 93.6 to 97.5 %.
+    # If workers never wait, accuracy depends on timing: 30 runs on 3 ranks gave 93.6 to 97.5 %.
     assert outcome.test_accuracy > (0.9 if preset == "decoupled-diloco" else 0.94)
     again = driver.train(COMM, {"out": str(shared / "again"), "replay": str(shared / "run/decisions.jsonl")})
     assert digest(shared / "again") == digest(shared / "run")
     assert again == outcome
 
 
-def test_a_run_that_was_stopped_goes_on_and_is_repeated_as_a_whole(shared: Path) -> None:
+def test_stopped_run_resumes_and_replays_from_the_start(shared: Path) -> None:
     settings: dict[str, Any] = {"preset": "server", "epochs": 3, "out": str(shared / "run")}
     stopped = driver.train(COMM, settings, stop=Soon(500 if COMM.rank == COMM.size - 1 else 1 << 60))  # type: ignore[arg-type]
     assert not stopped.completed
@@ -81,7 +81,7 @@ def test_a_run_that_was_stopped_goes_on_and_is_repeated_as_a_whole(shared: Path)
     assert digest(shared / "again") == digest(shared / "run")
 
 
-def test_a_damaged_checkpoint_is_set_aside_for_the_one_before(shared: Path) -> None:
+def test_resume_skips_a_damaged_checkpoint(shared: Path) -> None:
     settings: dict[str, Any] = {"preset": "local-sgd", "epochs": 2, "checkpoint_every": 30}
     train(shared, **settings)
     found = committed(shared / "checkpoints")
@@ -94,7 +94,7 @@ def test_a_damaged_checkpoint_is_set_aside_for_the_one_before(shared: Path) -> N
     assert train(shared, resume="auto", **settings).completed
 
 
-def test_what_is_wrong_is_said_on_all_ranks(shared: Path) -> None:
+def test_invalid_settings_and_divergence_raise_on_all_ranks(shared: Path) -> None:
     for settings, said in (
         ({"servers": COMM.size}, f"--servers {COMM.size} and --spares 0 leave no worker among {COMM.size} ranks"),
         ({"batch": 1, "preset": "fedavg"}, "--batch must be at least the number of workers .*, got 1"),
@@ -110,7 +110,7 @@ def test_what_is_wrong_is_said_on_all_ranks(shared: Path) -> None:
         COMM.Barrier()
 
 
-def test_the_first_server_says_who_waits_for_whom_and_whose_death_ends_the_run(shared: Path) -> None:
+def test_first_server_reports_the_preset_and_its_fault_tolerance(shared: Path) -> None:
     text = io.StringIO()
     driver.train(COMM, {"preset": "ssp", "epochs": 1, "out": str(shared)}, Console(file=text))
     assert ("ssp: quorum=0, " in text.getvalue()) == (COMM.rank == 0)

@@ -1,4 +1,4 @@
-"""Averages at the edges of each type: no algorithm and no executor overflows, and all give the same answer."""
+"""Averages at the limits of each dtype: all algorithms and executors agree, and none overflows."""
 
 import math
 from fractions import Fraction
@@ -13,11 +13,11 @@ from hpcdist.kernels.reduce import DTYPES
 
 pytestmark = pytest.mark.mpi
 
-COUNT = 211  # of which each algorithm has several in each chunk
+COUNT = 211  # gives every algorithm several elements per chunk
 
 
 def edges(dtype):
-    """(the numbers that ranks draw from, whether sums of them are exact where they have room)."""
+    """Return extreme values of `dtype` whose sums are exact in a wide enough accumulator."""
     if dtype.kind == "i":
         info = np.iinfo(dtype)
         return [info.min, info.min + 1, -7, -1, 0, 1, 7, info.max // 2 + 1, info.max - 1, info.max]
@@ -27,7 +27,7 @@ def edges(dtype):
 
 
 def plans(comm, dtype, out_of_place):
-    """(name, buffer, result, plan) for every algorithm, in host memory of all kinds."""
+    """Yield (name, buffer, result, plan) for every algorithm, in private and shared host memory."""
     two_nodes = [rank % 2 for rank in range(comm.size)]
     ways = [(name, False, None) for name in (*algorithms.ALLREDUCE, "auto")]
     ways += [
@@ -50,7 +50,7 @@ def plans(comm, dtype, out_of_place):
 @pytest.mark.parametrize("dtype", DTYPES.values(), ids=DTYPES)
 def test_all_algorithms_give_the_same_average_where_a_sum_would_overflow(comm, dtype, out_of_place):
     values = np.random.default_rng(comm.size).choice(np.array(edges(dtype), dtype), (comm.size, COUNT))
-    values[:, : len(edges(dtype))] = edges(dtype)  # all ranks alike: the average is the number itself
+    values[:, : len(edges(dtype))] = edges(dtype)  # equal on all ranks, so the average is the value itself
     exact = [Fraction(sum(map(Fraction, column)), comm.size) for column in values.T.astype(object).tolist()]
     if dtype.kind == "i":
         wanted = np.array([math.trunc(each) for each in exact], dtype)
@@ -67,7 +67,7 @@ def test_all_algorithms_give_the_same_average_where_a_sum_would_overflow(comm, d
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("dtype", [name for name, dtype in DTYPES.items() if dtype.kind != "i"])
-def test_the_largest_numbers_stay_finite_and_the_smallest_are_not_lost(comm, dtype):
+def test_average_neither_overflows_nor_underflows(comm, dtype):
     info = np.finfo(np.float32) if dtype == "bfloat16" else np.finfo(dtype)
     largest = bits(np.full(1, np.inf, DTYPES[dtype])) - 1
     small = 2.0 ** (info.minexp + 8)
@@ -80,7 +80,7 @@ def test_the_largest_numbers_stay_finite_and_the_smallest_are_not_lost(comm, dty
         np.testing.assert_allclose(result[COUNT // 2 :].astype(float), small * (comm.size + 1) / 2, rtol=2.0**-7)
 
 
-def test_one_line_calls_and_parts_of_integers_have_room_too(comm):
+def test_blocking_allreduce_and_reduce_scatter_average_integers_without_overflow(comm):
     for dtype in ("int32", "int64"):
         for count in (1, comm.size + 1, 20_011):
             buffer = np.full(count, np.iinfo(dtype).max, dtype)

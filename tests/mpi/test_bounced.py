@@ -1,4 +1,4 @@
-"""All-reduces of ordinary arrays on one node, which pass through bounce buffers that its ranks share."""
+"""Single-node all-reduce of ordinary arrays through shared-memory bounce buffers."""
 
 import random
 import re
@@ -26,11 +26,11 @@ pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.compiled]
 COMM = MPI.COMM_WORLD
 RANK, SIZE = COMM.rank, COMM.size
 LAST = SIZE - 1
-SEVERAL = list(range(SIZE))  # a topology of a node for each rank
+SEVERAL = list(range(SIZE))  # a topology with one node per rank
 
 
 def around(nbytes, itemsize):
-    """Counts of elements on both sides of a size."""
+    """Return element counts just below, at and just above `nbytes`."""
     return {nbytes // itemsize + more for more in (-1, 0, 1)}
 
 
@@ -39,8 +39,8 @@ def around(nbytes, itemsize):
 
 @pytest.mark.sampled
 @pytest.mark.every_size
-@pytest.mark.parametrize("dtype", DTYPES if WHOLE else ["int32", "bfloat16", "float64"])  # one of each size
-def test_the_result_is_that_of_the_ranks_in_order_bit_for_bit(comm, dtype):
+@pytest.mark.parametrize("dtype", DTYPES if WHOLE else ["int32", "bfloat16", "float64"])  # one per item size
+def test_result_is_bitwise_equal_to_a_reduction_in_rank_order(comm, dtype):
     itemsize = DTYPES[dtype].itemsize
     few = {0, 1, SIZE - 1, SIZE + 1, *around(bounce_layout.SMALL, itemsize), 3 * bounce_layout.PIECE // itemsize + 1}
     more = set() if SELECTED else around(bounce_layout.PIECE, itemsize) | around(3 * bounce_layout.PIECE, itemsize)
@@ -51,20 +51,20 @@ def test_the_result_is_that_of_the_ranks_in_order_bit_for_bit(comm, dtype):
             buffer = framed[1:-1]
             plan = hpcdist.plan(comm, buffer, op=op)
             assert plan.executor == "bounce_buffers"
-            for _ in range(4):  # the slots are taken in turn
+            for _ in range(4):  # successive runs rotate through the slots
                 buffer[:] = values[RANK]
                 plan()
                 np.testing.assert_array_equal(bits_of_numbers(buffer), bits_of_numbers(in_order(values, op)))
             assert not framed[[0, -1]].astype(bool).any()
-            if count < 1000:  # beyond, the values of a 16-bit type are no longer all finite
+            if count < 1000:  # larger counts overflow the 16-bit types
                 check(buffer, values, op)
             plan.close()
 
 
 @pytest.mark.parametrize("dtype", [name for name, dtype in DTYPES.items() if dtype.kind != "i"])
-def test_zeros_of_both_signs_infinities_and_nans_end_the_same_on_all_ranks(comm, dtype):
+def test_signed_zeros_infinities_and_nans_are_identical_on_all_ranks(comm, dtype):
     for count in (1, 257, 20_011):
-        with np.errstate(invalid="ignore"):  # ml_dtypes warns of NaNs that are cast
+        with np.errstate(invalid="ignore"):  # ml_dtypes warns when it casts NaNs
             values = special(SIZE, count, dtype, seed=count)
         for op in OPS:
             buffer = values[RANK].copy()
@@ -75,7 +75,7 @@ def test_zeros_of_both_signs_infinities_and_nans_end_the_same_on_all_ranks(comm,
             np.testing.assert_array_equal(got, wanted)
 
 
-def test_the_input_is_left_as_it_is_when_the_result_goes_elsewhere(comm):
+def test_out_of_place_allreduce_preserves_the_input(comm):
     for count in (5, 5000, 200_001):
         values = distinct(SIZE, count, "int64")
         buffer, out = values[RANK].copy(), np.zeros(count, np.int64)
@@ -87,7 +87,7 @@ def test_the_input_is_left_as_it_is_when_the_result_goes_elsewhere(comm):
             np.testing.assert_array_equal(buffer, values[RANK])
 
 
-def test_arrays_of_several_dimensions_and_arrays_that_are_not_aligned_on_one_rank(comm):
+def test_multidimensional_and_unaligned_arrays_are_reduced(comm):
     values = distinct(SIZE, 60_000, "float64")
     raw = np.zeros(8 * 60_000 + 1, np.uint8)
     odd = raw[1:].view(np.float64) if RANK == LAST else np.zeros(60_000)
@@ -99,8 +99,8 @@ def test_arrays_of_several_dimensions_and_arrays_that_are_not_aligned_on_one_ran
             np.testing.assert_array_equal(buffer.reshape(-1), in_order(values, "sum"))
 
 
-def test_both_ways_of_copying_give_the_same_over_many_pieces(comm):
-    """So many that trials of each way come several times, and at different places of a run."""
+def test_both_copy_methods_give_the_same_result_over_many_pieces(comm):
+    """With this many pieces, each copy method is tried several times and at different points of a run."""
     values = distinct(SIZE, 5 * bounce_layout.PIECE // 8 + 3, "int64")
     buffer, total = np.zeros_like(values[0]), values.sum(axis=0)
     plan = hpcdist.plan(comm, buffer)
@@ -110,7 +110,7 @@ def test_both_ways_of_copying_give_the_same_over_many_pieces(comm):
         assert np.array_equal(buffer, total)
 
 
-def test_small_arrays_of_hpcdist_empty_pass_through_them_too(comm):
+def test_small_shared_arrays_also_use_bounce_buffers(comm):
     for count in (1, bounce_layout.SMALL // 8, bounce_layout.SMALL // 8 + 1):
         values = distinct(SIZE, count, "int64")
         buffer = hpcdist.empty(count, "int64", comm)
@@ -123,12 +123,12 @@ def test_small_arrays_of_hpcdist_empty_pass_through_them_too(comm):
             np.testing.assert_array_equal(buffer, values.sum(axis=0))
 
 
-# --- ranks that are not in step ---
+# --- unsynchronized ranks ---
 
 
 @pytest.mark.every_size
 @pytest.mark.parametrize("count", [3, 5000, 100_000])
-def test_ranks_that_come_late_at_random(comm, count):
+def test_random_rank_delays_do_not_change_the_result(comm, count):
     values, luck = distinct(SIZE, count, "int64"), random.Random(f"{count}/{RANK}")
     buffer, total = np.zeros(count, np.int64), values.sum(axis=0)
     plan = hpcdist.plan(comm, buffer)
@@ -141,7 +141,7 @@ def test_ranks_that_come_late_at_random(comm, count):
 
 
 @pytest.mark.every_size
-def test_plans_started_in_another_order_on_each_rank_do_not_mix(comm):
+def test_plans_started_in_different_orders_do_not_interfere(comm):
     values = distinct(SIZE, 4 * 50_000, "int64").reshape(SIZE, 4, 50_000)
     buffers = values[RANK].copy()
     plans = [hpcdist.plan(comm, buffer) for buffer in buffers]
@@ -155,7 +155,7 @@ def test_plans_started_in_another_order_on_each_rank_do_not_mix(comm):
         np.testing.assert_array_equal(buffers, values.sum(axis=0))
 
 
-def test_one_line_calls_of_all_sizes_in_turn_have_one_bounce_buffer(comm):
+def test_blocking_calls_of_all_sizes_share_one_bounce_buffer(comm):
     luck, late = random.Random(0), random.Random(RANK)
     hpcdist.allreduce(comm, np.zeros(bounce_layout.PIECE))
     windows = len(transport_of(comm).home.windows)
@@ -170,8 +170,8 @@ def test_one_line_calls_of_all_sizes_in_turn_have_one_bounce_buffer(comm):
     assert len(transport_of(comm).home.windows) == windows
 
 
-def test_a_larger_call_does_not_take_the_bounce_buffer_from_smaller_ones(comm):
-    """One rank binds the small call anew after that, to another array; the others go on with what they have."""
+def test_larger_call_does_not_invalidate_the_bounce_buffer_of_smaller_calls(comm):
+    """After the large call, one rank rebinds the small call to another array while the others keep their binding."""
     values = distinct(SIZE, 2000, "int64")
     arrays = [np.zeros(2000, np.int64) for _ in range(2)]
     for turn in range(6):
@@ -182,7 +182,7 @@ def test_a_larger_call_does_not_take_the_bounce_buffer_from_smaller_ones(comm):
         hpcdist.allreduce(comm, np.zeros(20_000 << turn))
 
 
-def test_a_closed_plan_leaves_its_bounce_buffer_to_the_next(comm):
+def test_bounce_buffer_of_a_closed_plan_is_reused(comm):
     hpcdist.plan(comm, np.zeros(bounce_layout.PIECE)).close()
     windows = len(transport_of(comm).home.windows)
     for count in (10, 5000, 100_000, 10):
@@ -195,10 +195,10 @@ def test_a_closed_plan_leaves_its_bounce_buffer_to_the_next(comm):
     assert len(transport_of(comm).home.windows) == windows
 
 
-# --- when they are taken ---
+# --- when bounce buffers are selected ---
 
 
-def test_what_closed_plans_have_left_is_given_back(comm):
+def test_release_frees_the_bounce_buffers_of_closed_plans(comm):
     hpcdist.release(comm)
     plans = [hpcdist.plan(comm, np.zeros(count)) for count in (10, 5000, 200_000)]
     assert hpcdist.release(comm) == 0
@@ -210,8 +210,8 @@ def test_what_closed_plans_have_left_is_given_back(comm):
 
 
 @pytest.mark.parametrize("place", ["elsewhere", "at places that differ"])
-def test_a_call_that_was_interrupted_is_not_taken_up_again(comm, monkeypatch, place):
-    """The others are done, the last rank was stopped at its end; to bind another array would bring it out of step."""
+def test_repeating_an_interrupted_call_is_rejected(comm, monkeypatch, place):
+    """Only the last rank is interrupted, at the end of its run; binding another array would desynchronize it."""
     values = distinct(SIZE, 5000, "int64")
     whole = hpcdist.empty(6000, "int64", comm)
     buffer = values[RANK].copy() if place == "elsewhere" else whole[RANK : RANK + 5000]
@@ -237,7 +237,7 @@ def test_a_call_that_was_interrupted_is_not_taken_up_again(comm, monkeypatch, pl
     assert (other == SIZE).all()
 
 
-def test_auto_takes_them_on_one_node_and_says_so(comm):
+def test_auto_selects_bounce_buffers_on_one_node_and_reports_why(comm):
     for count in (1, 5000):
         plan = hpcdist.plan(comm, np.zeros(count))
         assert (plan.algorithm, plan.path) == ("shared", "host")
@@ -246,7 +246,7 @@ def test_auto_takes_them_on_one_node_and_says_so(comm):
     assert hpcdist.plan(comm, np.zeros(5), topology=SEVERAL).algorithm in algorithms.ALLREDUCE
 
 
-def test_without_numba_messages_are_sent(comm, monkeypatch):
+def test_auto_falls_back_to_messages_without_numba(comm, monkeypatch):
     monkeypatch.setenv(SWITCH, "0")
     plan = hpcdist.plan(comm, np.zeros(5000))
     assert plan.algorithm in algorithms.ALLREDUCE
@@ -255,7 +255,7 @@ def test_without_numba_messages_are_sent(comm, monkeypatch):
         hpcdist.plan(comm, np.zeros(5000), algorithm="shared")
 
 
-def test_without_room_messages_are_sent_but_a_buffer_that_is_there_is_used(comm, monkeypatch):
+def test_full_shared_memory_reuses_a_free_bounce_buffer_or_falls_back_to_messages(comm, monkeypatch):
     hpcdist.plan(comm, np.zeros(5000)).close()
     monkeypatch.setattr(shared_memory, "free_memory", lambda where: (1000, 1 << 40))
     plan = hpcdist.plan(comm, np.zeros(5000))
@@ -270,8 +270,8 @@ def test_without_room_messages_are_sent_but_a_buffer_that_is_there_is_used(comm,
 
 
 @pytest.mark.parametrize("bytes_free", [1000, 200_000])
-def test_without_room_for_flags_messages_are_sent(comm, monkeypatch, bytes_free):
-    """Whether it is lacking for both, or for the flags beside the buffer."""
+def test_auto_falls_back_to_messages_if_the_flags_do_not_fit(comm, monkeypatch, bytes_free):
+    """Shared memory is too small either for the buffer itself or for the buffer and the flags together."""
     monkeypatch.setattr(shared_memory, "free_memory", lambda where: (bytes_free * SIZE, 1 << 40))
     plan = hpcdist.plan(comm, np.zeros(8000))
     assert plan.algorithm in algorithms.ALLREDUCE
@@ -284,7 +284,7 @@ def table(algorithm):
     return Selection((rule,), path="a table")
 
 
-def test_a_table_may_prefer_messages(comm):
+def test_selection_table_can_prefer_messages(comm):
     plan = hpcdist.plan(comm, np.zeros(5000), selection=table("ring"))
     assert (plan.algorithm, "a table selects it" in plan.why) == ("ring", True)
     plan = hpcdist.plan(comm, np.zeros(5000), selection=table("shared"))
@@ -294,7 +294,7 @@ def test_a_table_may_prefer_messages(comm):
 
 
 @pytest.mark.parametrize("name", ["shared", "shared:ring"])
-def test_a_table_of_another_day_may_ask_for_what_cannot_be_had(comm, monkeypatch, name):
+def test_table_that_selects_unavailable_bounce_buffers_falls_back_to_the_cost_model(comm, monkeypatch, name):
     monkeypatch.setenv(SWITCH, "0")
     plan = hpcdist.plan(comm, np.zeros(5000), selection=table(name))
     assert plan.algorithm in algorithms.ALLREDUCE
@@ -305,8 +305,8 @@ def test_a_table_of_another_day_may_ask_for_what_cannot_be_had(comm, monkeypatch
 
 
 @pytest.mark.parametrize("count", [10, 100_000])
-def test_who_is_waited_for_is_told(comm, tmp_path, count):
-    """Rank 0 waits in its run; a thread of it writes down what the watchdog sees, for which the last rank waits."""
+def test_watchdog_names_the_awaited_rank(comm, tmp_path, count):
+    """The last rank joins the run only after a thread on rank 0 has saved the watchdog's description."""
     seen = comm.bcast(tmp_path / "seen")
     plan = hpcdist.plan(comm, np.zeros(count))
     assert plan.bound.progress() is None

@@ -1,4 +1,4 @@
-"""Codecs at every hop: all ranks end with the same bits, and nothing is lost for ever."""
+"""Compression at every hop: all ranks get identical bits, and error feedback preserves what was dropped."""
 
 import sys
 
@@ -18,14 +18,14 @@ HOPS = [name for name in ALLREDUCE if name not in REDUNDANT and name != "shared"
 
 
 def given(rank, run, count=3000):
-    """Whole numbers, each its own, so that sums are exact."""
+    """Return random integer values for a rank and run, so that sums are exact."""
     return np.random.default_rng([rank, run]).integers(-500, 500, count).astype(np.float32)
 
 
 @pytest.mark.every_size
 @pytest.mark.parametrize("algorithm", HOPS)
-def test_what_is_given_is_what_is_sent_and_what_is_kept(comm, algorithm):
-    """Numbers that are kept stay whole, as `topk` changes none."""
+def test_result_plus_residuals_equals_the_sum_of_the_inputs(comm, algorithm):
+    """The residuals remain integers because `topk` does not round values."""
     x = np.empty(3000, np.float32)
     plan = hpcdist.plan(comm, x, algorithm=algorithm, codec="topk:0.1")
     owed = np.zeros(3000)
@@ -44,7 +44,7 @@ def test_what_is_given_is_what_is_sent_and_what_is_kept(comm, algorithm):
 @pytest.mark.paired(times=2)
 @pytest.mark.parametrize("codec", [name if name != "votes" else "votes:4000" for name in CODECS])
 @pytest.mark.parametrize("algorithm", ["ring", "binary_blocks", "double_binary_trees", "auto"])
-def test_all_ranks_get_the_same_bits_near_the_sum(comm, codec, algorithm):
+def test_compressed_result_is_identical_on_all_ranks_and_close_to_the_sum(comm, codec, algorithm):
     x = np.empty(5000, np.float32)
     out = np.empty_like(x)
     plan = hpcdist.plan(comm, x, out, algorithm=algorithm, codec=codec, segment_nbytes=4096)
@@ -62,8 +62,8 @@ def test_all_ranks_get_the_same_bits_near_the_sum(comm, codec, algorithm):
     plan.close()
 
 
-def test_multihop_is_near_the_sum_on_eight_ranks(comm):
-    """In one run, by halving and doubling."""
+def test_multihop_codec_is_close_to_the_exact_sum(comm):
+    """The error bound holds for a single run of halving-doubling."""
     x = np.random.default_rng(comm.rank).normal(size=88 * 800).astype(np.float32)
     wanted = sum(comm.allgather(x.astype(float)))
     plan = hpcdist.plan(comm, x, algorithm="halving_doubling", codec="multihop", segment_nbytes=0)
@@ -81,14 +81,14 @@ def test_multihop_is_near_the_sum_on_eight_ranks(comm):
         ({"codec": "topk", "algorithm": "shared"}, "a codec can only compress messages"),
     ],
 )
-def test_what_does_not_go_together_is_refused(comm, how, says):
+def test_invalid_codec_combinations_are_rejected(comm, how, says):
     with pytest.raises(ArgumentError, match=says):
         hpcdist.plan(comm, np.zeros(8, np.float32), **how)
     with pytest.raises(ArgumentError, match="codecs support only"):
         hpcdist.plan(comm, np.zeros(8), codec="topk")
 
 
-def test_a_link_on_which_codecs_pay_is_told(comm, monkeypatch, capsys):
+def test_compression_command_reports_whether_codecs_are_faster_on_a_link(comm, monkeypatch, capsys):
     monkeypatch.setenv("COLUMNS", "200")
     monkeypatch.setattr("sys.stdout", sys.__stdout__ if comm.rank else sys.stdout)
     for link, verdict, count in (("10kbit", "slower", 0), ("1000gbit", "slower", len(METHODS))):

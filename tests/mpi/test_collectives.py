@@ -1,4 +1,4 @@
-"""The collectives on NumPy buffers over a real MPI: the shared cases, and what is special to host memory."""
+"""Collectives on NumPy buffers over MPI: the shared test cases and those specific to host memory."""
 
 import numpy as np
 import psutil
@@ -19,8 +19,8 @@ pytestmark = pytest.mark.mpi
 @pytest.mark.every_size
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.limit(300)
-def test_a_buffer_beyond_two_to_the_31_bytes_is_summed(comm):
-    """Its two messages of more than LARGEST_MESSAGE bytes are cut, though whole ones were asked for."""
+def test_allreduce_handles_a_buffer_larger_than_2_gib(comm):
+    """Both messages exceed LARGEST_MESSAGE and are split, although segmentation is disabled."""
     if SIZE != 2:
         pytest.skip("two ranks are enough for 2**31 bytes")
     if comm.allreduce(psutil.virtual_memory().available, MPI.MIN) < 8 << 30:
@@ -39,10 +39,10 @@ def test_a_buffer_beyond_two_to_the_31_bytes_is_summed(comm):
         assert np.array_equal(buffer[start : start + part], index), f"from element {start} on"
 
 
-# --- what a plan says of itself ---
+# --- plan attributes ---
 
 
-def test_a_plan_knows_its_algorithm_segment_topology_and_reason(comm):
+def test_plan_reports_its_algorithm_segment_size_topology_and_reason(comm):
     plan = hpcdist.plan(comm, np.zeros(4), algorithm="tree", segment_nbytes=4096)
     assert (plan.algorithm, plan.segment_nbytes, plan.why) == ("tree", 4096, "it was requested explicitly")
     assert plan.topology == (0,) * SIZE
@@ -51,7 +51,7 @@ def test_a_plan_knows_its_algorithm_segment_topology_and_reason(comm):
 
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("nbytes", [1, 8, 15])
-def test_a_segment_has_one_element_at_least_and_no_more_than_it_may(comm, nbytes):
+def test_segment_size_rounds_down_to_at_least_one_element(comm, nbytes):
     buffer = np.full(50, RANK + 1)
     plan = hpcdist.plan(comm, buffer, algorithm="ring", segment_nbytes=nbytes)
     assert {operation.count for operation in plan.bound.program.operations} == {1}
@@ -60,8 +60,8 @@ def test_a_segment_has_one_element_at_least_and_no_more_than_it_may(comm, nbytes
 
 
 @pytest.mark.every_size
-def test_auto_is_the_same_algorithm_on_all_ranks_and_says_why(comm):
-    several = [rank % 2 for rank in range(SIZE)]  # on one node they would be passed through shared memory
+def test_auto_selects_the_same_algorithm_on_all_ranks_and_reports_why(comm):
+    several = [rank % 2 for rank in range(SIZE)]  # a single node would use shared memory
     for count in (1, 1 << 18):
         plan = hpcdist.plan(comm, np.zeros(count), topology=several)
         assert comm.allgather((plan.algorithm, plan.why)) == [(plan.algorithm, plan.why)] * SIZE
@@ -69,20 +69,20 @@ def test_auto_is_the_same_algorithm_on_all_ranks_and_says_why(comm):
         assert "lowest predicted time" in plan.why
 
 
-# --- ranks that do not agree: needs two of them ---
+# --- mismatched arguments (at least two ranks) ---
 
 ALIKE = {"count": 12, "dtype": "float64", "op": "sum", "algorithm": "ring"}
 DIFFERENT = {"count": 13, "dtype": "float32", "op": "max", "algorithm": "tree"}
 
 
 def arguments(different):
-    """What this rank passes: the last one differs in one field."""
+    """Return this rank's arguments; the last rank differs in the field `different`."""
     said = {**ALIKE, different: DIFFERENT[different]} if RANK == LAST else ALIKE
     return np.zeros(said["count"], said["dtype"]), said["op"], said["algorithm"]
 
 
 def spans(last):
-    """How an error names ranks 0 .. last."""
+    """Return the prefix with which an error message names ranks 0 to `last`."""
     return "rank 0: " if last == 0 else f"ranks 0-{last}: "
 
 
@@ -90,8 +90,8 @@ def spans(last):
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("cached", [False, True], ids=["first", "cached"])
 @pytest.mark.parametrize("field", ALIKE)
-def test_a_call_on_which_ranks_differ_raises_the_same_error_on_all(field, cached):
-    if cached:  # both calls are known everywhere, and only one rank makes the other
+def test_mismatched_call_arguments_raise_the_same_error_on_all_ranks(field, cached):
+    if cached:  # cache both calls on all ranks; then only one rank makes the second
         hpcdist.allreduce(COMM, np.zeros(ALIKE["count"]), algorithm="ring")
         both = {**ALIKE, field: DIFFERENT[field]}
         hpcdist.allreduce(COMM, np.zeros(both["count"], both["dtype"]), both["op"], both["algorithm"])
@@ -105,7 +105,7 @@ def test_a_call_on_which_ranks_differ_raises_the_same_error_on_all(field, cached
 @pytest.mark.every_size
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("field", ALIKE)
-def test_a_plan_on_which_ranks_differ_raises_the_same_error_on_all(field):
+def test_mismatched_plan_arguments_raise_the_same_error_on_all_ranks(field):
     buffer, op, algorithm = arguments(field)
     assert_same_error(
         lambda: hpcdist.plan(COMM, buffer, op=op, algorithm=algorithm),
@@ -115,7 +115,7 @@ def test_a_plan_on_which_ranks_differ_raises_the_same_error_on_all(field):
 
 @pytest.mark.every_size
 @pytest.mark.mpi(min_size=2)
-def test_ranks_that_make_different_calls_hear_of_it():
+def test_mismatched_collectives_raise_on_all_ranks():
     def call():
         if RANK == 0:
             hpcdist.bcast(COMM, np.zeros(3))
@@ -127,23 +127,23 @@ def test_ranks_that_make_different_calls_hear_of_it():
 
 @pytest.mark.every_size
 @pytest.mark.mpi(min_size=2)
-def test_ranks_that_name_different_roots_hear_of_it():
+def test_mismatched_roots_raise_on_all_ranks():
     assert_same_error(lambda: hpcdist.bcast(COMM, np.zeros(3), root=int(RANK == 0)), "rank 0: root=1", "root=0")
 
 
 @pytest.mark.every_size
 @pytest.mark.mpi(min_size=2)
-def test_ranks_that_see_different_topologies_or_segments_hear_of_it():
+def test_mismatched_topologies_or_segment_sizes_raise_on_all_ranks():
     nodes = [0] * SIZE if RANK else list(range(SIZE))
     assert_same_error(lambda: hpcdist.plan(COMM, np.zeros(3), topology=nodes), "rank 0: topology=(0, 1")
     assert_same_error(lambda: hpcdist.plan(COMM, np.zeros(3), segment_nbytes=64 << RANK), "rank 0: segment_nbytes=64")
 
 
-# --- arguments that cannot be used: bad on the last rank only, so that the others learn of it ---
+# --- invalid arguments: passed by the last rank only, but raised on all ranks ---
 
 
 class OnADevice:
-    """What a CuPy array looks like from afar."""
+    """A minimal stand-in for a CuPy array."""
 
     size, dtype = 12, np.dtype("float64")
 
@@ -172,7 +172,7 @@ UNUSABLE = {
 
 @pytest.mark.parametrize("cached", [False, True], ids=["first", "cached"])
 @pytest.mark.parametrize("what", UNUSABLE)
-def test_a_buffer_that_cannot_be_used_on_one_rank_is_refused_on_all(what, cached):
+def test_invalid_buffer_on_one_rank_is_rejected_on_all(what, cached):
     make, said = UNUSABLE[what]
     if cached:
         hpcdist.allreduce(COMM, np.zeros(12))
@@ -180,7 +180,7 @@ def test_a_buffer_that_cannot_be_used_on_one_rank_is_refused_on_all(what, cached
     assert_same_error(lambda: hpcdist.plan(COMM, make() if RANK == LAST else np.zeros(12)), f"rank {LAST}: ", said)
 
 
-def test_a_read_only_input_is_good_enough_for_a_result_elsewhere():
+def test_read_only_input_is_accepted_out_of_place():
     assert (hpcdist.allreduce(COMM, read_only(), out=np.ones(12)) == 0).all()
 
 
@@ -195,7 +195,7 @@ def test_a_read_only_input_is_good_enough_for_a_result_elsewhere():
     ],
     ids=["count", "dtype", "overlap", "strides", "read-only"],
 )
-def test_a_place_for_the_result_that_cannot_be_used_is_refused_on_all_ranks(out, said):
+def test_invalid_out_buffer_is_rejected_on_all_ranks(out, said):
     buffer = np.zeros(12)
     wrong = out(buffer) if RANK == LAST else np.zeros(12)
     assert_same_error(lambda: hpcdist.plan(COMM, buffer, wrong), f"rank {LAST}: ", said)
@@ -219,12 +219,12 @@ def test_a_place_for_the_result_that_cannot_be_used_is_refused_on_all_ranks(out,
         ({"selection": "no/such/table.json"}, "the selection table cannot be used"),
     ],
 )
-def test_an_argument_that_makes_no_sense_is_refused_on_all_ranks(keywords, said):
+def test_invalid_plan_argument_is_rejected_on_all_ranks(keywords, said):
     algorithm = {"algorithm": "ring"} if "topology" in keywords else {}
     assert_same_error(lambda: hpcdist.plan(COMM, np.zeros(12), **algorithm, **keywords), said)
 
 
-def test_a_root_that_does_not_exist_is_refused_on_all_ranks():
+def test_out_of_range_root_is_rejected_on_all_ranks():
     assert_same_error(
         lambda: hpcdist.bcast(COMM, np.zeros(3), root=SIZE), f"root must be a rank in 0..{SIZE - 1}, got {SIZE}"
     )
@@ -234,31 +234,31 @@ def test_a_root_that_does_not_exist_is_refused_on_all_ranks():
 
 
 @pytest.mark.mpi(min_size=2)
-def test_an_alltoall_that_cannot_be_cut_into_equal_parts_is_refused_on_all_ranks():
+def test_alltoall_with_an_indivisible_count_is_rejected_on_all_ranks():
     buffer, out = np.zeros(SIZE + 1), np.zeros(SIZE + 1)
     assert_same_error(lambda: hpcdist.alltoall(COMM, buffer, out), f"{SIZE + 1} elements cannot be split into {SIZE}")
 
 
-def test_auto_is_refused_where_there_is_nothing_to_choose_from():
+def test_auto_is_rejected_for_reduce_scatter():
     assert_same_error(
         lambda: hpcdist.reduce_scatter(COMM, np.zeros(4), algorithm="auto"), "specify an algorithm for reduce_scatter"
     )
 
 
-def test_an_alltoall_without_a_place_for_the_result_is_refused():
+def test_alltoall_without_out_is_rejected():
     assert_same_error(lambda: hpcdist.alltoall(COMM, np.zeros(SIZE), None), "needs out")
-    hpcdist.alltoall(COMM, np.zeros(SIZE), np.empty(SIZE))  # from here on the call is a cached one
+    hpcdist.alltoall(COMM, np.zeros(SIZE), np.empty(SIZE))  # caches the call
     assert_same_error(lambda: hpcdist.alltoall(COMM, np.zeros(SIZE), None), "needs out")
 
 
-def test_something_that_is_no_communicator_is_refused():
+def test_invalid_communicator_is_rejected():
     with pytest.raises(TypeError, match="mpi4py intracommunicator, not NoneType"):
         hpcdist.allreduce(None, np.zeros(3))
     with pytest.raises(ValueError, match="COMM_NULL"):
         hpcdist.allreduce(MPI.COMM_NULL, np.zeros(3))
 
 
-def test_a_plan_is_found_at_a_glance_until_it_is_dropped_and_never_for_other_arguments(comm):
+def test_fast_path_cache_matches_only_equal_arguments_and_drops_evicted_plans(comm):
     transport, total = transport_of(comm), SIZE * (SIZE + 1) // 2
     first = np.full((2, 3), RANK + 1, np.int64)
     for shape in ((2, 3), (6,), (3, 2)):  # the same memory in other shapes
@@ -277,16 +277,16 @@ def test_a_plan_is_found_at_a_glance_until_it_is_dropped_and_never_for_other_arg
         hpcdist.allreduce(comm, other)
     assert plan not in transport.seen.values()
     assert {plan.sight is not None for plan in transport.seen.values()} == {True}
-    assert len(transport.seen) == CACHED_BUFFERS + 1  # with that of the maximum
+    assert len(transport.seen) == CACHED_BUFFERS + 1  # including the plan for op="max"
 
 
-def test_bad_arguments_are_seen_where_good_ones_were_known(comm):
+def test_invalid_arguments_are_detected_after_valid_ones_were_cached(comm):
     buffer, out = np.ones((4, 4), np.float32), np.ones((4, 4), np.float32)
     hpcdist.allreduce(comm, buffer)
     hpcdist.allreduce(comm, buffer, out=out)
     read_only = buffer.view()
     read_only.flags.writeable = False
-    hpcdist.allreduce(comm, read_only, out=out)  # which is fine
+    hpcdist.allreduce(comm, read_only, out=out)  # valid out of place
     bad = [
         ({"buffer": buffer.T}, "contiguous"),
         ({"buffer": read_only}, "read-only"),
@@ -302,7 +302,7 @@ def test_bad_arguments_are_seen_where_good_ones_were_known(comm):
 
 
 @pytest.mark.every_size
-def test_a_call_after_one_that_was_interrupted_is_refused_on_all_ranks(comm, monkeypatch):
+def test_repeating_an_interrupted_call_is_rejected_on_all_ranks(comm, monkeypatch):
     def interrupted():
         raise KeyboardInterrupt
 
@@ -319,8 +319,8 @@ def test_a_call_after_one_that_was_interrupted_is_refused_on_all_ranks(comm, mon
 
 
 @pytest.mark.mpi(min_size=2)
-def test_arrays_that_lie_at_different_places_are_not_known_at_a_glance(comm):
-    """The last rank makes the same call twice, of which the others mean one to be with arrays of another kind."""
+def test_fast_path_is_skipped_when_ranks_mix_shared_and_ordinary_arrays(comm):
+    """The last rank repeats the same call while the other ranks switch to a shared array."""
     ordinary, shared = np.empty(100, np.int64), hpcdist.empty(100, "int64", comm)
     mixed = ordinary if RANK == LAST else shared
     for _ in range(3):

@@ -1,4 +1,4 @@
-"""One client and its hosts: rank 0 calls programs, the others run them."""
+"""Single-controller execution: rank 0 is the client that calls programs, and the other ranks run them."""
 
 import gc
 import random
@@ -45,9 +45,9 @@ def divide(x, y):
 
 @controller.sharded(like=np.int64)
 def kept(x):
-    """How many arrays the host keeps."""
-    gc.collect()  # those of other tests
-    (host,) = (each for each in gc.get_objects() if type(each) is Host)  # asks no weak reference
+    """Return the number of arrays that the host stores."""
+    gc.collect()  # collect the hosts of other tests
+    (host,) = (each for each in gc.get_objects() if type(each) is Host)  # type() does not dereference weak proxies
     return np.full(1, len(host.shards))
 
 
@@ -58,19 +58,19 @@ def slow(x):
 
 
 def served(comm, program, **how):
-    """Run a client's program on rank 0, and let all ranks know what came of it."""
+    """Run a client program on rank 0 and broadcast its result."""
     return comm.bcast(controller.run(program, comm=comm, **how))
 
 
 @pytest.mark.every_size
-def test_without_hosts_it_says_how_to_start(comm):
+def test_run_without_hosts_explains_how_to_start_more_ranks(comm):
     islands = comm.size
     with pytest.raises(ArgumentError, match=f"islands must be .* got {islands}. To start more ranks: hpcdist run"):
         controller.run(lambda client: None, islands, comm=comm)
 
 
 @pytest.mark.every_size
-def test_arrays_come_back_as_they_were_sent(comm):
+def test_arrays_round_trip_through_scatter_and_replicate(comm):
     if comm.size == 1:
         pytest.skip("there are no hosts")
 
@@ -88,12 +88,12 @@ def test_arrays_come_back_as_they_were_sent(comm):
 
 
 def steps_of(rng, slices):
-    """What a random program does: a kind of function, where, and a number."""
+    """Return the steps of a random program as (function kind, slice, factor)."""
     return [(rng.choice("dmt"), rng.choice(slices), rng.random()) for _ in range(rng.randint(1, 8))]
 
 
 def on_hosts(steps, x, y):
-    """The program, on sharded arrays."""
+    """Run the steps on sharded arrays."""
     for kind, part, factor in steps:
         if kind == "d":
             x, y = y, double.on(part)(x)
@@ -105,7 +105,7 @@ def on_hosts(steps, x, y):
 
 
 def in_numpy(steps, x, y, shared_out):
-    """The same; `shared_out` is whether devices have parts of each, and not all."""
+    """Run the steps in NumPy; `shared_out` tells whether each of x and y is sharded or replicated."""
     for kind, part, factor in steps:
         if kind == "d":
             x, y = y, x * 2
@@ -121,7 +121,7 @@ def in_numpy(steps, x, y, shared_out):
 
 
 def work(client, rng, most):
-    """Run random programs, and functions by themselves, without waiting in between; whether all is right."""
+    """Run random programs and single functions without waiting in between, and compare the results with NumPy."""
     slices = [client.allocate(rng.randint(1, most)) for _ in range(3)]
     steps = steps_of(rng, slices)
     one, other, shared_out = np.arange(1.0, 12.0).reshape(11, 1), np.arange(3.0).reshape(1, 3), [True, False]
@@ -137,7 +137,7 @@ def work(client, rng, most):
 
 @pytest.mark.every_size
 @pytest.mark.parametrize("policy", ["fifo", "share"])
-def test_random_programs_give_what_numpy_gives(comm, policy):
+def test_random_programs_match_numpy(comm, policy):
     if comm.size == 1:
         pytest.skip("there are no hosts")
     islands, rng = min(2, comm.size - 1), random.Random(comm.size)
@@ -150,7 +150,7 @@ def test_random_programs_give_what_numpy_gives(comm, policy):
 
 @pytest.mark.limit(300)
 @pytest.mark.parametrize("seeds", [range(5), pytest.param(range(5, 105), marks=pytest.mark.long)], ids=len)
-def test_many_clients_over_islands_never_hang(comm, seeds):
+def test_concurrent_clients_on_several_islands_do_not_deadlock(comm, seeds):
     for seed in seeds:
         rng = random.Random(seed)
         islands = rng.randint(1, comm.size - 1)
@@ -166,8 +166,8 @@ def test_many_clients_over_islands_never_hang(comm, seeds):
         assert served(comm, program, islands=islands, **how)
 
 
-def test_a_run_takes_one_short_message_to_each_host(comm, monkeypatch):
-    """Whatever it consists of, and on however many devices: at most 64 bytes, with what may be forgotten."""
+def test_run_sends_one_short_message_per_host(comm, monkeypatch):
+    """The message, including the arrays to free, has at most 64 bytes for any program length and device count."""
     sent = []
     plain = Links.send
 
@@ -196,25 +196,25 @@ def test_a_run_takes_one_short_message_to_each_host(comm, monkeypatch):
     assert served(comm, program)
 
 
-def test_hosts_forget_what_the_client_forgets(comm):
+def test_hosts_free_arrays_that_the_client_drops(comm):
     def program(client):
         mesh = client.allocate(comm.size - 1)
         x = client.scatter(np.arange(12.0), mesh)
-        for _ in range(600):  # more than can wait at the same time
+        for _ in range(600):  # more runs than the queue holds
             x = double.on(mesh)(x)
             double.on(mesh)(x)
         number = client.scatter(np.zeros(comm.size - 1), mesh)
-        found = kept.on(mesh)(number).get()  # x, number, and what is kept of the last calls until the next
+        found = kept.on(mesh)(number).get()  # x, number and recent results that the next call frees
         return found.max() <= 6
 
     assert served(comm, program)
 
 
-def test_a_failure_is_told_with_its_first_cause_and_both_stacks(comm):
+def test_host_error_reports_the_root_cause_and_both_tracebacks(comm):
     def program(client):
         mesh = client.allocate(comm.size - 1)
         x = client.scatter(np.ones(comm.size - 1), mesh)
-        y = client.scatter(np.arange(comm.size - 1.0)[::-1].copy(), mesh)  # the last has a zero
+        y = client.scatter(np.arange(comm.size - 1.0)[::-1].copy(), mesh)  # the last host gets a zero
         bad = divide.on(mesh)(x, y)  # THE CALL
         worse = divide.on(mesh)(bad, client.scatter(np.zeros(comm.size - 1), mesh))
         good = double.on(mesh)(x)
@@ -232,7 +232,7 @@ def test_a_failure_is_told_with_its_first_cause_and_both_stacks(comm):
     assert served(comm, program)
 
 
-def test_a_failure_that_nobody_asked_for_is_told_at_the_end(comm):
+def test_unobserved_host_error_is_raised_at_shutdown(comm):
     def program(client):
         mesh = client.allocate(1)
         x = client.replicate(np.zeros(1), mesh)
@@ -247,7 +247,7 @@ def test_a_failure_that_nobody_asked_for_is_told_at_the_end(comm):
         controller.run(program, comm=comm)
 
 
-def test_an_error_of_the_clients_own_ends_the_hosts(comm):
+def test_client_exception_shuts_down_the_hosts(comm):
     def program(client):
         slow.on(client.allocate(1))(client.replicate(np.zeros(1), client.allocate(1)))
         raise KeyError("mine")
@@ -277,7 +277,7 @@ def test_clients_in_threads_share_the_hosts(comm):
     assert served(comm, program, policy="share", ahead=4)
 
 
-def test_a_client_goes_on_while_its_programs_run(comm):
+def test_program_calls_do_not_block_the_client(comm):
     def program(client):
         mesh = client.allocate(1)
         x = client.replicate(np.zeros(1), mesh)
@@ -303,7 +303,7 @@ def identity(x):
     return x
 
 
-def test_functions_cannot_change_what_others_see(comm):
+def test_function_arguments_are_read_only(comm):
     def program(client):
         mesh = client.allocate(comm.size - 1)
         x = client.scatter(np.ones(5), mesh)
@@ -316,8 +316,8 @@ def test_functions_cannot_change_what_others_see(comm):
     assert served(comm, program)
 
 
-def test_large_arrays_are_handed_on_as_they_are(comm):
-    """What is no more than read and returned stays where it is; only a move takes memory of its own."""
+def test_large_arrays_are_passed_without_copying(comm):
+    """An array that is only read and returned keeps its address; only a move allocates memory."""
 
     def program(client):
         mesh = client.allocate(1)
@@ -330,7 +330,7 @@ def test_large_arrays_are_handed_on_as_they_are(comm):
 
 @controller.sharded
 def where(x):
-    """Its address."""
+    """Return the address of `x`."""
     return np.array([x.ctypes.data])
 
 
@@ -340,7 +340,7 @@ def positive(x):
 
 
 @pytest.mark.every_size
-def test_only_the_data_know_how_many_rows_are_left(comm):
+def test_output_size_can_depend_on_the_data(comm):
     if comm.size == 1:
         pytest.skip("there are no hosts")
 
@@ -361,7 +361,7 @@ def test_only_the_data_know_how_many_rows_are_left(comm):
     assert served(comm, program)
 
 
-def test_the_timeline_has_functions_one_after_the_other(comm):
+def test_timeline_lists_functions_in_order_without_overlap(comm):
     def program(client):
         mesh = client.allocate(comm.size - 1)
         x = client.scatter(np.zeros(comm.size - 1), mesh)
@@ -379,7 +379,7 @@ def test_the_timeline_has_functions_one_after_the_other(comm):
 
 
 def see_that_steps_are_right(client, one, other):
-    """Return what does some steps over two slices, each time it is called."""
+    """Return a function that runs several steps across two slices and checks the results."""
     step = client.program(lambda x: mix.on(one)(double.on(other)(x), x, 1.0)["sum"])
     held = [client.scatter(np.arange(5.0), one)]
     kept = client.replicate(np.eye(2), other)
@@ -394,7 +394,7 @@ def see_that_steps_are_right(client, one, other):
     return go_on
 
 
-def test_an_island_of_the_same_job_is_let_go(comm):
+def test_programs_continue_after_an_island_is_drained(comm):
     def program(client):
         go_on = see_that_steps_are_right(client, client.allocate(1, 0), client.allocate(1, 1))
         go_on()
@@ -406,7 +406,7 @@ def test_an_island_of_the_same_job_is_let_go(comm):
     assert served(comm, program, islands=2)
 
 
-def test_hosts_of_this_job_and_of_another_work_together(comm, tmp_path):
+def test_hosts_of_an_attached_job_work_with_the_original_hosts(comm, tmp_path):
     file = comm.bcast(tmp_path / "controller.json")
     job = comm.Split(comm.rank >= comm.size - 1)
 

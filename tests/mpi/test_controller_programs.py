@@ -1,4 +1,4 @@
-"""What clients build of a controller's programs: sums over islands, pipelines, shared models; and hosts' memory."""
+"""Controller programs: all-reduce across islands, pipelines, shared models and host memory limits."""
 
 import gc
 import time
@@ -24,7 +24,7 @@ def serve(comm, program, **how):
 
 
 def slices_of(client, count):
-    """Of unequal sizes, on the islands in turn."""
+    """Allocate `count` slices of unequal size, round-robin over the islands."""
     islands = (client.islands() * count)[:count]
     return [client.allocate(max(1, len(each.ranks) - number % 2), each.number) for number, each in enumerate(islands)]
 
@@ -40,8 +40,7 @@ def slow(x):
     return x + 1
 
 
-def test_a_function_may_return_what_its_host_has_received(comm):
-    """The next message is received at the same place."""
+def test_returned_input_survives_reuse_of_the_receive_buffer(comm):
 
     def program(client):
         one, other = client.allocate(1), client.allocate(1)
@@ -51,12 +50,12 @@ def test_a_function_may_return_what_its_host_has_received(comm):
     serve(comm, program)
 
 
-# --- sums and pipelines ---
+# --- all-reduce and pipelines ---
 
 
 @pytest.mark.every_size
 @pytest.mark.parametrize("count", [1, 2, 3])
-def test_all_devices_of_all_slices_get_the_sum(comm, count):
+def test_allreduce_reaches_all_devices_of_all_slices(comm, count):
     def program(client):
         slices, draw = slices_of(client, count), np.random.default_rng(count)
         for shapes in ({"w": (7, 3), "b": (1,)}, {"one": (1,)}, {"none": (0, 2), "two": (2,)}):
@@ -110,7 +109,7 @@ def on_one_rank(weights, x, target):
 
 @pytest.mark.every_size
 @pytest.mark.parametrize("schedule", schedules.NAMES)
-def test_a_pipeline_over_islands_gives_what_one_rank_gives(comm, schedule):
+def test_pipeline_across_islands_matches_a_single_rank(comm, schedule):
     ranks, draw = 2 if comm.size < 5 else 4, np.random.default_rng(0)
     depth = schedules.make(schedule, ranks, 8).depth
     weights = [{"w": draw.normal(size=(2 + at, 3 + at)), "b": draw.normal(size=3 + at)} for at in range(depth)]
@@ -136,8 +135,8 @@ def test_a_pipeline_over_islands_gives_what_one_rank_gives(comm, schedule):
 # --- several clients ---
 
 
-def test_a_client_may_use_what_another_has_not_made_yet(comm):
-    """Though its own programs come first."""
+def test_client_can_use_a_pending_result_of_another_client(comm):
+    """The dependency is respected although the consuming client has the higher priority."""
 
     def program(client):
         devices, urgent = client.allocate(1), client.new_client(weight=9)
@@ -160,7 +159,7 @@ def fail(x):
 
 
 @pytest.mark.every_size
-def test_examples_of_several_clients_go_through_a_shared_model_in_one_run(comm):
+def test_requests_of_several_clients_are_batched_into_one_run(comm):
     weights = np.arange(6.0).reshape(2, 3)
 
     def program(client):
@@ -185,7 +184,7 @@ def test_examples_of_several_clients_go_through_a_shared_model_in_one_run(comm):
     serve(comm, program, policy="share")
 
 
-def test_a_batch_that_does_not_fill_runs_when_its_time_is_up_and_wrong_rows_fail_alone(comm):
+def test_partial_batch_runs_after_the_window_and_invalid_requests_fail_alone(comm):
     def program(client):
         devices = client.allocate(1)
         model = controller.Batched(client, embed.on(devices), client.replicate(np.eye(2), devices), window=0.05)
@@ -199,13 +198,13 @@ def test_a_batch_that_does_not_fill_runs_when_its_time_is_up_and_wrong_rows_fail
 
 @controller.sharded(like=lambda x: np.zeros(2, int))
 def inventory(x):
-    """How many arrays and programs the host has."""
-    gc.collect()  # those of other tests
+    """Return the numbers of arrays and programs that the host stores."""
+    gc.collect()  # collect the hosts of other tests
     (host,) = (each for each in gc.get_objects() if type(each) is Host)
     return np.array([len(host.shards), len(host._programs)])
 
 
-def test_what_a_client_had_is_collected_when_it_dies(comm):
+def test_resources_of_a_failed_client_are_freed(comm):
     def program(client):
         devices, left = client.allocate(1), []
         x = client.scatter([0.0], devices)
@@ -217,7 +216,7 @@ def test_what_a_client_had_is_collected_when_it_dies(comm):
                 left.append(slow.on(devices)(left[0]))
                 raise KeyError
 
-        for _ in range(5):  # for all of which there would be no room
+        for _ in range(5):  # five clients together would exceed the memory limit
             left.clear()
             with pytest.raises(KeyError):
                 doomed()
@@ -234,18 +233,18 @@ def test_what_a_client_had_is_collected_when_it_dies(comm):
 
 @controller.sharded(like=np.copy)
 def peak(x):
-    """The most bytes that the host has had since the last call."""
+    """Toggle memory tracing and return the host's peak usage in bytes since the previous call."""
     most = tracemalloc.get_traced_memory()[1]
     (tracemalloc.stop if tracemalloc.is_tracing() else tracemalloc.start)()
     return np.full(1, float(most))
 
 
-def test_a_client_that_is_faster_than_its_hosts_waits_for_room(comm):
+def test_memory_limit_applies_backpressure_to_a_fast_client(comm):
     def program(client):
         devices = client.allocate(1)
         token = client.scatter([0.0], devices)
         chain = client.program(lambda x: slow.on(devices)(slow.on(devices)(slow.on(devices)(x))))
-        chain(client.scatter(np.zeros(MIB // 8), devices))  # which maps pages that are never touched
+        chain(client.scatter(np.zeros(MIB // 8), devices))  # the first run maps pages that are never touched
         peak.on(devices)(token).wait()
         for number in range(20):
             y = chain(client.scatter(np.full(MIB // 8, float(number)), devices))
@@ -256,7 +255,7 @@ def test_a_client_that_is_faster_than_its_hosts_waits_for_room(comm):
     serve(comm, program, memory=6 * MIB)
 
 
-def test_what_can_never_fit_is_refused_and_nothing_is_lost(comm):
+def test_exceeding_the_memory_limit_raises_and_preserves_existing_arrays(comm):
     def program(client):
         devices = client.allocate(1)
         x, other = (client.scatter(np.zeros(MIB // 8), devices) for _ in range(2))

@@ -1,4 +1,4 @@
-"""The Python executor and the compiled one over a real MPI: the same bits, the same errors."""
+"""The Python and compiled executors over MPI give identical results and errors."""
 
 from importlib.util import find_spec
 
@@ -33,9 +33,9 @@ def need_numba(request):
 
 
 def values(dtype, count):
-    """This rank's: for floats all they have, for integers sums that wrap."""
+    """Return this rank's input: special values for floats, and values whose sums wrap for integers."""
     if DTYPES[dtype].kind != "i":
-        with np.errstate(invalid="ignore"):  # many bfloat16 are among them that are no numbers
+        with np.errstate(invalid="ignore"):  # many of the bfloat16 values are NaNs
             return special(SIZE, count, dtype)[RANK]
     both = distinct(SIZE, count, dtype)[RANK]
     both[::3] = np.iinfo(both.dtype).max
@@ -69,7 +69,7 @@ def test_both_executors_compute_the_same_bits(comm, monkeypatch, dtype, op):
 
 @pytest.mark.every_size
 @pytest.mark.parametrize("executor", EXECUTORS)
-def test_a_plan_runs_again_and_again_blocking_or_not(comm, monkeypatch, executor):
+def test_plan_can_be_rerun_blocking_or_nonblocking(comm, monkeypatch, executor):
     monkeypatch.setenv(SWITCH, EXECUTORS[executor])
     values = distinct(SIZE, 20_000, "int64")
     buffer, out = values[RANK].copy(), np.empty(20_000, np.int64)
@@ -90,7 +90,7 @@ def test_a_plan_runs_again_and_again_blocking_or_not(comm, monkeypatch, executor
 
 @pytest.mark.every_size
 @pytest.mark.mpi(min_size=2)
-def test_executors_can_be_mixed(comm, monkeypatch):
+def test_ranks_can_use_different_executors(comm, monkeypatch):
     monkeypatch.setenv(SWITCH, str(RANK % 2))
     for dtype in ("float32", "bfloat16"):
         array = values(dtype, 3001)
@@ -100,8 +100,8 @@ def test_executors_can_be_mixed(comm, monkeypatch):
 
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("executor", EXECUTORS)
-def test_a_message_of_the_wrong_length_is_an_error(monkeypatch, executor):
-    """Two ranks with different counts, which `plan` refuses before it binds anything."""
+def test_message_of_the_wrong_length_raises(monkeypatch, executor):
+    """Bind the program directly, because `plan` would reject the mismatched counts first."""
     monkeypatch.setenv(SWITCH, EXECUTORS[executor])
     pair = COMM.Split(0 if RANK < 2 else MPI.UNDEFINED)
     if pair == MPI.COMM_NULL:
@@ -122,7 +122,7 @@ def test_a_message_of_the_wrong_length_is_an_error(monkeypatch, executor):
 
 
 @pytest.mark.mpi(min_size=2)
-def test_without_numba_python_does_it_unless_that_was_ruled_out(comm, monkeypatch, lose_compiled_code):
+def test_without_numba_python_executor_is_used_unless_compiled_code_is_required(comm, monkeypatch, lose_compiled_code):
     lose_compiled_code()
     monkeypatch.delenv(SWITCH, raising=False)
     plan = hpcdist.plan(comm, np.zeros(100), algorithm="ring")
@@ -143,9 +143,9 @@ def test_without_numba_python_does_it_unless_that_was_ruled_out(comm, monkeypatc
         (hpcdist.allreduce, False, f"{SWITCH}=1, but there is no compiled code"),
     ],
 )
-def test_a_rank_that_cannot_bind_stops_all(comm, monkeypatch, lose_compiled_code, call, known, said):
+def test_bind_failure_on_one_rank_raises_on_all(comm, monkeypatch, lose_compiled_code, call, known, said):
     buffer = np.full(100, 1)
-    if known:  # so that the check before each one-line call is bound
+    if known:  # bind the consistency check that precedes each blocking call
         hpcdist.allreduce(comm, np.zeros(1))
     with monkeypatch.context() as patch:
         if RANK == SIZE - 1:
@@ -158,7 +158,7 @@ def test_a_rank_that_cannot_bind_stops_all(comm, monkeypatch, lose_compiled_code
 
 
 @pytest.mark.parametrize("switch", ["", "1"])
-def test_flags_that_are_broken_on_one_rank_are_used_on_none(comm, monkeypatch, lose_compiled_code, switch):
+def test_compiled_flags_missing_on_one_rank_are_disabled_on_all(comm, monkeypatch, lose_compiled_code, switch):
     monkeypatch.setenv(SWITCH, switch)
     if RANK == SIZE - 1:
         lose_compiled_code()
@@ -171,7 +171,7 @@ def test_flags_that_are_broken_on_one_rank_are_used_on_none(comm, monkeypatch, l
 
 
 @pytest.mark.mpi(min_size=2)
-def test_arrays_out_of_alignment_are_left_to_python(comm, monkeypatch):
+def test_unaligned_arrays_use_the_python_executor(comm, monkeypatch):
     monkeypatch.setenv(SWITCH, "1")
     array = np.frombuffer(bytearray(8 * 100 + 1), np.int64, offset=1)
     array[:] = RANK
@@ -181,13 +181,13 @@ def test_arrays_out_of_alignment_are_left_to_python(comm, monkeypatch):
     assert (array == SIZE * (SIZE - 1) // 2).all()
 
 
-def test_more_bytes_than_an_int_can_count_are_not_native():
+def test_byte_counts_above_int_max_have_no_native_request():
     request = MPI.Request()
     assert _native(request, LARGEST_COUNT)
     assert _native(request, LARGEST_COUNT + 1) is None
 
 
-def test_without_numba_or_with_it_the_switch_is_0_or_1(comm, monkeypatch):
+def test_compiled_switch_must_be_0_or_1_with_or_without_numba(comm, monkeypatch):
     monkeypatch.setenv(SWITCH, "yes")
     with pytest.raises(AgreedError, match=f"{SWITCH} must be 0 or 1, not 'yes'"):
         hpcdist.plan(comm, np.zeros(100), algorithm="ring")

@@ -1,4 +1,4 @@
-"""Tokens to experts on other ranks and back, beside sums that one process takes."""
+"""Expert-parallel token dispatch and combine, compared with single-process results."""
 
 import numpy as np
 import pytest
@@ -25,14 +25,14 @@ def topology(comm, request):
 
 
 def tokens_of(comm, experts, width=3, dtype=np.float64):
-    """Tokens and weights of small whole numbers, whose sums are exact."""
+    """Return tokens and weights with small integer values, so that sums are exact."""
     rng = np.random.default_rng(comm.rank)
     x = rng.integers(-99, 99, (len(experts), width)).astype(dtype)
     return x, rng.integers(1, 9, experts.shape).astype(np.float32)
 
 
 def check(comm, dispatcher, experts):
-    """Forward, where expert e multiplies by e + 1, and backward."""
+    """Check the forward and backward passes, with expert e multiplying its inputs by e + 1."""
     x, weights = tokens_of(comm, experts, dispatcher.width, dispatcher.dtype)
     batch = dispatcher.route(experts, weights)
     everywhere = np.concatenate(comm.allgather(experts)).reshape(-1)
@@ -41,7 +41,7 @@ def check(comm, dispatcher, experts):
     factors = batch.experts[:, None] + 1
     total = batch.combine((inputs * factors).astype(x.dtype))
     assert (total == x * (weights * (experts + 1)).sum(axis=1, keepdims=True)).all()
-    slopes = batch.dispatch(2 * x)  # of a loss by the sums
+    slopes = batch.dispatch(2 * x)  # gradient of a loss with respect to the combined outputs
     assert (
         batch.weight_gradient((slopes * inputs * factors).sum(axis=1))
         == 2 * (x * x).sum(axis=1, keepdims=True) * (experts + 1)
@@ -57,7 +57,7 @@ def check(comm, dispatcher, experts):
 
 @pytest.mark.sampled
 @pytest.mark.every_size
-def test_sums_are_right_and_no_copy_travels_in_vain(comm, topology):
+def test_combine_is_correct_and_tokens_are_sent_once_per_remote_node(comm, topology):
     experts, top_k = 16, 4
     dispatcher = Dispatcher(comm, experts, 3, np.float64, topology)
     nodes = np.array(dispatcher.transport.topology if topology is None else topology)
@@ -71,23 +71,23 @@ def test_sums_are_right_and_no_copy_travels_in_vain(comm, topology):
 
 
 @pytest.mark.every_size
-def test_extremes_of_routing(comm, topology):
+def test_extreme_routings_are_handled(comm, topology):
     experts, rank, last = comm.size + 2, comm.rank, comm.size - 1
     dispatcher = Dispatcher(comm, experts, 2, np.float64, topology)
     for choices in (
         np.zeros((9, 1), np.int64),  # all to one expert
-        np.full((rank, 2), experts - 1),  # twice, and the first rank has no token
-        np.zeros((5 * (rank == last), 1), np.int64),  # all others have none
-        np.zeros((0, 3), np.int64),  # nobody has any
+        np.full((rank, 2), experts - 1),  # the same expert twice; rank 0 has no tokens
+        np.zeros((5 * (rank == last), 1), np.int64),  # only the last rank has tokens
+        np.zeros((0, 3), np.int64),  # no rank has tokens
         Router(2).choose(np.zeros((6, experts)))[0],  # equal scores
-        np.tile(np.arange(experts), (3, 1)),  # each to all
-        np.random.default_rng(rank).integers(0, experts, (300, 2)),  # more memory than before
+        np.tile(np.arange(experts), (3, 1)),  # every token to every expert
+        np.random.default_rng(rank).integers(0, experts, (300, 2)),  # needs a larger workspace
     ):
         check(comm, dispatcher, choices)
     dispatcher.close()
 
 
-def test_sums_are_taken_in_one_order(comm, topology):
+def test_combine_uses_a_fixed_summation_order(comm, topology):
     rng, experts = np.random.default_rng(comm.rank), 7
     dispatcher = Dispatcher(comm, experts, 50, np.float32, topology)
     choices = np.argsort(rng.random((60, experts)), axis=1)[:, :5]
@@ -115,16 +115,18 @@ def test_sums_are_taken_in_one_order(comm, topology):
 def test_shared_inputs_give_the_same_bits_without_partial_sums(comm, topology, dtype, monkeypatch):
     rng, dispatcher = np.random.default_rng(comm.rank), Dispatcher(comm, 7, 50, dtype, topology)
     x, weights = rng.normal(size=(60, 50)).astype(dtype), rng.random((60, 5)).astype(np.float32)
-    batch = dispatcher.route(rng.integers(0, 2 if dtype is np.float32 else 7, (60, 5)), weights)  # or ranks are idle
+    # With only 2 experts chosen, some ranks are idle.
+    batch = dispatcher.route(rng.integers(0, 2 if dtype is np.float32 else 7, (60, 5)), weights)
     wanted, shared = batch.combine(batch.dispatch(x)).tobytes(), batch.shared()
-    assert batch.combine(batch.dispatch(x, out=shared if comm.rank else None)).tobytes() == wanted  # not on all ranks
+    # Rank 0 does not use the shared buffer.
+    assert batch.combine(batch.dispatch(x, out=shared if comm.rank else None)).tobytes() == wanted
     monkeypatch.delattr(type(batch), "_sum_partials")
     shared[...] = 0
     assert batch.combine(batch.dispatch(x, out=shared)).tobytes() == wanted
     dispatcher.close()
 
 
-def test_batches_may_be_kept_and_go_back_in_any_order(comm):
+def test_outstanding_batches_can_be_combined_in_any_order(comm):
     dispatcher = Dispatcher(comm, 5, 4, np.float64)
     kept = []
     for count in (3, 30, 8):
@@ -140,7 +142,7 @@ def test_batches_may_be_kept_and_go_back_in_any_order(comm):
 
 
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16"])
-def test_half_types_travel_as_they_are(comm, dtype, topology):
+def test_half_precision_tokens_are_dispatched_and_combined(comm, dtype, topology):
     from hpcdist.kernels.reduce import DTYPES
 
     dispatcher = Dispatcher(comm, 4, 3, DTYPES[dtype], topology)
@@ -151,7 +153,7 @@ def test_half_types_travel_as_they_are(comm, dtype, topology):
     dispatcher.close()
 
 
-def test_what_is_wrong_on_one_rank_is_raised_on_all(comm, monkeypatch):
+def test_invalid_arguments_on_one_rank_raise_on_all(comm, monkeypatch):
     last = comm.size - 1
     bad = comm.rank == last
     good = np.zeros((4, 2), np.int64), np.ones((4, 2), np.float32)
@@ -196,13 +198,13 @@ def test_what_is_wrong_on_one_rank_is_raised_on_all(comm, monkeypatch):
             many = dispatcher.route(*(np.tile(each, (5000, 1)) for each in good))
             refused("the token dispatch workspace takes", many.dispatch, np.ones((20000, 2), np.float32))
             refused("the token dispatch workspace takes", many.shared)
-        assert (batch.combine(batch.dispatch(x)) == 2).all()  # whose room was given up for them
+        assert (batch.combine(batch.dispatch(x)) == 2).all()  # the failed calls freed this batch's workspace
     check(comm, dispatcher, np.zeros((20000, 2), np.int64))
     dispatcher.close()
 
 
 @pytest.mark.every_size
-def test_messages_find_those_who_do_not_expect_them(comm):
+def test_sparse_exchange_delivers_messages_from_unknown_senders(comm):
     for number in range(6):
         rng = np.random.default_rng(number)
         table = rng.integers(0, 2, (comm.size, comm.size)) * rng.integers(1, 70000, (comm.size, comm.size))

@@ -1,4 +1,4 @@
-"""A first call on a communicator is cheap: how many collective operations of MPI it takes."""
+"""Setup cost of the first call on a communicator, counted in MPI collectives, and release of resources."""
 
 import gc
 import weakref
@@ -23,7 +23,7 @@ COLLECTIVE = [
 
 
 class Counted(MPI.Intracomm):
-    """A communicator whose descendants, too, count their collective calls."""
+    """A communicator that records its collective calls and those of communicators derived from it."""
 
     calls: ClassVar[list[str]] = []
 
@@ -57,7 +57,7 @@ def comm(monkeypatch):
     from hpcdist.transport import shared_memory
 
     class Fake:
-        """MPI, as it is seen by the module that makes windows."""
+        """A stand-in for the MPI module that counts window allocations."""
 
         Win = CountedWindow
 
@@ -82,13 +82,13 @@ CALLS = {
 
 
 @pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
-def test_a_first_call_takes_few_collective_operations(comm, call):
+def test_first_call_uses_few_mpi_collectives(comm, call):
     call(comm)
     assert {"Dup", "Split_type"} <= set(Counted.calls)
     assert len(Counted.calls) <= MOST, Counted.calls
 
 
-def test_the_next_call_takes_none(comm):
+def test_repeated_call_uses_no_mpi_collectives(comm):
     buffer = np.zeros(10)
     hpcdist.allreduce(comm, buffer)
     Counted.calls.clear()
@@ -97,18 +97,18 @@ def test_the_next_call_takes_none(comm):
     assert Counted.calls == []
 
 
-def test_a_plan_of_arrays_that_are_shared_takes_few_more(comm):
+def test_plan_on_a_shared_array_uses_few_mpi_collectives(comm):
     array = hpcdist.empty(10_000, "float32", comm)
     Counted.calls.clear()
     hpcdist.plan(comm, array)()
     assert len(Counted.calls) <= MOST, Counted.calls
 
 
-# --- what is given back ---
+# --- releasing resources ---
 
 
-def test_plans_that_nobody_refers_to_give_back_tags_and_memory():
-    """Without a word from their user; all ranks hear of it when next they agree on anything."""
+def test_unreferenced_plans_release_their_tags_and_memory():
+    """No close() is needed: the ranks exchange their dropped plans at the next collective agreement."""
     comm = COMM.Dup()
     for count in (10, 100_000):
         for _ in range(5):
@@ -123,7 +123,7 @@ def test_plans_that_nobody_refers_to_give_back_tags_and_memory():
     comm.Free()
 
 
-def test_a_plan_that_one_rank_still_refers_to_is_not_given_back():
+def test_plan_referenced_on_one_rank_is_not_released():
     comm = COMM.Dup()
     plan = hpcdist.plan(comm, np.zeros(10))
     tag = plan.collective.tag
@@ -140,7 +140,7 @@ def test_a_plan_that_one_rank_still_refers_to_is_not_given_back():
 
 
 @pytest.mark.parametrize("algorithm", ["auto", "ring"])
-def test_arrays_go_with_the_last_plan_not_when_python_looks_for_circles(algorithm):
+def test_arrays_are_freed_with_their_plan_without_cyclic_gc(algorithm):
     comm = COMM.Dup()
     gc.disable()
     try:

@@ -24,7 +24,7 @@ def fill(plan, inputs):
 
 
 @pytest.mark.every_size
-def test_random_graphs_give_what_one_process_gives(comm):
+def test_random_graphs_match_serial_execution(comm):
     for seed in range(8):
         graph = random_graph(seed, nodes=25, devices=2 * comm.size)
         placement = random.Random(seed).choices(range(comm.size), k=2 * comm.size)
@@ -44,7 +44,7 @@ def test_random_graphs_give_what_one_process_gives(comm):
 
 
 @pytest.mark.every_size
-def test_arrays_get_from_any_layout_to_any_other(comm):
+def test_reshard_converts_between_random_layouts(comm):
     for seed in range(12):
         rng = random.Random(seed)
         length = rng.choice([0, 3, 50])
@@ -58,7 +58,7 @@ def test_arrays_get_from_any_layout_to_any_other(comm):
         np.testing.assert_array_equal(found, wanted.get((moved.name, comm.rank), np.empty((0, 3))))
 
 
-def test_the_callers_arrays_are_used_where_they_are(comm):
+def test_caller_arrays_are_used_without_copying(comm):
     graph = Graph()
     form = Form(Layout.summands(70_000, range(comm.size)), (), np.float32)
     graph.keep(graph.move(graph.input("x", form), Layout.replicated(70_000, range(comm.size)), name="total"))
@@ -71,7 +71,7 @@ def test_the_callers_arrays_are_used_where_they_are(comm):
     plan.close()
 
 
-def test_what_is_wrong_on_one_rank_is_raised_on_all(comm):
+def test_planning_error_on_one_rank_raises_on_all(comm):
     def built(rows):
         graph = Graph("built")
         x = graph.input("x", Form(Layout.sharded(rows, range(comm.size))))
@@ -95,14 +95,14 @@ def test_what_is_wrong_on_one_rank_is_raised_on_all(comm):
 
 
 def swapped(comm, dtype=np.float64):
-    """A graph that turns the order of the ranks' numbers around."""
+    """Return a graph that reverses the order of the ranks' values."""
     ranks, graph = range(comm.size), Graph("swapped")
     x = graph.input("x", Form(Layout.sharded(comm.size, ranks), (), dtype))
     graph.keep(graph.move(x, Layout.sharded(comm.size, ranks[::-1]), name="y"))
     return graph
 
 
-def test_plans_are_closed_once_and_not_while_they_run(comm):
+def test_close_is_idempotent_and_rejected_while_running(comm):
     plan = hpcdist.plan_graph(comm, swapped(comm))
     if comm.size > 1:
         if comm.rank:
@@ -113,7 +113,7 @@ def test_plans_are_closed_once_and_not_while_they_run(comm):
             plan.start()
         plan.wait()
     plan.close()
-    plan.close()  # does nothing: the next two have tags of their own
+    plan.close()  # a no-op, so the next two plans get distinct tags
     plans = [hpcdist.plan_graph(comm, swapped(comm)) for _ in range(2)]
     for number, each in enumerate(plans):
         each.arrays["x", comm.rank][:] = 10 * number + comm.rank
@@ -126,7 +126,7 @@ def test_plans_are_closed_once_and_not_while_they_run(comm):
         each.close()
 
 
-def test_a_plan_that_failed_leaves_nothing_for_the_next(comm):
+def test_failed_plan_does_not_affect_later_plans(comm):
     graph = swapped(comm)
 
     def fails(y):
@@ -145,14 +145,14 @@ def test_a_plan_that_failed_leaves_nothing_for_the_next(comm):
         plan.close()
 
 
-def test_a_count_that_cannot_be_leaves_nobody_waiting(comm):
+def test_invalid_row_count_raises_without_hanging(comm):
     ranks = range(comm.size)
     graph, held = Graph("counted"), Layout.sharded(3 * comm.size, ranks)
     x, counts = graph.input("x", Form(held, (4,))), graph.input("n", Form(held, (), np.int64))
     graph.keep(graph.move(x, Layout.sharded(3 * comm.size, ranks[::-1]), name="y", counts=counts))
     plan = hpcdist.plan_graph(comm, graph)
     plan.arrays["n", comm.rank][:] = [5, 2, -1] if comm.rank == 0 else 2
-    if comm.rank in (0, comm.size - 1):  # who sends them, and who gets them
+    if comm.rank in (0, comm.size - 1):  # the sender and the receiver of the invalid rows
         with pytest.raises(GraphError, match=r"row \d has (5|-1) entries; the count must be between 0 and 4"):
             plan()
     else:
@@ -160,7 +160,7 @@ def test_a_count_that_cannot_be_leaves_nobody_waiting(comm):
     plan.close()
 
 
-def test_an_array_may_be_resharded_in_place(comm):
+def test_reshard_works_in_place(comm):
     count, ranks = 100_000, range(comm.size)
     array = np.full(count, comm.rank + 1.0)
     layouts = [Layout.sharded(count * comm.size, order) for order in (ranks, ranks[::-1])]
@@ -169,7 +169,7 @@ def test_an_array_may_be_resharded_in_place(comm):
     assert (hpcdist.reshard(comm, array, layouts[0], layouts[0]) == array).all()
 
 
-def test_arrays_that_cannot_be_moved_are_refused_on_all_ranks(comm):
+def test_invalid_reshard_arguments_are_rejected_on_all_ranks(comm):
     held, last = Layout.sharded(2 * comm.size, range(comm.size)), comm.rank == comm.size - 1
     there = Layout.sharded(2 * comm.size, range(comm.size)[::-1])
 
@@ -190,7 +190,7 @@ def test_arrays_that_cannot_be_moved_are_refused_on_all_ranks(comm):
         refused("different graphs", np.ones(2), Layout.replicated(2, [0]), Layout.replicated(2, order))
 
 
-def test_a_cycle_on_one_rank_is_raised_on_all(comm):
+def test_cycle_on_one_rank_raises_on_all(comm):
     graph = swapped(comm)
     if comm.rank == 0:
         graph.compute("f", mix, [graph.buffers["y"]], Form(Layout.sharded(comm.size, range(comm.size))))
@@ -201,7 +201,7 @@ def test_a_cycle_on_one_rank_is_raised_on_all(comm):
         hpcdist.plan_graph(comm, swapped(comm), [-1] * comm.size)
 
 
-def test_arrays_that_share_memory_must_do_so_row_by_row(comm):
+def test_arrays_that_overlap_at_different_rows_are_rejected(comm):
     room, rank = np.zeros(2), comm.rank
     graph, ranks = Graph("doubled"), range(comm.size)
     x = graph.input("x", Form(Layout.replicated(2, ranks), (), np.float64))

@@ -1,4 +1,4 @@
-"""The MPI library's own algorithms, one by one."""
+"""Forcing and measuring the MPI library's built-in all-reduce algorithms."""
 
 import numpy as np
 import pytest
@@ -41,7 +41,7 @@ def variables():
 
 
 def ring_sum():
-    """The sum of what `result` adds, in the order of a ring: part c begins with rank c + 1 or c, all the way round."""
+    """Return both ring-order sums of the inputs of `result`: chunk c starts at rank c or at rank c + 1."""
     numbers = [np.random.default_rng(rank).standard_normal(64 * WORLD.size) for rank in range(WORLD.size)]
     sums = []
     for first in (0, 1):
@@ -56,25 +56,25 @@ def ring_sum():
 
 
 def result(forced):
-    """The bits of a sum, which tell in which order an algorithm adds."""
+    """Return the bytes of an all-reduce result, whose rounding reveals the reduction order."""
     numbers = np.random.default_rng(WORLD.rank).standard_normal(64 * WORLD.size)
     with forced.chosen():
         forced.comm.Allreduce(MPI.IN_PLACE, numbers)
     return numbers.tobytes()
 
 
-def test_the_names_are_those_that_the_library_gives(fixed):
+def test_algorithm_names_come_from_the_library(fixed):
     assert {FIXED + name for name in KNOWN} <= set(fixed.names)
     assert not {FIXED + "ignore", FIXED + "ccl"} & set(fixed.names)
 
 
-def test_the_ring_adds_in_the_order_of_a_ring(fixed):
+def test_forced_ring_reduces_in_ring_order(fixed):
     assert result(fixed.forced(FIXED + "ring")) in ring_sum()
     if WORLD.size > 3:
         assert result(fixed.forced(FIXED + "recursive_doubling")) not in ring_sum()
 
 
-def test_nothing_stays_set(fixed):
+def test_control_variables_are_restored_after_each_call(fixed):
     before = variables()
     kept = [fixed.forced(name) for name in fixed.names]
     for forced in kept:
@@ -82,7 +82,7 @@ def test_nothing_stays_set(fixed):
         assert variables() == before
 
 
-def test_variables_are_set_back_after_an_error():
+def test_control_variables_are_restored_after_an_error():
     control = Control(VARIABLES[0])
     before = control.value
 
@@ -96,13 +96,13 @@ def test_variables_are_set_back_after_an_error():
     assert control.value == before
 
 
-def test_a_variable_that_there_is_not_is_named():
+def test_unknown_control_variable_is_named_in_the_error():
     with pytest.raises(LookupError, match="no control variable no_such_thing"):
         Control("no_such_thing")
 
 
 @pytest.mark.every_size
-def test_every_algorithm_is_right_in_every_segment_and_timed(fixed):
+def test_every_algorithm_and_segment_size_is_validated_and_timed(fixed):
     names = [LIBRARY, *fixed.names]
     with Bench(WORLD, POINT, names, (64, 256), library=fixed) as bench:
         bench.warm_up(SamplingBudget(samples=3, iterations=2))
@@ -117,7 +117,7 @@ def test_every_algorithm_is_right_in_every_segment_and_timed(fixed):
         assert len(bench.cases) == 2 * (len(names) + OPEN_MPI)
 
 
-def test_a_bench_calls_the_algorithm_that_it_names(fixed):
+def test_bench_runs_the_named_algorithm(fixed):
     with Bench(WORLD, POINT, [FIXED + "ring"], library=fixed, placements=("in_place",)) as bench:
         (case,) = bench.cases
         bench.target[:] = np.random.default_rng(WORLD.rank).standard_normal(64 * WORLD.size)
@@ -126,7 +126,7 @@ def test_a_bench_calls_the_algorithm_that_it_names(fixed):
         assert bench.target.tobytes() in ring_sum()
 
 
-def test_a_tuning_file_in_force_is_refused_on_all_ranks(monkeypatch):
+def test_active_tuning_file_is_rejected_on_all_ranks(monkeypatch):
     monkeypatch.setattr(Control, "text", "/some/rules.conf")
     monkeypatch.setenv("MPIR_CVAR_COLL_SELECTION_TUNING_JSON_FILE", "/some/rules.conf")
     needed = {Control("coll_tuned_use_dynamic_rules"): 1} if OPEN_MPI else {}
@@ -135,19 +135,19 @@ def test_a_tuning_file_in_force_is_refused_on_all_ranks(monkeypatch):
 
 
 @pytest.mark.skipif(not OPEN_MPI, reason="only Open MPI has a switch beside the file")
-def test_a_rule_file_that_is_not_in_force_is_none(monkeypatch):
+def test_inactive_tuning_file_is_ignored(monkeypatch):
     monkeypatch.setattr(Control, "text", "/some/rules.conf")
     library.find(WORLD).close()
 
 
 @pytest.mark.skipif(WORLD.size < 3, reason="the order of two operands makes no difference")
-def test_a_library_that_does_not_obey_is_found_out(monkeypatch):
+def test_library_that_ignores_the_forced_algorithm_is_detected(monkeypatch):
     monkeypatch.setattr(Control, "value", property(lambda self: 0, lambda self, value: None))
     with pytest.raises(AgreedError, match="the MPI library ignores the forced all-reduce algorithm"):
         library.find(WORLD)
 
 
-def test_a_library_without_a_variable_is_refused_on_all_ranks(monkeypatch):
+def test_missing_control_variable_raises_on_all_ranks(monkeypatch):
     real = Control.__init__
 
     def lacks(self, name):
@@ -158,7 +158,7 @@ def test_a_library_without_a_variable_is_refused_on_all_ranks(monkeypatch):
         library.find(WORLD)
 
 
-def test_segments_that_cut_nothing_are_one():
+def test_segment_sizes_that_do_not_split_the_message_are_deduplicated():
     assert distinct((64, 256, 0), 32) == [64]
     assert distinct((64, 256, 0), 128) == [64, 256]
     assert distinct((64, 256, 0), 1024) == [64, 256, 0]
@@ -166,7 +166,7 @@ def test_segments_that_cut_nothing_are_one():
     assert distinct((None,), 8) == [None]
 
 
-def test_the_communicators_are_freed():
+def test_close_frees_the_communicators():
     found = library.find(WORLD)
     made = list(getattr(found, "made", {}).values())
     found.close()
@@ -174,7 +174,7 @@ def test_the_communicators_are_freed():
     WORLD.Barrier()
 
 
-def test_every_call_is_made_in_the_context_that_chooses(fixed):
+def test_every_call_runs_inside_the_algorithm_selection_context(fixed):
     entered = []
 
     class Chosen:
@@ -200,6 +200,6 @@ def test_every_call_is_made_in_the_context_that_chooses(fixed):
 
 
 @pytest.mark.parametrize("spare", [-1, 0, 1])
-def test_a_node_is_oversubscribed_only_with_more_ranks_than_cores(comm, monkeypatch, spare):
+def test_node_is_oversubscribed_only_with_more_ranks_than_cores(comm, monkeypatch, spare):
     monkeypatch.setattr("os.sched_getaffinity", lambda process: {*range(comm.size + spare)})
     assert machine.describe(comm, [0] * comm.size)["oversubscribed"] == (spare < 0)

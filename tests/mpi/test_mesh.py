@@ -1,4 +1,4 @@
-"""Ranks that share out the model as well as the samples: the same losses as one rank, and the same checkpoints."""
+"""Combined model and data parallelism gives the same losses and checkpoints as a single rank."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ pytestmark = [pytest.mark.mpi, pytest.mark.digits]
 COMM = MPI.COMM_WORLD
 SIZE = COMM.size
 MOE = {"model": "moe", "experts": 5, "epochs": 1, "accumulate": 3}
-ROUNDING = 1e-4  # relative, of losses: it grows from step to step
-# what so many ranks can be: (pp, ep), and the rest are copies
+ROUNDING = 1e-4  # relative tolerance for losses; the rounding error grows with each step
+# World size -> (pp, ep) layouts to test; the remaining factor is the data-parallel degree.
 MESHES = {1: [(1, 1)], 2: [(1, 2)], 3: [(3, 1), (1, 3)], 8: [(2, 2)]}
 
 
 @pytest.mark.every_size
 @pytest.mark.parametrize("place", range(2))
-def test_losses_are_those_of_one_rank_to_rounding(shared: Path, place: int) -> None:
+def test_losses_match_a_single_rank_within_rounding(shared: Path, place: int) -> None:
     if place >= len(MESHES.get(SIZE, [])):
         pytest.skip("there are not so many meshes of these ranks")
     pp, ep = MESHES[SIZE][place]
@@ -41,7 +41,7 @@ def test_losses_are_those_of_one_rank_to_rounding(shared: Path, place: int) -> N
 @pytest.mark.parametrize(
     "schedule", [*(pytest.param(name, marks=pytest.mark.long) for name in ("interleaved", "zb-h1")), "dualpipev"]
 )
-def test_schedules_change_nothing(shared: Path, schedule: str) -> None:
+def test_pipeline_schedule_does_not_change_the_losses(shared: Path, schedule: str) -> None:
     if SIZE > 4:
         pytest.skip("8 layers with parameters make 2 stages on each of 4 ranks at most")
     settings = {"model": "transformer", "epochs": 1, "clip": 0.5, "optimizer": "lamb"}
@@ -50,7 +50,7 @@ def test_schedules_change_nothing(shared: Path, schedule: str) -> None:
 
 
 @pytest.mark.long
-def test_a_table_that_two_stages_share_is_the_same_on_both(shared: Path) -> None:
+def test_embedding_tied_across_stages_matches_a_single_rank(shared: Path) -> None:
     if COMM.rank == 0:
         text.make(shared / "text.h5", "A sample is some characters in a row. " * 200)
     COMM.Barrier()
@@ -61,9 +61,7 @@ def test_a_table_that_two_stages_share_is_the_same_on_both(shared: Path) -> None
 
 
 @pytest.mark.long
-def test_steps_that_overflow_a_half_type_are_left_out_by_all_stages(
-    shared: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_all_stages_skip_steps_that_overflow_float16(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("hpcdist.optim.precision.INITIAL_SCALE", 2.0**24)
     settings = {"epochs": 1, "precision": "float16", "model": "transformer", "learning_rate": 0.02}
     log, other = train(shared / "together", pp=SIZE, **settings), alone(shared, **settings)
@@ -73,26 +71,26 @@ def test_steps_that_overflow_a_half_type_are_left_out_by_all_stages(
 
 
 @pytest.mark.long
-def test_a_run_goes_on_with_the_model_shared_out_in_another_way(shared: Path) -> None:
+def test_run_resumes_with_a_different_parallel_layout(shared: Path) -> None:
     settings = {**MOE, "checkpoint_every": 10, "optimizer": "adam"}
-    schedule = "zbv" if SIZE < 5 else "1f1b"  # of which a rank has layers that are no neighbours
+    schedule = "zbv" if SIZE < 5 else "1f1b"  # zbv gives a rank non-adjacent layers
     whole = train(shared / "whole", pp=SIZE, schedule=schedule, **settings)
     checkpoint = shared / "whole" / "checkpoints" / "step-00000010"
     for number, how in enumerate(({"ep": SIZE, "pp": 1}, {"ep": 1, "pp": 1}, {})):
         after = train(shared / str(number), resume=str(checkpoint), epochs=1, **how)
         assert close(after, whole[10:], ROUNDING)
-        if not how:  # which is as before
+        if not how:  # same layout as the original run
             assert after == whole[10:]
 
 
-def test_a_checkpoint_holds_all_layers_by_name(shared: Path) -> None:
+def test_checkpoint_stores_all_layers_by_name(shared: Path) -> None:
     train(shared, ep=SIZE, checkpoint_every=15, **MOE)
     if COMM.rank == 0:
         state = read(inspect(shared / "checkpoints" / "step-00000015"))
         experts = [name for name in state if name.startswith("parameters/block2.expert")]
         assert len(experts) == 10
         assert all(np.isfinite(state[name]).all() and state[name].any() for name in experts)
-        assert abs(state["parameters/block1.balance"]).max() == pytest.approx(0.015, rel=0.3)  # in 15 steps
+        assert abs(state["parameters/block1.balance"]).max() == pytest.approx(0.015, rel=0.3)  # after 15 steps
 
 
 @pytest.mark.parametrize(
@@ -112,13 +110,13 @@ def test_a_checkpoint_holds_all_layers_by_name(shared: Path) -> None:
     ],
     ids=str,
 )
-def test_what_does_not_fit_is_refused_on_all_ranks(shared: Path, settings: dict[str, Any], says: str) -> None:
+def test_invalid_parallel_settings_are_rejected_on_all_ranks(shared: Path, settings: dict[str, Any], says: str) -> None:
     with pytest.raises(AgreedError, match=says):
         train(shared, **settings)
     assert not any(shared.iterdir())
 
 
-def test_a_profile_shows_the_passes_of_all_stages(shared: Path) -> None:
+def test_profile_shows_the_passes_of_all_stages(shared: Path) -> None:
     if SIZE == 1:
         pytest.skip("one rank has no pipeline")
     train(shared, model="transformer", pp=SIZE, accumulate=SIZE, epochs=1, batch=256, profile=True)
@@ -128,13 +126,13 @@ def test_a_profile_shows_the_passes_of_all_stages(shared: Path) -> None:
 
 
 @pytest.mark.long
-def test_where_its_model_is_is_said(shared: Path) -> None:
+def test_rank_0_reports_the_parallel_layout(shared: Path) -> None:
     said = io.StringIO()
     train(shared, pp=SIZE, epochs=1, model="transformer", console=Console(file=said, width=500))
     assert (f"x {SIZE} pipeline stages" in said.getvalue()) == (COMM.rank == 0)
 
 
-def test_neighbours_share_experts_then_come_stages_then_copies() -> None:
+def test_ranks_are_ordered_by_expert_then_stage_then_replica() -> None:
     places = [Mesh.of(12, rank, stages=2, sharers=3) for rank in range(12)]
     assert [(each.copy, each.stage, each.sharer) for each in places[:7]] == [
         *((0, 0, 0), (0, 0, 1), (0, 0, 2)),

@@ -1,4 +1,4 @@
-"""Messages that nobody waits for: their memory stays as long as they travel, and no longer."""
+"""Asynchronous messages keep their buffers until the transfer completes, and no longer."""
 
 import tracemalloc
 
@@ -12,10 +12,10 @@ from hpcdist.util.backoff import wait_until
 
 pytestmark = pytest.mark.mpi
 
-COUNT = 1 << 16  # float64 of a message, too many to be sent at once
+COUNT = 1 << 16  # float64 elements per message, above the eager limit
 
 
-def test_messages_that_are_taken_late_are_whole(comm):
+def test_messages_received_late_are_intact(comm):
     messenger, heard, before = MpiMessenger(comm), [], (comm.rank - 1) % comm.size
     for number in range(5):
         messenger.send((comm.rank + 1) % comm.size, (number, np.arange(COUNT) + number + comm.rank / 16))
@@ -27,7 +27,7 @@ def test_messages_that_are_taken_late_are_whole(comm):
         np.testing.assert_array_equal(array, np.arange(COUNT) + number + before / 16)
 
 
-def test_a_mailbox_keeps_nothing_that_has_arrived(comm):
+def test_mailbox_frees_the_buffers_of_completed_sends(comm):
     mailbox, array = Mailbox(comm), np.zeros(COUNT)
     tracemalloc.start()
     for number in range(20):
@@ -42,7 +42,7 @@ def test_a_mailbox_keeps_nothing_that_has_arrived(comm):
 
 
 class Torn:
-    """The receive of a message whose sender dies: it fails once, and is complete after that, as MPI's requests are."""
+    """A receive whose sender dies: like an MPI request, it raises once and then reports completion."""
 
     told = False
 
@@ -53,8 +53,8 @@ class Torn:
         return True
 
 
-def test_a_message_whose_sender_dies_half_way_never_comes(comm):
-    """Its memory, fresh from the allocator, may well hold an earlier message."""
+def test_partial_message_from_a_failed_sender_is_never_delivered(comm):
+    """The uninitialized receive buffer may still hold an earlier message."""
     messenger, mailbox = MpiMessenger(comm), Mailbox(comm)
     messenger._incoming[0].extend([(Torn(), pack("earlier")), (MPI.REQUEST_NULL, pack("its second half"))])
     mailbox._incoming.append((Torn(), packed(np.zeros(1), 7)))

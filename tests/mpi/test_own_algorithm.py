@@ -19,7 +19,7 @@ MINE = {name: f"{FILE}:{name}" for name in ("star", "stars", "forgetful")}
 
 
 @pytest.mark.parametrize("name", ["star", "stars"])
-def test_a_schedule_of_the_user_s_runs(name):
+def test_user_defined_schedule_runs(name):
     for given in (MINE[name], algorithms.allreduce(MINE[name], COMM.size)):
         for count in (0, 1, 7, 5000):
             values = distinct(COMM.size, count, "float32")
@@ -37,7 +37,7 @@ def test_a_schedule_of_the_user_s_runs(name):
 
 
 @pytest.mark.skipif(COMM.size < 3, reason="needs two ranks besides the slow one")
-def test_slow_ranks_are_spared():
+def test_straggler_aware_algorithm_gives_the_correct_sum():
     for count in (0, 1, 5000):
         values = distinct(COMM.size, count, "int32")
         x = values[COMM.rank].copy()
@@ -45,7 +45,7 @@ def test_slow_ranks_are_spared():
         check(x, values, "sum")
 
 
-def test_a_registered_name_runs():
+def test_registered_algorithm_runs_by_name():
     hpcdist.register("backwards", lambda size: algorithms.allreduce("tree", size))
     x = np.full(10, COMM.rank, np.int64)
     hpcdist.allreduce(COMM, x, "max", "backwards")
@@ -53,7 +53,7 @@ def test_a_registered_name_runs():
 
 
 @pytest.mark.parametrize("given", [None, [*range(COMM.size)]])
-def test_a_function_hears_the_topology_that_is_given_or_else_the_real_one(given):
+def test_schedule_factory_receives_the_given_or_detected_topology(given):
     heard = []
 
     def listens(size, topology):
@@ -67,7 +67,7 @@ def test_a_function_hears_the_topology_that_is_given_or_else_the_real_one(given)
 
 
 @pytest.mark.skipif(COMM.size == 1, reason="the schedule is correct on one rank")
-def test_a_wrong_one_is_refused_by_all_with_the_guilty_step():
+def test_incorrect_schedule_is_rejected_with_the_faulty_step():
     with pytest.raises(ArgumentError, match="<-- here"):
         hpcdist.plan(COMM, np.zeros(10), algorithm=MINE["forgetful"])
     with pytest.raises(ArgumentError, match="<-- here"):
@@ -77,7 +77,7 @@ def test_a_wrong_one_is_refused_by_all_with_the_guilty_step():
 
 
 @pytest.mark.skipif(COMM.size == 1, reason="takes two ranks that differ")
-def test_ranks_with_different_schedules_are_refused_by_all():
+def test_mismatched_schedules_are_rejected_on_all_ranks():
     mine = algorithms.ring(COMM.size) if COMM.rank else algorithms.tree(COMM.size)
     with pytest.raises(AgreedError, match="algorithm='ring@"):
         hpcdist.plan(COMM, np.zeros(10), algorithm=mine)

@@ -1,6 +1,6 @@
-"""Partner copies: every share in two memories, found again by other ranks on other nodes, or said to be missing.
+"""Partner copies: each shard is kept in the memory of two nodes and is restored on any layout or reported missing.
 
-Nodes are folders here, and the topology says which rank is on which; tests/cluster has real hosts.
+Directories stand in for nodes, and the topology assigns ranks to them. tests/cluster uses real hosts.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def arrays(step: int) -> dict[str, NDArray]:
 
 @pytest.fixture(autouse=True)
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
-    """So that these small arrays go in several pieces and messages."""
+    """Shrink the piece and segment sizes so that the small test arrays span several of each."""
     monkeypatch.setattr(layout, "PIECE", 64)
     monkeypatch.setattr(placement, "SEGMENT", 48)
 
@@ -76,13 +76,13 @@ def begin(
     names: Sequence[int | str] | None = None,
     **more: Any,
 ) -> PartnerCopies:
-    """A run whose ranks are on these nodes; `names` are those of the nodes."""
+    """Create the partner copies of a run with this topology; `names` overrides the node names."""
     node = topology[comm.rank]
     return PartnerCopies(comm, KEY, folder(shared, names[node] if names else node), topology, **more)
 
 
 def run(shared: Path, topology: Sequence[int], steps: Sequence[int], **more: Any) -> None:
-    """Start a run, save at these steps, and end as if killed."""
+    """Start a run, save at `steps`, and leave the copies behind as a killed job would."""
     started = begin(shared, topology, **more)
     for step in steps:
         started.save(step, arrays(step), FACTS)
@@ -90,7 +90,7 @@ def run(shared: Path, topology: Sequence[int], steps: Sequence[int], **more: Any
 
 
 def recovered(started: PartnerCopies, comm: MPI.Intracomm = COMM) -> int | None:
-    """The step that all ranks find and restore, bit by bit."""
+    """Restore the newest state, check it bitwise on all ranks, and return its step."""
     found = started.newest()
     if found:
         assert found.facts == FACTS
@@ -112,7 +112,7 @@ def check_restored(started: PartnerCopies, found: Recovery) -> None:
 
 
 def again(shared: Path, topology: Sequence[int], **more: Any) -> tuple[int | None, list[str]]:
-    """What a new job recovers, and what it says."""
+    """Return the step that a new job recovers and the notes that it reports."""
     started = begin(shared, topology, **more)
     step = recovered(started, more.get("comm", COMM))
     started.close()
@@ -120,33 +120,33 @@ def again(shared: Path, topology: Sequence[int], **more: Any) -> tuple[int | Non
 
 
 def once(action: Callable[[], Any]) -> Any:
-    """Do something to the files, on rank 0."""
+    """Run `action` on rank 0 and return its result on all ranks."""
     return on_root(COMM, action)
 
 
 def generations(shared: Path) -> dict[str, list[str]]:
-    """Node -> names of what it keeps."""
+    """Return the names of the generations stored on each node."""
     return once(lambda: {node.name: sorted(path.name for path in node.glob("*/*/*")) for node in shared.glob("node*")})
 
 
 def copies_of(shared: Path, share: int, step: int = 5) -> list[Path]:
-    """Both copies of a share, that of the owner first."""
+    """Return the paths of both copies of a shard, the owner's first."""
     found = shared.glob(f"node*/*/{KEY}/step-{step:08d}.*/share-{share:04d}-*")
     return sorted(found, key=lambda path: path.suffix)
 
 
-# --- saved, restored ---
+# --- save and restore ---
 
 
 @pytest.mark.every_size
 @pytest.mark.parametrize("name", TOPOLOGIES)
-def test_what_is_saved_comes_back(shared: Path, name: str) -> None:
+def test_saved_state_is_restored(shared: Path, name: str) -> None:
     topology = TOPOLOGIES[name](SIZE)
     run(shared, topology, [5])
     assert again(shared, topology) == (5, [])
 
 
-def test_nodes_are_found_by_themselves(shared: Path) -> None:
+def test_topology_is_detected_by_default(shared: Path) -> None:
     started = PartnerCopies(COMM, KEY, shared)
     assert recovered(started) is None
     started.save(5, arrays(5), FACTS)
@@ -156,7 +156,7 @@ def test_nodes_are_found_by_themselves(shared: Path) -> None:
 
 
 @pytest.mark.every_size
-def test_each_share_is_in_two_places_but_with_one_rank(shared: Path) -> None:
+def test_each_shard_is_stored_twice_unless_there_is_one_rank(shared: Path) -> None:
     run(shared, TOPOLOGIES["two ranks per node"](SIZE), [5])
     for share in range(SIZE):
         found = copies_of(shared, share)
@@ -174,7 +174,7 @@ def test_only_the_newest_state_is_kept(shared: Path) -> None:
 
 
 @pytest.mark.every_size
-def test_other_numbers_of_ranks_on_the_same_nodes(shared: Path) -> None:
+def test_restore_with_a_different_world_size_on_the_same_nodes(shared: Path) -> None:
     topology = TOPOLOGIES["two ranks per node"](SIZE)
     nodes = len(set(topology))
     fewer = COMM.Split(0 if nodes > RANK else MPI.UNDEFINED)
@@ -187,18 +187,18 @@ def test_other_numbers_of_ranks_on_the_same_nodes(shared: Path) -> None:
 
 
 @pytest.mark.every_size
-def test_ranks_that_are_placed_otherwise(shared: Path) -> None:
+def test_restore_with_a_different_rank_placement(shared: Path) -> None:
     run(shared, TOPOLOGIES["cyclic"](SIZE), [5])
     placed = TOPOLOGIES["uneven"](SIZE)[::-1]
     assert again(shared, [1 - node for node in placed] if SIZE > 1 else [0]) == (5, [])
 
 
-def test_several_starts_of_a_run(shared: Path) -> None:
+def test_restarted_run_saves_again_and_removes_old_generations(shared: Path) -> None:
     topology = TOPOLOGIES["two ranks per node"](SIZE)
     run(shared, topology, [1, 2])
     started = begin(shared, topology)
     assert recovered(started) == 2
-    started.save(2, arrays(2), FACTS)  # to have both copies again
+    started.save(2, arrays(2), FACTS)  # re-create both copies
     started.save(4, arrays(4), FACTS)
     assert recovered(started) == 4
     assert all(len(names) == 1 for names in generations(shared).values())
@@ -225,11 +225,11 @@ def test_no_file_is_read_twice(shared: Path, monkeypatch: pytest.MonkeyPatch) ->
     check_restored(started, found)
     read = Counter(path.name.removesuffix(".copy") for each in COMM.allgather(seen) for path in each)
     assert read == {f"share-{share:04d}-of-{SIZE:04d}": 1 for share in range(SIZE)}
-    assert max(COMM.allgather(len(seen))) == 1  # each reads one
+    assert max(COMM.allgather(len(seen))) == 1  # each rank reads one shard
     started.close()
 
 
-def test_arrays_that_are_left_out_are_not_read(shared: Path) -> None:
+def test_restore_accepts_a_subset_of_the_arrays(shared: Path) -> None:
     run(shared, [0] * SIZE, [5])
     started = begin(shared, [0] * SIZE)
     found = started.newest()
@@ -240,12 +240,12 @@ def test_arrays_that_are_left_out_are_not_read(shared: Path) -> None:
     started.close()
 
 
-# --- nodes that are lost ---
+# --- node loss ---
 
 
 @pytest.mark.every_size
 @pytest.mark.parametrize("name", TOPOLOGIES)
-def test_any_one_node_may_be_replaced_by_a_spare(shared: Path, name: str) -> None:
+def test_any_single_node_can_be_replaced_by_a_spare(shared: Path, name: str) -> None:
     topology = TOPOLOGIES[name](SIZE)
     nodes = sorted(set(topology))
     if len(nodes) == 1:
@@ -258,7 +258,7 @@ def test_any_one_node_may_be_replaced_by_a_spare(shared: Path, name: str) -> Non
 @pytest.mark.every_size
 @pytest.mark.skipif(SIZE < 3, reason="two nodes are to be lost, and one left")
 @pytest.mark.parametrize("name", ["a rank per node", "two ranks per node"])
-def test_what_is_missing_is_said_when_two_nodes_are_lost(shared: Path, name: str) -> None:
+def test_missing_shards_are_reported_when_two_nodes_are_lost(shared: Path, name: str) -> None:
     topology = TOPOLOGIES[name](SIZE)
     nodes = members(topology)
     if len(nodes) < 3:
@@ -297,7 +297,7 @@ DAMAGES: dict[str, tuple[Callable[[Path], Any], str]] = {
 
 @pytest.mark.every_size
 @pytest.mark.parametrize("damage", DAMAGES)
-def test_a_damaged_copy_is_named_and_the_other_used(shared: Path, damage: str) -> None:
+def test_damaged_copy_is_reported_and_the_other_is_used(shared: Path, damage: str) -> None:
     harm, why = DAMAGES[damage]
     topology = TOPOLOGIES["two ranks per node"](SIZE)
     run(shared, topology, [5])
@@ -315,7 +315,7 @@ def test_a_damaged_copy_is_named_and_the_other_used(shared: Path, damage: str) -
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
-def test_both_copies_damaged_are_no_state(shared: Path, damage: str) -> None:
+def test_state_is_unusable_when_both_copies_of_a_shard_are_damaged(shared: Path, damage: str) -> None:
     topology = TOPOLOGIES["two ranks per node"](SIZE)
     run(shared, topology, [5])
     once(lambda: [DAMAGES[damage][0](path) for path in copies_of(shared, SIZE - 1)])
@@ -334,7 +334,7 @@ MANIFEST_DAMAGES: dict[str, Callable[[Path], Any]] = {
 
 
 @pytest.mark.parametrize("damage", MANIFEST_DAMAGES)
-def test_a_damaged_manifest_is_replaced_by_another_nodes(shared: Path, damage: str) -> None:
+def test_damaged_manifest_falls_back_to_that_of_another_node(shared: Path, damage: str) -> None:
     topology = TOPOLOGIES["uneven"](SIZE)
     run(shared, topology, [5])
     paths = once(lambda: sorted(shared.glob(f"node*/*/{KEY}/*/manifest.json")))
@@ -345,7 +345,7 @@ def test_a_damaged_manifest_is_replaced_by_another_nodes(shared: Path, damage: s
         assert str(path.parent) in "".join(notes)
 
 
-def test_a_manifest_in_the_wrong_place_is_none(shared: Path) -> None:
+def test_manifest_in_the_wrong_directory_is_rejected(shared: Path) -> None:
     run(shared, [0] * SIZE, [5], token="mine")
     once(lambda: [path.rename(path.with_name("step-00000009.mine")) for path in shared.glob(f"node*/*/{KEY}/step-*")])
     step, notes = again(shared, [0] * SIZE)
@@ -353,7 +353,7 @@ def test_a_manifest_in_the_wrong_place_is_none(shared: Path) -> None:
     assert "belongs to step-00000005.mine" in notes[0]
 
 
-def test_damage_between_finding_and_restoring_is_an_error_everywhere(shared: Path) -> None:
+def test_damage_between_lookup_and_restore_raises_on_all_ranks(shared: Path) -> None:
     run(shared, [0] * SIZE, [5])
     started = begin(shared, [0] * SIZE)
     found = started.newest()
@@ -364,8 +364,8 @@ def test_damage_between_finding_and_restoring_is_an_error_everywhere(shared: Pat
     started.close()
 
 
-def test_a_state_that_is_not_whole_everywhere_is_passed_over(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As when a job is killed after some nodes have committed, and one of these is then lost."""
+def test_incomplete_state_is_skipped(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Simulate a job that is killed after only some nodes have committed, followed by the loss of one of them."""
     topology = TOPOLOGIES["a rank per node"](SIZE)
     run(shared, topology, [5], token="first")
     once(lambda: [shutil.copytree(path, shared / "kept" / path.parts[-4]) for path in shared.glob(f"node*/*/{KEY}/*")])
@@ -390,24 +390,24 @@ def test_a_state_that_is_not_whole_everywhere_is_passed_over(shared: Path, monke
     started = begin(shared, topology)
     assert recovered(started) == 5
     started.save(7, arrays(7), FACTS)
-    assert there == [{"step-00000005.first"}]  # what is of no use goes before the next is written, the rest after
+    assert there == [{"step-00000005.first"}]  # unusable states are removed before the save, the rest after it
     assert recovered(started) == 7
     assert all(len(names) == 1 for names in generations(shared).values())
     started.close()
 
 
-# --- what goes wrong while saving ---
+# --- failures during a save ---
 
 
 def assert_kept(shared: Path, topology: Sequence[int], step: int) -> None:
-    """That this state is whole, and no draft of another is left."""
+    """Assert that `step` can be restored and that no temporary directory remains."""
     assert again(shared, topology)[0] == step
     assert not any(name.endswith(".tmp") for names in generations(shared).values() for name in names)
 
 
 @pytest.fixture
 def little() -> Iterator[Path]:
-    """A memory file system of 512 KiB."""
+    """Mount a 512 KiB tmpfs."""
     path = Path(COMM.bcast(tempfile.mkdtemp() if RANK == 0 else None))
     problem = COMM.bcast(_mount(path) if RANK == 0 else None)
     if problem:
@@ -429,7 +429,7 @@ def _mount(path: Path) -> str | None:
 LARGE = {"large": np.arange(1 << 16, dtype=np.float64)}  # 512 KiB
 
 
-def test_too_little_room_is_refused_with_numbers(little: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_insufficient_space_error_reports_the_sizes(little: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(placement, "SEGMENT", 1 << 20)
     monkeypatch.setattr(layout, "PIECE", 1 << 20)
     started = PartnerCopies(COMM, KEY, little)
@@ -443,7 +443,9 @@ def test_too_little_room_is_refused_with_numbers(little: Path, monkeypatch: pyte
     started.close()
 
 
-def test_memory_that_others_take_meanwhile_is_an_error(little: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_running_out_of_space_during_a_save_preserves_the_previous_state(
+    little: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(memory.NodeMemory, "_check_free_space", lambda self, needed: None)
     started = PartnerCopies(COMM, KEY, little)
     started.save(1, arrays(1), FACTS)
@@ -457,7 +459,7 @@ def test_memory_that_others_take_meanwhile_is_an_error(little: Path, monkeypatch
 
 
 @pytest.mark.skipif(SIZE == 1, reason="nothing is sent")
-def test_what_is_changed_on_its_way_is_not_kept(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shard_corrupted_in_transfer_is_not_committed(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     topology = TOPOLOGIES["a rank per node"](SIZE)
     started = begin(shared, topology)
     started.save(1, arrays(1), FACTS)
@@ -479,7 +481,7 @@ def test_what_is_changed_on_its_way_is_not_kept(shared: Path, monkeypatch: pytes
 
 
 @pytest.mark.skipif(SIZE == 1, reason="nothing is sent")
-def test_a_message_of_another_length_is_an_error_everywhere(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_message_of_the_wrong_length_raises_on_all_ranks(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     topology = TOPOLOGIES["a rank per node"](SIZE)
     started = begin(shared, topology)
     started.save(1, arrays(1), FACTS)
@@ -494,7 +496,7 @@ def test_a_message_of_another_length_is_an_error_everywhere(shared: Path, monkey
     started.close()
 
 
-def test_a_node_that_cannot_commit_spoils_nothing(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_commit_failure_on_one_node_leaves_a_usable_state(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     topology = TOPOLOGIES["a rank per node"](SIZE)
     started = begin(shared, topology)
     started.save(1, arrays(1), FACTS)
@@ -509,7 +511,7 @@ def test_a_node_that_cannot_commit_spoils_nothing(shared: Path, monkeypatch: pyt
     with pytest.raises(AgreedError, match=f"rank {SIZE - 1}: OSError.*Input/output error"):
         started.save(2, arrays(2), FACTS)
     monkeypatch.undo()
-    assert_kept(shared, topology, 2 if SIZE > 1 else 1)  # each share is in two places, one of which has committed
+    assert_kept(shared, topology, 2 if SIZE > 1 else 1)  # one of the two holders of each shard has committed
     started.save(2, arrays(2), FACTS)
     assert_kept(shared, topology, 2)
     monkeypatch.setattr(memory.NodeMemory, "commit", fail)
@@ -522,7 +524,7 @@ def test_a_node_that_cannot_commit_spoils_nothing(shared: Path, monkeypatch: pyt
     started.close()
 
 
-def test_memory_that_nodes_share_is_refused(shared: Path) -> None:
+def test_directory_shared_between_nodes_is_rejected(shared: Path) -> None:
     if SIZE == 1:
         pytest.skip("there is one node")
     started = PartnerCopies(COMM, KEY, shared, range(SIZE))
@@ -531,13 +533,13 @@ def test_memory_that_nodes_share_is_refused(shared: Path) -> None:
     started.close()
 
 
-def test_what_another_start_keeps_meanwhile_is_left_alone(shared: Path) -> None:
+def test_copies_saved_by_a_concurrent_run_are_not_removed(shared: Path) -> None:
     topology = TOPOLOGIES["two ranks per node"](SIZE)
     old, new = begin(shared, topology, token="old"), begin(shared, topology, token="new")
     old.save(5, arrays(5), FACTS)
-    new.save(3, arrays(3), FACTS)  # went back to an older checkpoint: removes what is there
+    new.save(3, arrays(3), FACTS)  # resumed from an older checkpoint, so it removes the existing copies
     assert all(names == ["step-00000003.new"] for names in generations(shared).values())
-    old.save(6, arrays(6), FACTS)  # an orphan
+    old.save(6, arrays(6), FACTS)  # the replaced run is still saving
     new.save(7, arrays(7), FACTS)
     assert all(names == ["step-00000006.old", "step-00000007.new"] for names in generations(shared).values())
     assert recovered(new) == 7
@@ -554,7 +556,7 @@ def assert_refused(call: Callable[[], Any], needed: str) -> None:
     assert len(set(COMM.allgather(str(raised.value)))) == 1
 
 
-def test_bad_arguments_are_refused_by_all_ranks_alike(shared: Path) -> None:
+def test_invalid_save_arguments_raise_the_same_error_on_all_ranks(shared: Path) -> None:
     last = RANK == SIZE - 1
     started = begin(shared, [0] * SIZE)
     started.save(3, arrays(3), FACTS)
@@ -570,7 +572,7 @@ def test_bad_arguments_are_refused_by_all_ranks_alike(shared: Path) -> None:
     started.close()
 
 
-def test_arrays_that_do_not_fit_are_refused(shared: Path) -> None:
+def test_mismatched_destination_arrays_are_rejected(shared: Path) -> None:
     last = RANK == SIZE - 1
     started = begin(shared, [0] * SIZE)
     started.save(3, arrays(3), FACTS)
@@ -607,16 +609,16 @@ def test_arrays_that_do_not_fit_are_refused(shared: Path) -> None:
         ({"key": "good", "token": "a/b"}, "got 'a/b'"),
     ],
 )
-def test_a_bad_key_topology_or_token_is_refused(arguments: dict[str, Any], why: str) -> None:
+def test_invalid_key_topology_or_token_is_rejected(arguments: dict[str, Any], why: str) -> None:
     assert_refused(lambda: PartnerCopies(COMM, **arguments), why)
 
 
 @pytest.mark.skipif(SIZE == 1, reason="there is one rank")
-def test_ranks_must_give_the_same_key() -> None:
+def test_key_must_match_on_all_ranks() -> None:
     assert_refused(lambda: PartnerCopies(COMM, f"key{RANK}"), "the key of partner copies must be the same on all ranks")
 
 
-def test_a_folder_that_is_not_there_is_an_error(shared: Path) -> None:
+def test_save_to_a_missing_directory_raises(shared: Path) -> None:
     started = PartnerCopies(COMM, KEY, shared / "none")
     assert started.newest() is None
     with pytest.raises(AgreedError, match="directory for partner copies does not exist"):
@@ -625,7 +627,7 @@ def test_a_folder_that_is_not_there_is_an_error(shared: Path) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
-def test_a_folder_of_somebody_else_is_not_used(shared: Path) -> None:
+def test_directory_owned_by_another_user_is_rejected(shared: Path) -> None:
     user = shared / f"hpcdist-{os.getuid()}"
     once(lambda: (user.mkdir(), os.chown(user, 12345, -1)))
     started = PartnerCopies(COMM, KEY, shared)
@@ -635,18 +637,18 @@ def test_a_folder_of_somebody_else_is_not_used(shared: Path) -> None:
     started.close()
 
 
-def test_others_cannot_read_the_copies(shared: Path) -> None:
+def test_other_users_cannot_read_the_copies(shared: Path) -> None:
     run(shared, [0] * SIZE, [1])
     assert once(lambda: {path.stat().st_mode & 0o077 for path in shared.glob("node*/hpcdist-*")}) == {0}
 
 
-# --- the end ---
+# --- cleanup ---
 
 
-def test_nothing_is_left_of_a_run_that_is_forgotten(shared: Path) -> None:
+def test_forget_removes_all_copies_of_the_run(shared: Path) -> None:
     topology = TOPOLOGIES["two ranks per node"](SIZE)
     started = begin(shared, topology)
-    started.forget()  # there is nothing yet
+    started.forget()  # nothing has been saved yet
     started.save(1, arrays(1), FACTS)
     other = PartnerCopies(COMM, "other", folder(shared, topology[RANK]), topology)
     other.save(1, arrays(1), FACTS)
@@ -656,16 +658,16 @@ def test_nothing_is_left_of_a_run_that_is_forgotten(shared: Path) -> None:
     other.forget()
     assert all(names == [] for names in generations(shared).values())
     assert once(lambda: list(shared.rglob("hpcdist-*"))) == []
-    started.save(1, arrays(1), FACTS)  # it is as new
+    started.save(1, arrays(1), FACTS)  # the same step can be saved again
     assert recovered(started) == 1
     started.close()
     other.close()
 
 
-def test_the_manifest_says_who_keeps_what(shared: Path) -> None:
+def test_manifest_lists_the_holders_of_each_shard(shared: Path) -> None:
     topology = TOPOLOGIES["a rank per node"](SIZE)
     started = begin(shared, topology)
-    started.save(5, arrays(5), {"rank": RANK})  # rank 0's are kept
+    started.save(5, arrays(5), {"rank": RANK})  # only the metadata of rank 0 is stored
     found = started.newest()
     assert found
     assert found.facts == {"rank": 0}

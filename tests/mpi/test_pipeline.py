@@ -1,4 +1,4 @@
-"""Pipelines on real ranks: whatever the schedule, gradients are the same bits as without one."""
+"""Pipeline parallelism over MPI: every schedule gives bitwise the same gradients as a single rank."""
 
 import time
 from itertools import pairwise
@@ -17,11 +17,11 @@ from hpcdist.util.backoff import wait_until
 
 pytestmark = pytest.mark.mpi
 
-WIDTHS = (7, 9, 8, 12, 5, 6, 11, 9, 4, 8, 7, 13, 5, 9, 8, 7, 6, 3)  # of layers; 17 of them have parameters
+WIDTHS = (7, 9, 8, 12, 5, 6, 11, 9, 4, 8, 7, 13, 5, 9, 8, 7, 6, 3)  # layer widths; 17 layers have parameters
 
 
 def model():
-    """Deep enough for two stages on each of eight ranks."""
+    """Return a model deep enough for two stages on each of eight ranks."""
     layers = []
     for number, (inputs, outputs) in enumerate(pairwise(WIDTHS)):
         layers += [Linear(f"weight{number}", f"bias{number}", inputs, outputs), ReLU()]
@@ -29,7 +29,7 @@ def model():
 
 
 def samples(number):
-    """Micro-batches of unequal length; one is empty."""
+    """Return micro-batch `number`. Lengths vary, and one micro-batch in eight is empty."""
     generator, length = np.random.default_rng(number), (number * 5 + 3) % 8
     return generator.normal(size=(length, WIDTHS[0])), generator.integers(0, WIDTHS[-1], length)
 
@@ -40,7 +40,7 @@ def loss(number, logits):
 
 
 def alone(parameters, numbers):
-    """(gradient, losses) of one stage that has all layers, micro-batch by micro-batch."""
+    """Return (gradient, losses) of a single stage with all layers that runs the micro-batches in order."""
     whole, losses = Layers(model().layers, views(parameters, model().shapes), first=True), {}
     for number in numbers:
         losses[number], delta = loss(number, whole.forward(number, samples(number)[0]))
@@ -50,7 +50,7 @@ def alone(parameters, numbers):
 
 
 def run(comm, order, parameters, room, feed=lambda number: samples(number)[0]):
-    """(gradients of this rank's stages, losses that it saw)."""
+    """Run the pipeline and return this rank's (gradients by stage, losses)."""
     stages = stages_of(model(), parameters, order, comm.rank)
     pipeline = Pipeline(comm, order, stages, room=room)
     losses = pipeline(feed, loss)
@@ -60,7 +60,7 @@ def run(comm, order, parameters, room, feed=lambda number: samples(number)[0]):
 
 @pytest.mark.every_size
 @pytest.mark.parametrize("room", [None, 2], ids=["strictly", "as a hint"])
-def test_gradients_are_those_of_one_rank_bit_for_bit(comm, room):
+def test_gradients_are_bitwise_equal_to_a_single_rank(comm, room):
     parameters = np.random.default_rng(9).normal(0, 0.7, model().size)
     count = 2 * comm.size
     for name in NAMES:
@@ -69,7 +69,7 @@ def test_gradients_are_those_of_one_rank_bit_for_bit(comm, room):
         order = make(name, comm.size, count)
         found, losses = run(comm, order, parameters, room)
         everywhere = {stage: each for part in comm.allgather(found) for stage, each in part.items()}
-        copies = range(0, len(everywhere), order.depth)  # of the model, each of which takes a part of the micro-batches
+        copies = range(0, len(everywhere), order.depth)  # model replicas, which split the micro-batches
         for copy in copies:
             numbers = range(
                 copy // order.depth * count // len(copies), (copy // order.depth + 1) * count // len(copies)
@@ -81,7 +81,7 @@ def test_gradients_are_those_of_one_rank_bit_for_bit(comm, room):
             assert {number: seen[number] for number in numbers} == wanted
 
 
-def test_ranks_that_are_late_change_nothing(comm):
+def test_rank_delays_do_not_change_the_gradients(comm):
     parameters = np.random.default_rng(9).normal(0, 0.7, model().size)
     order = make("zbv", comm.size, 6)
     first, _ = run(comm, order, parameters, 1)
@@ -95,7 +95,7 @@ def test_ranks_that_are_late_change_nothing(comm):
     assert all((again[stage] == first[stage]).all() for stage in first)
 
 
-def test_what_does_not_fit_is_refused_on_all_ranks(comm):
+def test_invalid_pipeline_arguments_are_rejected_on_all_ranks(comm):
     parameters = np.zeros(model().size)
     order = make("1f1b", comm.size, 4)
     stages = stages_of(model(), parameters, order, comm.rank)
@@ -109,11 +109,11 @@ def test_what_does_not_fit_is_refused_on_all_ranks(comm):
         Pipeline(comm, order, stages, room=-1)
 
 
-def test_what_was_closed_or_has_failed_does_not_run_again(comm):
+def test_closed_or_failed_pipeline_cannot_run_again(comm):
     parameters, order = np.zeros(model().size), make("1f1b", comm.size, 2)
     pipeline = Pipeline(comm, order, stages_of(model(), parameters, order, comm.rank))
     for stage in pipeline.stages.values():
-        stage.forward = None  # which fails on all ranks that get so far
+        stage.forward = None  # fails on every rank that reaches a forward pass
     if comm.rank == 0:
         with pytest.raises(TypeError):
             pipeline(lambda number: samples(number)[0], loss)
@@ -125,8 +125,8 @@ def test_what_was_closed_or_has_failed_does_not_run_again(comm):
         pipeline(lambda number: samples(number)[0], loss)
 
 
-def test_arrays_in_a_mailbox_have_any_number_and_are_copies(comm):
-    mailbox, number = Mailbox(comm), 1 << 40  # no MPI has such a tag
+def test_mailbox_accepts_large_ids_and_copies_sent_arrays(comm):
+    mailbox, number = Mailbox(comm), 1 << 40  # larger than any MPI tag
     array = np.arange(6.0).reshape(2, 3) + comm.rank
     mailbox.send(array.T, (comm.rank + 1) % comm.size, number)
     array[:] = np.nan

@@ -1,4 +1,4 @@
-"""Plans that a thread goes on with while their callers do something else."""
+"""Plans that the progress thread advances while the caller does other work."""
 
 import contextlib
 import time
@@ -18,7 +18,7 @@ COUNTS = (0, 1, 1000, 200_001)
 
 
 def until_done(*plans):
-    """Without a look of the caller's."""
+    """Wait for the plans without calling test(), so that only the thread makes progress."""
     while any(plan.running for plan in plans):
         time.sleep(0.001)
 
@@ -34,7 +34,7 @@ def buffer_of(values, comm, shared):
 @pytest.mark.sampled
 @pytest.mark.parametrize("algorithm", ["ring", "halving_doubling", "binary_blocks", "direct", "auto"])
 @pytest.mark.parametrize("shared", [False, True], ids=["ordinary", "empty"])
-def test_a_run_is_completed_by_the_thread_alone(comm, algorithm, shared):
+def test_progress_thread_completes_a_run_without_polling(comm, algorithm, shared):
     for count in COUNTS:
         values = distinct(SIZE, count, "int64")
         buffer = buffer_of(values, comm, shared)
@@ -49,7 +49,7 @@ def test_a_run_is_completed_by_the_thread_alone(comm, algorithm, shared):
         plan.close()
 
 
-def test_runs_by_the_thread_by_calls_and_at_once_in_any_order(comm):
+def test_ranks_can_mix_thread_polling_and_blocking_runs(comm):
     values = distinct(SIZE, 30_000, "int64")
     total = values.sum(axis=0)
     buffer = np.zeros_like(values[0])
@@ -57,7 +57,7 @@ def test_runs_by_the_thread_by_calls_and_at_once_in_any_order(comm):
         plan = hpcdist.plan(comm, buffer, algorithm=algorithm, segment_nbytes=4096)
         for number in range(60):
             buffer[:] = values[RANK]
-            how = (number + RANK) % 4  # each rank in its own way
+            how = (number + RANK) % 4  # ranks use different modes
             if how == 3:
                 plan()
             else:
@@ -72,7 +72,7 @@ def test_runs_by_the_thread_by_calls_and_at_once_in_any_order(comm):
 
 
 @pytest.mark.every_size
-def test_several_plans_at_once_in_another_order_on_each_rank(comm):
+def test_concurrent_plans_started_in_different_orders_complete(comm):
     values = distinct(SIZE, 50_000, "int64")
     buffers = [values[RANK] * factor for factor in range(1, 5)]
     plans = [
@@ -87,7 +87,7 @@ def test_several_plans_at_once_in_another_order_on_each_rank(comm):
         np.testing.assert_array_equal(buffer, factor * values.sum(axis=0))
 
 
-def test_other_calls_of_the_caller_go_on_beside_the_thread(comm):
+def test_other_collectives_run_concurrently_with_the_progress_thread(comm):
     values = distinct(SIZE, 100_000, "int64")
     buffer = values[RANK].copy()
     plan = hpcdist.plan(comm, buffer, algorithm="ring", segment_nbytes=8192)
@@ -103,7 +103,7 @@ def test_other_calls_of_the_caller_go_on_beside_the_thread(comm):
     plan.close()
 
 
-def test_the_library_allows_threads_still_when_arrays_of_empty_were_made_and_its_variables_read(comm):
+def test_shared_allocation_and_control_variables_preserve_the_mpi_thread_level(comm):
     level = MPI.Query_thread()
     hpcdist.empty(10, "float32", comm)
     value_of("mpi_yield_when_idle")
@@ -113,7 +113,7 @@ def test_the_library_allows_threads_still_when_arrays_of_empty_were_made_and_its
 
 
 @pytest.mark.skipif(SIZE == 1, reason="a lone rank is done at once")
-def test_what_the_thread_has_cannot_be_run_again_or_closed(comm):
+def test_plan_running_in_the_background_cannot_be_restarted_or_closed(comm):
     buffer = np.zeros(1000)
     plan = hpcdist.plan(comm, buffer, algorithm="ring")
     if RANK == 0:

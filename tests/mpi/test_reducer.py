@@ -1,4 +1,4 @@
-"""Gradients in buckets, on any number of ranks, in any order; whole, or shared out."""
+"""Bucketed gradient reduction for any world size and layer order, with and without optimizer sharding."""
 
 import numpy as np
 import pytest
@@ -17,7 +17,7 @@ SIZE = LAYERS[-1].stop
 
 
 def train(comm, name, split, nbytes, dtype=np.float32, steps=4):
-    """The parameters after some steps with gradients of small integers, whose sums are exact in any order."""
+    """Return (parameters, optimizer state size) after training on small integer gradients, whose sums are exact."""
     parameters, gradient = np.random.default_rng(0).normal(size=SIZE).astype(np.float32), np.empty(SIZE, dtype)
     reducer = Reducer(
         comm, gradient, buckets_of(LAYERS, 4, nbytes), [{"algorithm": "ring"}], parameters if split else None
@@ -33,7 +33,7 @@ def train(comm, name, split, nbytes, dtype=np.float32, steps=4):
     for _ in range(steps):
         fresh = generator.integers(-8, 8, SIZE)
         order = [LAYERS[number] for number in generator.permutation(len(LAYERS))]
-        for layer in order:  # another one on each rank
+        for layer in order:  # the order differs between ranks
             reducer.need(layer.name)
             gradient[layer.start : layer.stop] = fresh[layer.start : layer.stop]
             reducer.ready(layer.name)
@@ -50,7 +50,7 @@ def train(comm, name, split, nbytes, dtype=np.float32, steps=4):
 @pytest.mark.sampled
 @pytest.mark.every_size
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_buckets_and_shared_out_states_change_no_bit(comm, name):
+def test_bucketing_and_optimizer_sharding_do_not_change_the_result(comm, name):
     wanted, whole = train(comm, name, False, 0)
     for split, nbytes in ((False, 4), (False, 2000), (True, 0), (True, 4), (True, 2000)):
         found, kept = train(comm, name, split, nbytes)
@@ -58,13 +58,13 @@ def test_buckets_and_shared_out_states_change_no_bit(comm, name):
         assert comm.allreduce(kept) == whole * (1 if split else comm.size)
 
 
-def test_buckets_go_from_the_last_layer_to_the_first():
+def test_buckets_are_ordered_from_the_last_layer_to_the_first():
     names = [[layer.name for layer in bucket.layers] for bucket in buckets_of(LAYERS, 4, 1200)]
     assert names == [["d", "empty", "e", "f"], ["c"], ["a", "b"]]
     assert [len(bucket.layers) for bucket in buckets_of(LAYERS, 4, 0)] == [len(LAYERS)]
 
 
-def test_a_layer_that_a_rank_skips_counts_as_zeros_and_is_said_once(comm):
+def test_skipped_layer_counts_as_zeros_and_warns_once(comm):
     gradient = np.full(SIZE, comm.rank + 1.0, np.float32)
     reducer = Reducer(comm, gradient, buckets_of(LAYERS, 4, 4), [{"algorithm": "ring"}])
     for step in range(2):
@@ -85,8 +85,8 @@ def test_a_layer_that_a_rank_skips_counts_as_zeros_and_is_said_once(comm):
 
 
 @pytest.mark.parametrize("split", [False, True])
-def test_who_watches_hears_of_the_start_and_the_end_of_each_bucket(comm, split):
-    """Also of a bucket that is complete as soon as it has started, or that a thread has completed."""
+def test_observer_is_notified_of_the_start_and_end_of_each_bucket(comm, split):
+    """This includes buckets that complete immediately or on the progress thread."""
     heard, parameters = [], np.zeros(SIZE, np.float32) if split else None
     buckets, how = buckets_of(LAYERS, 4, 1200), [{"algorithm": "ring"}]
     reducer = Reducer(comm, np.zeros(SIZE, np.float32), buckets, how, parameters, lambda *said: heard.append(said))
@@ -100,7 +100,7 @@ def test_who_watches_hears_of_the_start_and_the_end_of_each_bucket(comm, split):
     reducer.close()
 
 
-def test_names_are_known_and_said_once(comm):
+def test_ready_rejects_unknown_and_repeated_layers(comm):
     reducer = Reducer(comm, np.zeros(SIZE, np.float32), buckets_of(LAYERS, 4), [{"algorithm": "ring"}])
     with pytest.raises(ValueError, match="unknown layer 'x'; the layers are "):
         reducer.ready("x")

@@ -1,4 +1,4 @@
-"""Arrays of hpcdist.empty: all-reduces in memory that the ranks of a node share, with compiled flags and without."""
+"""All-reduce of hpcdist.empty arrays in node-shared memory, with and without compiled flags."""
 
 import gc
 import importlib.util
@@ -37,7 +37,7 @@ NODES = {
 
 @pytest.fixture(params=["flags", "messages"])
 def waiting(request, monkeypatch):
-    """How ranks wait for each other: by compiled flags, or as without Numba."""
+    """Select how ranks synchronize: with compiled flags, or with messages as they do without Numba."""
     if request.param == "messages":
         monkeypatch.setenv(SWITCH, "0")
     elif importlib.util.find_spec("numba") is None:
@@ -47,14 +47,14 @@ def waiting(request, monkeypatch):
 
 @pytest.fixture
 def comm(waiting):
-    """A communicator that no other test has arrays on."""
+    """Yield a fresh communicator without allocations from other tests."""
     duplicate = COMM.Dup()
     yield duplicate
     duplicate.Free()
 
 
 def filled(comm, values):
-    """This rank's row of `values` in an array that is shared."""
+    """Return a shared array that holds this rank's row of `values`."""
     array = hpcdist.empty(values[0].shape, values.dtype, comm)
     array[...] = values[comm.rank]
     return array
@@ -65,7 +65,7 @@ def same_everywhere(array, comm):
 
 
 def left(comm):
-    """How many allocations of a communicator are still there."""
+    """Return the number of live shared-memory allocations of `comm`."""
     return len(transport_of(comm).home.windows)
 
 
@@ -75,7 +75,7 @@ def left(comm):
 @pytest.mark.sampled
 @pytest.mark.every_size
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_the_result_is_that_of_the_ranks_in_order_bit_for_bit(comm, dtype):
+def test_result_is_bitwise_equal_to_a_reduction_in_rank_order(comm, dtype):
     array = hpcdist.empty(20_011, dtype, comm)
     for count in sorted({0, 1, SIZE - 1, SIZE + 1, 20_011}):
         buffer = array[:count]
@@ -85,17 +85,17 @@ def test_the_result_is_that_of_the_ranks_in_order_bit_for_bit(comm, dtype):
             plan = hpcdist.plan(comm, buffer, op=op, algorithm="shared")
             plan()
             np.testing.assert_array_equal(bits_of_numbers(buffer), bits_of_numbers(in_order(values, op)))
-            if count < 1000:  # beyond, the values of a 16-bit type are no longer all finite
+            if count < 1000:  # larger counts overflow the 16-bit types
                 check(buffer, values, op)
             plan.close()
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("dtype", FLOATS)
-def test_zeros_of_both_signs_infinities_and_nans_end_the_same_on_all_ranks(comm, dtype):
+def test_signed_zeros_infinities_and_nans_are_identical_on_all_ranks(comm, dtype):
     array = hpcdist.empty(20_011, dtype, comm)
     for count in (1, 257, 20_011):
-        with np.errstate(invalid="ignore"):  # ml_dtypes warns of NaNs that are cast
+        with np.errstate(invalid="ignore"):  # ml_dtypes warns when it casts NaNs
             values = special(SIZE, count, dtype, seed=count)
         for op in OPS:
             buffer = array[:count]
@@ -105,12 +105,12 @@ def test_zeros_of_both_signs_infinities_and_nans_end_the_same_on_all_ranks(comm,
             with np.errstate(invalid="ignore"):
                 got, wanted = buffer.astype(np.float64), in_order(values, op).astype(np.float64)
             np.testing.assert_array_equal(got, wanted)
-            if op in ("sum", "avg", "prod"):  # which of two zeros is the larger, or which of two NaNs wins, is open
+            if op in ("sum", "avg", "prod"):  # max and min leave the sign of zeros and NaNs unspecified
                 number = ~np.isnan(wanted)
                 np.testing.assert_array_equal(np.signbit(got[number]), np.signbit(wanted[number]))
 
 
-def test_sums_of_zeros_and_of_one_nan_keep_sign_and_payload(comm):
+def test_sum_preserves_negative_zero_and_nan_payload(comm):
     nan = np.array([0x7FC0_1234], np.uint32).view(np.float32)
     values = np.full((SIZE, 5000), -0.0, np.float32)
     values[np.arange(5000) % SIZE, np.arange(5000)] = np.where(np.arange(5000) % 3 == 0, nan, -0.0)
@@ -125,7 +125,7 @@ def test_sums_of_zeros_and_of_one_nan_keep_sign_and_payload(comm):
 @pytest.mark.paired(times=2)
 @pytest.mark.parametrize("topology", NODES.values(), ids=NODES)
 @pytest.mark.parametrize("outer", ["", ":ring"])
-def test_several_nodes_share_memory_inside_and_send_messages_between(comm, topology, outer):
+def test_shared_uses_memory_within_nodes_and_messages_between_them(comm, topology, outer):
     for op, dtype, count in (("sum", "int64", 2011), ("avg", "float32", 5), ("prod", "bfloat16", 100)):
         values = distinct(SIZE, count, dtype, op)
         buffer = filled(comm, values)
@@ -141,7 +141,7 @@ def test_several_nodes_share_memory_inside_and_send_messages_between(comm, topol
         plan.close()
 
 
-def test_an_array_has_any_shape(comm):
+def test_empty_supports_any_shape(comm):
     for shape in ((), (1,), (3, 4, 5), (0, 7), 12):
         buffer = hpcdist.empty(shape, np.int64, comm)
         assert buffer.shape == np.empty(shape).shape
@@ -150,7 +150,7 @@ def test_an_array_has_any_shape(comm):
         assert (buffer == SIZE * LAST // 2).all()
 
 
-def test_a_result_out_of_place_leaves_the_input_alone(comm):
+def test_out_of_place_allreduce_preserves_the_input(comm):
     values = distinct(SIZE, 3000, "int64")
     out, shared = hpcdist.empty(3000, "int64", comm), filled(comm, values)
     for buffer in (shared, values[RANK].copy()):
@@ -169,7 +169,7 @@ def test_a_result_out_of_place_leaves_the_input_alone(comm):
 @pytest.mark.sampled
 @pytest.mark.parametrize("topology", [*NODES.values(), [*range(SIZE)]], ids=[*NODES, "each alone"])
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16", "int64"])
-def test_what_is_read_where_the_input_lies_is_combined_into_the_result(comm, dtype, topology):
+def test_shared_input_is_reduced_into_a_separate_shared_output(comm, dtype, topology):
     for op in ("sum", "max"):
         values = distinct(SIZE, 1300, dtype, op)
         buffer, out = filled(comm, values), hpcdist.empty(1300, values.dtype, comm)
@@ -189,7 +189,7 @@ def test_what_is_read_where_the_input_lies_is_combined_into_the_result(comm, dty
 @pytest.mark.every_size
 @pytest.mark.parametrize("topology", NODES.values(), ids=NODES)
 @pytest.mark.parametrize("count", [1, 50_000])
-def test_runs_back_to_back_see_no_value_of_another_run(comm, count, topology):
+def test_back_to_back_runs_do_not_see_stale_values(comm, count, topology):
     values = distinct(SIZE, count, "int64")
     buffer, total = hpcdist.empty(count, "int64", comm), values.sum(axis=0)
     plan = hpcdist.plan(comm, buffer, algorithm="shared", topology=topology)
@@ -197,19 +197,19 @@ def test_runs_back_to_back_see_no_value_of_another_run(comm, count, topology):
         buffer[:] = values[RANK] * run
         plan()
         wrong = np.flatnonzero(buffer != total * run)
-        buffer[:] = -1  # at once: no other rank may still look
+        buffer[:] = -1  # overwrite immediately: no other rank may still be reading
         assert not wrong.size, (run, wrong)
     plan.close()
 
 
-def test_a_run_started_and_polled_ends_as_a_blocking_one(comm):
+def test_polled_run_matches_a_blocking_run(comm):
     values = distinct(SIZE, 20_000, "int64")
     buffer = hpcdist.empty(20_000, "int64", comm)
     for topology in NODES.values():
         plan = hpcdist.plan(comm, buffer, algorithm="shared", topology=topology)
         for _ in range(5):
             buffer[:] = values[RANK]
-            plan.start(progress="calls")  # by a thread it could end before the next line but one
+            plan.start(progress="calls")  # a progress thread could finish before plan() is called below
             if plan.running:
                 with pytest.raises(RuntimeError, match="still running"):
                     plan()
@@ -222,7 +222,7 @@ def test_a_run_started_and_polled_ends_as_a_blocking_one(comm):
         plan.close()
 
 
-def test_nothing_is_complete_before_all_ranks_have_started(comm):
+def test_run_does_not_complete_before_all_ranks_have_started(comm):
     buffer = hpcdist.empty(100, "int64", comm)
     buffer[:] = RANK
     plan = hpcdist.plan(comm, buffer, algorithm="shared")
@@ -237,7 +237,7 @@ def test_nothing_is_complete_before_all_ranks_have_started(comm):
 
 
 @pytest.mark.every_size
-def test_plans_started_in_another_order_on_each_rank_do_not_mix(comm):
+def test_plans_started_in_different_orders_do_not_interfere(comm):
     values = distinct(SIZE, 4000, "int64").reshape(SIZE, 4, 1000)
     buffers = filled(comm, values)
     plans = [hpcdist.plan(comm, buffer, algorithm="shared") for buffer in buffers]
@@ -251,7 +251,7 @@ def test_plans_started_in_another_order_on_each_rank_do_not_mix(comm):
         np.testing.assert_array_equal(buffers, values.sum(axis=0))
 
 
-def test_plans_in_turn_on_overlapping_parts_of_one_array(comm):
+def test_alternating_plans_on_overlapping_slices_are_correct(comm):
     values = distinct(SIZE, 3000, "int64")
     buffer = hpcdist.empty(3000, "int64", comm)
     low, high = buffer[:2000], buffer[1000:]
@@ -263,8 +263,8 @@ def test_plans_in_turn_on_overlapping_parts_of_one_array(comm):
         np.testing.assert_array_equal(buffer, values.max(axis=0) + turn)
 
 
-def test_a_rank_that_waits_in_shared_memory_lets_its_messages_go_on(comm):
-    """The others get rank 0's large message only while MPI has its turn there."""
+def test_waiting_in_shared_memory_still_progresses_mpi_messages(comm):
+    """The other ranks receive the large message only if rank 0 keeps driving MPI progress."""
     big = np.arange(1 << 20) + (RANK == 0)
     buffer = hpcdist.empty(10, "int64", comm)
     buffer[:] = 1
@@ -278,11 +278,11 @@ def test_a_rank_that_waits_in_shared_memory_lets_its_messages_go_on(comm):
     assert (buffer == SIZE).all()
 
 
-# --- who is registered ---
+# --- which arrays count as shared ---
 
 
 @pytest.mark.every_size
-def test_auto_takes_shared_for_arrays_that_are(comm, waiting):
+def test_auto_selects_shared_for_shared_arrays(comm, waiting):
     for count in (1, LEAST_WITHOUT_FLAGS):
         plan = hpcdist.plan(comm, hpcdist.empty(count, "float64", comm))
         small = waiting == "messages" and count == 1
@@ -291,7 +291,7 @@ def test_auto_takes_shared_for_arrays_that_are(comm, waiting):
         assert comm.allgather((plan.algorithm, plan.why)) == [(plan.algorithm, plan.why)] * SIZE
 
 
-def test_algorithms_of_messages_work_on_shared_arrays_as_on_others(comm):
+def test_message_algorithms_work_on_shared_arrays(comm):
     values = distinct(SIZE, 5000, "int64")
     buffer = hpcdist.empty(5000, "int64", comm)
     for name in algorithms.ALLREDUCE:
@@ -302,7 +302,7 @@ def test_algorithms_of_messages_work_on_shared_arrays_as_on_others(comm):
         np.testing.assert_array_equal(buffer, values.sum(axis=0))
 
 
-def test_slices_count_if_all_ranks_take_the_same(comm):
+def test_same_slice_on_all_ranks_is_reduced_in_shared_memory(comm):
     values = distinct(SIZE, 6000, "int64")
     buffer = hpcdist.empty((3, 4000), "int64", comm)
     part = buffer.reshape(-1)[1003:7003]
@@ -316,7 +316,7 @@ def test_slices_count_if_all_ranks_take_the_same(comm):
 
 
 def unequal(kind, comm):
-    """A buffer of 10000 elements that all ranks but the last have at the same place; and why they are not alike."""
+    """Return a 10000-element buffer whose placement differs on the last rank as described by `kind`."""
     shared, other = hpcdist.empty(10_001, "int64", comm), hpcdist.empty(10_001, "int64", comm)
     last = {"not shared": np.empty(10_000, np.int64), "elsewhere": shared[1:], "another": other[:-1]}[kind]
     return last if RANK == LAST else shared[:-1]
@@ -332,7 +332,7 @@ WHY = {
 @pytest.mark.every_size
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("kind", WHY)
-def test_ranks_whose_arrays_are_not_alike_do_not_work_in_them_and_say_why(comm, waiting, kind):
+def test_mismatched_shared_arrays_fall_back_and_report_why(comm, waiting, kind):
     values = distinct(SIZE, 10_000, "int64")
     buffer = unequal(kind, comm)
     buffer[:] = values[RANK]
@@ -345,7 +345,7 @@ def test_ranks_whose_arrays_are_not_alike_do_not_work_in_them_and_say_why(comm, 
 
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("kind", WHY)
-def test_one_line_calls_notice_where_the_arrays_lie_each_time(comm, waiting, kind):
+def test_blocking_calls_recheck_array_placement_every_time(comm, waiting, kind):
     values = distinct(SIZE, 10_000, "int64")
     alike, different = hpcdist.empty(10_000, "int64", comm), unequal(kind, comm)
     for _ in range(3):
@@ -363,7 +363,7 @@ def test_one_line_calls_notice_where_the_arrays_lie_each_time(comm, waiting, kin
 
 
 @pytest.mark.mpi(min_size=2)
-def test_shared_is_refused_for_arrays_that_are_not(comm, waiting):
+def test_shared_algorithm_is_rejected_for_ordinary_arrays(comm, waiting):
     several, zeros = NODES["a node each"], np.zeros(5)
     for call in (
         lambda: hpcdist.plan(comm, zeros, algorithm="shared", topology=several),
@@ -379,7 +379,7 @@ def test_shared_is_refused_for_arrays_that_are_not(comm, waiting):
 
 
 @pytest.mark.mpi(min_size=2)
-def test_an_input_shared_on_some_ranks_only_is_not_worked_on_where_it_lies(comm):
+def test_input_shared_on_only_some_ranks_is_not_read_directly(comm):
     values = distinct(SIZE, 2000, "int64")
     out, shared = hpcdist.empty(2000, "int64", comm), filled(comm, values)
     buffer = values[RANK].copy() if RANK == LAST else shared
@@ -390,7 +390,7 @@ def test_an_input_shared_on_some_ranks_only_is_not_worked_on_where_it_lies(comm)
 
 
 @pytest.mark.every_size
-def test_sub_communicators_share_the_arrays_of_the_whole(comm):
+def test_subcommunicators_can_use_arrays_of_the_parent(comm):
     half = comm.Split(RANK % 2, -RANK)
     mine = half.allgather(RANK)
     values = distinct(SIZE, 3000, "int64")
@@ -407,7 +407,7 @@ def test_sub_communicators_share_the_arrays_of_the_whole(comm):
 
 
 @pytest.mark.mpi(min_size=2)
-def test_an_array_of_a_part_is_no_array_of_the_whole(comm):
+def test_array_of_a_subcommunicator_is_not_shared_on_the_parent(comm):
     half = comm.Split(RANK % 2)
     buffer = hpcdist.empty(10, "int64", half)
     buffer[:] = RANK
@@ -421,11 +421,11 @@ def test_an_array_of_a_part_is_no_array_of_the_whole(comm):
 # --- lifetime ---
 
 
-def test_memory_is_given_back_once_no_rank_refers_to_it(comm):
+def test_memory_is_released_once_no_rank_references_it(comm):
     array = hpcdist.empty(1000, "float64", comm)
     kept = array[10:20] if RANK == LAST else None
     array[:] = RANK
-    hpcdist.allreduce(comm, array)  # cached with its buffers
+    hpcdist.allreduce(comm, array)  # the cached plan references the array
     del array
     assert hpcdist.release(comm) == 0
     if kept is not None:
@@ -435,7 +435,7 @@ def test_memory_is_given_back_once_no_rank_refers_to_it(comm):
     assert hpcdist.release(comm) == 0
 
 
-def test_a_loop_that_allocates_and_forgets_does_not_leak(comm):
+def test_allocating_in_a_loop_does_not_leak(comm):
     first = hpcdist.empty(10, "int64", comm)
     first[:] = RANK
     for number in range(20):
@@ -450,7 +450,7 @@ def test_a_loop_that_allocates_and_forgets_does_not_leak(comm):
     assert (first == RANK).all()
 
 
-def test_a_plan_keeps_its_array_until_it_is_closed(comm):
+def test_plan_keeps_its_array_until_closed(comm):
     buffer = hpcdist.empty(1000, "int64", comm)
     plan = hpcdist.plan(comm, buffer, algorithm="shared")
     buffer[:] = 1
@@ -463,7 +463,7 @@ def test_a_plan_keeps_its_array_until_it_is_closed(comm):
     assert hpcdist.release(comm) == 8192
 
 
-def test_arrays_outlive_their_communicator_and_garbage_is_collected_alone(waiting):
+def test_arrays_outlive_their_communicator_and_gc_is_not_collective(waiting):
     comm = COMM.Dup()
     array = hpcdist.empty(100, "int64", comm)
     plan = hpcdist.plan(comm, array, algorithm="shared")
@@ -481,7 +481,7 @@ def test_arrays_outlive_their_communicator_and_garbage_is_collected_alone(waitin
 
 
 @pytest.mark.parametrize("op", ["sum", "avg"])
-def test_a_closed_plan_of_messages_gives_its_array_back(comm, op):
+def test_closed_message_plan_releases_its_array(comm, op):
     array = hpcdist.empty(1000, "float64", comm)
     array[:] = RANK
     plan = hpcdist.plan(comm, array, algorithm="ring", op=op)
@@ -492,7 +492,7 @@ def test_a_closed_plan_of_messages_gives_its_array_back(comm, op):
 
 
 @pytest.mark.parametrize("algorithm", ["shared", "ring"])
-def test_arrays_of_one_line_calls_go_with_their_communicator(waiting, algorithm):
+def test_arrays_of_blocking_calls_are_freed_with_the_communicator(waiting, algorithm):
     comm = COMM.Dup()
     array = hpcdist.empty(1000, "float64", comm)
     array[:] = RANK
@@ -505,7 +505,7 @@ def test_arrays_of_one_line_calls_go_with_their_communicator(waiting, algorithm)
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["line", "bcast", "plan", "plan of messages", "kept plan", "empty", "plan of empty"])
-def test_a_communicator_that_is_freed_gives_everything_back(waiting, kind):
+def test_freeing_a_communicator_releases_all_its_resources(waiting, kind):
     x, kept = np.ones(20_000, np.float32), []
     for _ in range(3):
         comm = COMM.Dup()
@@ -529,7 +529,7 @@ def test_a_communicator_that_is_freed_gives_everything_back(waiting, kind):
         assert home is None or home.windows == []
 
 
-def test_a_plan_still_running_is_not_closed(comm):
+def test_running_plan_cannot_be_closed(comm):
     buffer = hpcdist.empty(100, "int64", comm)
     buffer[:] = 1
     plan = hpcdist.plan(comm, buffer, algorithm="shared")
@@ -545,7 +545,7 @@ def test_a_plan_still_running_is_not_closed(comm):
     assert (buffer == SIZE).all()
 
 
-def test_a_tag_used_again_by_another_plan_works(comm):
+def test_tag_can_be_reused_by_another_plan(comm):
     values = distinct(SIZE, 500, "int64")
     for turn in range(5):
         buffer = filled(comm, values)
@@ -557,7 +557,7 @@ def test_a_tag_used_again_by_another_plan_works(comm):
         plan.close()
 
 
-def test_more_plans_than_a_page_has_flags(comm, monkeypatch):
+def test_plans_can_outnumber_the_flags_of_one_page(comm, monkeypatch):
     monkeypatch.setattr(shared_memory, "SLOTS", 4)
     buffer = hpcdist.empty((12, 10), "int64", comm)
     plans = [hpcdist.plan(comm, part, algorithm="shared") for part in buffer]
@@ -567,7 +567,7 @@ def test_more_plans_than_a_page_has_flags(comm, monkeypatch):
     assert (buffer == SIZE).all()
 
 
-# --- arguments and room ---
+# --- invalid arguments and insufficient memory ---
 
 
 @pytest.mark.parametrize(
@@ -579,19 +579,19 @@ def test_more_plans_than_a_page_has_flags(comm, monkeypatch):
         (3, "nonsense", "do not describe a valid array"),
     ],
 )
-def test_arguments_that_make_no_array_are_refused_on_all_ranks(comm, shape, dtype, said):
+def test_invalid_shape_or_dtype_is_rejected_on_all_ranks(comm, shape, dtype, said):
     with pytest.raises(ArgumentError, match=f"rank {LAST}: .*{said}"):
         hpcdist.empty(shape if RANK == LAST else 3, dtype if RANK == LAST else "float64", comm)
     assert hpcdist.empty(3, "float64", comm).shape == (3,)
 
 
 @pytest.mark.mpi(min_size=2)
-def test_ranks_that_ask_for_different_sizes_hear_of_it(comm):
+def test_mismatched_sizes_raise_on_all_ranks(comm):
     with pytest.raises(ArgumentError, match=f"rank {LAST}: count=11"):
         hpcdist.empty(11 if RANK == LAST else 10, "float64", comm)
 
 
-def test_an_array_for_which_there_is_no_room_is_refused_with_numbers(comm, monkeypatch):
+def test_insufficient_shared_memory_error_reports_the_sizes(comm, monkeypatch):
     hpcdist.empty(1, "float64", comm)
     before = left(comm)
     monkeypatch.setattr(shared_memory, "free_memory", lambda where: (3 << 20, 8 << 30))
@@ -607,7 +607,7 @@ def test_an_array_for_which_there_is_no_room_is_refused_with_numbers(comm, monke
     assert left(comm) <= before
 
 
-def test_memory_that_mpi_cannot_make_on_one_rank_is_an_error_on_all(comm, monkeypatch):
+def test_mpi_allocation_failure_raises_on_all_ranks(comm, monkeypatch):
     def window_of(home, nbytes):
         raise OSError("No space left") if RANK == LAST else MemoryError("no memory")
 
@@ -621,7 +621,7 @@ def test_memory_that_mpi_cannot_make_on_one_rank_is_an_error_on_all(comm, monkey
     assert hpcdist.empty(1024, "float64", comm).nbytes == 8192
 
 
-def test_room_taken_by_others_at_the_same_moment_is_an_error_and_no_crash(comm, monkeypatch):
+def test_losing_a_race_for_shared_memory_raises_instead_of_crashing(comm, monkeypatch):
     monkeypatch.setattr(shared_memory, "_populate", lambda memory: RANK != LAST)
     with pytest.raises(AgreedError, match=f"rank {LAST}: another process took the shared memory for an array of 8 KiB"):
         hpcdist.empty(1024, "float64", comm)
@@ -630,7 +630,7 @@ def test_room_taken_by_others_at_the_same_moment_is_an_error_and_no_crash(comm, 
     assert hpcdist.empty(1024, "float64", comm).nbytes == 8192
 
 
-def test_more_than_dev_shm_can_hold_is_refused(comm):
+def test_array_larger_than_dev_shm_is_rejected(comm):
     free = os.statvfs("/dev/shm")
     with pytest.raises(AgreedError, match="of shared memory, but"):
         hpcdist.empty(free.f_blocks * free.f_frsize + (1 << 40), "float64", comm)
@@ -641,8 +641,8 @@ def test_more_than_dev_shm_can_hold_is_refused(comm):
 
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("topology", [NODES["one node"], NODES["two nodes"]], ids=["one node", "two nodes"])
-def test_who_is_waited_for_is_told(comm, tmp_path, topology):
-    """Rank 0 waits in its run; a thread of it writes down what the watchdog sees, for which the last rank waits."""
+def test_watchdog_describes_the_waiting_run(comm, tmp_path, topology):
+    """The last rank joins the run only after a thread on rank 0 has saved the watchdog's description."""
     seen = comm.bcast(tmp_path / "seen")
     buffer = hpcdist.empty(10_000, "float64", comm)
     plan = hpcdist.plan(comm, buffer, algorithm="shared", topology=topology)

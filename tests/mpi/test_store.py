@@ -1,4 +1,4 @@
-"""A store on several ranks: each byte written once, in the background, by all or by none; restored on any number."""
+"""Multi-rank checkpoint store: atomic background saves that write each byte once and restore on any world size."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def restored(store: Store, path: Path) -> dict[str, np.ndarray]:
     "options", [{}, {"writers": COMM.size}, {"layout": "single"}, {"compression": "gzip"}], ids=str
 )
 @pytest.mark.parametrize("background", [True, False])
-def test_what_is_saved_comes_back(shared: Path, options: dict[str, Any], background: bool) -> None:
+def test_saved_state_is_restored(shared: Path, options: dict[str, Any], background: bool) -> None:
     with Store(COMM, shared, keep=2, background=background, **options) as store:
         for step in (1, 2, 3):
             store.save(step, arrays(step), {"step": step})
@@ -67,7 +67,7 @@ def test_what_is_saved_comes_back(shared: Path, options: dict[str, Any], backgro
         assert (checkpoint.step, damaged) == (3, [])
 
 
-def test_in_the_foreground_nothing_is_copied_and_arrays_may_have_any_order(shared: Path) -> None:
+def test_foreground_save_takes_no_snapshot_and_accepts_any_memory_layout(shared: Path) -> None:
     state = {"turned": np.arange(600.0).reshape(20, 30).T, "every second": np.arange(40)[::2], "scalar": np.array(1.5)}
     with Store(COMM, shared, writers=COMM.size, background=False) as store:
         store.save(1, state, {})
@@ -77,10 +77,10 @@ def test_in_the_foreground_nothing_is_copied_and_arrays_may_have_any_order(share
 
 @pytest.mark.parametrize("step", [1, 2])
 @pytest.mark.parametrize("background", [True, False])
-def test_an_interrupted_save_is_not_committed_and_the_run_can_go_on(
+def test_interrupted_save_is_not_committed_and_the_next_save_succeeds(
     shared: Path, monkeypatch: pytest.MonkeyPatch, background: bool, step: int
 ) -> None:
-    """The disk is slow: it begins when the caller has been interrupted, has changed its arrays and saves again."""
+    """Simulate a slow disk: writing starts after the caller was interrupted, changed its arrays and saved again."""
     again, ended = threading.Event(), threading.Event()
     run, wait_written = saving.BackgroundSave._run, saving.BackgroundSave.wait_written
     savings: list[saving.BackgroundSave] = []
@@ -101,7 +101,7 @@ def test_an_interrupted_save_is_not_committed_and_the_run_can_go_on(
     monkeypatch.setattr(saving.BackgroundSave, "wait_written", interrupt)
     state = arrays(1)
     with Store(COMM, shared, writers=COMM.size, background=background) as store:
-        with pytest.raises(KeyboardInterrupt):  # noqa: PT012 - a save in the background returns before it
+        with pytest.raises(KeyboardInterrupt):  # noqa: PT012 - a background save is interrupted in wait()
             store.save(1, state, {})
             store.wait()
         monkeypatch.setattr(saving.BackgroundSave, "wait_written", wait_written)
@@ -113,19 +113,19 @@ def test_an_interrupted_save_is_not_committed_and_the_run_can_go_on(
         assert equal(restored(store, committed(shared)[0]), arrays(2))
 
 
-def test_every_writer_has_a_file(shared: Path) -> None:
+def test_every_writer_has_its_own_file(shared: Path) -> None:
     with Store(COMM, shared, writers=COMM.size) as store:
         store.save(1, arrays(1), {})
         path = store.wait()
     assert path
     pieces = [piece for entry in inspect(path).manifest.arrays.values() for piece in entry.pieces]
     assert len({piece.file for piece in pieces}) == COMM.size
-    assert len(list(path.glob("*.json"))) == 1  # announcements are gone
+    assert len(list(path.glob("*.json"))) == 1  # the marker files were removed
 
 
 @pytest.mark.every_size
 @pytest.mark.parametrize("piece", [64, 1000])
-def test_saved_on_all_and_restored_on_fewer_and_the_other_way_round(
+def test_checkpoint_is_restored_on_a_different_world_size(
     shared: Path, monkeypatch: pytest.MonkeyPatch, piece: int
 ) -> None:
     monkeypatch.setattr(part.layout, "PIECE", piece)
@@ -146,7 +146,7 @@ def test_saved_on_all_and_restored_on_fewer_and_the_other_way_round(
         some.Free()
 
 
-def test_the_arrays_may_be_changed_at_once(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_arrays_can_be_modified_as_soon_as_save_returns(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     changed = threading.Event()
     write_part = part.write_part
 
@@ -166,7 +166,7 @@ def test_the_arrays_may_be_changed_at_once(shared: Path, monkeypatch: pytest.Mon
         assert equal(read(inspect(committed(shared)[0])), arrays(1))
 
 
-def test_a_save_waits_for_the_one_before(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_save_waits_for_the_previous_save(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     under_way, most = [0], [0]
     write_part = part.write_part
 
@@ -187,7 +187,7 @@ def test_a_save_waits_for_the_one_before(shared: Path, monkeypatch: pytest.Monke
 
 @pytest.mark.every_size
 @pytest.mark.parametrize("victim", range(COMM.size))
-def test_a_writer_that_fails_is_everybodys_error_and_nothing_is_lost(
+def test_writer_failure_raises_on_all_ranks_and_preserves_the_last_checkpoint(
     shared: Path, monkeypatch: pytest.MonkeyPatch, victim: int
 ) -> None:
     with Store(COMM, shared, keep=1, writers=COMM.size) as store:
@@ -211,7 +211,7 @@ def test_a_writer_that_fails_is_everybodys_error_and_nothing_is_lost(
         assert equal(restored(store, committed(shared)[-1]), arrays(2))
 
 
-def test_a_save_that_cannot_begin_on_one_rank_is_not_waited_for(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_save_that_fails_to_start_on_one_rank_is_not_awaited(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def no_thread(*_: object) -> None:
         raise OSError(errno.EAGAIN, "there is no thread")
 
@@ -225,7 +225,9 @@ def test_a_save_that_cannot_begin_on_one_rank_is_not_waited_for(shared: Path, mo
     assert [path.name for path in committed(shared)] == ["step-00000002"]
 
 
-def test_whoever_fails_knows_it_before_it_is_asked(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_flag_is_set_locally_before_the_next_collective_call(
+    shared: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     failed = threading.Event()
 
     def fail(*arguments: Any) -> part.WriterResult:
@@ -246,7 +248,7 @@ def test_whoever_fails_knows_it_before_it_is_asked(shared: Path, monkeypatch: py
     store.close()
 
 
-def test_another_run_that_takes_the_directory_is_everybodys_error(shared: Path) -> None:
+def test_directory_takeover_raises_on_all_ranks(shared: Path) -> None:
     store = Store(COMM, shared, writers=COMM.size)
     if COMM.rank == 0:
         claim(shared)
@@ -257,7 +259,7 @@ def test_another_run_that_takes_the_directory_is_everybodys_error(shared: Path) 
     assert committed(shared) == []
 
 
-def test_damage_on_one_rank_is_everybodys(shared: Path) -> None:
+def test_damage_found_by_one_rank_is_reported_on_all(shared: Path) -> None:
     with Store(COMM, shared, writers=COMM.size) as store:
         store.save(1, arrays(1), {})
         path = store.wait()
@@ -277,7 +279,7 @@ def test_damage_on_one_rank_is_everybodys(shared: Path) -> None:
         assert newest(shared) == (None, [])
 
 
-def test_facts_keep_infinities_and_nan(shared: Path) -> None:
+def test_metadata_preserves_infinities_and_nan(shared: Path) -> None:
     with Store(COMM, shared) as store:
         store.save(1, arrays(1), {"best_loss": np.inf, "worst": [-np.inf, np.nan]})
         store.wait()
@@ -287,7 +289,7 @@ def test_facts_keep_infinities_and_nan(shared: Path) -> None:
 
 
 @pytest.mark.parametrize("best", [np.ones(2), {1}], ids=str)
-def test_facts_that_json_cannot_hold_are_refused_by_all_before_anything_is_written(shared: Path, best: Any) -> None:
+def test_non_json_metadata_is_rejected_on_all_ranks_before_writing(shared: Path, best: Any) -> None:
     with Store(COMM, shared) as store:
         with pytest.raises(AgreedError, match="the facts must be JSON-serializable"):
             store.save(1, arrays(1), {"best_loss": best})
@@ -297,7 +299,7 @@ def test_facts_that_json_cannot_hold_are_refused_by_all_before_anything_is_writt
     assert [path.name for path in committed(shared)] == ["step-00000002"]
 
 
-def test_facts_are_those_of_the_moment(shared: Path) -> None:
+def test_metadata_is_copied_at_save_time(shared: Path) -> None:
     facts: dict[Any, Any] = {9: "nine", 10: "ten", "list": [1]}
     with Store(COMM, shared) as store:
         store.save(1, arrays(1), facts)
@@ -309,7 +311,7 @@ def test_facts_are_those_of_the_moment(shared: Path) -> None:
             store.save(2, arrays(2), {"set": {1}})
 
 
-def test_arrays_of_other_shapes_are_saved_anew(shared: Path) -> None:
+def test_array_dtype_can_change_between_saves(shared: Path) -> None:
     with Store(COMM, shared) as store:
         store.save(1, {"x": np.zeros(1000, np.float32)}, {})
         store.save(2, {"x": np.zeros(1000, np.int32)}, {})
@@ -320,7 +322,9 @@ def test_arrays_of_other_shapes_are_saved_anew(shared: Path) -> None:
         assert not into["x"].any()
 
 
-def test_trouble_with_one_node_is_not_damage(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_error_on_one_node_does_not_mark_the_checkpoint_damaged(
+    shared: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with Store(COMM, shared) as store:
         store.save(1, arrays(1), {})
         path = store.wait()
@@ -331,7 +335,7 @@ def test_trouble_with_one_node_is_not_damage(shared: Path, monkeypatch: pytest.M
         assert committed(shared) == [path]
 
 
-def test_ranks_must_restore_the_same(shared: Path) -> None:
+def test_ranks_must_restore_the_same_arrays(shared: Path) -> None:
     with Store(COMM, shared) as store:
         store.save(1, arrays(1), {})
         path = store.wait()
@@ -351,13 +355,13 @@ def test_ranks_must_restore_the_same(shared: Path) -> None:
             store.restore(inspect(path), full)
 
 
-def test_ranks_must_make_the_same_store(shared: Path) -> None:
+def test_store_options_must_match_on_all_ranks(shared: Path) -> None:
     if COMM.size > 1:
         with pytest.raises(AgreedError, match=r"the Store's directory, .* must be the same on all ranks"):
             Store(COMM, shared, background=COMM.rank == 0)
 
 
-def test_ranks_must_save_the_same(shared: Path) -> None:
+def test_ranks_must_save_the_same_arrays(shared: Path) -> None:
     with Store(COMM, shared) as store:
         state = arrays(1)
         if COMM.rank == COMM.size - 1 > 0:
@@ -370,7 +374,7 @@ def test_ranks_must_save_the_same(shared: Path) -> None:
         store.save(1, arrays(1), {})
 
 
-def test_what_does_not_fit_is_said(shared: Path) -> None:
+def test_mismatched_missing_and_unsupported_arrays_are_rejected(shared: Path) -> None:
     with Store(COMM, shared) as store:
         store.save(1, arrays(1), {})
         path = store.wait()
@@ -392,12 +396,12 @@ WRONG: list[tuple[dict[str, Any], str]] = [
 
 
 @pytest.mark.parametrize(("options", "why"), WRONG, ids=str)
-def test_wrong_arguments_are_refused(shared: Path, options: dict[str, Any], why: str) -> None:
+def test_invalid_store_arguments_are_rejected(shared: Path, options: dict[str, Any], why: str) -> None:
     with pytest.raises(AgreedError, match=why):
         Store(COMM, shared, **options)
 
 
-def test_what_a_save_took_is_known(shared: Path) -> None:
+def test_store_records_the_size_and_duration_of_the_last_save(shared: Path) -> None:
     with Store(COMM, shared) as store:
         assert store.last is None
         store.save(1, arrays(1), {})

@@ -1,4 +1,4 @@
-"""Sums of gradients in fewer bytes: what they lose comes later, what is never used stays, all ranks get the same."""
+"""Compressed gradient all-reduce: error feedback, unused parameters, and identical results on all ranks."""
 
 import numpy as np
 import pytest
@@ -22,14 +22,14 @@ def reducer_of(comm, codec, nbytes=0, **more):
 
 
 def given(rank, step):
-    """A gradient that goes in one direction, with noise; nothing where nobody uses the parameters."""
+    """Return a gradient with a fixed direction plus noise, and zeros for the unused parameters."""
     values = np.random.default_rng(7).normal(size=SIZE) + np.random.default_rng([rank, step]).normal(size=SIZE)
     values[UNUSED] = 0
     return values.astype(np.float32)
 
 
 def add(reducer, step, momentum=0.0):
-    """What a step adds up."""
+    """Run one step and return the reduced gradient."""
     reducer.gradient[:] = given(reducer.comm.rank, step)
     for each in reducer.sums:
         each.prepare(step, momentum)
@@ -42,7 +42,7 @@ def add(reducer, step, momentum=0.0):
 @pytest.mark.sampled
 @pytest.mark.every_size
 @pytest.mark.parametrize("codec", METHODS)
-def test_sums_go_where_gradients_go_and_leave_alone_what_is_unused(comm, codec):
+def test_compressed_sums_follow_the_gradient_and_keep_unused_entries_zero(comm, codec):
     reducer = reducer_of(comm, codec, 4000)
     found, wanted = np.zeros(SIZE), np.zeros(SIZE)
     for step in range(80):
@@ -57,7 +57,7 @@ def test_sums_go_where_gradients_go_and_leave_alone_what_is_unused(comm, codec):
 
 
 @pytest.mark.parametrize("codec", ["topk:0.1", "onebit", "multihop", "powersgd:3"])
-def test_what_is_not_in_the_sum_is_kept(comm, codec):
+def test_residuals_hold_what_the_compressed_sum_omits(comm, codec):
     reducer = reducer_of(comm, codec)
     owed = np.zeros(SIZE)
     for step in range(5):
@@ -69,7 +69,7 @@ def test_what_is_not_in_the_sum_is_kept(comm, codec):
     reducer.close()
 
 
-def test_a_matrix_of_low_rank_comes_whole(comm):
+def test_powersgd_reproduces_a_low_rank_matrix(comm):
     layers = layers_of({"matrix": (60, 50)})
     gradient = np.zeros(3000, np.float32)
     reducer = Reducer(comm, gradient, buckets_of(layers, 4), [{}], method=method_of("powersgd:2"))
@@ -83,7 +83,7 @@ def test_a_matrix_of_low_rank_comes_whole(comm):
     reducer.close()
 
 
-def test_the_majority_decides(comm):
+def test_signsgd_takes_a_majority_vote(comm):
     layers = layers_of({"a": (3,), "b": (2, 2)})
     gradient = np.zeros(7, np.float32)
     reducer = Reducer(comm, gradient, buckets_of(layers, 4), [{}], method=method_of("signsgd"))
@@ -93,14 +93,14 @@ def test_the_majority_decides(comm):
         reducer.ready(layer.name)
     reducer.wait()
     size = comm.size**0.5
-    minority = np.sign(2 - comm.size)  # rank 0 alone says 1
+    minority = np.sign(2 - comm.size)  # only rank 0 votes +1
     np.testing.assert_allclose(gradient[:3], np.array([1, 0, minority]) * size * 2 / 3, rtol=1e-5)
     np.testing.assert_allclose(gradient[3:], 4 * size * (comm.size % 2), rtol=1e-5)
     reducer.close()
 
 
-def test_velocities_wait_with_what_is_not_sent(comm):
-    """Two steps with a momentum of one half, by hand: 1000 numbers of which the last 32 are large at first."""
+def test_dgc_accumulates_the_momentum_of_unsent_entries(comm):
+    """Check two steps with momentum 0.5 against worked values; the last 32 of 1000 entries are large in step 1."""
     layers, gradient = layers_of({"a": (1000,)}), np.zeros(1000, np.float32)
     reducer = Reducer(comm, gradient, buckets_of(layers, 4), [{"algorithm": "tree"}], method=method_of("dgc:0.001"))
     totals = []
@@ -111,20 +111,20 @@ def test_velocities_wait_with_what_is_not_sent(comm):
         reducer.ready("a")
         reducer.wait()
         totals.append(gradient.copy())
-    if comm.size == 1:  # nothing is sent: the momentum of any optimizer
+    if comm.size == 1:  # nothing is sent, so this is ordinary momentum
         assert totals[1][500] == 1.5
         assert totals[1][-1] == 4.5
     else:
         assert totals[0].nonzero()[0].tolist() == [*range(968, 1000)]
         assert set(totals[0][-32:]) == {9.0 * comm.size}
         assert set(totals[1][:32]) == {8.0 * comm.size}
-        assert not totals[1][-32:].any()  # their momentum went with them
+        assert not totals[1][-32:].any()  # their momentum was cleared when they were sent
         waits = sum(comm.allgather(reducer.sums[0].apart["lost"][500]))
         assert waits == 2.5 * comm.size
     reducer.close()
 
 
-def test_dgc_sends_less_and_less(comm):
+def test_dgc_sparsity_increases_during_warmup(comm):
     reducer = reducer_of(comm, "dgc", warmup=8)
     counts = [np.count_nonzero(add(reducer, step)) for step in (0, 2, 4, 6, 8)]
     assert comm.size == 1 or counts[0] > 4 * counts[1] / 2 > counts[2] > 0
@@ -132,7 +132,7 @@ def test_dgc_sends_less_and_less(comm):
     reducer.close()
 
 
-def test_the_first_gradients_travel_as_they_are(comm):
+def test_gradients_are_uncompressed_during_warmup(comm):
     reducer = reducer_of(comm, "onebit", warmup=2)
     for step in range(4):
         np.testing.assert_allclose(add(reducer, step), sum(given(rank, step) for rank in range(comm.size)), atol=1e-4)
@@ -142,7 +142,7 @@ def test_the_first_gradients_travel_as_they_are(comm):
 
 
 @pytest.mark.parametrize("codec", ["dgc:0.01", "powersgd", "qsgd"])
-def test_what_is_kept_goes_on_and_can_be_forgotten(comm, codec):
+def test_codec_state_can_be_restored_and_rolled_back(comm, codec):
     reducer, other = reducer_of(comm, codec), reducer_of(comm, codec, 2000)
     reducer.remember()
     for step in range(3):

@@ -1,4 +1,4 @@
-"""The sweep on every rank: it finds all algorithms right, finds what is wrong, and keeps what it measured."""
+"""The benchmark sweep on several ranks: validation of all algorithms, error detection and saved results."""
 
 import csv
 import json
@@ -36,7 +36,7 @@ WORLD = MPI.COMM_WORLD
 
 @pytest.fixture
 def folder(tmp_path):
-    """One folder for all ranks."""
+    """Return a temporary directory shared by all ranks."""
     return Path(WORLD.bcast(str(tmp_path)))
 
 
@@ -44,7 +44,7 @@ def folder(tmp_path):
 @pytest.mark.paired
 @pytest.mark.parametrize("op", OPS)
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_every_algorithm_is_right_in_place_and_out_of_place(dtype, op):
+def test_every_algorithm_is_correct_in_place_and_out_of_place(dtype, op):
     for count in (1, 2, 61):
         point = Point(count, np.dtype(DTYPES[dtype]), op)
         names = [name for name in (*ALLREDUCE, LIBRARY) if not measure.skip_reason(name, point)]
@@ -58,7 +58,7 @@ OTHERS = [name for name in COLLECTIVES if name not in ("allreduce", PINGPONG)]
 
 
 def others_point(collective, parts=61, dtype="float32"):
-    """A point of a collective that is no all-reduce."""
+    """Return a measurement point for a collective other than all-reduce."""
     op = "sum" if COLLECTIVES[collective].reduces else "none"
     return Point(parts * WORLD.size, np.dtype(DTYPES[dtype]), op, collective)
 
@@ -66,7 +66,7 @@ def others_point(collective, parts=61, dtype="float32"):
 @pytest.mark.every_size
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 @pytest.mark.parametrize("collective", OTHERS)
-def test_every_algorithm_of_the_other_collectives_is_right(collective, dtype):
+def test_every_algorithm_of_the_other_collectives_is_correct(collective, dtype):
     point = others_point(collective, dtype=dtype)
     asked = options(collective=collective, algorithms=COLLECTIVES[collective].algorithms).sensible((0,) * WORLD.size)
     names = [name for name in asked.names if not measure.skip_reason(name, point)]
@@ -77,7 +77,7 @@ def test_every_algorithm_of_the_other_collectives_is_right(collective, dtype):
 
 
 @pytest.mark.parametrize(
-    ("collective", "out_of_place", "in_place"),  # parts that are missing on a rank, on the average, of one for each
+    ("collective", "out_of_place", "in_place"),  # missing chunks, summed over ranks and divided by the world size
     [
         ("reduce_scatter", 1, 1),
         ("allgather", WORLD.size, WORLD.size - 1),
@@ -85,7 +85,7 @@ def test_every_algorithm_of_the_other_collectives_is_right(collective, dtype):
         ("alltoall", WORLD.size, None),
     ],
 )
-def test_collectives_that_do_nothing_are_wrong(collective, out_of_place, in_place):
+def test_no_op_collectives_fail_validation(collective, out_of_place, in_place):
     with Bench(WORLD, others_point(collective), [COLLECTIVES[collective].library]) as bench:
         for case in bench.cases:
             case.call = lambda: None
@@ -95,7 +95,7 @@ def test_collectives_that_do_nothing_are_wrong(collective, out_of_place, in_plac
     assert wrong == {place: 61 * parts * WORLD.size for place, parts in missing.items() if parts is not None}
 
 
-def test_a_sweep_of_another_collective_is_told_like_one_of_all_reduces(folder, capsys):
+def test_allgather_sweep_is_reported_like_an_allreduce_sweep(folder, capsys):
     asked = options(collective="allgather", algorithms=("ring",), json=folder / "s.json", figure=folder / "f.svg")
     assert Sweep(WORLD, asked).run() == 0
     WORLD.Barrier()
@@ -109,7 +109,7 @@ def test_a_sweep_of_another_collective_is_told_like_one_of_all_reduces(folder, c
         assert "# Fastest hpcdist algorithm: all-gather" in capsys.readouterr().out
 
 
-def test_messages_of_two_ranks_are_checked_and_told_one_way(folder, capsys, monkeypatch):
+def test_pingpong_is_validated_and_reports_one_way_time(folder, capsys, monkeypatch):
     if WORLD.size == 1:
         pytest.skip("nobody to talk to")
     point, names = Point(7, np.dtype("int64"), "none", PINGPONG), [f"MPI_Send 0-{WORLD.size - 1}", "MPI_Send 0-1"]
@@ -132,20 +132,20 @@ def test_messages_of_two_ranks_are_checked_and_told_one_way(folder, capsys, monk
         assert "# Algorithm: MPI_Send 0-1, inside a node" in capsys.readouterr().out
 
 
-def test_plans_of_a_collective_that_there_is_not_are_refused():
+def test_plan_of_an_unknown_collective_is_rejected():
     with pytest.raises(ArgumentError, match="no collective 'gather'; choose from allreduce, "):
         plan(WORLD, np.zeros(4), collective="gather", algorithm="ring")
 
 
 def library_bench(placement, count=10):
-    """A bench with the one case of the MPI library's own all-reduce in this placement."""
+    """Return (bench, case) for the MPI library's all-reduce in the given placement."""
     bench = Bench(WORLD, Point(count, np.dtype("float32"), "sum"), [LIBRARY])
     bench.cases = [case for case in bench.cases if case.placement == placement]
     return bench, bench.cases[0]
 
 
 def after(bench, case, last_rank_does):
-    """Let the last rank do something after each call."""
+    """Make the last rank call `last_rank_does` after each call of the case."""
     real = case.call
 
     def call():
@@ -157,7 +157,7 @@ def after(bench, case, last_rank_does):
 
 
 @pytest.mark.parametrize("placement", ["in_place", "out_of_place"])
-def test_a_wrong_element_on_one_rank_is_seen_by_all(placement):
+def test_wrong_element_on_one_rank_is_reported_on_all(placement):
     bench, case = library_bench(placement)
     after(bench, case, lambda bench: bench.target.__setitem__(slice(3, 5), -0.5))
     bench.check()
@@ -167,7 +167,7 @@ def test_a_wrong_element_on_one_rank_is_seen_by_all(placement):
     assert case.bad.want == inputs.expected(WORLD.size, 10, np.dtype("float32"), "sum")[3]
 
 
-def test_an_input_that_had_to_stay_is_checked():
+def test_modified_out_of_place_input_is_detected():
     bench, case = library_bench("out_of_place")
     after(bench, case, lambda bench: bench.source.__setitem__(7, 0))
     bench.check()
@@ -175,7 +175,7 @@ def test_an_input_that_had_to_stay_is_checked():
 
 
 @pytest.mark.parametrize("placement", ["in_place", "out_of_place"])
-def test_an_operation_that_does_nothing_is_wrong(placement):
+def test_no_op_allreduce_fails_validation(placement):
     bench, case = library_bench(placement)
     case.call = lambda: None
     bench.check()
@@ -186,7 +186,7 @@ def test_an_operation_that_does_nothing_is_wrong(placement):
 
 
 @pytest.mark.every_size
-def test_each_rank_counts():
+def test_wrong_elements_are_counted_across_ranks():
     bench, case = library_bench("in_place")
     real = case.call
     case.call = lambda: (real(), bench.target.fill(np.nan))
@@ -196,7 +196,7 @@ def test_each_rank_counts():
 
 
 @pytest.mark.every_size
-def test_every_case_gets_its_samples_the_same_on_all_ranks():
+def test_sample_times_are_identical_on_all_ranks():
     with Bench(WORLD, Point(4, np.dtype("float32"), "sum"), ["ring", LIBRARY]) as bench:
         bench.warm_up(SamplingBudget(samples=5, iterations=2))
         assert sum(1 for _ in bench.rounds()) == 5
@@ -208,13 +208,13 @@ def test_every_case_gets_its_samples_the_same_on_all_ranks():
 
 
 def timed(bench, seconds):
-    """Give cases the times of samples; of each only the last rank's counts."""
+    """Set the sample times of the cases. The last rank is the slowest, so its times count."""
     for case in bench.cases:
         each = seconds.get((case.algorithm, case.placement), seconds.get(case.algorithm))
         case.times = [each if WORLD.rank == WORLD.size - 1 else each / 2] * 3
 
 
-def test_who_is_close_to_the_fastest_in_a_placement_leads_in_all():
+def test_near_fastest_algorithm_in_one_placement_is_a_leader_in_all():
     with Bench(WORLD, Point(4, np.dtype("float32"), "sum"), ["ring", "tree", "circulant", LIBRARY]) as bench:
         timed(
             bench,
@@ -229,7 +229,7 @@ def test_who_is_close_to_the_fastest_in_a_placement_leads_in_all():
         }
 
 
-def test_a_wrong_algorithm_does_not_lead():
+def test_incorrect_algorithm_is_not_a_leader():
     with Bench(WORLD, Point(4, np.dtype("float32"), "sum"), ["ring", "tree"]) as bench:
         timed(bench, {"ring": 1.0, "tree": 2.0})
         for case in bench.cases:
@@ -242,7 +242,7 @@ def test_a_wrong_algorithm_does_not_lead():
         assert wrong == ({"ring"} if WORLD.size > 1 else wrong)
 
 
-def test_some_cases_are_timed_more_often():
+def test_selected_cases_can_get_extra_samples():
     with Bench(WORLD, Point(4, np.dtype("float32"), "sum"), ["ring", LIBRARY]) as bench:
         bench.warm_up(SamplingBudget(samples=5, iterations=2))
         assert sum(1 for _ in bench.rounds()) == 5
@@ -253,7 +253,7 @@ def test_some_cases_are_timed_more_often():
 
 @pytest.mark.parametrize("ranks_per_node", [1, 2, 99])
 @pytest.mark.long
-def test_the_model_is_the_same_on_all_ranks(ranks_per_node):
+def test_fitted_cost_model_is_identical_on_all_ranks(ranks_per_node):
     topology = tuple(rank // ranks_per_node for rank in range(WORLD.size))
     fitted = model.fit(WORLD, topology)
     assert WORLD.allgather(fitted) == [fitted] * WORLD.size
@@ -268,7 +268,7 @@ def test_the_model_is_the_same_on_all_ranks(ranks_per_node):
     assert (fitted.node_alpha is not None) == several_nodes_of_several_ranks
 
 
-def test_bits_count_and_not_values(monkeypatch):
+def test_validation_compares_bits_rather_than_values(monkeypatch):
     zeros = np.zeros(10, np.float32)
     monkeypatch.setattr(inputs, "inputs", lambda *_: zeros)
     monkeypatch.setattr(inputs, "expected", lambda *_: -zeros)
@@ -278,13 +278,13 @@ def test_bits_count_and_not_values(monkeypatch):
 
 
 @pytest.mark.skipif(find_spec("cupy") is not None, reason="there is a CuPy here, and maybe a GPU")
-def test_without_a_gpu_a_sweep_of_device_buffers_is_refused():
+def test_device_sweep_is_rejected_without_cupy():
     result = CliRunner().invoke(sweep, ["--device", "cuda"])
     assert result.exit_code == 1
     assert ("Error: rank" in result.output and "CuPy" in result.output) == (WORLD.rank == 0)
 
 
-def test_rows_of_host_buffers_say_so(folder):
+def test_results_record_host_memory_and_path(folder):
     Sweep(WORLD, options(json=folder / "s.json", tune=folder / "t.json")).run()
     WORLD.Barrier()
     rows = json.loads((folder / "s.json").read_text())["results"]
@@ -292,7 +292,7 @@ def test_rows_of_host_buffers_say_so(folder):
     assert {(rule.memory, rule.path) for rule in Selection.load(folder / "t.json").rules} == {("host", "host")}
 
 
-def test_a_sweep_writes_what_it_measured(folder, capsys):
+def test_sweep_writes_json_csv_selection_table_and_figure(folder, capsys):
     names = {
         "json": folder / "s.json",
         "csv": folder / "s.csv",
@@ -325,7 +325,7 @@ def test_a_sweep_writes_what_it_measured(folder, capsys):
 
 @pytest.mark.parametrize("form", ["nccl", "wide"])
 @pytest.mark.long
-def test_a_sweep_that_is_repeated_tells_how_far_its_runs_are_apart(form, folder, capsys):
+def test_repeated_sweep_reports_the_spread_between_runs(form, folder, capsys):
     Sweep(WORLD, options(repeat=3, max_bytes=8, format=form, json=folder / "s.json")).run()
     WORLD.Barrier()
     _, records = record.read_json(folder / "s.json")
@@ -337,7 +337,7 @@ def test_a_sweep_that_is_repeated_tells_how_far_its_runs_are_apart(form, folder,
         assert f" {digits(ring.run_us_min)}-{digits(ring.run_us_max)} " in capsys.readouterr().out
 
 
-def test_what_would_take_too_long_is_left_out_with_a_word(folder, monkeypatch, capsys):
+def test_case_predicted_to_be_too_slow_is_skipped_with_a_note(folder, monkeypatch, capsys):
     def foretold(records, nbytes):
         return 60.0 * (nbytes > 8 and {row.algorithm for row in records} == {"ring"})
 
@@ -352,7 +352,7 @@ def test_what_would_take_too_long_is_left_out_with_a_word(folder, monkeypatch, c
     assert capsys.readouterr().out.replace("\n#   ", " ").count(f"# note: {note}") == (WORLD.rank == 0)
 
 
-def test_a_first_size_that_takes_too_long_by_the_price_of_a_byte_is_left_out(capsys):
+def test_first_size_is_skipped_if_the_cost_model_predicts_it_too_slow(capsys):
     slow = Sweep(WORLD, options(min_bytes=128))
     slow.model = replace(slow.model, beta=1.0)
     assert slow.run() == 0
@@ -360,7 +360,7 @@ def test_a_first_size_that_takes_too_long_by_the_price_of_a_byte_is_left_out(cap
     assert len(slow.report.left_out) == (3 if WORLD.size > 1 else 0)
 
 
-def test_who_runs_plans_is_said_and_what_plain_python_costs(folder, monkeypatch, capsys):
+def test_report_names_the_executor_and_the_python_overhead(folder, monkeypatch, capsys):
     monkeypatch.setenv("HPCDIST_COMPILED", "0")
     comm = WORLD.Dup()
     Sweep(comm, options(max_bytes=8, json=folder / "s.json")).run()
@@ -376,7 +376,7 @@ def test_who_runs_plans_is_said_and_what_plain_python_costs(folder, monkeypatch,
         assert "8 bytes takes about 4 times as long in plain Python; unset HPCDIST_COMPILED" in text
 
 
-def test_the_bytes_on_the_wire_are_those_of_the_schedule(folder):
+def test_sent_bytes_match_the_schedule(folder):
     Sweep(WORLD, options(algorithms=("ring",), json=folder / "s.json")).run()
     WORLD.Barrier()
     for row in json.loads((folder / "s.json").read_text())["results"]:
@@ -386,7 +386,7 @@ def test_the_bytes_on_the_wire_are_those_of_the_schedule(folder):
         assert (row["predicted_us"] is not None) == ours
 
 
-def test_segments_and_the_librarys_algorithms_are_cases_of_one_sweep(folder, capsys):
+def test_one_sweep_covers_segment_sizes_and_library_algorithms(folder, capsys):
     files = {"json": folder / "s.json", "tune": folder / "t.json"}
     asked = options(algorithms=("ring",), segment_bytes=(16, 64), library_algorithms=True, **files)
     assert Sweep(WORLD, asked).run() == 0
@@ -401,7 +401,7 @@ def test_segments_and_the_librarys_algorithms_are_cases_of_one_sweep(folder, cap
         assert "# ring/16B " in capsys.readouterr().out, "the model's table tells segments apart"
 
 
-def test_the_librarys_variables_are_as_before_after_a_sweep():
+def test_library_control_variables_are_restored_after_a_sweep():
     name = "coll_tuned_priority" if "Open MPI" in MPI.Get_library_version() else "MPIR_CVAR_ALLREDUCE_INTRA_ALGORITHM"
     before = Control(name).value
     swept = Sweep(WORLD, options(algorithms=(), library=False, library_algorithms=True, max_bytes=8))
@@ -410,7 +410,7 @@ def test_the_librarys_variables_are_as_before_after_a_sweep():
     assert not getattr(swept.library, "made", ()), "the communicators made for it are freed"
 
 
-def test_a_file_that_cannot_be_written_ends_the_sweep_on_all_ranks_before_it_begins(folder):
+def test_unwritable_output_file_raises_on_all_ranks_before_measuring(folder):
     if WORLD.rank == 0:
         (folder / "taken").write_text("a file, no folder")
     WORLD.Barrier()
@@ -418,12 +418,12 @@ def test_a_file_that_cannot_be_written_ends_the_sweep_on_all_ranks_before_it_beg
         Sweep(WORLD, options(json=folder / "taken" / "s.json")).run()
 
 
-def test_what_no_memory_holds_is_refused_on_all_ranks_before_it_begins():
+def test_size_beyond_available_memory_is_rejected_before_measuring():
     with pytest.raises(AgreedError, match=rf"--max-bytes 100 TiB needs at least .* TiB .* {WORLD.size} rank"):
         Sweep(WORLD, options(max_bytes=100 << 40)).run()
 
 
-def test_half_types_are_measured_without_the_library(capsys, folder):
+def test_bfloat16_sweep_skips_the_mpi_library(capsys, folder):
     Sweep(WORLD, options(dtype=("bfloat16",), json=folder / "s.json")).run()
     WORLD.Barrier()
     rows = json.loads((folder / "s.json").read_text())["results"]
@@ -432,7 +432,7 @@ def test_half_types_are_measured_without_the_library(capsys, folder):
         assert "MPI_Allreduce is skipped" in capsys.readouterr().out
 
 
-def test_a_wrong_element_fails_the_sweep(monkeypatch, capsys):
+def test_wrong_element_fails_the_sweep(monkeypatch, capsys):
     real = inputs.expected
     monkeypatch.setattr(inputs, "expected", lambda *args: real(*args) + 1)
     assert Sweep(WORLD, options(max_bytes=8)).run() == 1
@@ -443,13 +443,13 @@ def test_a_wrong_element_fails_the_sweep(monkeypatch, capsys):
         assert f"{2 * WORLD.size} wrong elements, the first on rank 0: result[0] is" in shown.err
 
 
-def test_unchecked_is_not_wrong(folder):
+def test_disabled_validation_records_no_error_count(folder):
     assert Sweep(WORLD, options(check=False, json=folder / "s.json")).run() == 0
     WORLD.Barrier()
     assert {row["wrong"] for row in json.loads((folder / "s.json").read_text())["results"]} == {None}
 
 
-def test_a_signal_to_one_rank_stops_all_and_keeps_what_was_measured(folder, monkeypatch):
+def test_signal_to_one_rank_stops_all_and_keeps_partial_results(folder, monkeypatch):
     real = Sweep._save
 
     def save_and_be_interrupted(sweep):
@@ -465,7 +465,7 @@ def test_a_signal_to_one_rank_stops_all_and_keeps_what_was_measured(folder, monk
     assert {row["nbytes"] for row in document["results"]} == {8}
 
 
-def test_a_signal_is_in_the_file_before_the_ranks_have_agreed(folder, monkeypatch):
+def test_interruption_is_recorded_before_the_ranks_agree_to_stop(folder, monkeypatch):
     real, said = Sweep._point, []
 
     def be_interrupted(sweep, *arguments):
@@ -479,7 +479,7 @@ def test_a_signal_is_in_the_file_before_the_ranks_have_agreed(folder, monkeypatc
     assert said == ([True] if WORLD.rank == 0 else [])
 
 
-def test_a_signal_while_the_file_is_written_is_in_it(folder, monkeypatch):
+def test_signal_during_a_file_write_is_recorded_in_the_file(folder, monkeypatch):
     signals = iter([signal.SIGTERM])
 
     def be_interrupted(path, report):
@@ -495,7 +495,7 @@ def test_a_signal_while_the_file_is_written_is_in_it(folder, monkeypatch):
     assert json.loads(sweep.options.json.read_text())["interrupted"] is True
 
 
-def test_the_second_signal_acts_as_it_always_did():
+def test_second_signal_invokes_the_original_handler():
     with Interrupt(WORLD) as interrupt:
         os.kill(os.getpid(), signal.SIGINT)
         with pytest.raises(KeyboardInterrupt):

@@ -1,4 +1,4 @@
-"""Training on every number of ranks: the same losses, the same bits, and errors that reach everybody."""
+"""Training on any world size: matching losses, bitwise reproducibility, and errors raised on all ranks."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def make_trainer(data: Dataset, comm: MPI.Intracomm = COMM, **settings: Any) -> 
 
 @pytest.fixture(scope="module")
 def whole(cache: None) -> list[Row]:
-    """The log of a run that nothing befell."""
+    """Return the log of an uninterrupted reference run."""
     with tempfile.TemporaryDirectory() as folder:
         log = train(Path(COMM.bcast(folder)))
         COMM.Barrier()
@@ -75,7 +75,7 @@ def data() -> Iterator[Dataset]:
 
 
 @pytest.mark.parametrize("algorithm", ["ring", "binary_blocks"])
-def test_digits_are_learnt(shared: Path, algorithm: str) -> None:
+def test_training_learns_the_digits_dataset(shared: Path, algorithm: str) -> None:
     train(shared, epochs=6, batch=32, warmup=40, algorithm=algorithm)
     summary = json.loads((shared / "summary.json").read_text())
     assert summary["completed"]
@@ -87,13 +87,13 @@ def test_digits_are_learnt(shared: Path, algorithm: str) -> None:
 @pytest.mark.paired
 @pytest.mark.parametrize("model", ["softmax", "mlp", "convnet"])
 @pytest.mark.parametrize("algorithm", ALLREDUCE)
-def test_losses_are_those_of_one_rank_to_rounding(shared: Path, algorithm: str, model: str) -> None:
+def test_losses_match_a_single_rank_within_rounding(shared: Path, algorithm: str, model: str) -> None:
     together = train(shared / "together", algorithm=algorithm, model=model, epochs=1)
     assert execution(shared / "together")["algorithm"] == algorithm
     assert close(together, alone(shared, model=model, epochs=1))
 
 
-def test_the_test_set_is_met_at_the_end_of_each_epoch(shared: Path) -> None:
+def test_test_set_is_evaluated_after_each_epoch(shared: Path) -> None:
     met = [row for row in train(shared) if row.test_loss is not None]
     assert [(row.epoch, row.step) for row in met] == [(1, 15), (2, 30)]
     summary = json.loads((shared / "summary.json").read_text())
@@ -102,14 +102,14 @@ def test_the_test_set_is_met_at_the_end_of_each_epoch(shared: Path) -> None:
     assert met[-1].test_loss != pytest.approx(met[-1].test_accuracy)
 
 
-def test_only_rank_0_reports_and_only_where_it_was_told_to(shared: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_only_rank_0_reports_and_only_to_the_given_console(shared: Path, capsys: pytest.CaptureFixture[str]) -> None:
     said = io.StringIO()
     train(shared, console=Console(file=said), epochs=1)
     assert capsys.readouterr() == ("", "")
     assert ("test accuracy" in said.getvalue()) == (COMM.rank == 0)
 
 
-def test_a_profile_says_where_the_time_went(shared: Path) -> None:
+def test_profile_reports_the_time_breakdown(shared: Path) -> None:
     said = io.StringIO()
     train(shared, console=Console(file=said, width=500), epochs=1, profile=True)
     if COMM.rank == 0:
@@ -122,16 +122,16 @@ def test_a_profile_says_where_the_time_went(shared: Path) -> None:
         (shared / "profile.json").unlink()
         (shared / "profile.json").mkdir()
     COMM.Barrier()
-    train(shared, console=Console(file=said, width=500), epochs=1, profile=True)  # which is not lost for that
+    train(shared, console=Console(file=said, width=500), epochs=1, profile=True)  # the run must still succeed
     assert ("could not write the profile: " in said.getvalue()) == (COMM.rank == 0)
 
 
-def test_the_same_run_gives_the_same_bits(shared: Path) -> None:
+def test_training_is_bitwise_reproducible(shared: Path) -> None:
     assert train(shared / "first") == train(shared / "second")
 
 
 @pytest.mark.every_size
-def test_all_ranks_hold_the_same_bits(data: Dataset) -> None:
+def test_parameters_are_bitwise_identical_on_all_ranks(data: Dataset) -> None:
     trainer = make_trainer(data, batch=7)
     for _ in range(5):
         trainer.step()
@@ -140,7 +140,7 @@ def test_all_ranks_hold_the_same_bits(data: Dataset) -> None:
 
 
 @pytest.mark.every_size
-def test_checkpoints_hold_each_layer_by_its_name(shared: Path) -> None:
+def test_checkpoint_stores_each_layer_by_name(shared: Path) -> None:
     train(shared, checkpoint_every=30)
     arrays = inspect(committed(shared / "checkpoints")[-1]).manifest.arrays
     layers = {"weight1": (64, 128), "bias1": (128,), "weight2": (128, 10), "bias2": (10,)}
@@ -149,14 +149,14 @@ def test_checkpoints_hold_each_layer_by_its_name(shared: Path) -> None:
 
 
 @pytest.mark.every_size
-def test_a_checkpoint_is_judged_as_it_was_in_training(shared: Path) -> None:
+def test_evaluating_a_checkpoint_reproduces_the_training_metrics(shared: Path) -> None:
     last = train(shared, checkpoint_every=30)[-1]
     code, said = evaluate._evaluate(shared / "checkpoints", None, COMM)
     numbers = f"test loss {last.test_loss:.4f}, test accuracy {100 * (last.test_accuracy or 0):.2f} %"
     assert (code, said) == (0, f"mlp of step 30 on 359 samples of digits: {numbers}")
 
 
-def test_what_cannot_be_judged_is_refused_by_all(shared: Path) -> None:
+def test_evaluate_rejects_mismatched_data_and_non_checkpoints_on_all_ranks(shared: Path) -> None:
     train(shared, checkpoint_every=30)
     other = shared / "other.h5"
     if COMM.rank == 0:
@@ -170,7 +170,7 @@ def test_what_cannot_be_judged_is_refused_by_all(shared: Path) -> None:
         evaluate._evaluate(shared / "nothing", None, COMM)
 
 
-def test_data_that_changed_since_are_not_judged_unsaid(shared: Path) -> None:
+def test_evaluate_requires_explicit_data_if_the_dataset_changed_or_moved(shared: Path) -> None:
     data, chance = shared / "mine.npz", np.random.default_rng(3)
     for number in range(2):
         if COMM.rank == 0:
@@ -189,7 +189,7 @@ def test_data_that_changed_since_are_not_judged_unsaid(shared: Path) -> None:
         evaluate._evaluate(shared / "checkpoints", None, COMM)
 
 
-def test_a_start_that_cannot_write_its_results_ends_no_other_run(shared: Path) -> None:
+def test_start_with_an_unwritable_output_does_not_take_over_another_run(shared: Path) -> None:
     train(shared / "live", epochs=1, checkpoint_every=5)
     owner = (shared / "live" / "checkpoints" / OWNER).read_bytes()
     if COMM.rank == 0:
@@ -200,7 +200,7 @@ def test_a_start_that_cannot_write_its_results_ends_no_other_run(shared: Path) -
     assert (shared / "live" / "checkpoints" / OWNER).read_bytes() == owner
 
 
-def test_settings_are_checked_with_those_of_the_checkpoint(shared: Path) -> None:
+def test_dry_run_validates_settings_against_the_checkpoint(shared: Path) -> None:
     half = {"precision": "float16", "batch": 25, "loss_scale": 64.0, "checkpoint_mode": "wait"}
     die_after(4, shared, checkpoint_every=4, **half)
     console = Console(file=io.StringIO(), width=500)
@@ -212,13 +212,13 @@ def test_settings_are_checked_with_those_of_the_checkpoint(shared: Path) -> None
         dry_run.report_dry_run(COMM, {**settings, "policy": "noise-scale"}, {}, console)
 
 
-def test_a_run_in_which_no_step_counted_fails(shared: Path) -> None:
+def test_run_fails_if_every_step_was_skipped(shared: Path) -> None:
     with pytest.raises(AgreedError, match="all 15 steps were skipped because their gradients overflowed"):
         train(shared, epochs=1, precision="float16", loss_scale=1e30)
 
 
 @pytest.mark.parametrize("policy", ["cosine", "grow-batch"])
-def test_the_number_of_steps_is_known_before(data: Dataset, policy: str) -> None:
+def test_total_step_count_is_known_in_advance(data: Dataset, policy: str) -> None:
     trainer = make_trainer(data, batch=90, epochs=3, policy=policy)
     left = [trainer.total]
     while trainer.seen < trainer.samples:
@@ -229,7 +229,7 @@ def test_the_number_of_steps_is_known_before(data: Dataset, policy: str) -> None
     trainer.close()
 
 
-def test_a_dry_run_says_what_it_would_be_and_starts_nothing(shared: Path) -> None:
+def test_dry_run_reports_the_settings_and_writes_nothing(shared: Path) -> None:
     train(shared, checkpoint_every=30)
     before = sorted(path.name for path in shared.rglob("*"))
     settings = {"out": str(shared), "resume": "auto", "epochs": 3}
@@ -251,7 +251,7 @@ def test_a_dry_run_says_what_it_would_be_and_starts_nothing(shared: Path) -> Non
     assert tomllib.loads("\n".join(sources))["batch"] == 100
 
 
-def test_batches_smaller_than_the_number_of_ranks(data: Dataset) -> None:
+def test_batch_can_be_smaller_than_the_world_size(data: Dataset) -> None:
     together, alone = make_trainer(data, batch=1), make_trainer(data, MPI.COMM_SELF, batch=1)
     for _ in range(20):
         assert together.step()[0].loss == pytest.approx(alone.step()[0].loss, rel=1e-4)
@@ -259,7 +259,7 @@ def test_batches_smaller_than_the_number_of_ranks(data: Dataset) -> None:
     alone.close()
 
 
-def test_resuming_goes_on_bit_for_bit(shared: Path) -> None:
+def test_resume_is_bitwise_exact(shared: Path) -> None:
     whole = train(shared / "whole", checkpoint_every=13, keep=99)
     for path in committed(shared / "whole" / "checkpoints"):
         out = shared / path.name
@@ -267,7 +267,7 @@ def test_resuming_goes_on_bit_for_bit(shared: Path) -> None:
 
 
 @pytest.mark.every_size
-def test_resuming_on_another_number_of_ranks(shared: Path) -> None:
+def test_resume_on_a_different_world_size(shared: Path) -> None:
     before = train(shared / "before", checkpoint_every=10, keep=99)
     path = shared / "before" / "checkpoints" / "step-00000010"
     if COMM.rank:
@@ -277,7 +277,7 @@ def test_resuming_on_another_number_of_ranks(shared: Path) -> None:
     assert [row.loss for row in after] == pytest.approx([row.loss for row in before[10:]], rel=2e-5)
 
 
-def test_resuming_uses_the_stored_algorithm_instead_of_choosing_again(shared: Path) -> None:
+def test_resume_reuses_the_stored_algorithm(shared: Path) -> None:
     train(shared, checkpoint_every=10)
     chosen = json.loads((shared / "summary.json").read_text())["execution"]
     path = committed(shared / "checkpoints")[0]
@@ -292,7 +292,7 @@ def execution(out: Path) -> dict[str, Any]:
     return json.loads((out / "summary.json").read_text())["execution"]
 
 
-def test_ranks_of_a_node_add_up_gradients_in_shared_memory(shared: Path) -> None:
+def test_ranks_of_a_node_reduce_gradients_in_shared_memory(shared: Path) -> None:
     by_itself = train(shared / "auto", epochs=1)
     assert (execution(shared / "auto")["algorithm"] == SHARED) == (COMM.size > 1)
     asked = train(shared / "asked", epochs=1, algorithm=SHARED)
@@ -300,7 +300,7 @@ def test_ranks_of_a_node_add_up_gradients_in_shared_memory(shared: Path) -> None
     assert asked == by_itself
 
 
-def test_a_table_is_asked_before_memory_is_shared(shared: Path) -> None:
+def test_selection_table_takes_precedence_over_shared_memory(shared: Path) -> None:
     table = shared / "table.json"
     if COMM.rank == 0:
         Selection((Rule(COMM.size, 1, "float32", (Bracket(None, "tree"),)),)).write(table)
@@ -311,7 +311,7 @@ def test_a_table_is_asked_before_memory_is_shared(shared: Path) -> None:
 
 @pytest.mark.parametrize("asked", ["", "tree"], ids=["without a table", "with a table"])
 @pytest.mark.long
-def test_a_table_that_comes_or_goes_changes_nothing_of_a_run_that_goes_on(
+def test_adding_or_removing_a_selection_table_does_not_affect_a_resumed_run(
     shared: Path, monkeypatch: pytest.MonkeyPatch, asked: str
 ) -> None:
     table = shared / "table.json"
@@ -331,7 +331,7 @@ def test_a_table_that_comes_or_goes_changes_nothing_of_a_run_that_goes_on(
 
 @pytest.mark.skipif(COMM.size == 1, reason="one rank shares memory with nobody")
 @pytest.mark.parametrize("last", [8 * SCORES, shared_memory.SLOTS * shared_memory.LINE], ids=["an array", "flags"])
-def test_what_was_shared_before_the_room_ended_is_given_back(
+def test_partial_allocations_are_released_when_shared_memory_runs_out(
     data: Dataset, monkeypatch: pytest.MonkeyPatch, last: int
 ) -> None:
     allocate, ended = shared_memory.SharedMemoryPool.allocate, []
@@ -357,7 +357,7 @@ def test_what_was_shared_before_the_room_ended_is_given_back(
 
 @pytest.mark.skipif(COMM.size == 1, reason="one rank shares memory with nobody")
 @pytest.mark.long
-def test_without_room_to_share_messages_are_sent_and_that_is_said(
+def test_insufficient_shared_memory_falls_back_to_messages_with_a_note(
     shared: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     whole = train(shared / "whole", checkpoint_every=10)
@@ -375,13 +375,13 @@ def test_without_room_to_share_messages_are_sent_and_that_is_said(
         train(shared / "asked", algorithm=SHARED)
 
 
-def test_a_run_gives_its_shared_memory_back(data: Dataset) -> None:
-    hpcdist.release(COMM)  # what earlier tests have left
+def test_closing_the_trainer_releases_its_shared_memory(data: Dataset) -> None:
+    hpcdist.release(COMM)  # free allocations left by earlier tests
     make_trainer(data, algorithm=SHARED).close()
     assert hpcdist.release(COMM) == 0
 
 
-def test_stop_asked_of_one_rank_stops_all_with_a_checkpoint(whole: list[Row], shared: Path) -> None:
+def test_stop_request_on_one_rank_stops_all_with_a_checkpoint(whole: list[Row], shared: Path) -> None:
     class Asked:
         requested = COMM.rank == COMM.size - 1
 
@@ -393,7 +393,7 @@ def test_stop_asked_of_one_rank_stops_all_with_a_checkpoint(whole: list[Row], sh
         outcome = loop.steps(run, results, Asked())  # type: ignore[arg-type]
     if results:
         results.close()
-    assert (outcome.completed, outcome.steps) == (False, 1)  # even if asked at once, it gets one step further
+    assert (outcome.completed, outcome.steps) == (False, 1)  # an immediate stop request still completes one step
     COMM.Barrier()
     assert not (out / "summary.json").exists()
     assert train(out, resume="auto") == whole
@@ -401,7 +401,9 @@ def test_stop_asked_of_one_rank_stops_all_with_a_checkpoint(whole: list[Row], sh
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGTERM, signal.SIGINT])
-def test_a_signal_is_a_request_to_stop(shared: Path, number: signal.Signals, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_signal_stops_training_with_a_checkpoint(
+    shared: Path, number: signal.Signals, monkeypatch: pytest.MonkeyPatch
+) -> None:
     step = Trainer.step
 
     def signalled(trainer: Trainer, stop: bool) -> tuple[Row, bool]:
@@ -413,12 +415,12 @@ def test_a_signal_is_a_request_to_stop(shared: Path, number: signal.Signals, mon
     with StopRequest() as stop:
         outcome = loop.train(COMM, {**SHORT, "out": str(shared)}, stop=stop)
     assert not outcome.completed
-    assert outcome.steps in (12, 13)  # the rank may have looked just before
-    assert json.loads((shared / "stopped.json").read_text())["steps"] == outcome.steps  # which job scripts look for
+    assert outcome.steps in (12, 13)  # the rank may have polled just before the signal
+    assert json.loads((shared / "stopped.json").read_text())["steps"] == outcome.steps  # job scripts check this file
     assert [inspect(path).step for path in committed(shared / "checkpoints")] == [outcome.steps]
 
 
-def test_a_checkpoint_that_cannot_be_written_is_everybodys_error(shared: Path) -> None:
+def test_unwritable_checkpoint_directory_raises_on_all_ranks(shared: Path) -> None:
     if COMM.rank == 0:
         (shared / "file").touch()
     COMM.Barrier()
@@ -426,7 +428,7 @@ def test_a_checkpoint_that_cannot_be_written_is_everybodys_error(shared: Path) -
         train(shared, checkpoint_dir=str(shared / "file" / "checkpoints"))
 
 
-def test_a_device_that_one_rank_lacks_is_everybodys_error(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_device_on_one_rank_raises_on_all(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail() -> Host:
         raise RuntimeError("there is none here")
 
@@ -437,8 +439,8 @@ def test_a_device_that_one_rank_lacks_is_everybodys_error(shared: Path, monkeypa
 
 
 @pytest.mark.parametrize("seen", [["gpu 0"], [f"gpu {number}" for number in range(COMM.size)]], ids=["one", "enough"])
-def test_ranks_that_share_a_gpu_are_named(monkeypatch: pytest.MonkeyPatch, seen: list[str]) -> None:
-    """An error if there is one for each, else a note."""
+def test_ranks_that_share_a_gpu_are_reported(monkeypatch: pytest.MonkeyPatch, seen: list[str]) -> None:
+    """Sharing is an error if there are enough GPUs for all ranks, and a note otherwise."""
     monkeypatch.setattr(local, "gpu_assignment", lambda device: local.GpuAssignment("gpu 0", tuple(seen)))
     gpu = SimpleNamespace(kind="cuda")
     if COMM.size == 1:
@@ -452,7 +454,7 @@ def test_ranks_that_share_a_gpu_are_named(monkeypatch: pytest.MonkeyPatch, seen:
     assert machine.check_gpu_sharing(COMM, Host()) == []
 
 
-def test_being_replaced_by_another_run_is_everybodys_error(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_takeover_by_another_run_raises_on_all_ranks(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     step = Trainer.step
 
     def replaced(trainer: Trainer, stop: bool) -> tuple[Row, bool]:
@@ -467,7 +469,7 @@ def test_being_replaced_by_another_run_is_everybodys_error(shared: Path, monkeyp
     assert not (shared / "summary.json").exists()
 
 
-def test_a_new_run_does_not_mix_with_an_old_one(shared: Path) -> None:
+def test_start_that_conflicts_with_existing_checkpoints_is_rejected(shared: Path) -> None:
     train(shared, checkpoint_every=10)
     with pytest.raises(AgreedError, match="holds checkpoints of a run that went further"):
         train(shared)
@@ -484,8 +486,8 @@ WRONG = [{"seed": 6}, {"epochs": 1}, {"data": "other"}, {"model": "softmax"}, {"
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("wrong", WRONG, ids=str)
-def test_a_wrong_start_changes_nothing(shared: Path, wrong: dict[str, Any]) -> None:
-    """A run that is going there goes on, and damaged checkpoints are left alone."""
+def test_rejected_start_leaves_the_checkpoint_directory_unchanged(shared: Path, wrong: dict[str, Any]) -> None:
+    """A run that is using the directory keeps ownership, and damaged checkpoints are not moved."""
     train(shared, checkpoint_every=10)
     directory = shared / "checkpoints"
     if COMM.rank == 0:
@@ -498,7 +500,7 @@ def test_a_wrong_start_changes_nothing(shared: Path, wrong: dict[str, Any]) -> N
     COMM.Barrier()
 
 
-def test_what_another_run_wrote_before_it_was_replaced_is_used(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checkpoints_written_just_before_a_takeover_are_used(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     whole = train(shared / "whole", checkpoint_every=10)
     preflight = setup.preflight
 
@@ -513,9 +515,7 @@ def test_what_another_run_wrote_before_it_was_replaced_is_used(shared: Path, mon
     assert json.loads((shared / "late" / "summary.json").read_text())["resumed_from"] == len(whole)
 
 
-def test_a_checkpoint_that_turns_out_to_be_damaged_is_set_aside_for_the_one_before(
-    shared: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_resume_skips_a_damaged_checkpoint(shared: Path, capsys: pytest.CaptureFixture[str]) -> None:
     whole = train(shared, checkpoint_every=10, checkpoint_writers=COMM.size)
     directory = shared / "checkpoints"
     if COMM.rank == 0:
@@ -532,7 +532,7 @@ def test_a_checkpoint_that_turns_out_to_be_damaged_is_set_aside_for_the_one_befo
         assert "after 20 of 30 steps" in said
 
 
-def test_a_damaged_checkpoint_that_was_asked_for_is_an_error(shared: Path) -> None:
+def test_explicitly_requested_damaged_checkpoint_raises(shared: Path) -> None:
     train(shared, checkpoint_every=10)
     path = shared / "checkpoints" / "step-00000010"
     if COMM.rank == 0:
@@ -555,15 +555,15 @@ def flip_a_parameter(path: Path) -> None:
 
 
 @pytest.mark.long
-def test_checkpoints_as_often_as_the_budget_allows(shared: Path) -> None:
+def test_checkpoint_budget_limits_the_checkpoint_frequency(shared: Path) -> None:
     train(shared, epochs=12, checkpoint_budget=1e-9, keep=99)
     steps = [inspect(path).step for path in committed(shared / "checkpoints")]
-    assert steps == [10, 180]  # one to measure, no other within such a budget but the last
+    assert steps == [10, 180]  # one to measure the cost; the budget then allows only the final one
 
 
 @pytest.fixture
 def memory(shared: Path) -> Path:
-    """A folder that stands for the memory of the nodes."""
+    """Return a directory that stands in for node memory."""
     path = shared / "memory"
     if COMM.rank == 0:
         path.mkdir()
@@ -571,7 +571,7 @@ def memory(shared: Path) -> Path:
     return path
 
 
-def test_a_newer_state_in_the_memory_of_the_nodes_is_taken(whole: list[Row], shared: Path, memory: Path) -> None:
+def test_resume_prefers_newer_partner_copies(whole: list[Row], shared: Path, memory: Path) -> None:
     out = shared / "out"
     settings = {"checkpoint_every": 10, "partner_every": 3, "partner_dir": str(memory), "checkpoint_mode": "wait"}
     die_after(17, out, **settings)
@@ -581,10 +581,10 @@ def test_a_newer_state_in_the_memory_of_the_nodes_is_taken(whole: list[Row], sha
     assert train(out, resume="auto", **settings) == whole
     assert json.loads((out / "summary.json").read_text())["resumed_from"] == 15
     COMM.Barrier()
-    assert not list(memory.rglob("manifest.json"))  # all is forgotten when the run is complete
+    assert not list(memory.rglob("manifest.json"))  # a completed run removes its partner copies
 
 
-def test_copies_that_fail_are_said_and_the_run_goes_on(
+def test_failed_partner_copies_are_reported_and_training_continues(
     whole: list[Row],
     shared: Path,
     memory: Path,
@@ -594,7 +594,7 @@ def test_copies_that_fail_are_said_and_the_run_goes_on(
     fill, out, steps = PartnerCopies._fill, shared / "out", []
 
     def fail(self: PartnerCopies, order: Any, *arguments: Any) -> None:
-        """On one rank, from the second copy on."""
+        """Fail on the last rank, starting with the second copy."""
         steps.append(order.step)
         if COMM.rank == COMM.size - 1 and len(steps) > 1:
             raise OSError(28, "no room left", "memory")
@@ -605,7 +605,7 @@ def test_copies_that_fail_are_said_and_the_run_goes_on(
     die_after(8, out, **settings)
     resumed = train(out, console=Console(), resume="auto", **settings)
     assert resumed == whole
-    assert steps == [3, 6, 3, *range(6, 31, 3)]  # what came from memory is copied again
+    assert steps == [3, 6, 3, *range(6, 31, 3)]  # the state restored from memory is copied again
     if COMM.rank == 0:
         summary = json.loads((out / "summary.json").read_text())
         assert summary["resumed_from"] == 3
@@ -616,7 +616,7 @@ def test_copies_that_fail_are_said_and_the_run_goes_on(
         assert "note: partner copies of step 27 failed" in said
 
 
-def test_an_older_state_in_memory_is_not_taken(whole: list[Row], shared: Path, memory: Path) -> None:
+def test_resume_ignores_older_partner_copies(whole: list[Row], shared: Path, memory: Path) -> None:
     settings = {"checkpoint_every": 10, "partner_every": 7, "partner_dir": str(memory), "checkpoint_mode": "wait"}
     die_after(12, shared / "out", **settings)
     assert train(shared / "out", resume="auto", **settings) == whole
@@ -624,7 +624,7 @@ def test_an_older_state_in_memory_is_not_taken(whole: list[Row], shared: Path, m
 
 
 @pytest.mark.long
-def test_what_is_begun_anew_does_not_find_the_copies_of_what_was_given_up(shared: Path, memory: Path) -> None:
+def test_fresh_run_discards_the_partner_copies_of_an_abandoned_run(shared: Path, memory: Path) -> None:
     settings = {"partner_every": 3, "partner_dir": str(memory)}
     die_after(17, shared / "out", **settings)
     assert len(list(memory.rglob("manifest.json"))) == 1
@@ -639,7 +639,7 @@ def test_what_is_begun_anew_does_not_find_the_copies_of_what_was_given_up(shared
 @pytest.mark.parametrize("layout", ["shards", "single"])
 @pytest.mark.parametrize("mode", ["background", "wait"])
 @pytest.mark.long
-def test_how_checkpoints_are_written_changes_no_bit(shared: Path, layout: str, mode: str) -> None:
+def test_checkpoint_layout_and_mode_do_not_change_the_state(shared: Path, layout: str, mode: str) -> None:
     settings = {"checkpoint_layout": layout, "checkpoint_mode": mode, "checkpoint_writers": COMM.size}
     whole = train(shared, checkpoint_every=10, **settings)
     train(shared / "other", checkpoint_every=10)
@@ -651,13 +651,13 @@ def test_how_checkpoints_are_written_changes_no_bit(shared: Path, layout: str, m
     assert train(shared / "next", resume=str(shared / "checkpoints" / "step-00000020")) == whole[20:]
 
 
-def test_the_directory_above_a_checkpoint_is_not_called_damaged(shared: Path) -> None:
+def test_resume_from_a_directory_of_checkpoints_suggests_one_of_them(shared: Path) -> None:
     train(shared, checkpoint_every=10)
     with pytest.raises(AgreedError, match=r"is a directory of checkpoints: give one of them, such as .*step-00000030"):
         train(shared / "next", resume=str(shared / "checkpoints"))
 
 
-def test_a_log_that_cannot_be_written_is_everybodys_error(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_log_write_failure_raises_on_all_ranks(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     append = Log.append
 
     def fail(log: Log, row: Row) -> None:
@@ -673,7 +673,7 @@ def test_a_log_that_cannot_be_written_is_everybodys_error(shared: Path, monkeypa
     assert not (shared / "summary.json").exists()
 
 
-def test_divergence_is_everybodys_error(data: Dataset) -> None:
+def test_divergence_raises_on_all_ranks(data: Dataset) -> None:
     trainer = make_trainer(data)
     trainer.parameters[0] = np.nan
     with pytest.raises(AgreedError, match="the loss became nan in step 1"):
@@ -682,7 +682,7 @@ def test_divergence_is_everybodys_error(data: Dataset) -> None:
 
 
 @pytest.mark.long
-def test_results_can_be_made_again_from_their_own_settings(shared: Path) -> None:
+def test_saved_config_reproduces_the_run(shared: Path) -> None:
     first = train(shared / "first")
     text = (shared / "first" / "config.toml").read_text()
     settings = Config(**{**tomllib.loads(text), "out": str(shared / "second")})
@@ -710,7 +710,7 @@ WAYS = [
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("way", WAYS, ids=lambda way: way.get("codec") or way["optimizer"])
-def test_every_way_to_train_goes_on_bit_for_bit(shared: Path, way: dict[str, Any]) -> None:
+def test_resume_is_bitwise_exact_for_each_feature_combination(shared: Path, way: dict[str, Any]) -> None:
     whole = train(shared / "whole", **way, epochs=1, checkpoint_every=7)
     checkpoint = shared / "whole" / "checkpoints" / "step-00000007"
     assert train(shared / "next", **way, epochs=1, resume=str(checkpoint)) == whole[7:]
@@ -718,7 +718,7 @@ def test_every_way_to_train_goes_on_bit_for_bit(shared: Path, way: dict[str, Any
     assert whole[-1].test_loss < 2.0
 
 
-def test_what_messages_lost_is_made_up_for_by_another_number_of_ranks(shared: Path) -> None:
+def test_error_feedback_state_resumes_on_a_different_world_size(shared: Path) -> None:
     train(shared / "whole", codec="topk:0.05", checkpoint_every=10, keep=9, warmup=2)
     checkpoint = shared / "whole" / "checkpoints" / "step-00000010"
     state = read(inspect(checkpoint))
@@ -729,7 +729,7 @@ def test_what_messages_lost_is_made_up_for_by_another_number_of_ranks(shared: Pa
 
 
 @pytest.mark.skipif(COMM.size == 1, reason="one rank owns all")
-def test_a_shared_out_state_goes_on_by_others_and_whole(shared: Path) -> None:
+def test_sharded_optimizer_resumes_on_fewer_ranks_and_unsharded(shared: Path) -> None:
     whole = train(shared / "whole", optimizer="adam", split=True, checkpoint_every=10)
     checkpoint = str(shared / "whole" / "checkpoints" / "step-00000010")
     part = COMM.Split(COMM.rank < COMM.size - 1)
@@ -758,16 +758,16 @@ def test_overflow_on_one_rank_skips_the_step_on_all(shared: Path, monkeypatch: p
     assert log[-1].test_loss < 1.0
 
 
-def test_a_gradient_that_is_always_infinite_ends_the_run(shared: Path) -> None:
+def test_persistently_infinite_gradients_end_the_run(shared: Path) -> None:
     with pytest.raises(AgreedError, match=r"steps in a row had infinite gradients.*lower --learning-rate"):
         train(shared / "out", precision="float16", loss_scale=1e30, epochs=9)
 
 
-# --- the data set is looked at, and all see the same ---
+# --- data set validation and consistency across ranks ---
 
 
 def data_set(path: Path, samples: int = 400, **values: float) -> Path:
-    """400 samples of 8 numbers in 4 classes, the first 80 to judge by; `y120=-1` changes a label of train."""
+    """Write samples with 8 features in 4 classes, the first 80 as the test set; `y120=-1` sets a training label."""
     x = np.random.default_rng(0).normal(size=(samples, 8)).astype(np.float32)
     y = np.arange(samples) % 4
     for name, value in values.items():
@@ -779,11 +779,11 @@ def data_set(path: Path, samples: int = 400, **values: float) -> Path:
 
 
 def for_all(make: Callable[[], Path]) -> str:
-    """A file that rank 0 makes."""
+    """Create a file on rank 0 and return its path on all ranks."""
     return str(on_root(COMM, make))
 
 
-def test_any_file_with_the_four_arrays_trains_and_its_digest_is_kept(shared: Path) -> None:
+def test_custom_hdf5_dataset_trains_and_its_digest_is_stored(shared: Path) -> None:
     path = for_all(lambda: data_set(shared / "data.h5"))
     train(shared / "run", data=path, epochs=1, checkpoint_every=2)
     with Dataset(Path(path)) as alone:
@@ -793,10 +793,10 @@ def test_any_file_with_the_four_arrays_trains_and_its_digest_is_kept(shared: Pat
 
 
 @pytest.mark.every_size
-def test_data_that_cannot_be_learnt_from_are_refused_by_all_with_place_and_value(
+def test_invalid_data_is_rejected_on_all_ranks_with_index_and_value(
     shared: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dataset, "BLOCK", 1 << 10)  # so that one rank alone sees it
+    monkeypatch.setattr(dataset, "BLOCK", 1 << 10)  # so that only one rank reads the invalid value
     for number, (wrong, said) in enumerate(
         (({"y120": -1}, r"train/y\[120\] is -1"), ({"x319": np.nan}, r"train/x\[319, 0\] is nan"))
     ):
@@ -806,7 +806,7 @@ def test_data_that_cannot_be_learnt_from_are_refused_by_all_with_place_and_value
     assert not (shared / "run").exists()
 
 
-def test_data_that_change_while_a_run_stops_are_refused_when_it_goes_on(shared: Path) -> None:
+def test_resume_rejects_a_changed_dataset(shared: Path) -> None:
     path = for_all(lambda: data_set(shared / "data.h5"))
     train(shared / "run", data=path, epochs=1, checkpoint_every=2)
     for_all(lambda: data_set(shared / "data.h5", y100=3))
@@ -829,7 +829,7 @@ needs_several = pytest.mark.skipif(COMM.size == 1, reason="takes two ranks that 
     ],
     ids=["size", "contents"],
 )
-def test_copies_that_differ_are_refused_by_all(shared: Path, wrong: dict[str, Any], said: str) -> None:
+def test_differing_dataset_copies_are_rejected_on_all_ranks(shared: Path, wrong: dict[str, Any], said: str) -> None:
     last = COMM.size - 1
     path = data_set(shared / f"{COMM.rank}.h5", **(wrong if COMM.rank == last else {}))
     with monkeypatched_copy(path) as settings, pytest.raises(AgreedError, match=said.replace("{last}", str(last))):
@@ -838,7 +838,7 @@ def test_copies_that_differ_are_refused_by_all(shared: Path, wrong: dict[str, An
 
 
 @needs_several
-def test_copies_that_are_alike_are_looked_at_by_whoever_has_them(shared: Path) -> None:
+def test_identical_per_rank_dataset_copies_are_accepted(shared: Path) -> None:
     path = data_set(shared / f"{COMM.rank % 2}-of-{COMM.rank}.h5")
     with monkeypatched_copy(path) as settings:
         train(shared / "run", epochs=1, **settings)
@@ -846,7 +846,7 @@ def test_copies_that_are_alike_are_looked_at_by_whoever_has_them(shared: Path) -
 
 @contextmanager
 def monkeypatched_copy(path: Path) -> Iterator[dict[str, str]]:
-    """Settings with the same name of the data set on all ranks, where each rank finds its own copy."""
+    """Yield settings with one data set name for all ranks, which each rank resolves to its own copy."""
     open_here = setup.Dataset
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(setup, "Dataset", lambda name: open_here(path))
@@ -859,7 +859,7 @@ def monkeypatched_copy(path: Path) -> Iterator[dict[str, str]]:
     [({"epochs": 3}, "--epochs must be the same on all ranks, but"), ({"keep": 9}, "--keep must be .*'not given'")],
     ids=["other", "more"],
 )
-def test_settings_that_differ_are_refused_by_all_with_ranks_and_values(
+def test_mismatched_settings_are_rejected_with_ranks_and_values(
     shared: Path, settings: dict[str, Any], said: str
 ) -> None:
     with pytest.raises(AgreedError, match=said) as raised:
@@ -868,7 +868,7 @@ def test_settings_that_differ_are_refused_by_all_with_ranks_and_values(
     assert not (shared / "run").exists()
 
 
-def test_a_run_whose_test_loss_is_no_number_fails_and_leaves_no_checkpoint(shared: Path) -> None:
+def test_non_finite_test_loss_fails_the_run_without_a_checkpoint(shared: Path) -> None:
     path = for_all(lambda: data_set(shared / "data.h5"))
     wild = {"warmup": 0, "policy": "constant", "learning_rate": 1e30, "batch": 400, "epochs": 1}
     with pytest.raises(AgreedError, match=r"the test loss became (nan|inf) after step 1: training diverged"):
@@ -877,7 +877,7 @@ def test_a_run_whose_test_loss_is_no_number_fails_and_leaves_no_checkpoint(share
     assert not (shared / "run" / "summary.json").exists()
 
 
-def test_a_run_that_has_learnt_nothing_says_so(shared: Path) -> None:
+def test_summary_notes_when_the_model_did_not_learn(shared: Path) -> None:
     path = for_all(lambda: data_set(shared / "data.h5"))
     said = io.StringIO()
     train(shared / "run", data=path, warmup=0, policy="constant", learning_rate=30.0, console=Console(file=said))
@@ -886,7 +886,7 @@ def test_a_run_that_has_learnt_nothing_says_so(shared: Path) -> None:
         assert "guessing gives 1.39: the model did not learn; lower --learning-rate (30)" in note
 
 
-def test_a_figure_that_cannot_be_drawn_costs_no_result(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_plotting_failure_does_not_lose_the_results(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: object, **__: object) -> None:
         raise RuntimeError("latex was not found")
 
@@ -897,7 +897,7 @@ def test_a_figure_that_cannot_be_drawn_costs_no_result(shared: Path, monkeypatch
     assert summary["notes"][-1].endswith("training.png could not be drawn: RuntimeError: latex was not found")
 
 
-def test_a_path_with_a_dollar_is_no_formula(shared: Path) -> None:
+def test_dollar_signs_in_a_path_do_not_break_the_figure(shared: Path) -> None:
     path = for_all(lambda: data_set(shared / "a$b_$^{.h5"))
     train(shared / "run", data=path, figure=True, epochs=1)
     assert json.loads((shared / "run" / "summary.json").read_text())["notes"] == []

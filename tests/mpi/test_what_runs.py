@@ -1,6 +1,6 @@
-"""`plan.schedule` is what runs: what each rank reads and writes is recorded by address, and is the schedule's rows.
+"""Execution matches `plan.schedule`: each rank's reads and writes are traced by address and compared with it.
 
-Of messages it is read from what the runner goes through, of bounce buffers from the functions that the kernel calls.
+Messages are traced from the runner's operations, and bounce buffers from the functions that the kernel calls.
 """
 
 import ctypes
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.mpi(min_size=2)
 
 COMM = MPI.COMM_WORLD
 RANK, SIZE = COMM.rank, COMM.size
-WORD = 8  # bytes of an element
+WORD = 8  # bytes per element
 NODES = {"one node": [0] * SIZE, "two nodes": [int(rank > SIZE // 2) for rank in range(SIZE)]}
 
 
@@ -39,11 +39,11 @@ def comm():
     duplicate.Free()
 
 
-# --- what the schedule says ---
+# --- expected transfers ---
 
 
 def rows_of(schedule, chunk_map):
-    """[transfer of one element: step, src, element there, dst, element there, whether it adds]."""
+    """Return one row per transferred element: (step, src, source element, dst, target element, reduces)."""
     found = []
     for number, step in enumerate(schedule.steps):
         for row in step.rows():
@@ -61,7 +61,7 @@ def rows_of(schedule, chunk_map):
 
 
 def compare(schedule, chunk_map, recorded):
-    """Rank 0: the transfers are those of the schedule, and those into one element are in the order of its steps."""
+    """Assert that the recorded transfers equal the schedule's and that writes to each element are in step order."""
     wanted = rows_of(schedule, chunk_map)
     found = np.concatenate([*map(np.asarray, recorded), np.empty((0, 5), int)]).astype(int)
     order = np.lexsort(found.T)
@@ -75,11 +75,11 @@ def compare(schedule, chunk_map, recorded):
         last[dst, element] = step
 
 
-# --- what messages, and memory that ranks reach, are read and written by ---
+# --- tracing messages and direct access to peer memory ---
 
 
 def bound_requests(monkeypatch):
-    """{id of a request, or address of its handle: (its memory's address, its peer)}, filled as plans are bound."""
+    """Return a dict, filled as plans are bound: request id or handle address -> (request, address, nbytes, peer)."""
     known = {}
     for name in ("send", "receive"):
         original = getattr(MpiTransport, name)
@@ -96,7 +96,7 @@ def bound_requests(monkeypatch):
 
 
 def events_of_calls(calls, known):
-    """What the runner in Python does: (what, addresses of sources, of targets, bytes, peer)."""
+    """Yield the Python runner's events as (kind, source addresses, target addresses, nbytes, peer)."""
     for call in calls:
         if call.request is None:
             yield (
@@ -112,7 +112,7 @@ def events_of_calls(calls, known):
 
 
 def events_of_table(runner, known):
-    """The same of the table that compiled code goes through."""
+    """Yield the compiled runner's events from its table, in the format of `events_of_calls`."""
     from hpcdist.executor import compiled
     from hpcdist.kernels import in_order
 
@@ -136,7 +136,7 @@ def events_of_table(runner, known):
 
 
 def recorded(plan, known, peers):
-    """This rank's events, with addresses turned into (rank, element) where they are in a buffer."""
+    """Return this rank's events, with addresses inside a buffer translated to (rank, element)."""
     runner = plan.bound._runner
     events = events_of_calls(plan.bound._calls, known) if runner.name == "python" else events_of_table(runner, known)
 
@@ -153,7 +153,7 @@ def recorded(plan, known, peers):
 
 
 def transfers(everybody):
-    """What the events of all ranks move: (src, element, dst, element, whether it adds) in the order of each rank."""
+    """Yield the transfers of all ranks as (src, element, dst, element, reduces), in each rank's order."""
     sent = defaultdict(list)
     for rank, events in enumerate(everybody):
         for what, sources, _, count, peer in events:
@@ -161,7 +161,7 @@ def transfers(everybody):
                 assert sources[0][0] == rank
                 sent[rank, peer].append((sources[0][1], count))
     for rank, events in enumerate(everybody):
-        boxes = {}  # address: where what is there comes from
+        boxes = {}  # scratch address -> (rank, element) of its contents
         for what, sources, targets, count, peer in events:
             at = np.arange(count)
             if what == "SEND":
@@ -180,7 +180,7 @@ def transfers(everybody):
             assert None not in {owner for owner, _ in where}
             owner, element = targets[0]
             foreign = [each for each in where if each != (owner, element)]
-            assert len(foreign) == len(where) - bool(what)  # who adds has its own there
+            assert len(foreign) == len(where) - bool(what)  # a reduction also reads its own target
             for src, first in foreign:
                 yield columns(src, first + at, owner, element + at, bool(what))
             for other, behind in targets[1:]:
@@ -199,7 +199,7 @@ def columns(*each):
 )
 @pytest.mark.parametrize("topology", NODES.values(), ids=NODES)
 @pytest.mark.parametrize("name", [*algorithms.ALLREDUCE, "shared", "shared:ring", "one_shot", "two_shot:2"])
-def test_messages_and_memory_of_peers_are_those_of_the_schedule(comm, monkeypatch, name, topology, compiled):
+def test_messages_and_peer_memory_accesses_match_the_schedule(comm, monkeypatch, name, topology, compiled):
     in_place = name.startswith("shared")
     monkeypatch.setenv(SWITCH, compiled)
     known, count = bound_requests(monkeypatch), 1000 * SIZE + 3
@@ -217,11 +217,11 @@ def test_messages_and_memory_of_peers_are_those_of_the_schedule(comm, monkeypatc
     plan.close()
 
 
-# --- what passes through bounce buffers ---
+# --- tracing bounce buffers ---
 
 
 class Recorder:
-    """Stands between a bounce kernel and the functions that it calls."""
+    """Intercepts and records the copy and reduce calls of a bounce kernel."""
 
     def __init__(self, bound, kernel):
         self.events, self.epoch = [], 0
@@ -256,9 +256,9 @@ class Recorder:
 
 
 def replayed(everybody, buffers, bounces, nbytes):
-    """What events of all ranks move, between two barriers after the other; by others' writes since the last one."""
+    """Replay all ranks' events and yield the transfers. A rank sees other ranks' writes only after a barrier."""
     words = nbytes // WORD
-    memory = np.full((SIZE, words, 2), -1)  # of each bounce buffer: (rank, element) from which a word comes
+    memory = np.full((SIZE, words, 2), -1)  # origin (rank, element) of each bounce buffer word
     for epoch in range(1 + max((event[0] for events in everybody for event in events), default=0)):
         before = memory.copy()
         for rank, events in enumerate(everybody):
@@ -297,7 +297,7 @@ def replayed(everybody, buffers, bounces, nbytes):
 @pytest.mark.sampled
 @pytest.mark.parametrize("in_place", [True, False])
 @pytest.mark.parametrize("count", [1, 500, 5000, 32768, 100_003])
-def test_what_passes_through_bounce_buffers_is_the_schedule(comm, count, in_place):
+def test_bounce_buffer_transfers_match_the_schedule(comm, count, in_place):
     buffer, out = np.arange(count) + 1.0, None if in_place else np.empty(count)
     plan = hpcdist.plan(comm, buffer, out)
     assert plan.executor == "bounce_buffers"
@@ -317,18 +317,18 @@ def test_what_passes_through_bounce_buffers_is_the_schedule(comm, count, in_plac
     plan.close()
 
 
-# --- a schedule that is wrong ---
+# --- incorrect schedules ---
 
 
 def without_a_row(schedule):
-    """The same but for one transfer of its first step."""
+    """Return `schedule` with one transfer removed from its first step."""
     rows = schedule.steps[0].rows()
     return replace(schedule, steps=(Step.of(Rows(*(column[1:] for column in rows.columns))), *schedule.steps[1:]))
 
 
 @pytest.mark.compiled
 @pytest.mark.parametrize("where", ["messages", "in place", "bounce buffers"])
-def test_a_wrong_schedule_gives_a_wrong_result_or_is_refused(comm, monkeypatch, where):
+def test_incorrect_schedule_gives_a_wrong_result_or_is_rejected(comm, monkeypatch, where):
     original = Collective._schedule
     monkeypatch.setattr(Collective, "_schedule", lambda self: without_a_row(original(self)))
     buffer = hpcdist.empty(5000, "float64", comm) if where == "in place" else np.empty(5000)
