@@ -1,4 +1,4 @@
-"""The digits file, reading a part of it, and the order of the samples."""
+"""Datasets: validation, reading, the digits file, sharding and sample order."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "numbers.h5"
 
 
-def test_reads_in_the_order_asked_for(path: Path) -> None:
+def test_read_returns_samples_in_the_requested_order(path: Path) -> None:
     with Dataset(path) as data:
         x, y = data.read("train", np.array([7, 3, 19, 0]))
         assert y.tolist() == [7, 3, 19, 0]
@@ -31,7 +31,7 @@ def test_reads_in_the_order_asked_for(path: Path) -> None:
         assert data.read("test", np.array([1]))[0].tolist() == [[-2, -3]]
 
 
-def test_reads_nothing_if_asked_for_nothing(path: Path) -> None:
+def test_read_with_no_indices_returns_empty_arrays(path: Path) -> None:
     with Dataset(path) as data:
         x, y = data.read("train", np.array([], int))
     assert x.shape == (0, 2)
@@ -40,7 +40,7 @@ def test_reads_nothing_if_asked_for_nothing(path: Path) -> None:
 
 
 def changed(path: Path, **arrays: object) -> Path:
-    """A data set of 80 and 320 samples of 8 numbers in 4 classes, but for these arrays; None leaves one out."""
+    """Write a dataset (320 train and 80 test samples, 8 features, 4 classes) with overrides; None omits an array."""
     generator = np.random.default_rng(0)
     x, y = generator.normal(size=(400, 8)).astype(np.float32), np.arange(400) % 4
     made = {"train_x": x[80:], "train_y": y[80:], "test_x": x[:80], "test_y": y[:80], **arrays}
@@ -57,7 +57,7 @@ X, Y = np.ones((320, 8), np.float32), np.arange(320) % 4
 
 
 def with_one(values: np.ndarray, at: tuple[int, ...] | int, value: float) -> np.ndarray:
-    """A copy in which one element has this value."""
+    """Return a copy with one element set to `value`."""
     values = values.copy()
     values[at] = value
     return values
@@ -85,9 +85,7 @@ FORMS = {
 
 
 @pytest.mark.parametrize(("arrays", "said"), FORMS.values(), ids=FORMS)
-def test_what_has_not_the_form_of_a_data_set_is_refused_when_it_is_opened(
-    tmp_path: Path, arrays: dict, said: str
-) -> None:
+def test_malformed_dataset_is_rejected_on_open(tmp_path: Path, arrays: dict, said: str) -> None:
     path = changed(tmp_path, **arrays)
     with pytest.raises(DataError, match=said) as raised:
         Dataset(path)
@@ -112,7 +110,7 @@ CONTENTS = {
 
 @pytest.mark.parametrize("block", [1, 100, 1 << 24])
 @pytest.mark.parametrize(("arrays", "said"), CONTENTS.values(), ids=CONTENTS)
-def test_what_cannot_be_learnt_from_is_named_with_part_sample_and_value(
+def test_invalid_values_are_reported_with_split_index_and_value(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, arrays: dict, said: str, block: int
 ) -> None:
     monkeypatch.setattr(dataset, "BLOCK", block)
@@ -128,7 +126,7 @@ def digest_of(path: Path) -> str:
         return data.digest
 
 
-def test_the_digest_is_of_contents_types_and_shapes_and_of_nothing_else(tmp_path: Path) -> None:
+def test_digest_depends_only_on_contents_dtypes_and_shapes(tmp_path: Path) -> None:
     same = digest_of(changed(tmp_path))
     assert same == digest_of(changed(tmp_path))
     others = [
@@ -143,7 +141,7 @@ def test_the_digest_is_of_contents_types_and_shapes_and_of_nothing_else(tmp_path
     assert len(found | {first, same}) == len(others) + 2
 
 
-def test_any_file_with_the_four_arrays_will_do_and_labels_say_how_many_classes(tmp_path: Path) -> None:
+def test_any_real_dtype_is_accepted_and_classes_are_inferred_from_labels(tmp_path: Path) -> None:
     for kind in (np.uint8, np.int16, np.float64, np.dtype(">f4")):
         path = changed(tmp_path, train_x=X.astype(kind), test_x=X[:80].astype(kind), train_y=Y.astype(np.uint8))
         with Dataset(path) as data:
@@ -153,7 +151,7 @@ def test_any_file_with_the_four_arrays_will_do_and_labels_say_how_many_classes(t
             assert data.read("train", np.array([5, 1]))[1].tolist() == [1, 1]
 
 
-def test_packed_samples_are_unpacked_once(tmp_path: Path) -> None:
+def test_compressed_samples_fit_in_the_chunk_cache(tmp_path: Path) -> None:
     path = changed(tmp_path, train_x=None)
     with h5py.File(path, "a") as file:
         file.create_dataset("train/x", data=X, compression="gzip", chunks=(64, 8))
@@ -163,7 +161,9 @@ def test_packed_samples_are_unpacked_once(tmp_path: Path) -> None:
         assert np.array_equal(data.read("train", np.array([319, 0]))[0], X[[319, 0]])
 
 
-def test_packed_samples_that_do_not_fit_are_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compressed_samples_larger_than_the_cache_produce_a_warning(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(dataset, "CACHE", 1000)
     path = changed(tmp_path, train_x=None)
     with h5py.File(path, "a") as file:
@@ -175,14 +175,14 @@ def test_packed_samples_that_do_not_fit_are_said(tmp_path: Path, monkeypatch: py
     assert "h5repack" in note
 
 
-def test_a_file_that_is_not_hdf5_is_named(tmp_path: Path) -> None:
+def test_non_hdf5_file_is_named_in_the_error(tmp_path: Path) -> None:
     (tmp_path / "binary").write_bytes(bytes(range(256)))
     with pytest.raises(OSError, match="binary cannot be read as an HDF5 file"):
         Dataset(tmp_path / "binary")
 
 
 @pytest.mark.digits
-def test_digits_are_converted_once_and_alike(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_digits_conversion_is_cached_and_reproducible(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     path = digits.cached()
     before = path.stat().st_mtime_ns, path.read_bytes()
@@ -194,7 +194,7 @@ def test_digits_are_converted_once_and_alike(tmp_path: Path, monkeypatch: pytest
 
 
 @pytest.mark.digits
-def test_digits_are_all_there(tmp_path: Path) -> None:
+def test_digits_conversion_keeps_every_sample(tmp_path: Path) -> None:
     digits.convert(tmp_path / "digits.h5")
     images, labels = digits.load()
     with Dataset(tmp_path / "digits.h5") as data:
@@ -214,7 +214,7 @@ def test_without_scikit_learn_the_error_says_what_to_install(tmp_path: Path, mon
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 7, 20])
-def test_parts_are_disjoint_complete_and_near_equal(size: int) -> None:
+def test_shards_are_disjoint_complete_and_nearly_equal(size: int) -> None:
     pieces = [range(10)[part(10, rank, size)] for rank in range(size)]
     assert [item for piece in pieces for item in piece] == list(range(10))
     assert max(map(len, pieces)) - min(map(len, pieces)) <= 1
@@ -228,7 +228,7 @@ def test_an_epoch_takes_every_sample_once_and_epochs_differ() -> None:
     assert len(sampler.indices(8, 4)) == 2
 
 
-def test_order_and_random_state_follow_seed_and_epoch() -> None:
+def test_order_and_random_state_are_determined_by_seed_and_epoch() -> None:
     sampler, same, other = Sampler(100, 3), Sampler(100, 3), Sampler(100, 4)
     assert sampler.indices(120, 9).tolist() == same.indices(120, 9).tolist() != other.indices(120, 9).tolist()
     assert sampler.position(120) == (1, 20)
@@ -238,20 +238,22 @@ def test_order_and_random_state_follow_seed_and_epoch() -> None:
 
 
 @pytest.mark.parametrize(("count", "block", "window"), [(100, 7, 3), (5, 10, 2), (40, 8, 5), (41, 8, 50)])
-def test_samples_in_blocks_are_mixed_within_windows(count: int, block: int, window: int) -> None:
+def test_block_sampling_shuffles_within_windows(count: int, block: int, window: int) -> None:
     sampler = Sampler(count, 3, block, window)
     epochs = []
     for epoch in (0, 1):
         taken = [sampler.indices(epoch * count + seen, 6) for seen in range(0, count, 6)]
         epochs.append(np.concatenate(taken))
         assert sorted(epochs[-1]) == list(range(count))
-        for first in range(0, count, 20):  # a stretch of an epoch needs few blocks
+        for first in range(0, count, 20):  # consecutive samples touch only a few blocks
             blocks = {*(epochs[-1][first : first + 20] // block)}
             assert len(blocks) <= window + -(-20 // block) + 1
     assert epochs[0].tolist() != epochs[1].tolist()
 
 
-def test_a_packed_set_that_does_not_fit_is_read_in_blocks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compressed_dataset_larger_than_the_cache_is_read_in_blocks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(dataset, "CACHE", 40_000)
     x, y = np.arange(8000, dtype=np.float32).reshape(1000, 8), np.arange(1000) % 3
     with h5py.File(tmp_path / "packed.h5", "w") as file:
@@ -263,7 +265,9 @@ def test_a_packed_set_that_does_not_fit_is_read_in_blocks(tmp_path: Path, monkey
         assert "shuffled in windows of 600" in data.notes[0]
 
 
-def test_samples_that_were_announced_are_those_that_are_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_prefetcher_returns_the_requested_samples_whatever_was_announced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(prefetch, "SMALL", 0)
     x, y = np.arange(800, dtype=np.float32).reshape(100, 8), np.arange(100) % 3
     with h5py.File(tmp_path / "set.h5", "w") as file:
@@ -278,7 +282,7 @@ def test_samples_that_were_announced_are_those_that_are_read(tmp_path: Path, mon
         reader.close()
 
 
-def test_a_teachers_task_is_the_same_for_a_seed_and_has_all_classes(tmp_path: Path) -> None:
+def test_teacher_dataset_is_reproducible_and_covers_all_classes(tmp_path: Path) -> None:
     for name in ("a.h5", "b.h5"):
         teacher.make(tmp_path / name, train=2000, test=100, seed=3)
     with Dataset(tmp_path / "a.h5") as data:

@@ -1,4 +1,4 @@
-"""`hpcdist data`: an import keeps every sample, and unusable input is reported with its place."""
+"""`hpcdist data`: an import keeps every sample, and invalid input is reported with its location."""
 
 import h5py
 import numpy as np
@@ -30,7 +30,7 @@ def parts(path):
 
 
 def rows(path):
-    """All samples with their labels, in an order of their own."""
+    """Return all samples with their labels, sorted."""
     found, _ = parts(path)
     both = [np.column_stack([found[f"{split}/x"], found[f"{split}/y"]]) for split in ("train", "test")]
     return np.array(sorted(np.concatenate(both).tolist()))
@@ -53,7 +53,7 @@ def csv(path, x, labels, header=True, place=FEATURES):
 
 @pytest.mark.parametrize("header", [True, False])
 @pytest.mark.parametrize(("place", "label"), [(FEATURES, None), (0, "0"), (1, "-3"), (2, "kind")])
-def test_a_table_is_imported_whole(tmp_path, samples, header, place, label):
+def test_csv_import_keeps_every_row(tmp_path, samples, header, place, label):
     if label == "kind" and not header:
         label = "2"
     x, y = samples
@@ -62,7 +62,7 @@ def test_a_table_is_imported_whole(tmp_path, samples, header, place, label):
     np.testing.assert_array_equal(rows(out), expected(x, y))
 
 
-def test_more_rows_than_a_block_and_text_for_labels(tmp_path):
+def test_csv_import_handles_multiple_blocks_and_text_labels(tmp_path):
     x = np.arange(5000 * FEATURES, dtype=np.float32).reshape(-1, FEATURES)
     y = np.arange(5000) % 3
     names = np.array(["oak", "ash", "elm"])[y]
@@ -74,7 +74,7 @@ def test_more_rows_than_a_block_and_text_for_labels(tmp_path):
     assert len(found["test/y"]) == 1250
 
 
-def test_arrays_of_numpy_in_one_part_and_in_two(tmp_path, samples):
+def test_numpy_import_with_and_without_a_predefined_split(tmp_path, samples):
     x, y = samples
     np.savez(tmp_path / "one.npz", X=x, y=y + 1)
     said = call("import", tmp_path / "one.npz", "-o", tmp_path / "one.h5")
@@ -93,9 +93,9 @@ def test_arrays_of_numpy_in_one_part_and_in_two(tmp_path, samples):
     np.testing.assert_array_equal(rows(tmp_path / "three.h5"), expected(x, y))
 
 
-def test_standardised_by_the_part_to_learn_from(tmp_path, samples):
+def test_standardise_uses_training_set_statistics(tmp_path, samples):
     x, y = samples
-    x[:, 1] = 7  # never changes
+    x[:, 1] = 7  # a constant feature
     np.savez(tmp_path / "d.npz", train_x=10 * x[:30] + 3, train_y=y[:30], test_x=x[30:], test_y=y[30:])
     call("import", tmp_path / "d.npz", "-o", tmp_path / "d.h5", "--standardise")
     found, _ = parts(tmp_path / "d.h5")
@@ -119,14 +119,14 @@ def test_standardised_by_the_part_to_learn_from(tmp_path, samples):
         ("a,b\n1,0\n" + "1" * 200_000 + ",0\n", "line 3: field larger than field limit"),
     ],
 )
-def test_what_is_wrong_in_a_table_is_named(tmp_path, text, said):
+def test_invalid_csv_is_reported_with_its_location(tmp_path, text, said):
     (tmp_path / "d.csv").write_text(text)
     output = call("import", tmp_path / "d.csv", "-o", tmp_path / "d.h5", code=1)
     assert said in output
     assert [path.name for path in tmp_path.iterdir()] == ["d.csv"]
 
 
-def test_files_of_another_kind_are_named(tmp_path):
+def test_file_of_the_wrong_format_is_named_in_the_error(tmp_path):
     (tmp_path / "image.csv").write_bytes(b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR")
     (tmp_path / "bad.npz").write_bytes(bytes(100))
     assert "image.csv, line 3: this is not" in call("import", tmp_path / "image.csv", "-o", tmp_path / "d.h5", code=1)
@@ -148,13 +148,13 @@ def test_files_of_another_kind_are_named(tmp_path):
         ({"x": np.array([[None]]), "y": np.array([0])}, "x holds Python objects"),
     ],
 )
-def test_what_is_wrong_in_arrays_is_named(tmp_path, arrays, said):
+def test_invalid_arrays_are_reported(tmp_path, arrays, said):
     np.savez(tmp_path / "d.npz", **arrays)
     assert said in call("import", tmp_path / "d.npz", "-o", tmp_path / "d.h5", code=1)
     assert [path.name for path in tmp_path.iterdir()] == ["d.npz"]
 
 
-def test_files_that_are_there_and_columns_that_are_not(tmp_path, samples):
+def test_existing_output_unknown_column_and_missing_labels_are_rejected(tmp_path, samples):
     source, out = csv(tmp_path / "d.csv", *samples), tmp_path / "d.h5"
     out.write_text("mine")
     assert "already exists" in call("import", source, "-o", out, code=1)
@@ -170,7 +170,7 @@ def _npy(folder):
     return folder / "x.npy"
 
 
-def test_what_is_made_is_looked_at_and_the_same_each_time(tmp_path):
+def test_make_is_reproducible_and_check_finds_a_nan(tmp_path):
     first, second = tmp_path / "a.h5", tmp_path / "b.h5"
     for path in (first, second):
         said = call("make", "-o", path, "--samples", "1000", "--features", "4", "--classes", "3")
@@ -181,7 +181,7 @@ def test_what_is_made_is_looked_at_and_the_same_each_time(tmp_path):
     assert "test/x[2, 1] is nan" in call("check", first, code=1)
 
 
-def test_training_takes_tables_as_they_are(tmp_path, samples, monkeypatch):
+def test_csv_conversion_is_cached_until_the_source_changes(tmp_path, samples, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     source = csv(tmp_path / "d.csv", *samples)
     made = importing.cached(source)

@@ -1,4 +1,4 @@
-"""GPUs by CuPy, without a GPU: calls on host memory, kernels by g++. What needs one is in tests/gpu."""
+"""The CuPy backend without a GPU: a fake CuPy on host memory, and kernels built by g++. See also tests/gpu."""
 
 import gc
 import importlib
@@ -26,7 +26,7 @@ needs_compiler = pytest.mark.skipif(COMPILER is None, reason="kernels are run on
 
 
 class Kernels(Host):
-    """Kernels that are run here on the arrays of cupy_on_host."""
+    """Runs kernels on the host, on cupy_on_host arrays."""
 
     def address(self, name, array):
         return array.data.ptr if isinstance(array, cupy_on_host.ndarray) else super().address(name, array)
@@ -53,7 +53,7 @@ def gpu(cupy, kernels):
 
 @pytest.fixture
 def other(cupy, kernels):
-    """What another process has of the same GPU: its shares are not this one's own."""
+    """The same GPU as seen by a second process: its IPC handles carry a different process token."""
     other = CudaAccelerator(0, cupy, kernels, cupy_on_host.driver)
     share = other.share
 
@@ -70,7 +70,7 @@ def other(cupy, kernels):
 # ---- arrays
 
 
-def test_there_and_back(gpu):
+def test_put_and_get_round_trip(gpu):
     for dtype in DTYPES.values():
         values = np.arange(12).astype(dtype).reshape(3, 4)
         there = gpu.put(values)
@@ -87,7 +87,7 @@ def test_bfloat16_is_stored_as_uint16(gpu):
     assert gpu.pinned(3, ml_dtypes.bfloat16).dtype == ml_dtypes.bfloat16
 
 
-def test_page_locked_memory_is_as_large_as_asked_for(gpu):
+def test_pinned_memory_has_the_requested_size(gpu):
     for count in (0, 1, 7):
         array = gpu.pinned(count, np.int64)
         assert array.shape == (count,)
@@ -95,7 +95,7 @@ def test_page_locked_memory_is_as_large_as_asked_for(gpu):
         array[...] = 5
 
 
-def test_which_arrays_are_no_buffers(gpu, cupy):
+def test_unusable_buffers_are_rejected_with_a_reason(gpu, cupy):
     x = gpu.put(np.zeros((4, 6), np.float32))
     for wrong, text in (
         (x[:, ::2], r"x of shape \(4, 3\) is not contiguous \(strides \(24, 8\)\); pass cupy.ascontiguousarray\(x\)"),
@@ -118,7 +118,7 @@ def assert_matches(said, text):
         raise ValueError(said)
 
 
-def test_a_gpu_is_the_same_for_all_processes_by_its_identity(cupy, kernels):
+def test_gpu_identity_is_the_pci_address_plus_the_mig_uuid(cupy, kernels):
     cupy.cuda.runtime.name = b"NVIDIA A100-SXM4-40GB"
     assert CudaAccelerator(1, cupy, kernels, cupy_on_host.driver).identity == "0000:5E:00.0"
     cupy.cuda.runtime.name = b"NVIDIA A100-SXM4-40GB MIG 3g.20gb"
@@ -128,7 +128,7 @@ def test_a_gpu_is_the_same_for_all_processes_by_its_identity(cupy, kernels):
 # ---- streams
 
 
-def test_an_event_is_reached_or_not_or_says_what_is_wrong(gpu, cupy):
+def test_event_query_reports_done_pending_or_error(gpu, cupy):
     event = gpu.stream().record()
     assert event.done()
     cupy.cuda.runtime.status = 600
@@ -138,7 +138,7 @@ def test_an_event_is_reached_or_not_or_says_what_is_wrong(gpu, cupy):
         event.done()
 
 
-def test_a_stream_follows_the_event_of_another(gpu):
+def test_stream_waits_for_an_event_of_another_stream(gpu):
     one, two = gpu.stream(), gpu.current()
     event = two.record()
     one.follow(event)
@@ -146,7 +146,7 @@ def test_a_stream_follows_the_event_of_another(gpu):
     assert one.raw.done == [("wait", event.raw.ptr)]
 
 
-def test_copies_go_in_their_stream_both_ways(gpu, cupy):
+def test_copies_in_both_directions_use_their_stream(gpu, cupy):
     stream, values = gpu.stream(), np.arange(5, dtype=np.float16)
     host, there, back = gpu.pinned(5, np.float16), gpu.empty(5, np.float16), gpu.pinned(5, np.float16)
     host[...] = values
@@ -158,14 +158,14 @@ def test_copies_go_in_their_stream_both_ways(gpu, cupy):
     stream.copy(there[:0], host[:0])
 
 
-def test_host_memory_is_asked_for_on_the_device_of_the_stream(gpu, cupy):
+def test_pointer_attributes_are_queried_on_the_device_of_the_stream(gpu, cupy):
     with cupy.cuda.Device(1):
         gpu.stream().copy(gpu.empty(5, np.float16), gpu.pinned(5, np.float16))
     assert ("pointerGetAttributes", 0) in cupy.cuda.runtime.calls
     assert ("pointerGetAttributes", 1) not in cupy.cuda.runtime.calls
 
 
-def test_what_cannot_be_copied_is_refused(gpu):
+def test_invalid_copies_are_rejected(gpu):
     stream, there = gpu.stream(), gpu.empty(8, np.float32)
     for target, source, text in (
         (there, there[:4], "must have the same size, got 16 and 32 bytes"),
@@ -183,7 +183,7 @@ def test_what_cannot_be_copied_is_refused(gpu):
 @pytest.mark.parametrize("op", OPS)
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize(("targets", "sources"), [(1, 2), (1, 1), (2, 3), (4, 4)])
-def test_a_combination_has_the_bits_of_numpy(gpu, op, dtype, targets, sources):
+def test_combine_matches_numpy_bitwise(gpu, op, dtype, targets, sources):
     rows = list(
         special(sources, 201, dtype) if DTYPES[dtype].kind != "i" else np.arange(201 * sources).reshape(sources, 201)
     )
@@ -201,7 +201,7 @@ def test_a_combination_has_the_bits_of_numpy(gpu, op, dtype, targets, sources):
 
 @pytest.mark.long
 @needs_compiler
-def test_an_average_has_the_bits_of_numpy(gpu):
+def test_average_matches_numpy_bitwise(gpu):
     for dtype in DTYPES.values():
         total = np.arange(-50, 50).astype(dtype)
         there, stream = gpu.put(total), gpu.stream()
@@ -216,7 +216,7 @@ def test_an_average_has_the_bits_of_numpy(gpu):
         np.testing.assert_array_equal(bits(gpu.get(there)), bits(total))
 
 
-def test_what_cannot_be_combined_is_refused(gpu):
+def test_invalid_combine_arguments_are_rejected(gpu):
     x, stream = gpu.empty(8, np.float32), gpu.stream()
     for targets, sources, text in (
         ([x], [x, x[:4]], r"same size and dtype, got \[\(4, 'float32'\), \(8, 'float32'\)\]"),
@@ -232,14 +232,14 @@ def test_what_cannot_be_combined_is_refused(gpu):
         stream.combine("mean", [x], [x, x])
 
 
-# ---- memory of other processes
+# ---- CUDA IPC
 
 
 def opens(cupy):
     return [name for name, _ in cupy.cuda.runtime.calls if name in ("ipcOpenMemHandle", "ipcCloseMemHandle")]
 
 
-def test_memory_of_another_process_is_opened_once_for_each_allocation(gpu, other, cupy):
+def test_ipc_handle_is_opened_once_per_allocation(gpu, other, cupy):
     arrays = [other.put(np.arange(7.0) + number) for number in range(2)]  # in one allocation
     shares = [other.share(array) for array in arrays]
     assert shares[0].allocation == shares[1].allocation
@@ -256,7 +256,7 @@ def test_memory_of_another_process_is_opened_once_for_each_allocation(gpu, other
     assert opens(cupy) == ["ipcOpenMemHandle", "ipcCloseMemHandle"]
 
 
-def test_the_last_array_of_an_allocation_closes_it(gpu, other, cupy):
+def test_ipc_mapping_is_closed_with_its_last_array(gpu, other, cupy):
     share = other.share(other.put(np.arange(7.0)))
     first, second = (gpu.opened(share, np.float64) for _ in range(2))
     part = second[3:]
@@ -268,7 +268,7 @@ def test_the_last_array_of_an_allocation_closes_it(gpu, other, cupy):
     assert opens(cupy) == ["ipcOpenMemHandle", "ipcCloseMemHandle"] * 2
 
 
-def test_what_nobody_can_reach_is_closed_where_it_is_in_the_way(gpu, other, cupy):
+def test_already_mapped_error_collects_unreachable_mappings_and_retries(gpu, other, cupy):
     shares = [other.share(other.put(np.arange(float(count)))) for count in (7, 1000)]
     circle = [gpu.opened(shares[0], np.float64)]
     circle.append(circle)
@@ -286,13 +286,13 @@ def test_what_nobody_can_reach_is_closed_where_it_is_in_the_way(gpu, other, cupy
         gpu.opened(shares[0], np.float64)
 
 
-def test_a_handle_is_asked_for_once_for_each_allocation(gpu, cupy):
+def test_ipc_handle_is_created_once_per_allocation(gpu, cupy):
     first, second = (gpu.put(np.arange(7.0)) for _ in range(2))
     assert [gpu.share(second[begin:]).offset for begin in range(3)] == [512, 520, 528]
     assert cupy.cuda.runtime.calls == [("ipcGetMemHandle", first.data.ptr)]
 
 
-def test_memory_of_this_process_is_never_opened(gpu, cupy):
+def test_own_memory_is_not_opened_through_ipc(gpu, cupy):
     array = gpu.put(np.arange(7.0))
     view = gpu.opened(gpu.share(array[1:]), np.float64)
     assert view.data.ptr == array.data.ptr + 8
@@ -300,32 +300,32 @@ def test_memory_of_this_process_is_never_opened(gpu, cupy):
     assert opens(cupy) == []
 
 
-def test_memory_of_another_process_is_not_shared_once_more(gpu, other):
+def test_memory_of_another_process_cannot_be_shared_again(gpu, other):
     there = gpu.opened(other.share(other.put(np.arange(7.0))), np.float64)
     with pytest.raises(ValueError, match="it is memory of another process"):
         gpu.share(there)
 
 
-def test_nothing_can_be_shared_and_opened(gpu):
+def test_empty_array_can_be_shared_and_opened(gpu):
     assert gpu.share(gpu.empty(0, np.float32)) == Share(b"", 0, 0)
     assert gpu.opened(Share(b"", 0, 0), ml_dtypes.bfloat16).size == 0
 
 
-def test_memory_that_ipc_cannot_share_is_refused(gpu, cupy):
+def test_memory_that_ipc_cannot_share_is_rejected(gpu, cupy):
     pool = cupy.cuda.MemoryPool("memory of a stream-ordered pool (cudaMallocAsync)")
     array = cupy.ndarray((3,), np.float32, pool.malloc(12))
     text = r"it is memory of a stream-ordered pool \(cudaMallocAsync\), which CUDA IPC cannot share; allocate it from"
     assert_matches(gpu.unshareable(array), text)
     with pytest.raises(ValueError, match=text):
         gpu.share(array)
-    gpu._driver = SimpleNamespace(unshareable=cupy_on_host.driver.unshareable)  # of some the driver knows no allocation
+    gpu._driver = SimpleNamespace(unshareable=cupy_on_host.driver.unshareable)  # the driver may not know the allocation
     with pytest.raises(ValueError, match=text):
         gpu.share(array)
     gpu._driver = cupy_on_host.driver
     assert gpu.unshareable(gpu.empty(3, np.float32)) is None
 
 
-def test_what_cannot_be_opened_says_why(gpu, other, cupy):
+def test_failed_ipc_open_reports_the_reason(gpu, other, cupy):
     share = other.share(other.put(np.arange(7.0)))
     with pytest.raises(ValueError, match="55 bytes is not a multiple of the item size, 8"):
         gpu.opened(replace(share, nbytes=55), np.float64)
@@ -336,7 +336,7 @@ def test_what_cannot_be_opened_says_why(gpu, other, cupy):
         gpu.opened(share, np.float64)
 
 
-def test_the_way_to_another_gpu_is_looked_at_before_its_memory_is_opened(gpu, other, cupy):
+def test_peer_access_is_checked_before_opening_memory_of_another_gpu(gpu, other, cupy):
     share = other.share(other.put(np.arange(7.0)))
     theirs = replace(IpcAllocation.unpack(share.allocation), device=cupy_on_host.PCI[1])
     gpu.opened(replace(share, allocation=theirs.pack()), np.float64)
@@ -345,23 +345,23 @@ def test_the_way_to_another_gpu_is_looked_at_before_its_memory_is_opened(gpu, ot
     with pytest.raises(RuntimeError, match=r"GPU 0000:3B:00.0 cannot read the memory of GPU 0000:5E:00.0; `nvidia-smi"):
         gpu.opened(replace(share, allocation=theirs.pack()), np.float64)
     assert gpu.unreachable(gpu.identity) is None
-    assert gpu.unreachable("0000:FF:00.0") is None  # not seen by this process
+    assert gpu.unreachable("0000:FF:00.0") is None  # not visible to this process
 
 
-# ---- names of allocations
+# ---- allocation descriptors
 
 
 MINE = IpcAllocation(b"a" * 16, 7, 0x1000, 0x200, bytes(range(64)), "0000:3B:00.0")
 
 
-def test_a_name_survives_the_journey():
+def test_allocation_descriptor_round_trips_through_pack():
     assert IpcAllocation.unpack(MINE.pack()) == MINE
     assert len(MINE.pack()) < 160
     assert not MINE.own
     assert replace(MINE, process=token(os.getpid())).own
 
 
-def test_processes_have_tokens_of_their_own_even_after_a_fork():
+def test_process_token_differs_after_a_fork():
     program = """
 import os
 from hpcdist.device.ipc_handles import token
@@ -386,7 +386,7 @@ else: os.wait(); print(token(os.getpid()).hex())
         ({"number": 8, "device": "0000:5E:00.0"}, False),
     ],
 )
-def test_an_allocation_where_another_one_was_closes_that(change, stale):
+def test_overlapping_allocation_closes_the_stale_mapping(change, stale):
     calls = []
     opened = MappingCache(
         lambda allocation: calls.append(("open", allocation.number)) or allocation.number,
@@ -397,7 +397,7 @@ def test_an_allocation_where_another_one_was_closes_that(change, stale):
     assert calls == [("open", 7), *([("close", 7)] if stale else []), ("open", 8)]
 
 
-# ---- how arrays find their device
+# ---- finding the device of an array
 
 
 class Torch:
@@ -406,7 +406,7 @@ class Torch:
     __cuda_array_interface__ = property(lambda self: {"shape": (3,)})
 
 
-def test_arrays_of_cupy_find_their_gpu_and_no_others_do(monkeypatch, cupy):
+def test_only_cupy_arrays_resolve_to_a_gpu(monkeypatch, cupy):
     monkeypatch.setitem(sys.modules, "cupy", cupy)
     asked = []
     monkeypatch.setattr("hpcdist.device.cuda.accelerator", lambda number: asked.append(number) or "the GPU")
@@ -417,11 +417,11 @@ def test_arrays_of_cupy_find_their_gpu_and_no_others_do(monkeypatch, cupy):
         assert accelerator_of(other) is None
 
 
-def test_tensors_of_other_libraries_are_told_how_to_share_their_memory():
+def test_error_for_a_foreign_tensor_suggests_cupy_asarray():
     assert_matches(problem_with("x", Torch(), True), r"x is in device memory as a Torch; .* cupy.asarray\(x\)")
 
 
-def test_nothing_of_this_imports_cupy():
+def test_device_package_imports_neither_cupy_nor_mpi4py():
     program = """
 import sys
 import numpy
@@ -437,7 +437,7 @@ print([name for name in sys.modules if name.partition(".")[0] in ("cupy", "mpi4p
 
 
 @pytest.mark.skipif(importlib.util.find_spec("cupy") is None, reason="there is no CuPy to compare with")
-def test_cupy_has_all_that_is_called_here(cupy):
+def test_fake_cupy_api_exists_in_real_cupy(cupy):
     real = importlib.import_module("cupy")
     runtime = [name for name in dir(cupy_on_host.Runtime) if not name.startswith("_")]
     for mine, theirs in ((vars(cupy.cuda), real.cuda), (runtime, real.cuda.runtime), (["is_hip"], real.cuda.runtime)):

@@ -1,4 +1,4 @@
-"""What is asked of the CUDA driver, of a library that has its calls and answers as it is told."""
+"""CUDA driver queries, tested against a stub library with configurable answers."""
 
 import ctypes
 import shutil
@@ -11,7 +11,7 @@ from hpcdist.device.driver import Allocation
 
 COMPILER = shutil.which("g++")
 
-# Types as in cuda.h, so that an argument of the wrong size shows. At 0x7f12_0000_0000 lies an allocation of 5 GiB.
+# Types match cuda.h, to expose arguments of the wrong size. A 5 GiB allocation starts at 0x7f12_0000_0000.
 LIBRARY = """
 #include <cstddef>
 #include <cstring>
@@ -61,7 +61,7 @@ def library(tmp_path_factory):
 
 @pytest.fixture
 def answer(library, monkeypatch):
-    """Tell the library what to say of an address: answer(attribute, value)."""
+    """Return answer(attribute, value), which sets a pointer attribute in the stub library."""
     monkeypatch.setattr(driver, "LIBRARY", library)
     driver._library.cache_clear()
 
@@ -74,12 +74,12 @@ def answer(library, monkeypatch):
     driver._library.cache_clear()
 
 
-def test_an_address_lies_in_an_allocation_with_a_number_of_its_own(answer):
+def test_allocation_returns_base_size_and_buffer_id(answer):
     answer(7, 2**40 + 3)
     assert driver.allocation(INSIDE) == Allocation(0x7F1200000000, 5 << 30, 2**40 + 3)
 
 
-def test_what_ipc_cannot_share_is_named(answer):
+def test_unshareable_names_the_kind_of_memory(answer):
     assert driver.unshareable(INSIDE).startswith("memory that was not allocated by cudaMalloc")
     answer(17, 0x7F0000000000)
     assert driver.unshareable(INSIDE) == "memory of a stream-ordered pool (cudaMallocAsync)"
@@ -89,11 +89,11 @@ def test_what_ipc_cannot_share_is_named(answer):
     assert driver.unshareable(INSIDE) is None
 
 
-def test_an_instance_has_a_name(answer):
+def test_unique_name_is_the_device_uuid(answer):
     assert driver.unique_name(2) == "2a2b2c2d-2e2f-3031-3233-343536373839"
 
 
-def test_an_error_of_the_driver_is_said_with_its_name(answer):
+def test_driver_error_is_reported_by_name(answer):
     for call in (driver.allocation, driver.unshareable):
         with pytest.raises(RuntimeError, match=r"of the CUDA driver failed: CUDA_ERROR_INVALID_VALUE \(1\)"):
             call(0x1000)

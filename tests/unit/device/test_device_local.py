@@ -1,4 +1,4 @@
-"""Which GPU a rank takes."""
+"""Assignment of GPUs to ranks."""
 
 import subprocess
 import sys
@@ -31,7 +31,7 @@ def cupy(monkeypatch):
         ({"PMI_LOCAL_RANK": "5"}, 5),
     ],
 )
-def test_the_innermost_launcher_says_which_rank_of_the_node_this_is(environment, rank):
+def test_local_rank_comes_from_the_innermost_launcher(environment, rank):
     assert local_rank(environment) == rank
 
 
@@ -42,11 +42,11 @@ def test_the_innermost_launcher_says_which_rank_of_the_node_this_is(environment,
         (3, 4, None, 3),
         (3, 4, "0,1,2,3", 3),
         (3, 4, "GPU-8932f937,GPU-5a2c,GPU-11,GPU-12", 3),
-        (3, 1, "2", 0),  # the launcher has chosen
+        (3, 1, "2", 0),  # the launcher already selected the GPU
         (5, 4, "0,1,2,3", 1),  # more ranks than devices
     ],
 )
-def test_a_rank_takes_the_gpu_with_its_number_of_those_that_it_may_use(cupy, rank, count, visible, gpu):
+def test_local_rank_selects_among_the_visible_gpus(cupy, rank, count, visible, gpu):
     cupy.cuda.runtime.count = count
     environment = {"SLURM_LOCALID": str(rank)} | ({} if visible is None else {"CUDA_VISIBLE_DEVICES": visible})
     assert choose(environment) == f"GPU {gpu}"
@@ -54,7 +54,7 @@ def test_a_rank_takes_the_gpu_with_its_number_of_those_that_it_may_use(cupy, ran
     assert choose(environment) == f"GPU {gpu}"
 
 
-def test_of_instances_of_mig_each_rank_sees_its_own():
+def test_each_rank_sees_only_its_own_mig_instance():
     environment = {"CUDA_VISIBLE_DEVICES": "MIG-a,MIG-b,MIG-c"}
     local.keep_own_instance(environment, 4)
     assert environment == {"CUDA_VISIBLE_DEVICES": "MIG-b"}
@@ -64,13 +64,13 @@ def test_of_instances_of_mig_each_rank_sees_its_own():
         assert others == before
 
 
-def test_cuda_stops_at_the_first_name_that_names_nothing():
+def test_visible_devices_list_ends_at_the_first_invalid_entry():
     assert named({}) is None
     for text, names in (("", []), ("-1", []), ("0, 1", ["0", "1"]), ("1,-1,0", ["1"]), ("NoDevFiles", [])):
         assert named({"CUDA_VISIBLE_DEVICES": text}) == names
 
 
-def test_a_gpu_that_is_named_and_not_there_is_an_error(cupy):
+def test_listed_gpu_that_does_not_exist_is_an_error(cupy):
     environment = {"CUDA_VISIBLE_DEVICES": "0,1,7,2"}
     assert missing(environment, 4) is None
     cupy.cuda.runtime.count = 2
@@ -80,7 +80,7 @@ def test_a_gpu_that_is_named_and_not_there_is_an_error(cupy):
         choose(environment)
 
 
-def test_no_gpu_is_an_error_that_says_why(monkeypatch):
+def test_missing_gpu_error_gives_the_reason(monkeypatch):
     def no_gpu():
         raise RuntimeError("CuPy finds none")
 
@@ -92,12 +92,12 @@ def test_no_gpu_is_an_error_that_says_why(monkeypatch):
             choose({"CUDA_VISIBLE_DEVICES": text})
 
 
-def test_a_rank_that_is_no_number_is_an_error(cupy):
+def test_non_numeric_local_rank_is_an_error(cupy):
     with pytest.raises(RuntimeError, match="SLURM_LOCALID must be a non-negative integer, got 'n1'"):
         choose({"SLURM_LOCALID": "n1"})
 
 
-def test_what_a_rank_tells_the_others(cupy):
+def test_gpu_assignment_lists_the_chosen_and_the_visible_gpus(cupy):
     cupy.cuda.runtime.count = 2
     gpu = local.CudaAccelerator(1, cupy, driver=cupy_on_host.driver)
     assert local.gpu_assignment(gpu) == GpuAssignment("0000:5E:00.0", ("0000:3B:00.0", "0000:5E:00.0"))
@@ -106,13 +106,13 @@ def test_what_a_rank_tells_the_others(cupy):
 A, B = "0000:3B:00.0", "0000:5E:00.0"
 
 
-def test_two_nodes_with_gpus_of_the_same_addresses_share_none():
+def test_equal_pci_addresses_on_different_nodes_are_not_shared_gpus():
     bookings = [GpuAssignment(A, (A, B)), GpuAssignment(B, (A, B))] * 2
     assert double_booked([0, 0, 1, 1], bookings) is None
     assert crowded([0, 0, 1, 1], bookings) is None
 
 
-def test_two_ranks_on_one_gpu_though_there_is_another_are_wrong():
+def test_sharing_a_gpu_while_another_is_idle_is_an_error():
     for bookings in (
         [GpuAssignment(A, (A, B))] * 2,
         [GpuAssignment(A, (A,)), GpuAssignment(B, (B,)), GpuAssignment(A, (A, B, "C"))],
@@ -123,20 +123,20 @@ def test_two_ranks_on_one_gpu_though_there_is_another_are_wrong():
         assert crowded(node, bookings) is None
 
 
-def test_more_ranks_than_gpus_are_told_and_not_wrong():
+def test_more_ranks_than_gpus_is_reported_but_allowed():
     bookings = [GpuAssignment(A, (A,))] * 3
     assert double_booked([0, 0, 0], bookings) is None
     assert crowded([0, 0, 0], bookings) == f"ranks 0, 1, 2 share GPU {A} (1 visible for 3 ranks)"
 
 
-def test_a_script_may_have_chosen(cupy):
+def test_hpcdist_gpu_variable_overrides_the_local_rank(cupy):
     assert choose({"SLURM_LOCALID": "3", "HPCDIST_GPU": "1"}) == "GPU 1"
     for text in ("4", "-1", "GPU-1", ""):
         with pytest.raises(RuntimeError, match=rf"HPCDIST_GPU must be .* from 0 to 3, got '{text}'"):
             choose({"HPCDIST_GPU": text})
 
 
-def test_ranks_of_the_report_choose_before_mpi_starts():
+def test_gpu_report_ranks_select_their_gpu_before_mpi_init():
     program = """
 import sys
 from hpcdist.device.kinds import KINDS

@@ -1,6 +1,6 @@
-"""The simulated device guards: what is wrong on a GPU dies, raises or gives wrong numbers here, what is right works.
+"""The simulated device: code that would be wrong on a GPU crashes, raises or gives wrong results here too.
 
-Programs that must die are processes of their own. Slow device work waits at a gate that the test opens, not for a time.
+Programs that must crash run in subprocesses. Slow device work blocks on a gate that the test opens, not on a timer.
 """
 
 import ctypes
@@ -38,14 +38,14 @@ DEVICE = guarded.SIMULATED
 
 
 def start(program, aware=False, **pipes):
-    """A process of its own that runs a program, without a core file when it dies."""
+    """Start a program in a subprocess with core dumps disabled."""
     environment = os.environ | {"PYTHONPATH": str(TESTS), "GUARDED_AWARE": str(int(aware))}
     calm = "import resource; resource.setrlimit(resource.RLIMIT_CORE, (0, 0))\n"
     return subprocess.Popen([sys.executable, "-c", calm + program], env=environment, text=True, **pipes)
 
 
 def run(program, aware=False):
-    """(exit status, output) of a program."""
+    """Run a program and return (exit status, output)."""
     process = start(program, aware, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
     output, _ = process.communicate()
     return process.returncode, output
@@ -53,7 +53,7 @@ def run(program, aware=False):
 
 @contextmanager
 def held(stream):
-    """Let a stream do nothing inside."""
+    """Block the stream for the duration of the `with` block."""
     gate = threading.Event()
     stream.submit(gate.wait)
     try:
@@ -63,20 +63,20 @@ def held(stream):
 
 
 def numbers(*shape, dtype="float32", seed=0):
-    """Values that all differ."""
+    """Return an array of distinct values."""
     count = int(np.prod(shape))
     return distinct(1, count, dtype, seed=seed).reshape(shape)
 
 
 def same(got, wanted):
-    """That a device array has type, shape and bits of a host array."""
+    """Assert that a device array has the dtype, shape and bits of a host array."""
     assert isinstance(got, guarded.GuardedArray)
     wanted = np.asarray(wanted)
     assert (got.dtype, got.shape) == (wanted.dtype, wanted.shape)
     np.testing.assert_array_equal(bits(np.atleast_1d(got.get())), bits(np.atleast_1d(wanted)))
 
 
-# What touches device memory from the host.
+# Host access to device memory.
 
 PREPARE = "import ctypes, io, guarded, numpy as np\nx = guarded.put(np.arange(5.0))\n"
 MPI = PREPARE + "from mpi4py import MPI\nto = np.zeros(5)\n"
@@ -94,20 +94,20 @@ TRESPASSES = {
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("trespass", TRESPASSES)
-def test_the_host_dies_when_it_touches_device_memory(trespass):
+def test_host_access_to_device_memory_segfaults(trespass):
     status, output = run(TRESPASSES[trespass])
     assert (status, output) == (-signal.SIGSEGV, "")
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("allowed", TRESPASSES)
-def test_in_aware_mode_it_lives_and_sees_the_values(allowed):
+def test_host_access_works_in_cuda_aware_mode(allowed):
     status, output = run(TRESPASSES[allowed], aware=True)
     values = np.zeros(5) if "writes" in allowed else np.arange(5.0)
     assert (status, output) == (0, f"{values.tolist()}\n")
 
 
-def test_system_calls_get_an_error_and_no_bytes():
+def test_system_call_on_device_memory_fails_with_bad_address():
     x = guarded.put(numbers(5))
     with pytest.raises(OSError, match="Bad address"):
         os.write(os.memfd_create("anything"), (ctypes.c_char * x.nbytes).from_address(x.address))
@@ -139,12 +139,12 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("way", REFUSED)
-def test_nothing_becomes_a_host_array_by_itself(way):
+def test_implicit_conversion_to_a_host_array_raises(way):
     with pytest.raises(TypeError):
         REFUSED[way](guarded.put(numbers(5)))
 
 
-def test_values_of_a_host_array_are_refused_and_put_or_set_instead():
+def test_host_values_require_put_or_set():
     x = guarded.zeros(5, np.float32)
     with pytest.raises(ValueError, match=r"set\(\) and put\(\)"):
         x[:] = numbers(5)
@@ -154,11 +154,11 @@ def test_values_of_a_host_array_are_refused_and_put_or_set_instead():
         x.set(numbers(5, dtype="float64"))
 
 
-def test_flags_have_no_writeable():
+def test_flags_have_no_writeable_attribute():
     assert not hasattr(guarded.put(numbers(5)).flags, "writeable")
 
 
-# Arithmetic, beside NumPy.
+# Arithmetic, compared with NumPy.
 
 ROW, COLUMN = np.array([1, 0, 1]), np.array([3, 2, 0])
 OPERATIONS = {
@@ -218,7 +218,7 @@ OPERATIONS = {
 @pytest.mark.paired
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("operation", OPERATIONS)
-def test_device_arrays_compute_what_numpy_computes(operation, seed):
+def test_device_operations_match_numpy(operation, seed):
     x = numbers(2, 3, 4, seed=seed)
     with np.errstate(all="ignore"):
         wanted = OPERATIONS[operation](x)
@@ -259,7 +259,7 @@ def fill(x):
 
 @pytest.mark.parametrize("change", [add, assign, assign_chosen, into, fill])
 @pytest.mark.parametrize("seed", range(5))
-def test_device_arrays_change_as_those_of_numpy_do(change, seed):
+def test_in_place_operations_match_numpy(change, seed):
     x = numbers(2, 3, 4, seed=seed)
     there = guarded.put(x)
     change(x)
@@ -267,7 +267,7 @@ def test_device_arrays_change_as_those_of_numpy_do(change, seed):
     same(there, x)
 
 
-def test_wrong_shapes_and_types_are_refused_at_once():
+def test_shape_and_dtype_errors_are_raised_synchronously():
     x = guarded.put(numbers(2, 3))
     with guarded.stream() as stream, held(stream):
         for wrong, error in {
@@ -284,19 +284,19 @@ def test_wrong_shapes_and_types_are_refused_at_once():
                 wrong()
 
 
-def test_single_elements_become_numbers_and_arrays_lists():
+def test_conversion_to_python_scalars_and_lists():
     x = guarded.put(np.array([[3, 4]]))
     assert (int(x[0, 0]), float(x[0, 1]), bool(x[0, 0] > 5), x[0, 0].item()) == (3, 4.0, False, 3)
     assert ([0, 1, 2, 3][x[0, 0]], x.tolist(), len(x), [row.tolist() for row in x]) == (3, [[3, 4]], 1, [[3, 4]])
 
 
-def test_pickles_hold_the_values():
+def test_pickle_preserves_the_values():
     same(pickle.loads(pickle.dumps(guarded.put(numbers(7)))), numbers(7))
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("model", MODELS)
-def test_models_and_optimizer_run_on_the_device_with_numpys_bits(model):
+def test_models_and_optimizer_on_the_device_match_numpy_bitwise(model):
     made = MODELS[model]((8, 6), 5)
     random = np.random.default_rng(3)
     x, y = random.random((16, 8, 6)).astype(np.float32), random.integers(0, 5, 16)
@@ -318,7 +318,7 @@ def test_models_and_optimizer_run_on_the_device_with_numpys_bits(model):
 # Streams and events.
 
 
-def test_results_are_late_and_an_event_makes_them_visible():
+def test_results_are_asynchronous_and_visible_after_the_event():
     x = guarded.zeros(5)
     x.get()
     with guarded.stream() as stream:
@@ -332,7 +332,7 @@ def test_results_are_late_and_an_event_makes_them_visible():
     assert (guarded.peek(x) == 1).all()
 
 
-def test_a_stream_that_follows_no_event_uses_old_values():
+def test_stream_that_does_not_wait_for_the_event_reads_stale_values():
     made, used = guarded.put(numbers(5)), guarded.empty(5, np.float32)
     maker, user = DEVICE.stream(), DEVICE.stream()
     with held(maker):
@@ -345,7 +345,7 @@ def test_a_stream_that_follows_no_event_uses_old_values():
     same(made, numbers(5) + 1)
 
 
-def test_a_stream_that_follows_the_event_uses_the_new_ones():
+def test_stream_that_waits_for_the_event_reads_new_values():
     made, used = guarded.put(numbers(5)), guarded.empty(5, np.float32)
     maker, user = DEVICE.stream(), DEVICE.stream()
     with held(maker):
@@ -368,15 +368,15 @@ def test_get_waits_for_the_current_stream_only():
             assert x.tolist() == [0, 0, 0]
 
 
-def test_slow_work_delays_what_comes_after_it():
+def test_slow_work_delays_later_work_on_the_stream():
     stream, began = DEVICE.stream(), time.monotonic()
     guarded.slow(stream, 0.1)
     stream.record().wait()
     assert time.monotonic() - began >= 0.1
 
 
-def test_targets_are_rubbish_before_they_are_written():
-    """So a second run with the same values does not hide that somebody looks too early."""
+def test_targets_are_poisoned_before_they_are_written():
+    """Otherwise a second run with the same values would hide a premature read."""
     seen = []
     target = numbers(5)
     memory.write(target, numbers(5), lambda: seen.append(target.copy()))
@@ -385,7 +385,7 @@ def test_targets_are_rubbish_before_they_are_written():
 
 
 @pytest.mark.parametrize("make", [lambda: guarded.empty(64, "float16"), lambda: DEVICE.pinned(64, "float16")])
-def test_new_memory_is_rubbish(make):
+def test_new_memory_is_poisoned(make):
     for _ in range(3):
         array = make()
         assert np.isnan(guarded.peek(array) if isinstance(array, guarded.GuardedArray) else array).all()
@@ -393,7 +393,7 @@ def test_new_memory_is_rubbish(make):
         guarded.current().record().wait()
 
 
-def test_an_error_of_device_work_sticks_to_its_stream_and_those_that_follow():
+def test_device_error_is_sticky_and_propagates_to_dependent_streams():
     stream, follower, x = DEVICE.stream(), DEVICE.stream(), guarded.zeros(3)
     x.get()
     stream.submit(lambda: {}["no such key"])
@@ -411,14 +411,14 @@ def test_an_error_of_device_work_sticks_to_its_stream_and_those_that_follow():
     DEVICE.stream().record().wait()
 
 
-def test_an_index_out_of_bounds_on_the_device_is_an_error_of_the_stream():
+def test_out_of_bounds_device_index_is_a_stream_error():
     with guarded.stream():
         x = guarded.put(numbers(3))[guarded.put(np.array([3]))]
         with pytest.raises(guarded.DeviceFault, match="IndexError"):
             x.get()
 
 
-def test_the_thread_of_a_stream_ends_with_it():
+def test_worker_thread_ends_when_its_stream_is_collected():
     before = set(threading.enumerate())
     stream = DEVICE.stream()
     (thread,) = set(threading.enumerate()) - before
@@ -429,7 +429,7 @@ def test_the_thread_of_a_stream_ends_with_it():
     assert not thread.is_alive()
 
 
-def test_a_stream_without_work_keeps_nothing_alive():
+def test_idle_stream_holds_no_references():
     stream, x, freed = DEVICE.stream(), guarded.put(numbers(4)), threading.Event()
     weakref.finalize(x.memory, freed.set)
     with guarded.stream(stream):
@@ -438,7 +438,7 @@ def test_a_stream_without_work_keeps_nothing_alive():
     assert freed.wait(60)
 
 
-def test_delays_are_those_of_the_seed(monkeypatch):
+def test_random_delays_are_determined_by_the_seed(monkeypatch):
     slept = []
     monkeypatch.setattr("guarded.streams.time.sleep", slept.append)
     series = []
@@ -453,7 +453,7 @@ def test_delays_are_those_of_the_seed(monkeypatch):
     assert sorted(series[0])[len(series[0]) // 2] < 2e-4
 
 
-# What streams do with buffers.
+# Stream operations on buffers.
 
 
 def put_somewhere(values, pinned):
@@ -470,7 +470,7 @@ def host(array):
 
 @pytest.mark.parametrize("to_pinned", [False, True])
 @pytest.mark.parametrize("from_pinned", [False, True])
-def test_copies_go_between_device_and_page_locked_memory(to_pinned, from_pinned):
+def test_copy_between_device_and_pinned_memory(to_pinned, from_pinned):
     source, target = put_somewhere(numbers(9), from_pinned), put_somewhere(numbers(9) * 0, to_pinned)
     stream = DEVICE.stream()
     stream.copy(target[2:7], source[4:9])
@@ -478,7 +478,7 @@ def test_copies_go_between_device_and_page_locked_memory(to_pinned, from_pinned)
     np.testing.assert_array_equal(host(target), [0, 0, *numbers(9)[4:9], 0, 0])
 
 
-def test_copies_refuse_ordinary_host_memory_other_sizes_and_gaps():
+def test_copy_rejects_pageable_mismatched_and_strided_buffers():
     stream, x = DEVICE.stream(), guarded.put(numbers(6))
     with pytest.raises(ValueError, match="not in page-locked memory"):
         stream.copy(x, numbers(6))
@@ -496,7 +496,7 @@ def test_copies_refuse_ordinary_host_memory_other_sizes_and_gaps():
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("op", ["sum", "avg", "max", "min", "prod"])
 @pytest.mark.parametrize("count", [1, 2, 3, 7])
-def test_combine_has_the_bits_of_the_kernels(op, dtype, count):
+def test_combine_matches_the_reference_kernels_bitwise(op, dtype, count):
     rows = distinct(count, 50, dtype, op)
     sources = [put_somewhere(row, pinned=index % 3 == 1) for index, row in enumerate(rows)]
     targets = [DEVICE.empty(50, dtype), sources[-1], DEVICE.pinned(50, dtype)]
@@ -510,10 +510,10 @@ def test_combine_has_the_bits_of_the_kernels(op, dtype, count):
 
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("op", ["sum", "max", "prod"])
-def test_two_sources_have_the_bits_of_the_host_path(op, dtype):
+def test_combine_of_two_sources_matches_the_host_path_bitwise(op, dtype):
     values = special if DTYPES[dtype].kind != "i" else distinct
     left, right = values(2, 200, dtype) if values is special else values(2, 200, dtype, op)
-    both = np.isnan(left) & np.isnan(right)  # of two NaNs the left one stays, which NumPy does most of the time
+    both = np.isnan(left) & np.isnan(right)  # of two NaNs the left is kept; NumPy usually does the same
     wanted = right.copy()
     with np.errstate(all="ignore"):
         combination(op, left, wanted, wanted)()
@@ -526,7 +526,7 @@ def test_two_sources_have_the_bits_of_the_host_path(op, dtype):
 
 
 @pytest.mark.parametrize("dtype", ["float64", "float32", "float16", "bfloat16"])
-def test_average_has_the_bits_of_the_host_path(dtype):
+def test_average_matches_the_host_path_bitwise(dtype):
     total = distinct(1, 99, dtype)[0]
     there = DEVICE.put(total)
     DEVICE.current().average(there, there, 3)
@@ -534,7 +534,7 @@ def test_average_has_the_bits_of_the_host_path(dtype):
     np.testing.assert_array_equal(bits(there.get()), bits(total))
 
 
-def test_combine_refuses_what_kernels_refuse():
+def test_combine_rejects_the_same_arguments_as_the_kernels():
     x, y = DEVICE.put(numbers(4)), DEVICE.put(numbers(4))
     for targets, sources, reason in [
         ([x], [DEVICE.put(numbers(5))], "one type and size"),
@@ -554,16 +554,16 @@ def test_combine_refuses_what_kernels_refuse():
 # Memory.
 
 
-def test_freed_memory_is_rubbish():
+def test_freed_memory_is_poisoned():
     x = guarded.put(numbers(1000))
     place, view = x.hidden, x[10:]
     del x
-    assert (place == numbers(1000)).all()  # the view keeps it
+    assert (place == numbers(1000)).all()  # the view keeps the memory alive
     del view
     assert (place.view(np.uint8) == memory.FREED).all()
 
 
-def test_freed_page_locked_memory_is_rubbish():
+def test_freed_pinned_memory_is_poisoned():
     x = DEVICE.pinned(10, "float32")
     x[:] = 3
     place = memory.reach(x)
@@ -571,7 +571,7 @@ def test_freed_page_locked_memory_is_rubbish():
     assert (place.view(np.uint8) == memory.FREED).all()
 
 
-def test_arrays_that_are_computed_with_stay_until_then_but_copies_keep_nothing():
+def test_pending_computations_keep_operands_alive_but_copies_do_not():
     source, target = guarded.put(numbers(1000)), guarded.empty(1000, np.float32)
     with guarded.stream() as stream:
         with held(stream):
@@ -582,7 +582,7 @@ def test_arrays_that_are_computed_with_stay_until_then_but_copies_keep_nothing()
         assert (target.get().view(np.uint8) == memory.FREED).all()
 
 
-def test_thousands_of_arrays_cost_no_file_descriptors_and_little_memory():
+def test_repeated_allocation_leaks_no_file_descriptors_or_memory():
     keep = [guarded.empty(100) for _ in range(100)]
     before, end = len(os.listdir("/proc/self/fd")), memory.arena("device")._end
     for _ in range(50):
@@ -593,7 +593,7 @@ def test_thousands_of_arrays_cost_no_file_descriptors_and_little_memory():
     assert len({x.address for x in keep}) == 100
 
 
-def test_a_forked_process_has_no_device_and_does_the_parent_no_harm():
+def test_forked_child_has_no_device_and_leaves_the_parent_intact():
     status, output = run(
         PREPARE + "import os\nchild = os.fork()\nif not child:\n"
         "    del x\n"
@@ -604,7 +604,7 @@ def test_a_forked_process_has_no_device_and_does_the_parent_no_harm():
     assert (status, output) == (0, "7 [0.0, 1.0, 2.0, 3.0, 4.0]\n")
 
 
-# Other processes.
+# IPC with other processes.
 
 OPENER = """
 import pickle, sys, threading, ctypes, numpy as np, guarded
@@ -648,7 +648,7 @@ def ask(process, share, order="read"):
     return process.stdout.readline().strip()
 
 
-def test_another_process_opens_a_part_and_both_see_what_either_writes(other):
+def test_writes_to_a_shared_slice_are_visible_in_both_processes(other):
     x = guarded.put(numbers(9))
     share = DEVICE.share(x[2:6])
     assert (share.offset, share.nbytes) == (8, 16)
@@ -659,40 +659,40 @@ def test_another_process_opens_a_part_and_both_see_what_either_writes(other):
     assert (guarded.peek(x)[:6] == [*numbers(9)[:2], numbers(9)[2] + 1, 41, *numbers(9)[4:6] + 1]).all()
 
 
-def test_memory_of_another_process_that_was_freed_is_an_error(other):
+def test_opening_memory_freed_by_its_owner_is_an_error(other):
     x = guarded.put(numbers(9))
     share = DEVICE.share(x)
     assert ask(other, share) == str(numbers(9).tolist())
     del x
     assert "was freed there" in ask(other, share)
-    again = guarded.put(numbers(9))  # in the same place, but another allocation
+    again = guarded.put(numbers(9))  # same address, different allocation
     assert "was freed there" in ask(other, share)
     assert ask(other, DEVICE.share(again)) == str(numbers(9).tolist())
 
 
-def test_memory_of_another_process_that_was_closed_is_an_error_and_can_be_opened_again(other):
+def test_closed_mapping_is_unusable_but_can_be_reopened(other):
     x = guarded.put(numbers(9))
     assert "after it was closed" in ask(other, DEVICE.share(x), "close")
     assert ask(other, DEVICE.share(x)) == str(numbers(9).tolist())
 
 
-def test_memory_of_another_process_must_not_be_closed_while_work_is_under_way(other):
+def test_closing_a_mapping_with_pending_work_segfaults(other):
     assert ask(other, DEVICE.share(guarded.put(numbers(9))), "close too early") == ""
     assert other.wait() == -signal.SIGSEGV
 
 
-def test_memory_of_another_process_is_as_closed_to_the_host_as_its_own(other):
+def test_host_access_to_ipc_memory_segfaults(other):
     assert ask(other, DEVICE.share(guarded.put(numbers(9))), "touch") == ""
     assert other.wait() == -signal.SIGSEGV
 
 
 @pytest.mark.parametrize("other", [True], indirect=True)
-def test_in_aware_mode_it_is_open(other):
+def test_host_access_to_ipc_memory_works_in_cuda_aware_mode(other):
     x = guarded.put(numbers(9))
     assert ask(other, DEVICE.share(x), "touch") == str(numbers(9).tolist())
 
 
-def test_a_process_that_has_ended_shares_nothing():
+def test_memory_of_an_exited_process_cannot_be_opened():
     status, output = run(
         PREPARE + "import pickle; print(pickle.dumps(guarded.SIMULATED.share(x)).hex())",
     )
@@ -701,7 +701,7 @@ def test_a_process_that_has_ended_shares_nothing():
         DEVICE.opened(pickle.loads(bytes.fromhex(output)), np.float64)
 
 
-def test_a_share_of_this_process_is_a_view():
+def test_opening_own_memory_returns_a_view():
     x = guarded.put(numbers(9))
     share = DEVICE.share(x)
     same(DEVICE.opened(DEVICE.share(x[3:]), np.float32), numbers(9)[3:])
@@ -716,7 +716,7 @@ def test_a_share_of_this_process_is_a_view():
 # The contract of hpcdist.device.
 
 
-def test_arrays_are_known_once_installed():
+def test_install_registers_the_device_once():
     assert guarded.install() is DEVICE
     known = list(_FINDERS)
     assert guarded.install() is DEVICE
@@ -726,7 +726,7 @@ def test_arrays_are_known_once_installed():
     assert accelerator_of(DEVICE.pinned(3, "float32")) is None
 
 
-def test_page_locked_memory_is_an_ordinary_array():
+def test_pinned_memory_is_a_plain_ndarray():
     assert type(DEVICE.pinned(3, ml_dtypes.bfloat16)) is np.ndarray
 
 
@@ -739,7 +739,7 @@ def test_bfloat16_is_stored_as_uint16():
     assert DEVICE.dtype_of(guarded.zeros(3, "float16")) == np.float16
 
 
-def test_nothing_is_moved_and_shared_without_elements():
+def test_empty_arrays_can_be_shared_copied_and_combined():
     nothing = DEVICE.empty(0, "float32")
     assert DEVICE.unshareable(nothing) is None
     same(DEVICE.opened(DEVICE.share(nothing), "float32"), np.empty(0, np.float32))
@@ -750,7 +750,7 @@ def test_nothing_is_moved_and_shared_without_elements():
     stream.record().wait()
 
 
-def test_what_no_other_process_can_open_has_a_reason():
+def test_unshareable_memory_is_reported_with_a_reason():
     x = guarded.pool_array(5)
     assert "pool" in DEVICE.unshareable(x[1:])
     with pytest.raises(ValueError, match="pool"):
@@ -758,7 +758,7 @@ def test_what_no_other_process_can_open_has_a_reason():
     assert DEVICE.unshareable(guarded.empty(5)) is None
 
 
-def test_what_is_no_communication_buffer_has_a_reason():
+def test_invalid_communication_buffer_is_reported_with_a_reason():
     problems = [
         DEVICE.problem_with("it", array, writable=True)
         for array in (guarded.zeros(3, "int8"), guarded.zeros((3, 4)).T, guarded.zeros((3, 4)), guarded.zeros(3, "u2"))

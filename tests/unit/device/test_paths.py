@@ -1,4 +1,4 @@
-"""Which path device buffers take: the decision, what is known of the MPI library, and what the doctor says of it."""
+"""Path selection for device buffers: the decision, CUDA-aware MPI detection, and the doctor's report."""
 
 import json
 import os
@@ -38,11 +38,11 @@ def nothing_asked(monkeypatch):
         (facts(aware=True), PEER),
         (facts(aware=False), PEER),
         (facts(unopened=BLIND), STAGED),
-        (facts(unopened=BLIND, aware=True), STAGED),  # on which one aborts that opens them itself
+        (facts(unopened=BLIND, aware=True), STAGED),  # a CUDA-aware MPI opens the handles itself, and aborts
         (facts(nodes=2, unopened=BLIND, aware=True), AWARE),
         (facts(unopened=BLIND, aware=False), STAGED),
         (facts(unshareable=POOL), STAGED),
-        (facts(unshareable=POOL, aware=True), STAGED),  # on which many an MPI that takes device memory crashes
+        (facts(unshareable=POOL, aware=True), STAGED),  # many CUDA-aware MPIs crash on pool memory
         (facts(nodes=2), STAGED),
         (facts(nodes=2, aware=True), AWARE),
         (facts(nodes=2, aware=False), STAGED),
@@ -74,7 +74,7 @@ def test_auto_prefers_peer_then_aware_then_staged(known, path):
         ),
     ],
 )
-def test_the_reason_is_in_words(known, why):
+def test_decision_includes_the_reason(known, why):
     assert decide(AUTO, known)[1] == why
 
 
@@ -82,7 +82,7 @@ def test_the_reason_is_in_words(known, why):
 @pytest.mark.parametrize("unshareable", [None, POOL])
 @pytest.mark.parametrize("unopened", [None, BLIND])
 @pytest.mark.parametrize("known", [None, False, True])
-def test_a_path_that_is_asked_for_is_taken_or_refused_and_never_replaced(nodes, unshareable, unopened, known):
+def test_explicit_path_is_used_or_rejected_but_never_replaced(nodes, unshareable, unopened, known):
     case = facts(nodes, unshareable, unopened, known)
     possible = {
         STAGED: True,
@@ -114,13 +114,13 @@ def test_a_path_that_is_asked_for_is_taken_or_refused_and_never_replaced(nodes, 
         ),
     ],
 )
-def test_a_path_that_is_refused_says_why_and_what_to_do(path, case, said):
+def test_rejected_path_gives_the_reason_and_a_remedy(path, case, said):
     with pytest.raises(ArgumentError) as raised:
         decide(path, case)
     assert said in str(raised.value)
 
 
-def test_auto_is_what_the_environment_names(monkeypatch):
+def test_environment_variable_overrides_auto(monkeypatch):
     assert paths.asked_for(AUTO) == AUTO
     monkeypatch.setenv(paths.ENVIRONMENT, "staged")
     assert paths.asked_for(AUTO) == STAGED
@@ -130,7 +130,7 @@ def test_auto_is_what_the_environment_names(monkeypatch):
     assert paths.asked_for(AUTO) == AUTO
 
 
-def test_a_path_that_there_is_not_is_refused_with_those_that_there_are(monkeypatch):
+def test_unknown_path_error_lists_the_choices(monkeypatch):
     with pytest.raises(ArgumentError, match="unknown path 'fast'; choose from auto, staged, aware, peer"):
         decide("fast", facts())
     monkeypatch.setenv(paths.ENVIRONMENT, "fast")
@@ -138,29 +138,29 @@ def test_a_path_that_there_is_not_is_refused_with_those_that_there_are(monkeypat
         decide(paths.asked_for(AUTO), facts())
 
 
-# --- what is known of the MPI library ---
+# --- CUDA-aware MPI detection ---
 
 
 @pytest.fixture
 def library(tmp_path, monkeypatch):
-    """A library, and an environment with a cache of its own."""
+    """A dummy MPI library file, and an environment with a private cache directory."""
     path = tmp_path / "libmpi.so"
     path.write_text("")
     return str(path), {"XDG_CACHE_HOME": str(tmp_path / "cache")}
 
 
-def test_without_a_verdict_nothing_is_known(library):
+def test_awareness_is_unknown_before_a_probe(library):
     assert cuda_aware.known(*library) == UNKNOWN == Awareness(None, ASK_THE_DOCTOR)
 
 
 @pytest.mark.parametrize("found", [True, False])
-def test_a_verdict_is_known_from_then_on(library, found):
+def test_probe_result_is_cached(library, found):
     cuda_aware.remember(*library, found)
     known = cuda_aware.known(*library)
     assert (known.aware, known.source) == (found, "probed by `hpcdist doctor`")
 
 
-def test_the_environment_counts_more_than_a_verdict(library):
+def test_environment_variable_overrides_the_cached_result(library):
     path, environment = library
     cuda_aware.remember(path, environment, False)
     assert cuda_aware.known(path, {**environment, "HPCDIST_CUDA_AWARE": "1"}) == Awareness(True, "HPCDIST_CUDA_AWARE=1")
@@ -176,7 +176,7 @@ def test_the_environment_counts_more_than_a_verdict(library):
 @pytest.mark.parametrize(
     "setting", [{"MPICH_GPU_SUPPORT_ENABLED": "0"}, {"UCX_TLS": "tcp"}, {"OMPI_MCA_pml": "ob1"}, {"FI_PROVIDER": "tcp"}]
 )
-def test_a_verdict_does_not_hold_for_other_settings_of_the_library(library, setting):
+def test_cached_result_is_specific_to_the_mpi_settings(library, setting):
     path, environment = library
     cuda_aware.remember(path, environment, True)
     assert cuda_aware.known(path, {**environment, **setting}) == UNKNOWN
@@ -185,7 +185,7 @@ def test_a_verdict_does_not_hold_for_other_settings_of_the_library(library, sett
     assert cuda_aware.known(path, {**environment, **setting}).aware is False
 
 
-def test_a_verdict_does_not_hold_for_another_build_or_driver(library, monkeypatch, tmp_path):
+def test_cached_result_is_specific_to_the_mpi_build_and_driver(library, monkeypatch, tmp_path):
     path, environment = library
     cuda_aware.remember(path, environment, True)
     os.utime(path, ns=(1, 1))
@@ -197,7 +197,7 @@ def test_a_verdict_does_not_hold_for_another_build_or_driver(library, monkeypatc
     assert cuda_aware.known(path, environment) == UNKNOWN
 
 
-def test_what_has_nothing_to_do_with_it_changes_no_verdict(library):
+def test_unrelated_variables_do_not_invalidate_the_cached_result(library):
     path, environment = library
     cuda_aware.remember(path, environment, True)
     rank = {"OMPI_COMM_WORLD_RANK": "3", "SLURM_PROCID": "3", "PMIX_RANK": "3", "OMP_NUM_THREADS": "4"}
@@ -205,7 +205,7 @@ def test_what_has_nothing_to_do_with_it_changes_no_verdict(library):
 
 
 @pytest.mark.parametrize("text", ["{", "[1, 2]", "{}", '"yes"'])
-def test_a_broken_cache_is_an_empty_one(library, text):
+def test_corrupt_cache_is_treated_as_empty(library, text):
     file = cuda_aware.cache_file(library[1])
     file.parent.mkdir(parents=True)
     file.write_text(text)
@@ -214,14 +214,14 @@ def test_a_broken_cache_is_an_empty_one(library, text):
     assert cuda_aware.known(*library).aware is True
 
 
-def test_a_verdict_that_is_neither_true_nor_false_is_none(library):
+def test_non_boolean_cache_entry_is_treated_as_unknown(library):
     file = cuda_aware.cache_file(library[1])
     file.parent.mkdir(parents=True)
     file.write_text(json.dumps({cuda_aware.key(*library): "yes"}))
     assert cuda_aware.known(*library) == UNKNOWN
 
 
-def test_one_node_that_does_not_know_is_enough_not_to_risk_it():
+def test_job_is_cuda_aware_only_if_every_node_is():
     yes, no = Awareness(True, "yes"), Awareness(False, "no")
     assert cuda_aware.least([yes, yes]) == yes
     assert cuda_aware.least([yes, UNKNOWN]) == UNKNOWN
@@ -232,7 +232,7 @@ def test_one_node_that_does_not_know_is_enough_not_to_risk_it():
 
 
 @pytest.mark.parametrize("found", [True, False, None])
-def test_the_doctor_tries_once_and_plans_read_what_it_found(monkeypatch, tmp_path, found):
+def test_doctor_probes_once_and_plans_read_the_result(monkeypatch, tmp_path, found):
     tries = []
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     monkeypatch.setattr(aware.importlib.util, "find_spec", lambda name: True)
@@ -256,7 +256,7 @@ def test_the_doctor_tries_once_and_plans_read_what_it_found(monkeypatch, tmp_pat
         ("fast", facts(), FAIL, "unknown path 'fast'"),
     ],
 )
-def test_the_doctor_tells_which_path_would_be_taken(monkeypatch, asked, known, level, said):
+def test_doctor_reports_the_path_that_would_be_selected(monkeypatch, asked, known, level, said):
     monkeypatch.setenv(paths.ENVIRONMENT, "" if asked == AUTO else asked)
     finding = gpu.judge_path(asked, known, cupy=True)
     assert (finding.name, finding.level) == ("device path", level)

@@ -1,4 +1,4 @@
-"""The executor on ranks as threads: every algorithm, type and operation, without MPI and without buffered sends."""
+"""The executor with threads as ranks: every algorithm, dtype and operation, without MPI or buffered sends."""
 
 import gc
 import weakref
@@ -25,7 +25,7 @@ SIZES = (*range(1, 17), 24, 32)
 
 
 def bind(schedule, transport, buffer, segment=1 << 20, **how):
-    """This rank's part of `schedule`, bound."""
+    """Lower `schedule` for this rank and bind it to `buffer`."""
     source, room = how.get("source"), accumulator_format(buffer.dtype, how.get("op", "sum"), at_once=False)
     chunk_map = ChunkMap.near_equal(schedule, buffer.size, 0 if source is None else source.size)
     if room.each > 1:
@@ -39,7 +39,7 @@ def bind(schedule, transport, buffer, segment=1 << 20, **how):
 
 
 def run(schedule, values, *, op="sum", segment=1 << 20, eager=0):
-    """Run once on copies of `values` [size, count]; every rank's result [size, count]."""
+    """Run once on copies of `values` [size, count] and return every rank's result [size, count]."""
     results = values.copy()
     ThreadWorld(schedule.size, eager).run(
         lambda transport: bind(schedule, transport, results[transport.rank], segment, op=op)()
@@ -52,13 +52,13 @@ def assert_same_bits(results):
 
 
 def two_per_node(size):
-    """Nodes of two, dealt out in turn, the last one smaller if size is odd."""
+    """Assign ranks round-robin to nodes of two; the last node has one rank if size is odd."""
     nodes = (size + 1) // 2
     return [rank % nodes for rank in range(size)]
 
 
 def counts(size):
-    """Counts around the number of ranks, fewer where there are many; no chunk is like the others in the last."""
+    """Return element counts near the world size, fewer for large worlds; the last count gives unequal chunks."""
     return sorted({0, 1, size - 1, size, 3 * size + 1} if size <= 8 else {size - 1, 3 * size + 1})
 
 
@@ -81,7 +81,7 @@ def test_every_rank_gets_the_sum(name, size, eager):
 @pytest.mark.parametrize("op", OPS)
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("name", algorithms.ALLREDUCE)
-def test_every_type_and_operation_is_right_and_the_same_on_all_ranks(name, dtype, op):
+def test_every_dtype_and_op_is_correct_and_identical_on_all_ranks(name, dtype, op):
     for size, count in ((2, 1), (3, 7), (5, 13)):
         values = distinct(size, count, dtype, op)
         results = run(algorithms.allreduce(name, size, two_per_node(size)), values, op=op)
@@ -92,7 +92,7 @@ def test_every_type_and_operation_is_right_and_the_same_on_all_ranks(name, dtype
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", algorithms.ALLREDUCE)
 @pytest.mark.parametrize("size", [3, 6, 8])
-def test_all_ranks_get_the_same_bits_of_sums_that_depend_on_the_order(name, size):
+def test_order_dependent_sums_are_bitwise_identical_on_all_ranks(name, size):
     values = np.random.default_rng(size).normal(size=(size, 1000)).astype(np.float32)
     results = run(algorithms.allreduce(name, size, two_per_node(size)), values, segment=64)
     assert_same_bits(results)
@@ -104,7 +104,7 @@ def test_all_ranks_get_the_same_bits_of_sums_that_depend_on_the_order(name, size
 @pytest.mark.parametrize("op", OPS)
 @pytest.mark.parametrize("dtype", FLOATS)
 @pytest.mark.parametrize("name", algorithms.ALLREDUCE)
-def test_zeros_of_both_signs_infinities_and_nans_end_the_same_on_all_ranks(name, dtype, op):
+def test_signed_zeros_infinities_and_nans_are_identical_on_all_ranks(name, dtype, op):
     for size, segment in ((4, 1), (4, 100), (5, 37)):
         values = special(size, 97, dtype)
         results = run(algorithms.allreduce(name, size, two_per_node(size)), values, op=op, segment=segment)
@@ -122,7 +122,7 @@ def test_a_zero_keeps_its_sign(name):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", algorithms.ALLREDUCE)
-def test_no_segment_size_changes_a_bit(name):
+def test_result_is_bitwise_independent_of_segment_size(name):
     schedule = algorithms.allreduce(name, 5, two_per_node(5))
     values = distinct(5, 31, "float32")
     whole = run(schedule, values)
@@ -130,7 +130,7 @@ def test_no_segment_size_changes_a_bit(name):
         np.testing.assert_array_equal(bits(run(schedule, values, segment=segment)), bits(whole))
 
 
-def test_a_bound_program_runs_again_on_what_the_buffer_then_holds():
+def test_bound_program_can_be_rerun_on_new_buffer_contents():
     schedule, values = algorithms.ring(4), distinct(4, 10, "int64")
 
     def rank_main(transport):
@@ -147,7 +147,7 @@ def test_a_bound_program_runs_again_on_what_the_buffer_then_holds():
         np.testing.assert_array_equal(seen, np.outer(range(1, 6), values.sum(axis=0)))
 
 
-def test_out_of_place_the_input_is_left_alone_and_read_anew_in_each_run():
+def test_out_of_place_run_preserves_the_input_and_rereads_it():
     schedule, values = algorithms.halving_doubling(3), distinct(3, 7, "int64")
 
     def rank_main(transport):
@@ -165,7 +165,7 @@ def test_out_of_place_the_input_is_left_alone_and_read_anew_in_each_run():
         np.testing.assert_array_equal(second, 3 * values.sum(axis=0))
 
 
-def test_buffers_of_any_shape_are_combined_element_by_element():
+def test_multidimensional_buffers_are_reduced_elementwise():
     values = distinct(3, 24, "int32").reshape(3, 2, 3, 4)
     np.testing.assert_array_equal(run(algorithms.ring(3), values), np.broadcast_to(values.sum(axis=0), values.shape))
 
@@ -173,7 +173,7 @@ def test_buffers_of_any_shape_are_combined_element_by_element():
 @pytest.mark.sampled
 @pytest.mark.parametrize("eager", [0, BUFFERED], ids=["unbuffered", "buffered"])
 @pytest.mark.parametrize("name", algorithms.ALLREDUCE)
-def test_a_run_started_and_polled_ends_as_a_blocking_one(name, eager):
+def test_nonblocking_run_matches_the_blocking_result(name, eager):
     schedule, values = algorithms.allreduce(name, 5, two_per_node(5)), distinct(5, 12, "int64")
 
     def rank_main(transport):
@@ -193,7 +193,7 @@ def test_a_run_started_and_polled_ends_as_a_blocking_one(name, eager):
         np.testing.assert_array_equal(buffer, values.sum(axis=0))
 
 
-def test_programs_with_tags_of_their_own_run_beside_each_other():
+def test_programs_with_distinct_tags_run_concurrently():
     names = algorithms.ALLREDUCE
     values = distinct(4, 9 * len(names), "int64").reshape(4, len(names), 9)
 
@@ -212,7 +212,7 @@ def test_programs_with_tags_of_their_own_run_beside_each_other():
         np.testing.assert_array_equal(buffers, values.sum(axis=0))
 
 
-def test_a_program_that_runs_cannot_be_started_again():
+def test_running_program_cannot_be_started_again():
     def rank_main(transport):
         program = bind(algorithms.ring(2), transport, np.arange(4))
         if transport.rank == 0:
@@ -226,8 +226,8 @@ def test_a_program_that_runs_cannot_be_started_again():
     ThreadWorld(2).run(rank_main)
 
 
-def test_a_program_tells_where_it_is_after_its_last_operation():
-    """Which is when the watchdog's thread may ask."""
+def test_describe_works_after_the_last_operation():
+    """The watchdog thread may call describe() at that moment."""
     program = bind(algorithms.ring(1), ThreadWorld(1).run(lambda t: t)[0], np.arange(4))
     program.insert(0, lambda: None)  # so that Python runs it
     program._state = BLOCKED
@@ -236,7 +236,7 @@ def test_a_program_tells_where_it_is_after_its_last_operation():
     assert program.describe().endswith("is between two runs")
 
 
-def test_a_program_given_up_cannot_run():
+def test_freed_program_cannot_run():
     program = bind(algorithms.ring(1), ThreadWorld(1).run(lambda t: t)[0], np.arange(4))
     program.free()
     with pytest.raises(RuntimeError, match="closed"):
@@ -244,7 +244,7 @@ def test_a_program_given_up_cannot_run():
 
 
 @pytest.mark.parametrize("op", ["sum", "avg"])
-def test_a_program_given_up_lets_go_of_its_memory(op):
+def test_freed_program_releases_its_buffers(op):
     buffers = [np.arange(4), np.arange(4)]
     kept = [weakref.ref(buffer) for buffer in buffers]
     program = bind(algorithms.ring(1), ThreadWorld(1).run(lambda t: t)[0], buffers[0], copy_from=buffers[1], op=op)
@@ -257,8 +257,8 @@ def test_a_program_given_up_lets_go_of_its_memory(op):
     assert "between two runs" in program.describe()
 
 
-def test_a_message_of_the_wrong_length_is_an_error_that_names_both_lengths():
-    """Ranks with different counts, which the collectives refuse before they bind anything."""
+def test_message_length_mismatch_reports_both_lengths():
+    """The ranks use different counts; the collectives would reject that before binding."""
 
     def rank_main(transport):
         program = bind(algorithms.recursive_doubling(2), transport, np.zeros(4 + transport.rank))
@@ -274,8 +274,8 @@ def test_a_message_of_the_wrong_length_is_an_error_that_names_both_lengths():
     assert "rank 0 sent 32 bytes but 40 were expected" in second
 
 
-def test_a_schedule_that_waits_in_a_circle_times_out_in_the_threads():
-    """The thread world itself can see a rank wait for a message that never comes."""
+def test_circular_wait_times_out_in_thread_world():
+    """ThreadWorld itself detects a rank that waits for a message that never arrives."""
 
     def rank_main(transport):
         transport.receive(np.zeros(1), 1 - transport.rank, 0).start()
@@ -311,7 +311,7 @@ def test_reduce_leaves_the_result_at_the_root(root, op):
 
 
 @pytest.mark.parametrize("root", range(5))
-def test_bcast_brings_what_the_root_has_to_all(root):
+def test_bcast_copies_the_root_buffer_to_all_ranks(root):
     values = distinct(5, 11, "int64")
     results = run(algorithms.bcast(5, root), values)
     np.testing.assert_array_equal(results, np.broadcast_to(values[root], results.shape))
@@ -327,15 +327,15 @@ def test_reduce_scatter_leaves_part_r_at_rank_r(name, op):
 
 
 @pytest.mark.parametrize("name", ["ring", "direct", "halving_doubling", "binary_blocks"])
-def test_allgather_brings_part_r_of_rank_r_to_all(name):
+def test_allgather_copies_each_ranks_part_to_all_ranks(name):
     values = distinct(4, 11, "int64")
     results = run(algorithms.allgather(name, 4), values)
     wanted = np.concatenate([values[rank, 11 * rank // 4 : 11 * (rank + 1) // 4] for rank in range(4)])
     np.testing.assert_array_equal(results, np.broadcast_to(wanted, results.shape))
 
 
-def test_a_step_whose_receives_overwrite_what_it_sends_reads_the_state_before_it():
-    """Two ranks swap a chunk in place: neither may see the other's before its own has left."""
+def test_sends_read_the_state_before_the_receives_of_their_step():
+    """Two ranks swap a chunk in place: neither may overwrite its chunk before sending it."""
     swap = Schedule("swap", 2, 1, (Step.of(Rows.of([0, 1], [1, 0], 0, reduce=False)),))
     values = distinct(2, 6, "int64")
     np.testing.assert_array_equal(run(swap, values, segment=2), values[::-1])

@@ -1,4 +1,4 @@
-"""The thread that goes on with runs, on its own."""
+"""The progress thread, tested with fake programs."""
 
 import os
 import threading
@@ -16,7 +16,7 @@ ITS_NAME = "hpcdist progress"
 
 
 class Program:
-    """Complete after some looks; notes who looked. `in_a_look` is called in each."""
+    """A fake program that completes after `looks` polls; each poll records its thread and calls `in_a_look`."""
 
     def __init__(self, looks=3, in_a_look=lambda: None):
         self.looks, self.in_a_look, self.lookers, self.running = looks, in_a_look, [], False
@@ -40,7 +40,7 @@ class Program:
 
 
 class Plan(BackgroundRun):
-    """Of such a program, which it shows."""
+    """A BackgroundRun that exposes the attributes of its fake program."""
 
     def __init__(self, *arguments, **options):
         super().__init__(Program(*arguments, **options), ONE_NODE, None)
@@ -66,14 +66,14 @@ def failing():
     raise OSError("the link is down")
 
 
-def test_the_thread_looks_until_all_is_done():
+def test_thread_polls_until_the_run_completes():
     plan = Plan(looks=5)
     plan.start(THREAD)
     until(lambda: not plan.running)
     assert plan.lookers == [ITS_NAME] * 5
 
 
-def test_it_goes_on_with_several_in_turn_and_those_that_come_later():
+def test_thread_progresses_concurrent_and_later_runs():
     plans = [Plan(looks=20) for _ in range(3)]
     for plan in plans:
         plan.start(THREAD)
@@ -84,7 +84,7 @@ def test_it_goes_on_with_several_in_turn_and_those_that_come_later():
     assert [len(plan.lookers) for plan in (*plans, later)] == [20, 20, 20, 3]
 
 
-def test_by_calls_nobody_else_looks():
+def test_calls_mode_polls_only_in_the_caller():
     plan = Plan()
     plan.start(CALLS)
     time.sleep(0.05)
@@ -93,7 +93,7 @@ def test_by_calls_nobody_else_looks():
     assert set(plan.lookers) == {"MainThread"}
 
 
-def test_what_is_waited_for_is_taken_from_the_thread():
+def test_wait_takes_the_run_over_from_the_thread():
     plan = Plan(looks=ENDLESS)
     plan.start(THREAD)
     until(lambda: plan.lookers)
@@ -105,7 +105,7 @@ def test_what_is_waited_for_is_taken_from_the_thread():
     assert plan.lookers[-1] == "MainThread"
 
 
-def test_the_caller_may_look_beside_the_thread():
+def test_caller_can_poll_concurrently_with_the_thread():
     plan = Plan(looks=1000)
     plan.start(THREAD)
     until(plan.test)
@@ -114,7 +114,7 @@ def test_the_caller_may_look_beside_the_thread():
 
 
 @pytest.mark.parametrize("again", [CALLS, THREAD])
-def test_once_the_caller_has_seen_the_end_the_thread_does_not_look_at_the_next_run(again):
+def test_completed_run_does_not_make_the_thread_poll_the_next_run(again):
     for _ in range(100):
         plan = Plan(looks=50)
         plan.start(THREAD)
@@ -132,7 +132,7 @@ def test_once_the_caller_has_seen_the_end_the_thread_does_not_look_at_the_next_r
         assert plan.lookers == []
 
 
-def test_a_plan_is_begun_and_ended_while_the_thread_is_busy_with_another():
+def test_plan_can_start_and_finish_while_the_thread_is_busy_with_another():
     busy, go = threading.Event(), threading.Event()
     slow = Plan(in_a_look=lambda: (busy.set(), go.wait(60)))
     slow.start(THREAD)
@@ -145,7 +145,7 @@ def test_a_plan_is_begun_and_ended_while_the_thread_is_busy_with_another():
 
 
 @pytest.mark.parametrize("ask", ["wait", "test"])
-def test_what_goes_wrong_in_the_thread_is_raised_to_the_caller(ask):
+def test_error_in_the_thread_is_raised_in_the_caller(ask):
     plan = Plan(in_a_look=failing)
     plan.start(THREAD)
     until(lambda: plan._pending.over)
@@ -154,7 +154,7 @@ def test_what_goes_wrong_in_the_thread_is_raised_to_the_caller(ask):
         getattr(plan, ask)()
 
 
-def test_others_go_on_when_one_goes_wrong():
+def test_other_runs_continue_when_one_fails():
     bad, good = Plan(in_a_look=failing), Plan(looks=50)
     bad.start(THREAD)
     good.start(THREAD)
@@ -162,7 +162,7 @@ def test_others_go_on_when_one_goes_wrong():
     assert (bad.lookers, good.lookers) == ([ITS_NAME], [ITS_NAME] * 50)
 
 
-def test_nothing_is_kept_and_nothing_looks_when_all_is_done(thread):
+def test_thread_drops_completed_runs_and_shuts_down(thread):
     plan = Plan()
     plan.start(THREAD)
     until(lambda: not plan.running)
@@ -171,15 +171,15 @@ def test_nothing_is_kept_and_nothing_looks_when_all_is_done(thread):
     assert not thread._thread.is_alive()
 
 
-def test_a_child_that_was_forked_does_not_wait_for_a_thread_it_does_not_have(thread):
+def test_forked_child_does_not_join_the_parents_thread(thread):
     plan = Plan(looks=ENDLESS)
     plan.start(THREAD)
-    with thread._change:  # as the thread may hold it at any time
+    with thread._change:  # the thread may hold this lock at the time of the fork
         thread._end(os.getpid() + 1)
     assert not thread._ended
 
 
-def test_without_a_thread_to_be_had_nothing_is_begun_and_the_next_start_tries_again(thread, monkeypatch):
+def test_failed_thread_creation_starts_no_run_and_is_retried(thread, monkeypatch):
     plan = Plan()
     monkeypatch.setattr(threading.Thread, "start", lambda self: no_thread())
     with pytest.raises(RuntimeError, match="can't start new thread"):
@@ -195,7 +195,7 @@ def no_thread():
     raise RuntimeError("can't start new thread")
 
 
-def test_by_itself_a_thread_is_for_messages_between_nodes():
+def test_auto_mode_uses_the_thread_only_across_nodes():
     assert MPI.Query_thread() == MPI.THREAD_MULTIPLE
     assert resolve_progress_mode(AUTO, TWO_NODES) == THREAD
     assert resolve_progress_mode(AUTO, ONE_NODE) == CALLS
@@ -203,14 +203,14 @@ def test_by_itself_a_thread_is_for_messages_between_nodes():
     assert resolve_progress_mode(CALLS, TWO_NODES) == CALLS
 
 
-def test_an_mpi_without_threads_is_said_and_needs_none(monkeypatch):
+def test_without_thread_multiple_auto_falls_back_and_thread_mode_raises(monkeypatch):
     monkeypatch.setattr(MPI, "Query_thread", lambda: MPI.THREAD_SERIALIZED)
     assert resolve_progress_mode(AUTO, TWO_NODES) == CALLS
     with pytest.raises(RuntimeError, match="MPI_THREAD_MULTIPLE"):
         resolve_progress_mode(THREAD, TWO_NODES)
 
 
-def test_another_word_is_refused_before_anything_begins():
+def test_unknown_progress_mode_is_rejected_before_the_run_starts():
     plan = Plan()
     with pytest.raises(ValueError, match="'auto', 'calls' or 'thread', not 'threads'"):
         plan.start("threads")

@@ -1,4 +1,4 @@
-"""The runner for device memory on ranks as threads, staged through host memory, with a simulated device."""
+"""The GPU stream runner on a simulated device, with threads as ranks and staging through host memory."""
 
 import gc
 import threading
@@ -19,16 +19,16 @@ from hpcdist.transport import TransferError
 from hpcdist.transport.threads import ThreadWorld
 
 DEVICE = guarded.install()
-FIRST = guarded.put([0]), DEVICE.pinned(1, "int64")  # one thread makes the device's memory, before many use it
+FIRST = guarded.put([0]), DEVICE.pinned(1, "int64")  # create the memory arenas before any threads start
 for operation in OPS:
     for kind in DTYPES.values():
-        if operation == "avg" and kind.kind == "i":  # whose averages are made of sums
+        if operation == "avg" and kind.kind == "i":  # integer averages use the sum kernels
             continue
-        prepare(DEVICE, operation, kind)  # so that what is counted, or broken, below is of runs and not of binding
+        prepare(DEVICE, operation, kind)  # warm up, so that tests count or break only runs, not binding
 
 
 def bind(schedule, transport, buffer, segment=1 << 20, **how):
-    """This rank's part of `schedule`, bound to device memory."""
+    """Lower `schedule` for this rank and bind it to device memory."""
     source = how.get("source")
     chunk_map = ChunkMap.near_equal(schedule, buffer.size, 0 if source is None else source.size)
     program = lower(schedule, transport.rank, chunk_map, segment, staged=True, average=how.get("op") == "avg")
@@ -36,7 +36,7 @@ def bind(schedule, transport, buffer, segment=1 << 20, **how):
 
 
 def run(schedule, values, *, op="sum", segment=1 << 20, eager=0, runs=1):
-    """Run on copies of `values` [size, count], made late; every rank's result [size, count]."""
+    """Run on copies of `values` [size, count] that a slow stream writes; return every rank's result."""
 
     def rank_main(transport):
         buffer = guarded.put(np.zeros_like(values[0]))
@@ -53,7 +53,7 @@ def run(schedule, values, *, op="sum", segment=1 << 20, eager=0, runs=1):
 
 
 def on_host(schedule, values, *, op="sum", segment=1 << 20):
-    """What the same schedule makes of host memory."""
+    """Return the result of the same schedule on host memory."""
     results = values.copy()
 
     def rank_main(transport):
@@ -89,7 +89,7 @@ def test_every_rank_gets_the_sum(name, size, eager):
 @pytest.mark.paired
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("name", algorithms.ALLREDUCE)
-def test_the_bits_are_those_of_the_host(name, dtype):
+def test_device_result_matches_the_host_bitwise(name, dtype):
     schedule = algorithms.allreduce(name, 5, two_per_node(5))
     for op in OPS:
         values = distinct(5, 31, dtype, op)
@@ -111,7 +111,7 @@ def test_a_staged_program_runs_on_host_memory_too():
     np.testing.assert_array_equal(ThreadWorld(4).run(rank_main), on_host(schedule, values))
 
 
-def test_alltoall_reads_the_input_and_leaves_it_alone():
+def test_alltoall_preserves_its_input():
     values = distinct(4, 12, "int64")
 
     def rank_main(transport):
@@ -125,11 +125,11 @@ def test_alltoall_reads_the_input_and_leaves_it_alone():
         np.testing.assert_array_equal(out, values.reshape(4, 4, 3)[:, rank].ravel())
 
 
-# --- the order of things ---
+# --- ordering ---
 
 
 def late_copies(monkeypatch, to_host):
-    """Let every copy into host memory, or every one out of it, take long."""
+    """Delay every copy to host memory, or every copy from it."""
     copy = guarded.Stream.copy
 
     def slow_copy(stream, target, source):
@@ -143,8 +143,8 @@ def late_copies(monkeypatch, to_host):
 @pytest.mark.sampled
 @pytest.mark.parametrize("to_host", [True, False])
 @pytest.mark.parametrize("name", ["recursive_doubling", "ring", "tree"])
-def test_work_in_one_stream_waits_for_what_it_needs_of_another(name, to_host, monkeypatch):
-    """What is copied out must not be overwritten before, and what is copied in is not there at once."""
+def test_streams_wait_for_their_dependencies_on_other_streams(name, to_host, monkeypatch):
+    """Data must not be overwritten before it is copied out, or read before it is copied in."""
     late_copies(monkeypatch, to_host)
     values = distinct(4, 20, "int64")
     results = run(algorithms.allreduce(name, 4), values, segment=3, runs=2)
@@ -152,8 +152,8 @@ def test_work_in_one_stream_waits_for_what_it_needs_of_another(name, to_host, mo
 
 
 @pytest.mark.parametrize("out_of_place", [False, True])
-def test_what_is_received_is_not_overwritten_by_what_the_caller_did_before(out_of_place):
-    """The message is here long before the receiver's kernel has written what the message replaces."""
+def test_received_data_is_not_overwritten_by_earlier_work_of_the_caller(out_of_place):
+    """The message arrives long before the receiver's kernel writes the data that the message replaces."""
 
     def rank_main(transport):
         source, out = guarded.put(np.zeros(5, np.int64)), guarded.put(np.zeros(5, np.int64))
@@ -168,7 +168,7 @@ def test_what_is_received_is_not_overwritten_by_what_the_caller_did_before(out_o
     np.testing.assert_array_equal(ThreadWorld(2).run(rank_main), np.full((2, 5), 7))
 
 
-def test_nothing_is_sent_before_the_callers_work_is_done_but_all_that_can_be_is_submitted(monkeypatch):
+def test_sends_wait_for_the_callers_stream_but_kernels_are_submitted_early(monkeypatch):
     gate, combined = threading.Event(), []
     combine = guarded.Stream.combine
 
@@ -198,7 +198,7 @@ def test_nothing_is_sent_before_the_callers_work_is_done_but_all_that_can_be_is_
     assert combined[0] is False
 
 
-def test_a_run_is_complete_only_when_the_device_has_done_its_last_work(monkeypatch):
+def test_run_completes_only_after_the_last_device_operation(monkeypatch):
     average = guarded.Stream.average
 
     def late(stream, *arguments):
@@ -215,8 +215,8 @@ def test_a_run_is_complete_only_when_the_device_has_done_its_last_work(monkeypat
     np.testing.assert_array_equal(ThreadWorld(3).run(rank_main), np.full((3, 7), 5))
 
 
-def test_the_device_is_asked_for_no_more_events_than_somebody_waits_for(monkeypatch):
-    """A rank that only receives needs none for its copies into the buffer: one for all of them, at the end."""
+def test_events_are_recorded_only_where_needed(monkeypatch):
+    """A rank that only receives needs one event after all its copies, not one per copy."""
     records = {0: 0, 1: 0}
     record, here = guarded.Stream.record, threading.local()
 
@@ -230,14 +230,14 @@ def test_the_device_is_asked_for_no_more_events_than_somebody_waits_for(monkeypa
 
     monkeypatch.setattr(guarded.Stream, "record", noted)
     ThreadWorld(2).run(rank_main)
-    around = 4  # the caller's, the begin, and the end of two streams
+    around = 4  # the caller's event, the start event, and one end event for each of two streams
     assert records[1] <= around < records[0] <= around + 10
 
 
-# --- errors and the end ---
+# --- errors and cleanup ---
 
 
-def test_a_message_of_the_wrong_length_is_an_error_that_names_both_lengths():
+def test_message_length_mismatch_reports_both_lengths():
     def rank_main(transport):
         program = bind(algorithms.bcast(2, 0), transport, guarded.put(np.zeros(4 + transport.rank)))
         if transport.rank == 0:
@@ -252,7 +252,7 @@ def test_a_message_of_the_wrong_length_is_an_error_that_names_both_lengths():
     ThreadWorld(2).run(rank_main)
 
 
-def test_a_fault_of_the_device_is_the_error_of_the_run(monkeypatch):
+def test_device_fault_is_raised_by_the_run(monkeypatch):
     def broken(stream, target, source):
         stream.submit(lambda: 1 / 0)
 
@@ -265,7 +265,7 @@ def test_a_fault_of_the_device_is_the_error_of_the_run(monkeypatch):
         program()
 
 
-def test_a_failed_run_keeps_its_memory_even_if_nobody_else_does(monkeypatch):
+def test_failed_run_keeps_its_buffers_alive(monkeypatch):
     monkeypatch.setattr(guarded.Stream, "copy", lambda stream, target, source: 1 / 0)
     (transport,) = ThreadWorld(1).run(lambda transport: transport)
     buffer = guarded.put(np.zeros(3))
@@ -279,7 +279,7 @@ def test_a_failed_run_keeps_its_memory_even_if_nobody_else_does(monkeypatch):
 
 
 @pytest.mark.parametrize("op", ["sum", "avg"])
-def test_a_program_given_up_lets_go_of_its_memory_at_once(op):
+def test_freed_program_releases_its_buffers_without_garbage_collection(op):
     arrays = [guarded.put(np.zeros(4)), guarded.put(np.zeros(4))]
 
     def rank_main(transport):

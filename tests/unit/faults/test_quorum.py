@@ -1,4 +1,4 @@
-"""Who is in the world: by the rules, and kept by three ranks of which any may be lost."""
+"""Quorum membership: the decision rules, and three replicated servers of which any one may fail."""
 
 import heapq
 import random
@@ -19,7 +19,7 @@ LAST = Quorum(7, 3, (0, 1, 2, 3))
     ("alive", "asked", "since", "found"),
     [
         ((0, 1, 2, 3), (0, 1, 2, 3), 0, Quorum(8, 3, (0, 1, 2, 3))),
-        ((0, 1, 2, 3, 4), (0, 1, 2, 3), 0, Quorum(8, 3, (0, 1, 2, 3))),  # nobody waits for who is new
+        ((0, 1, 2, 3, 4), (0, 1, 2, 3), 0, Quorum(8, 3, (0, 1, 2, 3))),  # a new rank is not waited for
         ((0, 1, 2, 3, 4), (0, 1, 2, 3, 4), 0, Quorum(8, 4, (0, 1, 2, 3, 4))),
         ((0, 1, 2), (0, 1, 2, 3), 0, Quorum(8, 4, (0, 1, 2))),
         ((0, 1, 2, 3), (0, 1, 2), 59, "waiting for live ranks [3] to request a quorum"),
@@ -28,21 +28,21 @@ LAST = Quorum(7, 3, (0, 1, 2, 3))
         ((0,), (0, 1, 2, 3), 99, "1 ranks requested a quorum, but at least 2 are required"),
     ],
 )
-def test_the_rules(alive, asked, since, found):
+def test_quorum_decision_rules(alive, asked, since, found):
     now = 100.0
     heard = {rank: now - (0 if rank in alive else RULES.healthy) for rank in range(5)}
     assert decide(LAST, heard, dict.fromkeys(asked, now - since), now, RULES) == found
 
 
 class World:
-    """Ranks that ask who is in the world, work for a moment, and ask again; some of them keep the answer."""
+    """Simulated ranks that repeatedly request a quorum and work briefly; ranks 0 to 2 run the quorum servers."""
 
     def __init__(self, seed, ranks, loss=0.0):
         self.luck, self.loss, self.now, self.dead = random.Random(seed), loss, 0.0, set()
         self.keepers = {rank: QuorumServer(rank, KEEPERS, RULES) for rank in KEEPERS}
         self.known = dict.fromkeys(ranks, Quorum())
         self.asks = dict.fromkeys(ranks, True)
-        self.told = {rank: [] for rank in ranks}  # (when, quorum)
+        self.told = {rank: [] for rank in ranks}  # (time, quorum)
         self.busy, self.against, self.hopeless = set(), set(), {}
         self._number, self._coming = count(), []
         for rank in {*ranks, *KEEPERS}:
@@ -86,13 +86,13 @@ class World:
 
 
 def longest_wait(world, rank):
-    """Between two answers."""
+    """Return the longest interval between two quorums that the rank received."""
     return max(after[0] - before[0] for before, after in pairwise(world.told[rank]))
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("lost", KEEPERS)
-def test_a_keeper_that_is_lost_is_missed_for_two_heartbeats_at_most(lost):
+def test_server_failure_delays_the_quorum_by_at_most_two_heartbeats(lost):
     for seed in range(12):
         world = World(seed, ranks=range(3, 8)).run(4 + seed / 12)
         before = world.known[3]
@@ -102,7 +102,7 @@ def test_a_keeper_that_is_lost_is_missed_for_two_heartbeats_at_most(lost):
         assert world.known[3] == before._replace(number=world.known[3].number)
 
 
-def test_who_keeps_the_quorum_may_be_in_it():
+def test_quorum_server_can_also_be_a_member():
     for seed in range(5):
         world = World(seed, ranks=range(6)).run(4)
         leader = next(rank for rank, keeper in world.keepers.items() if keeper.raft.leader == rank)
@@ -113,7 +113,7 @@ def test_who_keeps_the_quorum_may_be_in_it():
 
 
 @pytest.mark.parametrize("silent", [True, False])
-def test_who_waits_hears_that_one_is_silent_or_not_well(silent):
+def test_round_is_aborted_when_a_rank_is_silent_or_unhealthy(silent):
     for seed in range(5):
         world = World(seed, ranks=range(3, 8)).run(4)
         assert not world.hopeless
@@ -128,7 +128,7 @@ def test_who_waits_hears_that_one_is_silent_or_not_well(silent):
         assert (after.ranks, after.agreed) == (left, silent)
 
 
-def test_who_was_left_out_stays_out_if_the_rules_say_so():
+def test_closed_membership_does_not_readmit_an_excluded_rank():
     rules = replace(RULES, closed=True)
     heard, asked = dict.fromkeys(range(5), 100.0), dict.fromkeys(range(5), 90.0)
     assert decide(LAST, heard, asked, 100.0, rules).ranks == LAST.ranks
@@ -137,7 +137,7 @@ def test_who_was_left_out_stays_out_if_the_rules_say_so():
     assert keeper.hear(1.0, Heartbeat(4, after=LAST.number - 1)) == [(4, LAST)]
 
 
-def test_all_are_told_the_same_whatever_is_lost():
+def test_all_ranks_see_the_same_quorums_despite_lost_messages_and_ranks():
     for seed in range(10):
         world = World(seed, ranks=range(2, 9), loss=0.2)
         for _ in range(6):

@@ -1,4 +1,4 @@
-"""Raft keeps what it promises, in conversations to be read and in runs drawn by seed; and it would be seen if not."""
+"""Raft's safety properties, checked by transcripts and seeded fuzzing; injected bugs must be detected."""
 
 from pathlib import Path
 
@@ -15,7 +15,7 @@ FIGURE_8 = Path(__file__).with_name("raft_transcripts") / "figure_8.txt"
 
 
 @pytest.mark.parametrize("path", CONVERSATIONS, ids=lambda path: path.stem)
-def test_a_conversation_goes_as_written(path):
+def test_transcript_matches_the_recording(path):
     written, now = play(path)
     assert now == written, "if it should be so now, let HPCDIST_REWRITE=1 write it down"
 
@@ -23,7 +23,7 @@ def test_a_conversation_goes_as_written(path):
 @pytest.mark.parametrize(
     "first", [0, 50, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(100, 300, 50))]
 )
-def test_the_five_properties_hold_whatever_fails(first):
+def test_five_safety_properties_hold_under_random_failures(first):
     for seed in range(first, first + 50):
         fuzz(seed)
 
@@ -51,7 +51,7 @@ def counting_all_terms(server):
         (Log, "appended", overwriting, "leader append-only"),
     ],
 )
-def test_a_rule_left_out_is_seen(monkeypatch, where, rule, fault, broken):
+def test_fuzzer_detects_a_disabled_rule(monkeypatch, where, rule, fault, broken):
     monkeypatch.setattr(where, rule, fault)
 
     def is_seen(seed):
@@ -64,14 +64,14 @@ def test_a_rule_left_out_is_seen(monkeypatch, where, rule, fault, broken):
     assert any(map(is_seen, range(200)))
 
 
-def test_counting_who_has_entries_of_earlier_terms_is_seen(monkeypatch):
+def test_committing_old_term_entries_by_counting_replicas_is_detected(monkeypatch):
     monkeypatch.setattr(core, "committed", counting_all_terms)
     with pytest.raises(Broken, match="leader completeness: entry 2 of term 1, committed in 3"):
         play(FIGURE_8)
 
 
-def test_a_step_leaves_the_state_as_it_was():
+def test_step_does_not_mutate_its_input_state():
     before = core.State(0, core.Group((0,)))
     after, messages = core.step(before, core.Campaign())
     assert (before.term, before.log.last, messages) == (0, 0, [])
-    assert (after.role, after.commit) == (core.Role.LEADER, 1)  # alone it is a majority
+    assert (after.role, after.commit) == (core.Role.LEADER, 1)  # a single server is a majority

@@ -1,4 +1,4 @@
-"""Groups of replicas: whoever dies, as long as a majority of each group lives all have the bits of plain ranks."""
+"""Replicated all-reduce: results match unreplicated ranks bitwise while a majority of each group survives."""
 
 import random
 
@@ -22,7 +22,7 @@ RING = algorithms.ring(2)
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("first", range(0, 60, 20))
-def test_whoever_dies_all_have_the_bits_of_plain_ranks(first):
+def test_result_matches_unreplicated_ranks_under_random_failures(first):
     died = 0
     for seed in range(first, first + 20):
         trial = draw(seed)
@@ -35,15 +35,15 @@ def test_whoever_dies_all_have_the_bits_of_plain_ranks(first):
     assert died > 20
 
 
-def test_on_threads_too():
+def test_random_failures_are_tolerated_on_threads():
     trials = [on_threads(seed) for seed in range(1000, 1020)]
     assert not [wrong for _, wrong in trials if wrong]
     assert sum(died for died, _ in trials) > 10
 
 
 @pytest.mark.parametrize("leaders", [True, False])
-def test_each_message_may_be_the_last(leaders):
-    """Of the first replica of each group, which leads, or of the second."""
+def test_failure_after_any_message_is_tolerated(leaders):
+    """In each group either the leader (the first replica) or the second replica fails."""
     values, sends = contributions(GROUPS), 0
     while True:
         dies = {ranks[not leaders]: sends for ranks in GROUPS}
@@ -66,11 +66,11 @@ def test_types_and_operations(dtype, op, by_data):
         check(result, values, op)
 
 
-def test_no_elements():
+def test_empty_buffer():
     assert len(SeededWorld(0, GROUPS).run(RING, np.empty((6, 0)))) == 6
 
 
-def test_with_logs_of_data_each_group_contributes_what_one_of_its_replicas_has():
+def test_with_data_logs_each_group_contributes_the_data_of_one_replica():
     values = 10.0 ** np.arange(6)[:, None] * np.ones(50)
     for seed in range(10):
         dies = {random.Random(seed).randrange(6): 5 * seed}
@@ -79,19 +79,19 @@ def test_with_logs_of_data_each_group_contributes_what_one_of_its_replicas_has()
         assert results in [values[one, 0] + values[other, 0] for one in GROUPS[0] for other in GROUPS[1]]
 
 
-def test_with_logs_of_checksums_replicas_that_contribute_other_numbers_are_named():
+def test_with_checksum_logs_a_diverging_replica_is_reported():
     values = contributions(GROUPS)
     values[3, 7] += 1e-9
     with pytest.raises(AgreedError, match=r"rank [1-5] (contributed|received) data that differs"):
         SeededWorld(0, GROUPS).run(RING, values)
 
 
-def test_a_group_without_its_majority_is_named():
+def test_group_that_loses_its_majority_is_reported():
     with pytest.raises(AgreedError, match=r"group 1 has lost ranks 1, 5 of its 3 replicas"):
         SeededWorld(0, GROUPS, dies={1: 4, 5: 9}).run(RING, contributions(GROUPS))
 
 
-def test_a_host_has_two_ranks_of_a_group_only_if_it_must():
+def test_replicas_of_a_group_are_placed_on_different_hosts_if_possible():
     draws = random.Random(0)
     for _ in range(300):
         replicas, size = draws.choice([3, 5]), draws.randint(1, 6)
@@ -102,15 +102,15 @@ def test_a_host_has_two_ranks_of_a_group_only_if_it_must():
         assert apart == (max(map(hosts.count, hosts)) <= size)
 
 
-def test_messages_with_arrays_travel_as_they_are():
+def test_messages_with_arrays_round_trip_through_pack():
     message = ("a word", np.arange(7, dtype=np.uint8), {3: np.empty(0, np.uint8)}, np.arange(5, dtype=np.uint8))
     word, seven, none, five = unpack(pack(message))
     assert (word, seven.tolist(), none[3].size, five.tolist()) == ("a word", [*range(7)], 0, [*range(5)])
 
 
 @pytest.mark.parametrize("by_data", [False, True])
-def test_as_many_bytes_are_sent_as_is_said(by_data):
-    """But for checksums, and what else goes with the data."""
+def test_bytes_sent_match_the_traffic_model(by_data):
+    """The slack allows for checksums and message headers."""
     schedule, count = algorithms.binary_blocks(3), 3000
     groups = [[0, 3, 6], [1, 4, 7], [2, 5, 8]]
     world = SeededWorld(0, groups, by_data)
@@ -125,7 +125,7 @@ def test_as_many_bytes_are_sent_as_is_said(by_data):
     assert (sent <= said + 20_000).all()
 
 
-def test_sums_take_turns():
+def test_only_one_allreduce_runs_at_a_time():
     world = SeededWorld(0, GROUPS)
     one, other = (ReplicatedProgram(world.replicas[0], RING, np.ones(3)) for _ in range(2))
     one.start()
@@ -138,7 +138,7 @@ def test_sums_take_turns():
         one()
 
 
-def test_ranks_that_run_different_plans_are_named():
+def test_ranks_with_mismatched_plans_are_reported():
     world = SeededWorld(0, GROUPS)
     programs = [
         ReplicatedProgram(replica, RING, np.ones(3 if replica.group else 4)) for replica in world.replicas.values()
@@ -152,7 +152,7 @@ def test_ranks_that_run_different_plans_are_named():
         in_turns()
 
 
-def test_an_mpi_that_ends_with_a_rank_is_refused():
+def test_mpi_that_aborts_on_rank_failure_is_rejected():
     mpi = pytest.importorskip("mpi4py.MPI")
     with pytest.raises(ArgumentError, match="hpcdist run --survive"):
         Replicated(mpi.COMM_SELF)

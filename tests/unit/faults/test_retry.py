@@ -1,4 +1,4 @@
-"""Ranks die in any step of any algorithm, and in the recovery from that: the others have the right sum."""
+"""Ranks fail in any step of any algorithm, and during recovery; the surviving ranks get the correct sum."""
 
 import random
 from itertools import islice
@@ -20,7 +20,7 @@ def numbers(rank):
 
 
 def outlive(size, name, lost, step, second=None):
-    """Add up while one dies in a step, and perhaps another in the recovery; (sums by rank, who is left)."""
+    """All-reduce while `lost` fails in `step` and `second` in recovery; return {rank: (sum, surviving ranks)}."""
 
     def main(group):
         buffer = np.zeros(COUNT, np.int64)
@@ -55,7 +55,7 @@ def cases(sizes):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", NAMES)
-def test_one_dies_in_any_step(name):
+def test_rank_failure_in_sampled_steps_is_tolerated(name):
     drawn = random.Random(name).sample([case for case in cases([3, 5, 8]) if case[1] == name], 6)
     for size, _, lost, step in drawn:
         see(size, name, lost, step)
@@ -65,6 +65,6 @@ def test_one_dies_in_any_step(name):
 @pytest.mark.long
 @pytest.mark.limit(1200)
 @pytest.mark.parametrize("size", range(3, 9))
-def test_each_one_dies_in_each_step(size):
+def test_failure_of_each_rank_in_each_step_is_tolerated(size):
     for _, name, lost, step in islice(cases([size]), 0, None, 1 if WHOLE else 8):
         see(size, name, lost, step, second=(lost + 1) % size if (lost + step) % 2 else None)

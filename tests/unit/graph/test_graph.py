@@ -1,4 +1,4 @@
-"""Graphs: what is refused, what is run, and in how much memory. Ranks are threads here, and every send waits."""
+"""Graphs: validation, execution and memory use. Ranks are threads, and sends are unbuffered."""
 
 import copy
 import importlib.util
@@ -30,7 +30,7 @@ def integers(layout, row=(2,)):
 
 
 def chain(nodes, rows=100, devices=(0,)):
-    """Functions one after the other, each on what the one before has made."""
+    """Build a chain of compute nodes, each reading the output of the previous one."""
     graph = Graph("chain")
     buffer = graph.input("x", integers(Layout.sharded(rows, devices)))
     for number in range(nodes):
@@ -39,26 +39,26 @@ def chain(nodes, rows=100, devices=(0,)):
     return graph
 
 
-# --- what is refused ---
+# --- validation ---
 
 
-def test_only_buffers_of_the_graph_are_taken():
+def test_buffer_of_another_graph_is_rejected():
     form, one, other = Form(Layout.sharded(4, [0])), Graph("one"), Graph("other")
     mine, foreign = one.input("x", form), other.input("y", form)
-    assert copy.deepcopy(one).move(mine, form.layout) == mine  # a copy has the same
+    assert copy.deepcopy(one).move(mine, form.layout) == mine  # a copy of the graph accepts the same buffers
     for use in (one.keep, lambda y: one.move(y, form.layout), lambda y: one.compute("f", mix, [mine, y], form)):
         with pytest.raises(GraphError, match="buffer y does not belong to graph one"):
             use(foreign)
 
 
-def test_anything_that_can_be_called_is_a_function():
+def test_any_callable_can_be_a_compute_node():
     graph = Graph()
     x = graph.input("x", Form(Layout.sharded(4, [0])))
     graph.keep(*graph.compute("twice", partial(np.multiply, 2), [x], x.form))
     assert "twice = partial(x)" in str(graph)
 
 
-def test_a_cycle_is_refused_with_its_nodes():
+def test_cycle_error_lists_its_nodes():
     graph = chain(4)
     graph.before("f3", "f1")
     with pytest.raises(GraphError, match=r"chain has a cycle: (f\d before ){3}f\d") as found:
@@ -73,14 +73,14 @@ def test_a_cycle_is_refused_with_its_nodes():
         (["f0", "f1", "f2", "f1"], "the order of device 0 repeats f1"),
     ],
 )
-def test_an_order_names_each_function_of_a_device_once(names, said):
+def test_order_must_list_each_node_of_the_device_once(names, said):
     graph = chain(3)
     graph.order(0, names)
     with pytest.raises(GraphError, match=said):
         lower(graph, 0)
 
 
-def test_an_order_of_another_devices_function_is_refused():
+def test_order_with_a_node_of_another_device_is_rejected():
     graph = chain(2)
     graph.compute("elsewhere", mix, [], integers(Layout.sharded(3, [1])))
     graph.order(0, ["f0", "f1", "elsewhere"])
@@ -88,7 +88,7 @@ def test_an_order_of_another_devices_function_is_refused():
         graph.sequence()
 
 
-def test_too_little_memory_is_refused_with_the_nodes():
+def test_exceeded_memory_limit_reports_the_peak_node():
     graph = chain(5, rows=1000)
     assert lower(graph, 0, most_nbytes=64000).operations
     with pytest.raises(
@@ -97,7 +97,7 @@ def test_too_little_memory_is_refused_with_the_nodes():
         lower(graph, 0, most_nbytes=63900)
 
 
-def test_names_are_taken_once_and_must_be_known():
+def test_duplicate_and_unknown_names_are_rejected():
     graph = chain(1)
     with pytest.raises(GraphError, match="two buffers called x"):
         graph.input("x", integers(Layout.sharded(3, [0])))
@@ -107,7 +107,7 @@ def test_names_are_taken_once_and_must_be_known():
         graph.before("f0", "f7")
 
 
-def test_a_function_finds_its_arrays_where_it_runs():
+def test_compute_node_needs_its_inputs_on_its_devices():
     graph = Graph()
     here = graph.input("here", integers(Layout.sharded(3, [0, 1])))
     with pytest.raises(GraphError, match="f runs on device 2, which holds no part of here; move the buffer first"):
@@ -116,7 +116,7 @@ def test_a_function_finds_its_arrays_where_it_runs():
         lower(graph, 0, [0])
 
 
-# --- what is run ---
+# --- execution ---
 
 
 def check_random_graphs(seeds, orders):
@@ -144,7 +144,7 @@ def test_random_graphs_run_on_threads(seed):
 
 
 @pytest.mark.long
-def test_an_operation_that_waits_for_too_little_is_found():
+def test_missing_dependency_is_detected():
     graph = random_graph(5)
     programs, found = programs_of(graph), 0
     for rank, program in enumerate(programs):
@@ -159,7 +159,7 @@ def test_an_operation_that_waits_for_too_little_is_found():
     assert found >= 20
 
 
-def test_what_was_told_to_come_later_waits():
+def test_before_adds_an_ordering_dependency():
     graph = Graph()
     both = integers(Layout.sharded(4, [0, 1]))
     first, second = graph.input("a", both), graph.input("b", both)
@@ -172,17 +172,17 @@ def test_what_was_told_to_come_later_waits():
     assert all(any(ordered[before].node < op.node for before in op.after) for op in ordered if op.node == 1)
 
 
-def test_buffers_use_memory_one_after_the_other():
+def test_intermediate_buffers_reuse_memory():
     lengths = {nodes: lower(chain(nodes), 0).length for nodes in (3, 10, 60)}
     assert len({*lengths.values()}) == 1
-    assert lengths[60] == 4 * 200  # the input, what is kept, and two that take turns
+    assert lengths[60] == 4 * 200  # the input, the kept output, and two alternating buffers
 
 
-# --- sizes that only the data knows ---
+# --- data-dependent sizes ---
 
 
 def exchange(size, room, counts):
-    """An all-to-all of blocks with room for so many entries, of which `counts` says how many are sent."""
+    """Build an all-to-all of blocks with capacity `room`; `counts` gives the entries sent from each block."""
     graph = Graph("exchange")
     rows = Layout.sharded(size * size, range(size))
     there = Layout(
@@ -196,10 +196,10 @@ def exchange(size, room, counts):
     return graph, inputs
 
 
-def test_only_as_much_is_sent_as_the_data_says():
+def test_only_the_counted_entries_are_sent():
     size, room = 4, 5
     counts = [(7 * block) % (room + 1) for block in range(size * size)]
-    counts[4:8] = [0] * 4  # rank 1 has nothing for anybody
+    counts[4:8] = [0] * 4  # rank 1 sends nothing
     graph, inputs = exchange(size, room, counts)
     programs = programs_of(graph)
 
@@ -218,7 +218,7 @@ def test_only_as_much_is_sent_as_the_data_says():
 
 
 @pytest.mark.parametrize("wrong", [-1, 6])
-def test_counts_that_cannot_be_are_refused(wrong):
+def test_out_of_range_counts_are_rejected(wrong):
     graph, inputs = exchange(2, 5, [1, wrong, 0, 5])
     with pytest.raises(
         GraphError, match=rf"y, rank [01]: row \d has {wrong} entries; the count must be between 0 and 5"
@@ -226,7 +226,7 @@ def test_counts_that_cannot_be_are_refused(wrong):
         run_on_threads(graph, inputs=inputs)
 
 
-def test_counts_are_laid_out_as_what_they_count():
+def test_counts_must_have_one_entry_per_row():
     graph = Graph()
     x, n = (graph.input(name, integers(Layout.sharded(4, [0, 1]), row)) for name, row in (("x", (3,)), ("n", (1,))))
     with pytest.raises(GraphError, match="counts must be int64, one for each row of x"):
@@ -261,7 +261,7 @@ def test_messages_of_an_earlier_epoch_are_dropped():
     ThreadWorld(2, eager=1 << 20).run(main)
 
 
-def test_a_waiting_rank_says_for_what_and_what_it_did_last():
+def test_waiting_rank_reports_its_pending_and_last_operations():
     graph = Graph("waiting")
     x = graph.input("x", integers(Layout.sharded(4, [0])))
     (y,) = graph.compute("work", mix, [x], x.form)
@@ -278,10 +278,10 @@ def test_a_waiting_rank_says_for_what_and_what_it_did_last():
     (said, progress), _ = ThreadWorld(2).run(main)
     waits = "waits for there, step 0: 0 to 1; before that: work"
     assert said == f"rank 0 of 2 in waiting (epoch 5, run 1) {waits}"
-    assert progress is None  # it waits for its caller, not the caller for it
+    assert progress is None  # the caller is not blocked in the run
 
 
-# --- an example of all of it ---
+# --- the two-stage pipeline example ---
 
 
 @pytest.fixture(scope="module")
@@ -292,7 +292,7 @@ def stages():
     return module
 
 
-def test_the_example_gives_the_gradients_of_one_device(stages):
+def test_example_matches_single_device_gradients(stages):
     graph = stages.build()
     inputs = {key: array * 1e-4 for key, array in inputs_of(graph).items()}
     held = run_serially(graph, inputs)

@@ -1,4 +1,4 @@
-"""Layouts, and the way from one to another."""
+"""Layouts and the transitions between them."""
 
 import random
 from collections import Counter
@@ -16,7 +16,7 @@ from hpcdist.schedule.layout import Layout, Piece
 
 
 def most_messages(schedule):
-    """Of the busiest rank, sent or received."""
+    """Return the largest number of messages that any rank sends or receives."""
     ends = Counter()
     for step in schedule.steps:
         for row in step.rows():
@@ -44,13 +44,13 @@ def check_random_pairs(seeds):
     assert 0 < named < len(seeds)
 
 
-def test_random_layouts_become_each_other_in_as_few_rounds_as_there_can_be():
+def test_random_transitions_use_the_minimum_number_of_rounds():
     check_random_pairs(range(30))
 
 
 @pytest.mark.long
 @pytest.mark.limit(600)
-def test_many_random_layouts_become_each_other():
+def test_many_random_transitions():
     check_random_pairs([*range(30, 80), *range(1000, 3000 if WHOLE else 1300)])
 
 
@@ -72,13 +72,13 @@ UNEVEN = Layout.sharded(20, RANKS, [0, 1, 1, 7, 9])
         ),
     ],
 )
-def test_named_algorithms_are_taken_where_they_fit(before, after, algorithm, wanted):
+def test_standard_collectives_use_the_named_algorithm(before, after, algorithm, wanted):
     made = transition(before, after, algorithm).schedule
     assert [str(step) for step in made.steps] == [str(step) for step in wanted.steps]
 
 
 @pytest.mark.parametrize("size", [2, 3, 4, 7])
-def test_an_all_to_all_comes_out_as_the_pairwise_exchange(size):
+def test_all_to_all_becomes_a_pairwise_exchange(size):
     blocks = tuple(Piece(dst, src * size + dst, src * size + dst + 1) for dst in range(size) for src in range(size))
     made = transition(Layout.sharded(size * size, range(size)), Layout(size * size, blocks)).schedule
     wanted = algorithms.pairwise(size)
@@ -89,7 +89,7 @@ def test_an_all_to_all_comes_out_as_the_pairwise_exchange(size):
     assert pairs(made) == [each for each in pairs(wanted) if each]
 
 
-def test_one_rank_gives_all_a_part_each_rather_than_everything():
+def test_broadcast_scatters_instead_of_sending_full_copies():
     way = transition(Layout.replicated(800, [3]), Layout.replicated(800, range(8)))
     sent = Counter()
     for step in way.schedule.steps:
@@ -98,13 +98,13 @@ def test_one_rank_gives_all_a_part_each_rather_than_everything():
     assert max(sent.values()) <= 2 * 800
 
 
-def test_of_what_several_hold_each_sends_a_share():
+def test_each_replica_sends_a_share_of_the_data():
     way = transition(Layout.replicated(12, [0, 1, 2]), Layout.sharded(12, [3, 4, 5]))
     assert len(way.schedule.steps) == 1
     assert {row.src for row in way.schedule.steps[0].rows()} == {0, 1, 2}
 
 
-def test_rounds_are_as_many_as_the_busiest_end_has_messages():
+def test_round_count_equals_the_message_count_of_the_busiest_rank():
     rng = random.Random(5)
     for _ in range(300):
         messages = [(rng.randrange(9), rng.randrange(6)) for _ in range(rng.randint(0, 60))]
@@ -123,7 +123,7 @@ def test_rounds_are_as_many_as_the_busiest_end_has_messages():
         (Layout(9, (Piece(0, 0, 3), Piece(1, 5, 9))), Layout.replicated(9, [2]), "no rank holds row 3, which rank 2"),
     ],
 )
-def test_what_there_is_no_way_for_is_refused(before, after, said):
+def test_impossible_transition_is_rejected(before, after, said):
     with pytest.raises(ValueError, match=said):
         transition(before, after)
     graph = Graph()
@@ -132,7 +132,7 @@ def test_what_there_is_no_way_for_is_refused(before, after, said):
         graph.move(buffer, after)
 
 
-def test_a_layout_is_looked_at_when_it_is_made():
+def test_layout_is_validated_on_construction():
     for pieces in ([Piece(0, 2, 5)], [Piece(0, 3, 2)], [Piece(-1, 0, 1)]):
         with pytest.raises(ValueError, match="must lie within the 4 rows"):
             Layout(4, tuple(pieces))
@@ -145,7 +145,7 @@ def test_a_layout_is_looked_at_when_it_is_made():
             Layout.sharded(4, [0, 1], offsets)
 
 
-def test_layouts_as_text():
+def test_layout_string_representation():
     assert str(Layout.replicated(4, [0, 1, 2, 5])) == "replicated[4] on 0..2,5"
     assert str(Layout.summands(4, [1, 3])) == "partial[4] on 1,3"
     assert str(Layout.sharded(4, [0, 1])) == "sharded[4] on 0..1"

@@ -1,4 +1,4 @@
-"""Copies that do not depend on addresses: every byte arrives, and none beside."""
+"""Copy kernels at any alignment: every byte is copied, and nothing outside the target is written."""
 
 import itertools
 
@@ -13,7 +13,7 @@ SIZES = (0, 1, 63, 64, 127, 128, 129, 191, 1000, 4096, 65_537)
 
 
 def page(count):
-    """Bytes that begin with a page, and `count` more."""
+    """Return a page-aligned byte array of more than a page plus `count` bytes."""
     memory = np.zeros(count + 2 * 4096, np.uint8)
     first = -memory.ctypes.data % 4096
     return memory[first:]
@@ -38,7 +38,7 @@ def test_compiled_copies(name):
 def test_copies_without_numba_keep_all_bits(dtype):
     count, itemsize = 40_000, np.dtype(dtype).itemsize
     memory = page(count)
-    memory[:] = np.random.default_rng(1).integers(0, 256, len(memory))  # signalling NaNs among them
+    memory[:] = np.random.default_rng(1).integers(0, 256, len(memory))  # includes signalling NaNs
     for offset in (0, 8, 16, 56, 64, 1056):
         for size in (0, 8, 2048, 32_768):
             source = memory[:size].view(dtype)

@@ -1,4 +1,4 @@
-"""The CUDA kernels without a GPU: the same sources, compiled for this processor and run beside their NumPy twins."""
+"""The CUDA kernels without a GPU: the sources are compiled for the CPU and compared with their NumPy references."""
 
 import os
 import platform
@@ -43,11 +43,11 @@ def on(tmp_path_factory):
 @pytest.mark.limit(600)
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.__name__)
 @pytest.mark.parametrize("seed", range(10))
-def test_a_kernel_has_the_bits_of_its_twin(on, case, seed):
+def test_kernel_matches_its_numpy_reference_bitwise(on, case, seed):
     case(on, seed)
 
 
-# ---- what runs them here
+# ---- the host emulator
 
 
 TRAPS = """
@@ -70,13 +70,13 @@ def traps(tmp_path_factory):
 
 
 @needs_compiler
-def test_a_barrier_that_some_threads_do_not_reach_is_found(traps):
+def test_divergent_barrier_is_detected(traps):
     with pytest.raises(RuntimeError, match="alone has a barrier that some threads do not reach"):
         traps.launch("traps", "alone", 1, [np.uint64(np.zeros(1, np.int32).ctypes.data)])
 
 
 @needs_compiler
-def test_an_argument_of_the_wrong_size_is_found(traps):
+def test_wrong_argument_size_or_count_is_detected(traps):
     out = np.zeros(256, np.int32)
     traps.launch("traps", "together", 1, [np.uint64(out.ctypes.data), np.int32(7)])
     assert (out == 7).all()
@@ -87,18 +87,18 @@ def test_an_argument_of_the_wrong_size_is_found(traps):
 
 
 @needs_compiler
-def test_a_missing_barrier_shows(traps):
+def test_missing_barrier_gives_wrong_results(traps):
     out = np.zeros(256, np.int32)
     traps.launch("traps", "unguarded", 1, [np.uint64(out.ctypes.data)])
     assert (out != (np.arange(256) + 1) % 256).any()
 
 
-# ---- what nvcc makes of them
+# ---- nvcc output
 
 
 @pytest.fixture(scope="session")
 def ptx(tmp_path_factory):
-    """The PTX of every kernel by its name, compiled as CuPy does: with -ftz=true, and here even with -fmad=true."""
+    """The PTX of each kernel by name, compiled with -ftz=true (as in CuPy) and also with -fmad=true."""
     folder, found = tmp_path_factory.mktemp("ptx"), {}
     for source in SOURCES:
         out = folder / f"{source}.ptx"
@@ -111,21 +111,21 @@ def ptx(tmp_path_factory):
 
 @needs_nvcc
 @pytest.mark.limit(600)
-def test_the_kernels_of_a_source_are_those_that_its_module_lists(ptx):
+def test_compiled_kernels_match_the_lists_in_their_modules(ptx):
     assert set(ptx) == {(source, kernel) for source, kernels in KERNELS.items() for kernel in kernels}
 
 
 @needs_nvcc
 @pytest.mark.limit(600)
-def test_no_option_changes_what_float32_arithmetic_gives(ptx):
-    """Neither contraction nor flushing: the two that CuPy and nvcc bring along."""
+def test_compiler_options_do_not_change_float32_arithmetic(ptx):
+    """The defaults of nvcc and CuPy must cause neither FMA contraction nor flushing of subnormals."""
     for name, text in ptx.items():
         assert not re.search(r"\bfma\.|\b(add|sub|mul|div)(\.rn)?(\.ftz)+\.f32|\b(add|mul)\.f32", text), name
 
 
 @needs_nvcc
 @pytest.mark.limit(600)
-def test_memory_is_moved_16_bytes_at_a_time_and_registers_suffice(ptx):
+def test_kernels_use_16_byte_accesses_and_no_local_memory(ptx):
     bulk = re.compile(r"\b(ld|st)(?:\.global)?(?:\.nc|\.wb)?\.(?:v4\.[busf]32|v2\.[busf]64)")
     for (source, kernel), text in ptx.items():
         if source in ("bucket", "combine", "sgd") or kernel in ("lars_update", "unscale_float32"):
@@ -144,17 +144,17 @@ def test_memory_is_moved_16_bytes_at_a_time_and_registers_suffice(ptx):
         ("sparse.cu", "RUN", sparse.SPAN // THREADS),
     ],
 )
-def test_a_constant_is_the_same_on_both_sides(file, name, value):
+def test_constants_agree_between_cuda_and_python(file, name, value):
     assert f"constexpr int {name} = {value};" in (FOLDER / file).read_text()
 
 
-# ---- twins
+# ---- NumPy references
 
 
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="other processors treat NaNs and -0 otherwise")
 @pytest.mark.parametrize("op", combine.OPS)
 @pytest.mark.parametrize("dtype", FLOATS)
-def test_the_twin_of_two_is_numpys_own_but_for_two_nans(dtype, op):
+def test_reference_combine_matches_numpy_unless_both_operands_are_nan(dtype, op):
     left, right = special(2, 999, dtype)
     with np.errstate(all="ignore"):
         wanted, got = binary(op)(left, right), combine.combined(op, [left, right])
@@ -164,13 +164,13 @@ def test_the_twin_of_two_is_numpys_own_but_for_two_nans(dtype, op):
     np.testing.assert_array_equal(np.signbit(got[both]), np.signbit(left[both]))
 
 
-def test_a_sum_of_many_halves_is_rounded_once():
+def test_float16_sum_of_many_sources_is_rounded_once():
     rows = [np.full(5, value, np.float16) for value in (2048, 1, 1, 1, 1)]
     assert combine.combined("sum", rows).tolist() == [2052] * 5
     assert sum(rows[1:], rows[0]).tolist() == [2048] * 5
 
 
-def test_the_twin_of_sgd_is_the_optimizer():
+def test_reference_sgd_matches_the_optimizer():
     rng = np.random.default_rng(1)
     parameters, velocity = floats(rng, 500), np.zeros(500, np.float32)
     optimizer = Momentum(parameters.copy(), layers_of({"w": (500, 1)}), momentum=0.9, weight_decay=1e-4)
@@ -183,7 +183,7 @@ def test_the_twin_of_sgd_is_the_optimizer():
         np.testing.assert_array_equal(bits(velocity), bits(optimizer.kept["velocity"]))
 
 
-def test_the_twin_of_lars_follows_the_paper():
+def test_reference_lars_matches_the_paper():
     rng = np.random.default_rng(2)
     w, g = floats(rng, 3 * TILE), floats(rng, 3 * TILE)
     sizes, how = [TILE + 5, 2 * TILE - 5], {"rate": 0.5, "trust": 0.01, "decay": 1e-3}
@@ -197,7 +197,7 @@ def test_the_twin_of_lars_follows_the_paper():
     np.testing.assert_allclose(velocity, np.repeat(rates, sizes) * (g + np.float32(1e-3) * w), rtol=1e-6)
 
 
-def test_a_code_is_off_by_half_a_step_at_most_and_the_rest_is_kept():
+def test_quantisation_error_is_at_most_half_a_step_and_is_kept():
     x = floats(np.random.default_rng(3), 1000)
     codes, scales, error = quantise.quantised(x, np.zeros_like(x))
     back = quantise.dequantised(codes, scales)
@@ -206,7 +206,7 @@ def test_a_code_is_off_by_half_a_step_at_most_and_the_rest_is_kept():
     assert np.abs(codes.astype(int)).reshape(-1)[: quantise.GROUP].max() == 127
 
 
-def test_what_error_feedback_keeps_is_sent_in_the_end():
+def test_error_feedback_eventually_sends_the_residual():
     x, error, sent = floats(np.random.default_rng(4), 300), np.zeros(300, np.float32), np.zeros(300)
     for _ in range(50):
         codes, scales, error = quantise.quantised(x, error)
@@ -214,7 +214,7 @@ def test_what_error_feedback_keeps_is_sent_in_the_end():
     np.testing.assert_allclose(sent + error, 50 * x.astype(float), rtol=1e-4, atol=1e-5 * np.abs(x).max())
 
 
-def test_a_group_with_a_nan_is_seen_by_who_receives_it_and_leaves_no_error():
+def test_nan_reaches_the_receiver_and_leaves_the_residual_finite():
     x = np.ones(600, np.float32)
     x[300] = np.nan
     codes, scales, error = quantise.quantised(x, np.zeros_like(x))
@@ -223,7 +223,7 @@ def test_a_group_with_a_nan_is_seen_by_who_receives_it_and_leaves_no_error():
     assert np.isfinite(error).all()
 
 
-def test_more_passes_find_the_threshold_more_closely():
+def test_more_passes_refine_the_top_k_threshold():
     x = floats(np.random.default_rng(5), 5000)
     for k in (1, 50, 4999):
         exact = np.sort(np.abs(x))[-k]
@@ -248,7 +248,7 @@ def test_tiles_cover_every_segment_once():
 
 
 def wrong_arguments(on):
-    """(call, what the error says) for each."""
+    """Return (call, expected error pattern) pairs; None marks a valid call."""
     x, y, h = np.zeros(8, np.float32), np.zeros(8, np.float32), np.zeros(8, np.uint16)
     i, flag = np.zeros(8, np.int32), np.zeros(1, np.int32)
     shifted = np.zeros(40, np.uint8)[1:33].view(np.float32)
@@ -290,7 +290,7 @@ def wrong_arguments(on):
 
 
 @needs_compiler
-def test_wrong_arguments_are_refused_with_the_numbers(on):
+def test_invalid_arguments_are_rejected_with_their_values(on):
     for call, text in wrong_arguments(on):
         if text is None:
             call()
@@ -300,7 +300,7 @@ def test_wrong_arguments_are_refused_with_the_numbers(on):
 
 
 @needs_compiler
-def test_empty_arrays_are_left_alone(on):
+def test_empty_arrays_are_a_no_op(on):
     x, i, flag = np.zeros(0, np.float32), np.zeros(0, np.int32), np.zeros(1, np.int32)
     combine.combine("sum", x, [x, x], on=on)
     combine.combine_into_all("sum", [x], [x], on=on)
@@ -311,7 +311,7 @@ def test_empty_arrays_are_left_alone(on):
     assert host(flag)[0] == 0
 
 
-def test_without_cupy_kernels_are_imported_and_say_what_is_missing():
+def test_without_cupy_kernels_import_and_report_the_missing_package():
     program = """
 import sys; sys.modules["cupy"] = None
 import numpy as np

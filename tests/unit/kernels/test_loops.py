@@ -1,4 +1,4 @@
-"""The loops that compiled code calls: the same bits as the arithmetic of the Python executor, for all there is."""
+"""The reduction loops that compiled code calls must match the Python executor bitwise, for every dtype and op."""
 
 import ctypes
 import platform
@@ -25,13 +25,13 @@ HALVES = ["float16", "bfloat16"]
 
 
 def three(left, right, into):
-    """Copies of both, and where the result goes: over one of them, or elsewhere."""
+    """Return copies of both operands and the output array, which is one of the copies or a new array."""
     left, right = left.copy(), right.copy()
     return left, right, {"left": left, "right": right, "neither": np.full_like(left, 77)}[into]
 
 
 def by_loop(op, left, right, into):
-    """`left` op `right`, computed in copies by the compiled loop."""
+    """Compute `left` op `right` on copies with the compiled loop."""
     left, right, out = three(left, right, into)
     address, data = loop(op, out.dtype)
     arrays = np.array([array.ctypes.data for array in (left, right, out)])
@@ -48,7 +48,7 @@ def by_numpy(op, left, right, into):
 
 
 def values(dtype, count):
-    """Two arrays of numbers: with all that floats have, and integers up to their limits."""
+    """Return two arrays that include the special float values or the integer limits."""
     if DTYPES[dtype].kind != "i":
         return special(2, count, dtype)
     both = distinct(2, count, dtype)
@@ -61,7 +61,7 @@ def values(dtype, count):
 @pytest.mark.parametrize("into", ["left", "right", "neither"])
 @pytest.mark.parametrize("op", OPS)
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_a_loop_computes_the_bits_of_the_python_executor(dtype, op, into):
+def test_a_loop_computes_the_same_bits_as_the_python_executor(dtype, op, into):
     left, right = values(dtype, 200)
     for count in (0, 1, 2, 3, 15, 16, 17, 64, 67, 200):
         for start in (0, 1, 200 - count):
@@ -71,10 +71,10 @@ def test_a_loop_computes_the_bits_of_the_python_executor(dtype, op, into):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("into", ["left", "right"])  # elsewhere it is the left once it is there
+@pytest.mark.parametrize("into", ["left", "right"])  # a separate output reduces to the left case
 @pytest.mark.parametrize("op", OPS)
 @pytest.mark.parametrize("dtype", HALVES)
-def test_every_16_bit_number_is_combined_with_others_of_all_kinds(dtype, op, into):
+def test_every_16_bit_number_matches_numpy_with_varied_operands(dtype, op, into):
     every = np.arange(1 << 16, dtype=np.uint16).view(DTYPES[dtype])
     others = [np.random.default_rng(seed).permutation(every) for seed in range(5)]
     others += [np.full_like(every, number) for number in (0.0, -0.0, np.inf, -np.inf, np.nan, 1.0, 2.0**-14)]
@@ -85,8 +85,8 @@ def test_every_16_bit_number_is_combined_with_others_of_all_kinds(dtype, op, int
 
 @pytest.mark.long
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="others convert float16 themselves")
-def test_a_processor_that_does_not_know_float16_gives_the_same_bits():
-    """The tests above once more, by code for such a one."""
+def test_cpu_without_float16_instructions_gives_the_same_bits():
+    """Rerun the tests above, selected by name, with code compiled for such a CPU."""
     program = f"""
 from llvmlite import binding
 binding.get_host_cpu_name = lambda: "x86-64"
@@ -99,7 +99,7 @@ raise SystemExit(pytest.main(["-q", "-p", "no:cacheprovider", "-k", tests, {__fi
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_a_ufunc_laid_out_in_another_way_is_refused(monkeypatch):
+def test_unexpected_ufunc_struct_layout_is_rejected(monkeypatch):
     from hpcdist.kernels import loops
 
     class Shifted(ctypes.Structure):
@@ -112,21 +112,21 @@ def test_a_ufunc_laid_out_in_another_way_is_refused(monkeypatch):
 
 @pytest.fixture
 def folder(monkeypatch, tmp_path):
-    """Where compiled code is kept, which is empty."""
+    """An empty cache directory for compiled code."""
     monkeypatch.setattr(machine_code, "folder_of", lambda module: tmp_path)
     machine_code.code_of.cache_clear()
     return tmp_path
 
 
 def copies_anew():
-    """Whether the function for it works, loaded anew."""
+    """Reload the compiled copy function and return whether it works."""
     machine_code.code_of.cache_clear()
     source, target = np.arange(100), np.zeros(100, int)
     machine_code.code_of("kernels.copy_loops", "copy").call(target.ctypes.data, source.ctypes.data, source.nbytes)
     return bool((source == target).all())
 
 
-def test_code_is_compiled_once_and_again_if_its_file_is_not_whole(monkeypatch, folder):
+def test_code_is_compiled_once_and_recompiled_if_the_cache_is_corrupt(monkeypatch, folder):
     compiled, compile_it = [], machine_code._compile
     monkeypatch.setattr(machine_code, "_compile", lambda *names: compiled.append(names) or compile_it(*names))
     assert copies_anew()
@@ -141,7 +141,7 @@ def test_code_is_compiled_once_and_again_if_its_file_is_not_whole(monkeypatch, f
     assert len(compiled) == 5
 
 
-def test_where_the_disk_cannot_be_used_code_is_compiled_all_the_same(monkeypatch, folder):
+def test_code_is_compiled_even_if_the_cache_is_unwritable(monkeypatch, folder):
     def full(*_):
         raise OSError(122, "Disk quota exceeded")
 
@@ -153,12 +153,12 @@ def test_where_the_disk_cannot_be_used_code_is_compiled_all_the_same(monkeypatch
     assert copies_anew()
 
 
-def test_code_is_kept_where_numba_was_told_to(monkeypatch, tmp_path):
+def test_cache_directory_follows_numba_cache_dir(monkeypatch, tmp_path):
     monkeypatch.setenv("NUMBA_CACHE_DIR", str(tmp_path / "numba"))
     assert machine_code.folder_of.__wrapped__("kernels.copy_loops").parent == tmp_path / "numba"
 
 
-def test_compiled_code_is_called_with_as_many_arguments_as_it_takes():
+def test_compiled_call_checks_its_argument_count():
     with pytest.raises(TypeError):
         machine_code.code_of("kernels.copy_loops", "copy").call(0, 0)
 
@@ -168,7 +168,7 @@ def test_compiled_code_is_called_with_as_many_arguments_as_it_takes():
     [("", [np.zeros(3), np.zeros(4)]), ("sum", [np.zeros(3), np.zeros(3, "f4"), np.zeros(3)])],
     ids=["sizes", "dtypes"],
 )
-def test_arrays_that_do_not_fit_each_other_are_refused(op, arrays):
+def test_mismatched_arrays_are_rejected(op, arrays):
     with pytest.raises(ValueError, match="must have the same size and dtype"):
         CompiledRunner([Call(ExecutorAction.DO, op=op, sources=tuple(arrays[:-1]), targets=(arrays[-1],))])
 
@@ -188,12 +188,12 @@ def broken():
         ("yes", int, (None, f"{SWITCH} must be 0 or 1, not 'yes'")),
     ],
 )
-def test_what_is_broken_is_done_without(monkeypatch, switch, load, result):
+def test_disabled_or_broken_compilation_falls_back_to_python(monkeypatch, switch, load, result):
     monkeypatch.setenv(SWITCH, switch)
     assert compiled_or_none(load) == result
 
 
-def test_what_is_broken_and_insisted_on_is_a_problem(monkeypatch):
+def test_broken_compilation_is_reported_when_required(monkeypatch):
     monkeypatch.setenv(SWITCH, "1")
     nothing, problem = compiled_or_none(broken)
     assert nothing is None

@@ -1,4 +1,4 @@
-"""The arithmetic on two buffers: the same bits whichever of them takes the result, and each half type rounded once."""
+"""Binary reductions: the result does not depend on which operand is overwritten, and 16-bit floats round once."""
 
 import math
 from fractions import Fraction
@@ -15,7 +15,7 @@ HALVES = ["float16", "bfloat16"]
 
 
 def combined(op, left, right, into):
-    """`left` op `right`, computed in copies, the result put over one of them."""
+    """Compute `left` op `right` on copies, writing the result over one of them."""
     left, right = left.copy(), right.copy()
     out = left if into == "left" else right
     with np.errstate(all="ignore"):
@@ -25,8 +25,8 @@ def combined(op, left, right, into):
 
 @pytest.mark.parametrize("op", OPS)
 @pytest.mark.parametrize("dtype", FLOATS)
-def test_the_bits_do_not_depend_on_which_operand_takes_the_result(dtype, op):
-    """Two partners each put the sum over their own: they must come to the same, NaNs included."""
+def test_result_is_bitwise_independent_of_the_overwritten_operand(dtype, op):
+    """Two peers each overwrite their own operand and must get the same bits, NaNs included."""
     left, right = special(2, 67, dtype)
     for count in (1, 2, 3, 16, 17, 67):
         for start in range(0, 67 - count + 1, count):
@@ -37,14 +37,14 @@ def test_the_bits_do_not_depend_on_which_operand_takes_the_result(dtype, op):
 
 
 @pytest.mark.parametrize("dtype", HALVES)
-def test_halves_are_combined_in_float32_and_rounded_once(dtype):
+def test_16_bit_floats_are_combined_in_float32_and_rounded_once(dtype):
     left, right = distinct(2, 100, dtype)
     for op in ("sum", "prod"):
         exact = binary(op)(left.astype(np.float32), right.astype(np.float32))
         np.testing.assert_array_equal(bits(combined(op, left, right, "left")), bits(exact.astype(left.dtype)))
 
 
-def test_a_nan_wins_every_maximum_and_minimum():
+def test_max_and_min_propagate_nan():
     left, right = np.array([1.0, np.nan]), np.array([np.nan, 1.0])
     for op in ("max", "min"):
         assert np.isnan(combined(op, left, right, "left")).all()
@@ -57,7 +57,7 @@ def test_integers_wrap_as_in_c(dtype):
 
 
 @pytest.mark.parametrize("dtype", ["int32", "int64"])
-def test_an_average_of_integers_in_two_parts_is_exact_and_rounded_toward_zero(dtype):
+def test_split_integer_average_is_exact_and_rounds_toward_zero(dtype):
     info = np.iinfo(dtype)
     edges = [*range(-6, 7), info.min, info.min + 1, info.max - 1, info.max]
     for size in (1, 2, 3, 5, 8):
@@ -69,7 +69,7 @@ def test_an_average_of_integers_in_two_parts_is_exact_and_rounded_toward_zero(dt
 
 
 @pytest.mark.parametrize("dtype", FLOATS)
-def test_an_average_of_floats_is_the_nearest_to_the_quotient(dtype):
+def test_float_average_is_correctly_rounded(dtype):
     array = distinct(1, 200, dtype)[0]
     wide = np.float32 if dtype in HALVES else array.dtype
     quotient = (array.astype(wide) / np.asarray(3, wide)).astype(array.dtype)
@@ -78,18 +78,18 @@ def test_an_average_of_floats_is_the_nearest_to_the_quotient(dtype):
 
 
 @pytest.mark.parametrize("dtype", HALVES)
-def test_an_average_over_more_ranks_than_a_half_can_count_is_right(dtype):
-    """4097 is no float16 or bfloat16 number, and 70000 is beyond float16."""
+def test_average_is_correct_when_the_world_size_does_not_fit_the_dtype(dtype):
+    """Neither float16 nor bfloat16 can represent 4097, and 70000 overflows float16."""
     for size in (4097, 70_000):
         array = np.full(4, 1000.0, DTYPES[dtype])
         average(array, size)
         assert array.astype(float) == pytest.approx(1000 / size, rel=2**-8)
 
 
-def test_a_type_is_found_under_its_own_name():
+def test_dtypes_are_keyed_by_their_names():
     assert [dtype.name for dtype in DTYPES.values()] == list(DTYPES)
 
 
-def test_an_unknown_operation_is_answered_with_those_there_are():
+def test_unknown_op_error_lists_the_choices():
     with pytest.raises(ValueError, match="no operation 'mean'; choose from sum, avg, max, min, prod"):
         binary("mean")

@@ -20,18 +20,18 @@ def make(name: str) -> Model:
 
 
 def samples(n: int, dtype: type = np.float64) -> tuple[np.ndarray, np.ndarray]:
-    """Integers, as some models want codes."""
+    """Return integer-valued samples, because some models take token ids."""
     generator = np.random.default_rng(7)
     return generator.integers(0, CLASSES, (n, *SHAPE)).astype(dtype), generator.integers(0, CLASSES, n)
 
 
 def parameters(model: Model) -> np.ndarray:
-    """Every one nonzero, biases too."""
+    """Return parameters that are all nonzero, including the biases."""
     return np.random.default_rng(3).normal(0, 0.5, model.size)
 
 
 def slopes_of(model: Model, at: np.ndarray, x: np.ndarray, y: np.ndarray, h: float = 1e-6) -> np.ndarray:
-    """The gradient by finite differences."""
+    """Compute the gradient by finite differences."""
     slopes = np.empty(model.size)
     for i in range(model.size):
         step = np.zeros(model.size)
@@ -43,7 +43,7 @@ def slopes_of(model: Model, at: np.ndarray, x: np.ndarray, y: np.ndarray, h: flo
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", MODELS)
-def test_gradient_is_the_slope_of_the_loss(name: str) -> None:
+def test_gradient_matches_finite_differences(name: str) -> None:
     model = make(name)
     at, (x, y) = parameters(model), samples(5)
     gradient = np.full(model.size, np.nan)
@@ -51,7 +51,7 @@ def test_gradient_is_the_slope_of_the_loss(name: str) -> None:
     np.testing.assert_allclose(gradient, slopes_of(model, at, x, y), rtol=1e-6, atol=1e-7)
 
 
-def test_a_table_that_two_layers_use_has_the_sum_of_their_gradients() -> None:
+def test_tied_embedding_accumulates_the_gradients_of_both_layers() -> None:
     model = Transformer((3,), 5, width=4, heads=2, blocks=1)
     assert model.tied == {"embedding"}
     at, (x, y) = parameters(model), (np.array([[0, 1, 2], [3, 3, 4]]), np.array([1, 0]))
@@ -62,15 +62,15 @@ def test_a_table_that_two_layers_use_has_the_sum_of_their_gradients() -> None:
     assert said[-1] == "embedding"
 
 
-def test_gradients_go_through_the_experts_that_tokens_choose() -> None:
-    """Weights of experts are float32, so that differences are coarse."""
+def test_mixture_of_experts_gradient_matches_finite_differences() -> None:
+    """Expert weights are float32, so the finite differences need a large step and tolerance."""
     model = MixtureOfExperts(SHAPE, CLASSES, experts=4, dtype=np.float64, width=4, heads=2, blocks=1)
     at, (x, y) = parameters(model), samples(5)
     views(at, model.shapes)["block1.balance"][:] = 0
     gradient = np.full(model.size, np.nan)
     model.loss_and_gradient(at, x, y, gradient)
     counts = views(gradient, model.shapes)["block1.balance"]
-    assert counts.sum() * 1024 == 5 * 4 * 2  # two experts for each token, in place of a gradient
+    assert counts.sum() * 1024 == 5 * 4 * 2  # token counts (two experts per token), not a gradient
     model.adjust(at, gradient)
     bias = views(at, model.shapes)["block1.balance"]
     assert not counts.any()
@@ -81,7 +81,7 @@ def test_gradients_go_through_the_experts_that_tokens_choose() -> None:
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_parts_of_a_batch_add_up_to_the_batch(name: str) -> None:
+def test_gradients_of_batch_shards_sum_to_the_full_gradient(name: str) -> None:
     model = make(name)
     at, (x, y) = parameters(model), samples(7)
     whole, pieces, piece = np.empty(model.size), np.zeros(model.size), np.empty(model.size)
@@ -96,7 +96,7 @@ def test_parts_of_a_batch_add_up_to_the_batch(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_no_samples_give_zeros_not_nan(name: str) -> None:
+def test_empty_batch_gives_zeros_not_nan(name: str) -> None:
     model = make(name)
     gradient = np.full(model.size, np.nan)
     assert model.loss_and_gradient(parameters(model), *samples(0), gradient) == (0.0, 0)
@@ -116,9 +116,7 @@ def test_float32_stays_float32(name: str) -> None:
 
 @pytest.mark.parametrize("count", [5, 0])
 @pytest.mark.parametrize("name", MODELS)
-def test_a_device_computes_the_same_and_is_not_waited_for(
-    name: str, count: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_device_matches_the_host_without_synchronizing(name: str, count: int, monkeypatch: pytest.MonkeyPatch) -> None:
     model = make(name)
     at, (x, y) = parameters(model), samples(count)
     gradient = np.full(model.size, np.nan)
@@ -135,8 +133,8 @@ def test_a_device_computes_the_same_and_is_not_waited_for(
 
 
 @pytest.mark.parametrize("dtype", [np.float16, ml_dtypes.bfloat16])
-def test_half_types_tell_all_codes_apart(dtype: type) -> None:
-    """Though they do not hold all integers, such as 257."""
+def test_16_bit_models_keep_token_ids_exact(dtype: type) -> None:
+    """Token ids must not be cast to the model's dtype: bfloat16 cannot represent 257, for example."""
     model = MODELS["characters"]((1,), 3000, features=2, hidden=5)
     at, codes = model.initialize(1).astype(dtype), np.array([[257], [2999]], np.uint16)
     gradient = np.empty_like(at)
@@ -144,7 +142,7 @@ def test_half_types_tell_all_codes_apart(dtype: type) -> None:
     assert np.flatnonzero(views(gradient, model.shapes)["embedding"].any(axis=1)).tolist() == [257, 2999]
 
 
-def test_initial_parameters_follow_the_seed() -> None:
+def test_initial_parameters_are_determined_by_the_seed() -> None:
     model = make("mlp")
     np.testing.assert_array_equal(model.initialize(1), model.initialize(1))
     assert (model.initialize(1) != model.initialize(2)).any()
@@ -166,6 +164,6 @@ def test_cross_entropy_of_large_logits_is_finite() -> None:
     assert gradient.tolist() == [[0, 0], [-1, 1]]
 
 
-def test_convnet_refuses_what_it_cannot_pool() -> None:
+def test_convnet_rejects_odd_image_sides() -> None:
     with pytest.raises(ValueError, match=r"even sides, not \(5, 4\)"):
         MODELS["convnet"]((5, 4), 3)

@@ -29,7 +29,7 @@ def outside_of_any_job(monkeypatch):
 
 @pytest.fixture
 def machine(monkeypatch):
-    """Pretend to have these programs: {path: what it prints}; a library is what mpi4py loads."""
+    """Fake the installed launchers ({path: version output}) and the MPI library that mpi4py loads."""
 
     def pretend(programs, library):
         def output(command):
@@ -42,15 +42,15 @@ def machine(monkeypatch):
 
 
 @pytest.mark.parametrize(("text", "maker"), INTRODUCTIONS.items())
-def test_makers_are_known_by_their_introduction(text, maker):
+def test_mpi_vendor_is_detected_from_the_version_output(text, maker):
     assert launcher.maker(text) == maker
 
 
-def test_a_stranger_is_nobody():
+def test_unknown_program_has_no_vendor():
     assert launcher.maker("ls (GNU coreutils) 9.1") is None
 
 
-def test_open_mpi_takes_more_ranks_than_slots_and_yields_only_in_a_crowd():
+def test_open_mpi_allows_oversubscription_and_yields_only_when_oversubscribed():
     mpirun = Launcher("/x/mpirun", "Open MPI")
     argv, variables = launcher.launch(mpirun, 2, ["python", "-V"], cores=2, root=False)
     placed = ["/x/mpirun", "--map-by", ":OVERSUBSCRIBE", "--bind-to", "none"]
@@ -62,7 +62,7 @@ def test_open_mpi_takes_more_ranks_than_slots_and_yields_only_in_a_crowd():
     assert argv[5:8] == ["--mca", "mpi_yield_when_idle", "1"]
 
 
-def test_open_mpi_lets_root_in_only_as_root():
+def test_open_mpi_gets_allow_run_as_root_for_root():
     _, variables = launcher.launch(Launcher("mpirun", "Open MPI"), 1, ["x"], cores=2, root=True)
     assert variables["OMPI_ALLOW_RUN_AS_ROOT"] == variables["OMPI_ALLOW_RUN_AS_ROOT_CONFIRM"] == "1"
 
@@ -74,12 +74,12 @@ def test_hydra_needs_no_options(maker):
     assert launcher.launch(Launcher("mpirun", maker), 3, ["x"], cores=2, root=False)[1]
 
 
-def test_the_first_launcher_that_fits_the_library_is_taken(machine):
+def test_first_launcher_that_matches_the_library_is_used(machine):
     machine({"/a/mpirun": "HYDRA build", "/b/mpirun": "mpirun (Open MPI) 5"}, "Open MPI v5.0.11")
     assert launcher.find(None) == Launcher("/b/mpirun", "Open MPI")
 
 
-def test_any_hydra_starts_ranks_of_mpich(machine):
+def test_any_hydra_launcher_matches_mpich(machine):
     machine({"/a/mpirun": "Intel(R) MPI Library"}, "MPICH Version: 5")
     assert launcher.find(None).maker == "Intel MPI"
 
@@ -96,14 +96,14 @@ def test_any_hydra_starts_ranks_of_mpich(machine):
         ({"/bin/ls": "ls (GNU coreutils)"}, ["--mpirun", "/bin/ls"], "/bin/ls is no launcher"),
     ],
 )
-def test_without_a_fitting_launcher_it_says_what_to_do(machine, programs, option, message):
+def test_missing_or_mismatched_launcher_is_explained(machine, programs, option, message):
     machine(programs, "Open MPI v5.0.11")
     result = CliRunner().invoke(launcher.run, [*option, "-n", "2", "--", "x"])
     assert result.exit_code == 1
     assert message in result.output
 
 
-def test_candidates_stand_beside_python_first_then_in_the_path(tmp_path, monkeypatch):
+def test_launcher_next_to_python_is_preferred_to_the_path(tmp_path, monkeypatch):
     folders = [tmp_path / name for name in ("venv", "path")]
     for folder in folders:
         folder.mkdir()
@@ -114,14 +114,14 @@ def test_candidates_stand_beside_python_first_then_in_the_path(tmp_path, monkeyp
     assert list(launcher._candidates(str(folders[1] / "mpirun"))) == [str(folders[1] / "mpirun")]
 
 
-def test_a_dry_run_prints_what_would_be_started(machine, monkeypatch):
+def test_dry_run_prints_the_command_line(machine, monkeypatch):
     machine({"/a/mpirun": "HYDRA build"}, "MPICH")
     monkeypatch.setattr(os, "execve", None)
     result = CliRunner().invoke(launcher.run, ["-n", "1", "--dry-run", "--", "python", "-c", "print(1)"])
     assert result.output == "/a/mpirun -n 1 python -c 'print(1)'\n"
 
 
-def test_the_launcher_takes_over_with_the_command_s_own_options(machine, monkeypatch):
+def test_launcher_is_executed_with_the_options_of_the_command(machine, monkeypatch):
     machine({"/a/mpirun": "HYDRA build"}, "MPICH")
     calls = []
     monkeypatch.setattr(os, "execve", lambda *call: calls.append(call))
@@ -135,14 +135,14 @@ def test_the_launcher_takes_over_with_the_command_s_own_options(machine, monkeyp
 
 
 @pytest.mark.parametrize("dashes", [[], ["--"]])
-def test_what_follows_the_command_is_the_command_s(dashes, machine):
+def test_options_after_the_command_belong_to_the_command(dashes, machine):
     machine({"/a/mpirun": "HYDRA build"}, "MPICH")
     command = [*dashes, "hpcdist", "show", "ring", "-n", "4", "--dry-run"]
     result = CliRunner().invoke(launcher.run, ["-n", "1", "--dry-run", *command])
     assert result.output == "/a/mpirun -n 1 hpcdist show ring -n 4 --dry-run\n"
 
 
-def test_variables_of_the_user_s_own_are_left_alone():
+def test_user_environment_variables_are_not_overridden():
     made = launcher.environment({"PATH": "/p", "OMP_NUM_THREADS": "4", "A": "b"}, {"A": "c", "D": "e"}, True)
     assert made == {
         "PATH": f"{Path(sys.executable).parent}{os.pathsep}/p",
@@ -155,7 +155,7 @@ def test_variables_of_the_user_s_own_are_left_alone():
 
 
 @pytest.mark.parametrize("name", launcher.RANK_VARIABLES)
-def test_inside_a_rank_it_refuses(name, monkeypatch):
+def test_run_inside_an_mpi_rank_is_rejected(name, monkeypatch):
     monkeypatch.setenv(name, "3")
     result = CliRunner().invoke(launcher.run, ["-n", "1", "--", "x"])
     assert result.exit_code == 1

@@ -1,4 +1,4 @@
-"""Whom the verdict names, by what ranks do and by who reaches whom."""
+"""Out-of-band hang diagnosis: which rank is blamed, given each rank's state and reachability."""
 
 import os
 import signal
@@ -35,16 +35,16 @@ WAITING = {peer(rank): State(WAITS, "a sum") for rank in range(3)}
         (State(WAITS), "all 4 ranks are waiting for each other"),
     ],
 )
-def test_who_keeps_the_others_waiting(other, said):
+def test_verdict_names_the_rank_that_blocks_the_others(other, said):
     assert verdict({**WAITING, peer(7, "n2"): other}, {}).startswith(said)
 
 
-def test_a_link_is_told_from_a_host():
+def test_cut_link_is_distinguished_from_a_failed_host():
     lost = peer(7, "n2")
     assert f"the link from {HERE} is cut, as n3 reaches it" in verdict({**WAITING, lost: State(CUT)}, {lost: "n3"})
 
 
-def test_who_is_at_work_is_not_blamed_beside_one_that_is_dead():
+def test_busy_rank_is_not_blamed_when_another_is_dead():
     found = verdict({peer(0): State(BUSY, "f"), peer(1): State(DEAD), peer(2): State(WAITS)}, {})
     assert "rank 1" in found
     assert "rank 0" not in found
@@ -52,24 +52,24 @@ def test_who_is_at_work_is_not_blamed_beside_one_that_is_dead():
 
 @pytest.fixture
 def own(monkeypatch):
-    """This process as a rank that can be asked."""
+    """This process as a rank that answers out-of-band queries."""
     monkeypatch.delenv("HPCDIST_TIMEOUT", raising=False)
     monkeypatch.setattr(out_of_band, "OUT_OF_BAND", found := OutOfBand())
     return found
 
 
-def test_who_knows_the_secret_is_answered(own):
+def test_query_is_answered_only_with_the_correct_secret(own):
     me = own.peer(0)
     assert own.ask(me, "state")[0] == WAITS
     assert own.ask(me._replace(secret="0123"), "state", limit=0.5) == (MUTE, None)
 
 
-def test_nothing_listens_where_nobody_is_to_watch(own, monkeypatch):
+def test_no_listener_is_started_when_the_timeout_is_off(own, monkeypatch):
     monkeypatch.setenv("HPCDIST_TIMEOUT", "off")
     assert own.peer(0) is None
 
 
-def test_processes_are_seen_to_stop_and_to_end(own):
+def test_stopped_and_dead_processes_are_detected(own):
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as other:
         there = own.peer(1)._replace(process=other.pid)
         own.meet([own.peer(0), there])
@@ -82,7 +82,7 @@ def test_processes_are_seen_to_stop_and_to_end(own):
         assert own.state(there).kind == DEAD
 
 
-def test_one_that_only_does_not_answer_is_left_alone(own, monkeypatch):
+def test_unresponsive_rank_is_not_killed(own, monkeypatch):
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as other:
         own.meet([own.peer(0), own.peer(1)._replace(process=other.pid)])
         monkeypatch.setattr(own, "state", lambda peer: State(MUTE if peer.rank else WAITS))
@@ -93,6 +93,7 @@ def test_one_that_only_does_not_answer_is_left_alone(own, monkeypatch):
 
 
 def test_one_that_is_at_work_says_where(own):
+    """A busy rank reports its current stack location, which here includes this function's name."""
     found = []
     thread = threading.Thread(target=lambda: found.append(out_of_band.own_state()))
     thread.start()

@@ -1,4 +1,4 @@
-"""Whether ranks give their cores away while they wait is what the MPI library was told."""
+"""Waiting ranks yield the CPU only if the MPI library is configured to yield."""
 
 import os
 import subprocess
@@ -21,7 +21,7 @@ PROGRAM = "from hpcdist.transport.mpi import _library; print(_library().yields)"
         ({"I_MPI_THREAD_YIELD": "0"}, False),
     ],
 )
-def test_compiled_code_yields_where_the_library_was_told_to(told, yields):
+def test_compiled_code_follows_the_yield_setting_of_the_mpi_library(told, yields):
     environment = {**os.environ, **told}
     command = [sys.executable, "-c", PROGRAM]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=100, check=True)

@@ -1,4 +1,4 @@
-"""Files of killed ranks in shared memory: which they are, and that they go."""
+"""Finding and removing the shared-memory files that killed ranks leave behind."""
 
 import mmap
 import os
@@ -22,7 +22,7 @@ def segment(folder, name, age=3600.0):
     return path
 
 
-def test_what_nobody_has_mapped_goes_and_all_else_stays(tmp_path):
+def test_only_old_unmapped_segments_of_this_user_are_removed(tmp_path):
     dead, alone = segment(tmp_path, KILLED), segment(tmp_path, ALONE)
     young = segment(tmp_path, f"sm_segment.vm.{USER}.00010001.0", age=0.0)
     foreign = segment(tmp_path, f"sm_segment.vm.{USER + 1}.00010001.0")
@@ -35,7 +35,7 @@ def test_what_nobody_has_mapped_goes_and_all_else_stays(tmp_path):
     assert set(tmp_path.iterdir()) == {young, foreign, used, other}
 
 
-def test_a_job_s_folder_stays_until_its_launcher_has_ended(tmp_path):
+def test_job_directory_is_kept_until_its_launcher_exits(tmp_path):
     program = f"""
 import os
 from pathlib import Path
@@ -56,11 +56,11 @@ os.execvp("sh", ["sh", "-c", "echo started; read line"])
     assert not folder.exists()
 
 
-def test_where_there_is_no_shared_memory_nothing_is_found(tmp_path):
+def test_missing_shared_memory_directory_yields_no_files(tmp_path):
     assert shm_cleanup.find(tmp_path / "shm") == []
 
 
-def test_the_doctor_says_so_of_many():
+def test_doctor_warns_about_many_stale_files():
     assert memory.judge_leftovers({"n1": HostMemory(1, 1, leftovers=MAX_STALE_FILES)}).level == OK
     found = memory.judge_leftovers({"n1": HostMemory(1, 1), "n2": HostMemory(1, 1, leftovers=137)})
     assert (found.level, "n2: 137" in found.found, "n1" in found.found) == (WARN, True, False)

@@ -1,4 +1,4 @@
-"""Processes that a wrong launcher left each in a world of its own are told apart from a single process."""
+"""A mismatched launcher starts N singleton worlds; this must be distinguished from a real single-process run."""
 
 import pytest
 
@@ -15,7 +15,7 @@ from hpcdist.mpi.world import ALLOW, check_launcher
         ({"SLURM_STEP_NUM_TASKS": "4", "SLURM_NTASKS": "4"}, "srun", "use srun --mpi=pmix for Open MPI"),
     ],
 )
-def test_a_world_of_one_where_four_were_started_is_an_error_with_the_right_flag(environment, who, advice):
+def test_singleton_world_under_a_multi_rank_launcher_is_an_error_with_advice(environment, who, advice):
     with pytest.raises(LaunchError) as raised:
         check_launcher(1, environment)
     text = str(raised.value)
@@ -32,14 +32,14 @@ def test_a_world_of_one_where_four_were_started_is_an_error_with_the_right_flag(
         {"OMPI_COMM_WORLD_SIZE": "1"},
         {"SLURM_STEP_NUM_TASKS": "1"},
         {"SLURM_NTASKS": "4"},  # a batch script, or an allocation, in which one process was started
-        {"OMPI_COMM_WORLD_SIZE": "1", "SLURM_STEP_NUM_TASKS": "4"},  # mpirun -n 1 inside of a larger step
+        {"OMPI_COMM_WORLD_SIZE": "1", "SLURM_STEP_NUM_TASKS": "4"},  # mpirun -n 1 inside a larger job step
         {"OMPI_COMM_WORLD_SIZE": ""},
         {"OMPI_COMM_WORLD_SIZE": "4", ALLOW: "1"},
     ],
 )
-def test_a_single_process_is_left_alone(environment):
+def test_single_process_run_is_accepted(environment):
     check_launcher(1, environment)
 
 
-def test_a_world_of_several_is_what_the_launcher_says_it_is():
+def test_world_size_that_matches_the_launcher_is_accepted():
     check_launcher(4, {"OMPI_COMM_WORLD_SIZE": "4"})

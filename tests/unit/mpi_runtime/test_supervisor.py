@@ -1,4 +1,4 @@
-"""A process that stays when its child is killed, sends what that has left to be sent, and never outlives its use."""
+"""The rank supervisor: it survives a killed child, sends the child's death notice, and leaves no orphans."""
 
 import os
 import signal
@@ -40,7 +40,7 @@ def child_of(job):
     return child
 
 
-def test_what_a_killed_rank_has_left_is_sent_and_nobody_else_ends(heir):
+def test_killed_rank_has_its_notice_sent_and_the_supervisor_exits_with_0(heir):
     with started(sys.executable, "-c", LEAVE, str(heir.getsockname()[1])) as job:
         child_of(job).kill()
         assert heir.recv(100) == b"the last word"
@@ -48,7 +48,7 @@ def test_what_a_killed_rank_has_left_is_sent_and_nobody_else_ends(heir):
         assert "was killed by SIGKILL; the other ranks continue" in job.stderr.read()
 
 
-def test_with_it_its_child_dies(heir):
+def test_child_dies_with_the_supervisor(heir):
     with started(sys.executable, "-c", LEAVE, str(heir.getsockname()[1])) as job:
         child = child_of(job)
         job.kill()
@@ -56,12 +56,12 @@ def test_with_it_its_child_dies(heir):
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 3), (signal.SIGUSR2, 4), (None, 5)])
-def test_signals_and_exit_codes_are_passed_on(number, code):
+def test_signals_and_exit_codes_are_forwarded(number, code):
     program = "trap 'exit 3' TERM; trap 'exit 4' USR2; trap 'exit 9' USR1; echo ready; read line; exit 5"
     command = [sys.executable, supervisor.__file__, "sh", "-c", program]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as job:
         assert job.stdout.readline() == "ready\n"
-        job.send_signal(signal.SIGUSR1)  # by which MPICH says that another rank has died
+        job.send_signal(signal.SIGUSR1)  # MPICH sends this when another rank dies
         time.sleep(0.01)
         if number:
             job.send_signal(number)

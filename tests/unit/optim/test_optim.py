@@ -1,4 +1,4 @@
-"""Optimizers against their formulas; those that torch has are held against it where torch is, see tests/adapters."""
+"""Optimizers against their formulas. tests/adapters compares them with PyTorch's optimizers."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from hpcdist.optim.sgd import LARS, Momentum, kernels_for
 
 
 def SGD(parameters, **settings):
-    """Momentum over one layer that decays."""
+    """Return a Momentum optimizer over a single layer to which weight decay applies."""
     return Momentum(parameters, layers_of({"w": (parameters.size, 1)}), **settings)
 
 
@@ -35,20 +35,20 @@ def test_sgd_follows_its_formula() -> None:
     np.testing.assert_array_equal(optimizer.parameters, at)
 
 
-def test_sgd_leaves_the_gradient_alone() -> None:
+def test_sgd_does_not_modify_the_gradient() -> None:
     gradient = np.array([3.0, 4.0])
     SGD(np.ones(2), weight_decay=0.1).step(gradient, 0.1)
     assert gradient.tolist() == [3.0, 4.0]
 
 
-def test_sgd_restored_goes_on_bit_for_bit() -> None:
+def test_restored_sgd_continues_bitwise_identically() -> None:
     generator = np.random.default_rng(0)
     gradients = generator.normal(size=(6, 50)).astype(np.float32)
     first = SGD(generator.normal(size=50).astype(np.float32), weight_decay=1e-2)
     for gradient in gradients[:3]:
         first.step(gradient, 0.1)
     second = SGD(first.parameters.copy(), weight_decay=1e-2)
-    for name, values in second.state().items():  # the arrays themselves, into which a checkpoint is read
+    for name, values in second.state().items():  # state() returns the live arrays, which a checkpoint loads into
         values[:] = first.state()[name]
     for gradient in gradients[3:]:
         first.step(gradient, 0.1)
@@ -56,7 +56,7 @@ def test_sgd_restored_goes_on_bit_for_bit() -> None:
     assert first.parameters.tobytes() == second.parameters.tobytes()
 
 
-def test_sgd_allocates_nothing_of_the_size_of_its_parameters() -> None:
+def test_sgd_step_allocates_no_parameter_sized_temporaries() -> None:
     optimizer = SGD(np.ones(1_000_000, np.float32), weight_decay=1e-4)
     gradient = np.ones(1_000_000, np.float32)
     optimizer.step(gradient, 0.1)
@@ -69,7 +69,7 @@ def test_sgd_allocates_nothing_of_the_size_of_its_parameters() -> None:
 
 @pytest.mark.skipif(COMPILER is None, reason="the kernel is run on the host by g++, and there is none")
 @pytest.mark.parametrize("weight_decay", [0.0, 1e-4])
-def test_one_kernel_has_the_bits_of_the_operations(tmp_path: Path, weight_decay: float) -> None:
+def test_fused_kernel_matches_the_array_operations_bitwise(tmp_path: Path, weight_decay: float) -> None:
     generator = np.random.default_rng(1)
     at, count = generator.normal(size=10_000).astype(np.float32), 10_000
     operations = SGD(at.copy(), momentum=0.9, weight_decay=weight_decay)
@@ -84,7 +84,7 @@ def test_one_kernel_has_the_bits_of_the_operations(tmp_path: Path, weight_decay:
         assert fused.kept["velocity"].tobytes() == operations.kept["velocity"].tobytes()
 
 
-def test_kernels_are_for_cuda_and_float32() -> None:
+def test_fused_kernel_is_used_only_for_cuda_float32() -> None:
     assert kernels_for(np.ones(3, np.float32)) is None
     assert kernels_for(guarded.put(np.ones(3, np.float32))) is None
     assert kernels_for(OnCuda(np.float32)) is CUDA
@@ -92,7 +92,7 @@ def test_kernels_are_for_cuda_and_float32() -> None:
 
 
 class OnCuda:
-    """Parameters of which no more is known than their type, and that they are on a device of this kind."""
+    """A stub for parameters on a CUDA device; it has only a dtype."""
 
     kind = "cuda"
 
@@ -106,7 +106,7 @@ def devices() -> None:
     register(lambda array: array if isinstance(array, OnCuda) else None)
 
 
-def test_a_step_on_a_device_has_the_bits_of_one_in_host_memory() -> None:
+def test_device_step_matches_the_host_bitwise() -> None:
     generator = np.random.default_rng(2)
     at = generator.normal(size=1000).astype(np.float32)
     here, there = SGD(at.copy(), weight_decay=1e-2), SGD(guarded.put(at), weight_decay=1e-2)
@@ -124,7 +124,7 @@ SIZE = LAYERS[-1].stop
 
 
 def start() -> np.ndarray:
-    """Weights that are not zero, and biases that are."""
+    """Return random weights and zero biases."""
     parameters = np.random.default_rng(0).normal(size=SIZE).astype(np.float32)
     for layer in LAYERS:
         if layer.plain:
@@ -137,7 +137,7 @@ def gradients(steps: int = 5) -> np.ndarray:
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_every_layer_moves_and_stays_finite(name: str) -> None:
+def test_every_layer_is_updated_and_stays_finite(name: str) -> None:
     parameters = start()
     optimizer = OPTIMIZERS[name].make(parameters, LAYERS, weight_decay=1e-2)
     optimizer.step(gradients()[0], 0.01)
@@ -150,7 +150,7 @@ def test_every_layer_moves_and_stays_finite(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_layers_without_a_gradient_stay_if_nothing_decays(name: str) -> None:
+def test_zero_gradient_leaves_a_layer_unchanged_without_weight_decay(name: str) -> None:
     parameters = start()
     optimizer = OPTIMIZERS[name].make(parameters, LAYERS)
     for gradient in gradients():
@@ -161,7 +161,7 @@ def test_layers_without_a_gradient_stay_if_nothing_decays(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_what_is_restored_goes_on_bit_for_bit(name: str) -> None:
+def test_restored_optimizer_continues_bitwise_identically(name: str) -> None:
     make, steps = OPTIMIZERS[name].make, gradients(6)
     first = make(start(), LAYERS, weight_decay=1e-2)
     for gradient in steps[:3]:
@@ -175,7 +175,7 @@ def test_what_is_restored_goes_on_bit_for_bit(name: str) -> None:
     assert first.parameters.tobytes() == second.parameters.tobytes()
 
 
-def test_lars_scales_each_layer_to_its_weights() -> None:
+def test_lars_scales_each_layer_by_its_trust_ratio() -> None:
     parameters, gradient = start(), gradients()[0]
     optimizer = LARS(parameters, LAYERS, momentum=0.0, trust=0.01)
     optimizer.step(gradient, 2.0)
@@ -186,7 +186,7 @@ def test_lars_scales_each_layer_to_its_weights() -> None:
         assert optimizer.ratios[layer.number] == pytest.approx(ratio)
 
 
-def test_a_gradient_is_clipped_to_its_norm() -> None:
+def test_gradient_is_clipped_to_the_maximum_norm() -> None:
     gradient = np.array([3.0, 4.0], np.float32)
     clip(gradient, norm_of([3.0, 4.0]), 10.0)
     assert gradient.tolist() == [3, 4]
@@ -194,7 +194,7 @@ def test_a_gradient_is_clipped_to_its_norm() -> None:
     assert gradient == pytest.approx([0.6, 0.8])
 
 
-def test_a_loss_scale_goes_down_on_overflow_and_up_again() -> None:
+def test_loss_scale_halves_on_overflow_and_grows_again() -> None:
     loss_scale = LossScale()
     first = loss_scale.scale
     assert not loss_scale.take(False)
@@ -204,7 +204,7 @@ def test_a_loss_scale_goes_down_on_overflow_and_up_again() -> None:
 
 
 @pytest.mark.parametrize(("constant", "end"), [(0.0, "1"), (8.0, r"8 \(use --loss-scale 0 for dynamic loss scaling\)")])
-def test_a_loss_scale_gives_up_where_none_can_help(constant: float, end: str) -> None:
+def test_loss_scale_raises_after_too_many_consecutive_overflows(constant: float, end: str) -> None:
     loss_scale = LossScale(constant)
     for _ in range(MAX_SKIPPED_STEPS - 1):
         loss_scale.take(False)
@@ -213,7 +213,7 @@ def test_a_loss_scale_gives_up_where_none_can_help(constant: float, end: str) ->
 
 
 @pytest.mark.parametrize(("constant", "wanted"), [(128.0, 128.0), (0.0, 2.0**24), (1e30, 1e30)])
-def test_a_constant_loss_scale_goes_before_the_one_of_a_checkpoint(constant: float, wanted: float) -> None:
+def test_constant_loss_scale_overrides_the_checkpointed_scale(constant: float, wanted: float) -> None:
     loss_scale = LossScale(constant)
     loss_scale.state[:] = 1e30, 7, 0
     loss_scale.go_on()

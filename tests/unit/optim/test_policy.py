@@ -1,4 +1,4 @@
-"""Rate, batch and momentum over a run."""
+"""Schedules for the learning rate, batch size and momentum."""
 
 import numpy as np
 import pytest
@@ -10,7 +10,7 @@ BATCH, SAMPLES = 10, 2000
 
 
 def paces(name: str, warmup: int = 4, most: int = 160) -> list[StepParams]:
-    """Of a whole run."""
+    """Return the step parameters of a whole run."""
     policy, seen, found = Policy(name, 0.5, BATCH, SAMPLES, warmup, most), 0, []
     while seen < SAMPLES:
         found.append(policy.at(len(found), seen))
@@ -25,12 +25,12 @@ def test_warm_up_rises_linearly_to_the_peak(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["constant", "steps", "cosine", "polynomial", *GROWTHS])
-def test_after_the_warm_up_it_never_rises(name: str) -> None:
+def test_learning_rate_never_rises_after_warm_up(name: str) -> None:
     late = [pace.rate for pace in paces(name)[4:]]
     assert late == sorted(late, reverse=True)
 
 
-def test_policies_go_down_as_told() -> None:
+def test_schedules_decay_to_the_expected_rates() -> None:
     rates = {name: [pace.rate for pace in paces(name, warmup=0)] for name in ("constant", "cosine", "steps")}
     assert rates["constant"][-1] == 0.5
     assert rates["cosine"][100] == pytest.approx(0.25)
@@ -38,7 +38,7 @@ def test_policies_go_down_as_told() -> None:
 
 
 @pytest.mark.parametrize("name", GROWTHS)
-def test_a_batch_grows_where_the_rate_would_fall_and_takes_fewer_steps(name: str) -> None:
+def test_batch_growth_replaces_rate_decay_and_takes_fewer_steps(name: str) -> None:
     found = paces(name)
     batches = [pace.batch for pace in found]
     assert batches == sorted(batches)
@@ -49,14 +49,14 @@ def test_a_batch_grows_where_the_rate_would_fall_and_takes_fewer_steps(name: str
     assert max(pace.batch for pace in paces(name, most=2 * BATCH - 1)) == BATCH
 
 
-def test_seesaw_divides_by_the_root_of_two_where_it_doubles() -> None:
+def test_seesaw_divides_the_rate_by_sqrt_2_when_the_batch_doubles() -> None:
     found = paces("seesaw", warmup=0, most=40)
-    steps = {pace.batch: pace.rate for pace in reversed(found)}  # the first rate of each batch
+    steps = {pace.batch: pace.rate for pace in reversed(found)}  # the first rate at each batch size
     assert steps[20] == pytest.approx(0.5 / 2**0.5)
     assert steps[40] == pytest.approx(0.25)
 
 
-def test_momentum_goes_against_the_rate_in_one_cycle() -> None:
+def test_one_cycle_momentum_moves_opposite_to_the_rate() -> None:
     found = paces("one-cycle", warmup=0)
     highest = max(found, key=lambda pace: pace.rate)
     assert highest.momentum == pytest.approx(0.85, abs=0.01)
@@ -64,13 +64,13 @@ def test_momentum_goes_against_the_rate_in_one_cycle() -> None:
     assert paces("cosine")[50].momentum is None
 
 
-def test_the_noise_scale_of_known_noise_is_found() -> None:
+def test_noise_scale_estimate_matches_known_noise() -> None:
     generator, true, spread = np.random.default_rng(0), np.full(100, 0.3), 2.0
     noise = NoiseScale()
     assert np.isnan(noise.samples)
     found = []
     for _ in range(400):
-        parts = [3, 16, 13]  # samples of each rank, and one that has none
+        parts = [3, 16, 13]  # samples per rank; a rank with none is appended below
         sums = [count * true + generator.normal(0, spread * count**0.5, 100) for count in parts]
         noise.add(sum((each**2).sum() for each in sums), (np.sum(sums, axis=0) ** 2).sum(), [*parts, 0])
         found.append(noise.state[:2].copy())
@@ -78,14 +78,14 @@ def test_the_noise_scale_of_known_noise_is_found() -> None:
     assert scatter / square == pytest.approx(100 * spread**2 / (true**2).sum(), rel=0.1)
 
 
-def test_one_part_alone_says_nothing_of_noise() -> None:
+def test_noise_scale_ignores_single_rank_and_non_finite_measurements() -> None:
     noise = NoiseScale()
     noise.add(9.0, 9.0, [8, 0])
     noise.add(np.inf, np.inf, [4, 4])
     assert np.isnan(noise.samples)
 
 
-def test_a_batch_follows_the_noise_up_to_the_most() -> None:
+def test_batch_size_follows_the_noise_scale_up_to_the_maximum() -> None:
     policy = Policy(NOISE_SCALE_POLICY, 0.5, BATCH, SAMPLES, 0, 80)
     found = {noise: policy.at(9, 90, noise)[:2] for noise in (np.nan, 9.0, 59.7, 60.0, 285.0, 960.0, np.inf)}
     assert [batch for _, batch in found.values()] == [10, 10, 10, 20, 80, 80, 80]

@@ -1,4 +1,4 @@
-"""Experts: who is chosen, where copies lie, which copy a token goes to, and how experts move. No rank needed."""
+"""Expert parallelism without MPI: routing, replica placement, token assignment and migration."""
 
 import itertools
 from collections import Counter
@@ -25,24 +25,24 @@ LOGITS = np.array(
     ("bias", "experts", "weights"),
     [
         (None, [[0, 6, 7], [2, 0, 3]], [[0.357503, 0.326758, 0.315739], [0.357855, 0.332959, 0.309187]]),
-        # which decides who is chosen, and not the weights
+        # the bias affects which experts are chosen, but not their weights
         (
             [0, 0, 0, 0, 0, 0, 0.3, 0.3],
             [[6, 7, 0], [6, 7, 2]],
             [[0.326758, 0.315739, 0.357503], [0.230410, 0.210876, 0.558713]],
         ),
-        # below all scores, as if there were none: who is in no chosen group must be below that
+        # a uniform negative bias changes nothing: experts in unselected groups must still rank last
         ([-0.5] * 8, [[0, 6, 7], [2, 0, 3]], [[0.357503, 0.326758, 0.315739], [0.357855, 0.332959, 0.309187]]),
     ],
 )
-def test_tokens_go_where_those_of_deepseek_go(bias, experts, weights):
+def test_routing_matches_deepseek(bias, experts, weights):
     chosen, found = Router(top_k=3, groups=4, group_limit=2).choose(LOGITS, None if bias is None else np.array(bias))
     assert chosen.tolist() == experts
     np.testing.assert_allclose(found, weights, atol=1e-6)
     assert found.dtype == np.float32
 
 
-def test_of_equal_experts_the_first_are_taken_and_extremes_do_no_harm():
+def test_ties_choose_the_first_experts_and_extreme_logits_are_safe():
     for router in (Router(3), Router(3, groups=4, group_limit=2)):
         assert router.choose(np.zeros((5, 8)))[0].tolist() == [[0, 1, 2]] * 5
         chosen, weights = router.choose(np.array([[-200, 200, 0, 0, -200, -200, -200, -200.0]]))
@@ -52,7 +52,7 @@ def test_of_equal_experts_the_first_are_taken_and_extremes_do_no_harm():
     assert Router(2).choose(np.zeros((0, 4)))[0].shape == (0, 2)
 
 
-def test_gradients_of_the_routing_are_those_of_differences():
+def test_router_gradient_matches_finite_differences():
     router, rng, step = Router(3, groups=4, group_limit=2, scale=2.5), np.random.default_rng(0), 1e-2
     logits, slopes = rng.normal(size=(6, 16)), rng.normal(size=(6, 3))
     chosen, _ = router.choose(logits)
@@ -84,13 +84,13 @@ def test_a_bias_balances_a_skewed_router():
 
 
 @pytest.mark.parametrize("fields", [{"top_k": 0}, {"top_k": 1, "groups": 2, "group_limit": 3}])
-def test_routers_that_cannot_be_are_refused(fields):
+def test_invalid_router_settings_are_rejected(fields):
     with pytest.raises(ValueError, match="top_k and groups must be at least 1"):
         Router(**fields)
 
 
 @pytest.mark.parametrize("router", [Router(9), Router(2, groups=3), Router(5, groups=4, group_limit=2)])
-def test_what_cannot_be_chosen_is_refused(router):
+def test_router_incompatible_with_the_expert_count_is_rejected(router):
     with pytest.raises(ValueError, match="cannot route to 8 experts"):
         router.choose(LOGITS)
 
@@ -120,11 +120,11 @@ PLACED = {  # (slots, groups, nodes, GPUs) -> the expert of each slot
 
 
 @pytest.mark.parametrize("numbers", PLACED, ids=str)
-def test_copies_lie_where_eplb_puts_them(numbers):
+def test_placement_matches_eplb(numbers):
     assert balance(LOADS, *numbers)[0].tolist() == PLACED[numbers]
 
 
-def test_slots_and_numbers_of_copies_are_those_of_eplb():
+def test_slot_lists_and_replica_counts_match_eplb():
     _, log2phy, logcnt = balance(LOADS, 16, 4, 2, 8)
     assert logcnt.tolist() == [[1, 2, 1, 1, 2, 2, 1, 1, 1, 1, 2, 1], [1, 2, 1, 1, 1, 2, 2, 1, 2, 1, 1, 1]]
     slots = [[12], [15, 13], [11], [6], [7, 5], [0, 2], [1], [3], [4], [9], [8, 10], [14]]
@@ -134,14 +134,14 @@ def test_slots_and_numbers_of_copies_are_those_of_eplb():
 
 
 def random_loads(rng, layers, experts):
-    """Equal, skewed with zeros, one hot expert, or none at all."""
+    """Return loads that are uniform, skewed with zeros, dominated by one expert, or all zero."""
     loads = [np.ones((layers, experts)), rng.lognormal(0, 2, (layers, experts)) * (rng.random((layers, experts)) < 0.8)]
     loads += [np.eye(layers, experts) + 1e-3, np.zeros((layers, experts))]
     return loads[rng.integers(len(loads))]
 
 
 def random_placement(rng, **how):
-    """(loads, slots, groups, nodes, GPUs, what `balance` makes of them)."""
+    """Return (loads, slots, groups, nodes, GPUs, result of `balance`)."""
     nodes, size = int(rng.integers(1, 4)), int(rng.integers(1, 6))
     groups, gpus = nodes * int(rng.integers(1, 5)), nodes * int(rng.integers(1, 5))
     slots = gpus * (-(-groups * size // gpus) + int(rng.integers(0, 4)))
@@ -150,7 +150,7 @@ def random_placement(rng, **how):
 
 
 @pytest.mark.parametrize("apart", [False, True])
-def test_every_expert_has_a_copy_and_each_slot_an_expert(apart):
+def test_every_expert_has_a_replica_and_every_slot_an_expert(apart):
     for seed in range(150):
         loads, slots, groups, nodes, gpus, (phy2log, log2phy, logcnt) = random_placement(
             np.random.default_rng(seed), apart=apart
@@ -179,19 +179,19 @@ def test_every_expert_has_a_copy_and_each_slot_an_expert(apart):
         ((16, 0, 1, 8), "12 experts cannot be divided evenly into 0 groups"),
     ],
 )
-def test_numbers_that_do_not_divide_are_refused_in_words(numbers, said):
+def test_indivisible_sizes_are_rejected(numbers, said):
     with pytest.raises(ValueError, match=said):
         balance(LOADS, *numbers)
 
 
 @pytest.mark.parametrize("loads", [[1, 2], [[1, -1]], [[1, float("nan")]], [[1, float("inf")]]])
-def test_loads_that_are_none_are_refused(loads):
+def test_invalid_loads_are_rejected(loads):
     with pytest.raises(ValueError, match="weight must be"):
         balance(loads, 2, 1, 1, 1)
 
 
 @pytest.mark.parametrize(("drift", "most"), [(0.05, 1.05), (0.3, 1.10)])
-def test_few_changes_mend_a_placement(drift, most):
+def test_repair_rebalances_a_placement_with_few_changes(drift, most):
     rng = np.random.default_rng(0)
     load = rng.lognormal(0, 1, (6, 256))
     before = balance(load, 288, 1, 1, 32, apart=True)[0]
@@ -200,7 +200,7 @@ def test_few_changes_mend_a_placement(drift, most):
     assert busiest(after, load, 32).max() <= most
     assert (after != before).sum(axis=1).max() <= 0.05 * 288
     assert all(len({*gpu.tolist()}) == 9 for gpu in after.reshape(-1, 9))
-    assert (repair(after, load, 32) == after).all() or drift == 0.3  # what is good enough stays
+    assert (repair(after, load, 32) == after).all() or drift == 0.3  # a balanced placement is left unchanged
 
 
 def test_repairs_keep_experts_on_their_nodes():
@@ -213,11 +213,11 @@ def test_repairs_keep_experts_on_their_nodes():
         assert {*old.tolist()} == {*new.tolist()}
 
 
-# --- which copy a token goes to ---
+# --- assigning tokens to replicas ---
 
 
 def least_possible(tokens, phy2log, gpus):
-    """Of the busiest GPU: the most, over sets of GPUs, of the mean of the tokens that can go nowhere else."""
+    """Return the optimal peak load: the maximum, over GPU sets, of the tokens per GPU confined to the set."""
     gpu = np.arange(len(phy2log)) // (len(phy2log) // gpus)
     homes = [{*gpu[phy2log == expert].tolist()} for expert in range(len(tokens))]
     sets = itertools.chain.from_iterable(itertools.combinations(range(gpus), size) for size in range(1, gpus + 1))
@@ -226,7 +226,7 @@ def least_possible(tokens, phy2log, gpus):
     )
 
 
-def test_no_split_leaves_less_to_the_busiest_gpu():
+def test_split_minimizes_the_load_of_the_busiest_gpu():
     for seed in range(150):
         rng = np.random.default_rng(seed)
         gpus, experts = int(rng.integers(1, 7)), int(rng.integers(1, 12))
@@ -249,7 +249,7 @@ def test_no_split_leaves_less_to_the_busiest_gpu():
 
 
 def migrations(seed, count):
-    """(before, after, experts, GPUs) of so many."""
+    """Yield `count` random migrations as (before, after, experts, GPUs)."""
     rng = np.random.default_rng(seed)
     gpus, experts = int(rng.integers(1, 7)), int(rng.integers(1, 12))
     each = min(experts, -(-experts // gpus) + int(rng.integers(0, 3)))
@@ -259,9 +259,9 @@ def migrations(seed, count):
 
 
 @pytest.mark.parametrize("seeds", [range(10), pytest.param(range(10, 40), marks=pytest.mark.long)], ids=str)
-def test_a_thousand_migrations_take_as_many_rounds_as_the_busiest_gpu_has_messages(seeds):
+def test_migration_rounds_equal_the_message_count_of_the_busiest_gpu(seeds):
     for before, after, experts, gpus in itertools.chain.from_iterable(migrations(seed, 25) for seed in seeds):
-        schedule = transition(layout_of(before, experts, gpus), layout_of(after, experts, gpus)).schedule  # proved
+        schedule = transition(layout_of(before, experts, gpus), layout_of(after, experts, gpus)).schedule  # verified
         ends, copies = Counter(), False
         for step in schedule.steps:
             for row in step.rows():
@@ -270,7 +270,7 @@ def test_a_thousand_migrations_take_as_many_rounds_as_the_busiest_gpu_has_messag
         assert len(schedule.steps) == max([*ends.values(), int(copies)])
 
 
-def test_weights_and_states_migrate_together():
+def test_weights_and_optimizer_state_migrate_together():
     for seed in range(20):
         ((before, after, experts, gpus),) = migrations(seed, 1)
         graph = migration(before, after, gpus, {"weights": ((2, 3), np.int64), "momentum": ((5,), np.int64)})
@@ -282,7 +282,7 @@ def test_weights_and_states_migrate_together():
         play_graph(graph, programs_of(graph), [seed], inputs)
 
 
-def test_two_copies_on_a_gpu_cannot_migrate():
+def test_migration_rejects_two_replicas_on_one_gpu():
     with pytest.raises(ValueError, match=r"rank 1 holds rows 2\.\.2 twice.*apart=True"):
         migration([0, 1, 2, 2], [0, 1, 2, 0], 2, {})
 
@@ -291,7 +291,7 @@ def test_two_copies_on_a_gpu_cannot_migrate():
 
 
 @pytest.mark.parametrize("dtype", ["float32", "float64", "float16", "bfloat16"])
-def test_sums_of_rows_have_the_same_bits_however_they_are_made(dtype):
+def test_row_sums_are_bitwise_identical_across_implementations(dtype):
     rng, kind = np.random.default_rng(0), DTYPES[dtype]
     wide = np.float64 if dtype == "float64" else np.float32
     for count, width in ((0, 4), (7, 1), (300, 33)):
@@ -317,8 +317,10 @@ def test_sums_of_rows_have_the_same_bits_however_they_are_made(dtype):
 
 
 @pytest.mark.parametrize("plain", [False, True])
-@pytest.mark.parametrize(("count", "width"), [(0, 4), (7, 1), (30, 33), (2000, 301)])  # the last go past the caches
-def test_rows_are_copied_to_their_places_and_nowhere_else(monkeypatch, count, width, plain):
+@pytest.mark.parametrize(
+    ("count", "width"), [(0, 4), (7, 1), (30, 33), (2000, 301)]
+)  # the last case bypasses the caches
+def test_spread_rows_writes_only_the_target_rows(monkeypatch, count, width, plain):
     if plain:
         monkeypatch.setattr("hpcdist.kernels.rows._loop", lambda name: None)
     rng, source, parts = np.random.default_rng(0), np.arange(count * width, dtype=np.float32).reshape(-1, width), []

@@ -1,4 +1,4 @@
-"""What lowering makes of a schedule is rehearsed in many legal orders; and the rehearsal finds broken lowering."""
+"""Lowered programs are simulated in many legal interleavings, and the checker must detect broken lowering."""
 
 from dataclasses import replace
 from itertools import pairwise
@@ -27,7 +27,7 @@ def lowered(schedule, count, segment, rank=0, staged=False, **how):
     return lower(schedule, rank, ChunkMap.near_equal(schedule, count), segment, staged, **how)
 
 
-# --- rehearsals ---
+# --- interleavings ---
 
 
 @pytest.mark.sampled
@@ -36,7 +36,7 @@ def lowered(schedule, count, segment, rank=0, staged=False, **how):
 @pytest.mark.parametrize("driver", DRIVERS)
 @pytest.mark.parametrize("size", range(1, 10))
 @pytest.mark.parametrize("name", algorithms.ALLREDUCE)
-def test_no_order_that_the_dependencies_allow_is_wrong_or_stuck(name, size, driver, staged):
+def test_no_legal_interleaving_is_wrong_or_deadlocks(name, size, driver, staged):
     schedule = algorithms.allreduce(name, size, [rank % 2 for rank in range(size)])
     for count in {0, 1, size - 1, 2 * size + 1}:
         for segment in (1, 2, 100) if size < 6 else (2, 100):
@@ -48,7 +48,7 @@ def test_no_order_that_the_dependencies_allow_is_wrong_or_stuck(name, size, driv
 @STAGED
 @pytest.mark.parametrize("driver", DRIVERS)
 @pytest.mark.parametrize("name", algorithms.ALLREDUCE)
-def test_many_random_orders_end_alike(name, driver, staged):
+def test_many_random_interleavings_give_the_same_result(name, driver, staged):
     schedule = algorithms.allreduce(name, 4, [0, 0, 0, 1])
     for seed in range(25 if WHOLE else 10):
         play(schedule, 9, 1, seed, driver, staged)
@@ -59,7 +59,7 @@ def test_many_random_orders_end_alike(name, driver, staged):
 @STAGED
 @pytest.mark.parametrize("driver", DRIVERS)
 @pytest.mark.parametrize("name", ["ring", "binary_blocks", "hierarchical"])
-def test_larger_worlds_are_rehearsed_too(name, driver, staged):
+def test_interleavings_of_larger_worlds(name, driver, staged):
     play(algorithms.allreduce(name, 13, [rank // 4 for rank in range(13)]), 40, 3, driver=driver, staged=staged)
 
 
@@ -68,8 +68,8 @@ def test_larger_worlds_are_rehearsed_too(name, driver, staged):
 @STAGED
 @pytest.mark.parametrize("driver", DRIVERS)
 @pytest.mark.parametrize("name", algorithms.ALLREDUCE)
-def test_messages_to_each_peer_may_be_cut_in_their_own_way(name, driver, staged):
-    """As they are between nodes and inside one; at 1 and at 7 elements, and at more than there are."""
+def test_segment_size_can_differ_per_peer(name, driver, staged):
+    """Inter-node and intra-node messages use different segment sizes, including one larger than the buffer."""
     nodes = [0, 0, 1, 1, 1, 2]
     between_and_inside = ((1, 7), (7, 1), (2, 100))
     for seed, (between, inside) in enumerate(between_and_inside):
@@ -77,13 +77,13 @@ def test_messages_to_each_peer_may_be_cut_in_their_own_way(name, driver, staged)
         play(algorithms.allreduce(name, len(nodes), nodes), 41 if WHOLE else 23, segments, seed, driver, staged)
 
 
-def test_what_two_ranks_cut_in_different_ways_is_found_out():
+def test_segment_size_mismatch_between_peers_is_detected():
     with pytest.raises(ScheduleError):
         play(algorithms.ring(3), 12, [[2, 2, 2], [2, 2, 2], [3, 3, 3]])
 
 
 def swapping():
-    """An all-reduce of two ranks that then exchange their results, each receiving over what it sends."""
+    """Return a two-rank all-reduce followed by in-place swaps, where each rank receives into its send buffer."""
     schedule = algorithms.recursive_doubling(2)
     swap = Step.of(Rows.of([0, 1], [1, 0], 0, reduce=False))
     return replace(schedule, name="swapping", steps=(*schedule.steps, swap, swap))
@@ -91,13 +91,13 @@ def swapping():
 
 @STAGED
 @pytest.mark.parametrize("driver", DRIVERS)
-def test_ranks_that_receive_over_what_they_send_are_rehearsed(driver, staged):
+def test_interleavings_of_an_in_place_swap(driver, staged):
     verify(swapping())
     for seed in range(10):
         play(swapping(), 5, 2, seed, driver, staged)
 
 
-# --- ranks that reach each other's memory ---
+# --- shared memory between ranks ---
 
 NODES = {"one node": lambda rank: 0, "two": lambda rank: rank % 2, "pairs": lambda rank: rank // 2}
 
@@ -108,8 +108,8 @@ NODES = {"one node": lambda rank: 0, "two": lambda rank: rank % 2, "pairs": lamb
 @pytest.mark.parametrize("node_of", NODES.values(), ids=NODES)
 @pytest.mark.parametrize("size", range(1, 10))
 @pytest.mark.parametrize("name", [*algorithms.ALLREDUCE, "shared", "shared:ring", "one_shot", "two_shot:3"])
-def test_any_schedule_runs_in_memory_that_ranks_reach(name, size, node_of, driver):
-    """Whatever part of the ranks does, from the buffer or from an input of its own."""
+def test_any_schedule_runs_over_shared_memory(name, size, node_of, driver):
+    """Any subset of ranks may share memory, and the data may come from the buffer or from a separate input."""
     nodes = [node_of(rank) for rank in range(size)]
     schedule = algorithms.allreduce(name, size, nodes)
     for seed, count in enumerate((0, 1, 2 * size + 1)):
@@ -118,16 +118,18 @@ def test_any_schedule_runs_in_memory_that_ranks_reach(name, size, node_of, drive
             play(schedule, count, 2, seed, driver, **how)
 
 
-def test_ranks_that_overwrite_what_others_read_put_it_aside_first():
+def test_data_that_peers_read_is_copied_before_it_is_overwritten():
     schedule = algorithms.recursive_doubling(4)
     found = reach(schedule, range(4))
     assert found.boxed == {0, 1}
     kinds = [op.kind for op in lowered(schedule, 8, 8, reachable=found).operations]
-    assert kinds == [OpKind.BARRIER, OpKind.COPY, OpKind.BARRIER, OpKind.REDUCE] * 2  # none reads after the last one
+    assert (
+        kinds == [OpKind.BARRIER, OpKind.COPY, OpKind.BARRIER, OpKind.REDUCE] * 2
+    )  # no rank reads after the last step
 
 
-def test_a_barrier_that_is_missing_is_found_out(monkeypatch):
-    """Any of them: somebody then touches what another rank may still be at."""
+def test_missing_barrier_is_detected(monkeypatch):
+    """Without any one of the barriers, a rank accesses memory that another rank may still be using."""
     for name in ("shared", "ring", "recursive_doubling"):
         schedule = algorithms.allreduce(name, 3)
         whole = lowered(schedule, 9, 9, reachable=reach(schedule, range(3))).operations
@@ -154,11 +156,11 @@ def test_a_barrier_that_is_missing_is_found_out(monkeypatch):
                 assert any("since the last barrier" in text for text in said), (name, missing)
 
 
-# --- a proof without an order: whatever touches the same elements, and writes, is ordered by what it is `after` ---
+# --- static check: conflicting accesses must be ordered by their `after` dependencies ---
 
 
 def unordered(operations):
-    """Pairs of operations that meet, of which one writes, though nothing says that the one waits for the other."""
+    """Yield pairs of operations that overlap, include a write, and have no dependency path between them."""
     before = []
     for number, op in enumerate(operations):
         before.append(set(op.after).union(*(before[first] for first in op.after)))
@@ -172,7 +174,7 @@ def unordered(operations):
 @STAGED
 @pytest.mark.parametrize("size", range(1, 10))
 @pytest.mark.parametrize("name", algorithms.ALLREDUCE)
-def test_operations_that_meet_are_ordered(name, size, staged):
+def test_conflicting_operations_are_ordered(name, size, staged):
     schedule = algorithms.allreduce(name, size, [rank % 2 for rank in range(size)])
     for count, segment in ((1, 1), (size + 1, 1), (2 * size + 1, 2)):
         for rank in range(size):
@@ -181,8 +183,8 @@ def test_operations_that_meet_are_ordered(name, size, staged):
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", [kind for kind in OpKind if kind not in (OpKind.COMPUTE, OpKind.WAIT_COUNT)])
-def test_an_edge_that_is_missing_is_found(kind):
-    """Where several say the same, all of an operation go; of each kind at least one is needed by somebody."""
+def test_missing_dependency_is_detected(kind):
+    """Dependencies can be redundant, so drop all of an operation's at once; each kind needs some of them."""
     if kind is OpKind.BARRIER:
         pytest.skip("orders ranks: see below")
     found = 0
@@ -194,11 +196,11 @@ def test_an_edge_that_is_missing_is_found(kind):
     assert found >= (3 if kind is OpKind.DIVIDE else 5)
 
 
-# --- the rehearsal on trial: each of these breaks one rule of lowering or of the driver ---
+# --- testing the checker: each test breaks one rule of lowering or of the driver ---
 
 
 def found(schedule, driver, seeds=range(10), staged=False):
-    """What the rehearsal says, over some seeds, of a lowering that was broken."""
+    """Return the checker's error messages for a broken lowering over several seeds."""
     said = []
     for seed in seeds:
         try:
@@ -211,7 +213,7 @@ def found(schedule, driver, seeds=range(10), staged=False):
 @pytest.mark.sampled
 @STAGED
 @pytest.mark.parametrize("name", algorithms.ALLREDUCE)
-def test_operations_without_dependencies_are_found_out(name, staged, monkeypatch):
+def test_operations_without_dependencies_are_detected(name, staged, monkeypatch):
     def careless(*arguments, **how):
         made = lower(*arguments, **how)
         return replace(made, operations=tuple(replace(op, after=()) for op in made.operations))
@@ -223,12 +225,12 @@ def test_operations_without_dependencies_are_found_out(name, staged, monkeypatch
 BOXES = {
     "outbox": (OpKind.COPY, OpKind.SEND),
     "inbox": (OpKind.RECV, OpKind.REDUCE),
-}  # who writes, and who must be done first
+}  # (the writing operation, the reading operation that must finish first)
 
 
 @pytest.mark.parametrize("box", BOXES)
-def test_a_box_that_is_used_again_too_early_is_found_out(box, monkeypatch):
-    """What writes into it does not wait for those that read what was in it before."""
+def test_premature_reuse_of_a_staging_buffer_is_detected(box, monkeypatch):
+    """The writer does not wait for the readers of the previous contents."""
     writes, reads = BOXES[box]
 
     def careless(*arguments, **how):
@@ -248,7 +250,7 @@ def test_a_box_that_is_used_again_too_early_is_found_out(box, monkeypatch):
     assert any("has in flight" in said for said in found(algorithms.ring(4), "any", staged=True))
 
 
-def test_a_write_that_does_not_wait_for_readers_is_found_out(monkeypatch):
+def test_write_after_read_hazard_is_detected(monkeypatch):
     keep = lowering.Hazards.write
 
     def careless(hazards, operation, start, stop):
@@ -259,7 +261,7 @@ def test_a_write_that_does_not_wait_for_readers_is_found_out(monkeypatch):
     assert found(algorithms.recursive_doubling(4), "any")
 
 
-def test_a_read_that_does_not_wait_for_the_writer_is_found_out(monkeypatch):
+def test_read_after_write_hazard_is_detected(monkeypatch):
     keep = lowering.Hazards.read
 
     def careless(*arguments):
@@ -270,7 +272,7 @@ def test_a_read_that_does_not_wait_for_the_writer_is_found_out(monkeypatch):
     assert found(algorithms.ring(4), "any")
 
 
-def test_a_receive_over_what_is_being_sent_is_found_to_deadlock(monkeypatch):
+def test_receive_into_the_send_buffer_is_detected_as_a_deadlock(monkeypatch):
     """Each rank's receive waits for its send to be complete, and its send for the other's receive."""
 
     def careless(self, number, messages):
@@ -282,7 +284,7 @@ def test_a_receive_over_what_is_being_sent_is_found_to_deadlock(monkeypatch):
         assert found(swapping(), driver)
 
 
-def test_a_driver_that_does_not_wait_is_found_out(monkeypatch):
+def test_driver_that_skips_waits_is_detected(monkeypatch):
     def hasty(operations):
         return [(act, number) for act, number in in_order(operations) if act is not ExecutorAction.WAIT]
 
@@ -290,7 +292,7 @@ def test_a_driver_that_does_not_wait_is_found_out(monkeypatch):
     assert any("before its dependencies are complete" in said for said in found(algorithms.ring(4), "in_order"))
 
 
-def test_a_driver_that_lets_messages_of_a_pair_overtake_is_found_out(monkeypatch):
+def test_driver_that_reorders_messages_of_a_pair_is_detected(monkeypatch):
     def unordered(operations):
         order = in_order(operations)
         sends = [
@@ -306,7 +308,7 @@ def test_a_driver_that_lets_messages_of_a_pair_overtake_is_found_out(monkeypatch
 # --- the program itself ---
 
 
-def test_with_segments_a_chunk_is_forwarded_as_soon_as_its_own_segment_is_there():
+def test_each_segment_is_forwarded_as_soon_as_it_arrives():
     operations = lowered(algorithms.ring(4), 40, 2, rank=1).operations
     forwarded = [op for op in operations if op.kind is OpKind.SEND and op.step > 0]
     assert len(forwarded) == 5 * 5
@@ -317,7 +319,7 @@ def test_with_segments_a_chunk_is_forwarded_as_soon_as_its_own_segment_is_there(
         assert source.kind is (OpKind.REDUCE if op.step <= 3 else OpKind.RECV)
 
 
-def test_every_message_is_received_in_as_many_pieces_as_it_is_sent():
+def test_sender_and_receiver_segment_messages_identically():
     schedule = algorithms.binary_blocks(6)
     programs = [lowered(schedule, 31, 3, rank).operations for rank in range(6)]
     for src, operations in enumerate(programs):
@@ -334,7 +336,7 @@ def test_no_operation_depends_on_a_later_one():
             assert all(dependency < number for number, op in enumerate(operations) for dependency in op.after)
 
 
-def test_chunks_without_elements_move_nothing():
+def test_empty_chunks_generate_no_operations():
     operations = lowered(algorithms.ring(8), 1, 1, rank=3).operations
     assert {op.count for op in operations} == {1}
     assert lowered(algorithms.ring(8), 0, 1).operations == ()
@@ -344,11 +346,11 @@ def test_the_operand_of_the_lower_rank_comes_first():
     for rank in range(4):
         for op in lowered(algorithms.recursive_doubling(4), 4, 4, rank).operations:
             if op.kind is OpKind.REDUCE:
-                incoming = [place.start >= 4 for place in op.operands]  # in the inbox, behind the buffer
+                incoming = [place.start >= 4 for place in op.operands]  # in the inbox, which follows the buffer
                 assert incoming == ([True, False] if op.peer < rank else [False, True])
 
 
-def test_an_inbox_holds_two_steps_and_no_more():
+def test_inbox_holds_at_most_two_steps():
     assert lowered(algorithms.ring(8), 80, 3).inbox == 20
     assert lowered(algorithms.recursive_doubling(8), 80, 3).inbox == 160
     assert lowered(algorithms.bcast(8, 0), 80, 3).inbox == 0
@@ -376,7 +378,7 @@ def test_a_staged_program_sends_from_the_outbox_and_receives_into_the_inbox(name
                 assert all(place.start + op.count <= chunk_map.length for place in op.operands)
 
 
-def test_what_goes_to_several_ranks_is_copied_out_once():
+def test_data_sent_to_several_ranks_is_staged_once():
     made = lowered(algorithms.direct(5), 50, 100, staged=True)
     assert [
         (op.step, op.count) for op in made.operations if op.start >= made.outbox_start and op.kind is OpKind.COPY
@@ -387,7 +389,7 @@ def test_what_goes_to_several_ranks_is_copied_out_once():
     assert made.outbox == 40 + 10
 
 
-def test_staged_boxes_hold_two_steps_and_no_more():
+def test_staging_buffers_hold_at_most_two_steps():
     for schedule, inbox, outbox in (
         (algorithms.ring(8), 20, 20),
         (algorithms.recursive_doubling(8), 160, 160),
@@ -401,7 +403,7 @@ def test_staged_boxes_hold_two_steps_and_no_more():
 
 
 @STAGED
-def test_in_order_starts_each_message_waits_for_it_and_does_everything_once(staged):
+def test_in_order_starts_and_waits_for_each_message_and_runs_each_operation_once(staged):
     for name in algorithms.ALLREDUCE:
         operations = lowered(algorithms.allreduce(name, 5), 23, 2, 2, staged).operations
         order = in_order(operations)
@@ -411,7 +413,7 @@ def test_in_order_starts_each_message_waits_for_it_and_does_everything_once(stag
             assert acts == ([ExecutorAction.START, ExecutorAction.WAIT] if messages else [ExecutorAction.DO])
 
 
-def test_a_rank_or_segment_that_makes_no_sense_is_refused():
+def test_invalid_rank_or_segment_size_is_rejected():
     with pytest.raises(ValueError, match=r"for ranks 0\.\.3; there is no rank 4"):
         lowered(algorithms.ring(4), 8, 1, rank=4)
     with pytest.raises(ValueError, match="at least 1 element, not 0"):
@@ -419,7 +421,7 @@ def test_a_rank_or_segment_that_makes_no_sense_is_refused():
 
 
 @pytest.mark.parametrize("count", [0, 1, 6, 7, 8, 1 << 40])
-def test_chunks_are_near_equal_and_leave_nothing_out(count):
+def test_chunks_are_nearly_equal_and_cover_the_buffer(count):
     chunk_map = ChunkMap(7, count)
     starts = [chunk_map.start(chunk) for chunk in range(8)]
     sizes = {b - a for a, b in pairwise(starts)}

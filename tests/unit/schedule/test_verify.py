@@ -1,4 +1,4 @@
-"""The proof itself is on trial: it must reject every schedule that is wrong, and point at the step that is."""
+"""The verifier must reject every incorrect schedule and identify the faulty step."""
 
 from dataclasses import astuple, replace
 from itertools import product
@@ -10,11 +10,11 @@ from hpcdist import algorithms, verify
 from hpcdist.errors import ScheduleError
 from hpcdist.schedule.ir import Rows, Schedule, Step, Transfer, reduce_scatter_to
 
-# --- mutations, judged by arithmetic that knows nothing of the proof ---
+# --- mutations, checked by an oracle that is independent of the verifier ---
 
 
 def play(transfers, size, chunks, inputs):
-    """Steps of transfers on plain integers, one list of chunks per rank; None if no meaning can be given to them."""
+    """Simulate transfers on integers, with one list of chunks per rank; return None if they are ill-defined."""
     state = [list(row) for row in inputs]
     for step in transfers:
         before = [list(row) for row in state]
@@ -34,14 +34,14 @@ def play(transfers, size, chunks, inputs):
 
 
 def is_all_reduce(transfers, size, chunks):
-    """Whether every rank ends with the sum, for integers too large and too random to add up by chance."""
+    """Return whether every rank ends with the sum; large random inputs rule out a match by chance."""
     inputs = np.random.default_rng(size).integers(1 << 40, 1 << 60, (size, chunks)).tolist()
     state = play(transfers, size, chunks, inputs)
     return state == [[sum(column) for column in zip(*inputs, strict=True)]] * size
 
 
 def mutations(steps, size):
-    """Every change of a single transfer: (what was done, steps)."""
+    """Yield (description, steps) for every mutation of a single transfer."""
     for number, index in ((n, i) for n, step in enumerate(steps) for i in range(len(step))):
         row = steps[number][index]
 
@@ -73,7 +73,7 @@ def rows_of(schedule):
 
 
 def scheduled(schedule, steps):
-    """`schedule` with other steps, whose rows are given."""
+    """Return `schedule` with its steps replaced by the given rows."""
     columns = [list(zip(*map(astuple, rows), strict=True)) or [()] * 6 for rows in steps]
     made = [Rows(*(np.array(c, np.int64) for c in cs[:5]), np.array(cs[5], bool)) for cs in columns]
     return replace(schedule, steps=tuple(map(Step.of, made)), alike=False)
@@ -91,7 +91,7 @@ def accepts(schedule):
 @pytest.mark.paired
 @pytest.mark.parametrize("size", [2, 3, 4, 5, 6])
 @pytest.mark.parametrize("name", algorithms.ALLREDUCE)
-def test_every_change_of_one_transfer_is_rejected_or_harmless(name, size):
+def test_every_single_transfer_mutation_is_rejected_or_harmless(name, size):
     schedule = algorithms.allreduce(name, size, [rank % 2 for rank in range(size)])
     steps = rows_of(schedule)
     assert is_all_reduce(steps, size, schedule.chunks)
@@ -100,8 +100,8 @@ def test_every_change_of_one_transfer_is_rejected_or_harmless(name, size):
         assert accepts(scheduled(schedule, mutant)) == harmless, f"{name} on {size} ranks: {what}"
 
 
-def test_the_judge_of_mutations_is_neither_a_yes_man_nor_a_no_man():
-    """The few harmless ones write only what is overwritten later, or bring a contribution by a shorter way."""
+def test_mutation_oracle_accepts_some_mutants_and_rejects_most():
+    """The few harmless mutants write data that is overwritten later, or deliver a contribution by a shorter route."""
     mutants = list(mutations(rows_of(algorithms.ring(4)), 4))
     harmless = [what for what, mutant in mutants if is_all_reduce(mutant, 4, 4)]
     assert len(mutants) == 24 * (3 + 4 + 1 + 2 + 6)
@@ -111,7 +111,7 @@ def test_the_judge_of_mutations_is_neither_a_yes_man_nor_a_no_man():
 
 
 @pytest.mark.parametrize("phase", algorithms.SCATTER_REDUCE)
-def test_no_transfer_of_a_scatter_reduce_or_all_gather_can_be_missing(phase):
+def test_dropped_transfer_in_scatter_reduce_or_all_gather_is_rejected(phase):
     for schedule in (algorithms.SCATTER_REDUCE[phase](6), algorithms.ALL_GATHER[phase](6)):
         steps = rows_of(schedule)
         for what, mutant in mutations(steps, 6):
@@ -120,7 +120,7 @@ def test_no_transfer_of_a_scatter_reduce_or_all_gather_can_be_missing(phase):
 
 
 @pytest.mark.parametrize("size", [400, pytest.param(1000, marks=pytest.mark.long)])
-def test_large_worlds_are_proven_with_random_tokens_which_find_a_single_wrong_transfer(size):
+def test_randomized_verification_of_large_worlds_detects_one_missing_transfer(size):
     schedule = algorithms.halving_doubling(size)
     steps = rows_of(schedule)
     assert size**2 * schedule.chunks > 1 << 25
@@ -133,7 +133,7 @@ def test_large_worlds_are_proven_with_random_tokens_which_find_a_single_wrong_tr
 
 
 def test_an_all_gather_with_two_chunks_exchanged_is_rejected():
-    """Every rank hears from every other, but puts the chunks in the wrong places."""
+    """Every rank receives from every other rank, but stores the chunks in the wrong places."""
     schedule = algorithms.ALL_GATHER["direct"](3)
     (step,) = rows_of(schedule)
     twisted = [replace(row, dst_chunk=3 - row.src - row.dst) for row in step]
@@ -147,7 +147,7 @@ def test_an_alltoall_that_sends_the_wrong_part_is_rejected():
     assert not accepts(scheduled(schedule, steps))
 
 
-# --- what the error says ---
+# --- error messages ---
 
 
 def two_ranks(*steps):
@@ -171,7 +171,7 @@ def test_a_contribution_added_twice_is_traced_to_the_step_that_did_it():
 
 
 def test_a_missing_contribution_is_traced_to_the_step_that_lost_it():
-    """Rank 1 overwrites its own where it should add."""
+    """Rank 1 overwrites its own contribution instead of adding to it."""
     wrong = two_ranks(([0], [1], False), ([1], [0], False))
     with pytest.raises(ScheduleError, match=r"step 0: rank 0 ends with 0 copies of rank 1's chunk 0, not 1") as raised:
         verify(wrong)
@@ -179,7 +179,7 @@ def test_a_missing_contribution_is_traced_to_the_step_that_lost_it():
 
 
 @pytest.mark.parametrize("number", range(6))
-def test_a_transfer_missing_from_a_ring_is_missed_with_one_step_marked(number):
+def test_transfer_missing_from_a_ring_is_reported_with_one_step_marked(number):
     steps = rows_of(algorithms.ring(4))
     del steps[number][0]
     with pytest.raises(ScheduleError, match=r"ends with 0 copies of rank \d's chunk \d, not 1") as raised:
@@ -196,15 +196,15 @@ def test_a_wrong_chunk_is_traced_to_the_step_that_sent_it(number):
         verify(scheduled(algorithms.ring(4), steps))
 
 
-def test_a_foreign_chunk_on_top_of_a_right_sum_is_traced_to_its_step():
+def test_foreign_chunk_added_to_a_correct_sum_is_traced_to_its_step():
     steps = [*rows_of(algorithms.ring(3)), [Transfer(0, 1, 0, 2, 1, True)]]
     with pytest.raises(ScheduleError, match="step 4: rank 1 ends with data from another chunk in chunk 2"):
         verify(scheduled(algorithms.ring(3), steps))
 
 
 @pytest.mark.parametrize("size", [4, 700], ids=["exact", "random"])
-def test_three_of_one_chunk_are_not_taken_for_one_of_another(size):
-    """Nor may any other sum of wrong tokens equal the right one."""
+def test_three_copies_of_one_chunk_are_not_mistaken_for_another_chunk(size):
+    """No sum of wrong tokens may equal the expected token."""
     away = [Transfer(rank, 0, 0, 1, 1, True) for rank in range(1, size)]
     wrong = Schedule("mine", size, 2000, (), reduce_scatter_to([0] * 2000))
     with pytest.raises(ScheduleError, match="ends with 0 copies"):
@@ -234,33 +234,33 @@ GOOD = Transfer(0, 1, 0, 0, 1, True)
         (replace(GOOD, dst_chunk=2, count=2), "writes chunks that do not exist"),
     ],
 )
-def test_a_malformed_transfer_is_named_with_its_step(row, why):
+def test_malformed_transfer_is_reported_with_its_step(row, why):
     wrong = scheduled(algorithms.ring(3), [[], [row]])
     with pytest.raises(ScheduleError, match=rf"ring on 3 ranks, step 1: .*{why}"):
         verify(wrong)
 
 
-def test_nobody_writes_into_an_input():
+def test_write_into_the_input_is_rejected():
     wrong = scheduled(algorithms.pairwise(2), [[Transfer(0, 1, 2, 2, 1, False)]])
     with pytest.raises(ScheduleError, match="writes into the input"):
         verify(wrong)
 
 
-def test_a_range_does_not_reach_from_the_buffer_into_the_input():
+def test_chunk_range_cannot_span_buffer_and_input():
     wrong = scheduled(algorithms.pairwise(2), [[Transfer(0, 1, 1, 0, 2, False)]])
     with pytest.raises(ScheduleError, match="reads chunks that do not exist"):
         verify(wrong)
 
 
 @pytest.mark.parametrize("reduce", [False, True])
-def test_an_overwrite_and_another_write_in_one_place_and_step_clash(reduce):
+def test_overwrite_conflicts_with_another_write_in_the_same_step(reduce):
     step = [Transfer(0, 2, 0, 0, 2, False), Transfer(1, 2, 1, 1, 1, reduce)]
     for rows in (step, step[::-1]):
         with pytest.raises(ScheduleError, match="rank 2's chunk 1 is overwritten and written again in one step"):
             verify(scheduled(algorithms.ring(3), [rows]))
 
 
-def test_an_empty_world_is_malformed():
+def test_schedule_without_ranks_or_chunks_is_rejected():
     with pytest.raises(ScheduleError, match="both must be at least 1"):
         verify(Schedule("none", 0, 1, ()))
     with pytest.raises(ScheduleError, match="both must be at least 1"):

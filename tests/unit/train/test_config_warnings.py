@@ -1,4 +1,4 @@
-"""Settings without effect are said, each with its numbers; ordinary ones are not."""
+"""Settings that have no effect produce a warning with their values; ordinary settings produce none."""
 
 from dataclasses import asdict, replace
 
@@ -29,34 +29,34 @@ ODD = {
 
 
 @pytest.mark.parametrize(("settings", "said"), ODD.values(), ids=ODD)
-def test_a_setting_without_effect_is_said(settings, said):
+def test_ineffective_setting_produces_a_warning(settings, said):
     (note,) = setting_warnings(replace(USUAL, **settings), 5, 320)
     assert said in note
 
 
-def test_segments_of_messages_that_are_not_sent_are_said():
+def test_segment_size_without_messages_produces_a_warning():
     (note,) = setting_warnings(replace(USUAL, segment="1KiB"), 100, 320, messages=False)
     assert "--segment 1KiB has no effect" in note
     assert not [*setting_warnings(replace(USUAL, segment="1KiB"), 100, 320)]
 
 
-def test_noise_that_one_rank_cannot_measure_is_said():
+def test_noise_scale_schedule_on_one_rank_produces_a_warning():
     (note,) = setting_warnings(replace(USUAL, policy="noise-scale"), 100, 320, ranks=1)
     assert "--lr-schedule noise-scale has no effect on one rank" in note
     assert not [*setting_warnings(replace(USUAL, policy="noise-scale"), 100, 320)]
 
 
-def test_ordinary_settings_are_not_doubted():
+def test_ordinary_settings_produce_no_warning():
     assert not [*setting_warnings(USUAL, 100, 320)]
     assert not [*setting_warnings(replace(USUAL, selection="t.json"), 100, 320)]
     assert not [*setting_warnings(replace(USUAL, checkpoint_compression="gzip", checkpoint_every=5), 100, 320)]
     assert not [*setting_warnings(replace(USUAL, warmup=99), 100, 320)]
 
 
-def test_a_learning_rate_that_jumps_at_a_resume_is_said():
+def test_learning_rate_jump_on_resume_produces_a_warning():
     stored = asdict(replace(USUAL, epochs=2))
     (note,) = learning_rate_jump_warnings(replace(USUAL, epochs=20), stored, 18, 18 * 32, 320)
     assert "the learning rate of step 19 is " in note
     assert "--epochs (2 -> 20)" in note
     assert not [*learning_rate_jump_warnings(replace(USUAL, epochs=2), stored, 18, 18 * 32, 320)]
-    assert not [*learning_rate_jump_warnings(replace(USUAL, epochs=20), stored, 20, 20 * 32, 320)]  # it was complete
+    assert not [*learning_rate_jump_warnings(replace(USUAL, epochs=20), stored, 20, 20 * 32, 320)]  # run had finished

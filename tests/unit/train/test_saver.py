@@ -1,4 +1,4 @@
-"""When a run saves: what is told of the cost of saves and steps, by a clock that a test sets."""
+"""Checkpoint timing: how the durations of saves and steps are measured, using a fake clock."""
 
 from types import SimpleNamespace
 
@@ -10,7 +10,7 @@ from hpcdist.train import saver
 
 
 class Clock:
-    """Seconds, which pass only when a test says so."""
+    """A clock, in seconds, that only the test advances."""
 
     def __init__(self):
         self.now = 1000.0
@@ -27,7 +27,7 @@ def clock(monkeypatch):
 
 
 def run_whose_saves_take(seconds, clock):
-    """A run of one rank with a budget; a save holds it up for so long."""
+    """Return a fake one-rank run with a checkpoint budget, in which each save blocks for `seconds`."""
 
     def save(step, arrays, facts):
         clock.now += seconds
@@ -41,7 +41,7 @@ def run_whose_saves_take(seconds, clock):
     return SimpleNamespace(trainer=trainer, store=store, copies=None)
 
 
-def test_what_a_save_took_is_not_counted_as_time_of_the_next_steps(clock, monkeypatch):
+def test_save_time_is_not_counted_as_step_time(clock, monkeypatch):
     told = []
     monkeypatch.setattr(Frequency, "adapt", lambda self, *measured: told.append(measured))
     run = run_whose_saves_take(100.0, clock)
@@ -53,7 +53,7 @@ def test_what_a_save_took_is_not_counted_as_time_of_the_next_steps(clock, monkey
     assert told == [(100.0, 2.0, 0.0)] * 3
 
 
-def test_the_next_save_comes_when_the_budget_allows_it(clock):
+def test_next_save_is_due_when_the_budget_allows(clock):
     run = run_whose_saves_take(100.0, clock)
     saves, saved = saver.Saver(run, None), []
     for step in range(1, 200):
@@ -62,10 +62,10 @@ def test_the_next_save_comes_when_the_budget_allows_it(clock):
         if saves.due(finished=False):
             saves.save()
             saved.append(step)
-    assert saved == [FIRST, FIRST + 100]  # of two seconds each, half of which is 100 s
+    assert saved == [FIRST, FIRST + 100]  # 100 steps of 2 s at a budget of 0.5 allow a 100 s save
 
 
-def test_only_the_last_save_waits_for_the_one_before(clock):
+def test_only_the_last_save_waits_for_the_previous_one(clock):
     run = run_whose_saves_take(1.0, clock)
     saves = saver.Saver(run, None)
     for run.trainer.done, options in ((1, {}), (2, {}), (3, {"last": True})):

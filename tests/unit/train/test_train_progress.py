@@ -1,4 +1,4 @@
-"""What a person sees of a run on a terminal: a bar while it lasts, and the lines of its epochs."""
+"""Terminal output of a training run: a transient progress bar and one line per epoch."""
 
 import io
 import re
@@ -9,13 +9,13 @@ from rich.console import Console
 from hpcdist.train import log, progress
 from hpcdist.train.log import Row
 
-ERASE = "\x1b[2K"  # the line that the cursor is in
+ERASE = "\x1b[2K"  # erases the current line
 
 
 @pytest.fixture
 def console(monkeypatch):
     monkeypatch.setattr(progress, "watched", lambda console: True)
-    monkeypatch.setenv("TERM", "xterm")  # a bar needs more than a dumb one
+    monkeypatch.setenv("TERM", "xterm")  # no bar is drawn on a dumb terminal
     return Console(file=io.StringIO(), force_terminal=True, width=100)
 
 
@@ -24,7 +24,7 @@ def row(step, test=None):
     return Row(step, 1, 0.5, 0.9, 0.1, 32, 0.01, test_loss=test, test_accuracy=test, **times)
 
 
-def test_the_bar_goes_when_the_run_has_ended_and_the_lines_of_epochs_stay(console):
+def test_bar_is_erased_at_the_end_and_epoch_lines_remain(console):
     display = progress.Display(console, total=30, done=0)
     display.show(row(14))
     display.show(row(15, test=0.25))
@@ -36,7 +36,7 @@ def test_the_bar_goes_when_the_run_has_ended_and_the_lines_of_epochs_stay(consol
     assert "1234 samples/s  1:02:03 elapsed, 0:01:00 left" in " ".join(said.split("\n"))
 
 
-def test_times_are_of_this_start_and_elapsed_time_of_all(monkeypatch):
+def test_throughput_covers_this_launch_and_elapsed_time_all_launches(monkeypatch):
     monkeypatch.setattr(log.time, "perf_counter", iter([100.0, 104.0, 110.0]).__next__)
     stopwatch = log.Stopwatch(left=960, elapsed=7.0)
     first, second = (

@@ -1,4 +1,4 @@
-"""Barriers over flags as Python drives them, which it does where arrays are not aligned."""
+"""Flag barriers driven from Python, the fallback for unaligned arrays."""
 
 import numpy as np
 import pytest
@@ -8,7 +8,7 @@ from hpcdist.transport.barrier import FlagBarrier
 
 
 @pytest.mark.compiled
-def test_nobody_passes_before_the_last_has_come_and_that_one_is_named():
+def test_barrier_blocks_until_the_last_rank_arrives_and_names_that_rank():
     flags = np.zeros((3, 16), np.int64)
     jobs = [barrier_flags.job(me, [flag.ctypes.data for flag in flags]) for me in range(3)]
     barriers = [FlagBarrier(job, [4, 5, 6], "come", lambda: None) for job in jobs]

@@ -1,4 +1,4 @@
-"""Messages between ranks of different jobs, over TCP: here, several ranks of one process."""
+"""The TCP transport between ranks of different jobs, tested with several ranks in one process."""
 
 import json
 import os
@@ -22,7 +22,7 @@ KEY = np.arange(7)
 
 @pytest.fixture
 def ranks():
-    """Three of them; each knows where the others are."""
+    """Three transports that know each other's addresses."""
     found = [TcpTransport(rank, SECRET) for rank in range(3)]
     for each in found:
         each.meet({other.rank: other.contact for other in found})
@@ -32,11 +32,11 @@ def ranks():
 
 
 def until(test, ranks):
-    """Let all ranks move messages until something is so."""
+    """Poll all ranks until `test()` is true."""
     wait_until(lambda: [rank.look() for rank in ranks] and test())
 
 
-# --- who may speak ---
+# --- authentication ---
 
 
 @pytest.fixture
@@ -53,20 +53,20 @@ def listener():
     found.close()
 
 
-def test_who_knows_the_secret_is_answered(listener):
+def test_client_with_the_secret_is_answered(listener):
     found, heard = listener
     assert ask(found.contact, SECRET, {"a": [1, None]}) == "yes"
     assert heard == [{"a": [1, None]}]
 
 
-def test_who_does_not_know_the_secret_is_not_heard(listener):
+def test_client_without_the_secret_is_rejected(listener):
     found, heard = listener
     with pytest.raises(OSError, match=r"does not know this run's shared secret|reset|peer closed the connection"):
         ask(found.contact, b"a guess", {"a": 1})
     assert heard == []
 
 
-def test_who_gives_back_what_it_hears_is_not_heard(listener):
+def test_client_that_echoes_the_handshake_is_rejected(listener):
     found, heard = listener
     with socket.create_connection(("127.0.0.1", found.contact.port)) as line:
         for _ in range(2):  # the nonce, then the proof
@@ -76,7 +76,7 @@ def test_who_gives_back_what_it_hears_is_not_heard(listener):
     assert heard == []
 
 
-def test_a_stranger_who_talks_at_once_is_cut_off_and_others_are_answered(listener):
+def test_unauthenticated_client_does_not_block_other_clients(listener):
     found, heard = listener
     with socket.create_connection(("127.0.0.1", found.contact.port)) as line:
         line.sendall(b"GET / HTTP/1.1\r\n\r\n" + 100 * b"x")
@@ -84,7 +84,7 @@ def test_a_stranger_who_talks_at_once_is_cut_off_and_others_are_answered(listene
     assert heard == [{}]
 
 
-def test_a_question_without_end_is_not_read(listener):
+def test_oversized_request_is_not_read(listener):
     found, heard = listener
     with socket.create_connection(("127.0.0.1", found.contact.port)) as line:
         authenticate(line, SECRET, listens=False)
@@ -93,10 +93,10 @@ def test_a_question_without_end_is_not_read(listener):
     assert heard == []
 
 
-# --- the file ---
+# --- the controller address file ---
 
 
-def test_only_its_user_can_read_where_a_controller_is(tmp_path, listener):
+def test_controller_file_is_readable_only_by_its_owner(tmp_path, listener):
     file = tmp_path / "controller.json"
     before = os.umask(0)
     try:
@@ -112,7 +112,7 @@ def test_only_its_user_can_read_where_a_controller_is(tmp_path, listener):
     assert not file.exists()
 
 
-def test_a_file_of_a_later_controller_stays(tmp_path, listener):
+def test_file_of_a_newer_controller_is_not_removed(tmp_path, listener):
     file = tmp_path / "controller.json"
     with announced(file, listener[0].contact, SECRET):
         later = announced(file, listener[0].contact, b"another")
@@ -123,7 +123,7 @@ def test_a_file_of_a_later_controller_stays(tmp_path, listener):
 @pytest.mark.parametrize(
     "text", ["", "[]", "{}", json.dumps({"contact": 1, "secret": "", "folder": "", "command": []})]
 )
-def test_a_file_that_is_none_of_a_controllers_is_refused(tmp_path, text):
+def test_invalid_controller_file_is_rejected(tmp_path, text):
     file = tmp_path / "controller.json"
     file.touch(0o600)
     file.write_text(text)
@@ -131,7 +131,7 @@ def test_a_file_that_is_none_of_a_controllers_is_refused(tmp_path, text):
         read_address(file)
 
 
-def test_a_controller_that_is_gone_is_said_to_be(tmp_path, listener):
+def test_unreachable_controller_is_reported(tmp_path, listener):
     file = tmp_path / "controller.json"
     with announced(file, listener[0].contact, SECRET):
         listener[0].close()
@@ -142,7 +142,7 @@ def test_a_controller_that_is_gone_is_said_to_be(tmp_path, listener):
 # --- messages ---
 
 
-def test_messages_by_themselves_come_in_order_and_whole(ranks):
+def test_unkeyed_messages_arrive_complete_and_in_order(ranks):
     sent = [(kind, bytes([kind]) * size) for kind, size in enumerate([0, 1, 5 << 20, 0, 3, 70000])]
     for kind, content in sent:
         for rank in (0, 1):
@@ -154,7 +154,7 @@ def test_messages_by_themselves_come_in_order_and_whole(ranks):
 
 @pytest.mark.parametrize("shape", [(0,), (1,), (3, 5), (1 << 18, 3)])
 @pytest.mark.parametrize("dtype", ["i1", "f8", "c16"])
-def test_arrays_go_to_where_they_are_wanted_both_ways_at_once(ranks, shape, dtype):
+def test_arrays_are_exchanged_in_both_directions_concurrently(ranks, shape, dtype):
     one, other = ranks[:2]
     sources = [np.arange(np.prod(shape)).reshape(shape).astype(dtype) + rank for rank in range(2)]
     targets = [np.zeros_like(source) for source in sources]
@@ -174,21 +174,21 @@ def test_arrays_go_to_where_they_are_wanted_both_ways_at_once(ranks, shape, dtyp
             np.testing.assert_array_equal(source, target)
 
 
-def test_a_message_leaves_only_when_it_is_wanted(ranks):
-    """So that a slow receiver has never more of them than it has memory for."""
+def test_keyed_send_waits_for_the_matching_receive(ranks):
+    """This bounds the memory that a slow receiver needs."""
     source, target = np.arange(4.0), np.zeros(4)
     send, receive = ranks[0].send_keyed(KEY, source, 1, 5), ranks[1].receive_keyed(KEY.copy(), target, 0, 5)
     ranks[0].send(1, 0, b"after that")
     send.start()
     until(lambda: ranks[1].came, ranks)
     assert not send.test()
-    source[:] = 7  # which a bound send would have to see
+    source[:] = 7  # the pending send must see this change
     receive.start()
     until(lambda: send.test() and receive.test(), ranks)
     assert target.tolist() == [7] * 4
 
 
-def test_a_message_of_another_length_is_an_error(ranks):
+def test_message_length_mismatch_is_an_error(ranks):
     send = ranks[0].send_keyed(KEY, np.zeros(3), 1, 5)
     receive = ranks[1].receive_keyed(KEY.copy(), np.zeros(4), 0, 5)
     send.start()
@@ -197,7 +197,7 @@ def test_a_message_of_another_length_is_an_error(ranks):
         until(receive.test, ranks)
 
 
-def test_what_nobody_waits_for_any_more_goes_nowhere(ranks):
+def test_message_for_a_freed_receive_is_discarded(ranks):
     memory = np.zeros(1 << 20)
     send, receive = ranks[0].send_keyed(KEY, memory + 1, 1, 5), ranks[1].receive_keyed(KEY.copy(), memory, 0, 5)
     receive.start()
@@ -209,7 +209,7 @@ def test_what_nobody_waits_for_any_more_goes_nowhere(ranks):
     assert not memory.any()
 
 
-def test_who_dies_is_missed_by_those_that_it_spoke_with_and_holds_up_nobody(ranks):
+def test_failed_rank_is_detected_by_its_peers_and_blocks_no_sender(ranks):
     ranks[2].send(0, 1, b"last words")
     ranks[1].send(0, 1, b"mine")
     until(lambda: len(ranks[0].came) == 2, ranks)
@@ -225,7 +225,7 @@ def test_who_dies_is_missed_by_those_that_it_spoke_with_and_holds_up_nobody(rank
     assert not ranks[1].lost
 
 
-def test_a_rank_that_was_never_there_is_lost(ranks):
+def test_rank_that_never_connected_is_reported_lost(ranks):
     ranks[0].end()
     ranks[1].send(0, 1, b"anybody?")
     until(lambda: ranks[1].lost, ranks[1:])
