@@ -1,7 +1,7 @@
-"""Workers and servers in virtual time: messages, steps and pauses take as long as a seed says, and ranks may die.
+"""Simulate asynchronous workers and servers in virtual time, with seeded delays and optional rank failures.
 
-What they learn is a bowl whose slope differs from worker to worker and from step to step, so that each update, its
-order and its weight leave their mark in the bits of the result.
+The objective is a quadratic bowl whose gradient differs by worker and by step. Every update, its order and its weight
+therefore affect the bits of the result.
 """
 
 import heapq
@@ -25,11 +25,11 @@ from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.layers import layers_of
 
 SIZE, BATCH = 203, 12
-LOOK = 5.0  # seconds between two looks at the time
+LOOK = 5.0  # polling interval of an idle rank, in seconds
 
 
 class Bowl:
-    """See `worker.Learner`."""
+    """A `worker.Learner` that minimizes a noisy quadratic."""
 
     def __init__(self, inner=1.0):
         self.rate = 0.05 * inner
@@ -46,7 +46,7 @@ class Bowl:
 
 @dataclass
 class Kept:
-    """See `server.Recorder`."""
+    """A `server.Recorder` that keeps everything in memory."""
 
     count: int
     lines: list = field(default_factory=list)
@@ -72,13 +72,13 @@ class Kept:
 
     @property
     def result(self):
-        """All parameters at the end."""
+        """Return the final parameters of all shards."""
         assert self.ends == {*self.snapshots}
         return np.concatenate([self.snapshots[part].arrays[PARAMETERS] for part in sorted(self.snapshots)])
 
 
 class Far:
-    """What a server other than the first one has for a keeper."""
+    """The recorder of a server other than rank 0: it forwards messages to rank 0."""
 
     complete = True
 
@@ -93,14 +93,14 @@ class Far:
 
 
 class Network:
-    """Ranks in virtual time.
+    """A discrete-event simulation of ranks and the messages between them.
 
     Args:
-        seed: Of how long all takes.
+        seed: Seed for the durations of messages and steps.
 
     Attributes:
-        roles: By rank.
-        dead: Ranks.
+        roles: The server or worker pool of each rank.
+        dead: The ranks that have been killed.
     """
 
     def __init__(self, seed=0):
@@ -137,11 +137,11 @@ class Network:
         self.at(time, "kill", rank)
 
     def stop(self, rank, time, until):
-        """Let a rank do nothing for a while, in which all that comes to it has to wait."""
+        """Pause a rank from `time` to `until`. Its events are delayed until it resumes."""
         self.stopped[rank] = time, until
 
     def act(self, rank):
-        """Let a rank do what it can; one that can do nothing looks again when something comes, or after a while."""
+        """Let a rank make progress. An idle rank polls again when a message arrives, or after `LOOK` seconds."""
         role = self.roles[rank]
         if role.ended:
             return
@@ -152,10 +152,10 @@ class Network:
         self.at(self.now + took, "act", rank, self.looks[rank])
 
     def run(self, limit=1e5):
-        """Until all that live have ended; raises if nothing moves any more."""
+        """Run until all surviving ranks have finished. Fail on a deadlock or at the time limit."""
         while self.events:
             self.now, _, what, about = heapq.heappop(self.events)
-            assert self.now < limit, f"nothing ends: {[(r, role.ended) for r, role in self.roles.items()]}"
+            assert self.now < limit, f"simulation did not finish: {[(r, role.ended) for r, role in self.roles.items()]}"
             rank = about[0]
             if rank in self.dead:
                 continue
@@ -174,7 +174,7 @@ class Network:
                 role.hear(about[1], about[2], self.now)
                 if rank in self.idle:
                     self.act(rank)
-            elif about[1] == self.looks.get(rank, 0):  # and not one that was overtaken by a message
+            elif about[1] == self.looks.get(rank, 0):  # skip a poll that a message has superseded
                 self.act(rank)
         assert all(role.ended for rank, role in self.roles.items() if rank not in self.dead)
         return self
@@ -185,7 +185,7 @@ def worker_of(rules, owners, send, codec, record, number):
 
 
 def job(preset, changes="", *, workers=3, servers=1, spares=0, samples=600, seed=0, codec="", log=None):
-    """A run on a bowl: servers first, then workers, then spares; (network, what was kept)."""
+    """Set up a job with ranks in the order servers, workers, spares. Return (network, recorder)."""
     network, record = Network(seed), DecisionLog(['{"rules": ""}', *log]) if log else None
     rules, roles, others = rules_of(preset, changes), {}, range(servers, servers + workers + spares)
     count = rules.fragments * servers

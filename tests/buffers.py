@@ -1,7 +1,7 @@
-"""Buffers for tests, and what a collective must make of them, computed without any collective.
+"""Test buffers, and reference results computed without any collective.
 
-Every (rank, index) holds a value of its own: a result with a chunk in the wrong place, or a contribution left out or
-taken twice, differs from the right one.
+Every (rank, index) pair holds a distinct value, so a misplaced chunk or a missing or duplicated contribution changes
+the result.
 """
 
 import math
@@ -16,12 +16,12 @@ ROUNDING = {"float64": 2.0**-53, "float32": 2.0**-24, "float16": 2.0**-11, "bflo
 
 
 def bits(array):
-    """The array as unsigned integers: NaNs and zeros have payloads and signs."""
+    """View the array as unsigned integers, so that comparisons include NaN payloads and the sign of zero."""
     return array.view(f"u{array.itemsize}")
 
 
 def bits_of_numbers(array):
-    """The same, with all NaNs as one: which of two NaNs an addition gives back is up to NumPy's compiler."""
+    """Like `bits`, but treat all NaNs as equal: which NaN an addition returns depends on NumPy's compiler."""
     found = bits(array).copy()
     with np.errstate(invalid="ignore"):
         found[array != array] = np.iinfo(found.dtype).max
@@ -29,9 +29,9 @@ def bits_of_numbers(array):
 
 
 def in_order(values, op):
-    """What one rank computes for all: the rows one after the other, 16-bit types in float32, rounded once.
+    """Reduce the rows in rank order. 16-bit types accumulate in float32 and are rounded once.
 
-    Rows that are averaged are divided by a power of two first, which makes room for their sum.
+    For "avg", the rows are first divided by a power of two so that their sum cannot overflow.
     """
     if op == "avg" and values.dtype.kind == "i":
         return _integers(values, op)
@@ -46,10 +46,10 @@ def in_order(values, op):
 
 
 def distinct(size, count, dtype, op="sum", seed=0):
-    """Values [size, count] that all differ, in an order that has nothing to do with rank and index.
+    """Return distinct values of shape [size, count], shuffled independently of rank and index.
 
-    Integers are odd for "prod", so that no product is a multiple of 2**32, and of both signs otherwise. Floats are
-    neighbours of 1 or spread around it, of both signs, so that their sums and products depend on the order.
+    Integers are odd for "prod", so that no product is a multiple of 2**32; otherwise they have both signs. Floats have
+    both signs and magnitudes around 1, so that their sums and products depend on the reduction order.
     """
     dtype = DTYPES[dtype]
     number = np.random.default_rng(seed).permutation(size * count).reshape(size, count)
@@ -65,20 +65,20 @@ def distinct(size, count, dtype, op="sum", seed=0):
 
 
 def special(size, count, dtype, seed=0):
-    """Values [size, count] of which many are +0, -0, an infinity or a NaN, with 31 payloads of each sign."""
+    """Return values of shape [size, count] with many signed zeros, infinities and NaNs (31 payloads per sign)."""
     dtype = DTYPES[dtype]
     kind = np.random.default_rng(seed).integers(0, 8, (size, count))
     values = np.select(
         [kind == k for k in range(4)], [0.0, -0.0, math.inf, -math.inf], distinct(size, count, dtype.name)
     ).astype(dtype)
     nan = bits(np.full((size, count), np.nan, dtype))
-    nan |= (np.arange(size * count) % 31 + 1).reshape(size, count).astype(nan.dtype)  # what bfloat16 has room for
+    nan |= (np.arange(size * count) % 31 + 1).reshape(size, count).astype(nan.dtype)  # payloads that fit in bfloat16
     nans = nan.view(dtype)
     return np.select([kind == 6, kind == 7], [nans, -nans], values)
 
 
 def check(result, values, op):
-    """That `result` [count] is `values` [size, count] combined: exactly, or for floats within the rounding errors."""
+    """Assert that `result` [count] is the reduction of `values` [size, count], up to rounding for floats."""
     dtype, size = result.dtype, len(values)
     if op in ("max", "min"):
         wanted = reduce({"max": np.maximum, "min": np.minimum}[op], values)
@@ -92,7 +92,7 @@ def check(result, values, op):
 
 
 def _integers(values, op):
-    """In Python's own integers, wrapped at the end."""
+    """Reduce with Python's unbounded integers and wrap around at the end."""
     columns = values.T.tolist()
     if op == "avg":
         return np.array([math.trunc(Fraction(sum(column), len(values))) for column in columns], values.dtype)
@@ -102,7 +102,7 @@ def _integers(values, op):
 
 
 def _floats(values, op):
-    """(the exact results, what rounding errors are relative to), each [count] and in float64."""
+    """Return (exact results, scale of the rounding error), both float64 arrays of shape [count]."""
     columns = values.T.astype(np.float64).tolist()
     if op == "prod":
         exact = np.array([float(math.prod(map(Fraction, column))) for column in columns])

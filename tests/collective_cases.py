@@ -1,6 +1,6 @@
-"""What the collectives must do, wherever the buffers are: cases for the folders that have a fixture `memory`.
+"""Tests of the collectives for any kind of memory, imported by the test directories that have a `memory` fixture.
 
-With messages on both sides of the size up to which an MPI buffers them.
+Message sizes lie on both sides of MPI's eager limit.
 """
 
 import gc
@@ -35,7 +35,7 @@ def assert_same_bits(array, comm=COMM):
 
 
 def assert_same_error(call, *needed):
-    """That all ranks raise an ArgumentError with one and the same text, and that the communicator still works."""
+    """Assert that all ranks raise an ArgumentError with the same text, and that the communicator still works."""
     with pytest.raises(ArgumentError) as raised:
         call()
     text = str(raised.value)
@@ -52,7 +52,7 @@ def assert_same_error(call, *needed):
 @pytest.mark.paired(times=2)
 @pytest.mark.parametrize("count", AROUND_EAGER.values(), ids=AROUND_EAGER)
 @pytest.mark.parametrize("name", algorithms.ALLREDUCE)
-def test_a_plan_gives_every_rank_the_sum_each_time_it_runs(comm, memory, name, count):
+def test_plan_computes_the_sum_on_every_run(comm, memory, name, count):
     values = distinct(SIZE, count, "int64")
     buffer = memory.zeros(count, "int64")
     plan = hpcdist.plan(comm, buffer, algorithm=name, segment_nbytes=65536)
@@ -65,7 +65,7 @@ def test_a_plan_gives_every_rank_the_sum_each_time_it_runs(comm, memory, name, c
 
 
 @pytest.mark.parametrize("name", [*algorithms.ALLREDUCE, "auto", "hierarchical:tree+ring"])
-def test_a_result_out_of_place_leaves_the_input_alone(comm, memory, name):
+def test_out_of_place_allreduce_preserves_the_input(comm, memory, name):
     values = distinct(SIZE, 1000, "int64")
     buffer, out = memory.put(values[RANK]), memory.zeros(1000, "int64")
     assert hpcdist.allreduce(comm, buffer, algorithm=name, out=out) is out
@@ -75,7 +75,7 @@ def test_a_result_out_of_place_leaves_the_input_alone(comm, memory, name):
 
 @pytest.mark.every_size
 @pytest.mark.parametrize("name", algorithms.ALLREDUCE)
-def test_counts_that_leave_ranks_without_elements_work(comm, memory, name):
+def test_allreduce_handles_counts_that_leave_ranks_without_elements(comm, memory, name):
     for count in sorted({0, 1, SIZE - 1, SIZE + 1}):
         values = distinct(SIZE, count, "float64")
         result = hpcdist.allreduce(comm, memory.put(values[RANK]), algorithm=name)
@@ -85,7 +85,7 @@ def test_counts_that_leave_ranks_without_elements_work(comm, memory, name):
 @pytest.mark.paired(times=2)
 @pytest.mark.parametrize("op", OPS)
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_every_type_and_operation_is_right_and_the_same_on_all_ranks(comm, memory, dtype, op):
+def test_every_dtype_and_op_is_correct_and_identical_on_all_ranks(comm, memory, dtype, op):
     for name in ("ring", "recursive_doubling", "binary_blocks"):
         values = distinct(SIZE, 13, dtype, op)
         result = memory.get(hpcdist.allreduce(comm, memory.put(values[RANK]), op, name))
@@ -95,7 +95,7 @@ def test_every_type_and_operation_is_right_and_the_same_on_all_ranks(comm, memor
 
 @pytest.mark.every_size
 @pytest.mark.parametrize("name", algorithms.ALLREDUCE)
-def test_all_ranks_get_the_same_bits_of_sums_that_depend_on_the_order(comm, memory, name):
+def test_order_dependent_sums_are_bitwise_identical_on_all_ranks(comm, memory, name):
     values = np.random.default_rng(7).normal(size=(SIZE, 10_007)).astype(np.float32)
     nodes = [rank % 2 for rank in range(SIZE)]
     buffer = memory.put(values[RANK])
@@ -109,14 +109,14 @@ def test_all_ranks_get_the_same_bits_of_sums_that_depend_on_the_order(comm, memo
 @pytest.mark.paired(times=2)
 @pytest.mark.parametrize("dtype", FLOATS)
 @pytest.mark.parametrize("name", algorithms.ALLREDUCE)
-def test_zeros_of_both_signs_infinities_and_nans_end_the_same_on_all_ranks(comm, memory, name, dtype):
+def test_signed_zeros_infinities_and_nans_are_identical_on_all_ranks(comm, memory, name, dtype):
     for op in OPS:
         for count in (1, 257):
             buffer = memory.put(special(SIZE, count, dtype, seed=count)[RANK])
             assert_same_bits(memory.get(hpcdist.allreduce(comm, buffer, op, name)))
 
 
-def test_no_alignment_of_a_buffer_changes_a_bit(comm, memory):
+def test_buffer_alignment_does_not_change_the_result_bits(comm, memory):
     values = special(SIZE, 100, "float32")
     whole = memory.zeros(200, "float32")
     part = whole[RANK % 5 : RANK % 5 + 100]
@@ -125,7 +125,7 @@ def test_no_alignment_of_a_buffer_changes_a_bit(comm, memory):
     assert_same_bits(memory.get(part))
 
 
-def test_a_plan_for_a_part_of_an_array_touches_no_other_part(comm, memory):
+def test_plan_on_a_slice_leaves_the_rest_of_the_array_unchanged(comm, memory):
     values = distinct(SIZE, 6000, "int64")
     whole = memory.zeros(10_000, "int64")
     part = whole[1003:7003]
@@ -137,7 +137,7 @@ def test_a_plan_for_a_part_of_an_array_touches_no_other_part(comm, memory):
         np.testing.assert_array_equal(memory.get(whole), wanted)
 
 
-def test_buffers_of_any_shape_are_combined_element_by_element(comm, memory):
+def test_multidimensional_buffers_are_reduced_elementwise(comm, memory):
     values = distinct(SIZE, 24, "int32").reshape(SIZE, 2, 3, 4)
     result = hpcdist.allreduce(comm, memory.put(values[RANK]))
     assert result.shape == (2, 3, 4)
@@ -147,7 +147,7 @@ def test_buffers_of_any_shape_are_combined_element_by_element(comm, memory):
 @pytest.mark.sampled
 @pytest.mark.every_size
 @pytest.mark.parametrize("name", algorithms.ALLREDUCE)
-def test_a_run_started_and_polled_ends_as_a_blocking_one(comm, memory, name):
+def test_nonblocking_run_gives_the_same_result_as_a_blocking_run(comm, memory, name):
     values = distinct(SIZE, 20_000, "int64")
     buffer = memory.put(values[RANK])
     plan = hpcdist.plan(comm, buffer, algorithm=name, segment_nbytes=8192)
@@ -161,12 +161,12 @@ def test_a_run_started_and_polled_ends_as_a_blocking_one(comm, memory, name):
     plan.close()
 
 
-# --- the relatives ---
+# --- other collectives ---
 
 
 @pytest.mark.every_size
 @pytest.mark.parametrize("count", [0, 1, SIZE - 1, 1000, 40_000])
-def test_reduce_scatter_leaves_part_r_at_rank_r(comm, memory, count):
+def test_reduce_scatter_leaves_shard_r_on_rank_r(comm, memory, count):
     values = distinct(SIZE, count, "int64")
     for name in SCATTERING:
         for op in ("sum", "avg", "max"):
@@ -176,7 +176,7 @@ def test_reduce_scatter_leaves_part_r_at_rank_r(comm, memory, count):
 
 @pytest.mark.every_size
 @pytest.mark.parametrize("count", [0, 1, SIZE - 1, 1000, 40_000])
-def test_allgather_brings_part_r_of_rank_r_to_all(comm, memory, count):
+def test_allgather_collects_the_shard_of_every_rank(comm, memory, count):
     values = distinct(SIZE, count, "float32")
     wanted = np.concatenate([hpcdist.own_part(values[rank], rank, SIZE) for rank in range(SIZE)])
     for name in SCATTERING:
@@ -186,7 +186,7 @@ def test_allgather_brings_part_r_of_rank_r_to_all(comm, memory, count):
 
 @pytest.mark.every_size
 @pytest.mark.parametrize("root", sorted({0, SIZE // 2, LAST}))
-def test_bcast_brings_what_the_root_has_to_all(comm, memory, root):
+def test_bcast_copies_the_root_buffer_to_all_ranks(comm, memory, root):
     for count in (0, 1, 40_000):
         values = distinct(SIZE, count, "float64")
         result = hpcdist.bcast(comm, memory.put(values[RANK]), root)
@@ -205,7 +205,7 @@ def test_reduce_leaves_the_result_at_the_root(comm, memory, root):
 
 @pytest.mark.every_size
 @pytest.mark.parametrize("each", [0, 1, 3, 5000])
-def test_alltoall_moves_every_part_to_its_rank_and_place(comm, memory, each):
+def test_alltoall_delivers_each_block_to_its_rank_and_offset(comm, memory, each):
     values = distinct(SIZE, each * SIZE, "int64")
     buffer, out = memory.put(values[RANK]), memory.put(np.full(each * SIZE, -1))
     assert hpcdist.alltoall(comm, buffer, out) is out
@@ -217,7 +217,7 @@ def test_alltoall_moves_every_part_to_its_rank_and_place(comm, memory, each):
 
 
 @pytest.mark.every_size
-def test_sub_communicators_work_by_themselves_and_beside_the_whole(comm, memory):
+def test_subcommunicators_run_concurrently_with_their_parent(comm, memory):
     half = comm.Split(RANK % 2, -RANK)
     mine = half.allgather(RANK)
     values = distinct(SIZE, 5000, "int64")
@@ -232,7 +232,7 @@ def test_sub_communicators_work_by_themselves_and_beside_the_whole(comm, memory)
 
 
 @pytest.mark.every_size
-def test_plans_on_one_and_several_communicators_run_at_the_same_time(comm, memory):
+def test_plans_run_concurrently_on_the_same_and_different_communicators(comm, memory):
     other = comm.Dup()
     names = algorithms.ALLREDUCE
     values = distinct(SIZE, 3000 * len(names), "int64").reshape(SIZE, len(names), 3000)
@@ -248,8 +248,8 @@ def test_plans_on_one_and_several_communicators_run_at_the_same_time(comm, memor
     other.Free()
 
 
-def test_messages_of_the_user_on_the_same_communicator_are_not_touched(comm, memory):
-    """A receive of anything from anyone stays open during a plan's runs, and gets the user's message alone."""
+def test_plans_do_not_interfere_with_user_messages_on_the_same_communicator(comm, memory):
+    """A wildcard receive stays posted while a plan runs, and must match only the user's message."""
     letter = np.full(1, -1)
     request = comm.Irecv(letter, MPI.ANY_SOURCE, MPI.ANY_TAG)
     plan = hpcdist.plan(comm, memory.put(np.arange(5000) + RANK), algorithm="ring")
@@ -266,7 +266,7 @@ def test_messages_of_the_user_on_the_same_communicator_are_not_touched(comm, mem
     plan.close()
 
 
-def test_hundreds_of_plans_can_be_open_and_closed_ones_give_their_tags_back(comm, memory):
+def test_hundreds_of_plans_can_be_open_and_closing_releases_their_tags(comm, memory):
     number = 300 if WHOLE or memory.path == HOST else 60
     values = distinct(SIZE, number, "int64")
     total = np.repeat(values.sum(axis=0), 2).reshape(number, 2)
@@ -293,7 +293,7 @@ def test_a_closed_plan_cannot_run(comm, memory):
 
 
 @pytest.mark.every_size
-def test_a_plan_still_running_on_some_rank_is_not_closed_on_any(comm, memory):
+def test_close_fails_on_all_ranks_while_the_plan_runs_on_one(comm, memory):
     values = distinct(SIZE, 1000, "int64")
     buffer = memory.put(values[RANK])
     plan = hpcdist.plan(comm, buffer, algorithm="ring")
@@ -308,7 +308,7 @@ def test_a_plan_still_running_on_some_rank_is_not_closed_on_any(comm, memory):
     np.testing.assert_array_equal(memory.get(buffer), values.sum(axis=0))
 
 
-def test_a_plan_closed_twice_gives_its_tag_back_once(comm, memory):
+def test_closing_a_plan_twice_releases_its_tag_once(comm, memory):
     plan = hpcdist.plan(comm, memory.zeros(4), algorithm="ring")
     plan.close()
     plan.close()
@@ -322,7 +322,7 @@ def test_a_plan_closed_twice_gives_its_tag_back_once(comm, memory):
     assert [memory.get(buffer).tolist() for buffer in buffers] == [[total] * 4, [100 * total] * 4]
 
 
-def test_a_started_plan_that_is_dropped_finishes_in_memory_that_is_kept(comm, memory):
+def test_dropped_running_plan_keeps_its_memory_alive_until_it_finishes(comm, memory):
     plan = hpcdist.plan(comm, memory.zeros(1 << 16), algorithm="ring")
     kept = weakref.ref(plan.bound)
     plan.start(progress="calls")
@@ -359,7 +359,7 @@ def test_a_communicator_can_be_freed_after_its_plans_were_used(memory):
 
 
 @pytest.mark.parametrize("failed", [False, True])
-def test_a_tag_whose_messages_may_still_come_is_not_used_again(comm, memory, monkeypatch, failed):
+def test_tag_of_an_interrupted_plan_is_not_reused(comm, memory, monkeypatch, failed):
     def interrupted():
         raise KeyboardInterrupt
 
@@ -377,7 +377,7 @@ def test_a_tag_whose_messages_may_still_come_is_not_used_again(comm, memory, mon
 
 
 @pytest.mark.every_size
-def test_cached_calls_bind_the_addresses_that_change_on_some_ranks_only(comm, memory):
+def test_cached_calls_rebind_when_addresses_change_on_some_ranks_only(comm, memory):
     values = distinct(SIZE, 2000, "int64")
     for name in ("ring", "auto"):
         fixed = memory.zeros(2000, "int64")
@@ -388,8 +388,8 @@ def test_cached_calls_bind_the_addresses_that_change_on_some_ranks_only(comm, me
             np.testing.assert_array_equal(memory.get(buffer), values.sum(axis=0) * run)
 
 
-def test_cached_calls_are_right_in_memory_that_was_freed_and_given_out_again(comm, memory):
-    """A cached plan keeps its buffers, so that no other array can have their address; later, any may."""
+def test_cached_calls_are_correct_when_freed_memory_is_reused(comm, memory):
+    """A cached plan keeps its buffers alive, so their addresses can be reused only after eviction."""
     values = distinct(SIZE, 500, "int64")
     for run in range(1, 4 * CACHED_BUFFERS):
         buffer, out = memory.put(values[RANK] * run), memory.zeros(500, "int64")
@@ -400,7 +400,7 @@ def test_cached_calls_are_right_in_memory_that_was_freed_and_given_out_again(com
 
 
 @pytest.mark.long
-def test_more_kinds_of_calls_than_are_cached_work(comm, memory):
+def test_calls_are_correct_when_the_plan_cache_overflows(comm, memory):
     values = distinct(SIZE, CACHED_PLANS + 20, "int64")
     for count in [*range(1, CACHED_PLANS + 20), 1, 2, 3]:
         result = hpcdist.allreduce(comm, memory.put(values[RANK, :count]), algorithm="recursive_doubling")

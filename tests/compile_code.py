@@ -1,4 +1,4 @@
-"""Compile what the first plans of a fresh environment would, on all cores; tests side by side would wait for it."""
+"""Precompile the Numba kernels on all cores, so that parallel tests in a fresh environment do not wait for them."""
 
 import importlib
 import os
@@ -21,7 +21,7 @@ FUNCTIONS = {
 
 
 def compile_module(name: str) -> None:
-    """Load its functions; the simulator's is compiled by its import."""
+    """Compile or load the functions of a module. The simulator's module compiles on import."""
     if name not in FUNCTIONS:
         importlib.import_module(f"hpcdist.{name}")
     for function in FUNCTIONS.get(name, ()):

@@ -1,9 +1,9 @@
-"""Every test has a time limit that works even inside a blocked C call, such as a receive that nobody sends to.
+"""Give every test a time limit that also works inside a blocked C call, such as an unmatched receive.
 
-The limit is HPCDIST_TEST_TIMEOUT seconds (default 300), or a test's own: `@pytest.mark.limit(300)`. When it is up, the
-stacks of all threads are printed and the process ends; under a launcher that ends all ranks.
+The limit is HPCDIST_TEST_TIMEOUT seconds (default 300); a test overrides it with `@pytest.mark.limit(300)`. On timeout
+the process prints the stacks of all threads and exits. Under a launcher, this terminates all ranks.
 
-Launchers that tests kill leave their folders in a TMPDIR that is removed at the end.
+TMPDIR points to a directory that is removed at the end, because launchers that tests kill leave files behind.
 """
 
 import faulthandler
@@ -20,21 +20,21 @@ __all__ = ["pytest_collection_modifyitems"]
 
 LIMIT = float(os.environ.get("HPCDIST_TEST_TIMEOUT", "300"))
 NEEDS = {
-    "digits": ("sklearn", "trains on the digits, which scikit-learn has"),
-    "compiled": ("numba", "takes what Numba compiles"),
+    "digits": ("sklearn", "needs scikit-learn for the digits dataset"),
+    "compiled": ("numba", "needs Numba"),
 }
 TERMINAL = pytest.StashKey[int]()
 FOLDER = pytest.StashKey[str]()
 
 
 def pytest_configure(config):
-    config.addinivalue_line("markers", "limit(seconds): how long the test may take; 0 for as long as it likes")
+    config.addinivalue_line("markers", "limit(seconds): time limit of the test; 0 disables it")
     config.stash[TERMINAL] = os.dup(2)  # while a test runs, file descriptor 2 belongs to pytest's capture
     config.stash[FOLDER] = os.environ["TMPDIR"] = tempfile.mkdtemp(prefix="hpcdist-")
 
 
 def pytest_collection_finish():
-    """Garbage is looked for in what tests make, not again and again in all that was imported."""
+    """Freeze the imported objects, so that garbage collection scans only the objects that tests create."""
     gc.collect()
     gc.freeze()
 
@@ -45,7 +45,7 @@ def pytest_unconfigure(config):
 
 
 def pytest_runtest_setup(item):
-    """Nothing is imported to find out, as that takes long."""
+    """Skip tests whose optional package is missing. Use `find_spec`, because importing is slow."""
     for marker, (package, reason) in NEEDS.items():
         if item.get_closest_marker(marker) and not find_spec(package):
             pytest.skip(reason)

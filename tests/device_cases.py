@@ -1,4 +1,4 @@
-"""What is special to buffers in device memory: cases for the folders whose fixture `memory` is that of a device."""
+"""Tests specific to device buffers, imported by the test directories whose `memory` fixture is device memory."""
 
 import math
 import os
@@ -26,14 +26,14 @@ NEVER_DIRECT = {STAGED: "staged through host memory", AWARE: "this MPI is CUDA-a
 
 @pytest.fixture
 def auto(monkeypatch, memory):
-    """No path is asked for; MPI is known to take device memory only on the aware path."""
+    """Leave the data path unset. MPI is known to be CUDA-aware only when the test runs on the aware path."""
     monkeypatch.delenv(paths.ENVIRONMENT)
     return AWARE if memory.path == AWARE else STAGED
 
 
 @pytest.fixture
 def unknown(monkeypatch, tmp_path):
-    """Nothing is known of MPI."""
+    """Make it unknown whether MPI is CUDA-aware."""
     monkeypatch.delenv(cuda_aware.ENVIRONMENT)
     monkeypatch.setenv("XDG_CACHE_HOME", COMM.bcast(str(tmp_path)))
 
@@ -43,7 +43,7 @@ def same_everywhere(said):
 
 
 def reduced(comm, memory, buffer, **how):
-    """The result of a plan for a buffer of distinct values, which is right, and the plan."""
+    """Run a plan on distinct values in `buffer`, check the result, and return the plan."""
     values = distinct(SIZE, buffer.size, "int64")
     memory.fill(buffer, values[RANK])
     plan = hpcdist.plan(comm, buffer, **how)
@@ -52,7 +52,7 @@ def reduced(comm, memory, buffer, **how):
     return plan
 
 
-def test_a_thread_goes_on_with_runs(comm, memory):
+def test_progress_thread_completes_device_runs(comm, memory):
     values = distinct(SIZE, 30_000, "int64")
     for algorithm in ("ring", "auto"):
         buffer = memory.zeros(30_000, "int64")
@@ -66,30 +66,30 @@ def test_a_thread_goes_on_with_runs(comm, memory):
         plan.close()
 
 
-# --- which path ---
+# --- data path selection ---
 
 
 @pytest.mark.every_size
-def test_a_plan_says_which_path_it_takes_and_why(comm, memory):
+def test_plan_reports_its_path_and_the_reason(comm, memory):
     plan = reduced(comm, memory, memory.zeros(1000, "int64"))
     assert (plan.path, plan.why_path) == (memory.path, f"HPCDIST_PATH={memory.path}")
     assert same_everywhere((plan.path, plan.why_path, plan.algorithm, plan.why))
 
 
-def test_auto_is_peer_and_shared_on_one_node(comm, memory, auto):
+def test_auto_selects_the_peer_path_and_shared_algorithm_on_one_node(comm, memory, auto):
     plan = reduced(comm, memory, memory.zeros(1000, "int64"))
     assert (plan.path, plan.why_path) == (PEER, "all ranks are on one node and can map each other's device memory")
     assert plan.algorithm == ("shared" if SIZE > 1 else plan.algorithm)
 
 
-def test_a_path_that_was_asked_for_counts_more_than_the_environment(comm, memory):
+def test_path_argument_overrides_the_environment(comm, memory):
     plan = reduced(comm, memory, memory.zeros(1000, "int64"), path=STAGED, algorithm="ring")
     assert plan.path == STAGED
     assert plan.why_path == ("HPCDIST_PATH=staged" if memory.path == STAGED else "requested by the caller")
 
 
 @pytest.mark.every_size
-def test_memory_that_cannot_be_opened_is_staged_and_named(comm, memory, auto):
+def test_unshareable_memory_is_staged_and_its_rank_is_reported(comm, memory, auto):
     buffer = memory.pooled(1000, "int64") if RANK == LAST else memory.zeros(1000, "int64")
     plan = reduced(comm, memory, buffer)
     assert plan.path == STAGED
@@ -100,7 +100,7 @@ def test_memory_that_cannot_be_opened_is_staged_and_named(comm, memory, auto):
 
 
 @pytest.mark.usefixtures("auto")
-def test_memory_that_cannot_be_opened_though_it_seemed_so_is_staged(comm, memory, monkeypatch):
+def test_failure_to_open_peer_memory_falls_back_to_staging(comm, memory, monkeypatch):
     def fails(share, dtype):
         raise RuntimeError("no peer access")
 
@@ -114,7 +114,7 @@ def test_memory_that_cannot_be_opened_though_it_seemed_so_is_staged(comm, memory
 
 
 @pytest.mark.every_size
-def test_peer_and_aware_are_refused_for_memory_that_cannot_be_opened(memory):
+def test_peer_and_aware_paths_reject_unshareable_memory(memory):
     buffer = memory.pooled(12, "float64") if RANK == LAST else memory.zeros(12)
     assert_same_error(
         lambda: hpcdist.plan(COMM, buffer, path=PEER), f"path='peer' is not possible: rank {LAST}: it", "'staged'"
@@ -126,7 +126,7 @@ def test_peer_and_aware_are_refused_for_memory_that_cannot_be_opened(memory):
 
 
 @pytest.mark.every_size
-def test_aware_is_refused_where_it_is_not_known_that_mpi_takes_device_memory(comm, memory, unknown, monkeypatch):
+def test_aware_path_is_rejected_unless_mpi_is_known_to_be_cuda_aware(comm, memory, unknown, monkeypatch):
     buffer = memory.zeros(12)
     assert_same_error(lambda: hpcdist.plan(comm, buffer, path=AWARE), "not known to be CUDA-aware", "hpcdist doctor")
     monkeypatch.setenv(paths.ENVIRONMENT, AWARE)
@@ -138,9 +138,9 @@ def test_aware_is_refused_where_it_is_not_known_that_mpi_takes_device_memory(com
 
 
 @pytest.mark.every_size
-def test_a_verdict_of_the_doctor_is_believed(comm, memory, unknown):
+def test_cuda_awareness_cached_by_doctor_enables_the_aware_path(comm, memory, unknown):
     if memory.path != AWARE:
-        pytest.skip("this MPI cannot be handed device memory")
+        pytest.skip("needs a CUDA-aware MPI")
     COMM.Barrier()
     if RANK == 0:
         cuda_aware.remember(next(iter(libraries()), ""), os.environ, True)
@@ -149,14 +149,14 @@ def test_a_verdict_of_the_doctor_is_believed(comm, memory, unknown):
     assert plan.path == AWARE
 
 
-def test_a_path_that_there_is_not_is_refused(memory, monkeypatch):
+def test_unknown_path_is_rejected(memory, monkeypatch):
     buffer = memory.zeros(12)
     assert_same_error(lambda: hpcdist.plan(COMM, buffer, path="fast"), "unknown path 'fast'; choose from auto, staged")
     monkeypatch.setenv(paths.ENVIRONMENT, "fast")
     assert_same_error(lambda: hpcdist.allreduce(COMM, buffer), "unknown path 'fast' (HPCDIST_PATH)")
 
 
-def test_host_memory_has_no_path_to_choose(memory):
+def test_device_path_is_rejected_for_host_buffers(memory):
     assert hpcdist.plan(COMM, np.zeros(12)).path == "host"
     assert_same_error(
         lambda: hpcdist.plan(COMM, np.zeros(12), path=STAGED), "path='staged' is for buffers in device memory"
@@ -165,12 +165,12 @@ def test_host_memory_has_no_path_to_choose(memory):
 
 @pytest.mark.every_size
 @pytest.mark.mpi(min_size=2)
-def test_ranks_that_ask_for_different_paths_hear_of_it(memory, auto, monkeypatch):
+def test_path_mismatch_between_ranks_raises_on_all_ranks(memory, auto, monkeypatch):
     buffer = memory.zeros(12)
     asked = STAGED if RANK == LAST else AUTO
     assert_same_error(lambda: hpcdist.plan(COMM, buffer, path=asked), f"rank {LAST}: path='staged'", "path='auto'")
     for _ in range(2):
-        hpcdist.allreduce(COMM, buffer)  # both calls are known everywhere
+        hpcdist.allreduce(COMM, buffer)  # the call is now cached on all ranks
         with monkeypatch.context() as patch:
             patch.setenv(paths.ENVIRONMENT, asked)
             assert_same_error(lambda: hpcdist.allreduce(COMM, buffer), f"rank {LAST}: path='staged'", "path='auto'")
@@ -178,15 +178,15 @@ def test_ranks_that_ask_for_different_paths_hear_of_it(memory, auto, monkeypatch
             hpcdist.allreduce(COMM, buffer)
 
 
-def test_segments_are_those_of_the_path(comm, memory):
+def test_default_segment_size_depends_on_the_path(comm, memory):
     assert hpcdist.plan(comm, memory.zeros(12), algorithm="ring").segment_nbytes == SEGMENTS[memory.path]
     assert hpcdist.plan(comm, memory.zeros(12), algorithm="ring", segment_nbytes=4096).segment_nbytes == 4096
 
 
 @pytest.mark.every_size
-def test_a_table_is_asked_for_this_memory_and_path(comm, memory):
+def test_tuning_table_lookup_matches_memory_kind_and_path(comm, memory):
     if memory.path == PEER:
-        pytest.skip("is shared, whatever a table says")
+        pytest.skip("the peer path uses the shared algorithm regardless of the tuning table")
     rules = [
         Rule(SIZE, 1, "int64", (Bracket(None, name, nbytes),), memory=kind, path=path)
         for name, nbytes, kind, path in (
@@ -201,8 +201,8 @@ def test_a_table_is_asked_for_this_memory_and_path(comm, memory):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_an_average_has_room_for_the_sum(comm, memory, dtype):
-    """Of the largest and the smallest number, and of both on different ranks."""
+def test_average_does_not_overflow_when_the_sum_would(comm, memory, dtype):
+    """Average the largest value, its negative, and a mix of both across ranks."""
     kind = DTYPES[dtype]
     top = np.iinfo(kind).max if kind.kind == "i" else 2.0 ** {"float64": 1023, "float16": 15}.get(dtype, 127)
     values = np.array([[top, -top, top if rank % 2 else -top] * 5 for rank in range(SIZE)], kind)
@@ -223,9 +223,9 @@ def test_an_average_has_room_for_the_sum(comm, memory, dtype):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_shared_reduces_in_the_order_of_the_ranks(comm, memory, dtype):
+def test_shared_algorithm_reduces_in_rank_order(comm, memory, dtype):
     if memory.path != PEER:
-        pytest.skip("works in the memory of others")
+        pytest.skip("needs access to the device memory of other ranks")
     for count in sorted({0, 1, SIZE - 1, SIZE + 1, 5003}):
         for op in OPS if WHOLE or count == SIZE + 1 else OPS[(count + len(dtype)) % 5 :][:1]:
             values = distinct(SIZE, count, dtype, op)
@@ -236,8 +236,8 @@ def test_shared_reduces_in_the_order_of_the_ranks(comm, memory, dtype):
             shared = hpcdist.empty(count, dtype, comm)
             shared[:] = values[RANK]
             hpcdist.plan(comm, shared, op=op, algorithm="shared")()
-            if op == "avg" and shared.itemsize == 2:  # rounded before it is divided as well
-                if count < 1000:  # beyond, the values of a 16-bit type are no longer all finite
+            if op == "avg" and shared.itemsize == 2:  # the sum is also rounded before the division
+                if count < 1000:  # with more elements, some distinct 16-bit values are not finite
                     check(memory.get(buffer), values, op)
                 assert_same_bits(memory.get(buffer), comm)
             else:
@@ -246,7 +246,7 @@ def test_shared_reduces_in_the_order_of_the_ranks(comm, memory, dtype):
             plan.close()
 
 
-def test_shared_is_refused_where_ranks_do_not_read_each_others_memory(memory, monkeypatch):
+def test_shared_algorithm_is_rejected_without_peer_access(memory, monkeypatch):
     monkeypatch.setenv(paths.ENVIRONMENT, AWARE if memory.path == AWARE else STAGED)
     buffer = memory.zeros(12)
     for call in (hpcdist.plan, hpcdist.allreduce):
@@ -257,7 +257,7 @@ def test_shared_is_refused_where_ranks_do_not_read_each_others_memory(memory, mo
         )
 
 
-# --- arguments that cannot be used ---
+# --- invalid arguments ---
 
 
 @pytest.mark.every_size
@@ -296,7 +296,7 @@ UNUSABLE = {
 
 @pytest.mark.parametrize("cached", [False, True], ids=["first", "cached"])
 @pytest.mark.parametrize("what", UNUSABLE)
-def test_a_device_buffer_that_cannot_be_used_on_one_rank_is_refused_on_all(memory, what, cached):
+def test_invalid_device_buffer_on_one_rank_is_rejected_on_all_ranks(memory, what, cached):
     make, said = UNUSABLE[what]
     if cached:
         hpcdist.allreduce(COMM, memory.zeros(12))
@@ -305,7 +305,7 @@ def test_a_device_buffer_that_cannot_be_used_on_one_rank_is_refused_on_all(memor
     assert_same_error(lambda: hpcdist.plan(COMM, buffer), f"rank {LAST}: ", said)
 
 
-def test_a_result_that_overlaps_the_input_is_refused(memory):
+def test_output_that_overlaps_the_input_is_rejected(memory):
     whole = memory.zeros(20)
     assert_same_error(lambda: hpcdist.plan(COMM, whole[:12], whole[8:]), "out overlaps buffer")
     hpcdist.plan(COMM, whole[:10], whole[10:], algorithm="ring")()
@@ -314,7 +314,7 @@ def test_a_result_that_overlaps_the_input_is_refused(memory):
 # --- cached calls ---
 
 
-def test_one_line_calls_notice_where_the_buffers_are_each_time(comm, memory, auto):
+def test_blocking_calls_detect_the_memory_kind_on_every_call(comm, memory, auto):
     values = distinct(SIZE, 3000, "int64")
     plain, pooled, host = memory.zeros(3000, "int64"), memory.pooled(3000, "int64"), np.empty(3000, np.int64)
     mixed, shared = pooled if RANK == LAST else plain, hpcdist.empty(3000, "int64", comm)
@@ -330,7 +330,7 @@ def test_one_line_calls_notice_where_the_buffers_are_each_time(comm, memory, aut
             np.testing.assert_array_equal(buffer if on_host else memory.get(buffer), values.sum(axis=0))
 
 
-def test_a_failure_to_bind_on_one_rank_is_one_on_all(comm, memory, monkeypatch):
+def test_bind_failure_on_one_rank_raises_on_all_ranks(comm, memory, monkeypatch):
     def fails(*arguments):
         raise MemoryError("no device memory")
 

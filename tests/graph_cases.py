@@ -1,4 +1,4 @@
-"""Random layouts and graphs, and graphs run in every way there is, each compared with the serial one."""
+"""Generate random layouts and graphs, and compare each way of running a graph with the serial reference."""
 
 import random
 from itertools import pairwise
@@ -16,7 +16,10 @@ from hpcdist.transport.threads import ThreadWorld
 
 
 def random_layout(rng, length, devices, partial=True):
-    """Of some of the devices: replicated, sharded, uneven with empty parts, scattered pieces, or partial."""
+    """Return a layout on a random subset of devices: replicated, sharded, uneven, scattered or partial.
+
+    An uneven layout may have empty shards.
+    """
     ranks = rng.sample(range(devices), rng.randint(1, devices))
     kind = rng.choice(["replicated", "sharded", "uneven", "pieces", *["summands"] * partial])
     if kind == "uneven":
@@ -30,7 +33,7 @@ def random_layout(rng, length, devices, partial=True):
 
 
 def mix(*arrays):
-    """What the functions of random graphs do: what they fill depends on all that they read."""
+    """Fill the last array with a value that depends on all the others. This is the compute node of random graphs."""
     *reads, out = arrays
     out[:] = len(reads)
     for number, read in enumerate(reads):
@@ -38,7 +41,7 @@ def mix(*arrays):
 
 
 def random_graph(seed, nodes=40, devices=6):
-    """Up to so many nodes on up to so many devices; half of what there is is kept."""
+    """Return a graph with at most `nodes` nodes on at most `devices` devices that keeps half of its buffers."""
     rng = random.Random(seed)
     nodes, devices, length = rng.randint(1, nodes), rng.randint(1, devices), rng.choice([1, 3, 8, 20])
     graph = Graph(f"random {seed}")
@@ -62,13 +65,13 @@ def random_graph(seed, nodes=40, devices=6):
 
 
 def inputs_of(graph, seed=0):
-    """By name and device: random numbers, the same where devices hold the same."""
+    """Return random inputs keyed by (name, device). Replicated rows are equal on all devices."""
     found = {}
     for name, buffer in graph.buffers.items():
         if buffer.maker < 0:
             form, layout = buffer.form, buffer.form.layout
             for device in layout.ranks:
-                own = device if layout.partial else 0  # each has a summand of its own
+                own = device if layout.partial else 0  # in a partial layout, each device has its own summand
                 numbers = np.random.default_rng([seed, *name.encode(), own])
                 whole = numbers.integers(1, 1000, (layout.length, *form.row)).astype(form.dtype)
                 rows = [whole[piece.start : piece.stop] for _, piece in layout.held(device)]
@@ -77,18 +80,18 @@ def inputs_of(graph, seed=0):
 
 
 def check(arrays, wanted):
-    """What a rank has after a run is what the serial run has."""
+    """Assert that a rank's arrays equal those of the serial run."""
     for key, array in arrays.items():
         np.testing.assert_array_equal(array, wanted[key], err_msg=str(key))
 
 
 def programs_of(graph, placement=None, **how):
-    """Of all ranks."""
+    """Return the lowered program of every rank."""
     return [lower(graph, rank, placement, **how) for rank in range(1 + max(placement or graph.devices))]
 
 
 def play_graph(graph, programs, seeds, inputs=None):
-    """Play the programs in random legal orders, some of them in the driver's own."""
+    """Simulate the programs in one random legal interleaving per seed; some seeds use the driver's order."""
     inputs = inputs or inputs_of(graph)
     wanted = run_serially(graph, inputs)
     for seed in seeds:
@@ -106,7 +109,7 @@ def play_graph(graph, programs, seeds, inputs=None):
 
 
 def run_on_threads(graph, placement=None, runs=2, inputs=None, **how):
-    """Run a graph with a thread for each rank, where every send waits for its receive; returns what is bound."""
+    """Run a graph with one thread per rank and synchronous sends. Return the bound graphs."""
     inputs = inputs or inputs_of(graph)
     wanted = run_serially(graph, inputs)
     programs = programs_of(graph, placement)

@@ -14,7 +14,7 @@ from hpcdist.kernels.segments import TILE, Segments
 SUBJECTS = (average, bucket, combine, lars, quantise, sgd, sparse, unscale)
 KERNELS = {subject.__name__.rpartition(".")[2]: subject.KERNELS for subject in SUBJECTS}
 BORDER = 64  # elements on both sides of every array
-MOST_HALVES = 30_000  # different numbers near 1 that `distinct` finds in float16
+MOST_HALVES = 30_000  # number of different float16 values near 1 that `distinct` can produce
 
 
 class Memory:
@@ -22,7 +22,9 @@ class Memory:
 
     def __init__(self, on, rng):
         self.on, self.rng, self.placed = on, rng, []
-        self.shift = None if rng.random() < 0.4 else int(rng.integers(0, 16))  # elements; None: each its own
+        self.shift = (
+            None if rng.random() < 0.4 else int(rng.integers(0, 16))
+        )  # offset in elements; None: random per array
 
     def put(self, values):
         values = values.view(np.uint16) if values.dtype.name == "bfloat16" else values

@@ -1,13 +1,13 @@
-"""How much of a matrix of cases is run: `make test` pairs what `make test-full` crosses.
+"""Select test cases: `make test` runs a covering subset of the parameter matrix, `make test-full` all of it.
 
-`@pytest.mark.paired` above several `parametrize` keeps as few of their combinations as show every value of every axis,
-`paired(times=3)` three times and, as far as there are, beside other values of the other axes. In the whole matrix,
-HPCDIST_TEST_MATRIX=full, all combinations are run.
+`@pytest.mark.paired` above several `parametrize` marks keeps a small set of combinations that covers every value of
+every axis. `paired(times=3)` covers each value three times, with different values on the other axes where possible.
+HPCDIST_TEST_MATRIX=full runs all combinations.
 
-With HPCDIST_TEST_MATRIX=every_size:N, for N ranks, only tests that are marked `every_size` are run, paired: those of
-several ranks for which it matters how many there are. That is an axis, too: each case comes on one number of ranks.
+HPCDIST_TEST_MATRIX=every_size:N, used with N ranks, runs only the tests marked `every_size`, whose behaviour depends on
+the world size. They are paired as well. The world size counts as another axis: each case runs at one world size.
 
-`@pytest.mark.sampled`: CI runs a third of each test's cases; the others are marked `soak`.
+With `@pytest.mark.sampled`, CI runs a third of a test's cases and the others are marked `soak`.
 """
 
 import os
@@ -18,12 +18,12 @@ import pytest
 
 MATRIX, _, RANKS = os.environ.get("HPCDIST_TEST_MATRIX", "").partition(":")
 NUMBERS = ("1", "2", "4", "5", "8")
-ONCE = "tests/device/"  # where tests are run that host buffers have passed more often
+ONCE = "tests/device/"  # cover each value only once here: the same cases run more often on host buffers
 WHOLE = MATRIX == "full"
 SELECTED = MATRIX == "every_size"
 
 
-@pytest.hookimpl(tryfirst=True)  # before `-m "not long"` chooses
+@pytest.hookimpl(tryfirst=True)  # before `-m "not long"` deselects tests
 def pytest_collection_modifyitems(config, items):
     if WHOLE:
         return
@@ -47,7 +47,7 @@ def pytest_collection_modifyitems(config, items):
 
 
 def _turns(items, count):
-    """Each with a number below `count`: the cases of a test take turns, and tests begin with different ones."""
+    """Yield (item, slot below `count`), round-robin over each test's cases from a slot that depends on its name."""
     seen = Counter()
     for item in items:
         test = item.nodeid.partition("[")[0]
@@ -56,7 +56,7 @@ def _turns(items, count):
 
 
 def _paired(cases):
-    """Of one test's combinations, each in turn that shows the most of what has been shown too seldom."""
+    """Select cases of one test greedily: always take the case that covers the most values still needed."""
     times = 1 if cases[0].nodeid.startswith(ONCE) else cases[0].get_closest_marker("paired").kwargs.get("times", 1)
     shows = {case: {(axis, id(value)) for axis, value in case.callspec.params.items()} for case in cases}
     available = Counter(value for values in shows.values() for value in values)

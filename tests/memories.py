@@ -1,4 +1,4 @@
-"""Where test cases have their buffers, so that the same cases are for host memory and for devices."""
+"""Buffer allocators that let the same test cases run on host memory and on device memory."""
 
 import numpy as np
 
@@ -6,32 +6,32 @@ from hpcdist.device import cuda_aware, paths
 
 
 class HostMemory:
-    """NumPy arrays."""
+    """Buffers that are NumPy arrays."""
 
     path = paths.HOST
 
     def put(self, values):
-        """A buffer with a copy of some values."""
+        """Return a new buffer with a copy of `values`."""
         return values.copy()
 
     def get(self, buffer):
-        """What is in a buffer, as a NumPy array."""
+        """Return the contents of a buffer as a NumPy array."""
         return buffer
 
     def fill(self, buffer, values):
-        """Give a buffer other values, as a user's own kernel would."""
+        """Overwrite a buffer, as a user's kernel would."""
         buffer[...] = values
 
     def zeros(self, count, dtype="float64"):
-        """A buffer of zeros."""
+        """Return a new buffer of zeros."""
         return self.put(np.zeros(count, dtype))
 
 
 class DeviceMemory(HostMemory):
-    """Arrays of a device, moved by one of the paths. Their values come late: from work in the current stream."""
+    """Device arrays that use one data path. Their values are written asynchronously on the current stream."""
 
     def __init__(self, accelerator, path, pooled):
-        """`pooled`: makes an array, from a count and a dtype, that other processes cannot open."""
+        """`pooled(count, dtype)` must allocate an array that other processes cannot open through IPC."""
         self.accelerator, self.path, self.pooled = accelerator, path, pooled
 
     def put(self, values):
@@ -47,7 +47,7 @@ class DeviceMemory(HostMemory):
 
 
 def on_path(accelerator, path, pooled, monkeypatch):
-    """Memory of a device, by one path for all calls of a test."""
+    """Return a `DeviceMemory`, and force all calls of the test onto the data path `path`."""
     monkeypatch.setenv(paths.ENVIRONMENT, path)
     monkeypatch.setenv(cuda_aware.ENVIRONMENT, str(int(path == paths.AWARE)))
     return DeviceMemory(accelerator, path, pooled)

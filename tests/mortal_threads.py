@@ -1,4 +1,4 @@
-"""Ranks as threads that may die, and hear of each other's death as ULFM has it."""
+"""Run ranks as threads that can fail, with failure notification that follows ULFM semantics."""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -13,15 +13,15 @@ from hpcdist.transport.threads import ThreadTransport, ThreadWorld
 
 
 class Died(BaseException):
-    """What a thread ends with that dies; nobody catches it."""
+    """Terminates the thread of a failing rank. The code under test must not catch it."""
 
 
 class Lost(Exception):
-    """A rank is dead, or another has heard so."""
+    """Raised when a rank has failed or the world has been revoked."""
 
 
 class Mortals(ThreadWorld):
-    """Ranks that are left at some time; `dead` are those of all times, by their first numbers."""
+    """One generation of surviving ranks. `dead` is shared by all generations and holds original rank numbers."""
 
     def __init__(self, ranks, dead, changed):
         super().__init__(len(ranks))
@@ -37,7 +37,7 @@ class Mortals(ThreadWorld):
             raise Lost
 
     def meet(self, name, rank, said, decide):
-        """What the first one decides for all, once all that live have said something."""
+        """Wait until all surviving ranks have contributed a value, then return one common `decide(values)`."""
         with self.changed:
             by_rank, decided = self.meetings.setdefault(name, ({}, []))
             by_rank[rank] = said
@@ -50,7 +50,7 @@ class Mortals(ThreadWorld):
 
 
 class Survivors(FaultTolerantGroup):
-    """What one of them takes the others for."""
+    """One rank's view of the fault-tolerant group."""
 
     def __init__(self, world, rank):
         self.world, self.me, self.agreements = world, rank, 0
@@ -89,7 +89,7 @@ class Survivors(FaultTolerantGroup):
 
 
 def run(size, main):
-    """Call `main` with each rank's group; what each has returned, by rank, without those that died."""
+    """Call `main` with each rank's group. Return the results of the surviving ranks, keyed by rank."""
     world, found = Mortals([*range(size)], set(), threading.Condition()), {}
 
     def live(rank):

@@ -1,19 +1,21 @@
-"""Which faults do the tests see? Small faults in the code, drawn by seed, each of which some test must notice.
+"""Mutation testing: inject small, randomly sampled faults into the package and check that a test detects each.
 
     python tests/mutants.py --out results/mutants
 
-A site is a node of a syntax tree: an operator, a constant, a condition or a statement that can be changed. As many are
-drawn from each of five parts of the package. Each mutant meets the tests of `make test` (and of `make test-mpio`, for
-code that needs parallel HDF5) that reach the changed statement, up to the first that fails; if none does, the whole
-matrix of their files, that of `make test-full`, unless `survivors.toml` beside the table says why it does no harm.
+A site is a syntax tree node that can be mutated: an operator, a constant, a condition or a statement. The same number
+of sites is sampled from each of five parts of the package. Each mutant runs against the tests of `make test` (and of
+`make test-mpio`, for code that needs parallel HDF5) that cover the mutated statement, until one fails. If none fails,
+the files of those tests run with the full matrix of `make test-full`, unless `survivors.toml` in the output directory
+explains why the mutant is harmless.
 
-Which tests reach a statement is found out first, in a run of them all under coverage. Mutants in what coverage does
-not see meet the tests that reach anything in their module, or all if none does. Mutants in compiled code, and in what
-runs at import, meet all: a test need not run a line of a module to use its machine code or its constants.
+An initial run of all tests under coverage finds the tests that cover each statement. If coverage does not see a
+statement, its mutant runs against the tests that cover any line of the module, or against all tests if there are none.
+Mutants in compiled code or import-time code run against all tests, because a test can use a module's machine code or
+constants without executing any of its lines.
 
-All of it happens in a clone of HEAD. The table is written after each mutant, and a second call goes on from there as
-long as the package is the same; those that live without a reason then meet the tests that were changed meanwhile, too.
-If a mutant lives without a reason, or if only the whole matrix has killed one, the exit code is 1.
+Everything runs in a clone of HEAD. The report is written after each mutant, and a second invocation resumes from it if
+the package has not changed. Unexplained survivors then also run against the tests that have changed since. The exit
+code is 1 if a mutant survives without an explanation or is killed only by the full matrix.
 """
 
 from __future__ import annotations
@@ -44,11 +46,11 @@ PARTS = {
     "checkpoint": ("checkpoint/*.py", "checkpoint/partner/*.py"),
     "train": ("train/*.py",),
 }
-LIMIT = 1800  # seconds for a ring
+LIMIT = 1800  # time limit per test suite, in seconds
 SHORT = {"PYTEST_ADDOPTS": '-m "not long and not soak"'}  # the tests of `make test`
 
 
-# --- sites and what can be changed there ---
+# --- mutation sites and operators ---
 
 OPPOSITE: dict[type[ast.AST], type[ast.AST]] = {
     one: other
@@ -70,7 +72,7 @@ OPPOSITE: dict[type[ast.AST], type[ast.AST]] = {
 
 
 def changed(node: ast.AST) -> ast.AST | None:
-    """The node with one small fault, or None if it is no site."""
+    """Return a mutated copy of the node, or None if the node is not a mutation site."""
     fault = copy.deepcopy(node)
     match fault:
         case ast.Compare(ops=[op]) if type(op) in OPPOSITE:
@@ -100,7 +102,7 @@ def changed(node: ast.AST) -> ast.AST | None:
 
 @dataclass(frozen=True)
 class Site:
-    """A node that can be changed, the statement it is in, and whether that runs when its module is imported."""
+    """A mutable node, its enclosing statement, and whether that statement runs at import time."""
 
     node: ast.AST
     statement: ast.stmt
@@ -108,7 +110,7 @@ class Site:
 
 
 def sites(node: ast.AST, statement: ast.stmt | None = None, at_import: bool = True) -> Iterator[Site]:
-    """All in a syntax tree but those in what only readers and type checkers look at."""
+    """Yield the mutation sites of a tree, skipping annotations, decorators, f-strings and TYPE_CHECKING blocks."""
     for name, value in ast.iter_fields(node):
         if name in ("annotation", "returns", "decorator_list"):
             continue
@@ -125,7 +127,7 @@ def sites(node: ast.AST, statement: ast.stmt | None = None, at_import: bool = Tr
 
 
 def with_fault(text: str, node: ast.AST) -> str:
-    """The module with the node changed; of an `if`, only the condition is written anew."""
+    """Return the module's source with the node mutated. For an `if`, only the condition is rewritten."""
     old, new = node, changed(node)
     if isinstance(node, ast.If):
         old, new = node.test, new.test
@@ -140,31 +142,31 @@ def with_fault(text: str, node: ast.AST) -> str:
 
 
 def head(statement: ast.stmt) -> range:
-    """The lines of a statement without those of its body."""
+    """Return the line numbers of a statement, excluding its body."""
     body = getattr(statement, "body", None)
     return range(statement.lineno, body[0].lineno if body else statement.end_lineno + 1)
 
 
 @dataclass
 class Mutant:
-    """One fault, and what became of it."""
+    """One mutation and its test results."""
 
     part: str
-    file: str  # below the repository's root
+    file: str  # relative to the repository root
     first: int  # lines of the statement
     last: int
     before: str
     after: str
     at_import: bool
-    reached_by: int = 0  # tests; 0 where coverage does not see
-    killed_by: str = ""  # ring and test of `make test`
-    killed_in_full: str = ""  # ring and test of the whole matrix
+    reached_by: int = 0  # number of covering tests; 0 if coverage does not see the statement
+    killed_by: str = ""  # suite and test that killed it in `make test`
+    killed_in_full: str = ""  # suite and test that killed it in the full matrix
     seconds: float = 0.0
-    met: str = ""  # "test" or "full": how far it has come; "" before it has met any test
+    met: str = ""  # last matrix that was run, "test" or "full"; "" if untested
 
     @property
     def name(self) -> str:
-        """Unique."""
+        """Return the key that identifies this mutant in mutants.json and survivors.toml."""
         return f"{self.file}:{self.first} {self.before} -> {self.after}"
 
 
@@ -173,7 +175,7 @@ def _first_line(node: ast.AST) -> str:
 
 
 def drawn(root: Path, seed: int, each: int) -> list[tuple[Mutant, str]]:
-    """(mutant, the changed module), `each` from every part."""
+    """Sample `each` mutants from every part. Return a list of (mutant, mutated source)."""
     chance = random.Random(seed)
     found = []
     for part, patterns in PARTS.items():
@@ -187,12 +189,12 @@ def drawn(root: Path, seed: int, each: int) -> list[tuple[Mutant, str]]:
     return found
 
 
-# --- rings of tests ---
+# --- test suites ---
 
 
 @dataclass(frozen=True)
 class Ring:
-    """Tests that one call of make runs."""
+    """A test suite that one invocation of make runs."""
 
     name: str
     target: str
@@ -224,27 +226,27 @@ RINGS = {
 
 
 def git(root: Path, *arguments: str) -> str:
-    """What it prints."""
+    """Run git in `root` and return its output."""
     return subprocess.check_output(["git", "-C", str(root), *arguments], text=True).strip()
 
 
 class Clone:
-    """A copy of HEAD, with an environment of its own, in which tests can be run."""
+    """A clone of HEAD with its own environment, in which the tests run."""
 
     def __init__(self, folder: Path):
         here = Path(__file__).parents[1]
-        self.commit = git(here, "log", "-1", "--format=%h", "hpcdist/*.py", "kernels")  # the last of the package
+        self.commit = git(here, "log", "-1", "--format=%h", "hpcdist/*.py", "kernels")  # last commit to the package
         self.folder, self.root = folder / self.commit, folder / self.commit / "clone"
         if not self.root.exists():
             git(here, "clone", "--quiet", ".", str(self.root))
             git(self.root, "tag", "cloned")
         git(self.root, "fetch", "--quiet", "origin", "HEAD")
-        git(self.root, "reset", "--quiet", "--hard", "FETCH_HEAD")  # also of a mutant that was interrupted
+        git(self.root, "reset", "--quiet", "--hard", "FETCH_HEAD")  # also reverts an interrupted mutant
         self.make("--jobs=2", "compiled-code", "parallel-hdf5")
         self.new_tests = git(self.root, "diff", "--name-only", "--diff-filter=d", "cloned", "tests/**/test_*").split()
 
     def make(self, *arguments: str, **variables: str) -> tuple[int, str]:
-        """(exit code, output) of make; 124 if it took too long."""
+        """Run make and return (exit code, output). The exit code is 124 on timeout."""
         command = ["timeout", "--kill-after=10", str(LIMIT), "make", "--no-print-directory", *arguments]
         environment = os.environ | {"HPCDIST_TEST_TIMEOUT": "60"} | variables
         log = self.folder / "output.txt"
@@ -253,7 +255,7 @@ class Clone:
         return done.returncode, log.read_text(errors="replace")
 
     def failure(self, ring: Ring, tests: list[str], matrix: str) -> str:
-        """The test of a ring that fails first, or ""."""
+        """Return the first failing test of a suite, or "" if none fails."""
         chosen = self.folder / "tests.txt"
         chosen.write_text("\n".join(("-x", *tests)))
         code, output = self.make(
@@ -266,17 +268,17 @@ class Clone:
         return "" if code == 0 or none_ran else "the ranks were ended"
 
 
-# --- which tests reach a statement ---
+# --- per-test coverage ---
 
 
 def pytest_runtest_logstart(nodeid: str) -> None:
-    """Of a plugin, which this file is while reach is measured: what runs from here on runs for this test."""
+    """Attribute coverage to the test that starts. This file is a pytest plugin during the coverage run."""
     if measuring := Coverage.current():
         measuring.switch_context(nodeid)
 
 
 class Reach:
-    """Folders, file, line -> the tests that reach it, from a run of all tests under coverage of some files."""
+    """A map from (test folders, file, line) to the covering tests, built by running all tests under coverage."""
 
     def __init__(self, clone: Clone, folder: Path, files: list[str]):
         self._tests: dict[tuple[tuple[str, ...], str, int], set[str]] = defaultdict(set)
@@ -291,13 +293,13 @@ class Reach:
     def _measure(self, clone: Clone, ring: Ring, measured: Path, files: list[str]) -> None:
         measured.mkdir(parents=True)
         settings = clone.folder / "coverage.ini"
-        included = "".join(f"\n  {clone.root}/{file}" for file in files)  # others would take twice the time
+        included = "".join(f"\n  {clone.root}/{file}" for file in files)  # all files: twice as slow
         settings.write_text(
             f"[run]\ninclude ={included}\nparallel = true\n"
             f"data_file = {measured}/data\ncontext = ${{PYTEST_CURRENT_TEST}}\n"
         )
         hooks = [site / "reach.pth" for site in clone.root.glob(".venv*/lib/python*/site-packages")]
-        for hook in hooks:  # so that the jobs that tests start are measured, too
+        for hook in hooks:  # also measure the jobs that tests start
             hook.write_text("import coverage; coverage.process_startup()\n")
         clone.make(
             ring.target,
@@ -323,18 +325,18 @@ class Reach:
                         self._of_module[ring.folders, place].add(test)
 
     def of(self, mutant: Mutant, folders: tuple[str, ...]) -> set[str]:
-        """Tests in these folders that reach the mutant's statement; what runs at import says nothing of them."""
+        """Return the tests in `folders` that cover the mutated statement; none for import-time code."""
         if mutant.at_import:
             return set()
         lines = range(mutant.first, mutant.last + 1)
         return set().union(*(self._tests[folders, mutant.file, line] for line in lines))
 
     def everywhere(self, mutant: Mutant) -> set[str]:
-        """Tests that reach the mutant's statement."""
+        """Return all tests that cover the mutated statement."""
         return set().union(*(self.of(mutant, ring.folders) for ring in MEASURED))
 
     def chosen(self, mutant: Mutant, ring: Ring) -> list[str]:
-        """What a ring is to run for a mutant: tests, or the whole ring."""
+        """Return the tests of a suite to run for a mutant, or the suite's folders to run all of them."""
         if mutant.file.endswith("_loops.py"):
             return list(ring.folders)
         if self.everywhere(mutant):
@@ -345,7 +347,7 @@ class Reach:
 
 
 def meet(mutant: Mutant, text: str, clone: Clone, reach: Reach, matrix: str) -> str:
-    """The ring and test that kill the mutant, or ""."""
+    """Run the tests against a mutant. Return the suite and test that kill it, or "" if it survives."""
     path = clone.root / mutant.file
     sound = path.read_text()
     path.write_text(text)
@@ -353,7 +355,7 @@ def meet(mutant: Mutant, text: str, clone: Clone, reach: Reach, matrix: str) -> 
     try:
         for ring in RINGS[matrix]:
             tests = reach.chosen(mutant, ring)
-            if matrix == "full":  # with the long tests beside them
+            if matrix == "full":  # run whole files, which include the long tests
                 tests = sorted({test.partition("::")[0] for test in tests})
             elif mutant.met:
                 tests = [
@@ -367,11 +369,11 @@ def meet(mutant: Mutant, text: str, clone: Clone, reach: Reach, matrix: str) -> 
         mutant.seconds += time.monotonic() - begun
 
 
-# --- the table ---
+# --- report ---
 
 
 def table(mutants: list[Mutant], reasons: dict[str, str], seed: int, commit: str) -> str:
-    """All mutants of a commit as Markdown."""
+    """Return the Markdown report for the mutants of a commit."""
     killed = sum(bool(mutant.killed_by) for mutant in mutants)
     only_full = sum(bool(mutant.killed_in_full) for mutant in mutants)
     alive = [
@@ -384,31 +386,31 @@ def table(mutants: list[Mutant], reasons: dict[str, str], seed: int, commit: str
     open_ = len(mutants) - killed - only_full - len(alive)
     minutes = sum(mutant.seconds for mutant in mutants) / 60
     lines = [
-        "# Mutants",
+        "# Mutation testing",
         "",
-        f"Made by `make mutants` at commit {commit}, seed {seed}, in {minutes:.0f} minutes; to find out which test "
-        f"reaches what comes before. Of {len(mutants)} mutants `make test` kills {killed}, the whole matrix alone "
-        f"{only_full}; {len(alive)} live" + (f"; {open_} have not met all tests yet." if open_ else "."),
+        f"Generated by `make mutants` at commit {commit}, seed {seed}, in {minutes:.0f} minutes, excluding the "
+        f"coverage run. Of {len(mutants)} mutants, `make test` kills {killed}, only the full matrix kills "
+        f"{only_full}, and {len(alive)} survive" + (f"; {open_} are not fully tested yet." if open_ else "."),
         "",
-        "| part | place | before | after | tests that reach it | killed by | s |",
+        "| part | location | before | after | covering tests | killed by | time (s) |",
         "|---|---|---|---|---|---|---|",
     ]
     for mutant in mutants:
-        fate = mutant.killed_by or (mutant.killed_in_full and f"whole matrix alone: {mutant.killed_in_full}")
-        fate = fate or ("**lives**" if mutant in alive else "lives in `make test`" if mutant.met else "not met yet")
+        fate = mutant.killed_by or (mutant.killed_in_full and f"full matrix only: {mutant.killed_in_full}")
+        fate = fate or ("**survived**" if mutant in alive else "survived `make test`" if mutant.met else "untested")
         before, after = (f"`{text.replace('|', chr(92) + '|')}`" for text in (mutant.before[:70], mutant.after[:70]))
         reached = mutant.reached_by or "not seen by coverage"
         cells = (mutant.part, f"{mutant.file}:{mutant.first}", before, after, reached, fate)
         lines.append(f"| {' | '.join(map(str, cells))} | {mutant.seconds:.0f} |")
-    lines += ["", "## Why those that live do no harm", ""]
-    lines += [f"- `{mutant.name}`: {reasons.get(mutant.name, '**no reason is given**')}" for mutant in alive]
+    lines += ["", "## Why the surviving mutants are harmless", ""]
+    lines += [f"- `{mutant.name}`: {reasons.get(mutant.name, '**no explanation given**')}" for mutant in alive]
     return "\n".join(lines) + "\n"
 
 
 def main() -> int:
-    """Go on with the table until all mutants are known."""
+    """Test the remaining mutants, updating the report after each."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--out", type=Path, default=Path("results/mutants"), help="folder for the table")
+    parser.add_argument("--out", type=Path, default=Path("results/mutants"), help="output directory for the report")
     parser.add_argument("--scratch", type=Path, default=Path(tempfile.gettempdir(), "hpcdist-mutants"))
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--each", type=int, default=8, help="mutants from each part of the package")
@@ -423,7 +425,7 @@ def main() -> int:
     pairs = [(Mutant(**known.get(mutant.name, asdict(mutant))), text) for mutant, text in pairs]
     mutants = [mutant for mutant, _ in pairs]
 
-    def reasons() -> dict[str, str]:  # they can be written while other mutants are tried
+    def reasons() -> dict[str, str]:  # reread each time: the file may be edited during the run
         return tomllib.loads(reasons_path.read_text()) if reasons_path.exists() else {}
 
     def keep() -> None:
@@ -434,7 +436,7 @@ def main() -> int:
     measured = clone.folder / f"reach-{options.seed}-{options.each}"
     reach = Reach(clone, measured, sorted({mutant.file for mutant in mutants}))
     for matrix in ("test", "full"):
-        for mutant, text in sorted(pairs, key=lambda pair: pair[0].name in reasons()):  # those that will live last
+        for mutant, text in sorted(pairs, key=lambda pair: pair[0].name in reasons()):  # expected survivors last
             if mutant.killed_by or (mutant.met and mutant.name in reasons()) or mutant.met == matrix == "full":
                 continue
             killer = meet(mutant, text, clone, reach, matrix)
@@ -443,7 +445,7 @@ def main() -> int:
                 mutant.killed_by, mutant.killed_in_full = killer, ""
             else:
                 mutant.killed_in_full = killer
-            print(f"{mutant.name}: {killer or 'lives'} ({mutant.seconds:.0f} s)", flush=True)
+            print(f"{mutant.name}: {killer or 'survived'} ({mutant.seconds:.0f} s)", flush=True)
             keep()
     keep()
     return 0 if all(mutant.killed_by or mutant.name in reasons() for mutant in mutants) else 1

@@ -1,12 +1,12 @@
-"""Pages in Markdown as tests: their commands are run, and what they print has the form that the page shows.
+"""Run the examples in Markdown pages and check that their output has the form that the page shows.
 
-A block ```console has lines `$ command`, each followed by what it prints; a line that ends in a backslash goes on in
-the next. All commands of a page run in one directory, in which lie the repository's job scripts and the Python blocks
-that name a file in their first line (`# average.py`). Other Python blocks are one program, which runs on 2 ranks.
+A ```console block has `$ command` lines, each followed by its output. A trailing backslash continues a line. All
+commands of a page run in one directory, which contains the repository's job scripts and every Python block that names a
+file in its first line (`# average.py`). The other Python blocks are joined into one program, which runs on 2 ranks.
 
-Two lines have the same form if they differ in numbers only. `...` stands for any number of lines, at the end of a line
-for its rest. A block ```console cluster runs where hosts can be made, ```console slurm inside of a Slurm on them;
-whatever has another language is not run.
+Two lines have the same form if they differ only in numbers. A line `...` matches any number of lines, and a trailing
+`...` matches the rest of a line. A ```console cluster block runs where virtual hosts can be created, and a
+```console slurm block runs under Slurm on those hosts. Blocks in other languages are not run.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 BLOCK = re.compile(r"^```(\S+)(?: (\S+))?\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 NUMBER = re.compile(r"(?<![A-Za-z0-9_.])[-+]?\d+(\.\d+)?([eE][-+]?\d+)?")
 FILE = re.compile(r"# (\S+\.py)\n")
-LIMIT = 120  # seconds for a command
+LIMIT = 120  # time limit per command, in seconds
 
 
 @dataclass(frozen=True)
 class Command:
-    """A command of a page, and the lines that it is said to print."""
+    """A command in a page, with its expected output."""
 
     line: int
     text: str
@@ -41,7 +41,7 @@ class Command:
 
 
 def blocks(page: Path, language: str, where: str | None = None) -> Iterator[tuple[int, str]]:
-    """(line, text) of each block of a language, and of a kind of console."""
+    """Yield (line number, text) for each code block with the given language and qualifier."""
     text = page.read_text()
     for found in BLOCK.finditer(text):
         if (found[1], found[2]) == (language, where):
@@ -49,7 +49,7 @@ def blocks(page: Path, language: str, where: str | None = None) -> Iterator[tupl
 
 
 def commands(page: Path, where: str | None = None) -> Iterator[Command]:
-    """The commands of a page, in order."""
+    """Yield the commands of a page in order."""
     for first, text in blocks(page, "console", where):
         joined = re.sub(r"\s*\\\n\s*", " \0", text)
         line = first
@@ -60,14 +60,14 @@ def commands(page: Path, where: str | None = None) -> Iterator[Command]:
 
 
 def programs(page: Path) -> tuple[dict[str, str], str]:
-    """The Python blocks of a page: (file -> text, all that name no file as one program)."""
+    """Return the Python blocks of a page as ({file name: text}, the unnamed blocks joined into one program)."""
     texts = [text for _, text in blocks(page, "python")]
     files = {found[1]: text for text in texts if (found := FILE.match(text))}
     return files, "\n".join(text for text in texts if not FILE.match(text))
 
 
 def prepare(page: Path, folder: Path) -> None:
-    """Lay what a page's commands want into a directory."""
+    """Create the files that a page's commands need in `folder`."""
     (folder / "jobscripts").symlink_to(ROOT / "jobscripts")
     files, rest = programs(page)
     for name, text in files.items():
@@ -77,7 +77,7 @@ def prepare(page: Path, folder: Path) -> None:
 
 
 def run(command: str, folder: Path, environment: dict[str, str] | None = None) -> str:
-    """What a command prints; it must succeed."""
+    """Run a command, assert that it succeeds, and return its stdout."""
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     done = subprocess.run(
         ["bash", "-c", command],
@@ -94,10 +94,10 @@ def run(command: str, folder: Path, environment: dict[str, str] | None = None) -
 
 @contextmanager
 def cluster_of_pages() -> Iterator[None]:
-    """The cluster without a name, which pages make, is ours in the block; ended if they have not."""
+    """Reserve the default cluster name, which the pages use, and shut that cluster down on exit."""
     status = [HPCDIST, "cluster", "status", "--name", "hpcdist"]
     if subprocess.run(status, capture_output=True, check=False).returncode == 0:
-        pytest.skip("somebody's cluster of that name is up")
+        pytest.skip("a cluster with the default name is already running")
     try:
         yield
     finally:
@@ -105,12 +105,12 @@ def cluster_of_pages() -> Iterator[None]:
 
 
 def form(line: str) -> str:
-    """A line without its numbers, and without how far they are apart."""
+    """Replace the numbers in a line with `#` and collapse whitespace."""
     return re.sub(r"\s+", " ", NUMBER.sub("#", line)).strip()
 
 
 def missing(prints: tuple[str, ...], output: str) -> str | None:
-    """The first line of a page that a command does not print where the page has it; None if it prints all."""
+    """Return the first expected line that does not match the output at its position, or None if all match."""
     lines = [form(line) for line in output.splitlines()]
     at, anywhere = 0, False
     for wanted in prints:
@@ -130,7 +130,7 @@ def _same(wanted: str, line: str) -> bool:
 
 
 def check(page: Path, folder: Path, where: str | None = None) -> None:
-    """Run all commands of a page, and see that each prints what the page says."""
+    """Run all commands of a page and compare their output with the page."""
     environment: dict[str, str] = {}
     for command in commands(page, where):
         place = f"{page.relative_to(ROOT)}:{command.line}"
@@ -139,4 +139,4 @@ def check(page: Path, folder: Path, where: str | None = None) -> None:
             continue
         output = run(command.text, folder, environment)
         lacking = missing(command.prints, output)
-        assert lacking is None, f"{place}: $ {command.text}\nthe page says: {lacking}\nit prints:\n{output}"
+        assert lacking is None, f"{place}: $ {command.text}\nexpected: {lacking}\nactual output:\n{output}"

@@ -1,7 +1,7 @@
-"""A group of Raft servers on a network that fails, in virtual time and by a seed.
+"""Simulate a Raft group on a faulty network, in virtual time and deterministically for a given seed.
 
-Messages are lost, late, twice and in any order; servers are cut off, crash and come back with what they had stored;
-their clocks tick as they like. `raft_properties` looks at every step.
+Messages are dropped, delayed, duplicated and reordered. Servers are partitioned, crash and restart from their persisted
+state, and their clocks tick irregularly. `raft_properties` checks the safety properties after every step.
 """
 
 import heapq
@@ -14,13 +14,13 @@ from raft_properties import Broken, Properties
 from hpcdist.faults.raft import core
 from hpcdist.faults.raft.messages import Campaign, Compact, Message, Propose, Tick
 
-DELAY = 0.01  # seconds, the median of a message
+DELAY = 0.01  # typical message latency, in seconds
 THREE, FIVE = (core.Group(tuple(range(size)), heartbeat=0.25) for size in (3, 5))
 GROUPS = (THREE, FIVE, replace(FIVE, witnesses=frozenset({1, 4})), replace(THREE, witnesses=frozenset({0})))
 
 
 class Network:
-    """Servers, and what is on its way to them."""
+    """The servers and their pending events."""
 
     def __init__(self, seed, group=None):
         self.luck = random.Random(seed)
@@ -38,7 +38,7 @@ class Network:
         heapq.heappush(self._coming, (self.now + delay, next(self._number), member, event))
 
     def hear(self, member, event):
-        """Let a server take a step, and send what it has to say."""
+        """Deliver an event to a server and send the resulting messages."""
         before = self.servers[member]
         self.servers[member], messages = core.step(before, event)
         self.properties.see(before, self.servers[member])
@@ -53,7 +53,7 @@ class Network:
                 return
 
     def run(self, seconds):
-        """Let virtual time pass."""
+        """Advance virtual time by `seconds`."""
         until = self.now + seconds
         while self._coming[0][0] <= until:
             self.now, _, member, event = heapq.heappop(self._coming)
@@ -69,7 +69,7 @@ class Network:
         return self.islands.get(one, 0) != self.islands.get(other, 0)
 
     def misfortune(self):
-        """Something happens to the group, or to the network."""
+        """Inject a random event: a partition, healing, crash, restart, election, compaction or proposal."""
         member = self.luck.choice(self.group.members)
         what = self.luck.random()
         if what < 0.15:
@@ -90,19 +90,19 @@ class Network:
             self.propose()
 
     def restart(self, member):
-        """Let a server come back with what was on its disk."""
+        """Restart a server from its persisted state."""
         self.crashed.discard(member)
         self.servers[member] = self.servers[member].restarted()
 
     def propose(self):
-        """A client asks all, as it does not know who leads."""
+        """Send a proposal to every running server, like a client that does not know the leader."""
         self.proposed += 1
         for member in self.group.members:
             if member not in self.crashed:
                 self.hear(member, Propose(self.proposed))
 
     def recover(self):
-        """All faults end: soon there is a leader, and what is proposed is committed everywhere."""
+        """Clear all faults and check liveness: a new proposal must soon be committed on every server."""
         self.islands, self.loss, self.late = {}, 0, 0
         for member in sorted(self.crashed):
             self.restart(member)
@@ -115,12 +115,13 @@ class Network:
 
 
 def fuzz(seed, misfortunes=100):
-    """One run from beginning to end.
+    """Run one trial with `misfortunes` random events and return the network.
 
-    Raises: Broken if a property does not hold.
+    Raises:
+        Broken: If a property is violated.
     """
     network = Network(seed)
-    pace = network.luck.choice([2 * DELAY, 0.3 * network.group.patience])  # while messages travel, or elections go on
+    pace = network.luck.choice([2 * DELAY, 0.3 * network.group.patience])  # time scale of messages or elections
     for _ in range(misfortunes):
         network.run(pace * network.luck.expovariate(1))
         network.misfortune()

@@ -1,24 +1,24 @@
-"""What Raft promises (figure 3 of the paper), looked at whenever a server has changed."""
+"""Check Raft's safety properties (figure 3 of the paper) after every state change of a server."""
 
 from hpcdist.faults.raft.core import Role
 
 
 class Broken(AssertionError):
-    """One of the five properties does not hold."""
+    """Raised when a Raft property is violated."""
 
 
 class Properties:
-    """Of all servers of a group, from their beginning on."""
+    """The history of all servers of a group, as needed to check the properties."""
 
     def __init__(self):
-        self.leaders = {}  # term -> who
+        self.leaders = {}  # term -> leader
         self.elections = []  # (term, log of the leader when it was elected)
         self.entries = {}  # (index, term) -> (term of the entry before, command)
         self.committed = {}  # index -> (its term, the term in which it was committed)
         self.applied = {}  # index -> (its term, command)
 
     def see(self, before, after):
-        """Compare a server with what it was before a step."""
+        """Check the properties, given a server's state before and after a step."""
         if after.role is Role.LEADER:
             self._one_leader_per_term(after)
             self._leader_only_appends(before, after)
@@ -44,7 +44,7 @@ class Properties:
             raise Broken(f"leader append-only: {after.id} had {had.entries} and has {has.entries}")
 
     def _logs_match(self, before, after):
-        """By induction: entries with the same number and term have the same command, and the same term before them."""
+        """Check log matching by induction: the same index and term imply the same command and previous term."""
         log, is_witness = after.log, after.id in after.group.witnesses
         term = log.start_term
         for index, entry in enumerate(log.entries, log.start + 1):

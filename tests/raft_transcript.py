@@ -1,12 +1,12 @@
-"""Conversations of Raft servers as texts: a line with `>` says what happens, those below it what comes of that.
+"""Replay Raft transcripts. A line that starts with `>` is a command, and the lines below it are its output.
 
-    > group 0 1 2           a new group; `witness 2` at the end makes that one a witness
-    > campaign 0            so with: tick 0 1.5 (seconds pass), propose 0 x, compact 0, restart 0
-    > deliver               all that is on its way, and what follows; `deliver 0-1 1-2` what is on these links, one way
-    > lose                  what is on its way; `lose 0-1` on these links only
-    > show                  the servers
+    > group 0 1 2           create a group; a trailing `witness 2` makes server 2 a witness
+    > campaign 0            send an event; likewise tick 0 1.5 (seconds), propose 0 x, compact 0, restart 0
+    > deliver               deliver messages until none remain; `deliver 0-1 1-2`: only those now on these one-way links
+    > lose                  drop the messages in flight; `lose 0-1`: only those on this link
+    > show                  print the state of the servers
 
-A step prints the messages that are sent. HPCDIST_REWRITE=1 writes what comes of it into the file.
+Each step prints the messages that it sends. HPCDIST_REWRITE=1 writes the actual output back into the file.
 """
 
 import os
@@ -18,20 +18,20 @@ from hpcdist.faults.raft.messages import Campaign, Compact, Propose, Tick
 
 
 class Conversation:
-    """Servers, and the messages between them that have not arrived."""
+    """The servers and the messages in flight between them."""
 
     def __init__(self):
         self.servers, self.mail, self.properties = {}, [], Properties()
 
     def do(self, line):
-        """What comes of a command, as lines."""
+        """Execute a command and return its output lines."""
         command, *words = line.split()
         if command in ("deliver", "lose", "show", "group"):
             return getattr(self, command)(*words)
         return self.hear(int(words[0]), getattr(self, command)(self.servers[int(words[0])], *words[1:]))
 
     def hear(self, member, event):
-        """Let a server take a step."""
+        """Deliver an event to a server and return the messages it sends, formatted as lines."""
         before = self.servers[member]
         self.servers[member], messages = core.step(before, event)
         self.properties.see(before, self.servers[member])
@@ -86,13 +86,13 @@ class Conversation:
 
 
 def log_of(log):
-    """Entries with their terms, after what the snapshot stands for."""
+    """Format a log as its snapshot, followed by its entries as `term:command`."""
     entries = " ".join(f"{entry.term}:{entry.command or '-'}" for entry in log.entries)
     return f"[{log.snapshot}] {entries}" if log.start else entries or "empty"
 
 
 def written(message):
-    """A message as a line."""
+    """Format a message as one line."""
     body, usual = message.body, message.body._field_defaults
     said = [_said(name, value) for name, value in body._asdict().items() if name not in usual or value != usual[name]]
     return f"{message.src}-{message.dst} term {message.term} {type(body).__name__} {', '.join(said)}".strip()
@@ -107,7 +107,7 @@ def _said(name, value):
 
 
 def play(path):
-    """(what the file says, what comes of its commands now)."""
+    """Replay a transcript and return (expected text, actual text)."""
     text, conversation, lines = path.read_text(), Conversation(), []
     for line in text.splitlines():
         if line.startswith(">"):

@@ -1,10 +1,10 @@
-"""All-reduces drawn by seed on 1 to 9 ranks: counts, types, operators, algorithms, addresses and nodes, all mixed.
+"""Fuzz all-reduce on 1 to 9 ranks with random counts, dtypes, operators, algorithms, alignments and topologies.
 
     python tests/random_calls.py --seconds 30 --seed 1 --out results/random-calls
 
-Each call is made twice, as a plan or in one line, on arrays as users have them, and every element of every rank is
-compared with what NumPy computes of the inputs; an input out of place must be left alone. What fails is told with all
-that it takes to call it again. The exit code is 1 if anything was wrong.
+Each call runs twice, as a plan or as a blocking call, on the kinds of arrays that users pass. Every element on every
+rank is compared with a NumPy reference, and an out-of-place call must not modify its input. A failure is reported with
+all the parameters needed to reproduce it. The exit code is 1 if any result was incorrect.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from pathlib import Path
 
 RANKS = range(1, 10)
 PRIME = 997
-COUNTS = (0, 1, 2, 7, 600, 5_000, 200_000)  # the last three are bounds of what is drawn
+COUNTS = (0, 1, 2, 7, 600, 5_000, 200_000)  # the last three are upper bounds for a random count
 
 
 def draw(luck: random.Random, size: int) -> dict:
-    """A call, the same on all ranks."""
+    """Return the parameters of a random call, identical on all ranks."""
     from hpcdist import algorithms
     from hpcdist.kernels.reduce import DTYPES, OPS
 
@@ -32,7 +32,7 @@ def draw(luck: random.Random, size: int) -> dict:
     dtype, op = luck.choice([*DTYPES]), luck.choice(OPS)
     return {
         "dtype": dtype,
-        "op": "max" if (dtype, op) == ("bfloat16", "prod") else op,  # products of these numbers leave its range
+        "op": "max" if (dtype, op) == ("bfloat16", "prod") else op,  # these products overflow bfloat16
         "count": luck.randrange(count) if count > 7 else count,
         "algorithm": algorithm,
         "line": luck.choice([True, False]),
@@ -45,7 +45,7 @@ def draw(luck: random.Random, size: int) -> dict:
 
 
 def compare(result, few, op: str) -> None:
-    """That the result is right: the first elements by exact arithmetic, the others by being the same, or nearly."""
+    """Check the first `PRIME` elements against exact arithmetic, and the rest against those, up to rounding."""
     import numpy as np
     from buffers import ROUNDING, check
 
@@ -57,17 +57,17 @@ def compare(result, few, op: str) -> None:
     magnitudes = np.abs(few.astype(np.float64))
     scale = magnitudes.prod(axis=0) if op == "prod" else magnitudes.sum(axis=0)
     error = np.abs(result.astype(np.float64) - result[:PRIME].astype(np.float64)[again])
-    assert (error <= 2.02 * len(few) * ROUNDING[result.dtype.name] * scale[again]).all(), "far from its repetition"
+    assert (error <= 2.02 * len(few) * ROUNDING[result.dtype.name] * scale[again]).all(), "periodic elements differ"
 
 
 def run(comm, call: dict) -> str:
-    """What went wrong on this rank; nothing, or "refused", if all was right."""
+    """Make the call. Return "" on success, "refused" for rejected arguments, or this rank's error message."""
     import numpy as np
     from buffers import distinct
 
     import hpcdist
 
-    # Of 16 bits there are not so many finite numbers: they repeat after a prime number of elements.
+    # 16-bit types have few finite values, so the inputs repeat with a prime period.
     few = distinct(comm.size, min(call["count"], PRIME), call["dtype"], call["op"], call["seed"])
     values = np.take(few, np.arange(call["count"]) % PRIME, axis=1)
 
@@ -106,7 +106,7 @@ def run(comm, call: dict) -> str:
 
 
 def ranks(seed: int, seconds: float) -> None:
-    """Calls on these ranks until the time is over; rank 0 prints what there was of them."""
+    """Make random calls for `seconds` seconds, then print a JSON summary on rank 0."""
     from mpi4py import MPI
 
     import hpcdist
@@ -127,19 +127,19 @@ def ranks(seed: int, seconds: float) -> None:
 
 
 def main() -> int:
-    """All numbers of ranks in turn, and the report."""
+    """Run the fuzzer at every world size and write the report."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seconds", type=float, default=30.0, help="for each number of ranks")
+    parser.add_argument("--seconds", type=float, default=30.0, help="duration per world size")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--out", type=Path, help="folder of the report")
-    parser.add_argument("--here", action="store_true", help="be one of the ranks")
+    parser.add_argument("--out", type=Path, help="output directory for the report")
+    parser.add_argument("--here", action="store_true", help="run as a rank of the job (internal)")
     asked = parser.parse_args()
     if asked.here:
         ranks(asked.seed, asked.seconds)
         return 0
     command = ["python", *sys.argv]
     lines = [f"    {' '.join(command)}", "", f"{time.strftime('%F %T %z')}. Seed {asked.seed}.", ""]
-    lines += ["| ranks | calls | refused | wrong |", "|---|---|---|---|"]
+    lines += ["| ranks | calls | rejected | incorrect |", "|---|---|---|---|"]
     wrong: list[dict] = []
     for size in RANKS:
         program = [
@@ -161,9 +161,9 @@ def main() -> int:
     if asked.out:
         asked.out.mkdir(parents=True, exist_ok=True)
         (asked.out / "random-calls.md").write_text(
-            "\n".join(["# All-reduces drawn by seed", "", *lines]).rstrip() + "\n"
+            "\n".join(["# Randomized all-reduce calls", "", *lines]).rstrip() + "\n"
         )
-    print(*lines[-len(wrong) :] if wrong else ["all right"], sep="\n")
+    print(*lines[-len(wrong) :] if wrong else ["all results correct"], sep="\n")
     return int(bool(wrong))
 
 

@@ -1,10 +1,8 @@
-"""What makes tests run on several ranks, for the conftest.py of a folder of such tests.
+"""Pytest hooks and the `comm` fixture for tests that run on several ranks, for import into a conftest.py.
 
-Each runs the same tests, and after every phase of a test they agree on how it went. A test that fails on one rank fails
-on all, with the reports of the ranks that failed. If the others do not come to hear of it, they are stuck in the test:
-the job is aborted with the report.
-
-They have the fixture `comm`.
+All ranks run the same tests and agree on the outcome after every test phase. A test that fails on one rank fails on
+all, with the reports of the failing ranks. If the other ranks do not reach the agreement, they are stuck in the test,
+and the failing rank prints its report and aborts the job.
 """
 
 import os
@@ -19,8 +17,8 @@ import pytest
 from mpi4py import MPI
 
 WORLD = MPI.COMM_WORLD
-PRIVATE = WORLD.Dup()  # no test knows it
-GRACE = 5.0  # seconds in which the other ranks come to hear of a failure
+PRIVATE = WORLD.Dup()  # not used by any test
+GRACE = 5.0  # seconds that a failing rank waits for the other ranks
 OUTCOMES = ("passed", "skipped", "failed")
 
 pytest.register_assert_rewrite("collective_cases")
@@ -28,7 +26,7 @@ pytest.register_assert_rewrite("collective_cases")
 
 @pytest.fixture
 def comm():
-    """A communicator that no other test has plans or bounce buffers on."""
+    """Provide a fresh communicator that shares no plans or bounce buffers with other tests."""
     duplicate = WORLD.Dup()
     yield duplicate
     duplicate.Free()
@@ -43,7 +41,7 @@ def pytest_configure(config):
 
 
 def _own_folder(config):
-    """Ranks that shared pytest's folder would delete each other's files."""
+    """Give each rank its own pytest base directory; otherwise the ranks delete each other's files."""
     name = f"rank{WORLD.rank}"
     if config.option.basetemp:
         config.option.basetemp = os.path.join(config.option.basetemp, name)
@@ -54,7 +52,7 @@ def _own_folder(config):
 
 
 def _quiet(config):
-    """Only rank 0 reports; what went wrong elsewhere reaches it in `_agree`."""
+    """Silence this rank. Only rank 0 reports, and it receives the failures of other ranks in `_agree`."""
     sys.stdout = open(os.devnull, "w")  # noqa: SIM115 - until pytest ends
     config.add_cleanup(sys.stdout.close)
     if getattr(config.option, "xmlpath", None):
@@ -62,7 +60,7 @@ def _quiet(config):
 
 
 def pytest_collection_finish(session):
-    """Ranks that collected different tests would wait for each other for ever."""
+    """Exit if the ranks collected different tests, which would deadlock."""
     if WORLD.size == 1:
         return
     collected = PRIVATE.allgather([item.nodeid for item in session.items])
@@ -84,7 +82,7 @@ def pytest_runtest_makereport(item, call):
 
 
 def _agree(report):
-    """Collective: what failed on one rank, or was skipped on some only, has failed on all."""
+    """Fail the test on all ranks if it failed on any rank or was skipped on only some. Collective."""
     mine = OUTCOMES.index(report.outcome)
     highest, lowest = _extremes(mine, report)
     if highest == lowest != OUTCOMES.index("failed"):
@@ -98,9 +96,9 @@ def _agree(report):
 
 
 def _extremes(mine, report):
-    """The highest and the lowest of all ranks' outcomes; does not wait for ever for ranks that are stuck."""
+    """Return the highest and lowest outcome over all ranks. After a failure, abort if other ranks are stuck."""
     said, worst = np.array([mine, -mine]), np.empty(2, np.int64)
-    request = PRIVATE.Iallreduce(said, worst, MPI.MAX)  # mpi4py 4.1 keeps neither array until it is complete
+    request = PRIVATE.Iallreduce(said, worst, MPI.MAX)  # mpi4py 4.1 does not keep these arrays alive
     patience = time.monotonic() + GRACE
     while not request.Test():
         if report.failed and time.monotonic() > patience:

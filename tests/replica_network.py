@@ -1,6 +1,6 @@
-"""Groups of replicas on one thread, in virtual time: a seed says who goes on, what arrives, and who hears of a loss.
+"""Simulate replica groups on one thread in virtual time. A seed controls scheduling, delivery and failure detection.
 
-The messages of a pair keep their order, as MPI's do. A rank dies as it sends its nth message.
+Messages between a pair of ranks stay in order, as in MPI. A rank can be set to fail when it sends its nth message.
 """
 
 import random
@@ -12,19 +12,19 @@ from hpcdist.faults.replication.program import ReplicatedProgram
 from hpcdist.faults.replication.replica import Replica
 from hpcdist.transport.threads import ThreadMessengers
 
-PATIENCE = 200_000  # turns
+PATIENCE = 200_000  # limit on scheduler turns per run
 
 
 class Killed(BaseException):
-    """This rank is dead."""
+    """Raised on a rank to simulate its failure."""
 
 
 class Mortal:
-    """A messenger that dies as it sends its nth message; -1 for never."""
+    """A messenger that fails after sending `sends` messages, or never if `sends` is -1."""
 
     def __init__(self, messenger, sends=-1):
         self.messenger, self.rank, self.sends = messenger, messenger.rank, sends
-        self.note = lambda message: None  # who wants to know what is sent
+        self.note = lambda message: None  # hook that observes each sent message
 
     @property
     def lost(self):
@@ -45,7 +45,7 @@ class Mortal:
 
 
 class SeededMessenger:
-    """One whose messages, and news of deaths, come when the world lets them."""
+    """A messenger whose messages and failure notifications arrive after seeded random delays."""
 
     def __init__(self, world, rank):
         self.world, self.rank, self.lost = world, rank, frozenset()
@@ -55,7 +55,7 @@ class SeededMessenger:
         self.world.messengers[rank].mail[self.rank].append(message)
 
     def receive(self):
-        """Of each sender the first few messages; of who is dead all, then that it is."""
+        """Return a random prefix of each sender's queue. Report a failed rank only once its queue is empty."""
         luck, came = self.world.luck, []
         waiting = [src for src, queue in self.mail.items() if queue]
         luck.shuffle(waiting)
@@ -69,10 +69,10 @@ class SeededMessenger:
 
 
 class SeededWorld:
-    """Ranks that take turns as a seed has it."""
+    """Ranks that are scheduled in a seeded random order."""
 
     def __init__(self, seed, groups, by_data=False, dies=None):
-        """`dies`: by rank, as it sends which message."""
+        """`dies` maps a rank to the number of messages it sends before it fails."""
         self.luck, self.dead, self.turns, self.groups = random.Random(seed), set(), 0, groups
         ranks = range(sum(map(len, groups)))
         self.messengers = [SeededMessenger(self, rank) for rank in ranks]
@@ -83,7 +83,7 @@ class SeededWorld:
         self.replicas = {rank: replica for rank, replica in made.items() if replica}
 
     def clock(self):
-        """Some turns of everybody take as long as a message."""
+        """Return the virtual time, scaled so that a few turns of all ranks take about one message latency."""
         return self.turns * 1e-4
 
     def _living(self, rank, action):
@@ -94,7 +94,7 @@ class SeededWorld:
             return None
 
     def run(self, schedule, values, op="sum"):
-        """What each rank that is left has when all of them have a result; `values` are those of ranks."""
+        """Run the schedule on the per-rank `values` and return the results of the surviving ranks."""
         results = [value.copy() for value in values]
         left = {rank: replica for rank, replica in self.replicas.items() if rank not in self.dead}
         programs = {rank: ReplicatedProgram(replica, schedule, results[rank], op) for rank, replica in left.items()}
@@ -111,7 +111,7 @@ class SeededWorld:
 
 
 def on_threads(groups, schedule, values, by_data=False, dies=None, runs=2):
-    """The same with a thread for each rank, and the runs one after the other: by rank, what it has after each."""
+    """Run the schedule `runs` times with one thread per rank. Return each surviving rank's list of results."""
     everybody = ThreadMessengers(len(values))
 
     def rank_main(rank):

@@ -1,11 +1,11 @@
-"""Raft and groups of replicas in trials drawn by seed, which are never too many.
+"""Run any number of seeded fault-injection trials of Raft and replicated all-reduce.
 
     python tests/replica_trials.py --servers 10000 --threads 1000 --processes 100 --out results/replicas
 
-Servers of Raft are tried on a network that fails (`raft_network`). Groups of replicas lose as many ranks as they may:
-a trial draws an algorithm, groups, who dies and as it sends which message, and whether logs keep data or checksums.
-It adds up twice, on ranks as threads or on processes that are ended by SIGKILL, and every rank that is left must have
-the bits that the executor computes on plain ranks. The exit code is 1 if anything was wrong.
+Raft servers run on a simulated faulty network (`raft_network`). Replica groups lose up to as many ranks as they can
+tolerate. Each trial samples an algorithm, the groups, which ranks fail at which send, and whether logs hold data or
+checksums. It runs two all-reduces, on threads or on processes that are killed with SIGKILL. Every surviving rank must
+match the unreplicated executor bit for bit. The exit code is 1 if any trial failed.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ from buffers import distinct
 from hpcdist import algorithms
 
 NAMES = [name for name in algorithms.ALLREDUCE if name != "hierarchical"]
-SUMS = 2  # in a trial
+SUMS = 2  # all-reduces per trial
 COUNT = 37  # elements
-MANY = 100_003  # between processes, so that messages travel in pieces
+MANY = 100_003  # elements in process trials; large enough that messages are sent in pieces
 
 
 class Trial(NamedTuple):
-    """What was drawn. `dies` says by rank which message it does not send any more."""
+    """The parameters of a trial. `dies` maps a rank to the number of messages it sends before it fails."""
 
     algorithm: str
     groups: list[list[int]]
@@ -49,7 +49,7 @@ class Trial(NamedTuple):
 
 
 def draw(seed: int, sizes=(1, 2, 3, 4, 5), replicas=(3, 3, 5), sends: float = 50) -> Trial:
-    """A trial; a rank that dies sends about so many messages before."""
+    """Sample a trial. A failing rank first sends `sends` messages on average."""
     luck = random.Random(seed)
     size, each = luck.choice(sizes), luck.choice(replicas)
     groups = [list(range(group, size * each, size)) for group in range(size)]
@@ -59,7 +59,7 @@ def draw(seed: int, sizes=(1, 2, 3, 4, 5), replicas=(3, 3, 5), sends: float = 50
 
 
 def contributions(groups, count=COUNT, dtype="float64"):
-    """[rank, count]: each group has its own, and so has each element."""
+    """Return inputs of shape [rank, count] that are distinct for each group and element."""
     values = distinct(len(groups), count, dtype)
     found = np.empty((sum(map(len, groups)), count), values.dtype)
     for group, ranks in enumerate(groups):
@@ -69,7 +69,7 @@ def contributions(groups, count=COUNT, dtype="float64"):
 
 @cache
 def plain(algorithm: str, size: int, count: int = COUNT) -> bytes:
-    """The bits that as many plain ranks get."""
+    """Return the bytes of the reference result, computed on `size` unreplicated ranks."""
     from hpcdist.executor.bind import BoundProgram
     from hpcdist.schedule.chunk_map import ChunkMap
     from hpcdist.schedule.lower import lower
@@ -86,16 +86,16 @@ def plain(algorithm: str, size: int, count: int = COUNT) -> bytes:
 
 
 def check(trial: Trial, found: dict[int, list[str]], count: int) -> str:
-    """What is wrong with the digests of the ranks that are left; nothing if all is right."""
+    """Check the digests of the surviving ranks. Return an error message, or "" if all are correct."""
     if missing := {rank for ranks in trial.groups for rank in ranks} - set(found) - set(trial.dies):
-        return f"nothing from ranks {sorted(missing)}"
+        return f"no result from ranks {sorted(missing)}"
     right = sha256(plain(trial.algorithm, len(trial.groups), count)).hexdigest()
     wrong = {rank for rank, results in found.items() if results != [right] * SUMS}
-    return f"wrong on ranks {sorted(wrong)}" if wrong else ""
+    return f"incorrect result on ranks {sorted(wrong)}" if wrong else ""
 
 
 def on_threads(seed: int) -> tuple[int, str]:
-    """(how many died, what was wrong) in a trial on ranks as threads."""
+    """Run a trial with one thread per rank. Return (number of failed ranks, error message or "")."""
     from replica_network import on_threads as run
 
     trial = draw(seed)
@@ -108,19 +108,19 @@ def on_threads(seed: int) -> tuple[int, str]:
 
 
 def draw_for_processes(seed: int) -> Trial:
-    """A trial with few ranks, as each is a process."""
+    """Sample a trial with few ranks, because each rank is a process."""
     return draw(seed, sizes=(2,), replicas=(3,), sends=25)
 
 
 def on_processes(seed: int) -> tuple[int, str]:
-    """The same on processes of MPI."""
+    """Run a trial on MPI processes. Return (number of failed ranks, error message or "")."""
     trial = draw_for_processes(seed)
     size = sum(map(len, trial.groups))
     command = [sys.executable, "-m", "hpcdist", "run", "-n", str(size), "--survive", "--", sys.executable, __file__]
     try:
         done = subprocess.run([*command, "--here", str(seed)], capture_output=True, text=True, timeout=600, check=False)
     except subprocess.TimeoutExpired:
-        return 0, f"{trial}: no end within 600 s"
+        return 0, f"{trial}: timed out after 600 s"
     lines = [json.loads(line) for line in done.stdout.splitlines() if line.startswith("{")]
     found = {line["rank"]: line["results"] for line in lines}
     wrong = check(trial, found, MANY)
@@ -128,7 +128,7 @@ def on_processes(seed: int) -> tuple[int, str]:
 
 
 def rank_main(seed: int) -> None:
-    """Be one of the processes."""
+    """Run one rank of a process trial."""
     from mpi4py import MPI
     from replica_network import Mortal
 
@@ -151,7 +151,7 @@ def rank_main(seed: int) -> None:
 
 
 def on_servers(seed: int) -> tuple[int, str]:
-    """(how many leaders there were, what was wrong) in a trial of Raft."""
+    """Run a Raft trial. Return (number of elected leaders, error message or "")."""
     from raft_network import fuzz
     from raft_properties import Broken
 
@@ -161,21 +161,21 @@ def on_servers(seed: int) -> tuple[int, str]:
         return 0, f"seed {seed}: {broken}"
 
 
-KINDS = {  # name -> (what is tried, what a trial counts, its function)
-    "servers": ("servers of Raft, on a network that fails", "leaders", on_servers),
-    "threads": ("groups of ranks as threads", "ranks that died", on_threads),
-    "processes": ("groups of processes, ended by SIGKILL", "ranks that died", on_processes),
+KINDS = {  # name -> (description, what a trial counts, trial function)
+    "servers": ("Raft servers on a faulty network", "leaders", on_servers),
+    "threads": ("replica groups of threads", "failed ranks", on_threads),
+    "processes": ("replica groups of processes, killed with SIGKILL", "failed ranks", on_processes),
 }
 
 
 def main() -> int:
-    """All trials, and the report."""
+    """Run all trials and write the report."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     for name, (what, _, _) in KINDS.items():
-        parser.add_argument(f"--{name}", type=int, default=0, help=f"trials of {what}")
-    parser.add_argument("--seed", type=int, default=1, help="of the first")
-    parser.add_argument("--workers", type=int, default=2, help="trials at the same time")
-    parser.add_argument("--out", type=Path, help="folder of the report")
+        parser.add_argument(f"--{name}", type=int, default=0, help=f"number of trials of {what}")
+    parser.add_argument("--seed", type=int, default=1, help="seed of the first trial")
+    parser.add_argument("--workers", type=int, default=2, help="number of concurrent trials")
+    parser.add_argument("--out", type=Path, help="output directory for the report")
     parser.add_argument("--here", type=int, help=argparse.SUPPRESS)
     asked = parser.parse_args()
     if asked.here is not None:
@@ -187,9 +187,9 @@ def main() -> int:
             count, begun, done, total, bad, row = getattr(asked, name), time.monotonic(), 0, 0, [], ""
             for number, why in pool.map(trial, range(asked.seed, asked.seed + count)):
                 done, total, bad = done + 1, total + number, bad + [why] * bool(why)
-                took = f"{time.monotonic() - begun:.0f} s until {time.strftime('%F %T %z')}"
+                took = f"{time.monotonic() - begun:.0f} s, finished {time.strftime('%F %T %z')}"
                 row = f"| {what} | {done} | {total} {counted} | {len(bad)} | {took} |"
-                if asked.out and (done % 100 in (0, count % 100) or name == "processes"):  # or it might be interrupted
+                if asked.out and (done % 100 in (0, count % 100) or name == "processes"):  # in case of interruption
                     report(asked.out, row, bad)
             if row:
                 print(row, *bad, sep="\n", flush=True)
@@ -198,13 +198,13 @@ def main() -> int:
 
 
 def report(folder: Path, row: str, wrong: list[str]) -> None:
-    """Write a row into the report, in place of the one that there was of its kind."""
+    """Write a row into the report, replacing the previous row for the same kind of trial."""
     folder.mkdir(parents=True, exist_ok=True)
     file, kind = folder / "trials.md", row.split("|")[1]
     before = file.read_text().splitlines() if file.exists() else []
     others = [line for line in before if line.startswith("| ") and line.split("|")[1] not in (kind, " trials of ")]
-    lines = ["# Raft and groups of replicas, in trials drawn by seed", "", "    make replica-trials", ""]
-    lines += ["| trials of | | | wrong | took |", "|---|---|---|---|---|", *sorted([*others, row])]
+    lines = ["# Fault-injection trials of Raft and replica groups", "", "    make replica-trials", ""]
+    lines += ["| trials of | count | events | incorrect | duration |", "|---|---|---|---|---|", *sorted([*others, row])]
     file.write_text("\n".join([*lines, *(f"\nWRONG: {each}" for each in wrong)]) + "\n")
 
 

@@ -1,10 +1,10 @@
-"""A sweep of a few milliseconds, for tests of what it does."""
+"""Options for a minimal sweep, shared by the sweep tests."""
 
 from hpcdist.sweep.options import Options
 
 
 def options(**changes):
-    """The options of a sweep of a few milliseconds."""
+    """Return options for a sweep that takes a few milliseconds."""
     return Options(
         **{
             "algorithms": ("ring", "recursive_doubling"),

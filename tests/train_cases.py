@@ -1,7 +1,7 @@
-"""Training on a device beside training on the processor: the same tests for the simulated device and for GPUs.
+"""Tests that compare training on a device with training on the CPU, shared by the simulated device and GPUs.
 
-Who imports them gives three fixtures: `kind`, the name of a kind of device, `path`, on which its gradients travel, and
-`slow`, a call that keeps it busy for a while.
+The importing module provides three fixtures: `kind`, the name of the device kind; `path`, the data path for gradients;
+and `slow`, a function that keeps the device busy for a while.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ BRIEF: dict[str, Any] = {"epochs": 1, "checkpoint_every": 5, "keep": 99}  # 15 s
 
 
 @pytest.mark.parametrize("model", MODELS)
-def test_losses_are_those_of_the_processor_to_rounding(shared: Path, kind: str, path: str, model: str) -> None:
+def test_device_losses_match_cpu_losses_up_to_rounding(shared: Path, kind: str, path: str, model: str) -> None:
     settings: dict[str, Any] = {"model": model, "epochs": 1}
     if model == "characters":
         settings["data"] = str(shared / "text.h5")
@@ -47,7 +47,7 @@ def test_losses_are_those_of_the_processor_to_rounding(shared: Path, kind: str, 
     assert close(there, here)
 
 
-def test_all_ranks_hold_the_same_bits(kind: str, path: str) -> None:
+def test_parameters_are_bitwise_identical_on_all_ranks(kind: str, path: str) -> None:
     config = Config(**{**SHORT, "batch": 7, "device": kind, "path": path})
     with setup.open_data(COMM, config) as data:
         model = MODELS["mlp"](data.sample_shape, data.classes)
@@ -67,7 +67,7 @@ def test_batches_smaller_than_the_number_of_ranks(shared: Path, kind: str) -> No
 
 
 def small_data(folder: Path) -> Path:
-    """A data set of a few samples."""
+    """Write a dataset with a few samples and return its path."""
     if COMM.rank == 0:
         generator = np.random.default_rng(0)
         x, y = generator.random((12, 4, 4), np.float32), generator.integers(0, 3, 12)
@@ -77,7 +77,7 @@ def small_data(folder: Path) -> Path:
     return folder / "small.h5"
 
 
-def test_resuming_on_the_device_goes_on_bit_for_bit(shared: Path, kind: str) -> None:
+def test_resume_on_the_device_is_bitwise_identical(shared: Path, kind: str) -> None:
     whole = train(shared / "whole", device=kind, **BRIEF)
     for checkpoint in committed(shared / "whole" / "checkpoints"):
         again = train(shared / checkpoint.name, device=kind, epochs=1, resume=str(checkpoint))
@@ -85,7 +85,7 @@ def test_resuming_on_the_device_goes_on_bit_for_bit(shared: Path, kind: str) -> 
 
 
 @pytest.mark.parametrize("to_device", [False, True], ids=["to the processor", "to the device"])
-def test_resuming_elsewhere_is_equal_to_rounding_and_said(
+def test_resume_on_another_device_matches_up_to_rounding_and_prints_a_note(
     shared: Path, kind: str, to_device: bool, capsys: pytest.CaptureFixture[str]
 ) -> None:
     first, second = ("cpu", kind) if to_device else (kind, "cpu")
@@ -98,14 +98,14 @@ def test_resuming_elsewhere_is_equal_to_rounding_and_said(
         assert note in capsys.readouterr().out
 
 
-def test_going_on_elsewhere_must_be_meant(shared: Path, kind: str) -> None:
+def test_resume_on_another_device_requires_an_explicit_device_flag(shared: Path, kind: str) -> None:
     train(shared, device=kind, **BRIEF)
     with pytest.raises(AgreedError, match=f"trained with --device {kind}: pass that flag again, or pass --device cpu"):
         train(shared, resume="auto", epochs=1)
 
 
 @pytest.mark.parametrize("how", [{}, {"checkpoint_mode": "wait"}, {"checkpoint_layout": "single"}], ids=str)
-def test_how_checkpoints_are_written_changes_no_bit(shared: Path, kind: str, how: dict[str, Any]) -> None:
+def test_checkpoint_mode_and_layout_do_not_change_the_saved_state(shared: Path, kind: str, how: dict[str, Any]) -> None:
     train(shared / "there", device=kind, checkpoint_writers=COMM.size, **BRIEF, **how)
     train(shared / "other", device=kind, **BRIEF)
     COMM.Barrier()
@@ -116,7 +116,7 @@ def test_how_checkpoints_are_written_changes_no_bit(shared: Path, kind: str, how
 
 
 @pytest.mark.parametrize("background", [False, True], ids=["waiting", "in the background"])
-def test_a_checkpoint_is_of_the_moment_when_it_was_asked_for(
+def test_checkpoint_captures_the_state_at_the_time_of_the_save_call(
     shared: Path, kind: str, slow: Callable[[], None], background: bool
 ) -> None:
     device = by_name(kind)
@@ -125,7 +125,7 @@ def test_a_checkpoint_is_of_the_moment_when_it_was_asked_for(
     with Store(COMM, shared, background=background) as store:
         for step in range(1, 4):
             slow()
-            arrays["values"] += 1  # after that
+            arrays["values"] += 1  # queued behind the slow kernel
             store.save(step, arrays, {})
             arrays["values"] *= 2
             values = (values + 1) * 2
@@ -140,7 +140,7 @@ def test_a_checkpoint_is_of_the_moment_when_it_was_asked_for(
     assert device.get(arrays["number"]) == 7
 
 
-def test_an_array_with_gaps_is_everybodys_error(shared: Path, kind: str) -> None:
+def test_noncontiguous_device_array_raises_on_all_ranks(shared: Path, kind: str) -> None:
     whole = by_name(kind).put(np.arange(12.0).reshape(3, 4))
     with Store(COMM, shared) as store:
         with pytest.raises(AgreedError, match="ValueError: part is a device array that is not C-contiguous"):
@@ -151,7 +151,7 @@ def test_an_array_with_gaps_is_everybodys_error(shared: Path, kind: str) -> None
             store.restore(checkpoint, {"part": by_name(kind).put(np.empty((4, 3))).T})
 
 
-def test_copies_in_the_memory_of_the_nodes(shared: Path, kind: str, slow: Callable[[], None]) -> None:
+def test_partner_copies_save_and_restore_device_arrays(shared: Path, kind: str, slow: Callable[[], None]) -> None:
     device = by_name(kind)
     values = np.arange(60_000, dtype=np.float32).reshape(300, 200)
     arrays = {"values": device.put(values), "number": device.put(np.array(7))}
@@ -170,7 +170,7 @@ def test_copies_in_the_memory_of_the_nodes(shared: Path, kind: str, slow: Callab
     copies.close()
 
 
-def test_a_run_goes_on_from_the_memory_of_the_nodes(shared: Path, kind: str) -> None:
+def test_training_resumes_from_partner_copies(shared: Path, kind: str) -> None:
     whole = train(shared / "whole", device=kind, epochs=1)
     settings = {"epochs": 1, "device": kind, "partner_every": 3, "partner_dir": str(shared)}
     die_after(11, shared / "out", **settings)

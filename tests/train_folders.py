@@ -1,4 +1,4 @@
-"""Folders of training runs, as fixtures for who imports them all: `shared` is a new one, `cache` is for the digits."""
+"""Directory fixtures for training tests, for star import: `shared` for output, `cache` for the digits dataset."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ __all__ = ["cache", "shared"]
 
 @contextmanager
 def folder_of_all() -> Iterator[Path]:
-    """A new directory, the same on all ranks."""
+    """Create a temporary directory that all ranks share."""
     holder = tempfile.TemporaryDirectory() if MPI.COMM_WORLD.rank == 0 else None
     yield Path(MPI.COMM_WORLD.bcast(holder.name if holder else None))
     MPI.COMM_WORLD.Barrier()
@@ -25,14 +25,14 @@ def folder_of_all() -> Iterator[Path]:
 
 @pytest.fixture
 def shared() -> Iterator[Path]:
-    """A new directory, the same on all ranks."""
+    """Provide a new directory that all ranks share."""
     with folder_of_all() as folder:
         yield folder
 
 
 @pytest.fixture(autouse=True, scope="module")
 def cache() -> Iterator[None]:
-    """A cache for the digits, the same on all ranks."""
+    """Point the cache of the digits dataset to a directory that all ranks share."""
     with folder_of_all() as folder, pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_CACHE_HOME", str(folder))
         yield

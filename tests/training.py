@@ -37,7 +37,7 @@ def close(log: list[Row], other: list[Row], rel: float = 2e-5) -> bool:
 
 
 def draw_nothing(patch: pytest.MonkeyPatch) -> None:
-    """Leave out the figures of runs; ranks need not load Matplotlib for that."""
+    """Disable the training plots, so that ranks do not have to import Matplotlib."""
     figure = SimpleNamespace(draw=lambda *arguments, **options: None)
     patch.setitem(sys.modules, "hpcdist.train.figure", figure)  # type: ignore[arg-type]
 

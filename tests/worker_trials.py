@@ -1,10 +1,10 @@
-"""Runs with a preset whose workers are delayed, stopped and killed at moments drawn by seed, and then replayed.
+"""Delay, pause and kill workers of asynchronous training runs at seeded random times, then replay each run.
 
     python tests/worker_trials.py --runs 62 --out results/asynchrony
 
-Each run has real processes, of which five are ended by SIGKILL. Nobody is ever given up for being late, so a death that
-goes unnoticed is a hang. The others must complete the run, and its log must lead fewer ranks to the same bits. The exit
-code is 1 if anything was wrong.
+Each run uses one preset and real processes, five of which are killed with SIGKILL. Stragglers never time out, so an
+undetected failure shows up as a hang. The surviving ranks must complete the run, and replaying its log on fewer ranks
+must give bitwise identical results. The exit code is 1 if any run failed.
 """
 
 import argparse
@@ -26,19 +26,19 @@ from hpcdist.faults.injection.command import launch_command
 from hpcdist.faults.injection.injector import ranks_of
 
 TRAIN = [sys.executable, "-m", "hpcdist", "train"]
-LIMIT = 240  # seconds in which all must have ended
-WORKERS, KILLS, STOPS = 6, 5, 3  # ranks that are no servers; what befalls them in a run
+LIMIT = 240  # time limit per run, in seconds
+WORKERS, KILLS, STOPS = 6, 5, 3  # per run: non-server ranks, kills, pauses
 
 
 def trained(folder, ranks, kills, *options, stops=()):
-    """Start a run, and wait for its end; (exit code, output, how many ranks were killed while it went on).
+    """Run training with injected faults. Return (exit code, output, number of ranks killed during the run).
 
     Args:
-        folder: Of its results.
-        ranks: How many.
-        kills: Rank -> lines that the log of decisions has when it is killed.
-        options: Of `hpcdist train`.
-        stops: (lines, rank, seconds for which it is stopped then).
+        folder: Output directory.
+        ranks: World size.
+        kills: Maps a rank to the length of the decision log, in lines, at which it is killed.
+        options: Arguments for `hpcdist train`.
+        stops: Pauses, each as (log length in lines, rank, duration in seconds).
     """
     argv, where = launch_command(ranks, [*TRAIN, "--out", str(folder), *options])
     log, killed, end = folder / "decisions.jsonl", 0, time.monotonic() + LIMIT
@@ -47,14 +47,14 @@ def trained(folder, ranks, kills, *options, stops=()):
         for lines, rank, seconds in sorted([*stops, *((lines, rank, 0) for rank, lines in kills.items())]):
             while job.poll() is None and time.monotonic() < end and _lines(log) < lines:
                 time.sleep(0.002 if processes else 0.01)
-            with suppress(KeyError, psutil.Error):  # it has ended meanwhile
+            with suppress(KeyError, psutil.Error):  # the rank has already exited
                 processes = processes or ranks_of(job.pid)
                 killed += _hit(processes[rank], seconds)
         try:
             said, _ = job.communicate(timeout=end - time.monotonic())
         except subprocess.TimeoutExpired:
             job.terminate()
-            said = f"no end within {LIMIT} s"
+            said = f"timed out after {LIMIT} s"
     return job.returncode, said, killed
 
 
@@ -63,7 +63,7 @@ def _lines(log):
 
 
 def _hit(process, seconds):
-    """Stop it for so long, or kill it; whether it was killed."""
+    """Pause the process for `seconds`, or kill it if `seconds` is 0. Return whether it was killed."""
     process.send_signal(signal.SIGSTOP if seconds else signal.SIGKILL)
     if seconds:
         time.sleep(seconds)
@@ -72,7 +72,7 @@ def _hit(process, seconds):
 
 
 def trial(folder, seed):
-    """(its preset, how many ranks were killed, what was wrong) of a run and its replay."""
+    """Run and replay one trial. Return (preset, number of killed ranks, error message or "")."""
     draw, preset = random.Random(seed), [*PRESETS][seed % len(PRESETS)]
     servers, spares, codec = draw.choice([1, 1, 2]), draw.randrange(3), draw.choice([[], [], ["--codec=levels:4"]])
     others = range(servers, servers + WORKERS)
@@ -90,20 +90,20 @@ def trial(folder, seed):
 
 
 def main():
-    """All trials, and the report."""
+    """Run all trials and write the report."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--runs", type=int, default=62)
-    parser.add_argument("--seed", type=int, default=1, help="of the first")
-    parser.add_argument("--out", type=Path, required=True, help="folder of the report")
+    parser.add_argument("--seed", type=int, default=1, help="seed of the first trial")
+    parser.add_argument("--out", type=Path, required=True, help="output directory for the report")
     asked, runs, kills, wrong = parser.parse_args(), Counter(), Counter(), []
     asked.out.mkdir(parents=True, exist_ok=True)
     for seed in range(asked.seed, asked.seed + asked.runs):
         with tempfile.TemporaryDirectory(prefix="hpcdist-trial-") as folder:
             preset, killed, why = trial(Path(folder), seed)
-        print(why or f"seed {seed}, {preset}: {killed} killed, the same bits", flush=True)
+        print(why or f"seed {seed}, {preset}: {killed} killed, replay identical", flush=True)
         runs[preset], kills[preset], wrong = runs[preset] + 1, kills[preset] + killed, wrong + [why] * bool(why)
         lines = [
-            "# Workers that are stopped and killed, and replays",
+            "# Asynchronous training: worker failures and replay",
             "",
             f"    make worker-trials SEED={asked.seed}",
             "",
@@ -111,7 +111,7 @@ def main():
         lines += ["| preset | runs | ranks killed |", "|---|---|---|"]
         lines += [f"| {name} | {runs[name]} | {kills[name]} |" for name in PRESETS]
         right = f"{runs.total() - len(wrong)} of {runs.total()} runs with {kills.total()} kills"
-        lines += ["", f"{time.strftime('%F')}: {right} were completed, and replayed to the same bits."]
+        lines += ["", f"{time.strftime('%F')}: {right} completed and replayed bit for bit."]
         (asked.out / "trials.md").write_text("\n".join([*lines, *(f"\nWRONG: {each}" for each in wrong)]) + "\n")
     return int(bool(wrong))
 

@@ -1,17 +1,17 @@
-"""A simulated device for tests: what goes wrong on a GPU goes wrong here, too, and is seen.
+"""A simulated device for tests, which exposes the memory and synchronization bugs that would occur on a GPU.
 
-Device memory is a file in memory that is mapped twice. The address that an array shows is closed to everyone (SIGSEGV
-in this process, EFAULT in system calls); the device works through a second mapping that nobody is told of. With
-GUARDED_AWARE=1 the shown address is open, too, as device memory is to a CUDA-aware MPI. Work is done late, by one
-thread for each stream, after random delays (seeded by GUARDED_SEED), and what it will write is rubbish before it is
-written. New and freed memory are rubbish. Arrays behave as CuPy's do, and refuse what CuPy's refuse.
+Device memory is an in-memory file that is mapped twice. The address that an array exposes is inaccessible (SIGSEGV in
+this process, EFAULT in system calls), and the device works through a second, hidden mapping. GUARDED_AWARE=1 makes the
+exposed address accessible, as device memory is to a CUDA-aware MPI. Each stream has a thread that runs its work after
+random delays (seeded by GUARDED_SEED) and poisons each output before writing it. New and freed memory is poisoned too.
+Arrays behave like CuPy arrays and reject the same operations.
 
-    guarded.install()                             # hpcdist.device knows these arrays from now on
+    guarded.install()                             # register these arrays with hpcdist.device
     x = guarded.put(np.arange(5.0))
-    x += 1                                        # later, on the current stream
-    guarded.slow(guarded.current(), seconds=0.1)  # and what comes after it later still
-    x.get()                                       # waits for the current stream, and for no other
-    guarded.peek(x)                               # what is in memory now
+    x += 1                                        # runs asynchronously on the current stream
+    guarded.slow(guarded.current(), seconds=0.1)  # delays all later work on the stream
+    x.get()                                       # synchronizes with the current stream only
+    guarded.peek(x)                               # reads memory without synchronizing
 """
 
 from guarded.accelerator import SIMULATED, Simulated, install

@@ -1,4 +1,4 @@
-"""The simulated device as hpcdist.device wants it, and its registration there."""
+"""The simulated device's implementation of the hpcdist.device interface, and its registration."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ from hpcdist.kernels.reduce import DTYPES
 
 
 def _stored(dtype: DTypeLike) -> np.dtype:
-    """The type of elements in device memory; there is no bfloat16, uint16 stands for it."""
+    """Return the dtype used in device memory, where bfloat16 is stored as uint16."""
     kind = np.dtype(dtype)
     return np.dtype(np.uint16) if kind == ml_dtypes.bfloat16 else kind
 
 
 class Simulated:
-    """A device in the hands of this process."""
+    """This process's simulated device."""
 
     kind = "simulated"
     identity = "simulated"
     name = "simulated device"
 
     def __init__(self) -> None:
-        self._opened: WeakValueDictionary[bytes, memory.Imported] = WeakValueDictionary()  # each has two files open
+        self._opened: WeakValueDictionary[bytes, memory.Imported] = WeakValueDictionary()  # two open files each
 
     def use(self) -> None:
         pass
@@ -108,8 +108,8 @@ def _find(array: Any) -> Simulated | None:
     return SIMULATED if isinstance(array, GuardedArray) else None
 
 
-@cache  # once for a process
+@cache  # register once per process
 def install() -> Simulated:
-    """Let hpcdist.device know these arrays."""
+    """Register the simulated device's arrays with hpcdist.device."""
     hpcdist.device.register(_find)
     return SIMULATED

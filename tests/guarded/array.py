@@ -1,4 +1,4 @@
-"""Arrays of the simulated device, which look as CuPy's do, compute on the current stream, and refuse what CuPy's do."""
+"""Arrays of the simulated device. They mimic CuPy's interface and restrictions, and compute on the current stream."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import numpy as np
 from numpy.lib.mixins import NDArrayOperatorsMixin
 from numpy.typing import DTypeLike, NDArray
 
-from guarded import computing, functions  # which know this module, too, but use it only when they are called
+from guarded import computing, functions  # circular import: they use this module only at call time
 from guarded.memory import Allocation, Imported, arena
 from guarded.streams import current
 
@@ -19,7 +19,7 @@ Shape = int | tuple[int, ...]
 
 
 class GuardedArray(NDArrayOperatorsMixin):
-    """Numbers in device memory, which stays allocated as long as there is such an array over it."""
+    """An array in device memory. The memory stays allocated while any array refers to it."""
 
     def __init__(self, memory: Allocation | Imported, hidden: NDArray) -> None:
         if hidden.dtype.kind not in "biufc":
@@ -36,20 +36,20 @@ class GuardedArray(NDArrayOperatorsMixin):
 
     @property
     def hidden(self) -> NDArray:
-        """Where the device works; it keeps no memory allocated."""
+        """Return the view that the device works on. It does not keep the allocation alive."""
         if self.memory.closed:
             raise RuntimeError("device memory of another process is used after it was closed")
         return self._place
 
     @property
     def flags(self) -> SimpleNamespace:
-        """CuPy's have no `writeable`: all its arrays are."""
+        """Return the flags without `writeable`, as CuPy does: its arrays are always writable."""
         flags = self._place.flags
         return SimpleNamespace(c_contiguous=flags.c_contiguous, f_contiguous=flags.f_contiguous, owndata=False)
 
     @property
     def address(self) -> int:
-        """What the rest of the world believes to be its address."""
+        """Return the exposed device address."""
         return self.memory.shown + self._place.ctypes.data - self.memory.hidden if self.size else 0
 
     @property
@@ -67,12 +67,12 @@ class GuardedArray(NDArrayOperatorsMixin):
         raise TypeError("a device array does not become a NumPy array by itself; say array.get()")
 
     def get(self) -> NDArray:
-        """A copy on the host, after what the current stream has to do."""
+        """Synchronize with the current stream and return a host copy."""
         current().record().wait()
         return self.hidden.copy()
 
     def set(self, values: NDArray) -> None:
-        """Copy a host array of this very shape and type."""
+        """Copy from a host array of exactly the same shape and dtype."""
         if (values.shape, values.dtype) != (self.shape, self.dtype):
             raise ValueError(f"{values.dtype}{values.shape} cannot be put into {self.dtype}{self.shape}")
         here = values.copy()
@@ -110,14 +110,14 @@ class GuardedArray(NDArrayOperatorsMixin):
 
     def __getitem__(self, index: Any) -> GuardedArray:
         kinds = computing.kinds(index)
-        if "b" in kinds:  # how many are chosen is known to the device alone
+        if "b" in kinds:  # the size of a boolean selection depends on device data
             current().record().wait()
             sample = computing.chosen(*computing.unwrapped((self, index)))
             return computing.computed(computing.chosen, (self, index), sample=sample)
         if any(kinds):
             return computing.computed(computing.chosen, (self, index))
         parts = index if isinstance(index, tuple) else (index,)
-        return self._over(self._place[parts if Ellipsis in parts else (*parts, ...)])  # never a number, always a view
+        return self._over(self._place[parts if Ellipsis in parts else (*parts, ...)])  # always a view, not a scalar
 
     def __setitem__(self, index: Any, value: Any) -> None:
         if any(computing.kinds(index)):
@@ -130,7 +130,7 @@ class GuardedArray(NDArrayOperatorsMixin):
             self[index].fill(value)
 
     def fill(self, value: Any) -> None:
-        """One number everywhere; a host array that is more than that must be put into device memory first."""
+        """Fill the array with a scalar. Host arrays with axes must first be copied to the device."""
         if isinstance(value, np.ndarray) and value.ndim:
             raise ValueError("a NumPy array with axes cannot be written into a device array; see set() and put()")
         if not isinstance(value, (*computing.SCALARS, np.ndarray)):
@@ -145,7 +145,7 @@ class GuardedArray(NDArrayOperatorsMixin):
         wanted = shape[0] if len(shape) == 1 else shape
         try:
             return self._over(np.reshape(self.hidden, wanted, order=order, copy=False))
-        except ValueError:  # the shape is wrong, or elements must move
+        except ValueError:  # invalid shape, or a copy is needed
             return computing.computed(np.reshape, (self, wanted), {"order": order})
 
     def ravel(self) -> GuardedArray:
@@ -208,24 +208,24 @@ def _new(shape: Shape, dtype: DTypeLike, pooled: bool = False) -> GuardedArray:
 
 
 def empty(shape: Shape, dtype: DTypeLike = float) -> GuardedArray:
-    """A new array full of rubbish."""
+    """Return a new array with poisoned contents."""
     return _new(shape, dtype)
 
 
 def pool_array(shape: Shape, dtype: DTypeLike = float) -> GuardedArray:
-    """A new array full of rubbish that no other process can open, as memory of a stream-ordered pool."""
+    """Return a poisoned array that other processes cannot open, like memory from a stream-ordered pool."""
     return _new(shape, dtype, pooled=True)
 
 
 def zeros(shape: Shape, dtype: DTypeLike = float) -> GuardedArray:
-    """A new array of zeros, written on the current stream."""
+    """Return a new array that is zeroed on the current stream."""
     result = empty(shape, dtype)
     result.fill(0)
     return result
 
 
 def put(values: Any) -> GuardedArray:
-    """A copy of a host array, complete when this returns; bfloat16 becomes uint16, which stands for it."""
+    """Copy a host array to the device synchronously. bfloat16 is stored as uint16."""
     array = np.asarray(values)
     array = array.view(np.uint16) if array.dtype.name == "bfloat16" else array
     result = empty(array.shape, array.dtype)
@@ -234,5 +234,5 @@ def put(values: Any) -> GuardedArray:
 
 
 def peek(array: GuardedArray) -> NDArray:
-    """A copy of what is in memory now, whatever is under way."""
+    """Return a copy of the current contents without waiting for pending work."""
     return array.hidden.copy()

@@ -1,4 +1,4 @@
-"""What functions of NumPy make of device arrays, computed later, on the current stream."""
+"""Apply NumPy functions to device arrays asynchronously, on the current stream."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SCALARS = (bool, int, float, complex, np.generic)
 
 
 def kinds(index: Any) -> list[str]:
-    """The kinds of the arrays in an index; "" for slices and numbers, which make views."""
+    """Return the dtype kind of each array in an index, and "" for slices and integers, which produce views."""
     return [_kind(part) for part in (index if isinstance(index, tuple) else (index,))]
 
 
@@ -28,19 +28,19 @@ def _kind(part: Any) -> str:
 
 
 def chosen(array: NDArray, index: Any) -> NDArray:
-    """The elements that an index names."""
+    """Return the elements that an index selects."""
     return array[index]
 
 
 def spread(array: NDArray, shape: tuple[int, ...]) -> NDArray:
-    """What an assignment makes of the values for so many elements."""
+    """Broadcast an array to `shape` by the rules of assignment."""
     result = np.empty(shape, array.dtype)
     result[...] = array
     return result
 
 
 def scatter(target: arrays.GuardedArray, index: Any, values: arrays.GuardedArray) -> None:
-    """Assign to elements that arrays choose; nothing else of the target is touched."""
+    """Assign to the elements that index arrays select, without touching the rest of the target."""
     if "b" not in kinds(index):
         shape, tried = _dummies((target, index))
         spread(_dummies(values), shape[tried].shape)
@@ -50,7 +50,7 @@ def scatter(target: arrays.GuardedArray, index: Any, values: arrays.GuardedArray
 
 
 def mapped(value: Any, change: Callable[[arrays.GuardedArray], Any]) -> Any:
-    """A structure of tuples, lists and dictionaries with every device array in it changed."""
+    """Apply `change` to every device array in nested tuples, lists and dictionaries."""
     if isinstance(value, arrays.GuardedArray):
         return change(value)
     if type(value) is dict:
@@ -59,12 +59,12 @@ def mapped(value: Any, change: Callable[[arrays.GuardedArray], Any]) -> Any:
 
 
 def unwrapped(value: Any) -> Any:
-    """The same with the arrays that the device works on."""
+    """Replace every device array in a nested structure with its hidden NumPy view."""
     return mapped(value, lambda array: array.hidden)
 
 
 def _dummies(value: Any) -> Any:
-    """Arrays of the same shapes and types that take no memory, to try what a function makes of such arrays."""
+    """Replace device arrays with zero-stride placeholders, used to infer the shape and dtype of a result."""
     return mapped(value, lambda array: np.broadcast_to(np.zeros((), array.dtype), array.shape))
 
 
@@ -76,14 +76,14 @@ def computed(
     into: arrays.GuardedArray | None = None,
     sample: NDArray | None = None,
 ) -> arrays.GuardedArray:
-    """What a function of NumPy makes of device arrays, later, on the current stream; wrong shapes are seen at once.
+    """Enqueue a NumPy function on the current stream and return its output array. Shape errors raise immediately.
 
     Args:
-        function: Its result is one array or number.
-        args: What it takes, device arrays among them.
-        options: The same by name.
-        into: The device array for the result, else a new one.
-        sample: An array like the result, if shapes and types alone do not tell.
+        function: A function that returns one array or scalar.
+        args: Positional arguments, which may include device arrays.
+        options: Keyword arguments, which may include device arrays.
+        into: The output array. By default, a new one is allocated.
+        sample: An array with the result's shape and dtype, for when these depend on the input values.
     """
     here = unwrapped((args, options or {}))
     if sample is None:
@@ -96,7 +96,7 @@ def computed(
 
 
 def computed_into(out: Any, function: Callable, args: tuple, options: dict[str, Any]) -> arrays.GuardedArray:
-    """The same for a function that takes `out`, a device array or None."""
+    """Like `computed`, for a function that takes `out`, which is a device array or None."""
     if out is None:
         return computed(function, args, options)
     if not isinstance(out, arrays.GuardedArray):
@@ -109,5 +109,5 @@ def computed_into(out: Any, function: Callable, args: tuple, options: dict[str, 
 
 
 def unsupported(value: Any) -> TypeError:
-    """For what is no device array and no number."""
+    """Return the error for an operand that is neither a device array nor a scalar."""
     return TypeError(f"a device array computes with device arrays and numbers, not with a {type(value).__name__}")

@@ -1,4 +1,4 @@
-"""Functions of NumPy that arrays of the simulated device take part in: some of those that CuPy has, too."""
+"""The NumPy functions that the simulated device supports: a subset of those that CuPy implements."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from numpy.lib.stride_tricks import sliding_window_view
 from guarded import array as arrays
 from guarded.computing import computed_into, unsupported, unwrapped
 
-FACTS = {np.shape, np.ndim, np.size, np.may_share_memory, np.shares_memory, np.result_type}  # touch no element
+FACTS = {np.shape, np.ndim, np.size, np.may_share_memory, np.shares_memory, np.result_type}  # metadata only
 VIEWS = {
     *(np.split, np.array_split, np.transpose, np.swapaxes, np.moveaxis, np.expand_dims, np.squeeze),
     *(np.broadcast_to, np.flip, np.diagonal, sliding_window_view),
@@ -26,7 +26,7 @@ COMPUTED = {
 
 
 def called(function: Callable, args: tuple, options: dict[str, Any]) -> Any:
-    """Call a function of NumPy that was handed a device array, as an argument or as `like`."""
+    """Dispatch a NumPy function that received a device array as an argument or as `like`."""
     if function in SPECIAL:
         return SPECIAL[function](*args, **options)
     _refuse_host_arrays((args, options))
@@ -96,8 +96,8 @@ def _copyto(target: arrays.GuardedArray, values: Any) -> None:
     target[...] = values
 
 
-# What CuPy has with fewer arguments than NumPy; ones, full and eye are left out on purpose: for `like`, NumPy 2 hands
-# them a `device`, which CuPy's do not take.
+# Functions that take fewer arguments in CuPy than in NumPy. ones, full and eye are omitted on purpose: with `like`,
+# NumPy 2 passes them a `device` argument, which CuPy does not accept.
 SPECIAL: dict[Callable, Callable] = {
     np.reshape: _reshape,
     np.ravel: _ravel,

@@ -1,7 +1,7 @@
-"""Memory of the simulated device, of the host's page-locked memory, and of other processes' devices.
+"""Simulated device memory, page-locked host memory, and device memory imported from other processes.
 
-All memory of a kind comes from one sparse file of this process, so that thousands of arrays cost no file descriptors.
-Every allocation has a page of its own before it with its number, by which others see whether it still lives.
+Each kind of memory comes from one sparse file per process, so thousands of arrays need no extra file descriptors.
+Every allocation is preceded by a header page with its ID, which tells other processes whether it is still allocated.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from numpy.typing import NDArray
 
 AWARE = os.environ.get("GUARDED_AWARE") == "1"
 PAGE = mmap.PAGESIZE
-CAPACITY = 1 << 35  # bytes of addresses; memory is only what was touched
+CAPACITY = 1 << 35  # address space in bytes; only touched pages use memory
 NO_RESERVE = 0x4000  # MAP_NORESERVE, which the module mmap has from Python 3.13 on
 
-# Bytes 0xff are NaN in every type of floats, which no sum, product, maximum or minimum hides.
+# 0xff bytes are NaN in every float type, and NaN propagates through sum, product, maximum and minimum.
 FRESH, FREED = 0xFF, 0x7F
 
-_FORMAT = "<qiqqQ"  # pid, file descriptor, begin in the file, bytes, number
+_FORMAT = "<qiqqQ"  # pid, file descriptor, file offset, size in bytes, allocation ID
 
 
 def _map(file: int, nbytes: int, begin: int, protection: int) -> mmap.mmap:
@@ -39,7 +39,7 @@ def _address(mapped: mmap.mmap) -> int:
 
 
 class Mapped:
-    """A part of a file, mapped for the device (`hidden`) and for the looks (`shown`)."""
+    """A file range that is mapped twice: for the device (`hidden`) and as the exposed address (`shown`)."""
 
     def __init__(self, file: int, nbytes: int, begin: int = 0) -> None:
         self._work = _map(file, nbytes, begin, mmap.PROT_READ | mmap.PROT_WRITE)
@@ -48,7 +48,7 @@ class Mapped:
         self.hidden, self.shown = _address(self._work), _address(self._looks)
 
     def close(self) -> None:
-        """Let every further access be SIGSEGV, by work under way, too; who refers to it keeps the addresses taken."""
+        """Make every later access segfault, including pending work. The addresses stay reserved while referenced."""
         libc = ctypes.CDLL(None, use_errno=True)
         for address in (self.hidden, self.shown):
             if libc.mprotect(ctypes.c_void_p(address), ctypes.c_size_t(len(self.bytes)), 0):
@@ -56,7 +56,7 @@ class Mapped:
 
 
 class Allocation:
-    """Memory of this process, until nobody refers to it; `bytes` is where the device works, and keeps nothing alive."""
+    """A local allocation, freed with its last reference. The device's view, `bytes`, does not keep it alive."""
 
     foreign = closed = False
 
@@ -71,20 +71,20 @@ class Allocation:
         arena.live[self.number] = self
 
     def name(self) -> bytes:
-        """What other processes call it; no other allocation ever has the same."""
+        """Return the IPC handle, which no other allocation ever shares."""
         return struct.pack(_FORMAT, os.getpid(), self.arena.file, self.slot, self.nbytes, self.number)
 
     def __del__(self) -> None:
-        if np is None:  # the process ends, and has taken the modules away already
+        if np is None:  # interpreter shutdown has already cleared the modules
             return
-        if self.arena.pid == os.getpid():  # not in a forked child, which dies with the same objects
+        if self.arena.pid == os.getpid():  # a forked child has the same objects and must not free them
             self.arena.header(self.slot)[0] = 0
             self.bytes.fill(FREED)
             self.arena.take_back(self)
 
 
 class Arena:
-    """The file that all allocations of this process are part of."""
+    """The file that backs this process's allocations of one kind."""
 
     def __init__(self, name: str) -> None:
         self.pid = os.getpid()
@@ -93,12 +93,12 @@ class Arena:
         self.mapped = Mapped(self.file, CAPACITY)
         self.numbers = count(random.SystemRandom().getrandbits(62))
         self.live: weakref.WeakValueDictionary[int, Allocation] = weakref.WeakValueDictionary()
-        self._lock = threading.RLock()  # an array may die wherever Python makes an object, here too
+        self._lock = threading.RLock()  # reentrant: garbage collection may free an array under the lock
         self._end = 0
         self._free: dict[int, list[int]] = {}
 
     def allocate(self, nbytes: int, pooled: bool = False) -> Allocation:
-        """Memory full of rubbish, which begins at a page."""
+        """Return a page-aligned allocation with poisoned contents."""
         if self.pid != os.getpid():
             raise RuntimeError("this process was forked from one that used the device; start a new one instead")
         size = _slot_nbytes(nbytes)
@@ -113,21 +113,21 @@ class Arena:
         return Allocation(self, slot, nbytes, pooled)
 
     def take_back(self, allocation: Allocation) -> None:
-        """Let its place be used again."""
+        """Return the allocation's slot to the free list."""
         with self._lock:
             self._free.setdefault(_slot_nbytes(allocation.nbytes), []).append(allocation.slot)
 
     def header(self, slot: int) -> NDArray[np.uint64]:
-        """The number of the allocation that lives there [1]; 0 for none."""
+        """Return a one-element view of the slot's allocation ID, which is 0 if the slot is free."""
         return self.mapped.bytes[slot : slot + 8].view(np.uint64)
 
     def holds(self, array: NDArray) -> bool:
-        """Whether a host array lies here; one without elements lies everywhere."""
+        """Return whether a host array lies in this arena. An empty array always does."""
         return array.size == 0 or 0 <= array.ctypes.data - self.mapped.hidden <= CAPACITY - array.nbytes
 
 
 def _slot_nbytes(nbytes: int) -> int:
-    """A power of two and the header, so that places fit many."""
+    """Return the size rounded up to a power of two, so that slots are reusable, plus the header page."""
     return PAGE + max(PAGE, 1 << (nbytes - 1).bit_length() if nbytes else 0)
 
 
@@ -149,18 +149,18 @@ class Imported:
         self.closed = False
 
     def check(self) -> None:
-        """RuntimeError if the owner has freed it."""
+        """Raise RuntimeError if the owner has freed the allocation."""
         if self._mapped.bytes[:8].view(np.uint64)[0] != self.number:
             raise RuntimeError("device memory of another process is opened that was freed there")
 
     def close(self) -> None:
-        """Whoever uses it from now on dies."""
+        """Close the mapping, so that any later access segfaults."""
         self.closed = True
         self._mapped.close()
 
 
 class _Holder:
-    """What keeps page-locked memory allocated as long as there is a NumPy array over it."""
+    """Keeps page-locked memory allocated while a NumPy array refers to it."""
 
     def __init__(self, allocation: Allocation) -> None:
         self._allocation = allocation
@@ -172,14 +172,14 @@ _ARENAS: dict[str, Arena] = {}
 
 
 def arena(name: str) -> Arena:
-    """This process's file for "device" memory or "page-locked" memory, made when first needed."""
+    """Return this process's arena for "device" or "page-locked" memory, creating it on first use."""
     if name not in _ARENAS:
         _ARENAS[name] = Arena(name)
     return _ARENAS[name]
 
 
 def own(name: bytes) -> Allocation | None:
-    """This process's allocation of a name; None for other processes'. RuntimeError if it was freed."""
+    """Return the local allocation for a handle, or None for another process's. Raise RuntimeError if it was freed."""
     pid, *_, number = struct.unpack(_FORMAT, name)
     if pid != os.getpid():
         return None
@@ -189,15 +189,15 @@ def own(name: bytes) -> Allocation | None:
 
 
 def pinned(count: int, dtype: np.dtype) -> NDArray:
-    """Page-locked host memory: an ordinary array, which `reach` knows by its address."""
+    """Allocate page-locked host memory: an ordinary array that `reach` recognizes by its address."""
     return np.asarray(_Holder(arena("page-locked").allocate(count * dtype.itemsize))).view(dtype)
 
 
 def reach(array: Any) -> NDArray:
-    """Where the device reads and writes an array, which this does not keep alive.
+    """Return the flat view through which the device accesses an array. The view does not keep the array alive.
 
     Raises:
-        ValueError: for an array with gaps, and host memory that is not page-locked.
+        ValueError: If the array is not contiguous, or is in host memory that is not page-locked.
     """
     if hasattr(array, "memory"):
         place: NDArray = array.hidden
@@ -213,7 +213,7 @@ def reach(array: Any) -> NDArray:
 
 
 def write(target: NDArray, values: Any, pause: Any) -> None:
-    """Put values into memory, which is rubbish for a while, so that who looks too early does not see older values."""
+    """Poison the target, pause, then write the values, so that a premature read sees poison and not stale data."""
     target[...] = np.frombuffer(bytes([FRESH]) * target.itemsize, target.dtype)[0]
     pause()
     target[...] = values

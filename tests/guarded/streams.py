@@ -1,4 +1,4 @@
-"""Streams of the simulated device: a thread that does what was submitted, in order, and late."""
+"""Streams of the simulated device. Each has a thread that runs submitted work in order, after random delays."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ _RANK_NAMES = ("OMPI_COMM_WORLD_RANK", "PMI_RANK", "PMIX_RANK", "SLURM_PROCID")
 
 
 class DeviceFault(RuntimeError):
-    """Device work has failed; its stream does nothing more, nor do streams that follow it."""
+    """Device work has failed. Its stream, and any stream that waits for it, runs no further work."""
 
 
 class _Worker:
-    """What the thread of a stream needs; not the stream itself, so that the thread ends with it."""
+    """The state of a stream's thread. It has no reference to the stream, so the thread exits when that is collected."""
 
     def __init__(self, seed: str) -> None:
         self.queue: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
@@ -38,13 +38,13 @@ class _Worker:
         self._random = random.Random(seed)
 
     def pause(self) -> None:
-        """Half of the time nothing, else up to 200 us, and once in a while 5 ms."""
+        """Sleep for a random time: half of the time not at all, otherwise up to 200 us, and rarely 5 ms."""
         luck = self._random.random()
         if luck > 0.5:
             time.sleep(0.005 if luck > 0.99 else (luck - 0.5) * 4e-4)
 
     def attempt(self, work: Callable[[], None]) -> None:
-        """Do the work after a while; nothing once something has failed."""
+        """Run the work after a random delay, unless earlier work has failed."""
         if self.fault is not None:
             return
         self.pause()
@@ -54,11 +54,11 @@ class _Worker:
             self.fault = error
 
     def serve(self) -> None:
-        """Do what is in the queue until None is."""
-        np.seterr(all="ignore")  # of this thread: devices know no warnings
+        """Run queued jobs until None is received."""
+        np.seterr(all="ignore")  # affects this thread only; devices raise no floating-point warnings
         while (job := self.queue.get()) is not None:
             job()
-            del job  # and the arrays that it keeps alive
+            del job  # release the arrays that the job keeps alive
 
 
 class Event:
@@ -69,15 +69,15 @@ class Event:
         self.fault: Exception | None = None
 
     def done(self) -> bool:
-        """Whether it is reached; DeviceFault if work before it failed."""
+        """Return whether the event has completed. Raise DeviceFault if earlier work failed."""
         if not self.reached.is_set():
-            time.sleep(0)  # who asks in a loop must let the threads of streams run
+            time.sleep(0)  # yield, so that a polling loop does not starve the stream threads
             return False
         self._raise_fault()
         return True
 
     def wait(self) -> None:
-        """Block until it is reached; DeviceFault if work before it failed."""
+        """Block until the event has completed. Raise DeviceFault if earlier work failed."""
         self.reached.wait()
         self._raise_fault()
 
@@ -87,7 +87,7 @@ class Event:
 
 
 class Stream:
-    """Work in the order in which it was submitted."""
+    """A queue of work that runs asynchronously, in submission order."""
 
     _numbers = count()
 
@@ -98,17 +98,17 @@ class Stream:
         weakref.finalize(self, self._worker.queue.put, None).atexit = False
 
     def submit(self, work: Callable[[], None]) -> None:
-        """Do something, later."""
+        """Enqueue a function."""
         worker = self._worker
         worker.queue.put(lambda: worker.attempt(work))
 
     def write(self, target: NDArray, values: Callable[[], Any], keep: Any = None) -> None:
-        """Put what `values` says, later, into memory that the device reaches; `keep` stays alive until then."""
+        """Enqueue a write of `values()` to device-accessible memory. `keep` stays alive until it has run."""
         pause = self._worker.pause
         self.submit(lambda keep=keep: write(target, values(), pause))
 
     def record(self) -> Event:
-        """An event after everything submitted so far."""
+        """Return an event that completes after all work submitted so far."""
         event, worker = Event(), self._worker
 
         def reach_it() -> None:
@@ -119,7 +119,7 @@ class Stream:
         return event
 
     def follow(self, event: Event) -> None:
-        """Let all that is submitted from now on wait for the event."""
+        """Make all work submitted from now on wait for the event."""
         worker = self._worker
 
         def wait() -> None:
@@ -136,7 +136,7 @@ class Stream:
         self.write(to, values.copy)
 
     def combine(self, op: str, targets: Sequence[Any], sources: Sequence[Any]) -> None:
-        """Put `sources` combined, the first with the second, then with the third, ..., into all `targets`."""
+        """Reduce `sources` from left to right and write the result to all `targets`."""
         places, rows = [_numbers(target) for target in targets], [_numbers(source) for source in sources]
         _check(op, places, rows)
         pause = self._worker.pause
@@ -149,29 +149,29 @@ class Stream:
         self.submit(work)
 
     def average(self, out: Any, total: Any, size: float) -> None:
-        """Put a sum of floats over `size` into `out`."""
+        """Divide a floating-point sum by `size` and write the result to `out`."""
         place, values = _numbers(out), _numbers(total)
         self.write(place, lambda: averaged(values, size, place.dtype))
 
     def split(self, parts: Any, array: Any) -> None:
-        """Put integers into two parts each."""
+        """Split each integer into two parts, whose sums `join` turns into an average."""
         values = _numbers(array)
         self.write(_numbers(parts), lambda: split_up(values))
 
     def join(self, out: Any, parts: Any, size: int) -> None:
-        """Put the mean of integers into `out`, from the sums of their parts."""
+        """Compute the average of integers from the sums of their parts and write it to `out`."""
         values = _numbers(parts)
         self.write(_numbers(out), lambda: joined(values, size))
 
 
 def _numbers(array: Any) -> NDArray:
-    """Where the device works, with the type that it computes in: uint16 stands for bfloat16."""
+    """Return the device's view of an array in its compute dtype: uint16 is read as bfloat16."""
     place = reach(array)
     return place.view(ml_dtypes.bfloat16) if place.dtype == np.uint16 else place
 
 
 def _check(op: str, targets: list[NDArray], sources: list[NDArray]) -> None:
-    """ValueError for what kernels refuse, or do not refuse and compute nonsense."""
+    """Raise ValueError for arguments that the real kernels reject, or accept with undefined results."""
     binary(op)
     if not (1 <= len(targets) <= MOST and 1 <= len(sources) <= MOST):
         raise ValueError(f"{len(sources)} sources and {len(targets)} targets; a kernel takes from 1 to {MOST} of both")
@@ -190,7 +190,7 @@ def _overlap(one: NDArray, other: NDArray) -> bool:
 
 
 class _Current(threading.local):
-    """Every thread's current streams, the innermost last."""
+    """A per-thread stack of current streams, with the innermost last."""
 
     def __init__(self) -> None:
         self.streams: list[Stream] = []
@@ -201,7 +201,7 @@ _DEFAULT: list[Stream] = []
 
 
 def current() -> Stream:
-    """The stream in which arrays compute: that of the innermost `with stream()` of this thread, else the default."""
+    """Return the stream of this thread's innermost `with stream()`, or the default stream."""
     if _CURRENT.streams:
         return _CURRENT.streams[-1]
     if not _DEFAULT:
@@ -220,5 +220,5 @@ def stream(chosen: Stream | None = None) -> Iterator[Stream]:
 
 
 def slow(stream: Stream, seconds: float) -> None:
-    """A kernel that takes long."""
+    """Enqueue a kernel that takes `seconds` seconds."""
     stream.submit(lambda: time.sleep(seconds))

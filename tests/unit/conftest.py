@@ -1,4 +1,4 @@
-"""Tests without a launcher: MPI_Init is spared the second for which Open MPI sleeps where it finds no fabric."""
+"""Configure tests that run without a launcher: avoid Open MPI's 1 s sleep in MPI_Init when it finds no fabric."""
 
 import os
 

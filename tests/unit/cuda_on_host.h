@@ -1,7 +1,7 @@
-// Just enough CUDA for a host compiler to run the kernels, thread by thread, where there is no GPU.
+// A minimal CUDA emulation that lets a host compiler run the kernels, thread by thread, without a GPU.
 //
 // The threads of a block are fibers: each runs until it waits at a barrier or ends. Blocks, and threads between two
-// barriers, take turns in an order shuffled by a seed: what depends on the order shows. Shared memory is static, since
+// barriers, run in a seeded random order, which exposes order dependence. Shared memory is static, since
 // one block runs at a time. A barrier that not all of its threads reach ends the launch with an error.
 #pragma once
 #include <ucontext.h>
@@ -71,7 +71,7 @@ static void start(Fiber& fiber) {
     makecontext(&fiber.context, enter, 0);
 }
 
-// Lets the threads [first, last) go on if all of them wait at this barrier.
+// Releases the threads [first, last) if all of them are waiting at this barrier.
 static bool release(unsigned first, unsigned last, int barrier) {
     for (unsigned t = first; t < last; t++)
         if (fibers[t].state != barrier) return false;
@@ -100,7 +100,7 @@ static bool run_block(std::mt19937& random) {
     return std::all_of(fibers.begin(), fibers.begin() + blockDim.x, [](const Fiber& f) { return f.state == DONE; });
 }
 
-// ---- launches, with arguments as cuLaunchKernel takes them and with their sizes, which it cannot check
+// ---- kernel launches: arguments as for cuLaunchKernel, plus their sizes, which cuLaunchKernel cannot check
 
 struct Launch {
     unsigned blocks, threads, seed;
@@ -109,7 +109,7 @@ struct Launch {
     const std::size_t* sizes;
 };
 
-constexpr int GOOD = 0, WRONG_COUNT = -1, STUCK = -2;  // or the number of an argument of the wrong size, from 1
+constexpr int GOOD = 0, WRONG_COUNT = -1, STUCK = -2;  // or the 1-based index of an argument of the wrong size
 
 template <typename... Parameters, std::size_t... I>
 static int run(void (*kernel)(Parameters...), const Launch& launch, std::index_sequence<I...>) {
@@ -139,7 +139,7 @@ template <typename... Parameters> static int run(void (*kernel)(Parameters...), 
     return run(kernel, launch, std::index_sequence_for<Parameters...>{});
 }
 
-// ---- what kernels call
+// ---- CUDA intrinsics
 
 static inline void __syncthreads() { wait_at(AT_BLOCK_BARRIER); }
 

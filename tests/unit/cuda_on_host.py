@@ -1,4 +1,4 @@
-"""A device of kernels that is this machine's processor: the same .cu sources, compiled by g++ with cuda_on_host.h."""
+"""Run the CUDA kernels on the CPU by compiling the same .cu sources with g++ and cuda_on_host.h."""
 
 import ctypes
 import os
@@ -11,9 +11,9 @@ import numpy as np
 from hpcdist.kernels.device import FOLDER, THREADS, new_nan_sign
 
 COMPILER = shutil.which("g++")
-BLOCKS = 3  # at most, so that every loop has to stride
+BLOCKS = 3  # maximum grid size; small, so that every grid-stride loop iterates
 PROBLEMS = {-1: "takes another number of arguments", -2: "has a barrier that some threads do not reach"}
-# Undefined behaviour, a misaligned load for one, ends the process with a message; -fno-strict-aliasing as in nvcc.
+# Undefined behaviour, such as a misaligned load, aborts with a message. -fno-strict-aliasing matches nvcc.
 FLAGS = [
     "-std=c++17",
     "-O1",
@@ -42,10 +42,10 @@ class Launch(ctypes.Structure):
 
 
 class Host:
-    """Runs kernels on NumPy arrays; `seed` is the order in which blocks and threads take turns."""
+    """Runs kernels on NumPy arrays. `seed` determines the order in which blocks and threads run."""
 
     def __init__(self, folder, kernels, sources=FOLDER):
-        """`kernels` names the kernels of each file in `sources`; what is compiled stays in `folder`, for others too."""
+        """`kernels` lists the kernels of each file in `sources`. `folder` is a shared cache of compiled libraries."""
         self.folder, self.kernels, self.sources, self.seed = Path(folder), kernels, Path(sources), 0
         self._libraries = {}
 
@@ -58,7 +58,7 @@ class Host:
         return array.copy()
 
     def empty(self, count, dtype):
-        return np.frombuffer(b"\xa5" * (count * np.dtype(dtype).itemsize), dtype).copy()  # nothing is zero by chance
+        return np.frombuffer(b"\xa5" * (count * np.dtype(dtype).itemsize), dtype).copy()  # never zero by chance
 
     def zeros(self, count, dtype):
         return np.zeros(count, dtype)
@@ -81,7 +81,7 @@ class Host:
         return self._libraries[source]
 
     def compiled(self, source):
-        """The kernels of a source as a shared library, each with a launcher."""
+        """Compile a source into a shared library with one launcher per kernel, and return its path."""
         library = self.folder / f"{source}.so"
         if library.exists():
             return library

@@ -1,6 +1,7 @@
-"""What hpcdist.device.cuda calls of CuPy and of the driver, where there is no GPU: memory is the host's, work is done
-at once. It shows that the calls fit together, and nothing of when work is done. `calls` lists those that a test looks
-at.
+"""A fake of the CuPy and CUDA driver calls that hpcdist.device.cuda makes, for machines without a GPU.
+
+Memory is host memory and all work is synchronous, so the fake checks how the calls fit together but not stream
+ordering. `calls` records the calls that tests inspect.
 """
 
 import ctypes
@@ -22,7 +23,7 @@ class CUDARuntimeError(RuntimeError):
 
 
 class Memory:
-    """An allocation; `number` as the driver counts them."""
+    """An allocation. `number` is the driver's allocation ID."""
 
     count = 0
 
@@ -48,7 +49,7 @@ class MemoryPointer:
 
 
 class MemoryPool:
-    """Two arrays of each allocation, the second at an offset."""
+    """A pool that places two arrays in each allocation, so that the second has a nonzero offset."""
 
     def __init__(self, kind=None):
         self.kind, self.half = kind, None
@@ -68,7 +69,7 @@ class MemoryPool:
 ALIVE = []
 
 
-class ndarray:  # as CuPy calls it
+class ndarray:  # CuPy's class name
     def __init__(self, shape, dtype, memptr, device=0):
         self.data, self.device = memptr, SimpleNamespace(id=device)
         nbytes = int(np.prod(shape)) * np.dtype(dtype).itemsize
@@ -205,7 +206,7 @@ class Runtime:
 
 
 def cupy():
-    """A module as hpcdist.device.cuda wants it."""
+    """Return a fake `cupy` module for hpcdist.device.cuda."""
     runtime = Runtime()
 
     def pinned_memory(nbytes, flags):

@@ -1,4 +1,4 @@
-"""Made-up records for the tests of what a sweep writes."""
+"""Synthetic records for the tests of sweep output."""
 
 import numpy as np
 
@@ -6,7 +6,7 @@ from hpcdist.sweep.record import Record, bandwidths, statistics
 
 
 def record(algorithm="ring", nbytes=1048576, placement="in_place", us=100.0, **fields):
-    """A record of 8 ranks whose median time is `us` microseconds."""
+    """Return a record for 8 ranks with a median time of `us` microseconds."""
     algbw, busbw = bandwidths(nbytes, us * 1e-6, fields.get("ranks", 8))
     made = {
         "algorithm": algorithm,
@@ -36,7 +36,7 @@ def record(algorithm="ring", nbytes=1048576, placement="in_place", us=100.0, **f
 
 
 def pair(algorithm="ring", nbytes=1048576, us=(100.0, 100.0), **fields):
-    """Records of both placements."""
+    """Return an out-of-place record and an in-place record."""
     return [
         record(algorithm, nbytes, placement, time, **fields)
         for placement, time in zip(("out_of_place", "in_place"), us, strict=True)

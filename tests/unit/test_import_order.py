@@ -1,4 +1,4 @@
-"""MPI is loaded before HDF5: a parallel HDF5 would load the MPI it was built with, beside the one in use."""
+"""MPI must be loaded before HDF5; otherwise a parallel HDF5 loads the MPI it was built with as a second library."""
 
 import subprocess
 import sys
@@ -9,7 +9,7 @@ SHOW = "import sys; print([name for name in sys.modules if name in ('mpi4py.MPI'
 
 
 def loaded(*modules):
-    """Which of the two are loaded by importing modules in this order, the first first."""
+    """Import the modules in a new process and return the order in which mpi4py.MPI and h5py were loaded."""
     program = "\n".join([f"import {module}" for module in modules] + [SHOW])
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=100, check=False)
     assert done.returncode == 0, done.stderr
@@ -28,9 +28,9 @@ def loaded(*modules):
     ],
     ids=lambda modules: modules[-1],
 )
-def test_what_needs_both_loads_mpi_first(modules):
+def test_modules_that_use_hdf5_load_mpi_first(modules):
     assert loaded(*modules) == "['mpi4py.MPI', 'h5py']"
 
 
-def test_the_order_is_seen():
+def test_check_detects_hdf5_loaded_before_mpi():
     assert loaded("h5py", "mpi4py.MPI") == "['h5py', 'mpi4py.MPI']"

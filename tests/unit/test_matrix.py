@@ -1,4 +1,4 @@
-"""The pairing of test cases: few, but every value of every axis, and as often as was asked for."""
+"""Tests of test case selection: few cases, but every value of every axis is covered as often as requested."""
 
 from collections import Counter
 from itertools import product
@@ -38,7 +38,7 @@ def selected(items, monkeypatch, name=""):
 @pytest.mark.parametrize(
     ("lengths", "times", "count"), [((6, 5), 1, 6), ((6, 5), 2, 12), ((9, 6, 5), 1, 9), ((4,), 3, 4)]
 )
-def test_every_value_is_shown_as_often_as_asked_in_the_fewest_cases(monkeypatch, lengths, times, count):
+def test_pairing_covers_every_value_as_often_as_requested_with_the_fewest_cases(monkeypatch, lengths, times, count):
     left = selected(cases("test", lengths, times=times), monkeypatch)
     shown = Counter(value for case in left for value in case.callspec.params.items())
     assert len(left) == count
@@ -47,26 +47,26 @@ def test_every_value_is_shown_as_often_as_asked_in_the_fewest_cases(monkeypatch,
             assert shown[axis, value] >= min(times, len(left) if len(lengths) > 1 else 1)
 
 
-def test_each_test_has_pairs_of_its_own_and_their_order_stays(monkeypatch):
+def test_pairing_is_per_test_and_preserves_order(monkeypatch):
     items = [*cases("one", (3, 2)), *cases("other", (2, 2))]
     left = selected(items, monkeypatch)
     assert [case.nodeid.partition("[")[0] for case in left] == ["one"] * 3 + ["other"] * 2
     assert left == [item for item in items if item in left]
 
 
-def test_the_whole_matrix_has_all(monkeypatch):
+def test_full_matrix_keeps_all_cases(monkeypatch):
     items = cases("test", (6, 5))
     assert selected(items, monkeypatch, "full") == items
 
 
-def test_where_only_what_depends_on_the_number_of_ranks_is_run_it_is_paired(monkeypatch):
+def test_every_size_mode_keeps_only_marked_tests_and_pairs_them(monkeypatch):
     one, other = cases("one", (3, 2)), cases("other", (2, 2))
     for case in other:
         case.markers["every_size"] = SimpleNamespace(args=())
     assert selected([*one, *other], monkeypatch, "every_size") == selected(other, monkeypatch)
 
 
-def test_each_case_has_its_turn_on_one_number_of_ranks(monkeypatch):
+def test_each_case_runs_at_exactly_one_world_size(monkeypatch):
     items = [*cases("one", (7,), times=1), *cases("other", (1,)), *cases("third", (12,))]
     for case in items:
         case.markers["every_size"] = SimpleNamespace(args=())

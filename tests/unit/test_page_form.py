@@ -1,4 +1,4 @@
-"""The tests of pages themselves: what they take for a command, and for the same form."""
+"""Tests of the documentation test harness (command parsing and output matching) and of links in the pages."""
 
 import re
 
@@ -35,7 +35,7 @@ y = x
 """
 
 
-def test_commands_come_with_their_lines_and_what_they_print(tmp_path):
+def test_commands_are_parsed_with_line_numbers_and_expected_output(tmp_path):
     page = tmp_path / "page.md"
     page.write_text(PAGE)
     first, second = commands(page)
@@ -59,16 +59,16 @@ def test_commands_come_with_their_lines_and_what_they_print(tmp_path):
         (("a",), "", "a"),
     ],
 )
-def test_what_has_another_form_is_found(prints, output, lacking):
+def test_output_mismatch_is_detected(prints, output, lacking):
     assert missing(prints, output) == lacking
 
 
-def test_names_with_digits_are_no_numbers():
+def test_digits_in_names_are_not_treated_as_numbers():
     assert form("float32  on rank 3") == "float32 on rank #"
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_links_of_pages_lead_somewhere(page):
+def test_relative_links_point_to_existing_files(page):
     links = re.findall(r"\]\(([^)#\s]+)[^)]*\)", page.read_text())
     missing = [link for link in links if "://" not in link and not (page.parent / link).exists()]
     assert not missing

@@ -15,7 +15,7 @@ from hpcdist.cli.main import main
 NEED_MPI = (
     "adapters.torch",  # it needs torch
     "adapters.torch_stage",  # it needs torch
-    "bench.standalone.commit_job",  # it finds `harness` beside it
+    "bench.standalone.commit_job",  # it imports `harness` from its own directory
     "bench.standalone.gloo",  # it needs torch
     "bench.asynchrony.ranks",
     "bench.asynchrony.runs",
@@ -100,7 +100,7 @@ WITHOUT_MPI = "import sys; sys.modules['mpi4py'] = None\n"  # importing it raise
 
 
 def modules(folder, prefix):
-    """The names of all modules of a package, found without importing any."""
+    """Yield the names of all modules in a package without importing them."""
     for info in pkgutil.iter_modules([str(folder)], prefix):
         yield info.name
         if info.ispkg:
@@ -118,7 +118,7 @@ def run(program):
     return done.stdout
 
 
-def test_every_pure_room_is_imported_without_mpi4py():
+def test_modules_that_do_not_need_mpi_import_without_mpi4py():
     pure = [name for name in modules(Path(hpcdist.__file__).parent, "hpcdist.") if not needs(name, NEED_MPI)]
     if not find_spec("numba"):
         pure = [name for name in pure if not name.endswith(("_loops", "kernels.native"))]
@@ -136,17 +136,17 @@ print(*failed)
     assert run(WITHOUT_MPI + each.format(pure=pure)).strip() == ""
 
 
-def test_mpi4py_cannot_be_imported_in_the_test_above():
+def test_import_blocker_hides_mpi4py():
     assert run(WITHOUT_MPI + "try: import mpi4py\nexcept ModuleNotFoundError: print('none')").strip() == "none"
 
 
-def test_without_mpi4py_the_rooms_that_need_it_say_so():
+def test_mpi_features_report_that_mpi4py_is_missing():
     program = "import hpcdist\ntry: hpcdist.allreduce\nexcept ModuleNotFoundError as error: print(error)"
     assert "mpi4py" in run(WITHOUT_MPI + program)
 
 
 @pytest.mark.long
-def test_schedules_are_proven_priced_and_shown_without_mpi4py():
+def test_verify_predict_and_show_work_without_mpi4py():
     program = """
 import hpcdist
 from click.testing import CliRunner
@@ -159,7 +159,7 @@ for verb in (["show", "ring", "-n", "4"], ["predict", "-n", "4"], ["verify", "-n
     run(WITHOUT_MPI + program)
 
 
-def test_the_help_of_what_measures_needs_no_mpi():
+def test_bench_help_works_without_mpi4py():
     program = """
 from click.testing import CliRunner
 from hpcdist.bench.command import SUBCOMMANDS
@@ -180,7 +180,7 @@ print(len(SUBCOMMANDS))
         (["bench", "xyz"], "there is no subcommand 'xyz'; choose from node, network, "),
     ],
 )
-def test_a_verb_that_is_misspelt_is_refused_with_the_one_that_is_near(words, said):
+def test_misspelled_subcommand_is_rejected_with_a_suggestion(words, said):
     done = CliRunner().invoke(main, words)
     assert done.exit_code == 2
     assert said in done.output
