@@ -18,6 +18,7 @@ from hpcdist.asynchrony.decisions import Decision, UpdateId
 from hpcdist.asynchrony.merge import Arrival
 from hpcdist.asynchrony.messages import Update
 from hpcdist.compat.formats import refuse_newer
+from hpcdist.util import text_files
 
 FORMAT = 1  # logs without the key "format" in their first line have this format
 
@@ -103,10 +104,13 @@ def read(path: Path) -> DecisionLog:
         ValueError: The file is not a decision log.
         OSError: The file cannot be read.
     """
+    lines = [line for line in text_files.lines(path) if line.strip()]
     try:
-        return DecisionLog(path.read_text(encoding="utf-8").splitlines())
+        return DecisionLog(lines)
     except ValueError as error:
         raise ValueError(f"{path}: {error}") from None
+    except (AttributeError, KeyError, TypeError) as error:
+        raise ValueError(f"{path}: a line of the decision log is malformed ({type(error).__name__}: {error})") from None
 
 
 def _read(lines: Iterable[str]) -> list[dict[str, Any]]:
@@ -115,7 +119,7 @@ def _read(lines: Iterable[str]) -> list[dict[str, Any]]:
     for line in lines:
         try:
             found.append(json.loads(line))
-        except json.JSONDecodeError:
+        except (json.JSONDecodeError, RecursionError):
             break
     return found
 

@@ -17,6 +17,9 @@ from hpcdist.compat.formats import refuse_newer
 from hpcdist.util import typed_json
 
 FORMAT = 2
+# A model that was trained on scaled features is wrong without the scaling, so a checkpoint with this fact has the next
+# format number, which readers that would ignore the fact refuse.
+INPUT_SCALING, SCALED_FORMAT = "input_scaling", 3
 STATE, MANIFEST = "state.h5", "manifest.json"
 LAYOUTS = ("shards", "single", "collective")  # how the files of a checkpoint are written
 COMPRESSIONS = ("none", "gzip")
@@ -140,7 +143,8 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def to_json(self) -> str:
         """Serialize the manifest with its format number and a checksum of its own contents."""
         body = msgspec.to_builtins(self)
-        outer = {"format": FORMAT, "digest": digest(canonical(body)), "manifest": body}
+        number = SCALED_FORMAT if INPUT_SCALING in self.facts else FORMAT
+        outer = {"format": number, "digest": digest(canonical(body)), "manifest": body}
         return json.dumps(outer, indent=1) + "\n"
 
     @classmethod
@@ -153,9 +157,9 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """
         outer = json.loads(text)
         if isinstance(outer, dict):
-            refuse_newer(outer.get("format"), FORMAT, "the checkpoint")
-        if not isinstance(outer, dict) or outer.get("format") != FORMAT:
-            raise ValueError(f"not a manifest of format {FORMAT}")
+            refuse_newer(outer.get("format"), SCALED_FORMAT, "the checkpoint")
+        if not isinstance(outer, dict) or outer.get("format") not in (FORMAT, SCALED_FORMAT):
+            raise ValueError(f"not a manifest of format {FORMAT} or {SCALED_FORMAT}")
         body = outer["manifest"]
         if digest(canonical(body)) != outer["digest"]:
             raise ValueError("the manifest does not match its digest")

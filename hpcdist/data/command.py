@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.data import importing
-from hpcdist.data.dataset import MAX_CLASSES, MAX_SAMPLE_SIZE, MAX_SAMPLES, SPLITS, Dataset
+from hpcdist.data.dataset import MAX_CLASSES, MAX_SAMPLE_SIZE, MAX_SAMPLES, SPLITS, Dataset, as_note
 from hpcdist.data.source import ALL, Source, Stream, rows_per_block, split, standardised
 from hpcdist.data.table_layout import MISSING_LABELS, REFUSE, TableOptions
 from hpcdist.util.cgroups import available_memory
@@ -187,4 +187,4 @@ def _summarise(path: Path) -> None:
             counts, shape = found.counts(part), list(found.sample_shape)
             click.echo(f"{part}: {found.sizes[part]} samples of {shape}, {counts.min()} to {counts.max()} per class")
         for note in found.notes:
-            click.echo(printable(note if note.startswith("warning:") else f"note: {note}"))
+            click.echo(printable(as_note(note)))

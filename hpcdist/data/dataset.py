@@ -38,6 +38,11 @@ class DataError(ValueError):
     """A file is not a usable data set. The message names the file, and the place and value that are wrong."""
 
 
+def as_note(text: str) -> str:
+    """Return a note as it is printed: with the prefix "note:", unless it is a warning."""
+    return text if text.startswith("warning:") else f"note: {text}"
+
+
 def check_size(what: str, shape: tuple[int, ...]) -> None:
     """Raise `DataError` if an array of samples, called `what`, exceeds the limits of a data set."""
     if shape[0] > MAX_SAMPLES:

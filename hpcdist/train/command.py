@@ -15,9 +15,11 @@ from rich.console import Console
 from hpcdist.device.host import CPU
 from hpcdist.device.kinds import by_name
 from hpcdist.errors import AgreedError, LaunchError
-from hpcdist.train.config import FREQUENCIES, Config, ConfigError, launch_config, load
+from hpcdist.train import config_file
+from hpcdist.train.config import FREQUENCIES, Config, ConfigError, launch_config
 from hpcdist.train.options import GroupedCommand, options, without_old_flags
 from hpcdist.train.signals import STOPPED, StopRequest
+from hpcdist.util.text_files import printable
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -63,8 +65,9 @@ def _train(
     from hpcdist.train.dry_run import report_dry_run
     from hpcdist.train.setup import settings_of_all
 
-    raw = on_root(comm, lambda: file.read_bytes() if file else b"")
-    in_file = load(file, raw) if file else {}
+    in_file = on_root(comm, lambda: _read_config(file))
+    if isinstance(in_file, ConfigError):
+        raise in_file
     given = {name: value for name, value in flags.items() if value is not None}
     if any(name in given for name in FREQUENCIES):
         in_file = {name: value for name, value in in_file.items() if name not in FREQUENCIES}
@@ -85,6 +88,14 @@ def _train(
         else loop.train(comm, settings, Console(), explain, stop)
     )
     return (0 if outcome.completed else STOPPED), final_message(outcome)
+
+
+def _read_config(file: Path | None) -> dict[str, Any] | ConfigError:
+    """Return the settings in `file`, or the error, so that all ranks can raise it and exit with its code."""
+    try:
+        return config_file.read(file) if file else {}
+    except ConfigError as error:
+        return error
 
 
 def run_on_all_ranks(work: Callable[[MPI.Intracomm], Ending]) -> None:
@@ -113,7 +124,7 @@ def choose_device(file: Path | None, flags: dict[str, Any]) -> None:
     Errors are ignored here. They are reported later, on all ranks together.
     """
     with suppress(OSError, ValueError, RuntimeError):
-        given = load(file, file.read_bytes()) if file else {}
+        given = config_file.read(file) if file else {}
         by_name(flags["device"] or given.get("device", CPU))
 
 
@@ -133,6 +144,6 @@ def exit_on_all_ranks(comm: MPI.Intracomm, code: int, words: str) -> None:
     if survives():
         comm = MPI.Intracomm(comm.Shrink())
     if comm.rank == 0:
-        click.echo(words, err=code not in (0, STOPPED))
+        click.echo(printable(words), err=code not in (0, STOPPED))
     comm.Barrier()
     sys.exit(code)

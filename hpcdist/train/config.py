@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import difflib
 import json
 import math
-import tomllib
+import shlex
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import asdict, dataclass, field, fields
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from hpcdist.algorithms import ALLREDUCE, SCATTER_REDUCE, check
+from hpcdist.algorithms import ALLREDUCE, SCATTER_REDUCE, check, names_code
 from hpcdist.asynchrony.presets import GRADIENTS, PRESETS, Rules, rules_of
 from hpcdist.asynchrony.wire import has_error_feedback
 from hpcdist.checkpoint.layout import COMPRESSIONS, LAYOUTS
@@ -28,7 +27,7 @@ from hpcdist.optim.precision import TYPES
 from hpcdist.parallel.pipeline.schedules import NAMES as SCHEDULES
 from hpcdist.util.sizes import parse_bytes
 
-AUTO = "auto"
+AUTO, NONE = "auto", "none"
 MOE = "moe"  # the mixture-of-experts model, the only one that supports expert parallelism
 NAMES = (*MODELS, MOE)
 PHASED = ("ring", "direct", "halving_doubling")  # all-reduces with separable reduce-scatter and all-gather phases
@@ -37,6 +36,8 @@ FREQUENCIES = ("checkpoint_every", "checkpoint_budget", "checkpoint_mtbf")
 SIZE = ("_bytes", "checkpoint_rate")  # name suffixes of the settings that accept sizes such as 1MiB
 # Settings whose flag has another name than their key in config files and checkpoints. The old flags still work.
 RENAMED_FLAGS = {"split": "--shard-optimizer", "policy": "--lr-schedule"}
+# For a run that was stored before a setting existed, the value that describes how that run behaved.
+BEFORE_INTRODUCTION = {"preprocess": NONE}
 BACKGROUND, WAIT = "background", "wait"
 # Settings of one launch. They are not stored in checkpoints and may change on resume.
 LAUNCH_SETTINGS = (
@@ -72,8 +73,13 @@ class Config:
 
     data: str = setting(
         "digits",
-        "Data set to train on: digits, teacher, text, an HDF5 file (see hpcdist data), or an .npz or .csv file, which "
-        "is converted to HDF5 first.",
+        "Data set to train on: digits, teacher, text, an HDF5 file, or a table, .npz file or IDX folder, which is "
+        "imported first (see hpcdist data).",
+    )
+    preprocess: str = setting(
+        AUTO,
+        f"{AUTO}: scale features such as 8-bit pixels, and detect a table's index and label columns. {NONE}: use all "
+        "values and columns as they are, with the label last.",
     )
     model: str = setting("mlp", f"Model to train: {', '.join(NAMES)} (a mixture-of-experts transformer).")
     experts: int = setting(8, f"Number of experts in each transformer block of --model {MOE}.")
@@ -263,11 +269,20 @@ class Config:
 
         If `settings` has any of the checkpoint frequency options, all stored frequency options are dropped, because
         they are alternatives to each other.
+
+        Raises:
+            ConfigError: The settings are invalid, or `stored` names a Python file that `settings` do not.
         """
+        algorithm = str(stored.get("algorithm", AUTO))
+        if names_code(algorithm) and "algorithm" not in settings:
+            raise ConfigError(
+                f"the stored run used the algorithm {algorithm!r}, and hpcdist never runs code that only a data file "
+                f"names; if you trust that file, add --algorithm {shlex.quote(algorithm)}"
+            )
         known = {item.name for item in fields(cls)}
         dropped = FREQUENCIES if any(name in settings for name in FREQUENCIES) else ()
         kept = {name: value for name, value in stored.items() if name in known and name not in dropped}
-        return cls(**{**kept, **settings})
+        return cls(**{**BEFORE_INTRODUCTION, **kept, **settings})
 
     def to_toml(self) -> str:
         """Return all settings as TOML text that `--config` accepts."""
@@ -290,6 +305,7 @@ def _invalid_values(config: Config) -> list[tuple[str, str]]:
     finite = (lambda value: 0 <= value < math.inf, "a finite number of at least 0")
     checks: dict[str, tuple[Callable[[Any], bool], str]] = {
         "model": _one_of((*MODELS, MOE)),
+        "preprocess": _one_of((AUTO, NONE)),
         "experts": _at_least(1),
         "top_k": (lambda value: 1 <= value <= config.experts, f"between 1 and --experts ({config.experts})"),
         "dp": _at_least(0),
@@ -439,59 +455,6 @@ def _toml(value: str | int | float) -> str:
     if not isinstance(value, str):
         return repr(value)
     return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
-
-
-def load(path: Path, raw: bytes) -> dict[str, Any]:
-    """Parse settings from `raw`, the contents of the TOML file `path`.
-
-    Raises:
-        ConfigError: The contents are not UTF-8, or `parse` rejects them. The message names the file.
-    """
-    try:
-        return parse(raw.decode("utf-8"))
-    except UnicodeDecodeError as error:
-        raise ConfigError(f"{path}: not a TOML file: {error}") from error
-    except ConfigError as error:
-        raise ConfigError(f"{path}: {error}") from error
-
-
-def parse(text: str) -> dict[str, Any]:
-    """Parse settings from TOML text. Keys may use hyphens or underscores: `checkpoint-every`, `checkpoint_every`.
-
-    Settings may be grouped in tables of any name. The key `name` sets the setting that its table is named after, so
-    `name = "adam"` in `[optimizer]` means `optimizer = "adam"`.
-
-    Raises:
-        ConfigError: The text is not valid TOML, or a setting is unknown, duplicated or of the wrong type.
-    """
-    try:
-        table = tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"not a TOML file: {error}") from error
-    plain = [(name, value) for name, value in table.items() if not isinstance(value, dict)]
-    for name, inner in table.items():
-        if isinstance(inner, dict):
-            plain += [(name if key == "name" else key, value) for key, value in inner.items()]
-    keys = {option.removeprefix("--"): name for name, option in RENAMED_FLAGS.items()}
-    given = {keys.get(name.replace("_", "-"), name.replace("-", "_")): value for name, value in plain}
-    if len(given) < len(plain):
-        raise ConfigError("a setting is given twice; check for the same key in two tables or in two spellings")
-    types = {item.name: type(item.default) for item in fields(Config)}
-    return {name: _typed(name, value, types) for name, value in given.items()}
-
-
-def _typed(name: str, value: Any, types: dict[str, type]) -> Any:
-    """Check `value` against the setting's type and return it, converting integers to floats and sizes to bytes."""
-    if name not in types:
-        near = difflib.get_close_matches(name, types, n=1)
-        raise ConfigError(f"unknown setting {name}" + (f"; did you mean {near[0]}?" if near else ""))
-    if types[name] is float and type(value) is int:
-        return float(value)
-    if name.endswith(SIZE) and type(value) is str and _parses(parse_bytes, value):
-        return parse_bytes(value)
-    if type(value) is not types[name]:
-        raise ConfigError(f"{name} must be of type {types[name].__name__}, got {value!r}")
-    return value
 
 
 def flag(name: str) -> str:

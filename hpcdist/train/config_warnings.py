@@ -1,14 +1,18 @@
-"""Warnings about settings that have no effect or a surprising one. They are printed before the first step."""
+"""Warnings about settings that have no effect or a surprising one. Also, warnings about a run that did not learn."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from typing import Any
 
+from hpcdist.data.dataset import Dataset
 from hpcdist.optim.policy import NOISE_SCALE_POLICY
 from hpcdist.train.config import AUTO, FREQUENCIES, Config, flag
 
 JUMP = 1.5  # warn if resuming raises or lowers the learning rate by more than this factor
+MAX_LOSS_RATIO = 10  # warn if the final test loss is more than this multiple of the loss of random guessing
+SIGNIFICANT = 1.645  # standard errors by which an accuracy must exceed chance: the one-sided 95 % level
 
 
 def setting_warnings(config: Config, total: int, samples: int, messages: bool = True, ranks: int = 2) -> Iterator[str]:
@@ -59,11 +63,30 @@ def learning_rate_jump_warnings(
         seen: Number of samples processed so far.
         samples: Size of the training set.
     """
-    before = Config.after(stored, {})
+    before = Config.after(stored, {"algorithm": config.algorithm})
     then, now = (each.policy_for(samples).at(step, seen).rate for each in (before, config))
     if seen < before.epochs * samples and not 1 / JUMP <= now / max(then, 1e-300) <= JUMP:
         yield (
             f"the learning rate of step {step + 1} is {now:.4g}, and would have been {then:.4g} with the settings of "
             f"the checkpoint: it depends on --epochs ({before.epochs} -> {config.epochs}), --learning-rate, "
             "--lr-schedule and --warmup"
+        )
+
+
+def outcome_warnings(config: Config, data: Dataset, loss: float, accuracy: float) -> Iterator[str]:
+    """Yield a warning with the likely causes if the final test loss or accuracy shows that the model did not learn."""
+    count, guess = data.sizes["test"], math.log(max(2, data.classes))
+    chance = data.counts("test").max() / count
+    rate = f"--learning-rate ({config.policy_for(data.sizes['train']).rate:g})"
+    unscaled = f" or unscaled features (--preprocess {config.preprocess})" * (config.preprocess != AUTO)
+    if loss > MAX_LOSS_RATIO * guess:
+        yield (
+            f"warning: the test loss is {loss:.4g}, but random guessing gives {guess:.3g}: the model did not learn. "
+            f"The likely cause is too high a {rate}{unscaled}"
+        )
+    elif accuracy <= chance + SIGNIFICANT * math.sqrt(chance * (1 - chance) / count):
+        yield (
+            f"warning: the test accuracy, {100 * accuracy:.2f} % on {count} samples, is at chance level: always "
+            f"predicting the most frequent class gives {100 * chance:.2f} %. Likely causes: labels that do not belong "
+            f"to the features (is the label column right?), too few --epochs, an unsuitable {rate}{unscaled}"
         )

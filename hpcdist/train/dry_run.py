@@ -10,6 +10,7 @@ from rich.console import Console
 
 from hpcdist.train import resume, setup
 from hpcdist.train.config import Config
+from hpcdist.train.progress import say
 from hpcdist.train.trainer import Trainer
 
 
@@ -30,7 +31,7 @@ def report_dry_run(comm: MPI.Intracomm, settings: dict[str, Any], given: Mapping
     def show(trainer: Trainer, start: resume.Start) -> None:
         setup.describe(trainer, start, console, [], explain=True)
         for line in (*_data_and_layer_lines(trainer), *_settings(start, given)):
-            console.print(line, highlight=False, soft_wrap=True, markup=False)
+            say(console, line)
 
     setup.preflight(comm, settings, show)
 

@@ -11,7 +11,7 @@ import numpy as np
 
 from hpcdist.errors import AgreedError
 from hpcdist.train.command import Ending, run_on_all_ranks
-from hpcdist.train.config import Config
+from hpcdist.train.config import AUTO, Config
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -42,15 +42,16 @@ def _evaluate(path: Path, data: str | None, comm: MPI.Intracomm) -> Ending:
 
     from hpcdist.mpi.collective_errors import on_all, on_root
     from hpcdist.train.accuracy import evaluate_test_set
+    from hpcdist.train.inputs import open_data
     from hpcdist.train.migration import was_trained_on
-    from hpcdist.train.setup import open_data
     from hpcdist.train.threads import threads_per_rank
 
     found, weights = on_root(comm, lambda: _read(path))
-    config = Config.after(found.facts["configuration"], {} if data is None else {"data": data})
+    # Evaluation needs no all-reduce algorithm, so the stored one, which may name a Python file, is left out.
+    config = Config.after(found.facts["configuration"], {"algorithm": AUTO} | ({"data": data} if data else {}))
     if data is None:
         on_root(comm, lambda: _require_data(config.data))
-    with open_data(comm, config) as opened, threadpool_limits(threads_per_rank(comm), "blas"):
+    with open_data(comm, config, stored=found.facts) as opened, threadpool_limits(threads_per_rank(comm), "blas"):
         if data is None and not on_root(comm, lambda: was_trained_on(found, opened)):
             raise AgreedError(
                 f"{config.data} has changed since {found.path} was trained on it; to evaluate on the current data, "
@@ -66,7 +67,7 @@ def _evaluate(path: Path, data: str | None, comm: MPI.Intracomm) -> Ending:
 
 
 def _require_data(data: str) -> None:
-    from hpcdist.train.setup import BUILTIN_DATASETS
+    from hpcdist.train.inputs import BUILTIN_DATASETS
 
     if data not in BUILTIN_DATASETS and not Path(data).exists():
         raise FileNotFoundError(f"the model was trained on {data}, which was not found; pass its location with --data")

@@ -14,6 +14,7 @@ from threadpoolctl import threadpool_limits
 from hpcdist.checkpoint.writer import claim
 from hpcdist.mpi.collective_errors import on_all, on_root
 from hpcdist.train.config import launch_config
+from hpcdist.train.config_warnings import outcome_warnings
 from hpcdist.train.log import Row
 from hpcdist.train.recovery import RecoveryState, train_with_recovery
 from hpcdist.train.results import Results
@@ -21,8 +22,6 @@ from hpcdist.train.saver import Saver
 from hpcdist.train.setup import Run, open_results, preflight, started
 from hpcdist.train.signals import StopRequest
 from hpcdist.util import interfaces
-
-MAX_LOSS_RATIO = 10  # warn if the final test loss is more than this multiple of the loss of random guessing
 
 
 @dataclass(frozen=True)
@@ -127,15 +126,13 @@ def steps(run: Run, results: Results | None, stop: StopRequest) -> Outcome:
         on_all(trainer.comm, lambda: results.stop(asdict(stopped)) if results else None)
         return stopped
     trainer.check_progress()
-    outcome = Outcome(True, trainer.done, *(tested or trainer.evaluate()))
+    tested = tested or trainer.evaluate()
+    outcome = Outcome(True, trainer.done, *tested)
     if results and trainer.left_out:
         results.note(f"{trainer.left_out} of {trainer.done} steps were skipped because their gradients overflowed")
-    guess = math.log(max(2, trainer.data.classes))
-    if results and outcome.test_loss and outcome.test_loss > MAX_LOSS_RATIO * guess:
-        results.note(
-            f"the test loss is {outcome.test_loss:.4g}, but random guessing gives {guess:.3g}: "
-            f"the model did not learn; lower --learning-rate ({trainer.policy.rate:g}) or normalize the data"
-        )
+    if results:
+        for warning in outcome_warnings(trainer.config, trainer.data, *tested):
+            results.note(warning)
     if trainer.profile:
         breakdown = trainer.profile.write(Path(trainer.config.out))
         if results:

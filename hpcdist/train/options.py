@@ -13,7 +13,7 @@ from hpcdist.train.config import RENAMED_FLAGS, SIZE, Config, flag
 from hpcdist.util.sizes import BYTES
 
 TOPICS = {
-    "Data and model": "data model experts top_k",
+    "Data and model": "data preprocess model experts top_k",
     "Length of the run": "epochs batch seed",
     "Optimizer and learning rate": (
         "optimizer learning_rate policy warmup reference_batch largest_batch momentum weight_decay clip"

@@ -8,7 +8,9 @@ from datetime import timedelta
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
+from hpcdist.data.dataset import as_note
 from hpcdist.train.log import Row
+from hpcdist.util.text_files import printable
 
 
 def watched(console: Console) -> bool:
@@ -19,6 +21,11 @@ def watched(console: Console) -> bool:
 def clock(seconds: float | None) -> str:
     """Format a duration in seconds as H:MM:SS."""
     return str(timedelta(seconds=round(seconds or 0)))
+
+
+def say(console: Console, line: str) -> None:
+    """Print one line as plain text. It may contain users' file names, so nothing in it is interpreted."""
+    console.print(printable(line), highlight=False, soft_wrap=True, markup=False, emoji=False)
 
 
 class Display:
@@ -45,8 +52,8 @@ class Display:
             )
 
     def note(self, text: str) -> None:
-        """Print `text` with the prefix "note:"."""
-        self._console.print(f"note: {text}", highlight=False, soft_wrap=True, markup=False)
+        """Print `text` as a note or a warning."""
+        say(self._console, as_note(text))
 
     def close(self) -> None:
         """Remove the progress bar."""

@@ -6,21 +6,21 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from hpcdist.algorithms import SHADOWED
+from hpcdist.algorithms import SHADOWED, names_code
 from hpcdist.checkpoint import Checkpoint, DamagedCheckpoint, Fence, committed, inspect, newest
 from hpcdist.checkpoint.partner import Recovery
 from hpcdist.checkpoint.writer import set_aside
 from hpcdist.data.dataset import Dataset
 from hpcdist.data.sampler import Sampler
 from hpcdist.train import migration
-from hpcdist.train.config import AUTO, Config, flag, launch_config
+from hpcdist.train.config import AUTO, BEFORE_INTRODUCTION, Config, flag, launch_config
 from hpcdist.train.recovery import SurvivorState
 from hpcdist.train.trainer import Execution, Trainer
 
 Saved = Checkpoint | Recovery | SurvivorState  # a state on disk, in partner copies, or in a surviving rank's memory
 
 # Settings that define a run and must not change on resume.
-IMMUTABLE_SETTINGS = ("model", "experts", "top_k", "batch", "seed", "preset")
+IMMUTABLE_SETTINGS = ("model", "experts", "top_k", "batch", "seed", "preset", "preprocess")
 
 
 class ResumeError(ValueError):
@@ -40,6 +40,11 @@ class Start:
     config: Config
     checkpoint: Saved | None
     notes: list[str]
+
+    @property
+    def stored(self) -> dict[str, Any] | None:
+        """The facts of the checkpoint, or None if the run starts from the beginning."""
+        return self.checkpoint.facts if self.checkpoint else None
 
 
 def begin(settings: dict[str, Any], fence: Fence | None = None) -> Start:
@@ -170,12 +175,14 @@ def execution(config: Config, ranks: int, threads: int, checkpoint: Saved | None
     relevant = ("algorithm", "segment", "selection", "threads", "bucket_bytes", "split", "precision", "codec", "shadow")
     stored = stored_execution(checkpoint)
     same = (stored.ranks, stored.device) == (ranks, config.device)
+    code = {name.partition("@")[0] for name, _ in stored.plans if names_code(name)}
+    same &= code <= {config.algorithm}  # only the user can name code to run, never the checkpoint
     return stored if same and all(before[name] == now[name] for name in relevant) else fresh
 
 
 def stored_settings(checkpoint: Saved) -> dict[str, Any]:
     """Return the settings stored in `checkpoint`, with defaults for those that it lacks."""
-    return {**Config().lasting(), **checkpoint.facts["configuration"]}
+    return {**Config().lasting(), **BEFORE_INTRODUCTION, **checkpoint.facts["configuration"]}
 
 
 def stored_execution(checkpoint: Saved) -> Execution:

@@ -17,12 +17,11 @@ from hpcdist.checkpoint import DamagedCheckpoint, Fence, Store
 from hpcdist.checkpoint.history import history_of, is_stale, note_start
 from hpcdist.checkpoint.partner import PartnerCopies, Recovery, key_of
 from hpcdist.checkpoint.store import check_arguments
-from hpcdist.data import digits, importing, teacher, text
-from hpcdist.data.dataset import Dataset
+from hpcdist.data.dataset import Dataset, as_note
 from hpcdist.device.host import CPU
 from hpcdist.device.kinds import by_name
-from hpcdist.doctor.mounts import mount_of
 from hpcdist.errors import AgreedError, ArgumentError
+from hpcdist.models import Model
 from hpcdist.mpi import machine
 from hpcdist.mpi.collective_errors import agree, agree_on, on_all, on_root
 from hpcdist.mpi.world import topology_of
@@ -33,42 +32,17 @@ from hpcdist.parallel.pipeline.schedules import make
 from hpcdist.train import migration, resume
 from hpcdist.train.config import AUTO, BACKGROUND, Config, flag
 from hpcdist.train.config_warnings import learning_rate_jump_warnings, setting_warnings
+from hpcdist.train.inputs import open_data
 from hpcdist.train.log import LAST, Row
 from hpcdist.train.mesh_trainer import MeshTrainer
 from hpcdist.train.models import model_for
+from hpcdist.train.progress import say
 from hpcdist.train.recovery import RecoveryState, SurvivorState, newest
 from hpcdist.train.results import Results
 from hpcdist.train.threads import threads_per_rank
 from hpcdist.train.trainer import Trainer
-from hpcdist.train.validate_data import validate_dataset
-from hpcdist.util import interfaces
-
-BUILTIN_DATASETS = {"digits": digits, "teacher": teacher, "text": text}  # the built-in data sets
-
-
-def open_data(comm: MPI.Intracomm, config: Config, before: Dataset | None = None) -> Dataset:
-    """Open and validate the data set on every rank. Collective over `comm`.
-
-    Rank 0 first generates or converts the HDF5 file if necessary. Validation is skipped if `before` is the same data
-    set and has already been validated.
-    """
-    path = on_root(comm, lambda: _file_of(config.data))
-    if config.back_end:
-        on_all(comm, lambda: check_back_end_unused(config.back_end, {"data": path, "out": Path(config.out)}))
-    data = on_all(comm, lambda: Dataset(path))
-    try:
-        validate_dataset(comm, data, before)
-    except AgreedError:
-        data.close()
-        raise
-    return data
-
-
-def _file_of(data: str) -> Path:
-    """Return the HDF5 file for a data set name or path, generating or converting it on first use."""
-    if data in BUILTIN_DATASETS:
-        return BUILTIN_DATASETS[data].cached()
-    return importing.cached(Path(data)) if Path(data).suffix in (".npz", ".csv") else Path(data)
+from hpcdist.util.cgroups import available_memory
+from hpcdist.util.sizes import format_bytes
 
 
 @dataclass(frozen=True)
@@ -115,7 +89,7 @@ def started(
         copies = open_copies(comm, start.config, fence)
         if not living:
             start = newest_start(comm, settings, start, fence, copies)
-        with open_data(comm, start.config, examined) as data:
+        with open_data(comm, start.config, examined, start.stored) as data:
             unlogged = living.last if living else unlogged_in(start.checkpoint)
             run = Run(prepare(comm, start, data), open_store(comm, start.config, fence), copies, unlogged)
             damage = restore(run, start, memory)
@@ -245,6 +219,7 @@ def prepare(comm: MPI.Intracomm, start: resume.Start, data: Dataset) -> Trainer:
         trainer: Trainer = MeshTrainer(comm, config, data, how, mesh, on_all(comm, lambda: order_of(config)))
     else:
         model = on_all(comm, lambda: model_for(config, data.sample_shape, data.classes))
+        on_all(comm, lambda: check_model_fits(model, data))
         trainer = Trainer(comm, config, model, data, how, device)
     on_all(comm, lambda: trainer.model.check(trainer.test[0]))
     trainer.notes += [*data.notes, *notes]
@@ -252,6 +227,15 @@ def prepare(comm: MPI.Intracomm, start: resume.Start, data: Dataset) -> Trainer:
     if checkpoint and not isinstance(checkpoint, SurvivorState):  # a survivor's state needs no check
         on_all(comm, lambda: resume.check(trainer, checkpoint))
     return trainer
+
+
+def check_model_fits(model: Model, data: Dataset) -> None:
+    """Raise `ValueError` if even the parameters and one gradient of the model exceed the available memory."""
+    if (needed := 8 * model.size) > (free := available_memory()):
+        raise ValueError(
+            f"a model for samples of shape {list(data.sample_shape)} in {data.classes:,} classes has {model.size:,} "
+            f"parameters and needs at least {format_bytes(needed)}, but {format_bytes(free)} of memory is available"
+        )
 
 
 def order_of(config: Config) -> Order:
@@ -285,7 +269,7 @@ def preflight(
     start = on_root(comm, lambda: resume.begin(settings))
     on_root(comm, lambda: check_folders(start.config))
     on_all(comm, lambda: check_places(start.config, comm.size))
-    with open_data(comm, start.config) as data:
+    with open_data(comm, start.config, stored=start.stored) as data:
         trainer = prepare(comm, start, data)
         if show:
             show(trainer, start)
@@ -323,21 +307,6 @@ def check_places(config: Config, size: int) -> None:
         raise ValueError(f"--partner-dir must be an existing directory on every node, got {config.partner_dir}")
 
 
-def check_back_end_unused(back_end: str, paths: dict[str, Path]) -> None:
-    """Check that none of `paths` is on a network file system that is reached over the interface `back_end`.
-
-    Raises:
-        ValueError: The interface does not exist, a path uses it, or the route to a file server is unknown.
-    """
-    if back_end not in (names := interfaces.names()):
-        raise ValueError(f"--back-end: there is no interface {back_end}; choose from {', '.join(names)}")
-    for name, path in paths.items():
-        server = mount_of(path).server
-        if server and (way := interfaces.interface_for_host(server)) in (back_end, ""):
-            how = f"over the --back-end interface {back_end}" if way else "over an unknown interface"
-            raise ValueError(f"{flag(name)} {path} is mounted from {server} {how}; use a path on the front-end network")
-
-
 def describe(trainer: Trainer, start: resume.Start, console: Console, notes: list[str], explain: bool) -> None:
     """Print a summary of the run that is about to start, followed by notes and warnings. Collective."""
     config, how = trainer.config, trainer.execution
@@ -351,18 +320,17 @@ def describe(trainer: Trainer, start: resume.Start, console: Console, notes: lis
         notes += resume.placement_notes(start.checkpoint, how, topology_of(trainer.comm))
     spread = f", {trainer.mesh}" if isinstance(trainer, MeshTrainer) else ""
     most = "up to " if config.policy == NOISE_SCALE_POLICY else ""
-    console.print(
+    say(
+        console,
         f"{config.model} of {trainer.model.size} parameters on {config.data}: {most}{trainer.total} steps of "
         f"{config.batch} samples by {config.optimizer}, {how.ranks} ranks of {how.threads} threads{where}{spread}, "
         f"all-reduce by {how.algorithm}",
-        highlight=False,
-        soft_wrap=True,
     )
     reasons = [f"{how.algorithm}: {trainer.plan.why}"]
     if how.device != CPU:
         reasons.append(f"{trainer.plan.path}: {trainer.plan.why_path}")
-    for line in (reasons if explain else []) + [f"note: {each}" for each in notes]:
-        console.print(line, highlight=False, soft_wrap=True, markup=False)
+    for line in (reasons if explain else []) + [as_note(each) for each in notes]:
+        say(console, line)
 
 
 def open_results(run: Run, console: Console) -> Results | None:

@@ -46,6 +46,7 @@ from hpcdist.schedule.layout import Layout, Piece
 from hpcdist.simulate.timeline import COMPUTES, WAITS
 from hpcdist.train.config import Config
 from hpcdist.train.grad_buffers import allocate_buffers
+from hpcdist.train.inputs import data_facts
 from hpcdist.train.log import Row
 from hpcdist.train.profile import FORWARD, Profile
 from hpcdist.train.stragglers import StragglerDetector
@@ -505,7 +506,7 @@ class Trainer:
         return {
             "position": {"epoch": epoch, "samples_in_epoch": place},
             "random": self.sampler.random_state(self.seen),
-            "data": {"path": str(self.data.path), "digest": self.data.digest},
+            **data_facts(self.data),
             "configuration": self.config.lasting(),
             "execution": asdict(self.execution),
         }

@@ -23,7 +23,7 @@ from hpcdist.compat.formats import NewerFormatError
 from hpcdist.data import dataset
 from hpcdist.errors import AgreedError
 from hpcdist.sweep.record import read_json
-from hpcdist.train import config, loop, setup
+from hpcdist.train import config, config_file, loop, setup
 from hpcdist.train.log import read
 from hpcdist.tuning.table import Selection
 
@@ -162,7 +162,7 @@ def test_a_flat_run_recognises_its_data_by_content_or_by_attribute(stored):
 @pytest.mark.parametrize(("release", "run"), found("runs/*"))
 def test_config_files_keep_their_settings(stored, release, run):
     text = (stored(release) / run / "config.toml").read_text()
-    assert tomllib.loads(text).items() <= asdict(config.Config(**config.parse(text))).items()
+    assert tomllib.loads(text).items() <= asdict(config.Config(**config_file.parse(text))).items()
 
 
 @pytest.mark.parametrize(("release", "folder"), found("store/*"))

@@ -29,9 +29,10 @@ from hpcdist.parallel.traffic import traffic
 from hpcdist.simulate.placement import place
 from hpcdist.train import resume
 from hpcdist.train.config import MOE, Config
+from hpcdist.train.inputs import open_data
 from hpcdist.train.mesh_trainer import MeshTrainer
 from hpcdist.train.models import model_for
-from hpcdist.train.setup import open_data, order_of
+from hpcdist.train.setup import order_of
 from hpcdist.train.trainer import Trainer
 from hpcdist.util.sampling import Spread
 

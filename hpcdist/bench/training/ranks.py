@@ -15,8 +15,8 @@ from hpcdist.data.dataset import Dataset
 from hpcdist.errors import AgreedError
 from hpcdist.models import MODELS
 from hpcdist.train.config import Config
+from hpcdist.train.inputs import open_data
 from hpcdist.train.resume import execution
-from hpcdist.train.setup import open_data
 from hpcdist.train.threads import threads_per_rank
 from hpcdist.train.trainer import Trainer
 

@@ -20,7 +20,7 @@ from hpcdist.asynchrony.worker_pool import WorkerPool
 from hpcdist.checkpoint import Fence
 from hpcdist.checkpoint import read as read_checkpoint
 from hpcdist.checkpoint.writer import claim
-from hpcdist.data.dataset import Dataset
+from hpcdist.data.dataset import Dataset, as_note
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.faults.resilient import Resilient
 from hpcdist.mpi.collective_errors import format_ranks, on_all, on_root
@@ -30,10 +30,12 @@ from hpcdist.train.asynchronous.roles import RoleAssignment, RoleFactory
 from hpcdist.train.asynchronous.startup import Start, begin
 from hpcdist.train.config import Config
 from hpcdist.train.config_warnings import setting_warnings
+from hpcdist.train.inputs import open_data
 from hpcdist.train.loop import Outcome
 from hpcdist.train.models import model_for
+from hpcdist.train.progress import say
 from hpcdist.train.results import Results
-from hpcdist.train.setup import open_data, open_store
+from hpcdist.train.setup import open_store
 from hpcdist.train.signals import StopRequest
 from hpcdist.train.threads import threads_per_rank
 from hpcdist.train.trainer import Execution
@@ -175,7 +177,7 @@ def prepare(comm: MPI.Intracomm, settings: dict[str, Any], console: Console, del
     serves = comm.rank < config.servers
     arrays = on_all(comm, lambda: read_checkpoint(start.checkpoint) if start.checkpoint and serves else {})
     log = arrays.pop(LINES).tobytes().decode() if arrays else ""
-    data = open_data(comm, config, examined)
+    data = open_data(comm, config, examined, start.checkpoint.facts if start.checkpoint else None)
     threads = start.record.heads[0]["threads"] if start.record else config.threads or threads_per_rank(comm)
     first = max(DecisionLog(log.splitlines()).ranks, default=-1) + 1 if log else 0
     cast = RoleAssignment.of(config, comm.size, comm.bcast(first))
@@ -210,7 +212,8 @@ def report_dry_run(comm: MPI.Intracomm, settings: dict[str, Any], console: Conso
                 model_for(start.config, data.sample_shape, data.classes),
             )
             _describe(RoleFactory(cast, start.config, model, data, lambda rank, message: None), start, console, threads)
-            console.print(start.config.to_toml(), highlight=False, soft_wrap=True, markup=False)
+            for line in start.config.to_toml().split("\n"):
+                say(console, line)
 
         on_root(comm, describe)
 
@@ -258,7 +261,7 @@ def _describe(factory: RoleFactory, start: Start, console: Console, threads: int
         f"{config.model} of {factory.model.size} parameters on {config.data}: {steps} steps of {config.batch} samples "
         f"by {config.optimizer}, {cast.workers} workers on {len(cast.busy)} ranks of {threads} threads{spared}",
         f"{config.preset}: {config.waits}",
-        *(f"note: {note}" for note in notes),
+        *map(as_note, notes),
     ]
     for line in lines:
-        console.print(line, highlight=False, soft_wrap=True, markup=False)
+        say(console, line)

@@ -23,6 +23,8 @@ from hpcdist.models.model import views
 from hpcdist.train.accuracy import evaluate_test_set
 from hpcdist.train.asynchronous.roles import stored_name
 from hpcdist.train.config import Config
+from hpcdist.train.config_warnings import outcome_warnings
+from hpcdist.train.inputs import data_facts
 from hpcdist.train.log import Row
 from hpcdist.train.loop import Outcome
 from hpcdist.train.results import Results
@@ -187,7 +189,7 @@ class RunRecorder:
         epoch, place = divmod(min(part.seen for part in parts), self._data.sizes["train"])
         return {
             "position": {"epoch": epoch, "samples_in_epoch": place},
-            "data": {"path": str(self._data.path), "digest": self._data.digest},
+            **data_facts(self._data),
             "configuration": self._config.lasting(),
             "execution": asdict(self._execution),
             MERGES: [[part.version, part.seen] for part in parts],
@@ -214,6 +216,8 @@ class RunRecorder:
         self._store.wait()
         outcome = Outcome(finished, self.step, *(self.tested if finished else ()))
         if finished:
+            for warning in outcome_warnings(self._config, self._data, *self.tested):
+                self._results.note(warning)
             numbers = {**asdict(outcome), **found, "digest": self.digest}
             self._results.finish(numbers, self.metadata(), whole)
         else:

@@ -12,7 +12,8 @@ from click.testing import CliRunner
 from hpcdist.device.host import Host
 from hpcdist.device.kinds import KINDS, by_name
 from hpcdist.train.command import choose_device
-from hpcdist.train.config import Config, ConfigError, load, parse
+from hpcdist.train.config import Config, ConfigError
+from hpcdist.train.config_file import load, parse
 from hpcdist.train.log import Log, Row, read
 from hpcdist.train.options import options
 
@@ -50,7 +51,7 @@ def test_toml_may_write_a_flag_s_name_and_an_integer_for_a_number() -> None:
         ("checkpoint_evry = 20", "did you mean checkpoint_every"),
         ("epochs = 1.5", "epochs must be of type int, got 1.5"),
         ("epochs = true", "epochs must be of type int, got True"),
-        ('model = "mlp', "not a TOML file"),
+        ('model = "mlp', "not valid TOML"),
     ],
 )
 def test_a_bad_file_is_refused(text: str, why: str) -> None:
