@@ -12,7 +12,7 @@ from typing import TypeVar
 from hpcdist.kernels.machine_code import code_of
 
 SWITCH = "HPCDIST_COMPILED"
-COST = "a plan of 8 bytes takes about 4 times as long in plain Python"
+COST = "a small all-reduce takes several times as long in plain Python"
 
 T = TypeVar("T")
 

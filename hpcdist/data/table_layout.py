@@ -22,7 +22,7 @@ DETECTED_CELLS = 100_000  # cells from which the number format is detected
 
 @dataclass(frozen=True)
 class TableOptions:
-    """What the user has settled about a table; None means that it is detected.
+    """The user's choices for reading a table; None means that it is detected.
 
     Attributes:
         label: Name or number of the label column.

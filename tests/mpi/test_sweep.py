@@ -373,7 +373,7 @@ def test_report_names_the_executor_and_the_python_overhead(folder, monkeypatch, 
     if WORLD.rank == 0:
         text = capsys.readouterr().out
         assert "# executor: python" in text
-        assert "8 bytes takes about 4 times as long in plain Python; unset HPCDIST_COMPILED" in text
+        assert "takes several times as long in plain Python; unset HPCDIST_COMPILED" in text
 
 
 def test_sent_bytes_match_the_schedule(folder):

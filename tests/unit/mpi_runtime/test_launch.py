@@ -93,7 +93,7 @@ def test_any_hydra_launcher_matches_mpich(machine):
             [],
             "mpi4py loads Open MPI, but the launcher is of another kind: /a/mpirun",
         ),
-        ({"/bin/ls": "ls (GNU coreutils)"}, ["--mpirun", "/bin/ls"], "/bin/ls is no launcher"),
+        ({"/bin/ls": "ls (GNU coreutils)"}, ["--mpirun", "/bin/ls"], "/bin/ls is not a launcher"),
     ],
 )
 def test_missing_or_mismatched_launcher_is_explained(machine, programs, option, message):
