@@ -19,8 +19,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any
 
-from hpcdist.util.sizes import format_bytes
-
 MAX_DOCUMENT = 256 << 20  # characters of a file that is read as a whole
 MAX_LINE = 64 << 20  # characters of one line of a file that is streamed
 SNIFFED = 1 << 20  # bytes from which the encoding is detected
@@ -98,7 +96,7 @@ def lines(path: Path, encoding: str | None = None, advice: str = "save the file 
         try:
             while line := text.readline(MAX_LINE + 1):
                 if len(line) > MAX_LINE:
-                    raise TextFileError(f"{path}, line {number}: longer than the limit of {format_bytes(MAX_LINE)}")
+                    raise TextFileError(f"{path}, line {number}: longer than the limit of {MAX_LINE >> 20} MiB")
                 if "\0" in line or (not line.isascii() and _UNDECODED.search(line)):
                     raise TextFileError(f"{path}, line {number}: this is not {name} text; {advice}")
                 # Concatenated files have a mark at each seam, and DOS programs end a file with Ctrl-Z.
@@ -113,7 +111,7 @@ def read_text(path: Path) -> str:
     text = io.StringIO()
     for line in lines(path):
         if text.tell() + len(line) > MAX_DOCUMENT:
-            raise TextFileError(f"{path}: larger than the limit of {format_bytes(MAX_DOCUMENT)} for this kind of file")
+            raise TextFileError(f"{path}: larger than the limit of {MAX_DOCUMENT >> 20} MiB for this kind of file")
         text.write(line)
     return text.getvalue()
 

@@ -220,7 +220,7 @@ def test_regressed_sizes_are_measured_again(tmp_path, monkeypatch):
             out.write_text(json.dumps(found))
             return processes
 
-    monkeypatch.setattr(commits, "Here", Slower)
+    monkeypatch.setattr(commits, "LocalMachine", Slower)
     monkeypatch.setattr(commits, "commits", lambda old, folder: [Peer(OLD, folder, ""), Peer(NEW, folder, "", folder)])
     done = called(
         tmp_path, "commits", "--old", "HEAD", "--sizes", "8,64", "--ranks", "2", "--hosts", "0", "--rounds", "5"
