@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import unicodedata
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
@@ -12,7 +13,7 @@ from numpy.typing import NDArray
 MISSING = frozenset(("", "na", "n/a", "#n/a", "<na>", "nan", "null", "?", "\\n"))
 BOOLEANS = {"true": 1.0, "false": 0.0}
 
-_SPACES = " '\u2019\xa0\u2009\u202f"  # group digits in France, Switzerland and typeset text
+_SPACES = " '\u2019"  # group digits in France and Switzerland
 # For each decimal mark: a number whose digits are grouped in threes by the other mark or by spaces.
 _GROUPED = {
     mark: re.compile(rf"[-+]?[1-9]\d{{0,2}}([{other}{_SPACES}]\d{{3}})+(\{mark}\d*)?")
@@ -35,7 +36,10 @@ class NumberFormat:
 
     def parse(self, cell: str) -> float | None:
         """Return the value of a number or a boolean, or None if the cell is neither."""
-        text, other = cell.strip().replace("\u2212", "-"), "," if self.decimal == "." else "."
+        text, other = (
+            unicodedata.normalize("NFKC", cell).strip().replace("\u2212", "-"),
+            "," if self.decimal == "." else ".",
+        )
         if _GROUPED[self.decimal].fullmatch(text) and (self.certain or other not in text):
             text = re.sub(f"[{other}{_SPACES}]", "", text)
         if other in text:
@@ -70,6 +74,11 @@ def is_missing(cell: str) -> bool:
 def is_number(cell: str) -> bool:
     """Return whether a cell is a number or a boolean under either decimal mark."""
     return not is_missing(cell) and (POINT.parse(cell) is not None or COMMA.parse(cell) is not None)
+
+
+def has_fraction(cell: str) -> bool:
+    """Return whether a cell is a number with a fractional part under either decimal mark."""
+    return any((each.parse(cell) or 0) % 1 > 0 for each in (POINT, COMMA))
 
 
 def detect_format(cells: Iterable[str]) -> NumberFormat:

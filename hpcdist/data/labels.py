@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import unicodedata
 from collections import defaultdict
 from collections.abc import Iterator
 
@@ -56,9 +58,9 @@ def warnings(what: str, classes: NDArray, names: list[str], fix: str) -> Iterato
         yield f"warning: {what} mixes numbers with text, which becomes classes too: {_quoted(text)}"
     spellings = defaultdict(list)
     for name in names:
-        spellings[name.casefold()].append(name)
+        spellings[re.sub(r"[\s_]+", " ", unicodedata.normalize("NFKC", name).casefold()).rstrip(".,;: ")].append(name)
     if alike := [name for each in spellings.values() if len(each) > 1 for name in each]:
-        yield f"warning: some labels differ only in case and are separate classes: {_quoted(alike)}"
+        yield f"warning: separate classes differ only in case, spacing or punctuation: {_quoted(alike)}"
 
 
 def _quoted(names: list[str]) -> str:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
 
-from hpcdist.data.cells import NumberFormat, detect_format, is_missing, is_number
+from hpcdist.data.cells import NumberFormat, detect_format, has_fraction, is_missing, is_number
 from hpcdist.data.dataset import DataError
 from hpcdist.data.dialects import Row, usual_width
 from hpcdist.util.text_files import printable, suggestion
@@ -222,7 +222,8 @@ def _is_numbered_header(first: list[str], later: list[list[str]], numeric: list[
     if words:
         named = any(LABEL_NAME.fullmatch(cells[column]) and is_unique(column) for column in words)
         telling = len(numbers) > 1 and len(later) >= LEAST_COUNTED
-        over_numbers = any(column in numeric for column in words)
+        at_ends = set(words) <= {0, len(cells) - 1} and (len(numbers) > 3 or not any(map(has_fraction, numbers)))
+        over_numbers = at_ends and any(column in numeric for column in words)
         return named or (ordered and over_numbers) or (counted and telling and all(map(is_unique, words)))
     if not counted:
         return False
@@ -264,14 +265,13 @@ def _choose_columns(layout: TableLayout, columns: list[list[str]], options: Tabl
 
 def _why_identifier(cells: list[str], name: str | None, first: bool) -> str:
     """Return why a column identifies rows instead of describing them, or "" if it does not."""
-    if first and len(cells) >= LEAST_COUNTED and _counts_up(cells):
+    if first and len(cells) >= LEAST_COUNTED and _counts_up([re.sub(r"[.,]0+$", "", cell) for cell in cells]):
         return "counts the rows"
     if name is None or LABEL_NAME.fullmatch(name):
         return ""
-    fractions = any(is_number(cell) and re.search(r"[.,]", cell) for cell in cells)
-    if INDEX_NAME.fullmatch(name) and (first or name) and not fractions:
+    if INDEX_NAME.fullmatch(name) and (first or name) and not any(map(has_fraction, cells)):
         return "is an unnamed index"
-    if ID_NAME.fullmatch(name) and not fractions and 2 * len(set(cells)) > len(cells):
+    if ID_NAME.fullmatch(name) and 2 * len(set(cells)) > len(cells) and not any(map(has_fraction, cells)):
         return "is named like an identifier"
     return ""
 

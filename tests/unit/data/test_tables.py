@@ -46,6 +46,7 @@ READABLE = {
     "R row names": table('"","a","b","label"', '"row{m}",{a},{b},{y}'),
     "R write.table": table('"a" "b" "label"', '"{m}" {a} {b} {y}'),
     "id column": table("Id,a,b,label", "{m},{a},{b},{y}"),
+    "id as a float": table("id,a,b,label", "{m}.0,{a},{b},{y}"),
     "id in the middle": table("a,customer_id,b,label", "{a},C{n}7,{b},{y}"),
     "id at the end": table("a,b,label,PassengerId", "{a},{b},{y},9{n}"),
     "hash column": table("#,a,b,label", "{m},{a},{b},{y}"),
@@ -125,6 +126,8 @@ def test_the_first_sample(read, text, options, first):
         (table(tail="1,2," + "9" * 30), r"line 8, column 'label': 9+ is not a class"),
         (table("a,b,label\nNA,NA,1"), r"line 2: 'NA' in column 'a': the value is missing"),
         (table("a,b,label\nx,y,1"), r"line 2: 'x' in column 'a'"),
+        (table("5.1,#DIV/0!,0"), r"line 1: '#DIV/0!' in column 1"),
+        (table("about 5,3.5,0"), r"line 1: 'about 5' in column 0"),
         (table("1,2"), r"line 1: 2 columns, but the table has 3"),
         (table("1,,0"), r"line 1: '' in column 1: the value is missing"),
         (table("a,sex,b,label", "{a},{word},{b},{y}"), r"line 2: 'no' in column 'sex': .*--drop 1"),
@@ -163,6 +166,7 @@ def test_missing_labels_are_skipped_or_kept_on_request(read):
     ("labels", "names", "warning"),
     [
         (["Caf\u00e9", "Cafe\u0301", "caf\u00e9", "tea"], ["Café", "café", "tea"], "differ only in case"),
+        (["cat", "cat.", "dog", "dog"], ["cat", "cat.", "dog"], "spacing or punctuation"),
         (["TRUE", "true", "False", "FALSE"], ["False", "True"], None),
         (["1", "1.0", "-1", "+1"], ["-1", "1"], None),
         (["150", "187", "224", "261"], ["150", "187", "224", "261"], "looks like a quantity"),
@@ -230,7 +234,7 @@ def random_table(seed):
     return gzip.compress(raw) if pick.random() < 0.2 else raw, x.astype(np.float32), y.tolist()
 
 
-@pytest.mark.parametrize("seeds", [range(300), pytest.param(range(300, 5000), marks=pytest.mark.soak)])
+@pytest.mark.parametrize("seeds", [range(150), pytest.param(range(150, 5000), marks=pytest.mark.soak)])
 def test_random_tables_in_random_dialects_are_read_back(read, monkeypatch, seeds):
     monkeypatch.setattr(tables, "CELLS", 100)  # several blocks per table
     wrong = {}
