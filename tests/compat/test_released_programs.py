@@ -9,7 +9,7 @@ import pages
 import pytest
 from click.testing import CliRunner
 from mpi4py import MPI
-from released import BOTH, RELEASES
+from released import BOTH, RELEASES, SECOND, check_out
 from training import draw_nothing
 
 from hpcdist import models
@@ -19,6 +19,7 @@ from hpcdist.compat.deprecation import HpcdistDeprecationWarning
 from hpcdist.device import paths
 from hpcdist.train import config, loop
 from hpcdist.train.log import read
+from hpcdist.train.trainer import Trainer
 
 RUN = f"{sys.executable} -m hpcdist run -n 1"
 
@@ -30,6 +31,32 @@ def test_documented_examples_run(stored, release):
     page, folder = RELEASES / release / "examples.md", stored(release)
     pages.prepare(page, folder)
     pages.check(page, folder)
+
+
+@pytest.mark.soak
+@pytest.mark.limit(1800)
+def test_every_command_on_the_pages_of_the_second_release_runs(tmp_path):
+    tree = check_out(SECOND, tmp_path / "release")
+    found = [page for page in (tree / "README.md", *tree.glob("hpcdist/**/README.md")) if any(pages.commands(page))]
+    assert len(found) > 15
+    for number, page in enumerate(found):
+        folder = tmp_path / str(number)
+        folder.mkdir()
+        pages.prepare(page, folder)
+        (folder / "jobscripts").unlink()
+        (folder / "jobscripts").symlink_to(tree / "jobscripts")
+        for command in pages.commands(page):
+            pages.run(command.text, folder)
+        if (folder / "snippets.py").exists():
+            pages.run("hpcdist run -n 2 -- python snippets.py", folder)
+
+
+def test_the_trainer_has_its_old_methods():
+    assert (Trainer.arrays, Trainer.facts, Trainer.go_on) == (
+        Trainer.state_dict,
+        Trainer.metadata,
+        Trainer.load_state_dict,
+    )
 
 
 def old_softmax(**methods):
