@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-import subprocess
+from collections import Counter
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 
 import click
 import numpy as np
@@ -14,15 +16,31 @@ from rich.table import Table
 from hpcdist.cluster import state
 from hpcdist.cluster.topology import topology_of
 from hpcdist.parallel.traffic import traffic
-from hpcdist.simulate import placement
+from hpcdist.simulate import hostlist, placement, slurm_topology, topology_file
 from hpcdist.simulate.network import Network
-from hpcdist.simulate.topology import Topology, read
-from hpcdist.simulate.workload import NONE, Workload
+from hpcdist.simulate.topology import Topology, of_racks
+from hpcdist.simulate.workload import NONE, Ints, Workload
 from hpcdist.util.parameters import reported
 from hpcdist.util.sampling import digits
 from hpcdist.util.sizes import BYTES, format_bytes
+from hpcdist.util.text_files import printable
 
 HOSTS, RANKFILE = "hosts", "rankfile"
+MAX_PAIRS = 1 << 22  # limit on ranks x --ep, the number of pairs of ranks that exchange tokens
+
+
+class _Messages(NamedTuple):
+    """The nonzero entries of a traffic matrix."""
+
+    src: Ints
+    dst: Ints
+    nbytes: np.ndarray
+
+    @classmethod
+    def of(cls, matrix: np.ndarray) -> _Messages:
+        """Extract the messages of `matrix`, which is indexed by [sender, receiver]."""
+        src, dst = matrix.nonzero()
+        return cls(src, dst, matrix[src, dst])
 
 
 @click.command()
@@ -45,14 +63,16 @@ HOSTS, RANKFILE = "hosts", "rankfile"
     help="Token bytes that one rank sends to experts per step.",
 )
 @click.option(
-    "--ranks-per-host", type=click.IntRange(1), default=1, show_default=True, help="Number of rank slots on each host."
+    "--ranks-per-host",
+    type=click.IntRange(1),
+    help="Number of rank slots on each host.  [default: `ranks` in the topology file, or 1]",
 )
 @click.option("--cluster", help="Take the topology from the running virtual cluster with this name.")
 @click.option(
     "--topology",
     "file",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="Topology file: TOML, or the output of `scontrol show topology`.  [default: query Slurm]",
+    help="Topology file: TOML, topology.conf, or the output of `scontrol show topology`.  [default: query Slurm]",
 )
 @click.option(
     "--out",
@@ -75,7 +95,7 @@ def place(
     gradients: int,
     activations: int,
     tokens: int,
-    ranks_per_host: int,
+    ranks_per_host: int | None,
     cluster: str | None,
     file: Path | None,
     out: Path | None,
@@ -83,7 +103,8 @@ def place(
 ) -> None:
     """Map ranks to hosts so that little traffic crosses between racks.
 
-    Ranks are numbered as in `hpcdist train --dp --pp --ep`. The default --out file has one host per rank, for
+    Ranks are numbered as in `hpcdist train --dp --pp --ep`. Inside a Slurm job, only the job's hosts are used. The
+    default --out file has one host per rank, for
 
         mpirun --map-by seq --hostfile FILE ...
 
@@ -93,58 +114,109 @@ def place(
 
         mpirun --map-by rankfile:file=FILE ...
     """
-    where = topology_of(state.load(cluster).network) if cluster else read(file.read_text() if file else _of_slurm())
-    where = replace(where, ranks=ranks_per_host)
     size = dp * pp * ep
-    found = traffic(size, pp, ep, gradients, activations, tokens)
-    distances, total = where.distances(), np.sum([*found.values()], axis=0)
-    places = placement.place(total, distances)
-    Console().print(_table(found, where, {"block placement": np.arange(size), "optimized": places}))
-    ratio = placement.cost(total, distances, places) / (placement.cost(total, distances, np.arange(size)) or 1)
-    seconds = [_seconds(total, Network(where), each) for each in (places, np.arange(size))]
+    _check_limits(size, ep)
+    topology, usable = _topology_and_hosts(cluster, file)
+    topology = replace(topology, ranks=ranks_per_host or topology.ranks)
+    topology.check_size()
+    slots = (usable[:, np.newaxis] * topology.ranks + np.arange(topology.ranks)).ravel()
+    if size > len(slots):
+        raise ValueError(
+            f"{size} ranks do not fit into {len(slots)} slots on {len(usable)} hosts; lower --dp, --pp or --ep, or "
+            "raise --ranks-per-host"
+        )
+    slots = slots[placement.candidates(topology.rack_of(slots), size)]
+
+    sent = {kind: _Messages.of(each) for kind, each in traffic(size, pp, ep, gradients, activations, tokens).items()}
+    total, distances = np.zeros((size, size)), topology.distances(slots)
+    for src, dst, nbytes in sent.values():
+        total[src, dst] += nbytes
+    best = placement.place(total, distances, placement.fullest_racks_first(topology.rack_of(slots)))
+    orders = {"block placement": np.arange(size), "optimized": best}
+
+    Console().print(_table(sent, {name: topology.rack_of(slots[order]) for name, order in orders.items()}))
+    network, messages = Network(topology), _Messages.of(total)
+    costs = [placement.cost(total, distances, order) for order in orders.values()]
+    seconds = [_seconds(messages, network, slots[order]) for order in orders.values()]
     click.echo(
-        f"{size} ranks on {len(where.hosts)} hosts: {digits(ratio)} x the cost of block placement, and "
-        f"{digits(seconds[0] / (seconds[1] or 1))} x its time if all traffic is sent at once"
+        f"{size} ranks on {len(usable)} hosts: {_ratio(*costs)} x the cost of block placement, and "
+        f"{_ratio(*seconds)} x its time if all traffic is sent at once"
     )
-    hosts = [where.hosts[each // ranks_per_host] for each in places]
-    together = -(-pp * ep // ranks_per_host)
+    together = -(-pp * ep // topology.ranks)
     if dp > 1 < together:
         click.echo(
             f"sbatch --segment={together} keeps the hosts of each model replica together if Slurm uses a block topology"
         )
+    hosts = [topology.hosts[slot // topology.ranks] for slot in slots[best]]
     if out:
-        slots = (hosts[:rank].count(host) for rank, host in enumerate(hosts))
-        ranked = (f"rank {rank}={host} slot={slot}" for rank, (host, slot) in enumerate(zip(hosts, slots, strict=True)))
-        out.write_text("".join(f"{line}\n" for line in (hosts if form == HOSTS else ranked)))
+        out.write_text("".join(f"{line}\n" for line in (hosts if form == HOSTS else _rankfile(hosts))), "utf-8")
     else:
         click.echo(" ".join(f"{rank}:{host}" for rank, host in enumerate(hosts)))
 
 
-def _seconds(total: np.ndarray, network: Network, places: np.ndarray) -> float:
-    """Return the simulated time to send all traffic concurrently under the placement `places`."""
-    src, dst = total.nonzero()
+def _check_limits(size: int, ep: int) -> None:
+    if size > placement.MAX_RANKS:
+        raise ValueError(f"--dp x --pp x --ep must be at most {placement.MAX_RANKS:,} ranks, got {size:,}")
+    if size * ep > MAX_PAIRS:
+        raise ValueError(f"--ep must be at most {MAX_PAIRS // size:,} for {size:,} ranks, got {ep:,}")
+
+
+def _topology_and_hosts(cluster: str | None, file: Path | None) -> tuple[Topology, Ints]:
+    """Return the topology, and the indices of the hosts to use: those of the Slurm job, or all outside a job."""
+    job = hostlist.job_hosts()
+    if cluster:
+        topology, source = topology_of(state.load(cluster).network), f"cluster {cluster}"
+    elif file:
+        topology, source = topology_file.load(file), str(file)
+    elif racks := slurm_topology.query():
+        topology, source = of_racks(racks), f"`{slurm_topology.COMMAND}`"
+    elif job:
+        click.echo(
+            "Slurm has no topology plugin, so all hosts count as one rack; --topology can name the racks", err=True
+        )
+        return of_racks([job[1]]), np.arange(len(job[1]))
+    else:
+        raise ValueError("Slurm has no topology plugin; give --topology, or run inside a job to use the job's hosts")
+    if not job:
+        return topology, np.arange(len(topology.hosts))
+    variable, allocated = job
+    index = {host: number for number, host in enumerate(topology.hosts)}
+    if missing := [host for host in allocated if host not in index]:
+        more = f" and {len(missing) - 1} more" if len(missing) > 1 else ""
+        raise ValueError(
+            f"{printable(source)} lacks the job's host {missing[0]}{more} (from {variable}); give a --topology that "
+            f"lists all of the job's hosts, or unset {' and '.join(hostlist.JOB_VARIABLES)}"
+        )
+    return topology, np.sort(np.array([index[host] for host in allocated], np.int64))
+
+
+def _seconds(messages: _Messages, network: Network, slots: Ints) -> float:
+    """Return the simulated time to send all messages concurrently, given the slot of each rank."""
     work = Workload(network)
-    work.exchange("all", 0, network.exchange(places[src], places[dst], total[src, dst]), np.array([NONE]))
+    exchange = network.exchange(slots[messages.src], slots[messages.dst], messages.nbytes)
+    work.exchange("all", 0, exchange, np.array([NONE]))
     return work.play().seconds
 
 
-def _of_slurm() -> str:
-    """Return the output of `scontrol show topology`."""
-    try:
-        return subprocess.run(["scontrol", "show", "topology"], capture_output=True, text=True, check=True).stdout
-    except (OSError, subprocess.CalledProcessError) as error:
-        raise ValueError(f"cannot get the topology from Slurm ({error}); give --topology or --cluster") from error
+def _ratio(block: float, optimized: float) -> str:
+    return digits(optimized / block if block else 1.0)
 
 
-def _table(found: dict[str, np.ndarray], where: Topology, orders: dict[str, np.ndarray]) -> Table:
-    """Build a table of the bytes that cross between racks, per traffic type and placement."""
+def _rankfile(hosts: list[str]) -> Iterator[str]:
+    """Yield the lines of an Open MPI rankfile, given the host of each rank."""
+    used: Counter[str] = Counter()
+    for rank, host in enumerate(hosts):
+        yield f"rank {rank}={host} slot={used[host]}"
+        used[host] += 1
+
+
+def _table(sent: dict[str, _Messages], racks: dict[str, Ints]) -> Table:
+    """Build a table of the bytes that cross between racks, given the rack of each rank in each placement."""
     grid = Table()
     grid.add_column("between racks", no_wrap=True)
-    for name in orders:
+    for name in racks:
         grid.add_column(name, justify="right", no_wrap=True)
-    racks = np.repeat(where.tiers[0].groups if where.tiers else np.zeros(len(where.hosts), int), where.ranks)
-    for kind, matrix in found.items():
-        if matrix.any():
-            apart = (matrix * np.not_equal.outer(racks[places], racks[places]) for places in orders.values())
-            grid.add_row(kind, *(format_bytes(round(each.sum())) for each in apart))
+    for kind, (src, dst, nbytes) in sent.items():
+        if len(nbytes):
+            grid.add_row(kind, *(format_bytes(round(nbytes[each[src] != each[dst]].sum())) for each in racks.values()))
     return grid

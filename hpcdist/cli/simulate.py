@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import click
-import numpy as np
 from rich.console import Console
-from rich.markup import escape
 from rich.table import Column, Table
+from rich.text import Text
 
-from hpcdist import algorithms
-from hpcdist.algorithms.in_network import in_network, pieces_of
 from hpcdist.cli.schedules import load_cost_model
 from hpcdist.cluster import plan, state
 from hpcdist.cluster.topology import slow_links, topology_of
@@ -24,33 +22,36 @@ from hpcdist.parallel.language_model import MODELS
 from hpcdist.parallel.language_model import model as model_of
 from hpcdist.parallel.pipeline.schedules import NAMES
 from hpcdist.parallel.training_step import ParallelDegrees, TrainingStep
-from hpcdist.schedule.ir import Ints, Schedule
-from hpcdist.simulate import chakra, collective
+from hpcdist.simulate import topology_file
 from hpcdist.simulate.cost import DEFAULT, Model
 from hpcdist.simulate.network import ROUTING, SPREAD, Network
+from hpcdist.simulate.request import COLLECTIVES, IN_NETWORK, CollectiveRequest, SimulationResult
 from hpcdist.simulate.timeline import write_chrome_trace
-from hpcdist.simulate.topology import PRESETS, Topology, fitted, from_cost_model, named, read
-from hpcdist.simulate.virtual_time import programs_of, simulate_plan
-from hpcdist.simulate.workload import Outcome
+from hpcdist.simulate.topology import PRESETS, Topology, fitted, from_cost_model, named
+from hpcdist.simulate.virtual_time import MOST_PACKETS
 from hpcdist.util import atomic_files
 from hpcdist.util.parameters import Parsed, options, reported
 from hpcdist.util.sampling import digits
 from hpcdist.util.sizes import BYTES, format_bytes
+from hpcdist.util.text_files import printable
 
-COLLECTIVES = {
-    "allreduce": (algorithms.allreduce, algorithms.ALLREDUCE),
-    "reduce_scatter": (algorithms.reduce_scatter, tuple(algorithms.SCATTER_REDUCE)),
-    "allgather": (algorithms.allgather, tuple(algorithms.ALL_GATHER)),
-    "alltoall": (lambda name, size: algorithms.pairwise(size), ("pairwise",)),
-}
-IN_NETWORK = in_network.__name__  # exists only in the simulator
-FALLBACK = "halving_doubling"  # for groups beyond the --trees limit
 LAYERED = "hierarchical"  # compared by default only if hosts have several ranks
 VIRTUAL, VIRTUAL_RATE = "virtual", 200 * 10**6  # lossless hosts of `hpcdist cluster up`, and their bit/s
 TOPOLOGIES = ", ".join([*PRESETS, VIRTUAL])
 PARTS = 6  # number of critical-path entries to print
 FILE = click.Path(dir_okay=False, path_type=Path)
 FOLDER = click.Path(file_okay=False, path_type=Path)
+
+
+class _Finite(click.FloatRange):
+    """A range of floats without NaN and infinity, which `click.FloatRange` lets through."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Parse one command-line value."""
+        number = super().convert(value, param, ctx)
+        if not math.isfinite(number):
+            self.fail(f"{number} is not a finite number.", param, ctx)
+        return number
 
 
 def _rank_share(text: str) -> tuple[int, float]:
@@ -79,7 +80,7 @@ _what = options(
     click.option("--nbytes", type=BYTES, default="64MiB", show_default=True, help="Buffer size of the collective."),
     click.option(
         "--calls",
-        type=click.IntRange(1),
+        type=click.IntRange(1, MOST_PACKETS),
         default=1,
         help="Simulate this many consecutive calls and report the mean time (packet-level simulation only).",
     ),
@@ -109,7 +110,7 @@ _what = options(
     ),
     click.option(
         "--skew",
-        type=click.FloatRange(0, 5),
+        type=_Finite(0, 5),
         default=0.3,
         show_default=True,
         help="Imbalance of the token load across experts; 0 is uniform.",
@@ -146,9 +147,9 @@ _where = options(
         type=click.Path(exists=True, path_type=Path),
         help="Read the fitted cost model from this sweep result (JSON).",
     ),
-    click.option("--alpha", type=click.FloatRange(0), help="Latency in seconds per message.  [default: 5e-6]"),
-    click.option("--beta", type=click.FloatRange(0), help="Transfer time in seconds per byte.  [default: 8e-11]"),
-    click.option("--gamma", type=click.FloatRange(0), help="Reduction time in seconds per byte.  [default: 5e-12]"),
+    click.option("--alpha", type=_Finite(0, 1e6), help="Latency in seconds per message.  [default: 5e-6]"),
+    click.option("--beta", type=_Finite(0, 1e6), help="Transfer time in seconds per byte.  [default: 8e-11]"),
+    click.option("--gamma", type=_Finite(0, 1e6), help="Reduction time in seconds per byte.  [default: 5e-12]"),
     click.option(
         "--routing",
         type=click.Choice(ROUTING),
@@ -172,13 +173,13 @@ _where = options(
     ),
     click.option(
         "--background",
-        type=click.FloatRange(0, 0.99),
+        type=_Finite(0, 0.99),
         default=0.0,
         help="Fraction of the bandwidth between switches that background traffic uses.",
     ),
     click.option(
         "--jitter",
-        type=click.FloatRange(0, 2),
+        type=_Finite(0, 2),
         default=0.0,
         help="Random variation of task durations, as the sigma of a log-normal factor.",
     ),
@@ -217,9 +218,11 @@ class _ClusterOptions:
             raise ValueError("--alpha, --beta, --gamma and --sweep apply only to virtual hosts or without a --topology")
         if self.topology in PRESETS:
             return named(self.topology, size)
-        if not Path(self.topology).is_file():
-            raise ValueError(f"there is no topology {self.topology}; choose from {TOPOLOGIES}, or name a file")
-        return read(Path(self.topology).read_text()).of(size)
+        if not Path(self.topology).exists() or Path(self.topology).is_dir():
+            raise ValueError(
+                f"there is no topology {printable(self.topology)}; choose from {TOPOLOGIES}, or name a file"
+            )
+        return topology_file.load(Path(self.topology)).of(size)
 
     def _virtual(self, size: int) -> plan.Network | None:
         """Return the network of virtual hosts selected by --cluster or --topology virtual, or None."""
@@ -247,26 +250,6 @@ class _ClusterOptions:
             network.slow(network.nics, int(network.nic_of(rank)), share)
         network.share_links(self.background)
         return network
-
-
-class _Result(NamedTuple):
-    """One simulation: its name, predicted time in seconds, detailed outcome and extra JSON fields."""
-
-    name: str
-    seconds: float
-    outcome: Outcome
-    more: dict[str, Any]
-
-    def figures(self) -> dict[str, Any]:
-        """Return the result as a JSON-serialisable dictionary."""
-        parts = [{**part._asdict(), "share": part.seconds / self.outcome.seconds} for part in self.outcome.parts()]
-        return {
-            "name": self.name,
-            "time_s": self.seconds,
-            **self.more,
-            "parts": parts,
-            "busiest": self.outcome.shares(),
-        }
 
 
 @click.command()
@@ -302,10 +285,13 @@ def simulate(
 
         hpcdist simulate --model deepseek-v3 --dp 16 --pp 16 --ep 64 --schedule dualpipe --topology h800
     """
+    others["seed"] %= 1 << 64  # NumPy needs an unsigned seed
     place = _ClusterOptions(**{name: others.pop(name) for name in _ClusterOptions.__dataclass_fields__})
     if (kind is None) == (model is None):
         raise ValueError("give either --collective, or --model for a training step")
-    if model:
+    if traces and (model is not None or IN_NETWORK in names):
+        raise ValueError("--chakra needs a --collective and an algorithm other than in_network")
+    if model is not None:
         found = [_step(model, place, **others)]
     elif ranks is None:
         raise ValueError("--collective needs the number of ranks, -n")
@@ -314,16 +300,19 @@ def simulate(
     else:
         topology = place.of(ranks)
         wanted = names or [name for name in COLLECTIVES[str(kind)][1] if name != LAYERED or topology.ranks > 1]
-        asked = _Collective(str(kind), ranks, nbytes, calls, groups, trees)
+        asked = CollectiveRequest(str(kind), ranks, nbytes, calls, groups, trees)
+        if len(wanted) > 1 and (timeline or traces):
+            raise ValueError("--timeline and --chakra need exactly one --algorithm")
+        if traces:
+            asked.check_chakra(wanted[0], topology)
+        asked.check(wanted, topology)
         play = asked.as_packets if topology.window else asked.as_flows
         found = [play(name, place.network(topology)) for name in wanted]
-    if len(found) > 1 and (timeline or traces):
-        raise ValueError("--timeline and --chakra need exactly one --algorithm")
+        if traces:
+            asked.write_chakra(wanted[0], topology, traces)
     figures = [each.figures() for each in sorted(found, key=lambda each: each.seconds)]
     if timeline:
         _write_timeline(found[0], timeline)
-    if traces:
-        _write_chakra(kind, names, ranks, nbytes, place, traces)
     if out != "-":
         _print_results(f"{kind} of {format_bytes(nbytes)} on {ranks} ranks" if kind else found[0].name, figures)
     text = json.dumps(figures if len(figures) > 1 else figures[0], indent=1)
@@ -333,99 +322,48 @@ def simulate(
         atomic_files.write_text(Path(out), text + "\n")
 
 
-def _schedule(kind: str, name: str, members: Ints, topology: Topology) -> Schedule:
-    """Build the schedule of collective `kind` with algorithm `name` for the ranks in `members`."""
-    hosts = (members // topology.ranks).tolist()
-    return COLLECTIVES[kind][0](name, len(members), *([hosts] if kind == "allreduce" else []))
-
-
-class _Collective(NamedTuple):
-    """The command-line options that describe the collective to simulate."""
-
-    kind: str
-    ranks: int
-    nbytes: int
-    calls: int
-    groups: int
-    trees: int
-
-    def as_flows(self, name: str, network: Network) -> _Result:
-        """Simulate algorithm `name` at flow level, in all groups concurrently."""
-        if self.calls > 1:
-            raise ValueError("--calls needs packet-level simulation: use virtual hosts or a topology with a window")
-        parts = []
-        for group in range(self.groups):
-            members = np.arange(group, self.ranks, self.groups)
-            if name == IN_NETWORK and group < self.trees:
-                schedule = in_network(len(members), network.leaves[members].tolist(), pieces_of(self.nbytes))
-                parts.append((schedule, np.concatenate([members, network.switches_of(members)])))
-            else:
-                by_ranks = FALLBACK if name == IN_NETWORK else name
-                parts.append((_schedule(self.kind, by_ranks, members, network.topology), members))
-        made = collective.together(parts, self.nbytes, network)
-        return _Result(name, made.seconds, made.outcome, {"ranks": self.ranks, "nbytes": self.nbytes})
-
-    def as_packets(self, name: str, network: Network) -> _Result:
-        """Simulate the per-rank programs of algorithm `name` at packet level."""
-        if self.groups > 1 or name == IN_NETWORK:
-            raise ValueError(f"--groups and {IN_NETWORK} need flow-level simulation: use a topology without a window")
-        schedule = _schedule(self.kind, name, np.arange(self.ranks), network.topology)
-        outcome = simulate_plan(schedule, self.nbytes, network, self.calls)
-        return _Result(name, outcome.seconds / self.calls, outcome, {"ranks": self.ranks, "nbytes": self.nbytes})
-
-
 def _step(
     name: str, place: _ClusterOptions, dp: int, pp: int, ep: int, schedule: str, micro_batches: int, skew: float
-) -> _Result:
+) -> SimulationResult:
     """Simulate a training step. One data-parallel replica is simulated and represents all of them."""
     split = ParallelDegrees(dp, pp, ep)
     step = TrainingStep(model_of(name), split, schedule, micro_batches, skew, place.seed)
+    step.check()
     topology = place.of(split.size)
     if not topology.flops:
         raise ValueError("a training step needs a --topology that sets flops, such as h100")
     outcome = step.play(place.network(topology.of(pp * ep)))
     more = {"ranks": split.size, "tokens_per_s": step.tokens / outcome.seconds}
-    return _Result(f"{name}, {schedule}, {dp} x {pp} x {ep} GPUs", outcome.seconds, outcome, more)
+    return SimulationResult(f"{name}, {schedule}, {dp} x {pp} x {ep} GPUs", outcome.seconds, outcome, more)
 
 
-def _write_timeline(result: _Result, path: Path) -> None:
+def _write_timeline(result: SimulationResult, path: Path) -> None:
     """Write the events of the first ranks as a Chrome trace or a figure, depending on the file extension."""
     events = [*result.outcome.events()]
-    if path.suffix == ".json":
+    if path.suffix.lower() == ".json":
         write_chrome_trace(events, path)
     else:
         from hpcdist.simulate.draw_timeline import draw  # matplotlib takes long to import
 
-        draw(events, path, result.name)
-
-
-def _write_chakra(
-    kind: str | None, names: tuple[str, ...], ranks: int | None, nbytes: int, place: _ClusterOptions, folder: Path
-) -> None:
-    """Write the per-rank programs of a collective as Chakra traces."""
-    if not kind or not ranks or names == (IN_NETWORK,):
-        raise ValueError("--chakra needs a --collective and an algorithm other than in_network")
-    topology = place.of(ranks)
-    schedule = _schedule(kind, names[0], np.arange(ranks), topology)
-    chakra.write(programs_of(schedule, nbytes, nbytes), folder, reducing=topology.reducing)
+        draw(events, path, printable(result.name))
 
 
 def _print_results(title: str, found: Sequence[dict[str, Any]]) -> None:
     """Print a comparison table for several results, or the critical-path breakdown of a single result."""
     if len(found) > 1:
-        grid = Table("algorithm", Column(escape("time [us]"), justify="right"), "bottleneck")
+        grid = Table("algorithm", Column(Text("time [us]"), justify="right"), "bottleneck")
         for each in found:
-            first = each["parts"][0]
-            grid.add_row(each["name"], digits(each["time_s"] * 1e6), f"{first['share']:.0%} {first['limit']}")
+            bottleneck = "".join(f"{part['share']:.0%} {part['limit']}" for part in each["parts"][:1])
+            grid.add_row(Text(printable(each["name"])), digits(each["time_s"] * 1e6), bottleneck)
         Console(width=100).print(grid)
         click.echo(title)
         return
     (one,) = found
     more = f", {digits(one['tokens_per_s'])} tokens/s" if "tokens_per_s" in one else ""
-    click.echo(f"{title}: {digits(one['time_s'] * 1e3)} ms{more}")
+    click.echo(f"{printable(title)}: {digits(one['time_s'] * 1e3)} ms{more}")
     click.echo("Critical path:")
     for part in one["parts"][:PARTS]:
         most = f", mostly {part['most']}" if part["most"] and part["most"] != part["limit"] else ""
-        click.echo(f"{part['share']:7.1%}  {part['what']}: {part['limit']}{most}")
+        click.echo(f"{part['share']:7.1%}  {printable(part['what'])}: {part['limit']}{most}")
     busy = ", ".join(f"{name} {share:.0%}" for name, share in one["busiest"].items() if share >= 0.005)
     click.echo(f"Utilization of the busiest resource of each kind: {busy}")

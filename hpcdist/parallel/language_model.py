@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
-import tomllib
 from pathlib import Path
+from typing import Annotated
 
 import msgspec
 import numpy as np
 from numpy.typing import NDArray
+
+from hpcdist.simulate.toml_tables import Amount, Count, PositiveCount, convert
+from hpcdist.util.text_files import TextFileError, parse_toml, printable, read_text, suffix_of
+
+MAX_LAYERS = 10_000
 
 
 class LanguageModel(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -31,21 +36,21 @@ class LanguageModel(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         returned: Bytes per element of expert outputs, of activations between stages, and of gradients.
     """
 
-    layers: int
-    hidden: int
-    attention: float
-    scores: float
-    mlp: float
-    vocabulary: int
-    sequence: int
-    experts: int = 0
-    expert: float = 0.0
-    active: int = 0
-    shared: int = 0
-    dense: int = 0
-    hosts: int = 0
-    sent: int = 2
-    returned: int = 2
+    layers: Annotated[int, msgspec.Meta(ge=1, le=MAX_LAYERS, description=f"an integer from 1 to {MAX_LAYERS:,}")]
+    hidden: PositiveCount
+    attention: Amount
+    scores: Amount
+    mlp: Amount
+    vocabulary: Count
+    sequence: PositiveCount
+    experts: Count = 0
+    expert: Amount = 0.0
+    active: Count = 0
+    shared: Count = 0
+    dense: Count = 0
+    hosts: Count = 0
+    sent: PositiveCount = 2
+    returned: PositiveCount = 2
 
     @property
     def parameters(self) -> float:
@@ -152,9 +157,12 @@ def model(name: str) -> LanguageModel:
     """
     if name in MODELS:
         return MODELS[name]
-    if not name.endswith(".toml"):
-        raise ValueError(f"unknown model {name}; choose from {', '.join(MODELS)}, or give the path of a .toml file")
-    try:
-        return msgspec.toml.decode(Path(name).read_bytes(), type=LanguageModel)
-    except (msgspec.MsgspecError, tomllib.TOMLDecodeError) as error:
-        raise ValueError(f"{name}: {error}") from error
+    where = printable(name)
+    if suffix_of(Path(name)) != ".toml":
+        raise ValueError(f"unknown model {where}; choose from {', '.join(MODELS)}, or give the path of a .toml file")
+    loaded = convert(parse_toml(read_text(Path(name)), where), LanguageModel, where)
+    if loaded.experts and not 1 <= loaded.active <= loaded.experts:
+        raise TextFileError(f"{where}: active must be from 1 to experts ({loaded.experts}), got {loaded.active}")
+    if loaded.parameters < 1:
+        raise TextFileError(f"{where}: the model has no parameters; set attention, mlp or vocabulary above 0")
+    return loaded

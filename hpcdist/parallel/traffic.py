@@ -30,17 +30,14 @@ def traffic(
     Raises:
         ValueError: If `size` is not a multiple of `stages * sharers`.
     """
-    places = [Mesh.of(size, rank, stages, sharers) for rank in range(size)]
+    mesh = Mesh.of(size, 0, stages, sharers)
+    ranks = np.arange(size).reshape(mesh.copies, stages, sharers)
     found = {kind: np.zeros((size, size)) for kind in ("gradients", "activations", "tokens")}
-    for rank, here in enumerate(places):
-        same = [other for other, there in enumerate(places) if there.stage == here.stage]
-        after = same[(same.index(rank) + 1) % len(same)]
-        if after != rank:
-            found["gradients"][rank, after] = 2 * (len(same) - 1) / len(same) * gradients
-        for other in (rank - sharers, rank + sharers):  # the previous and the next stage
-            if 0 <= other < size and places[other].copy == here.copy:
-                found["activations"][rank, other] = activations
-        for other in range(rank - here.sharer, rank - here.sharer + sharers):
-            if other != rank:
-                found["tokens"][rank, other] = 4 * tokens / sharers
+    rings = ranks.transpose(1, 0, 2).reshape(stages, -1)
+    members = rings.shape[1]
+    found["gradients"][rings, np.roll(rings, -1, axis=1)] = 2 * (members - 1) / members * gradients
+    earlier, later = ranks[:, :-1], ranks[:, 1:]
+    found["activations"][earlier, later] = found["activations"][later, earlier] = activations
+    found["tokens"][ranks[..., np.newaxis], ranks[..., np.newaxis, :]] = 4 * tokens / sharers
+    np.fill_diagonal(found["tokens"], 0)
     return found

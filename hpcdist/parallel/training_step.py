@@ -27,6 +27,10 @@ from hpcdist.simulate.workload import NONE, Outcome, Workload
 
 Ints = NDArray[np.int64]
 PASSES = {FORWARD: "forward", BACKWARD: "backward", INPUT: "backward", WEIGHT: "backward"}
+MAX_OPERATIONS = 10**6  # computations and token exchanges of one replica's layers; this many take minutes
+MAX_TASKS = 3 * 10**7  # operations x expert-parallel degree
+MAX_EXPERT_RANKS = 4096
+MAX_ROUTES = 1 << 28  # pairs of ranks (or experts, if there are more), summed over the mixture-of-experts layers
 
 
 @dataclass(frozen=True)
@@ -82,6 +86,33 @@ class TrainingStep:
         """Number of tokens in the step, summed over all ranks."""
         return self.model.sequence * self.micro_batches * self.split.copies * self.split.sharers
 
+    def check(self) -> None:
+        """Check that the degrees fit the model and that the step is small enough to simulate, without building it.
+
+        Raises:
+            ValueError: If the experts or the layers cannot be split as asked, or a size limit is exceeded.
+        """
+        model, ep = self.model, self.split.sharers
+        if model.experts % ep:
+            raise ValueError(f"the number of experts ({model.experts}) must be divisible by --ep, got {ep}")
+        stages_per_rank = self.schedule.partition(":")[2]
+        model.stages(self.split.ranks * max(1, int(stages_per_rank) if stages_per_rank.isdecimal() else 1))
+        routed = sum(map(model.routed, range(model.layers)))
+        if routed and (ep > MAX_EXPERT_RANKS or routed * max(ep * ep, model.experts) > MAX_ROUTES):
+            raise ValueError(
+                f"cannot simulate {routed} layers of {model.experts:,} experts with --ep {ep}: --ep must be at most "
+                f"{MAX_EXPERT_RANKS}, and layers x the larger of ep^2 and experts at most {MAX_ROUTES:,}"
+            )
+        operations = self.micro_batches * (2 * (model.layers - routed) + 9 * routed)  # see `_WorkloadBuilder._layer`
+        if operations > MAX_OPERATIONS:
+            most = MAX_OPERATIONS * self.micro_batches // operations
+            raise ValueError(f"--micro-batches must be at most {most:,} for this model, got {self.micro_batches:,}")
+        if operations * ep > MAX_TASKS:
+            raise ValueError(
+                f"the step has {operations * ep:,} tasks, but at most {MAX_TASKS:,} can be simulated; lower "
+                "--micro-batches or --ep"
+            )
+
     def play(self, network: Network, whole: bool = False) -> Outcome:
         """Simulate the training step on a network.
 
@@ -90,12 +121,9 @@ class TrainingStep:
             whole: Simulate every data-parallel replica instead of only the first.
 
         Raises:
-            ValueError: If the experts do not divide evenly over their ranks, or there are more stages than layers.
+            ValueError: If the step is invalid or too large; see `check`.
         """
-        if self.model.experts % self.split.sharers:
-            raise ValueError(
-                f"the number of experts ({self.model.experts}) must be divisible by --ep, got {self.split.sharers}"
-            )
+        self.check()
         return _WorkloadBuilder(self, network, self.split.copies if whole else 1).run()
 
 

@@ -125,6 +125,12 @@ def together(groups: Sequence[tuple[Schedule, Ints]], nbytes: float, network: Ne
     return Simulated(seconds, outcome)
 
 
+def simulated_size(schedule: Schedule) -> tuple[int, int]:
+    """Return the numbers of messages and of steps that remain to be simulated after extrapolation."""
+    cut = _StepRuns(schedule)
+    return cut.messages(WARMUP_STEPS), sum(len(run[:WARMUP_STEPS]) for run in cut.runs)
+
+
 class _StepRuns:
     """A schedule split into runs of consecutive steps with the same pattern."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from matplotlib import rc_context
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 
@@ -12,6 +13,7 @@ from hpcdist.simulate.timeline import COMPUTES, MESSAGES, WAITS, Event
 from hpcdist.util import atomic_files
 
 
+@rc_context({"text.parse_math": False})  # a $ in a name is text
 def draw(events: Sequence[Event], path: Path, title: str = "") -> None:
     """Draw the compute events of each rank to `path` (.png, .svg or .pdf). Gaps in a row are idle time.
 

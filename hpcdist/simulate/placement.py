@@ -5,7 +5,7 @@ The objective is the sum, over all pairs of ranks, of their traffic times the di
 
 from __future__ import annotations
 
-from itertools import permutations
+from itertools import cycle, permutations
 
 import numpy as np
 from numpy.typing import NDArray
@@ -14,7 +14,9 @@ Matrix = NDArray[np.float64]
 Places = NDArray[np.int64]  # the slot of each rank
 
 STARTS = 6
-MANY = 256  # above this number of slots, the search uses only two starting points
+MANY = 256  # above this number of slots, the search has fewer starting points and takes the ranks one at a time
+SPARE_SLOTS = 256  # slots that the search considers in addition to those of the block placement
+MAX_RANKS = 8192  # the search holds four dense matrices, of 0.5 GiB each at this size
 
 
 def cost(traffic: Matrix, distances: Matrix, places: Places) -> float:
@@ -25,7 +27,8 @@ def cost(traffic: Matrix, distances: Matrix, places: Places) -> float:
         distances: Cost per byte from slot to slot, shape [m, m].
         places: The slot of each rank, shape [n].
     """
-    return float((traffic * distances[np.ix_(places, places)]).sum())
+    src, dst = traffic.nonzero()
+    return float(traffic[src, dst] @ distances[places[src], places[dst]])
 
 
 def optimum(traffic: Matrix, distances: Matrix) -> Places:
@@ -35,12 +38,32 @@ def optimum(traffic: Matrix, distances: Matrix) -> Places:
     return min(orders, key=lambda places: cost(traffic, distances, places))
 
 
-def place(traffic: Matrix, distances: Matrix) -> Places:
+def fullest_racks_first(racks: NDArray) -> Places:
+    """Return the indices of slots, given the rack of each, ordered by decreasing number of slots in their rack."""
+    return np.argsort(-np.bincount(racks)[racks], kind="stable")
+
+
+def candidates(racks: NDArray, count: int) -> Places:
+    """Select the slots among which to place `count` ranks, so that the search does not grow with the cluster.
+
+    Args:
+        racks: The rack of each available slot.
+        count: Number of ranks.
+
+    Returns:
+        In ascending order, the indices of the first `count` slots and of up to `SPARE_SLOTS` more in the fullest racks.
+    """
+    order = fullest_racks_first(racks)
+    return np.sort(np.concatenate([order[order < count], order[order >= count][:SPARE_SLOTS]]))
+
+
+def place(traffic: Matrix, distances: Matrix, start: Places | None = None) -> Places:
     """Find a low-cost placement by pairwise swaps from several starting points.
 
     Args:
         traffic: Bytes sent from rank to rank, shape [n, n].
         distances: Symmetric cost per byte from slot to slot, shape [m, m], with m >= n.
+        start: A permutation of the m slots to try as a further starting point.
 
     Returns:
         The slot of each rank. No swap of two ranks lowers its cost.
@@ -52,30 +75,46 @@ def place(traffic: Matrix, distances: Matrix) -> Places:
     if free < count:
         raise ValueError(f"{count} ranks do not fit into {free} slots")
     both = np.zeros((free, free))  # dummy ranks without traffic fill the unused slots
-    both[:count, :count] = traffic + traffic.T
+    np.add(traffic, traffic.T, out=both[:count, :count])
     np.fill_diagonal(both, 0)
     random = np.random.default_rng(0)
     others = 1 if free > MANY else STARTS - 1
     starts = [np.arange(free), *(random.permutation(free) for _ in range(others))]
-    found = [_improved(both, distances, start) for start in starts]
+    if start is not None and (start != starts[0]).any():
+        starts.append(start)
+    found = [_improved(both, distances, each) for each in starts]
     costs = [cost(both, distances, places) for places in found]
     return found[next(number for number, each in enumerate(costs) if each <= min(costs) * (1 + 1e-9))][:count]
 
 
 def _improved(both: Matrix, distances: Matrix, places: Places) -> Places:
-    """Repeatedly swap the two ranks that lower the cost most, until no swap helps."""
-    places = places.copy()
-    there = distances[np.ix_(places, places)]
-    sums = both @ there  # cost of each rank's traffic if it took each other rank's slot
-    while True:
-        own = np.diag(sums)
-        gains = own[:, np.newaxis] + own - sums - sums.T - 2 * both * there
-        one, other = np.unravel_index(gains.argmax(), gains.shape)
-        if gains[one, other] <= 1e-9 * max(1e-300, own.sum()):
-            return places
-        pair, turned = [one, other], [other, one]
-        for matrix in (there, sums):
-            matrix[:, pair] = matrix[:, turned]
-        sums += np.outer(both[:, one] - both[:, other], there[other] - there[one])
-        there[pair] = there[turned]
-        places[pair] = places[turned]
+    """Swap ranks until no swap lowers the cost.
+
+    Up to `MANY` slots, each swap is the best of all pairs. Above that, it is the best swap of one rank after another.
+    """
+    places, ranks = places.copy(), np.arange(len(places))
+    sums = np.empty_like(both)  # [rank, slot]: the cost of the rank's traffic if it took that slot
+    for rank in ranks:
+        (peers,) = both[rank].nonzero()
+        sums[rank] = both[rank, peers] @ distances[places[peers]]
+    own = sums[ranks, places]
+    tolerance = 1e-9 * sums.max()  # smaller gains are rounding errors
+    batches = [ranks] if len(ranks) <= MANY else [*ranks[:, np.newaxis]]
+    turns, unimproved = cycle(batches), 0
+    while unimproved < len(batches):
+        batch = next(turns)
+        there = distances[places[batch]][:, places]
+        gains = (
+            own[batch, np.newaxis] + own - sums[batch][:, places] - sums[:, places[batch]].T - 2 * both[batch] * there
+        )
+        row, other = np.unravel_index(gains.argmax(), gains.shape)
+        if gains[row, other] <= tolerance:
+            unimproved += 1
+            continue
+        one, unimproved = batch[row], 0
+        difference, farther = both[one] - both[other], distances[places[other]] - distances[places[one]]
+        (peers,), (slots,) = difference.nonzero(), farther.nonzero()
+        sums[np.ix_(peers, slots)] += np.outer(difference[peers], farther[slots])
+        places[[one, other]] = places[[other, one]]
+        own = sums[ranks, places]
+    return places

@@ -7,8 +7,7 @@ i-th NICs of a group of hosts share a leaf switch of their own.
 
 from __future__ import annotations
 
-import re
-import tomllib
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from math import inf
@@ -19,8 +18,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.simulate.cost import Model
+from hpcdist.simulate.hostlist import MAX_HOSTS
+from hpcdist.simulate.toml_tables import PositiveCount
 
-_BRACKETS = re.compile(r"([^,\[]+)\[([\d,-]+)\]([^,\[]*)|([^,\[]+)")
+MAX_RESOURCES = 1 << 24  # limit on the rank slots of a topology, on its NICs, and on the uplinks of one tier
+
+Oversubscription = Annotated[float, msgspec.Meta(ge=1e-9, le=1e9, description="above 0 (from 1e-9 to 1e9)")]
 
 
 @dataclass(frozen=True)
@@ -93,22 +96,38 @@ class Topology:
         """Return the processor time in seconds that a message of `nbytes` costs its sender, and also its receiver."""
         return (self.overhead + self.copying * nbytes) / 2
 
-    def distances(self) -> NDArray:
-        """Return the relative cost per byte between any two rank slots under full load, shape [size, size].
+    def check_size(self) -> None:
+        """Raise a `ValueError` if the topology has more than `MAX_RESOURCES` rank slots, NICs or uplinks in a tier."""
+        counts = [("hosts x ranks", self.size), ("hosts x nics", len(self.hosts) * self.nics)]
+        counts += [("switches x links", (max(tier.groups) + 1) * tier.links) for tier in self.tiers]
+        for what, count in counts:
+            if count > MAX_RESOURCES:
+                raise ValueError(f"{what} must be at most {MAX_RESOURCES:,}, got {count:,}")
+
+    def rack_of(self, slots: NDArray) -> NDArray:
+        """Return the leaf switch of each rank slot; 0 if there are no switches."""
+        return np.asarray(self.tiers[0].groups)[slots // self.ranks] if self.tiers else np.zeros_like(slots)
+
+    def distances(self, slots: NDArray | None = None) -> NDArray:
+        """Return the relative cost per byte between any two rank slots under full load, as a square matrix.
 
         The cost is 0 within a host or NVLink domain, 1 under one leaf switch, and higher across oversubscribed links.
+
+        Args:
+            slots: The slots to include. Default: all.
         """
-        count = len(self.hosts)
+        hosts = (np.arange(self.size) if slots is None else slots) // self.ranks
         own = self.nics * self.nic  # bandwidth of one host
-        found = np.ones((count, count))
+        found = np.ones((len(hosts), len(hosts)))
         for tier in self.tiers:
-            groups = np.asarray(tier.groups)
-            shared = np.maximum(1.0, np.bincount(groups) * own / tier.rate)[groups]  # oversubscription of the uplink
+            groups = np.asarray(tier.groups)[hosts]
+            shared = (np.bincount(tier.groups) * own / tier.rate)[groups]  # oversubscription of the uplink
             apart = np.not_equal.outer(groups, groups)
-            found[apart] = np.maximum(found, np.maximum.outer(shared, shared))[apart]
-        domains = np.arange(count) // self.domain
+            for each in (shared, shared[:, np.newaxis]):
+                np.maximum(found, each, out=found, where=apart)
+        domains = hosts // self.domain
         found[np.equal.outer(domains, domains)] = 0
-        return np.kron(found, np.ones((self.ranks, self.ranks)))
+        return found
 
     def of(self, size: int) -> Topology:
         """Return this topology cut down to the first hosts that `size` ranks need.
@@ -126,68 +145,20 @@ class Topology:
 class Switches(msgspec.Struct, forbid_unknown_fields=True):
     """A `[[switches]]` table of a topology file: one tier of switches, each above `hosts` adjacent hosts."""
 
-    hosts: int
-    oversubscription: float = 1.0
-    links: int = 1
-
-
-Bytes = Annotated[int, msgspec.Meta(ge=0)]
-
-
-class _File(msgspec.Struct, forbid_unknown_fields=True):
-    """The schema of a TOML topology file; see `Topology`. It gives either a count of `hosts` or named `racks`."""
-
-    hosts: int = 0
-    racks: list[list[str]] = []
-    oversubscription: float = 4.0  # applies to `racks`
-    switches: list[Switches] = []
-    ranks: int = 1
-    nics: int = 1
-    nic: float = 12.5e9
-    latency: float = 5e-6
-    overhead: float = 0.0
-    switch: float = 0.0
-    rails: bool = False
-    domain: int = 1
-    inside: float = inf
-    inside_latency: float = 0.0
-    reducing: float = 0.0
-    flops: float = 0.0
-    eager: Bytes = 0
-    copying: float = 0.0
-    burst: Bytes = 0
-    window: Bytes = 0
-
-
-def read(text: str) -> Topology:
-    """Parse a topology from TOML text or from the output of `scontrol show topology`.
-
-    Example:
-        racks = [["n1", "n2"], ["n3", "n4"]]
-        oversubscription = 2  # the hosts can send twice as much as their rack's uplinks carry
-
-    Raises:
-        ValueError: If the text is in neither format, or lists a host twice.
-    """
-    if "SwitchName=" in text:
-        return of_racks(_slurm(text))
-    try:
-        found = msgspec.toml.decode(text, type=_File)
-    except (msgspec.MsgspecError, tomllib.TOMLDecodeError) as error:
-        raise ValueError(f'invalid topology, expected for example racks = [["n1", "n2"], ["n3"]]: {error}') from error
-    values = msgspec.structs.asdict(found)
-    racks, hosts, switches = values.pop("racks"), values.pop("hosts"), values.pop("switches")
-    more = values.pop("oversubscription")
-    if racks:
-        return of_racks(racks, more, **values)
-    return uniform_topology(hosts, switches, **values)
+    hosts: PositiveCount
+    oversubscription: Oversubscription = 1.0
+    links: PositiveCount = 1
 
 
 def of_racks(racks: Sequence[Sequence[str]], oversubscription: float = 4.0, **others: Any) -> Topology:
     """Build a topology from the host names in each rack. `others` sets further fields of `Topology`."""
     hosts = tuple(host for rack in racks for host in rack)
-    if not hosts or len(set(hosts)) < len(hosts):
-        raise ValueError(f"a topology must list at least one host and no host twice, got {', '.join(hosts) or 'none'}")
+    if not hosts:
+        raise ValueError("racks must list at least one host")
+    if len(set(hosts)) < len(hosts):
+        raise ValueError(
+            f"racks lists host {Counter(hosts).most_common(1)[0][0]} more than once; remove the repetition"
+        )
     plain = Topology(hosts, **others)
     groups = tuple(number for number, rack in enumerate(racks) for _ in rack)
     rate = max(map(len, racks)) * plain.nics * plain.nic / oversubscription
@@ -196,8 +167,8 @@ def of_racks(racks: Sequence[Sequence[str]], oversubscription: float = 4.0, **ot
 
 def uniform_topology(hosts: int, switches: Sequence[Switches] = (), **others: Any) -> Topology:
     """Build a topology of `hosts` identical hosts under the given switch tiers. `others` sets further fields."""
-    if hosts < 1:
-        raise ValueError(f"a topology needs racks or hosts >= 1, got hosts = {hosts}")
+    if not 1 <= hosts <= MAX_HOSTS:
+        raise ValueError(f"a topology must have 1 to {MAX_HOSTS:,} hosts, got {hosts:,}")
     plain = Topology(tuple(f"n{number}" for number in range(hosts)), **others)
     tiers, below = [], 1
     for each in switches:
@@ -227,25 +198,6 @@ def fitted(topology: Topology, model: Model) -> Topology:
     """
     overhead = model.alpha if model.gap is None else min(model.gap, model.alpha)
     return replace(topology, latency=model.alpha, overhead=overhead, copying=model.burst_beta, reducing=model.gamma)
-
-
-def _slurm(text: str) -> list[list[str]]:
-    """Return the hosts of each level-0 switch in the output of `scontrol show topology`."""
-    leaves = [dict(part.split("=", 1) for part in line.split()) for line in text.splitlines() if "Level=0" in line]
-    return [expand(leaf["Nodes"]) for leaf in leaves if "Nodes" in leaf]
-
-
-def expand(names: str) -> list[str]:
-    """Expand a Slurm host list: "n[1-3,7],login" gives n1, n2, n3, n7, login."""
-    found = []
-    for before, ranges, after, plain in _BRACKETS.findall(names):
-        if plain:
-            found.append(plain)
-        for each in filter(None, ranges.split(",")):
-            first, _, last = each.partition("-")
-            for number in range(int(first), int(last or first) + 1):
-                found.append(f"{before}{number:0{len(first)}}{after}")
-    return found
 
 
 # --- presets ---

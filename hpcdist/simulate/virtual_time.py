@@ -292,6 +292,17 @@ def programs_of(schedule: Schedule, nbytes: int, segment_nbytes: int) -> Iterato
     return (lower(schedule, rank, chunk_map, max(1, segment_nbytes // 4)) for rank in range(schedule.size))
 
 
+def check_packets(schedule: Schedule, nbytes: int, eager: int, calls: int) -> None:
+    """Raise a `ValueError` if `simulate_plan` needs more than `MOST_PACKETS` packets at this eager limit."""
+    per_chunk = max(1, nbytes) / schedule.chunks / min(segment_between_hosts(nbytes, eager), packets.PACKET)
+    count = calls * sum(np.ceil(step.rows().count * per_chunk).sum() for step in schedule.steps)
+    if count > MOST_PACKETS:
+        raise ValueError(
+            f"{schedule.name} on {schedule.size} ranks has {count:.1e} packets, but at most {MOST_PACKETS:.0e} "
+            "can be simulated: use fewer ranks, bytes or calls, or a topology without a window"
+        )
+
+
 def simulate_plan(schedule: Schedule, nbytes: int, network: Network, calls: int = 1) -> Outcome:
     """Simulate `calls` consecutive runs of the programs that `hpcdist.plan` builds for a host buffer of `nbytes`.
 
@@ -299,14 +310,8 @@ def simulate_plan(schedule: Schedule, nbytes: int, network: Network, calls: int 
         ValueError: If the simulation would need more than `MOST_PACKETS` packets.
         ScheduleError: If a required link has zero bandwidth.
     """
+    check_packets(schedule, nbytes, network.topology.eager, calls)
     segment = segment_between_hosts(nbytes, network.topology.eager)
-    per_chunk = nbytes / schedule.chunks / min(segment, packets.PACKET)
-    count = calls * sum(np.ceil(step.rows().count * per_chunk).sum() for step in schedule.steps)
-    if count > MOST_PACKETS:
-        raise ValueError(
-            f"{schedule.name} on {schedule.size} ranks has {count:.1e} packets, but at most {MOST_PACKETS:.0e} "
-            "can be simulated: use fewer ranks, bytes or calls, or a topology without a window"
-        )
     programs = [*programs_of(schedule, nbytes, segment)]
     work, numbers, _ = _scripts_for(network)(programs, network, 4, range(schedule.size), calls).workload()
     ranks, late = np.arange(schedule.size), np.linspace(0, SKEW * nbytes / network.topology.nic, schedule.size)

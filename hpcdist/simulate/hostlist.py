@@ -1,0 +1,85 @@
+"""Slurm host lists, such as `rack[1-2]n[01-18],login`, and the hosts of the current job."""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+from itertools import product
+from reprlib import repr as shortened
+
+MAX_HOSTS = 1 << 21
+MAX_NAME = 255  # characters, as in DNS
+JOB_VARIABLES = ("SLURM_JOB_NODELIST", "SLURM_NODELIST")
+
+_PATTERN = re.compile(r"(?:[^\s,\[]|\[[^\]]*\]?)++")
+_BRACKETS = re.compile(r"\[([^\[\]]*)\]")
+_RANGE = re.compile(r"\s*([0-9]{1,18})(?:-([0-9]{1,18}))?\s*")
+# Any other character could add a line or a field to a host file or rankfile.
+_NAME = re.compile(r"\w[\w.-]*")
+
+
+def expand(names: str, listed: int = 0) -> list[str]:
+    """Expand a Slurm host list: "n[1-3,7],login" gives n1, n2, n3, n7, login.
+
+    Commas or whitespace separate the names. A name can have several pairs of brackets, of which the last varies
+    fastest. Numbers are padded with zeros to the width of the start of their range.
+
+    Args:
+        names: The host list.
+        listed: The number of hosts that the caller already has. They count toward `MAX_HOSTS`.
+
+    Raises:
+        ValueError: If the list is malformed, has a name that is not a host name, or has more than `MAX_HOSTS` hosts.
+    """
+    hosts: list[str] = []
+    for pattern in _PATTERN.finditer(names):
+        hosts += _expand_pattern(pattern[0], listed + len(hosts))
+    return hosts
+
+
+def _expand_pattern(pattern: str, listed: int) -> list[str]:
+    pieces = _BRACKETS.split(pattern)
+    texts, brackets = pieces[::2], [_ranges(each, pattern) for each in pieces[1::2]]
+    first = "0".join(texts)
+    if not _NAME.fullmatch(first) or len(first) > MAX_NAME:
+        raise ValueError(
+            f"{shortened(pattern)} is not a host name; use up to {MAX_NAME} letters, digits, '.', '_' and '-', with "
+            "ranges as in n[01-04,07]"
+        )
+    if listed + math.prod(sum(len(numbers) for numbers, _ in ranges) for ranges in brackets) > MAX_HOSTS:
+        raise ValueError(f"{shortened(pattern)} exceeds the limit of {MAX_HOSTS:,} hosts in total; list fewer hosts")
+    endings = (
+        [f"{number:0{width}}{text}" for numbers, width in ranges for number in numbers]
+        for ranges, text in zip(brackets, texts[1:], strict=True)
+    )
+    return [*map("".join, product(texts[:1], *endings))]
+
+
+def _ranges(text: str, pattern: str) -> list[tuple[range, int]]:
+    """Parse the text between two brackets into (numbers, width) pairs."""
+    ranges = []
+    for each in text.split(","):
+        match = _RANGE.fullmatch(each)
+        if not match or int(match[1]) > int(match[2] or match[1]):
+            raise ValueError(
+                f"{shortened(pattern)} has the invalid range {shortened(each)}; write ascending numbers, as in "
+                "n[01-04,07]"
+            )
+        ranges.append((range(int(match[1]), int(match[2] or match[1]) + 1), len(match[1])))
+    return ranges
+
+
+def job_hosts() -> tuple[str, list[str]] | None:
+    """Return the name of the variable that lists the Slurm job's hosts, and those hosts. Return None outside a job.
+
+    Raises:
+        ValueError: If the variable is not a valid host list.
+    """
+    for variable in JOB_VARIABLES:
+        if names := os.environ.get(variable, "").strip():
+            try:
+                return variable, [*dict.fromkeys(expand(names))]
+            except ValueError as error:
+                raise ValueError(f"{variable}: {error}") from None
+    return None

@@ -1,0 +1,63 @@
+"""Lower bounds on the number of messages of the built-in algorithms, without building their schedules.
+
+Building the schedule of a million ranks can take minutes or exhaust memory, so size limits test these bounds first.
+"""
+
+from __future__ import annotations
+
+from hpcdist.algorithms.double_binary_trees import best_blocks
+from hpcdist.algorithms.sparing import PARTS
+
+_ONE_PHASE = ("recursive_doubling", "one_shot", "pairwise")
+
+
+def fewest_messages(name: str, ranks: int, hosts: int, phases: int = 2, longest_run: int | None = None) -> int:
+    """Return a lower bound on the number of messages of an algorithm; 0 if the algorithm is not built in.
+
+    Args:
+        name: The algorithm, with its parameters; see `algorithms.allreduce`.
+        ranks: Number of ranks.
+        hosts: Number of hosts that have these ranks.
+        phases: 2 for an all-reduce, 1 for other collectives.
+        longest_run: Count at most this many steps of each run of identical steps. Default: all steps.
+    """
+    family, _, parameters = name.partition(":")
+    if family in ("hierarchical", "shared"):
+        layers = f"direct+{parameters}" if family == "shared" else parameters or "ring+"
+        inner, _, outer = layers.partition("+")
+        per_host = ranks // hosts
+        owners = 1 if inner in ("tree", "double_binary_trees") else _power_of_two(per_host)
+        across = fewest_messages(outer or "halving_doubling", hosts, hosts, 2, longest_run)
+        return 2 * hosts * _phase(inner, "", per_host, longest_run) + owners * across
+    if family == "shadowed":  # the steps of its all-gather all differ, so none is extrapolated
+        return sum(_phase(parameters or "ring", "", ranks - 1, most) for most in (longest_run, None))
+    return _phase(family, parameters, ranks, longest_run) * (1 if family in _ONE_PHASE else phases)
+
+
+def _phase(family: str, parameter: str, ranks: int, longest_run: int | None) -> int:
+    """Return a lower bound on the messages of the reduce-scatter or the all-gather phase."""
+
+    def steps(count: int) -> int:
+        return min(count, longest_run or count)
+
+    pieces = int(parameter) if parameter.isdecimal() else 0
+    match family:
+        case "tree":
+            return ranks - 1
+        case "halving_doubling" | "binary_blocks" | "circulant" | "recursive_doubling":
+            return _power_of_two(ranks) * (ranks.bit_length() - 1)
+        case "double_binary_trees":
+            return 2 * (ranks - 1) * steps(pieces or best_blocks(ranks))
+        case "ring":
+            return ranks * steps(ranks - 1)
+        case "direct" | "pairwise" | "one_shot" | "two_shot":
+            return ranks * (ranks - 1) * steps(pieces or 1)
+        case "sparing":
+            slow = len(set(parameter.split("+")))
+            fast = max(0, ranks - slow)
+            return fast * (fast - 1) * PARTS * (1 + 2 * slow)
+    return 0
+
+
+def _power_of_two(number: int) -> int:
+    return 1 << (number.bit_length() - 1)

@@ -1,0 +1,164 @@
+"""Check and simulate a collective that is given by its name, algorithm, ranks and size."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpcdist import algorithms
+from hpcdist.algorithms.in_network import in_network, pieces_of
+from hpcdist.schedule.ir import Ints, Schedule
+from hpcdist.simulate import chakra, collective
+from hpcdist.simulate.message_counts import fewest_messages
+from hpcdist.simulate.network import Network
+from hpcdist.simulate.topology import Topology
+from hpcdist.simulate.virtual_time import MOST_PACKETS, check_packets, programs_of, simulate_plan
+from hpcdist.simulate.workload import Outcome
+from hpcdist.util.text_files import printable
+
+
+def _alltoall(name: str, size: int) -> Schedule:
+    if name != "pairwise":
+        raise ValueError(f"there is no all-to-all called {name!r}; choose from pairwise.")
+    return algorithms.pairwise(size)
+
+
+COLLECTIVES = {
+    "allreduce": (algorithms.allreduce, algorithms.ALLREDUCE),
+    "reduce_scatter": (algorithms.reduce_scatter, tuple(algorithms.SCATTER_REDUCE)),
+    "allgather": (algorithms.allgather, tuple(algorithms.ALL_GATHER)),
+    "alltoall": (_alltoall, ("pairwise",)),
+}
+IN_NETWORK = in_network.__name__  # exists only in the simulator
+FALLBACK = "halving_doubling"  # for groups beyond the --trees limit
+MAX_MESSAGES = collective.MAX_TASKS // 2  # at flow level after extrapolation, and in Chakra traces
+MAX_STEPS = 500_000  # summed over the groups
+MAX_TRACES = 1 << 14  # ranks, each of which gets a file
+
+
+class SimulationResult(NamedTuple):
+    """One simulation: its name, predicted time in seconds, detailed outcome and extra JSON fields."""
+
+    name: str
+    seconds: float
+    outcome: Outcome
+    more: dict[str, Any]
+
+    def figures(self) -> dict[str, Any]:
+        """Return the result as a JSON-serialisable dictionary."""
+        parts = [{**part._asdict(), "share": part.seconds / self.outcome.seconds} for part in self.outcome.parts()]
+        return {
+            "name": self.name,
+            "time_s": self.seconds,
+            **self.more,
+            "parts": parts,
+            "busiest": self.outcome.shares(),
+        }
+
+
+def _schedule(kind: str, name: str, members: Ints, topology: Topology) -> Schedule:
+    """Build the schedule of collective `kind` with algorithm `name` for the ranks in `members`."""
+    hosts = (members // topology.ranks).tolist()
+    return COLLECTIVES[kind][0](name, len(members), *([hosts] if kind == "allreduce" else []))
+
+
+class CollectiveRequest(NamedTuple):
+    """A collective to simulate. The fields are the options of `hpcdist simulate`."""
+
+    kind: str
+    ranks: int
+    nbytes: int
+    calls: int
+    groups: int
+    trees: int
+
+    def check(self, names: Sequence[str], topology: Topology) -> None:
+        """Raise a `ValueError` if any of the algorithms `names` is unknown, or too large to simulate."""
+        if IN_NETWORK in names and self.kind != "allreduce":
+            raise ValueError(f"{IN_NETWORK} is an all-reduce; choose another --algorithm for {self.kind}")
+        if topology.window and (self.groups > 1 or IN_NETWORK in names):
+            raise ValueError(f"--groups and {IN_NETWORK} need flow-level simulation: use a topology without a window")
+        if not topology.window and self.calls > 1:
+            raise ValueError("--calls needs packet-level simulation: use virtual hosts or a topology with a window")
+        members = np.arange(0, self.ranks, self.groups)  # the first group stands for all
+        if topology.window:
+            for name in names:
+                messages = self.calls * self._fewest_messages(name, members, topology, None)
+                self._limit(name, messages, MOST_PACKETS, "packets", "ranks or calls, or a topology without a window")
+            for name in names:
+                check_packets(_schedule(self.kind, name, members, topology), self.nbytes, topology.eager, self.calls)
+            return
+        advice = "ranks, or another --algorithm"
+        for name in names:
+            self._limit(name, self._fewest_of_all_groups(name, members, topology), MAX_MESSAGES, "messages", advice)
+        for name in names:
+            messages, steps = self._simulated_size(name, members, topology)
+            self._limit(name, messages, MAX_MESSAGES, "messages", advice)
+            self._limit(name, steps, MAX_STEPS, "steps", "--groups")
+
+    def check_chakra(self, name: str, topology: Topology) -> None:
+        """Raise a `ValueError` if the Chakra traces of algorithm `name` would be too large."""
+        if self.ranks > MAX_TRACES:
+            raise ValueError(f"--chakra writes one file per rank, for at most {MAX_TRACES:,} ranks, got {self.ranks:,}")
+        messages = self._fewest_messages(name, np.arange(self.ranks), topology, None)
+        self._limit(name, messages, MAX_MESSAGES, "messages to trace", "ranks with --chakra")
+
+    def _limit(self, name: str, count: int, most: int, what: str, advice: str) -> None:
+        if count > most:
+            raise ValueError(
+                f"{printable(name)} on {self.ranks:,} ranks has at least {count:,} {what}, but the limit is {most:,}; "
+                f"use fewer {advice}"
+            )
+
+    def _fewest_messages(self, name: str, members: Ints, topology: Topology, longest_run: int | None) -> int:
+        hosts = len(np.unique(members // topology.ranks))
+        return fewest_messages(name, len(members), hosts, 2 if self.kind == "allreduce" else 1, longest_run)
+
+    def _split_groups(self, name: str) -> tuple[int, int, str]:
+        """Return the number of groups that reduce in switches, the number of other groups, and their algorithm."""
+        trees = min(self.trees, self.groups) if name == IN_NETWORK else 0
+        return trees, self.groups - trees, FALLBACK if name == IN_NETWORK else name
+
+    def _fewest_of_all_groups(self, name: str, members: Ints, topology: Topology) -> int:
+        """Return a lower bound on the simulated messages of all groups, without building a schedule."""
+        trees, others, by_ranks = self._split_groups(name)
+        in_switches = trees * 2 * len(members) * pieces_of(self.nbytes)
+        return in_switches + others * self._fewest_messages(by_ranks, members, topology, collective.WARMUP_STEPS)
+
+    def _simulated_size(self, name: str, members: Ints, topology: Topology) -> tuple[int, int]:
+        """Return the simulated messages and steps of all groups, from the schedule of the group `members`."""
+        trees, others, by_ranks = self._split_groups(name)
+        messages, steps = (
+            collective.simulated_size(_schedule(self.kind, by_ranks, members, topology)) if others else (0, 0)
+        )
+        return others * messages, others * steps + trees * (pieces_of(self.nbytes) + 1)
+
+    def write_chakra(self, name: str, topology: Topology, folder: Path) -> None:
+        """Write the per-rank programs of algorithm `name` as Chakra traces."""
+        schedule = _schedule(self.kind, name, np.arange(self.ranks), topology)
+        chakra.write(programs_of(schedule, self.nbytes, self.nbytes), folder, reducing=topology.reducing)
+
+    def as_flows(self, name: str, network: Network) -> SimulationResult:
+        """Simulate algorithm `name` at flow level, in all groups concurrently."""
+        parts = []
+        for group in range(self.groups):
+            members = np.arange(group, self.ranks, self.groups)
+            if name == IN_NETWORK and group < self.trees:
+                schedule = in_network(len(members), network.leaves[members].tolist(), pieces_of(self.nbytes))
+                parts.append((schedule, np.concatenate([members, network.switches_of(members)])))
+            else:
+                by_ranks = FALLBACK if name == IN_NETWORK else name
+                parts.append((_schedule(self.kind, by_ranks, members, network.topology), members))
+        made = collective.together(parts, self.nbytes, network)
+        return SimulationResult(name, made.seconds, made.outcome, {"ranks": self.ranks, "nbytes": self.nbytes})
+
+    def as_packets(self, name: str, network: Network) -> SimulationResult:
+        """Simulate the per-rank programs of algorithm `name` at packet level."""
+        schedule = _schedule(self.kind, name, np.arange(self.ranks), network.topology)
+        outcome = simulate_plan(schedule, self.nbytes, network, self.calls)
+        return SimulationResult(
+            name, outcome.seconds / self.calls, outcome, {"ranks": self.ranks, "nbytes": self.nbytes}
+        )
