@@ -1,4 +1,4 @@
-"""Prices: the published table is met, and every short cut gives what the long way gives."""
+"""The cost model: published values, closed forms, and fast paths compared with the naive computation."""
 
 from dataclasses import replace
 
@@ -26,7 +26,7 @@ NAMES = ("ring", "halving_doubling", "binary_blocks")
 
 
 def published(size, name):
-    """(nbytes, seconds, last digit) of one algorithm."""
+    """Return the published (nbytes, seconds, last digit) values of one algorithm."""
     column = NAMES.index(name)
     for (nbytes, digit), prices in zip(SIZES.items(), TABLE[size], strict=True):
         yield nbytes, prices[column] * (1e-3 if nbytes == 64 << 20 else 1e-6), digit
@@ -34,15 +34,15 @@ def published(size, name):
 
 @pytest.mark.parametrize("size", TABLE)
 @pytest.mark.parametrize("name", ["ring", "halving_doubling"])
-def test_the_published_prices_are_met_to_the_last_digit(name, size):
+def test_predictions_match_the_published_table_to_the_last_digit(name, size):
     schedule = algorithms.allreduce(name, size)
     for nbytes, seconds, digit in published(size, name):
         assert cost.predict(schedule, nbytes, TABLE_MODEL) == pytest.approx(seconds, abs=0.51 * digit)
 
 
 @pytest.mark.parametrize("size", TABLE)
-def test_the_published_prices_of_binary_blocks_are_met_within_what_the_two_models_let_overlap(size):
-    """The table lets a rank receive while it still reduces, which costs us up to 2 % more.
+def test_binary_blocks_matches_the_published_table_except_for_overlap(size):
+    """The table lets a rank receive while it still reduces, so hpcdist predicts up to 2 % more.
 
     And it lets a block pass anything on only when all before it is over. Here each rank has a clock of its own, so that
     with many blocks (31 and 600) those that are done go on, and the end comes up to a quarter earlier.
@@ -54,7 +54,7 @@ def test_the_published_prices_of_binary_blocks_are_met_within_what_the_two_model
 
 
 @pytest.mark.parametrize("size", [2, 3, 8, 13])
-def test_the_price_of_a_ring_is_its_formula(size):
+def test_ring_matches_its_closed_form(size):
     model, nbytes = Model(3e-6, 2e-10, 7e-11), 10**6
     share = (size - 1) / size * nbytes
     seconds = 2 * (size - 1) * model.alpha + 2 * share * model.beta + share * model.gamma
@@ -62,7 +62,7 @@ def test_the_price_of_a_ring_is_its_formula(size):
 
 
 @pytest.mark.parametrize("size", [2, 3, 7, 12, 33])
-def test_the_price_of_circulant_is_that_of_its_bytes_and_of_at_most_two_messages_a_step(size):
+def test_circulant_costs_its_bytes_plus_at_most_two_messages_per_step(size):
     model, nbytes = Model(3e-6, 2e-10, 7e-11), 10**6
     share, steps = (size - 1) / size * nbytes, 2 * (size - 1).bit_length()
     in_bytes = share * (2 * model.beta + model.gamma)
@@ -72,8 +72,8 @@ def test_the_price_of_circulant_is_that_of_its_bytes_and_of_at_most_two_messages
 
 @pytest.mark.parametrize("size", [12, 96, 127, 1000])
 @pytest.mark.parametrize("blocks", [8, 64])
-def test_the_price_of_double_binary_trees_is_that_of_their_pipeline(size, blocks):
-    """Two messages a step in both phases, each with as many steps as blocks and levels, but for the ends."""
+def test_double_binary_trees_match_the_pipeline_formula(size, blocks):
+    """Each phase has about blocks + levels steps, with two messages per step."""
     model, nbytes, levels = Model(3e-6, 2e-10, 0.0), 10**8, int(np.log2(size))
     step = 2 * (model.alpha + model.beta * nbytes / (2 * blocks))
     price = cost.predict(algorithms.double_binary_trees(size, blocks), nbytes, model)
@@ -82,7 +82,7 @@ def test_the_price_of_double_binary_trees_is_that_of_their_pipeline(size, blocks
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("size", [31, 127, 600])
-def test_the_default_number_of_blocks_is_the_best_where_bytes_cost_as_much_as_a_message_to_everybody(size):
+def test_the_default_number_of_blocks_is_optimal_at_the_crossover_size(size):
     nbytes, best = size * TABLE_MODEL.alpha / TABLE_MODEL.beta, best_blocks(size)
     tried = range(1, 2 * best, 1 + best // 10)
     prices = [cost.predict(algorithms.double_binary_trees(size, b), nbytes, TABLE_MODEL) for b in tried]
@@ -90,14 +90,14 @@ def test_the_default_number_of_blocks_is_the_best_where_bytes_cost_as_much_as_a_
 
 
 @pytest.mark.parametrize(("size", "nbytes"), [(127, 8 << 20), (511, 16 << 20), (1023, 64 << 20)])
-def test_double_binary_trees_beat_the_classics_where_a_number_of_ranks_has_many_powers_of_two(size, nbytes):
+def test_double_binary_trees_win_when_the_rank_count_has_many_set_bits(size, nbytes):
     classics = ("ring", "halving_doubling", "binary_blocks", "recursive_doubling")
     prices = [cost.predict(algorithms.allreduce(name, size), nbytes, TABLE_MODEL) for name in classics]
     assert cost.predict(algorithms.double_binary_trees(size), nbytes, TABLE_MODEL) < min(prices)
 
 
 @pytest.mark.parametrize("size", [6, 12, 31, 33, 600])
-def test_circulant_is_the_cheapest_for_large_buffers_where_ranks_are_no_power_of_two(size):
+def test_circulant_wins_for_large_buffers_unless_the_rank_count_is_a_power_of_two(size):
     prices = {}
     for name in algorithms.ALLREDUCE:
         if name != "hierarchical":
@@ -105,7 +105,7 @@ def test_circulant_is_the_cheapest_for_large_buffers_where_ranks_are_no_power_of
     assert prices.pop("circulant") < min(prices.values())
 
 
-def test_without_ranks_to_talk_to_nothing_costs_anything():
+def test_a_single_rank_costs_nothing():
     for name in algorithms.ALLREDUCE:
         assert cost.predict(algorithms.allreduce(name, 1), 10**9) == 0
 
@@ -115,7 +115,7 @@ def test_without_ranks_to_talk_to_nothing_costs_anything():
 @pytest.mark.parametrize("size", [2, 3, 4, 8, 12])
 @pytest.mark.parametrize("burst", [0.0, 1e5])
 @pytest.mark.parametrize("name", ["ring", "direct", "halving_doubling", "recursive_doubling", "binary_blocks"])
-def test_ranks_that_are_alike_are_priced_and_counted_as_if_each_were_looked_at(name, size, topology, burst):
+def test_the_symmetric_fast_path_matches_evaluating_every_rank(name, size, topology, burst):
     nodes = {None: None, "one node": (0,) * size, "a node each": tuple(range(size))}[topology]
     schedule = algorithms.allreduce(name, size)
     prices = {
@@ -133,7 +133,7 @@ def test_ranks_that_are_alike_are_priced_and_counted_as_if_each_were_looked_at(n
         np.testing.assert_array_equal(short, long)
 
 
-def test_messages_inside_a_node_have_prices_of_their_own():
+def test_intra_node_messages_have_their_own_costs():
     model = Model(1.0, 1e-3, 0.0, node_alpha=0.25, node_beta=1e-6)
     exchange = algorithms.recursive_doubling(2)
     assert cost.predict(exchange, 1000, model, (0, 1)) == pytest.approx(2.0)
@@ -141,7 +141,7 @@ def test_messages_inside_a_node_have_prices_of_their_own():
 
 
 @pytest.mark.parametrize("size", [3, 4, 7, 8])
-def test_bytes_between_two_that_send_to_each_other_have_a_price_of_their_own(size):
+def test_bidirectional_exchanges_have_their_own_cost_per_byte(size):
     model = Model(0.0, 1e-9, 0.0, pair_beta=3e-9)
     share = 2 * (size - 1) / size * 10**6
     assert cost.predict(algorithms.ring(size), 10**6, model) == pytest.approx(1e-9 * share)
@@ -150,8 +150,8 @@ def test_bytes_between_two_that_send_to_each_other_have_a_price_of_their_own(siz
     assert cost.predict(algorithms.recursive_doubling(4), 10**6, model, (0, 0, 0, 0)) == pytest.approx(2 * 1e-3)
 
 
-def test_a_message_alone_has_a_price_of_its_own():
-    """Of seven ranks fold first: three messages at once, of which four would be those of all."""
+def test_an_isolated_message_has_its_own_cost():
+    """Seven ranks start by folding with three concurrent messages; four would count as full load."""
     model = Model(10.0, 0.0, 0.0, lone_alpha=4.0)
     assert cost.predict(algorithms.tree(2), 8, model) == pytest.approx(4.0 + 4.0)
     assert cost.predict(algorithms.ring(2), 8, model) == pytest.approx(10.0 + 10.0)
@@ -159,7 +159,7 @@ def test_a_message_alone_has_a_price_of_its_own():
     assert cost.predict(algorithms.tree(2), 8, model, (0, 0)) == pytest.approx(10.0 + 10.0)  # inside a node
 
 
-def test_further_messages_of_a_rank_in_a_step_have_a_price_of_their_own():
+def test_further_messages_of_a_rank_in_a_step_have_their_own_cost():
     model = Model(10.0, 0.0, 0.0, gap=1.0)
     for size in (3, 5, 8):
         assert cost.predict(algorithms.direct(size), 8, model) == pytest.approx(2 * (10 + (size - 2)))
@@ -172,8 +172,8 @@ def test_a_further_message_never_costs_more_than_the_first():
     assert cost.predict(algorithms.direct(4), 8, Model(1.0, 0.0, 0.0, gap=5.0)) == pytest.approx(2 * 3)
 
 
-def test_what_messages_take_of_shared_cores_is_shared_by_all_ranks():
-    """One of four ranks sends three messages, the others one each; half of the price is time on shared cores."""
+def test_message_time_on_shared_cores_is_spread_over_all_ranks():
+    """One of four ranks sends three messages, the others one each; half of the cost is time on shared cores."""
     messages = np.array([3, 1, 1, 1, 0])
     alone = Model(10.0, 0.0, 0.0, gap=4.0).start(messages, 10.0)
     assert alone.tolist() == [10 + 2 * 4, 10, 10, 10, 0]
@@ -186,13 +186,13 @@ def test_what_messages_take_of_shared_cores_is_shared_by_all_ranks():
     )
 
 
-def test_a_message_alone_never_costs_more_than_beside_others():
+def test_an_isolated_message_never_costs_more_than_a_concurrent_one():
     assert Model(alpha=1.0, lone_alpha=2.0).alpha_beside(0) == 1
     assert Model(alpha=1.0).alpha_beside(0) == 1
 
 
 def stepwise(nbytes_of_steps, alpha, beta, burst, burst_beta):
-    """The time [s] in which a link carries a message in each step, followed byte by byte in small ticks."""
+    """Return the seconds that a link needs for one message per step, integrated in small time steps."""
     tick, now, tokens, most = alpha / 1000, 0.0, 0.0, burst
     for nbytes in nbytes_of_steps:
         ready, left = now + alpha, float(nbytes)
@@ -210,7 +210,7 @@ def stepwise(nbytes_of_steps, alpha, beta, burst, burst_beta):
 @pytest.mark.parametrize("nbytes", [40, 4_000, 40_000])
 @pytest.mark.parametrize("name", ["ring", "halving_doubling"])
 def test_links_that_were_idle_let_a_burst_through(name, nbytes, burst, burst_beta):
-    """A token bucket, which fills while a message is made ready."""
+    """The token bucket refills while the next message is prepared."""
     schedule, model = algorithms.allreduce(name, 4), Model(1.0, 1e-3, 0.0, burst=burst, burst_beta=burst_beta)
     sent = [step.rows_of(0).count[step.rows_of(0).src == 0].sum() * nbytes / 4 for step in schedule.steps]
     expected = stepwise(sent, model.alpha, model.beta, burst, burst_beta)
@@ -224,8 +224,8 @@ def test_a_burst_never_makes_a_link_faster_than_its_rate_and_never_slower(burst_
     assert cost.predict(replace(algorithms.ring(4), alike=False), 4000, model) == pytest.approx(6.0)
 
 
-def test_the_ranks_of_a_node_share_what_its_link_lets_through_at_once():
-    """Inside the node a second goes by; then two messages of 1000 bytes find 1500 that the link has saved up."""
+def test_the_ranks_of_a_node_share_the_burst_of_its_link():
+    """After one second of intra-node work, two messages of 1000 bytes share a burst of 1500 bytes."""
     model = Model(0.5, 1e-3, 0.0, node_alpha=1.0, node_beta=0.0, burst=1e9)
     schedule = algorithms.recursive_doubling(4)
     assert cost.predict(schedule, 1000, model, (0, 0, 1, 1)) == pytest.approx(1.0 + 0.5 + 0.5)
@@ -236,7 +236,7 @@ def test_a_pair_never_costs_less_than_one_way():
     assert Model(beta=2e-9).pair_surcharge == 0
 
 
-def test_only_bytes_between_two_that_send_to_each_other_cost_more():
+def test_only_bidirectional_bytes_cost_more():
     plain, pairs = Model(0, 1e-9, 0), Model(0, 1e-9, 0, pair_beta=3e-9)
     more = {
         (name, size): cost.predict(schedule, 1 << 20, pairs) - cost.predict(schedule, 1 << 20, plain)
@@ -263,14 +263,14 @@ def test_hierarchical_is_cheaper_where_nodes_are_slow_to_reach():
     assert cost.predict(algorithms.hierarchical(32, nodes), 1 << 24, model, nodes) < flat
 
 
-def test_very_large_worlds_of_ranks_that_are_alike_are_counted():
+def test_very_large_symmetric_schedules_are_counted():
     counts = cost.count(algorithms.ring(2048))
     assert counts.steps == 2 * 2047
     assert (counts.sent == 2 * 2047).all()
     assert (cost.count(algorithms.halving_doubling(1 << 14)).messages == 28).all()
 
 
-def test_what_would_take_minutes_is_refused():
+def test_oversized_schedules_are_refused():
     with pytest.raises(ValueError, match=r"ring on 20000 ranks has about .* transfers: too many"):
         cost.predict(algorithms.ring(20_000), 1 << 20, topology=tuple(rank // 8 for rank in range(20_000)))
 
@@ -278,8 +278,8 @@ def test_what_would_take_minutes_is_refused():
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", ["ring", "double_binary_trees:40", "hierarchical", "circulant"])
 @pytest.mark.parametrize("model", [Model(1e-6, 2e-10, 3e-11, pair_beta=3e-10), Model(1e-6, 2e-10, 3e-11, burst=9e4)])
-def test_a_price_is_that_of_all_steps_one_by_one(name, model):
-    """Steps of one pattern are counted and priced once."""
+def test_a_prediction_matches_evaluating_every_step(name, model):
+    """Steps of one pattern are evaluated once."""
     nodes = tuple(rank // 3 for rank in range(14))
     schedule = algorithms.allreduce(name, 14, nodes)
     without = replace(schedule, steps=tuple(Step(step.make) for step in schedule.steps))
@@ -306,6 +306,6 @@ def test_a_model_is_rebuilt_from_its_fields():
         ({"beta": "fast"}, "beta must be a number of seconds >= 0, not 'fast'"),
     ],
 )
-def test_a_model_of_nonsense_is_refused(fields, said):
+def test_an_invalid_model_is_refused(fields, said):
     with pytest.raises(ValueError, match=said):
         Model.from_dict(fields)

@@ -1,4 +1,4 @@
-"""Messages as packets: queues, token buckets and windows against times worked out by hand, and programs on them."""
+"""Packet-level simulation: queues, token buckets, windows and programs, compared with known times."""
 
 from dataclasses import replace
 from itertools import pairwise
@@ -24,13 +24,13 @@ ACK = HEADERS / PACKET  # seconds on a link
 
 
 def hosts(count, switches=(), window=1000, latency=0.0, eager=1000 * PACKET, **others):
-    """Whose links pass a packet in a second; the window is in packets."""
+    """Build a network whose links send one packet per second. The window is in packets."""
     others |= {"latency": latency, "eager": eager, "window": window * PACKET}
     return Network(uniform_topology(count, switches, nic=float(PACKET), **others))
 
 
 def times(network, *messages, expected=0.0, busy=(), within=1e-6):
-    """(when senders can go on, when messages have come), of (source, destination, packets, when it is sent)."""
+    """Return the (buffered, arrival) times of messages given as (source, destination, packets, start)."""
     src, dst, count, when = map(np.array, zip(*messages, strict=True))
     work = Workload(network)
     clock = work.add("pause", src, 0.0, np.full((len(src), 1), -1), when)
@@ -60,7 +60,7 @@ def test_a_packet_goes_out_and_up_then_down_and_in():
     ]
 
 
-def test_what_came_first_leaves_first():
+def test_queues_are_first_in_first_out():
     assert times(hosts(3), (0, 1, 2, 0.5), (0, 2, 2, 0))[1] == [5, 3]
 
 
@@ -73,7 +73,7 @@ def test_a_bucket_is_full_at_first_and_fills_again_but_not_beyond_its_size():
     assert times(hosts(2, burst=4.0 * PACKET), *messages)[1] == [6, 16, 106]
 
 
-def test_a_window_goes_round_once_in_a_round_trip():
+def test_one_window_is_sent_per_round_trip():
     trip = 2 * 50 + 2 + 2 * ACK
     assert times(hosts(2, window=2, latency=50.0), (0, 1, 7, 0)) == ([3 * trip], [3 * trip + 52])
 
@@ -98,7 +98,7 @@ def test_nothing_passes_a_link_that_has_failed():
 
 
 def arrivals(*messages, latency=0.0, **how):
-    """By rendezvous, but for the time of headers."""
+    """Return the times of rendezvous messages, ignoring the time of headers."""
     return times(hosts(2, window=8, eager=0, latency=latency), *messages, within=0.01, **how)[1]
 
 
@@ -111,7 +111,7 @@ def test_a_request_is_noticed_only_when_its_receiver_has_done_all_its_work():
     assert arrivals((0, 1, 1, 0), busy=[10, 20, 5]) == [37]
 
 
-def test_two_that_send_to_each_other_take_turns_unless_their_requests_cross():
+def test_two_ranks_that_send_to_each_other_alternate_unless_their_requests_cross():
     assert arrivals((0, 1, 100, 0), (1, 0, 100, 0)) == [101, 101]
     assert arrivals((0, 1, 100, 0), (1, 0, 100, 1)) == [101, 202]
 
@@ -123,8 +123,8 @@ def test_large_messages_that_were_sent_together_are_complete_together():
 @pytest.mark.parametrize(
     ("name", "seconds"), [("tree", 7.53), ("halving_doubling", 2.60), ("recursive_doubling", 5.25)]
 )
-def test_rendezvous_take_what_was_measured_on_virtual_hosts(name, seconds):
-    """8 hosts at 200 Mbit/s, 20 MiB, two calls in a row. Fair shares say 4.7, 1.9 and 2.5 s."""
+def test_rendezvous_match_measurements_on_virtual_hosts(name, seconds):
+    """8 hosts at 200 Mbit/s, 20 MiB, two calls in a row. Flow-level simulation predicts 4.7, 1.9 and 2.5 s."""
     links = topology_of(plan.network(8, 200 * 10**6, lossless=True))
     network = Network(fitted(links, Model(1.1e-4, gamma=1e-10, gap=6e-5, burst_beta=4e-9)))
     assert simulate_plan(algorithms.allreduce(name, 8), 20 << 20, network, 2).seconds / 2 == pytest.approx(
@@ -149,8 +149,8 @@ def test_programs_have_the_events_of_flows_and_a_critical_path_without_gaps(name
     assert timeline.seconds > 2 * (2 * 4 / 5) * 400_004 / PACKET  # what any all-reduce must send
 
 
-def test_a_tree_takes_what_was_measured_on_virtual_hosts():
-    """8 hosts at 200 Mbit/s, 256 KiB, calls in a row: 34.0 ms each. Fair shares say 41."""
+def test_a_tree_matches_measurements_on_virtual_hosts():
+    """8 hosts at 200 Mbit/s, 256 KiB, calls in a row: 34.0 ms each. Flow-level simulation predicts 41 ms."""
     network = Network(uniform_topology(8, nic=24.8e6, latency=1e-4, eager=61440, burst=256 << 10, window=4 << 20))
     first, last = (simulate(programs_of("tree", 8, 65536), network, runs=runs).seconds for runs in (3, 13))
     assert (last - first) / 10 == pytest.approx(34.0e-3, rel=0.03)

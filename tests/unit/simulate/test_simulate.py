@@ -1,4 +1,4 @@
-"""Messages and processors on simulated networks: fair rates, closed forms, what slows what, and what is said of it."""
+"""The flow-level simulator: fair rates, closed forms, bottlenecks, training steps and `hpcdist simulate`."""
 
 import json
 from dataclasses import replace
@@ -27,12 +27,12 @@ from hpcdist.simulate.topology import Switches, Topology, fitted, from_cost_mode
 from hpcdist.simulate.virtual_time import simulate
 from hpcdist.simulate.workload import Workload
 
-PRICES = Model(alpha=1e-5, beta=1e-9, gamma=3e-10)
+COSTS = Model(alpha=1e-5, beta=1e-9, gamma=3e-10)
 PLAIN = {"nic": 1e9, "latency": 0.0}
 
 
 def sent(network, src, dst, nbytes):
-    """When each of some messages has come, that all begin at once."""
+    """Return a workload of messages that all start at once, and their tasks."""
     work = Workload(network)
     return work, work.send("messages", src, dst, nbytes)
 
@@ -41,7 +41,7 @@ def sent(network, src, dst, nbytes):
 
 
 def fair(network, src, dst):
-    """Rates of messages by the definition: all rise alike, until a resource is full."""
+    """Compute max-min fair rates by definition: all rates rise together until a resource is full."""
     uses, _ = network.way(src, dst)
     room, rates, rising = network.rates.copy(), np.zeros(len(uses)), np.ones(len(uses), bool)
     while rising.any():
@@ -66,15 +66,15 @@ def test_rates_are_fair(seed):
     src, dst = src[src != dst], dst[src != dst]
     rates = fair(network, src, dst)
     _, first = min((1 / rate, number) for number, rate in enumerate(rates))
-    work, messages = sent(network, src, dst, rates)  # as many bytes as go in a second: so all end then
+    work, messages = sent(network, src, dst, rates)  # one second's worth of bytes each
     assert work.play().played.end[messages] == pytest.approx(np.ones(len(src)))
     nbytes = np.full(len(src), 1e9)
-    work, messages = sent(network, src, dst, nbytes)  # whoever is first has had its rate all the time
+    work, messages = sent(network, src, dst, nbytes)  # the first message to end keeps its initial rate
     assert work.play().played.end[messages].min() == pytest.approx(1e9 / rates[first])
 
 
 @pytest.mark.parametrize("count", [1, 2, 7, 30])
-def test_messages_into_one_link_take_turns(count):
+def test_messages_into_one_link_share_its_bandwidth(count):
     work, _ = sent(Network(uniform_topology(count + 1, **PLAIN)), np.arange(1, count + 1), 0, 1e9)
     assert work.play().seconds == pytest.approx(count)
 
@@ -96,23 +96,23 @@ def test_a_link_that_was_idle_lets_a_burst_through():
 
 @pytest.mark.parametrize("size", [2, 8, 32])
 @pytest.mark.parametrize("name", ["ring", "halving_doubling", "recursive_doubling", "direct"])
-def test_steps_take_what_prices_say(name, size):
+def test_simulated_schedules_match_the_cost_model(name, size):
     schedule = algorithms.allreduce(name, size)
-    made_ = collective.simulate(schedule, 1 << 20, Network(from_cost_model(PRICES, size)))
-    assert made_.seconds == pytest.approx(predict(schedule, 1 << 20, PRICES), rel=1e-6)
+    result = collective.simulate(schedule, 1 << 20, Network(from_cost_model(COSTS, size)))
+    assert result.seconds == pytest.approx(predict(schedule, 1 << 20, COSTS), rel=1e-6)
 
 
 @pytest.mark.parametrize("size", [3, 8, 13])
-def test_programs_take_what_steps_take_where_messages_are_whole(size):
+def test_unsegmented_programs_match_their_schedule(size):
     schedule = algorithms.ring(size)
-    network = Network(from_cost_model(PRICES, size))
+    network = Network(from_cost_model(COSTS, size))
     programs = [lower(schedule, rank, ChunkMap.near_equal(schedule, size * 1000), size * 1000) for rank in range(size)]
     assert simulate(programs, network).seconds == pytest.approx(
         collective.simulate(schedule, size * 4000, network).seconds, rel=1e-6
     )
 
 
-def test_a_long_run_of_equal_steps_is_played_in_part(monkeypatch):
+def test_long_runs_of_identical_steps_are_extrapolated(monkeypatch):
     schedule, network = algorithms.ring(96), Network(named("h100", 96))
     whole = collective.simulate(schedule, 1 << 26, network)
     monkeypatch.setattr(collective, "MAX_TASKS", 20_000)
@@ -120,21 +120,21 @@ def test_a_long_run_of_equal_steps_is_played_in_part(monkeypatch):
     assert part.outcome.workload.count < whole.outcome.workload.count / 2
     assert part.seconds == pytest.approx(whole.seconds, rel=0.002)
     with pytest.raises(ValueError, match=r"direct on 300 ranks has 1\.8e\+05 messages: too many"):
-        collective.simulate(algorithms.direct(300), 1 << 20, Network(from_cost_model(PRICES, 300)))
+        collective.simulate(algorithms.direct(300), 1 << 20, Network(from_cost_model(COSTS, 300)))
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", algorithms.ALLREDUCE[:-1])
-def test_all_end_on_any_number_of_ranks(name):
+def test_every_algorithm_completes_on_any_number_of_ranks(name):
     for size in (1, 2, 3, 5, 7, 16, 33, 64, 96):
         topology = uniform_topology(size, [Switches(8, oversubscription=2)] if size > 8 else [], switch=1e-6)
         schedule = algorithms.allreduce(name, size)
         if size > 1:
-            made_ = collective.simulate(schedule, 1 << 20, Network(topology))
-            assert made_.seconds >= 0.5 * predict(schedule, 1 << 20, Model(0, 8e-11, 0))
+            result = collective.simulate(schedule, 1 << 20, Network(topology))
+            assert result.seconds >= 0.5 * predict(schedule, 1 << 20, Model(0, 8e-11, 0))
 
 
-# --- what slows what ---
+# --- bottlenecks ---
 
 
 def ring_on(topology, change=lambda network: None, **more):
@@ -143,7 +143,7 @@ def ring_on(topology, change=lambda network: None, **more):
     return collective.simulate(algorithms.ring(topology.size), 1 << 26, network)
 
 
-def test_what_is_slower_is_named():
+def test_the_bottleneck_is_named():
     topology = uniform_topology(16, [Switches(4, oversubscription=1)], reducing=1e-12, switch=1e-6)
     plain = ring_on(topology)
     straggler = ring_on(topology, lambda network: network.slow([network.processors], 5, 0.001))
@@ -162,7 +162,7 @@ def test_a_link_that_failed_is_named():
         ring_on(uniform_topology(4), lambda network: network.slow(network.nics, 3, 0.0))
 
 
-def test_hashed_ways_meet_where_spread_ones_do_not():
+def test_ecmp_routes_collide_and_spread_routes_do_not():
     topology = uniform_topology(32, [Switches(16, links=16)], **PLAIN)
     ends = {}
     for routing in ("spread", ECMP):
@@ -172,7 +172,7 @@ def test_hashed_ways_meet_where_spread_ones_do_not():
     assert ends[ECMP] >= 2
 
 
-def test_jitter_is_drawn_by_its_seed():
+def test_the_seed_determines_the_jitter():
     seconds = [ring_on(uniform_topology(8), jitter=0.3, seed=seed).seconds for seed in (1, 1, 2)]
     assert seconds[0] == seconds[1] != seconds[2]
     assert seconds[0] > ring_on(uniform_topology(8)).seconds
@@ -188,7 +188,7 @@ SMALL = LanguageModel(
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("schedule", ["1f1b", "zbv", "dualpipe"])
-def test_one_copy_of_a_model_stands_for_all(schedule):
+def test_one_replica_predicts_the_time_of_all(schedule):
     step = TrainingStep(SMALL, ParallelDegrees(4, 4, 16), schedule, 8)
     topology = named("h100", step.split.size)
     one = step.play(Network(topology.of(64)))
@@ -196,12 +196,12 @@ def test_one_copy_of_a_model_stands_for_all(schedule):
 
 
 @pytest.mark.parametrize(("stages", "micro_batches"), [(1, 3), (2, 4), (4, 16), (8, 8)])
-def test_a_pipeline_without_messages_has_the_bubble_of_the_books(stages, micro_batches):
+def test_a_pipeline_without_messages_has_the_textbook_bubble(stages, micro_batches):
     plain = LanguageModel(layers=8, hidden=1024, attention=1e7, scores=0, mlp=3e7, vocabulary=0, sequence=1024)
     topology = Topology(("n0",) * stages, nic=1e30, latency=0.0, flops=1e12)
-    made_ = TrainingStep(plain, ParallelDegrees(1, stages, 1), "1f1b", micro_batches).play(Network(topology))
+    result = TrainingStep(plain, ParallelDegrees(1, stages, 1), "1f1b", micro_batches).play(Network(topology))
     whole = 6 * plain.own(0) * plain.layers * plain.sequence / topology.flops
-    assert made_.seconds == pytest.approx(whole * (micro_batches + stages - 1) / stages, rel=1e-9)
+    assert result.seconds == pytest.approx(whole * (micro_batches + stages - 1) / stages, rel=1e-9)
 
 
 def test_unequal_experts_and_slow_ranks_take_longer():
@@ -230,18 +230,18 @@ def test_stages_have_about_equal_work():
 # --- hpcdist simulate ---
 
 
-def said(arguments):
+def invoke(arguments):
     return CliRunner().invoke(main, ["simulate", *arguments.split()])
 
 
-def test_json_and_words():
-    ring = said("--collective allreduce --algorithm ring -n 16 --alpha 1e-5 --beta 1e-9 --gamma 0 --json -")
+def test_json_and_text_output():
+    ring = invoke("--collective allreduce --algorithm ring -n 16 --alpha 1e-5 --beta 1e-9 --gamma 0 --json -")
     wanted = 30 * 1e-5 + 2 * 15 / 16 * (64 << 20) * 1e-9
     assert json.loads(ring.output)["time_s"] == pytest.approx(wanted, rel=0.001)
-    words = said("--collective allreduce --algorithm ring -n 16 --topology h100").output
+    words = invoke("--collective allreduce --algorithm ring -n 16 --topology h100").output
     assert "allreduce of 64 MiB on 16 ranks: " in words
     assert "ring: NIC" in words
-    step = said("--model llama-70b --dp 4 --pp 4 --topology h100 --micro-batches 4").output
+    step = invoke("--model llama-70b --dp 4 --pp 4 --topology h100 --micro-batches 4").output
     assert "tokens/s" in step
     assert "forward: processor" in step
 
@@ -267,28 +267,28 @@ def test_json_and_words():
         ("--model llama-70b --topology h100 --pp 100", "cannot split 80 layers into 100 pipeline stages"),
     ],
 )
-def test_what_cannot_be_is_said(arguments, why):
-    result = said(arguments)
+def test_invalid_options_are_refused_with_the_cause(arguments, why):
+    result = invoke(arguments)
     assert result.exit_code == 2
     assert why in " ".join(result.output.split())
 
 
 @pytest.mark.parametrize(("kind", "phases"), [("allreduce", 2), ("reduce_scatter", 1), ("allgather", 1)])
-def test_a_ring_of_virtual_hosts_has_the_pace_of_the_slowest_link(monkeypatch, kind, phases):
+def test_a_ring_of_virtual_hosts_is_limited_by_the_slowest_link(monkeypatch, kind, phases):
     cluster = SimpleNamespace(network=plan.network(6, 10**9, slow={"n3": 10**8, "n6": 10**6}, lossless=True))
     monkeypatch.setattr("hpcdist.cluster.state.load", {"mine": cluster}.get)
     for where, rate in (("--topology virtual", 25e6), ("--cluster mine", 12.5e6)):
         asked = f"--collective {kind} --algorithm ring -n 5 --nbytes 5MiB --calls 8 {where} --json -"
-        found = json.loads(said(asked).output)
+        found = json.loads(invoke(asked).output)
         assert found["time_s"] == pytest.approx(phases * (4 << 20) / rate, rel=0.02)
         assert 0.98 < found["busiest"]["NIC out"] <= 1
     assert found["parts"][0]["most"].endswith("of n3")
 
 
-def test_files_that_others_read(tmp_path):
+def test_chakra_and_chrome_traces_are_written(tmp_path):
     proto = pytest.importorskip("google.protobuf.proto")
     common = "--collective allreduce --algorithm ring -n 3 --nbytes 12KiB"
-    assert said(f"{common} --chakra {tmp_path}/et --timeline {tmp_path}/trace.json").exit_code == 0
+    assert invoke(f"{common} --chakra {tmp_path}/et --timeline {tmp_path}/trace.json").exit_code == 0
     assert len(json.loads((tmp_path / "trace.json").read_text())["traceEvents"]) > 12
     kinds = chakra.messages()
     with (tmp_path / "et" / "ring.1.et").open("rb") as file:
@@ -300,7 +300,7 @@ def test_files_that_others_read(tmp_path):
     assert all(dep < node.id for node in nodes for dep in node.data_deps)
 
 
-def test_switches_add():
+def test_in_network_schedules_verify():
     for ranks, leaves in ((1, None), (5, None), (13, [rank // 4 for rank in range(13)])):
         schedule = in_network(ranks, leaves, pieces=3)
         verify(schedule)
@@ -314,7 +314,7 @@ def test_groups_without_a_tree_fall_back():
         asked = (
             f"--collective allreduce --algorithm in_network -n 64 --groups 8 --trees {trees} --topology h100 --json -"
         )
-        return json.loads(said(asked).output)["time_s"]
+        return json.loads(invoke(asked).output)["time_s"]
 
     assert seconds(8) < 0.7 * seconds(7)
     assert seconds(7) == pytest.approx(seconds(0), rel=0.01)
@@ -322,13 +322,13 @@ def test_groups_without_a_tree_fall_back():
 
 @pytest.mark.parametrize("lull", [1.0, 1234.567, 1e5 / 3])
 def test_a_burst_ends_however_late_it_comes(lull):
-    """Though what is left of it may be too short for the clock."""
+    """The rest of the burst may be shorter than the resolution of the clock."""
     work = Workload(Network(uniform_topology(2, nic=25e6, latency=0.0, burst=250e3)))
     work.send("messages", 0, 1, 1e6, after=[work.compute("pause", 0, lull)])
     assert work.play().seconds - lull == pytest.approx(0.03, rel=1e-3)
 
 
-def test_hosts_that_share_cores_take_as_long_as_was_measured_on_them():
+def test_hosts_that_share_cores_match_their_fitted_model():
     model = Model(alpha=4e-4, beta=1e-15, gamma=0.0, gap=2e-4, burst_beta=8e-9)
     found = collective.simulate(
         algorithms.allreduce("ring", 16), 16 * 4096, Network(fitted(uniform_topology(16, nic=1e15), model))

@@ -1,4 +1,4 @@
-"""Programs in virtual time: against closed forms, and what takes the time."""
+"""Simulation of programs in virtual time: closed forms, critical paths and traces."""
 
 import json
 from itertools import pairwise
@@ -43,7 +43,7 @@ def halving_doubling_seconds(size, nbytes):
 @pytest.mark.sampled
 @pytest.mark.parametrize("size", [2, 4, 8, 64])
 @pytest.mark.parametrize("name", ["ring", "halving_doubling"])
-def test_closed_forms_and_one_rank_for_all(name, size):
+def test_closed_forms_hold_with_and_without_roles(name, size):
     schedule = algorithms.allreduce(name, size)
     wanted = (ring_seconds if name == "ring" else halving_doubling_seconds)(size, 4 * 640 * size)
     full = simulate(programs(schedule, 640 * size), MODEL)
@@ -53,14 +53,14 @@ def test_closed_forms_and_one_rank_for_all(name, size):
 
 
 @pytest.mark.long
-def test_a_ring_of_thousands():
+def test_a_ring_of_thousands_of_ranks():
     size = 4096
     made = simulate(programs(algorithms.ring(size), 16 * size, [0]), MODEL, roles=[0] * size)
     assert made.seconds == pytest.approx(ring_seconds(size, 64 * size), **EXACT)
 
 
 def pipeline(stages, micro_batches, rows=1000, forward=3e-3, backward=5e-3, width=1):
-    """Stages of so many devices each, with one forward and one backward pass in turn."""
+    """Build a 1F1B pipeline with the same number of devices in each stage."""
     graph = Graph("pipeline")
     devices = [range(stage * width, (stage + 1) * width) for stage in range(stages)]
     held = [Form(Layout.sharded(rows, each)) for each in devices]
@@ -86,13 +86,13 @@ def pipeline(stages, micro_batches, rows=1000, forward=3e-3, backward=5e-3, widt
 
 
 @pytest.mark.parametrize(("stages", "micro_batches"), [(1, 1), (2, 4), (4, 4), (4, 8), (5, 3), (8, 16)])
-def test_one_forward_one_backward_has_the_bubble_of_the_books(stages, micro_batches):
+def test_1f1b_has_the_textbook_bubble(stages, micro_batches):
     free = Model(alpha=0.0, beta=0.0, gamma=0.0)
     made = simulate(programs_of(pipeline(stages, micro_batches)), free)
     assert made.seconds == pytest.approx((stages - 1 + micro_batches) * 8e-3, **EXACT)
 
 
-def test_a_chain_of_forward_passes_is_paced_by_its_slowest_part():
+def test_a_chain_of_forward_passes_is_limited_by_its_slowest_part():
     graph, stages, micro_batches, rows = Graph("chain"), 4, 10, 1000
     for m in range(micro_batches):
         x = graph.input(f"x.{m}", Form(Layout.sharded(rows, [0])))
@@ -104,7 +104,7 @@ def test_a_chain_of_forward_passes_is_paced_by_its_slowest_part():
     assert made.seconds == pytest.approx(stages * 1e-3 + (stages - 1) * message + (micro_batches - 1) * 1e-3, **EXACT)
 
 
-def test_devices_of_a_stage_can_stand_for_each_other():
+def test_one_device_can_represent_its_stage():
     graph = pipeline(2, 6, rows=1200, width=4)
     every = programs_of(graph)
     full = simulate(every, MODEL)
@@ -113,7 +113,7 @@ def test_devices_of_a_stage_can_stand_for_each_other():
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_the_critical_path_is_what_takes_the_time(seed):
+def test_the_critical_path_accounts_for_the_total_time(seed):
     made = simulate(programs_of(random_graph(seed)), MODEL)
     path = made.critical_path
     assert sum(event.end - event.start for event in path) == pytest.approx(made.seconds, **EXACT)
@@ -130,13 +130,13 @@ def test_a_slower_function_is_on_the_critical_path():
     assert "F1.2" in [event.name for event in slower.critical_path]
 
 
-def test_ranks_that_wait_for_ever_are_found():
+def test_a_deadlock_is_detected():
     schedule = algorithms.ring(3)
     with pytest.raises(ScheduleError, match="ring: deadlock; rank 0 waits to"):
         simulate([*programs(schedule, 9, [0, 1]), lower(algorithms.tree(3), 2, ChunkMap(1, 9), 9)], MODEL)
 
 
-def test_a_run_and_its_prediction_make_one_kind_of_trace(tmp_path):
+def test_a_run_and_its_prediction_have_the_same_trace_format(tmp_path):
     graph = pipeline(2, 3)
     predicted = simulate(programs_of(graph), MODEL)
     programs = programs_of(graph)
@@ -153,7 +153,7 @@ def test_a_run_and_its_prediction_make_one_kind_of_trace(tmp_path):
     assert {event["name"] for event in traces[0]} >= {event["name"] for event in traces[1]}
 
 
-def test_ranks_that_send_to_all_others_never_begin_with_the_same():
+def test_ranks_that_send_to_all_others_start_with_different_peers():
     peers = [
         [op.peer for op in each.operations if op.kind is OpKind.SEND]
         for each in programs(algorithms.allreduce("direct", 5), 10)
