@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import io
 import os
+import re
 import uuid
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -12,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 DIGITS = 12  # random hex digits in the name of a temporary file
+_FORMULA = re.compile(r"\s*[=+@-]|[\t\r]")  # the start of a cell that a spreadsheet evaluates
 
 
 @contextmanager
@@ -66,9 +68,19 @@ def write_text(path: Path, text: str, parents: bool = True) -> None:
 
 
 def write_csv(path: Path, names: Sequence[str], rows: Iterable[Mapping[str, Any]]) -> None:
-    """Write `rows` to `path` as CSV with the header `names`, atomically and durably."""
+    """Write `rows` to `path` as CSV with the header `names`, atomically and durably.
+
+    Text that a spreadsheet would run as a formula gets a leading apostrophe. Numbers are written unchanged.
+    """
     text = io.StringIO()
     writer = csv.DictWriter(text, names, lineterminator="\n")
     writer.writeheader()
-    writer.writerows(rows)
+    writer.writerows({name: _cell(value) for name, value in row.items()} for row in rows)
     write_text(path, text.getvalue())
+
+
+def _cell(value: Any) -> Any:
+    if not isinstance(value, str):
+        return value
+    text = value.replace("\r\n", "\n").replace("\r", "\n")  # the writer does not quote a lone carriage return
+    return f"'{text}" if _FORMULA.match(value) else text

@@ -6,10 +6,13 @@ limit of its cgroup is killed without an error message.
 
 from __future__ import annotations
 
+import resource
 from collections.abc import Iterator
 from pathlib import Path
 
 import psutil
+
+from hpcdist.util.sizes import format_bytes
 
 CONTROL_GROUPS = Path("/sys/fs/cgroup")
 UNLIMITED = 1 << 62  # bytes; cgroup v1 reports "no limit" as a number near 2^63
@@ -32,6 +35,22 @@ def available_memory(root: Path = CONTROL_GROUPS, groups: str | None = None) -> 
     """
     left = [free for folder in _folders("memory", root, groups) for free in _free_memory(folder)]
     return max(0, min([psutil.virtual_memory().available, *left]))
+
+
+def allocatable_memory() -> int:
+    """Return the bytes that this one process can still allocate: `available_memory`, within `ulimit -v`."""
+    limit = resource.getrlimit(resource.RLIMIT_AS)[0]
+    if limit == resource.RLIM_INFINITY:
+        return available_memory()
+    return max(0, min(available_memory(), limit - psutil.Process().memory_info().vms))
+
+
+def require_memory(nbytes: float, what: str, advice: str) -> None:
+    """Raise `ValueError`, ending in `advice`, if this process cannot allocate the `nbytes` that `what` needs."""
+    if nbytes > (free := allocatable_memory()):
+        raise ValueError(
+            f"{what} needs about {format_bytes(nbytes)} of memory, but only {format_bytes(free)} is available; {advice}"
+        )
 
 
 def _folders(controller: str, root: Path, groups: str | None) -> Iterator[Path]:

@@ -12,11 +12,13 @@ from matplotlib.axes import Axes
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
+from matplotlib.text import Text
 from numpy.typing import NDArray
 
 from hpcdist.util import atomic_files
 from hpcdist.util.sampling import Spread
 from hpcdist.util.sizes import format_bytes
+from hpcdist.util.text_files import printable
 
 # The colour-blind-safe palette of Okabe and Ito (2008), plus two colours; black is reserved for the baseline.
 # Markers and dash patterns distinguish the lines in greyscale.
@@ -31,6 +33,7 @@ Curve = Sequence[tuple[int, Spread | None]]  # (buffer size in bytes, measuremen
 
 def save(figure: Figure, files: list[Path], **options: Any) -> list[Path]:
     """Write `figure` atomically to each of `files` and return `files`. `options` are passed to `savefig`."""
+    keep_text_literal(figure)
     for file in files:
         # Keep SVG text as text and omit the date, so that the same data produces an identical file.
         with (
@@ -40,6 +43,20 @@ def save(figure: Figure, files: list[Path], **options: Any) -> list[Path]:
             metadata = {"Date": None} if file.suffix == ".svg" else None
             figure.savefig(draft, dpi=200, metadata=metadata, **options)
     return files
+
+
+def keep_text_literal(figure: Figure) -> None:
+    """Make the titles, axis labels and legends show their text as it is: `$` starts no formula.
+
+    Tick labels are left alone, because those of logarithmic axes are formulas.
+    """
+    texts: list[Text] = [*figure.texts, *(text for legend in figure.legends for text in legend.get_texts())]
+    for axes in figure.axes:
+        legend = axes.get_legend()
+        texts += [child for child in axes.get_children() if isinstance(child, Text)]  # titles and annotations
+        texts += [axes.xaxis.label, axes.yaxis.label, *(legend.get_texts() if legend else ())]
+    for text in texts:
+        text.set(parse_math=False, text="\n".join(map(printable, text.get_text().split("\n"))))
 
 
 def panels(count: int, panel: tuple[float, float], margin: tuple[float, float], **sharing: Any) -> NDArray:

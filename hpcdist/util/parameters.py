@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from functools import reduce, wraps
-from typing import Any
+from typing import IO, Any
 
 import click
+
+from hpcdist.util.text_files import printable
 
 
 class Parsed(click.ParamType):
@@ -22,7 +24,7 @@ class Parsed(click.ParamType):
         try:
             return self.read(value)
         except ValueError as error:
-            self.fail(str(error), param, ctx)
+            self.fail(printable(error), param, ctx)
 
 
 class Listed(Parsed):
@@ -44,6 +46,14 @@ class Chosen(Listed):
         super().__init__(name, read)
 
 
+class _OneLineUsageError(click.UsageError):
+    """A usage error without the usage summary, which does not help when a value is well formed but unusable."""
+
+    def show(self, file: IO[Any] | None = None) -> None:
+        """Print the message alone."""
+        click.ClickException.show(self, file)
+
+
 def options(*each: Callable) -> Callable[[Callable], Callable]:
     """Combine several click option decorators into one, keeping their order."""
     return lambda command: reduce(lambda made, option: option(made), reversed(each), command)
@@ -53,7 +63,7 @@ def reported(*kinds: type[Exception], words: Callable[[Any], str] = str) -> Call
     """Return a decorator that reports a command's exceptions as one-line errors.
 
     Exceptions of the types `kinds` are formatted by `words` and exit with status 1. Any other `ValueError` is a usage
-    error and exits with status 2.
+    error and exits with status 2. Control characters in a message are escaped. Running out of memory is reported too.
     """
 
     def decorated(function: Callable) -> Callable:
@@ -64,9 +74,17 @@ def reported(*kinds: type[Exception], words: Callable[[Any], str] = str) -> Call
             except BrokenPipeError:
                 raise  # the reader closed the pipe; click exits quietly
             except kinds as error:
-                raise click.ClickException(words(error)) from None
+                raise click.ClickException(printable(words(error))) from None
+            except MemoryError as error:
+                detail = f" ({printable(error)})" if str(error) else ""
+                raise click.ClickException(f"out of memory{detail}; use a smaller input or allow more memory") from None
+            except click.ClickException as error:
+                if error.message.isprintable():
+                    raise
+                kind = _OneLineUsageError if isinstance(error, click.UsageError) else click.ClickException
+                raise kind(printable(error.format_message())) from None
             except ValueError as error:
-                raise click.UsageError(str(error)) from None
+                raise _OneLineUsageError(printable(error)) from None
 
         return wrapped
 

@@ -30,6 +30,8 @@ def parse_bytes(text: str) -> int:
     if unit == "IB" and not prefix:
         raise ValueError(f"{text!r} is not a valid size in bytes; write {number} or {number}B")
     nbytes = float(number) * 1024 ** _POWER[prefix]
+    if nbytes >= 2**63:
+        raise ValueError(f"{text!r:.40} is too large; a size must be below 2**63 bytes")
     if not nbytes.is_integer():
         raise ValueError(f"{text!r} is not a whole number of bytes ({nbytes:g})")
     return int(nbytes) if "." in number else int(number) * 1024 ** _POWER[prefix]

@@ -8,6 +8,9 @@ import re
 from typing import Any, TypeVar
 
 import msgspec
+from msgspec import inspect
+
+from hpcdist.util.text_files import suggestion
 
 T = TypeVar("T")
 
@@ -71,6 +74,24 @@ def convert(document: Any, kind: type[T], where: str) -> T:
         place = place.rstrip("`").lstrip(".")
         found = _at(document, place)
         raise ValueError(f"{where}: {f'{place}: ' if place else ''}{expected}; found {found!r:.60}") from None
+
+
+def convert_exactly(document: Any, kind: type[T], where: str) -> T:
+    """Convert like `convert`, but refuse a key that `kind` does not declare and suggest the closest one."""
+    _refuse_unknown_keys(document, inspect.type_info(kind), where, "")
+    return convert(document, kind, where)
+
+
+def _refuse_unknown_keys(document: Any, kind: inspect.Type, where: str, place: str) -> None:
+    if isinstance(kind, inspect.StructType | inspect.DataclassType) and isinstance(document, dict):
+        known = {field.encode_name: field.type for field in kind.fields}
+        for key, value in document.items():
+            if key not in known:
+                raise ValueError(f"{where}: {place and f'{place}: '}unknown key {key!r:.60}; {suggestion(key, known)}")
+            _refuse_unknown_keys(value, known[key], where, f"{place}.{key}".lstrip("."))
+    elif isinstance(kind, inspect.ListType | inspect.VarTupleType) and isinstance(document, list):
+        for number, item in enumerate(document):
+            _refuse_unknown_keys(item, kind.item_type, where, f"{place}[{number}]")
 
 
 def _at(document: Any, place: str) -> Any:

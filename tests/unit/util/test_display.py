@@ -1,4 +1,4 @@
-"""Progress is for people at a terminal, and for those who read a job's output."""
+"""The progress display, on a terminal and in a job's output file."""
 
 import io
 import sys
@@ -10,7 +10,7 @@ from hpcdist.util.display import Progress
 
 
 class Stream(io.StringIO):
-    """Stderr that is a terminal or not."""
+    """A stand-in for stderr, which may be a terminal."""
 
     def __init__(self, terminal):
         super().__init__()
@@ -29,7 +29,7 @@ class Stream(io.StringIO):
         (1, True, "1", ""),
     ],
 )
-def test_it_is_said_at_once_by_rank_0_to_a_terminal_only(rank, terminal, behind, shown, monkeypatch):
+def test_only_rank_0_prints_at_once_and_only_to_a_terminal(rank, terminal, behind, shown, monkeypatch):
     monkeypatch.setattr(sys, "stderr", Stream(terminal))
     monkeypatch.setattr("hpcdist.util.display.monotonic", lambda: 5.0)
     monkeypatch.setenv(TERMINAL, behind)
@@ -38,7 +38,7 @@ def test_it_is_said_at_once_by_rank_0_to_a_terminal_only(rank, terminal, behind,
     assert sys.stderr.getvalue() == shown
 
 
-def test_a_file_gets_a_line_now_and_then_with_an_estimate_of_the_end(monkeypatch):
+def test_a_file_gets_periodic_lines_with_the_remaining_time(monkeypatch):
     clock = iter([0.0, 10.0, 30.0, 59.0, 90.0])
     monkeypatch.setattr(sys, "stderr", Stream(terminal=False))
     monkeypatch.setattr("hpcdist.util.display.monotonic", lambda: next(clock))

@@ -1,4 +1,4 @@
-"""Network interfaces: which file server a path comes from, which interface leads to it, and what went through."""
+"""Network interfaces: the file server of a path, the route to it, and traffic counters."""
 
 import psutil
 import pytest
@@ -21,23 +21,23 @@ from hpcdist.util import interfaces
         ("overlay", ""),
     ],
 )
-def test_servers_by_what_is_mounted(source, server):
+def test_servers_are_parsed_from_mount_sources(source, server):
     assert interfaces.server_of(source) == server
 
 
-def test_a_mount_says_its_server(tmp_path):
+def test_the_server_of_a_path_is_found(tmp_path):
     table = f"9 1 0:9 / / rw - ext4 /dev/sda1 rw\n40 9 0:41 / {tmp_path} rw - nfs4 10.0.0.9:/home rw,flock"
     assert mount_of(tmp_path / "run", table).server == "10.0.0.9"
     assert mount_of(tmp_path.parent, table).server == ""
 
 
-def test_ways():
+def test_routes_to_a_server_are_found():
     assert interfaces.interface_for_host("127.0.0.1") == "lo"
     assert interfaces.interface_for_host("no.such.host.invalid") == ""
     assert set(interfaces.traffic()) >= set(psutil.net_io_counters(pernic=True)) - {"lo"}
 
 
-def test_what_went_through_since(monkeypatch):
+def test_traffic_is_counted_from_a_starting_point(monkeypatch):
     monkeypatch.setattr(interfaces, "traffic", lambda: {"eth0": (150, 70), "eth1": (9, 9), "ib0": (5, 0)})
     assert interfaces.since({"eth0": (100, 70), "eth1": (9, 9)}) == {
         "eth0": {"sent": 50, "received": 0},
@@ -45,7 +45,7 @@ def test_what_went_through_since(monkeypatch):
     }
 
 
-def test_the_doctor_says_what_shares_a_network():
+def test_the_doctor_reports_a_shared_network():
     assert not [*judge_routes({"n1": ("", "", "eth0")})]
     (apart,) = judge_routes({"n1": ("nas", "eth1", "ib0")})
     assert apart.found == "file server nas via eth1, other ranks via ib0"

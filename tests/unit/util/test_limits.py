@@ -1,4 +1,4 @@
-"""What control groups leave a process: those of both versions, nested, and this process's own."""
+"""CPU and memory limits from cgroups v1 and v2, nested groups and this process's own group."""
 
 import psutil
 import pytest
@@ -22,7 +22,7 @@ def group(folder, **files):
         (folder / name.replace("_", ".", 1)).write_text(f"{text}\n")
 
 
-def test_the_least_quota_of_nested_control_groups_counts(tmp_path):
+def test_the_lowest_quota_of_nested_cgroups_applies(tmp_path):
     (tmp_path / "job" / "step").mkdir(parents=True)
     (tmp_path / "job" / "cpu.max").write_text("150000 100000\n")
     (tmp_path / "job" / "step" / "cpu.max").write_text("max 100000\n")
@@ -39,7 +39,7 @@ def test_the_quota_of_this_process_can_be_read():
     assert quota() is None or quota() > 0
 
 
-def test_without_a_limit_there_is_what_the_host_has(tmp_path):
+def test_without_a_limit_the_host_memory_is_available(tmp_path):
     group(tmp_path / "job", memory_max="max", memory_current=GIB, memory_stat="")
     group(tmp_path / "memory" / "job", memory_limit_in_bytes=9223372036854771712)
     assert available_memory(tmp_path, "0::/job\n4:memory:/job\n") == FREE
@@ -47,7 +47,7 @@ def test_without_a_limit_there_is_what_the_host_has(tmp_path):
     assert available_memory(tmp_path, "") == FREE
 
 
-def test_the_least_room_of_nested_control_groups_counts_and_cached_files_make_way(tmp_path):
+def test_the_tightest_nested_memory_limit_applies_and_the_page_cache_is_free(tmp_path):
     group(
         tmp_path / "job",
         memory_max=8 * GIB,
@@ -59,7 +59,7 @@ def test_the_least_room_of_nested_control_groups_counts_and_cached_files_make_wa
     assert available_memory(tmp_path, "0::/job/step\n") == 3 * GIB // 4
 
 
-def test_version_1_tells_of_the_groups_inside_by_other_names(tmp_path):
+def test_cgroup_v1_uses_the_hierarchical_counters(tmp_path):
     group(
         tmp_path / "memory" / "slurm" / "job_7",
         memory_limit_in_bytes=2 * GIB,
@@ -69,7 +69,7 @@ def test_version_1_tells_of_the_groups_inside_by_other_names(tmp_path):
     assert available_memory(tmp_path, "5:cpu:/\n4:memory:/slurm/job_7/step_0\n") == 3 * GIB // 4
 
 
-def test_a_group_that_has_more_than_its_limit_leaves_nothing(tmp_path):
+def test_a_group_over_its_limit_has_no_memory_available(tmp_path):
     group(tmp_path, memory_max=GIB, memory_current=GIB + 4096, memory_stat="anon 7")
     assert available_memory(tmp_path, "0::/\n") == 0
 

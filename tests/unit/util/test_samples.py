@@ -1,11 +1,11 @@
-"""In which order cases take turns, what their samples come to, and when it was."""
+"""The order of interleaved cases, the spread of their samples, and timestamps."""
 
 from datetime import datetime
 
 from hpcdist.util.sampling import Spread, now, order
 
 
-def test_each_comes_first_in_its_turn_and_odd_rounds_are_reversed():
+def test_the_order_rotates_and_odd_rounds_are_reversed():
     orders = ["".join(order("abc", number)) for number in range(7)]
     assert orders == ["abc", "cba", "bca", "acb", "cab", "bac", "abc"]
     assert order([], 3) == []
@@ -16,5 +16,5 @@ def test_a_spread_is_the_median_and_the_middle_80_percent():
     assert Spread.of([3.0]) == Spread(3, 3, 3, 1)
 
 
-def test_the_time_of_day_has_a_zone():
+def test_a_timestamp_has_a_time_zone():
     assert datetime.fromisoformat(now()).tzinfo is not None

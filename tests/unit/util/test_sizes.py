@@ -37,7 +37,7 @@ def test_sizes_are_read_in_powers_of_1024(text, nbytes):
         ("1.3", "whole number"),
     ],
 )
-def test_what_is_no_size_is_refused_with_the_reason(text, reason):
+def test_an_invalid_size_is_refused_with_the_reason(text, reason):
     with pytest.raises(ValueError, match=reason):
         parse_bytes(text)
 
@@ -46,7 +46,7 @@ def test_what_is_no_size_is_refused_with_the_reason(text, reason):
     ("nbytes", "text"),
     [(0, "0 B"), (8, "8 B"), (1023, "1023 B"), (1536, "1.5 KiB"), (4 << 20, "4 MiB"), (3 << 50, "3072 TiB")],
 )
-def test_sizes_are_written_short(nbytes, text):
+def test_sizes_are_formatted_compactly(nbytes, text):
     assert format_bytes(nbytes) == text
 
 

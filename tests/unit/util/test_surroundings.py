@@ -1,4 +1,4 @@
-"""What the shell and the scheduler around a job say of it: its number, its user's folders."""
+"""Job IDs and user directories from the environment of the shell and the scheduler."""
 
 import os
 import subprocess
@@ -17,12 +17,12 @@ from hpcdist.checkpoint.fence import job_of
         ({"SLURM_JOB_ID": "14", "SLURM_ARRAY_JOB_ID": "12", "SLURM_ARRAY_TASK_ID": "2"}, "12_2"),
     ],
 )
-def test_the_number_of_a_task_means_no_other_task(environment, job):
+def test_the_id_of_an_array_task_is_unique(environment, job):
     assert job_of(environment) == job
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can be a user whom nobody knows")
-def test_a_user_without_a_home_is_told_what_to_set(tmp_path):
+def test_a_missing_home_directory_gives_advice(tmp_path):
     program = """
 import os
 from hpcdist.util.caches import user_cache

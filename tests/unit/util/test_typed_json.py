@@ -15,7 +15,7 @@ def strict(text):
     return json.loads(text, parse_constant=refuse)
 
 
-def test_numbers_that_are_none_are_null_wherever_they_stand():
+def test_non_finite_numbers_become_null_at_any_depth():
     document = {"a": math.inf, "b": [1.5, -math.inf, {"c": math.nan}], "d": (math.nan,), "e": "Infinity", "f": None}
     assert strict(typed_json.text(document)) == {
         "a": None, "b": [1.5, None, {"c": None}], "d": [None], "e": "Infinity", "f": None,
@@ -25,12 +25,12 @@ def test_numbers_that_are_none_are_null_wherever_they_stand():
 
 
 @pytest.mark.parametrize("depth", [0, 1, 2, 9])
-def test_lines_are_the_same_document_with_a_line_for_each_member_down_to_a_depth(depth):
+def test_lines_writes_one_member_per_line_down_to_a_depth(depth):
     document = {"a": [{"b": [1, 2.5]}, {}], "ä\n": [], "c": None}
     told = typed_json.lines(document, depth)
     assert json.loads(told) == document
     assert len(told.splitlines()) == {0: 1, 1: 5, 2: 8, 9: 13}[depth]
 
 
-def test_lines_hold_no_number_that_json_does_not():
+def test_lines_writes_no_non_finite_numbers():
     assert typed_json.lines({"a": [math.inf, [math.nan, 1.0]]}, 1) == '{\n "a": [null, [null, 1.0]]\n}\n'

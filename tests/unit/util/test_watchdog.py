@@ -1,4 +1,4 @@
-"""The watchdog warns of what stands still, leaves alone what moves, and ends the job only if told to."""
+"""The watchdog reports stalled operations, ignores those that progress, and aborts only if configured to."""
 
 import logging
 import os
@@ -20,7 +20,7 @@ PATIENCE = 60.0  # seconds for a thread to get its turn; only a test that fails 
 
 
 class Thing:
-    """Something that may wait; the test hears when it was looked at and described."""
+    """A watched operation that records when it was polled and described."""
 
     def __init__(self, moves=False, idle=False):
         self.moves, self.idle = moves, idle
@@ -40,7 +40,7 @@ class Thing:
 
 @pytest.fixture(autouse=True)
 def soon(monkeypatch):
-    """Warnings come at once, and none in later tests, though the threads go on."""
+    """Make warnings immediate in this test, and silence the remaining threads afterwards."""
     made = []
 
     class Noted(Watchdog):
@@ -56,7 +56,7 @@ def soon(monkeypatch):
         watchdog._limit = float("inf")
 
 
-def test_what_stands_still_is_described(caplog):
+def test_a_stalled_operation_is_reported(caplog):
     thing, second = Thing(), Thing()
     watchdog = Watchdog()
     watchdog.watch(thing)
@@ -68,14 +68,14 @@ def test_what_stands_still_is_described(caplog):
 
 
 @pytest.mark.parametrize("state", ["moves", "idle"])
-def test_what_moves_or_has_nothing_to_do_is_left_alone(state):
+def test_a_progressing_or_idle_operation_is_not_reported(state):
     thing = Thing(**{state: True})
     Watchdog().watch(thing)
     assert thing.looked_at_often.wait(PATIENCE)
     assert not thing.described.is_set()
 
 
-def test_what_cannot_say_where_it_is_ends_no_watchdog(caplog):
+def test_a_failing_progress_query_does_not_stop_the_watchdog(caplog):
     class Forgetful(Thing):
         def progress(self):
             super().progress()
@@ -95,7 +95,7 @@ def test_what_cannot_say_where_it_is_ends_no_watchdog(caplog):
     assert "IndexError('gone, too')" in watchdog.waits()
 
 
-def test_the_job_is_ended_if_that_was_asked_for(monkeypatch):
+def test_the_job_is_aborted_if_configured(monkeypatch):
     monkeypatch.setenv("HPCDIST_TIMEOUT_ACTION", "abort")
     ended = threading.Event()
     watchdog, thing = Watchdog(), Thing()
@@ -104,7 +104,7 @@ def test_the_job_is_ended_if_that_was_asked_for(monkeypatch):
     assert ended.wait(PATIENCE)
 
 
-def test_the_job_is_ended_though_stderr_is_closed(monkeypatch, tmp_path):
+def test_the_job_is_aborted_even_if_stderr_is_closed(monkeypatch, tmp_path):
     monkeypatch.setenv("HPCDIST_TIMEOUT_ACTION", "abort")
     closed = (tmp_path / "stderr").open("w")
     closed.close()
@@ -156,7 +156,7 @@ with waiting("a peer"):
     )
 
 
-def test_the_job_is_not_ended_otherwise():
+def test_the_job_is_not_aborted_by_default():
     ended = threading.Event()
     watchdog, thing = Watchdog(), Thing()
     watchdog.abort = ended.set
@@ -167,7 +167,7 @@ def test_the_job_is_not_ended_otherwise():
 
 
 @pytest.mark.parametrize("value", ["off", "OFF", "0"])
-def test_switched_off_no_thread_is_started(value, monkeypatch):
+def test_a_disabled_watchdog_starts_no_thread(value, monkeypatch):
     monkeypatch.setenv("HPCDIST_TIMEOUT", value)
     before = threading.active_count()
     Watchdog().watch(Thing())
@@ -175,7 +175,7 @@ def test_switched_off_no_thread_is_started(value, monkeypatch):
     assert timeout() == float("inf")
 
 
-def test_a_minute_is_waited_unless_told_otherwise(monkeypatch):
+def test_the_default_timeout_is_one_minute(monkeypatch):
     monkeypatch.delenv("HPCDIST_TIMEOUT")
     assert timeout() == 60
     monkeypatch.setenv("HPCDIST_TIMEOUT", "2.5")
@@ -183,13 +183,13 @@ def test_a_minute_is_waited_unless_told_otherwise(monkeypatch):
 
 
 @pytest.mark.parametrize("text", ["soon", "nan", "-3", ""])
-def test_a_timeout_that_is_no_time_is_refused(monkeypatch, text):
+def test_an_invalid_timeout_is_refused(monkeypatch, text):
     monkeypatch.setenv("HPCDIST_TIMEOUT", text)
     with pytest.raises(ValueError, match=f"HPCDIST_TIMEOUT must be a number of seconds, 0 or 'off', not '{text}'"):
         timeout()
 
 
-def test_a_call_that_nobody_has_announced_is_seen_to_stand_still(caplog):
+def test_an_unannounced_call_is_detected_as_stalled(caplog):
     watchdog, lock = Watchdog(), threading.Lock()
     watchdog.blame = lambda evict: "" if not lock.locked() else lock.release() or "somebody"
     watchdog.watch(Thing(idle=True))
@@ -199,7 +199,7 @@ def test_a_call_that_nobody_has_announced_is_seen_to_stand_still(caplog):
     assert "is in hpcdist/made_up.py, line 1" in caplog.text
 
 
-def test_what_is_watched_is_not_kept_alive():
+def test_a_watched_object_is_not_kept_alive():
     watchdog, thing, gone = Watchdog(), Thing(), threading.Event()
     watchdog.watch(thing)
     assert thing.described.wait(PATIENCE)
@@ -208,7 +208,7 @@ def test_what_is_watched_is_not_kept_alive():
     assert gone.wait(PATIENCE)
 
 
-def test_a_wait_that_says_something_new_moves(monkeypatch):
+def test_a_changed_description_counts_as_progress(monkeypatch):
     watched, steps = [], [1]
     monkeypatch.setattr(watch.WATCHDOG, "watch", watched.append)
 
@@ -225,7 +225,7 @@ def test_a_wait_that_says_something_new_moves(monkeypatch):
         thread.submit(a_thread_of_its_own).result()
 
 
-def test_a_wait_inside_a_wait_is_told_apart_and_forgotten_at_the_end(monkeypatch):
+def test_a_nested_wait_is_tracked_separately_and_removed_at_its_end(monkeypatch):
     watched = []
     monkeypatch.setattr(watch.WATCHDOG, "watch", watched.append)
 
@@ -245,7 +245,7 @@ def test_a_wait_inside_a_wait_is_told_apart_and_forgotten_at_the_end(monkeypatch
     assert done
 
 
-def test_without_mpi_the_process_itself_is_ended(monkeypatch):
+def test_without_mpi_the_process_itself_is_aborted(monkeypatch):
     codes = []
     monkeypatch.setattr(os, "_exit", codes.append)
     Watchdog().abort()
