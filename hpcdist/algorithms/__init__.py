@@ -69,12 +69,15 @@ _FLAT: dict[str, Callable[[int], Schedule]] = {
 _OTHERS: dict[str, Callable[[int], Schedule]] = {"hierarchical": hierarchical, "one_shot": one_shot}
 ALLREDUCE = (*_FLAT, "hierarchical")
 TWO_SHOT = "two_shot"  # two_shot and one_shot each run as a fused kernel over bounce buffers
+MAX_PIECES = 1 << 18  # in the name "two_shot:PIECES"; each piece is a step
 SPARING = "sparing"  # straggler-aware all-reduce; the name must list the slow ranks, as in "sparing:3"
 SHADOWED = "shadowed"  # all-reduce in which the last rank receives the result but does not contribute
 SHARED = "shared"  # all-reduce through shared memory
 
 settled = _custom.settled
 names_code = _custom.names_code
+allow = _custom.allow
+is_allowed = _custom.is_allowed
 
 
 def _choose(table: dict[str, Callable[[int], Schedule]], name: str, what: str) -> Callable[[int], Schedule]:
@@ -131,7 +134,9 @@ def allreduce(name: str, size: int, topology: Sequence[int] | None = None) -> Sc
         phases = (_choose(table, parts or "ring", "two-phase algorithm") for table in (SCATTER_REDUCE, ALL_GATHER))
         return replace(shadowed(*(phase(max(1, size - 1)) for phase in phases)), name=name)
     if family == TWO_SHOT:
-        return two_shot(size, _blocks(parts or "1"))
+        if (pieces := _blocks(parts or "1")) > MAX_PIECES:
+            raise ValueError(f"two_shot supports at most {MAX_PIECES} pieces, not {pieces}.")
+        return two_shot(size, pieces)
     if family != "hierarchical":
         return _choose(_FLAT | _OTHERS, name, "all-reduce algorithm")(size)
     inner, _, outer_name = (parts or "ring+halving_doubling").partition("+")

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import importlib.util
 import inspect
+import os
 import re
 import sys
 import traceback
@@ -26,9 +27,11 @@ from hpcdist.schedule.verify import verify
 
 ScheduleFactory = Callable[..., Schedule]
 FILE = ".py:"  # separator in FILE.py:FUNCTION
+ALLOW_CODE = "HPCDIST_ALLOW_CODE"  # comma-separated FILE.py:FUNCTION names that selection tables may use
 KEPT = 256  # maximum number of cached schedules
 
 _registered: dict[str, ScheduleFactory] = {}
+_given: set[str] = set()  # the FILE.py:FUNCTION names that the user has given in this process
 _kept: dict[str, Schedule | ValueError] = {}  # keyed by "name@digest"; holds the error for a rejected schedule
 
 
@@ -59,8 +62,33 @@ def names_code(name: str) -> bool:
     return name.rpartition(":")[0].endswith(".py")
 
 
+def allow(name: str) -> None:
+    """Allow selection tables to use the algorithm `name` in this process. The file is not executed yet.
+
+    Args:
+        name: "FILE.py:FUNCTION", spelled as in the table.
+
+    Raises:
+        ValueError: If `name` does not have this form.
+    """
+    if not names_code(name):
+        raise ValueError(f"only a name of the form FILE.py:FUNCTION needs to be allowed, got {name!r}")
+    _given.add(without_digest(name))
+
+
+def is_allowed(name: str) -> bool:
+    """Return whether a name from a data file may be used: it runs no code, or the user has given the same name.
+
+    The user gives a name by using it as an algorithm, by passing it to `allow`, or in HPCDIST_ALLOW_CODE.
+    """
+    listed = (without_digest(each.strip()) for each in os.environ.get(ALLOW_CODE, "").split(","))
+    return not names_code(name) or without_digest(name) in {*_given, *listed}
+
+
 def function_of(name: str) -> ScheduleFactory:
     """Return the function for a registered name or for "FILE.py:FUNCTION".
+
+    This executes the file, so a name from a data file must pass `is_allowed` first.
 
     Raises:
         ValueError: If the file cannot be read or executed, or does not define the function.
@@ -69,6 +97,7 @@ def function_of(name: str) -> ScheduleFactory:
         return _registered[name]
     if not names_code(name):
         raise ValueError(f"{name!r} is neither a registered algorithm nor of the form FILE.py:FUNCTION")
+    allow(name)
     file, _, function = name.rpartition(":")
     path = Path(file)
     try:

@@ -19,6 +19,7 @@ import numpy as np
 from hpcdist.schedule.ir import Rows, Schedule, Step
 
 PARTS = 32  # more parts shorten the pipeline's fill and drain phases, but make messages smaller
+MOST_STEPS = 1 << 19  # reached at about 7700 ranks, where the schedule has billions of transfers
 
 
 def sparing(size: int, slow: Collection[int], parts: int = PARTS) -> Schedule:
@@ -32,7 +33,8 @@ def sparing(size: int, slow: Collection[int], parts: int = PARTS) -> Schedule:
         parts: Number of pipeline parts into which the buffer is split.
 
     Raises:
-        ValueError: If `slow` is empty, has a rank out of range or leaves fewer than two other ranks, or `parts` < 1.
+        ValueError: If `slow` is empty, has a rank out of range or leaves fewer than two other ranks, if `parts` < 1,
+            or if the schedule would have more than `MOST_STEPS` steps.
     """
     others = np.setdiff1d(np.arange(size), [*slow])
     count = len(others)
@@ -41,6 +43,10 @@ def sparing(size: int, slow: Collection[int], parts: int = PARTS) -> Schedule:
             f"sparing needs slow ranks in 0..{size - 1} that leave at least two other ranks, got {sorted(slow)}"
         )
     steps = 2 * (count - 1)  # ring steps per part, and also slices per chunk
+    if (parts + 2) * steps > MOST_STEPS:
+        raise ValueError(
+            f"sparing on {size} ranks has {(parts + 2) * steps} steps, but the limit is {MOST_STEPS}; use fewer ranks."
+        )
 
     def make(number: int, rank: int | None) -> Rows:
         window, step = divmod(number, steps)

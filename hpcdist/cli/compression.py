@@ -13,7 +13,8 @@ from hpcdist.cluster.plan import format_rate, parse_rate
 from hpcdist.errors import AgreedError
 from hpcdist.gradients.methods import METHODS
 from hpcdist.mpi.launcher import AS_HOSTS, started
-from hpcdist.util.parameters import Parsed
+from hpcdist.util.cgroups import available_memory, require_memory
+from hpcdist.util.parameters import Parsed, reported
 from hpcdist.util.sampling import digits
 from hpcdist.util.sizes import BYTES, format_bytes
 
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
 HPCDIST = (sys.executable, "-m", "hpcdist")
+COPIES = 4  # peak memory of a rank, in multiples of --nbytes
+PROCESS = 32 << 20  # bytes that a rank needs before it allocates any gradient
 
 
 @click.command()
@@ -40,20 +43,33 @@ HPCDIST = (sys.executable, "-m", "hpcdist")
     type=click.IntRange(2),
     help="Number of ranks in the all-reduce.  [default: one per core, at least 2]",
 )
+@reported()
 def compression(nbytes: int, link: int, ranks: int | None) -> None:
     """Estimate whether the codecs of `hpcdist train --codec` save time at a given link bandwidth.
 
     Runs a gradient all-reduce on this machine with and without each codec to measure its CPU time, then adds the
     calculated transfer time of the payload. A codec is faster than no compression on links slower than its "break-even"
-    bandwidth.
+    bandwidth. A size that does not fit in this machine's memory is refused.
     """
     if not started(os.environ):
         ranks = ranks or max(2, len(os.sched_getaffinity(0)))
+        _check_memory(nbytes, ranks)
         again = [*HPCDIST, "compression", "--nbytes", str(nbytes), "--link", format_rate(link)]
         os.execve(HPCDIST[0], [*HPCDIST, "run", "-n", str(ranks), "--", *again], {**AS_HOSTS, **os.environ})
     from hpcdist.mpi.world import run_on_world  # this import initialises MPI
 
     run_on_world(lambda comm: _measure(comm, nbytes, link))
+
+
+def _check_memory(nbytes: int, ranks: int) -> None:
+    """Raise `ValueError` if the gradients of `ranks` ranks do not fit in this machine's memory."""
+    what, advice = f"--nbytes {format_bytes(nbytes)}", "use a smaller --nbytes"
+    require_memory(COPIES * nbytes, f"each rank with {what}", advice)
+    if (need := ranks * (COPIES * nbytes + PROCESS)) > (free := available_memory()):
+        raise ValueError(
+            f"{what} on {ranks} ranks needs about {format_bytes(need)} of memory, but only {format_bytes(free)} is "
+            f"available; {advice} or fewer ranks"
+        )
 
 
 def _measure(comm: MPI.Intracomm, nbytes: int, link: int) -> int:
@@ -63,6 +79,7 @@ def _measure(comm: MPI.Intracomm, nbytes: int, link: int) -> int:
     from rich.table import Table
 
     from hpcdist.gradients.trial import costs_of
+    from hpcdist.mpi.collective_errors import on_root
 
     if len({*comm.allgather(MPI.Get_processor_name())}) > 1:
         raise AgreedError(
@@ -70,6 +87,7 @@ def _measure(comm: MPI.Intracomm, nbytes: int, link: int) -> int:
             "hosts; run it without mpirun or srun. To measure training steps across hosts, use hpcdist bench "
             "compression"
         )
+    on_root(comm, lambda: _check_memory(nbytes, comm.size))
     costs = costs_of(comm, ("", *METHODS), nbytes)
     plain = costs.pop("")
     if comm.rank:

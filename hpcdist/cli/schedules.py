@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
+import sys
 import time
 from pathlib import Path
+from typing import Any
 
 import click
 from rich.console import Console
-from rich.markup import escape
 from rich.table import Table
 
 from hpcdist import algorithms
-from hpcdist.compat.formats import NewerFormatError, refuse_newer
+from hpcdist.algorithms import limits
+from hpcdist.algorithms.limits import MAX_INTERLEAVED_RANKS
+from hpcdist.compat.formats import refuse_newer
 from hpcdist.errors import ScheduleError
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.verify import verify
@@ -22,20 +24,24 @@ from hpcdist.simulate import cost
 from hpcdist.simulate.interleavings import check_all_modes
 from hpcdist.sweep.record import VERSION as SWEEP_FORMAT
 from hpcdist.sweep.record import bandwidths
-from hpcdist.tuning.auto import ENVIRONMENT, choose_by_cost_model, resolve
+from hpcdist.tuning.auto import ENVIRONMENT, choose_by_cost_model, load_selection, resolve
 from hpcdist.tuning.table import FORMAT as TABLE_FORMAT
-from hpcdist.tuning.table import Selection
+from hpcdist.tuning.table import Selection, parse_model
+from hpcdist.util import typed_json
+from hpcdist.util.parameters import reported
 from hpcdist.util.sampling import digits
 from hpcdist.util.sizes import BYTES, format_bytes
+from hpcdist.util.text_files import parse_json, printable, read_text
 
 WIDEST_GRID = 24  # the table of received chunks is printed only up to this number of ranks
 MOST_RANKS = 2**17  # largest number of ranks to verify; beyond any real MPI all-reduce
-MAX_INTERLEAVED_RANKS = 8  # interleavings are checked only up to this number of ranks
 FIGURES = (".png", ".svg", ".pdf")
 
 
 def _topology(size: int, ranks_per_node: int | None, topology: str | None) -> tuple[int, ...] | None:
     """Return the node of each rank from --topology or --ranks-per-node, or None if neither is given."""
+    if size > limits.MAX_RANKS:
+        raise ValueError(f"-n must be at most {limits.MAX_RANKS}, got {size}")
     if topology is not None and ranks_per_node is not None:
         raise click.UsageError("--topology and --ranks-per-node are mutually exclusive: give one of them")
     if topology is not None:
@@ -55,14 +61,16 @@ def _make(name: str, size: int, topology: tuple[int, ...] | None) -> Schedule:
     """Build the all-reduce `name`, or one of its phases, "NAME:scatter_reduce" or "NAME:all_gather"."""
     family, _, phase = name.partition(":")
     tables = {"scatter_reduce": algorithms.SCATTER_REDUCE, "all_gather": algorithms.ALL_GATHER}
-    try:
-        if phase in tables:
-            if family not in tables[phase]:
-                raise ValueError(f"{family} has no {phase} phase; choose from {', '.join(tables[phase])}")
-            return tables[phase][family](size)
+    if phase not in tables:
         return algorithms.allreduce(name, size, topology)
-    except ValueError as error:
-        raise click.UsageError(str(error)) from None
+    if family not in tables[phase]:
+        raise ValueError(f"{family} has no {phase} phase; choose from {', '.join(tables[phase])}")
+    return tables[phase][family](size)
+
+
+def _builder(name: str, nodes: tuple[int, ...] | None) -> limits.Builder:
+    """Return a function that builds the algorithm `name` for any number of the first ranks in `nodes`."""
+    return lambda size: _make(name, size, nodes and nodes[:size])
 
 
 def _drawable(ctx: click.Context, param: click.Parameter, path: Path | None) -> Path | None:
@@ -90,15 +98,19 @@ _nodes = click.option("--topology", help="The node of each rank, such as 0,0,1,1
     callback=_drawable,
     help="Draw the schedule to this .png, .svg or .pdf file.",
 )
+@reported()
 def show(algorithm: str, ranks: int, ranks_per_node: int | None, topology: str | None, figure: Path | None) -> None:
     """Print the steps of ALGORITHM and the chunks that each rank receives, and optionally draw them.
 
     ALGORITHM is a name such as ring or hierarchical:tree+ring, a phase such as ring:scatter_reduce, or FILE.py:FUNCTION
     for a function that takes the number of ranks and returns a Schedule.
     """
+    nodes = _topology(ranks, ranks_per_node, topology)
+    limits.check_show(_builder(algorithm, nodes), ranks)
+    import matplotlib as mpl  # imported late, because it is slow
+
     from hpcdist.schedule.plot import draw, grid
 
-    nodes = _topology(ranks, ranks_per_node, topology)
     schedule = _make(algorithm, ranks, nodes)
     click.echo(schedule)
     counts = cost.count(schedule)
@@ -109,10 +121,11 @@ def show(algorithm: str, ranks: int, ranks_per_node: int | None, topology: str |
         click.echo(grid(schedule))
     if figure is not None:
         try:
-            draw(schedule, figure, nodes)
+            with mpl.rc_context({"text.parse_math": False}):  # the name may contain $
+                draw(schedule, figure, nodes)
         except (OSError, ValueError) as error:
             raise click.ClickException(str(error)) from None
-        click.echo(f"\ndrawn to {figure}")
+        click.echo(f"\ndrawn to {printable(figure)}")
 
 
 @click.command("verify")
@@ -121,6 +134,7 @@ def show(algorithm: str, ranks: int, ranks_per_node: int | None, topology: str |
     "-n", "--ranks", default="1-33", show_default=True, help="Numbers of ranks to verify, such as 6 or 1-33,600."
 )
 @_per_node
+@reported()
 def verify_(names: tuple[str, ...], ranks: str, ranks_per_node: int | None) -> None:
     """Verify that each ALGORITHM delivers every rank's contribution to every rank exactly once.
 
@@ -129,34 +143,24 @@ def verify_(names: tuple[str, ...], ranks: str, ranks_per_node: int | None) -> N
     memory.
     """
     sizes = _sizes(ranks)
-    for name in names or (*algorithms.ALLREDUCE, algorithms.SHARED, "one_shot", "two_shot:3"):
+    names = names or (*algorithms.ALLREDUCE, algorithms.SHARED, "one_shot", "two_shot:3")
+    for name in names:
+        limits.check_verify(_builder(name, _topology(max(sizes), ranks_per_node, None)), sizes, cost.MAX_TRANSFERS)
+    for name in names:
         begun, checked = time.perf_counter(), 0
         for size in sizes:
             topology = _topology(size, ranks_per_node, None)
-            schedule = _check_size(_make(name, size, topology))
+            schedule = _make(name, size, topology)
             try:
                 verify(schedule)
                 checked += check_all_modes(schedule, topology or [0] * size) if size <= MAX_INTERLEAVED_RANKS else 0
             except ScheduleError as error:
-                raise click.ClickException(str(error)) from None
+                click.ClickException(str(error)).show()  # lists the schedule, so it is not reduced to one line
+                sys.exit(1)
         took = time.perf_counter() - begun
         click.echo(
             f"{name}: verified for {len(sizes)} sizes ({ranks}), {checked} interleavings checked, in {took:.1f} s"
         )
-
-
-def _check_size(schedule: Schedule) -> Schedule:
-    """Return `schedule`, or raise a usage error if it is too large to verify quickly."""
-    try:
-        transfers = cost.count(schedule).messages.sum()
-    except ValueError as error:  # too large even to count
-        raise click.UsageError(str(error)) from None
-    if transfers > cost.MAX_TRANSFERS:
-        raise click.UsageError(
-            f"{schedule.name} on {schedule.size} ranks has {transfers:.1e} transfers, but at most "
-            f"{cost.MAX_TRANSFERS:.0e} can be verified: use fewer ranks"
-        )
-    return schedule
 
 
 def _sizes(text: str) -> list[int]:
@@ -172,6 +176,8 @@ def _sizes(text: str) -> list[int]:
                 f"-n needs rank counts from 1 to {MOST_RANKS}, the smaller one first in a range, got {part!r}"
             )
         sizes.extend(range(first, last + 1))
+        if len(sizes) > MOST_RANKS:
+            raise click.BadParameter(f"-n lists more than {MOST_RANKS} rank counts")
     return sizes
 
 
@@ -205,6 +211,7 @@ def _sizes(text: str) -> list[int]:
     help="Read the fitted cost model from this sweep result or selection table (JSON).",
 )
 @click.option("--explain", is_flag=True, help='Also report which algorithm "auto" would choose, and why.')
+@reported()
 def predict(
     names: tuple[str, ...],
     ranks: int,
@@ -221,6 +228,8 @@ def predict(
     describe a 100 Gbit/s network.
     """
     nodes = _topology(ranks, ranks_per_node, topology)
+    for name in (*names, *(algorithms.ALLREDUCE if explain or not names else ())):
+        limits.check_predict(_builder(name, nodes), ranks)
     given = model is not None or any(value is not None for value in parameters.values())
     path = os.environ.get(ENVIRONMENT) if explain and not given else None
     try:
@@ -236,17 +245,18 @@ def predict(
     click.echo(_describe_model(fitted))
     if measured == 1 < len(set(nodes or range(ranks))):
         click.echo(
-            f"warning: {model} was measured on one node, so its cost model describes shared memory and not a network"
+            f"warning: {printable(model)} was measured on one node, so its cost model describes shared memory and "
+            "not a network"
         )
     if table is not None:
         click.echo(
-            f"using the cost model of {table.path}"
+            f"using the cost model of {printable(table.path)}"
             if table.model
-            else f"{table.path} has no cost model; using the defaults"
+            else f"{printable(table.path)} has no cost model; using the defaults"
         )
     grid = Table("algorithm")
     for head in ("steps", "messages", "sent [x nbytes]", "time [us]", "busbw [GB/s]"):
-        grid.add_column(escape(head), justify="right")  # rich would parse [unit] as markup
+        grid.add_column(head, justify="right")
     rows, skipped = [], []
     for name in names or algorithms.ALLREDUCE:
         if name == "hierarchical" and nodes is None:
@@ -263,16 +273,17 @@ def predict(
         busbw = bandwidths(nbytes, seconds, ranks)[1] if seconds else 0.0
         sent = counts.sent.max() / chunks
         grid.add_row(
-            name,
+            printable(name),
             f"{counts.steps}",
             f"{counts.messages.max()}",
             f"{sent:.3f}",
             digits(seconds * 1e6),
             digits(busbw),
         )
-    Console(width=90 + max((len(name) for _, name, _, _ in rows), default=20)).print(grid)  # fits every name
+    width = 90 + max((len(printable(name)) for _, name, _, _ in rows), default=20)  # fits every name
+    Console(width=width, markup=False, emoji=False).print(grid)
     for line in skipped:
-        click.echo(line)
+        click.echo(printable(line))
     click.echo(f"{ranks} ranks, {format_bytes(nbytes)}; messages and bytes are the maximum over all ranks")
     if explain:
         _explain(ranks, nbytes, nodes or tuple(range(ranks)), table, fitted)
@@ -283,16 +294,19 @@ def load_cost_model(path: Path) -> tuple[cost.Model, int]:
 
     Returns:
         The model, and the number of nodes that it was measured on (0 if the file does not record it).
+
+    Raises:
+        OSError: If the file cannot be read.
+        ValueError: If the file has no valid cost model.
     """
-    try:
-        found = json.loads(path.read_text())
-        refuse_newer(found.get("version"), SWEEP_FORMAT, str(path))
-        refuse_newer(found.get("hpcdist_selection"), TABLE_FORMAT, str(path))
-        return cost.Model.from_dict(found["model"]), len(found.get("machine", {}).get("ranks_per_node", ()))
-    except NewerFormatError:
-        raise
-    except (AttributeError, KeyError, TypeError, ValueError) as error:
-        raise ValueError(f"{path} has no valid cost model under 'model': {error}") from None
+    found = typed_json.convert(parse_json(read_text(path), path), dict[str, Any], str(path))
+    refuse_newer(found.get("version"), SWEEP_FORMAT, str(path))
+    refuse_newer(found.get("hpcdist_selection"), TABLE_FORMAT, str(path))
+    if found.get("model") is None:
+        raise ValueError(f"{path} has no valid cost model under 'model'; measure one with hpcdist sweep --json")
+    machine = typed_json.convert(found.get("machine", {}), dict[str, Any], f"{path}: machine")
+    nodes = typed_json.convert(machine.get("ranks_per_node", []), list[int], f"{path}: machine.ranks_per_node")
+    return parse_model(found["model"], str(path)), len(nodes)
 
 
 def _describe_model(model: cost.Model) -> str:
@@ -312,9 +326,9 @@ def _explain(ranks: int, nbytes: int, nodes: tuple[int, ...], table: Selection |
     if table is None:
         choice = choose_by_cost_model(ranks, nodes, nbytes, model)
     else:
-        choice = resolve(table, ranks, nodes, "float32", nbytes)
+        choice = resolve(load_selection(table), ranks, nodes, "float32", nbytes)
     ignored = table is None and ENVIRONMENT in os.environ
     asked = table.path if table else "ignored, because cost parameters were given" if ignored else "none"
-    click.echo(f"auto: {choice.algorithm}, because {choice.why} (table: {asked})")
+    click.echo(printable(f"auto: {choice.algorithm}, because {choice.why} (table: {asked})"))
     if len(set(nodes)) == 1 < ranks:
         click.echo("on one node, auto uses the shared algorithm if Numba is installed, unless a table overrides it")

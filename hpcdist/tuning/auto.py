@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import os
+import shlex
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import lru_cache
+from itertools import filterfalse
 
-from hpcdist.algorithms import ALLREDUCE, SHARED, allreduce, layered
+from hpcdist.algorithms import ALLREDUCE, SHARED, allreduce, is_allowed, layered
+from hpcdist.algorithms.custom import ALLOW_CODE
 from hpcdist.device.paths import HOST, PEER
+from hpcdist.errors import ArgumentError
 from hpcdist.schedule.ir import Schedule
 from hpcdist.simulate import cost
 from hpcdist.tuning.table import Choice, Selection, format_memory, format_nodes
 from hpcdist.util.sizes import format_bytes
+from hpcdist.util.text_files import printable
 
 ENVIRONMENT = "HPCDIST_SELECTION"
 
@@ -33,8 +39,8 @@ def load_selection(table: Selection | str | os.PathLike[str] | None) -> Selectio
     """
     if not isinstance(table, Selection | str | os.PathLike | None):
         raise TypeError(f"selection must be a Selection, a file path or None, got {table!r:.60}")
-    if isinstance(table, Selection):
-        return table
+    if isinstance(table, Selection):  # the user may have allowed a name since the table was loaded
+        return replace(table, blocked=frozenset(filterfalse(is_allowed, table.blocked))) if table.blocked else table
     path = table or os.environ.get(ENVIRONMENT)
     return Selection.load(path) if path else None
 
@@ -63,11 +69,16 @@ def resolve(
 
     Returns:
         The algorithm, the segment size and the reason for the choice.
+
+    Raises:
+        ArgumentError: If the table selects a FILE.py:FUNCTION that the user has not given.
     """
     if selection is None:
         return _without_rule(size, topology, nbytes, cost.DEFAULT, bounced)
     nodes = len(set(topology))
     choice = selection.choose(size, nodes, dtype, nbytes, memory, path)
+    if choice and choice.algorithm in selection.blocked:
+        raise ArgumentError(printable(_blocked_message(selection.path, choice.algorithm)))
     if choice and (choice.algorithm.partition(":")[0] != SHARED or bounced or path == PEER):
         return choice
     other = _without_rule(size, topology, nbytes, selection.model or cost.DEFAULT, bounced)
@@ -76,6 +87,13 @@ def resolve(
     if choice:
         missing = f"{selection.path} selects {choice.algorithm}, which needs bounce buffers"
     return Choice(other.algorithm, other.segment_nbytes, f"{missing}; {other.why}")
+
+
+def _blocked_message(table: str, name: str) -> str:
+    return (
+        f"{table} selects the algorithm {name}, but a table cannot run Python code on its own; if you trust that "
+        f"file, set {ALLOW_CODE}={shlex.quote(name)} or call hpcdist.algorithms.allow({name!r})"
+    )
 
 
 def _without_rule(size: int, topology: Sequence[int], nbytes: int, model: cost.Model, bounced: bool) -> Choice:

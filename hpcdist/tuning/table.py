@@ -14,6 +14,8 @@ A rule applies to exactly `size` ranks on `nodes` nodes. Its first entry with nb
 means no limit. The optional keys "memory" ("host" or a device kind such as "cuda") and "path" ("host", "staged",
 "aware" or "peer") both default to "host". If no rule applies, `auto.resolve` falls back to shared memory or to the
 lowest predicted time, using the table's cost model if it has one.
+
+A table is data: an algorithm FILE.py:FUNCTION in it is executed only if the user has given the same name.
 """
 
 from __future__ import annotations
@@ -22,23 +24,24 @@ import math
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from itertools import pairwise
+from itertools import filterfalse, pairwise
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import msgspec
 
-from hpcdist.algorithms import check
+from hpcdist.algorithms import check, is_allowed
 from hpcdist.compat.formats import NewerFormatError, refuse_newer
 from hpcdist.device.paths import AWARE, HOST, PEER, STAGED, current_name
 from hpcdist.kernels.reduce import DTYPES
 from hpcdist.simulate import cost
 from hpcdist.util import atomic_files, typed_json
 from hpcdist.util.sizes import format_bytes
+from hpcdist.util.text_files import parse_json, read_text
 
 FORMAT = 1
 PATHS = (HOST, STAGED, AWARE, PEER)
-Natural = Annotated[int, msgspec.Meta(ge=0)]
+Natural = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
 
 @dataclass(frozen=True)
@@ -82,7 +85,8 @@ class Rule(msgspec.Struct, frozen=True):
             yield "choose", "expected max_bytes in ascending order, with null only in the last entry"
         for number, bracket in enumerate(self.choose):
             try:
-                check(bracket.algorithm)
+                if is_allowed(bracket.algorithm):
+                    check(bracket.algorithm)
             except ValueError as error:
                 yield f"choose[{number}].algorithm", str(error)
 
@@ -96,12 +100,14 @@ class Selection:
         model: Cost model for the cases that no rule covers, or None for the default model.
         provenance: Free-form description of the sweeps that produced the table.
         path: The table's file name, for use in messages.
+        blocked: The FILE.py:FUNCTION names in the table's file that the user has not given. "auto" refuses them.
     """
 
     rules: tuple[Rule, ...]
     model: cost.Model | None = None
     provenance: dict[str, Any] = field(default_factory=dict)
     path: str = "the selection table"
+    blocked: frozenset[str] = frozenset()
 
     @classmethod
     def load(cls, path: str | os.PathLike[str]) -> Selection:
@@ -117,13 +123,13 @@ class Selection:
             OSError: If the file cannot be read.
             ValueError: If the file is not a valid table. The message names the file, the key and the expected value.
         """
-        text = Path(path).read_bytes()
         try:
-            return _parsed(text, str(path))
+            return _parsed(parse_json(read_text(Path(path)), path), str(path))
         except NewerFormatError:
             raise
         except ValueError as error:
-            raise ValueError(f"{error}; create a valid table with hpcdist sweep --tune") from None
+            advice = "" if str(error).endswith("?") else "; create a valid table with hpcdist sweep --tune"
+            raise ValueError(f"{str(error).rstrip('.')}{advice}") from None
 
     def write(self, path: Path) -> None:
         """Write the table atomically to the JSON file `path`, in the format that `load` reads."""
@@ -199,15 +205,26 @@ class _Document(msgspec.Struct):
     provenance: dict[str, Any] | None = None
 
 
-def _parsed(text: str | bytes, path: str) -> Selection:
-    refuse_newer(typed_json.decode(text, _Header, path).hpcdist_selection, FORMAT, path)
-    document = typed_json.decode(text, _Document, path)
+def parse_model(fields: Any, where: str) -> cost.Model:
+    """Validate the value of the key "model" in the table or sweep result `where`, and return the cost model.
+
+    Raises:
+        ValueError: If a parameter is unknown or invalid.
+    """
+    typed_json.convert_exactly(fields, cost.Model, f"{where}: model")
+    try:
+        return cost.Model.from_dict(fields)
+    except ValueError as error:
+        raise ValueError(f"{where}: model: {error}") from None
+
+
+def _parsed(content: Any, path: str) -> Selection:
+    refuse_newer(typed_json.convert(content, _Header, path).hpcdist_selection, FORMAT, path)
+    document = typed_json.convert_exactly(content, _Document, path)
     rules = tuple(msgspec.structs.replace(rule, path=current_name(rule.path, warn=False)) for rule in document.rules)
     for number, rule in enumerate(rules):
         for place, problem in rule.problems():
             raise ValueError(f"{path}: rules[{number}].{place}: {problem}")
-    try:
-        model = None if document.model is None else cost.Model.from_dict(document.model)
-    except ValueError as error:
-        raise ValueError(f"{path}: model: {error}") from None
-    return Selection(rules, model, document.provenance or {}, path)
+    model = None if document.model is None else parse_model(document.model, path)
+    names = {bracket.algorithm for rule in rules for bracket in rule.choose}
+    return Selection(rules, model, document.provenance or {}, path, frozenset(filterfalse(is_allowed, names)))

@@ -1,4 +1,4 @@
-"""Every algorithm is proven for many sizes, and its steps and bytes, counted from the data, are those it states."""
+"""Every algorithm is verified for many sizes, and has the documented numbers of steps and bytes."""
 
 import math
 from collections import defaultdict
@@ -29,7 +29,7 @@ def lg(size):
 
 
 def topologies(size):
-    """Unequal nodes, nodes dealt out in turn, a node of one rank, and one rank per node."""
+    """Unequal nodes, round-robin placement, a node of one rank, and one rank per node."""
     numbers = np.random.default_rng(size)
     yield [0] * size
     yield list(range(size))
@@ -45,21 +45,21 @@ def topologies(size):
 @pytest.mark.sampled
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("name", algorithms.ALLREDUCE)
-def test_an_all_reduce_is_proven(name, size):
+def test_an_all_reduce_is_verified(name, size):
     verify(algorithms.allreduce(name, size))
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("table", [algorithms.SCATTER_REDUCE, algorithms.ALL_GATHER], ids=["reduce", "gather"])
-def test_the_phases_are_proven(table, size):
+def test_the_phases_are_verified(table, size):
     for phase in table.values():
         verify(phase(size))
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("size", SIZES)
-def test_the_relatives_are_proven(size):
+def test_the_other_collectives_are_verified(size):
     verify(algorithms.pairwise(size))
     for root in {0, size // 2, size - 1}:
         verify(algorithms.reduce(size, root))
@@ -73,14 +73,14 @@ def test_the_relatives_are_proven(size):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("size", SIZES)
-def test_hierarchical_is_proven_on_nodes_of_any_shape(size):
+def test_hierarchical_is_verified_on_nodes_of_any_shape(size):
     for topology in topologies(size):
         verify(algorithms.hierarchical(size, topology))
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("size", range(3, 9))
-def test_slow_ranks_are_spared(size):
+def test_slow_ranks_send_the_minimum(size):
     for slow in combinations(range(size), min(2, size - 2)):
         schedule = algorithms.sparing(size, slow, parts=2)
         verify(schedule)
@@ -90,7 +90,7 @@ def test_slow_ranks_are_spared(size):
 
 
 @pytest.mark.parametrize("inner", algorithms.SCATTER_REDUCE)
-def test_the_last_rank_listens(inner):
+def test_the_last_rank_receives_without_contributing(inner):
     for size in (2, 3, 6, 9):
         schedule, plain = algorithms.allreduce(f"shadowed:{inner}", size), algorithms.allreduce(inner, size - 1)
         verify(schedule)
@@ -101,7 +101,7 @@ def test_the_last_rank_listens(inner):
 
 
 @pytest.mark.parametrize("name", ["sparing", "sparing:", "sparing:x", "sparing:1+", "sparing:4", "sparing:0+1+2"])
-def test_ranks_that_cannot_be_spared_are_refused(name):
+def test_invalid_slow_ranks_are_refused(name):
     with pytest.raises(ValueError, match=r"needs a list of slow ranks|leave at least two other ranks"):
         algorithms.allreduce(name, 4)
 
@@ -110,7 +110,7 @@ def test_ranks_that_cannot_be_spared_are_refused(name):
 @pytest.mark.paired
 @pytest.mark.parametrize("outer", FLAT)
 @pytest.mark.parametrize("inner", algorithms.SCATTER_REDUCE)
-def test_hierarchical_is_proven_with_any_algorithms_inside_and_between_nodes(inner, outer):
+def test_hierarchical_is_verified_with_any_algorithms_inside_and_between_nodes(inner, outer):
     for size in (1, 2, 7, 13, 24):
         for topology in topologies(size):
             verify(algorithms.allreduce(f"hierarchical:{inner}+{outer}", size, topology))
@@ -120,38 +120,38 @@ def test_hierarchical_is_proven_with_any_algorithms_inside_and_between_nodes(inn
 @pytest.mark.paired
 @pytest.mark.parametrize("name", ["halving_doubling", "binary_blocks", "circulant", "recursive_doubling", "tree"])
 @pytest.mark.parametrize("size", [63, 96, 127, 257, 600, 1000, 2049, 4095])
-def test_logarithmic_algorithms_are_proven_at_large_sizes(name, size):
+def test_logarithmic_algorithms_are_verified_at_large_sizes(name, size):
     verify(algorithms.allreduce(name, size))
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", ["binary_blocks", "recursive_doubling"] if WHOLE else ["binary_blocks"])
-def test_a_world_of_4096_is_proven(name):
+def test_a_world_of_4096_is_verified(name):
     verify(algorithms.allreduce(name, 4096))
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", ["ring", "direct"])
 @pytest.mark.parametrize("size", [64, 127, 600])
-def test_linear_algorithms_are_proven_at_large_sizes(name, size):
+def test_linear_algorithms_are_verified_at_large_sizes(name, size):
     verify(algorithms.allreduce(name, size))
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("size", [63, 64, 96, 127, 257, 600, 1023])
-def test_double_binary_trees_are_proven_at_large_sizes(size):
+def test_double_binary_trees_are_verified_at_large_sizes(size):
     verify(algorithms.double_binary_trees(size))
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("size", [*SIZES, 100])
 @pytest.mark.parametrize("count", [1, 2, 5, 32])
-def test_double_binary_trees_are_proven_in_any_number_of_blocks(size, count):
+def test_double_binary_trees_are_verified_in_any_number_of_blocks(size, count):
     verify(algorithms.double_binary_trees(size, count))
 
 
 @pytest.mark.parametrize("topology", [[r // 8 for r in range(256)], [r % 37 for r in range(500)]])
-def test_hierarchical_is_proven_at_large_sizes(topology):
+def test_hierarchical_is_verified_at_large_sizes(topology):
     verify(algorithms.hierarchical(len(topology), topology))
 
 
@@ -209,7 +209,7 @@ def test_steps_and_bytes_are_those_stated(name, size):
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_ring_and_direct_send_no_byte_more_than_they_must(size):
+def test_ring_and_direct_are_bandwidth_optimal(size):
     """2 (size - 1) / size of the buffer per rank is the lower bound, and each rank adds (size - 1) / size of it."""
     for name in ("ring", "direct"):
         counts = cost.count(algorithms.allreduce(name, size))
@@ -219,7 +219,7 @@ def test_ring_and_direct_send_no_byte_more_than_they_must(size):
 
 
 @pytest.mark.parametrize("size", [*SIZES, 96, 127, 600])
-def test_circulant_sends_no_byte_more_than_it_must_in_the_fewest_steps(size):
+def test_circulant_is_bandwidth_optimal_in_the_fewest_steps(size):
     counts = cost.count(algorithms.circulant(size))
     assert counts.steps == 2 * math.ceil(math.log2(size))
     assert (counts.sent == 2 * (size - 1)).all()
@@ -227,7 +227,7 @@ def test_circulant_sends_no_byte_more_than_it_must_in_the_fewest_steps(size):
     assert counts.messages.max() <= 2 * counts.steps
 
 
-def test_circulant_hands_on_half_of_what_is_left_and_cuts_runs_that_go_around():
+def test_circulant_sends_half_of_the_remaining_chunks_and_splits_wrapping_ranges():
     steps = [list(step.rows()) for step in algorithms.SCATTER_REDUCE["circulant"](6).steps]
     assert [{(row.dst - row.src) % 6 for row in rows} for rows in steps] == [{3}, {2}, {1}]
     around = [row for row in steps[0] if row.src == 1]
@@ -245,7 +245,7 @@ def test_double_binary_trees_send_what_they_state(size, count):
 
 
 @pytest.mark.parametrize("size", [*SIZES, 96, 127, 600])
-def test_nobody_is_an_inner_node_of_both_trees_and_nobody_has_three_children(size):
+def test_no_rank_is_an_inner_node_of_both_trees_or_has_three_children(size):
     schedule = algorithms.SCATTER_REDUCE["double_binary_trees"](size, 1)
     rows = [row for step in schedule.steps for row in step.rows()]
     inner = [{row.dst for row in rows if row.src_chunk == tree} for tree in (0, 1)]
@@ -267,7 +267,7 @@ def test_the_first_tree_is_in_order_so_that_its_sums_are_in_the_order_of_ranks(s
             held[row.dst] = lower | upper
 
 
-def test_in_the_long_run_all_inner_nodes_of_a_tree_pass_on_in_every_step():
+def test_all_inner_nodes_forward_in_every_steady_state_step():
     steps = algorithms.SCATTER_REDUCE["double_binary_trees"](7, 9).steps
     assert {len(step.rows()) for step in steps[1:-1]} == {12}  # each edge of both trees
     assert [len(step.rows()) for step in (steps[0], steps[-1])] == [8, 4]  # leaves only, roots only
@@ -283,7 +283,7 @@ def test_at_powers_of_two_halving_doubling_sends_the_least_in_the_fewest_steps(s
 
 @pytest.mark.parametrize("size", [3, 6, 12, 13, 31, 33, 96, 600])
 def test_binary_blocks_sends_what_it_states_in_each_block(size):
-    """Nothing is folded away: who has a smaller block below gives its sums back, too."""
+    """No rank sits out: a block also sends its sums back to the next smaller block."""
     for phase, reduces in ((algorithms.SCATTER_REDUCE, True), (algorithms.ALL_GATHER, False)):
         schedule = phase["binary_blocks"](size)
         buffers = cost.count(schedule).sent / schedule.chunks
@@ -295,7 +295,7 @@ def test_binary_blocks_sends_what_it_states_in_each_block(size):
 
 
 def test_binary_blocks_hands_sums_to_the_next_larger_block_only():
-    """As in Gloo: a rank of the block of 16 sends to 64 / 16 = 4 ranks of the block of 64, and each hears one."""
+    """As in Gloo: a rank of the block of 16 sends to 64 / 16 = 4 ranks of the block of 64."""
     in_blocks = blocks(600)
     assert [len(block) for block in in_blocks] == [512, 64, 16, 8]
     large, small = in_blocks[1], in_blocks[2]
@@ -347,7 +347,7 @@ def all_schedules(size):
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 7, 8, 12, 16, 33])
-def test_ranks_that_are_said_to_be_alike_are(size):
+def test_schedules_declared_alike_have_equal_traffic_on_all_ranks(size):
     for schedule in all_schedules(size):
         if not schedule.alike:
             continue
@@ -359,7 +359,7 @@ def test_ranks_that_are_said_to_be_alike_are(size):
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 7, 8, 12, 16, 33])
-def test_steps_of_one_pattern_move_as_much_between_the_same_ranks(size):
+def test_steps_of_one_pattern_have_equal_traffic(size):
     for schedule in all_schedules(size):
         moves = defaultdict(set)
         for step in schedule.steps:
@@ -376,7 +376,7 @@ def test_a_ring_has_two_patterns_and_pipelined_trees_have_few():
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 7, 8, 12, 16, 33])
-def test_the_rows_of_a_rank_are_its_rows_of_all_and_sends_and_receives_keep_their_order(size):
+def test_the_rows_of_one_rank_match_the_full_step_in_content_and_order(size):
     for schedule in all_schedules(size):
         for step in schedule.steps:
             everything = list(step.rows())
@@ -388,7 +388,7 @@ def test_the_rows_of_a_rank_are_its_rows_of_all_and_sends_and_receives_keep_thei
                 assert all(rank in (row.src, row.dst) for row in rows)
 
 
-def test_the_rows_of_one_rank_of_a_large_ring_cost_only_themselves():
+def test_the_rows_of_one_rank_of_a_large_ring_are_generated_alone():
     schedule = algorithms.ring(20_000)
     made = [len(step.make(5)) for step in schedule.steps[:3]]
     assert made == [2, 2, 2]
@@ -409,7 +409,7 @@ def test_the_text_of_a_ring_is_one_line_per_step():
     )
 
 
-def test_ranges_and_places_that_differ_are_printed():
+def test_chunk_ranges_and_differing_destinations_are_printed():
     assert str(algorithms.halving_doubling(4).steps[0]) == "0->1 c2..3+  1->0 c0..1+  2->3 c2..3+  3->2 c0..1+"
     assert str(algorithms.pairwise(2).steps[1]) == "0->1 c3=>c0  1->0 c2=>c1"
 
@@ -417,14 +417,14 @@ def test_ranges_and_places_that_differ_are_printed():
 # --- bad arguments ---
 
 
-def test_an_unknown_name_is_answered_with_those_there_are():
+def test_an_unknown_name_is_refused_with_the_valid_names():
     with pytest.raises(ValueError, match=r"no all-reduce algorithm called 'rong'; choose from ring, .*hierarchical"):
         algorithms.allreduce("rong", 4)
     with pytest.raises(ValueError, match=r"'recursive_doubling'; choose from ring"):
         algorithms.allreduce("hierarchical:recursive_doubling+ring", 4)
 
 
-def test_what_follows_the_name_of_a_flat_algorithm_is_an_error():
+def test_a_parameter_for_a_flat_algorithm_is_an_error():
     with pytest.raises(ValueError, match="'ring:tree'"):
         algorithms.allreduce("ring:tree", 4)
 
@@ -435,7 +435,7 @@ def test_the_number_of_blocks_can_be_part_of_the_name():
 
 
 @pytest.mark.parametrize("blocks", ["0", "-1", "x", "1.5", "\u00b2", "5000", "10000000000"])
-def test_a_number_of_blocks_that_cannot_be_is_refused(blocks):
+def test_an_invalid_number_of_blocks_is_refused(blocks):
     with pytest.raises(ValueError, match=r"blocks must be an integer|1 to 4096 blocks, not"):
         algorithms.allreduce(f"double_binary_trees:{blocks}", 4)
 
@@ -474,13 +474,13 @@ def test_phases_with_the_same_owners_can_be_exchanged():
     verify(then(algorithms.SCATTER_REDUCE["direct"](8), owned_in_order(algorithms.ALL_GATHER["ring"](8))))
 
 
-def test_the_mirror_of_a_scatter_reduce_is_an_all_gather_and_nothing_else_has_one():
+def test_only_a_scatter_reduce_can_be_mirrored_into_an_all_gather():
     verify(mirror(algorithms.SCATTER_REDUCE["binary_blocks"](13)))
     with pytest.raises(ValueError, match="only a reduce_scatter can be mirrored"):
         mirror(algorithms.ring(4))
 
 
-def test_a_relabelled_schedule_is_proven_and_no_rank_may_play_two_parts():
+def test_a_relabelled_schedule_is_verified_and_needs_distinct_ranks():
     verify(relabel(algorithms.ring(4), [2, 0, 3, 1], 4))
     with pytest.raises(ValueError, match="4 different ranks below 5"):
         relabel(algorithms.ring(4), [0, 1, 2, 2], 5)
@@ -488,7 +488,7 @@ def test_a_relabelled_schedule_is_proven_and_no_rank_may_play_two_parts():
         relabel(algorithms.ring(4), [0, 1, 2, 3], 3)
 
 
-def test_a_schedule_on_a_finer_buffer_is_proven_and_needs_a_cut_for_each_chunk():
+def test_a_schedule_on_a_finer_buffer_is_verified_and_needs_a_cut_for_each_chunk():
     verify(place(algorithms.binary_blocks(12), [0, 1, 3, 4, 6, 7, 9, 10, 12], 12))
     with pytest.raises(ValueError, match="has 4 chunks, so it needs 5 cuts"):
         place(algorithms.ring(4), [0, 1, 2], 2)

@@ -1,4 +1,4 @@
-"""Algorithms of users: from a file, registered, or given as schedules; wrong ones are refused with the reason."""
+"""Custom algorithms from a file, a registration or a schedule. Invalid ones are refused with the reason."""
 
 from pathlib import Path
 
@@ -58,7 +58,7 @@ def test_names_that_are_taken_are_refused(name):
         hpcdist.register(name, algorithms.ring)
 
 
-def test_what_can_be_no_name_or_no_function_is_refused():
+def test_an_invalid_name_or_function_is_refused():
     with pytest.raises(ValueError, match=r"must be an identifier .*, got 'a:b'"):
         hpcdist.register("a:b", algorithms.ring)
     with pytest.raises(TypeError, match="not 3"):
@@ -74,7 +74,7 @@ def test_what_can_be_no_name_or_no_function_is_refused():
         ("def mine(", "SyntaxError"),
     ],
 )
-def test_a_file_that_holds_no_such_function_says_why(written, text, said):
+def test_a_file_without_the_function_is_refused_with_the_reason(written, text, said):
     with pytest.raises(ValueError, match=said):
         algorithms.check(written(text))
 
@@ -94,7 +94,7 @@ def test_a_file_that_holds_no_such_function_says_why(written, text, said):
         ),
     ],
 )
-def test_a_function_that_makes_no_all_reduce_says_why(written, text, said):
+def test_a_function_that_returns_no_all_reduce_is_refused_with_the_reason(written, text, said):
     name = written(text)
     with pytest.raises(ValueError, match=said):
         algorithms.allreduce(name, 4)
@@ -103,12 +103,12 @@ def test_a_function_that_makes_no_all_reduce_says_why(written, text, said):
         algorithms.allreduce(settled, 4)
 
 
-def test_a_file_that_is_not_there_is_named():
+def test_a_missing_file_is_named():
     with pytest.raises(ValueError, match=r"none.py cannot be read: No such file"):
         algorithms.check("none.py:mine")
 
 
-def test_a_file_that_was_changed_is_read_anew(written):
+def test_a_changed_file_is_reloaded(written):
     ring = "from hpcdist.algorithms import ring as mine\n"
     name = written(ring)
     before = algorithms.settled(name, 4, None)
@@ -132,7 +132,7 @@ def test_ranks_agree_on_a_name_with_the_digest_of_all_transfers():
     assert algorithms.allreduce(stars, 4).size == 4
 
 
-def test_a_wrong_schedule_is_refused_with_the_guilty_step():
+def test_an_incorrect_schedule_is_refused_with_the_faulty_step():
     settled = algorithms.settled(FORGETFUL, 4, None)
     with pytest.raises(ScheduleError, match="<-- here"):
         algorithms.allreduce(settled, 4)
@@ -142,7 +142,7 @@ def called(*words):
     return CliRunner().invoke(main, [*map(str, words)])
 
 
-def test_the_verbs_take_it():
+def test_the_subcommands_accept_a_custom_algorithm():
     assert "verified for 6 sizes (1-6)" in called("verify", STAR, STARS, "-n", "1-6").output
     assert "0<-" not in called("show", STAR, "-n", "3").output
     assert "2 steps" in called("show", STAR, "-n", "3").output

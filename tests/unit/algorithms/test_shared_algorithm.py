@@ -1,4 +1,4 @@
-"""What of shared memory needs no MPI: the schedules, their programs, and the reduction of one rank in NumPy."""
+"""The shared-memory algorithms without MPI: schedules, programs and the NumPy reduction of one rank."""
 
 import numpy as np
 import pytest
@@ -17,7 +17,7 @@ SHAPES = [[0], [0, 0, 0], [0, 0, 1, 1], [0, 0, 0, 1], [0, 1, 0, 1, 2], [0, 1, 2]
 
 @pytest.mark.parametrize("outer", ["", ":ring", ":binary_blocks"])
 @pytest.mark.parametrize("topology", SHAPES, ids=str)
-def test_shared_is_proven_on_nodes_of_any_sizes(topology, outer):
+def test_shared_is_verified_on_nodes_of_any_sizes(topology, outer):
     schedule = algorithms.allreduce(f"shared{outer}", len(topology), topology)
     verify(schedule)
     assert schedule.name == f"shared{outer}"
@@ -36,7 +36,7 @@ def test_an_outer_algorithm_that_does_not_exist_is_refused():
 
 
 def programs(schedule, topology, count):
-    """(rank, its program), those of a node reaching each other's memory."""
+    """The (rank, program) pairs, where the ranks of a node access each other's memory."""
     for rank, node in enumerate(topology):
         ranks = [other for other, where in enumerate(topology) if where == node]
         yield (
@@ -64,7 +64,7 @@ def test_the_ranks_of_a_node_reduce_the_whole_buffer_once(topology):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("topology", SHAPES, ids=str)
-def test_messages_go_between_nodes_only_and_others_are_read_and_written_inside(topology):
+def test_only_inter_node_transfers_are_messages(topology):
     schedule = algorithms.allreduce("shared", len(topology), topology)
     for rank, program in programs(schedule, topology, 10_007):
         for op in program.operations:
@@ -77,12 +77,12 @@ def test_messages_go_between_nodes_only_and_others_are_read_and_written_inside(t
 
 @pytest.mark.parametrize("pieces", [1, 2, 5])
 @pytest.mark.parametrize("size", range(1, 10))
-def test_what_runs_through_bounce_buffers_is_proven(size, pieces):
+def test_the_bounce_buffer_schedules_are_verified(size, pieces):
     verify(algorithms.allreduce("one_shot", size))
     verify(algorithms.allreduce(f"two_shot:{pieces}", size))
 
 
-def test_no_pieces_are_refused():
+def test_zero_pieces_are_refused():
     with pytest.raises(ValueError, match="at least 1 piece"):
         algorithms.allreduce("two_shot:0", 4)
 

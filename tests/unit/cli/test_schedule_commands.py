@@ -42,20 +42,20 @@ def test_usage_errors_exit_with_2_and_say_why(arguments, message):
     assert message in " ".join(result.output.replace("\u2502", "").split())
 
 
-def test_sizes_are_proven():
+def test_a_list_of_rank_counts_is_verified():
     assert "ring: verified for 4 sizes (2,4-6)" in invoke("verify", "ring", "-n", "2,4-6").output
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(("suffix", "start"), [(".png", b"\x89PNG"), (".svg", b"<?xml"), (".pdf", b"%PDF")])
-def test_a_figure_is_where_it_is_said_to_be_and_folders_are_made(suffix, start, tmp_path):
+def test_a_figure_is_written_and_missing_directories_are_created(suffix, start, tmp_path):
     path = tmp_path / "new" / f"ring{suffix}"
     result = invoke("show", "ring", "-n", "3", "--figure", str(path))
     assert f"drawn to {path}" in result.output
     assert path.read_bytes().startswith(start)
 
 
-def test_hierarchical_is_priced_only_where_the_nodes_are_known():
+def test_hierarchical_is_predicted_only_with_a_topology():
     flat = invoke("predict", "-n", "4").output
     assert all(head in flat for head in ("sent [x nbytes]", "time [us]", "busbw [GB/s]"))
     assert "hierarchical: skipped: it needs --ranks-per-node or --topology" in flat
@@ -66,7 +66,7 @@ def test_hierarchical_is_priced_only_where_the_nodes_are_known():
 
 @pytest.fixture
 def table(tmp_path, monkeypatch):
-    """The path of a table named by the environment: alpha is 7 us, and 5 ranks on 5 nodes take the tree."""
+    """A table in HPCDIST_SELECTION, with an alpha of 7 us, that selects tree for 5 ranks on 5 nodes."""
     path = tmp_path / "t.json"
     rule = Rule(5, 5, "float32", (Bracket(None, "tree"),))
     Selection((rule,), cost.Model(7e-6, 0.0, 0.0)).write(path)
@@ -74,7 +74,7 @@ def table(tmp_path, monkeypatch):
     return path
 
 
-def test_an_explanation_is_priced_by_the_table_that_chooses(table):
+def test_explain_uses_the_cost_model_of_the_table(table):
     output = invoke("predict", "-n", "5", "--explain").output
     assert output.startswith("alpha 7 us")
     assert f"using the cost model of {table}" in output
@@ -82,15 +82,15 @@ def test_an_explanation_is_priced_by_the_table_that_chooses(table):
 
 
 @pytest.mark.parametrize("price", ["0", "2e-6"])
-def test_prices_that_are_given_go_before_the_table(table, price):
+def test_explicit_parameters_override_the_table(table, price):
     output = invoke("predict", "-n", "5", "--explain", "--alpha", price).output
     assert output.startswith(f"alpha {float(price) * 1e6:.3g} us")
     assert "ignored, because cost parameters were given" in output
     assert "cost model of" not in output
 
 
-def test_what_goes_with_a_price_that_is_given_is_not_taken_from_a_model(tmp_path):
-    """It would be of another network."""
+def test_overriding_a_parameter_resets_the_related_fitted_parameters(tmp_path):
+    """They were fitted to a different network."""
     model = tmp_path / "sweep.json"
     fitted = {
         "alpha": 8e-6,
@@ -115,7 +115,7 @@ def test_what_goes_with_a_price_that_is_given_is_not_taken_from_a_model(tmp_path
 
 
 @pytest.mark.parametrize(("nodes", "careful"), [([4], True), ([2, 2], False)])
-def test_prices_of_one_node_are_not_taken_for_those_of_a_network_unsaid(tmp_path, nodes, careful):
+def test_a_single_node_model_used_for_a_network_gives_a_warning(tmp_path, nodes, careful):
     model = tmp_path / "sweep.json"
     model.write_text(json.dumps({"model": cost.DEFAULT.as_dict(), "machine": {"ranks_per_node": nodes}}))
     told = "measured on one node"
@@ -128,4 +128,13 @@ def test_without_an_explanation_the_table_is_not_read(table):
     assert invoke("predict", "-n", "5").exit_code == 0
     broken = invoke("predict", "-n", "5", "--explain")
     assert broken.exit_code == 1
-    assert "invalid JSON" in broken.output
+    assert "not valid JSON" in broken.output
+
+
+def test_the_name_of_a_file_is_not_read_as_markup_or_as_a_formula(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "x[").mkdir()
+    (tmp_path / "x[/b][v2]$\\a{$.py").write_text("from hpcdist.algorithms import ring\n")
+    name = "x[/b][v2]$\\a{$.py:ring"
+    assert name in invoke("predict", "-n", "2", name).output
+    assert invoke("show", name, "-n", "2", "--figure", "a.svg").exit_code == 0

@@ -1,4 +1,4 @@
-"""Which algorithm "auto" means: tables, and prices where no table speaks."""
+"""How "auto" resolves: by a selection table, or by the cost model if no rule applies."""
 
 import json
 
@@ -36,36 +36,36 @@ def written(tmp_path):
         (1 << 40, "ring", 65536),
     ],
 )
-def test_the_first_bracket_that_holds_is_taken(nbytes, algorithm, segment):
+def test_the_first_bracket_that_covers_the_size_is_used(nbytes, algorithm, segment):
     choice = TABLE.choose(4, 2, "float32", nbytes)
     assert (choice.algorithm, choice.segment_nbytes) == (algorithm, segment)
 
 
-def test_a_choice_says_why():
+def test_a_choice_includes_its_reason():
     assert TABLE.choose(4, 2, "float32", 9).why == (
         "a.json selects it for 4 ranks on 2 nodes and float32 buffers up to 1 KiB"
     )
     assert TABLE.choose(4, 2, "float32", 9999).why.endswith("float32 buffers of any size")
 
 
-def test_a_type_of_the_same_width_stands_in_and_the_reason_says_so():
+def test_a_dtype_of_the_same_width_is_used_and_named_in_the_reason():
     choice = TABLE.choose(4, 2, "int32", 9)
     assert choice.algorithm == "tree"
     assert "float32, of the same width as int32," in choice.why
 
 
-def test_the_type_itself_goes_before_one_of_the_same_width():
+def test_the_exact_dtype_takes_precedence_over_one_of_the_same_width():
     own = Rule(4, 2, "int32", (Bracket(None, "halving_doubling"),))
     assert Selection((RULE, own)).choose(4, 2, "int32", 9).algorithm == "halving_doubling"
 
 
-def test_a_bracket_that_the_type_itself_lacks_is_looked_up_in_its_stand_in():
+def test_a_size_without_a_bracket_falls_back_to_a_dtype_of_the_same_width():
     own = Rule(4, 2, "int32", (Bracket(8, "halving_doubling"),))
     assert Selection((own, RULE)).choose(4, 2, "int32", 9).algorithm == "tree"
 
 
 @pytest.mark.parametrize(("size", "nodes", "dtype"), [(5, 2, "float32"), (4, 1, "float32"), (4, 2, "float64")])
-def test_another_case_is_none_of_the_table_s_business(size, nodes, dtype):
+def test_a_case_without_a_rule_has_no_choice(size, nodes, dtype):
     assert TABLE.choose(size, nodes, dtype, 9) is None
 
 
@@ -76,14 +76,14 @@ def test_a_table_reads_as_it_was_written(written):
 
 
 @pytest.mark.parametrize("given", ["argument", "path", "environment"])
-def test_a_table_comes_by_argument_path_or_environment(given, written, monkeypatch):
+def test_a_table_is_given_as_an_object_a_path_or_in_the_environment(given, written, monkeypatch):
     if given == "environment":
         monkeypatch.setenv(ENVIRONMENT, str(written))
     table = {"argument": TABLE, "path": written, "environment": None}[given]
     assert resolve(load_selection(table), 4, (0, 0, 1, 1), "float32", 9).algorithm == "tree"
 
 
-def test_an_argument_goes_before_the_environment(written, monkeypatch):
+def test_an_argument_overrides_the_environment(written, monkeypatch):
     monkeypatch.setenv(ENVIRONMENT, "/nowhere")
     assert resolve(load_selection(written), 4, (0, 0, 1, 1), "float32", 9).algorithm == "tree"
 
@@ -96,7 +96,7 @@ def test_without_a_rule_the_table_s_own_model_decides():
 
 @pytest.mark.parametrize("nbytes", [8, 4096, 1 << 26])
 @pytest.mark.parametrize("size", [1, 2, 7, 8])
-def test_the_price_chosen_is_the_lowest(size, nbytes):
+def test_the_lowest_predicted_time_is_chosen(size, nbytes):
     choice = choose_by_cost_model(size, None, nbytes, MODEL)
     flat = set(ALLREDUCE) - {"hierarchical"} - TABLE_ONLY
     prices = {name: cost.predict(allreduce(name, size), nbytes, MODEL) for name in flat}
@@ -106,16 +106,16 @@ def test_the_price_chosen_is_the_lowest(size, nbytes):
 
 
 @pytest.mark.parametrize("topology", [None, (0, 0, 0, 0), (0, 1, 2, 3)])
-def test_hierarchical_is_no_choice_where_there_is_no_hierarchy(topology):
+def test_hierarchical_is_not_a_candidate_on_a_flat_topology(topology):
     assert "hierarchical" not in choose_by_cost_model(4, topology, 1 << 26, cost.DEFAULT).why
 
 
-def test_hierarchical_is_a_choice_where_nodes_hold_several_ranks():
+def test_hierarchical_is_a_candidate_if_nodes_have_several_ranks():
     slow_between_nodes = cost.Model(1e-3, 1e-6, 0.0, node_alpha=1e-9, node_beta=1e-12)
     assert choose_by_cost_model(8, (0, 1) * 4, 1 << 20, slow_between_nodes).algorithm == "hierarchical"
 
 
-def test_without_any_table_the_default_prices_decide():
+def test_without_a_table_the_default_cost_model_decides():
     topology = (0, 0, 1, 1)
     assert resolve(None, 4, topology, "float32", 64) == choose_by_cost_model(4, topology, 64, cost.DEFAULT)
 
@@ -182,7 +182,7 @@ def test_a_table_of_a_newer_format_is_refused(tmp_path):
         Selection.load(tmp_path / "new.json")
 
 
-def test_an_unknown_algorithm_is_refused_with_those_there_are(tmp_path):
+def test_an_unknown_algorithm_is_refused_with_the_valid_names(tmp_path):
     (tmp_path / "bad.json").write_text(edited(lambda d: d["rules"][0]["choose"][1].update(algorithm="rign")))
     with pytest.raises(ValueError, match=r"bad\.json: rules\[0\].choose\[1\].algorithm: .*'rign'; choose from ring"):
         Selection.load(tmp_path / "bad.json")
@@ -194,26 +194,28 @@ def test_a_malformed_model_is_refused_with_the_file(tmp_path):
         Selection.load(tmp_path / "bad.json")
 
 
-def test_what_is_no_json_is_refused(tmp_path):
+def test_invalid_json_is_refused(tmp_path):
     (tmp_path / "bad.json").write_text("{")
-    with pytest.raises(ValueError, match=r"bad\.json: invalid JSON .*; create a valid table with hpcdist sweep --tune"):
+    with pytest.raises(
+        ValueError, match=r"bad\.json: not valid JSON: .*; create a valid table with hpcdist sweep --tune"
+    ):
         Selection.load(tmp_path / "bad.json")
 
 
 @pytest.mark.parametrize("text", [b"[" * 100_000, b'{"rules": ' * 100_000, b"\xff{}"])
-def test_what_is_nested_too_deeply_or_no_text_is_refused(tmp_path, text):
+def test_deeply_nested_or_binary_content_is_refused(tmp_path, text):
     (tmp_path / "bad.json").write_bytes(text)
-    with pytest.raises(ValueError, match=r"bad\.json: "):
+    with pytest.raises(ValueError, match=r"bad\.json[:,] "):
         Selection.load(tmp_path / "bad.json")
 
 
 @pytest.mark.parametrize("table", [5, 0, b"a.json", ["a.json"]])
-def test_what_is_neither_table_nor_path_is_refused(table):
+def test_a_selection_of_the_wrong_type_is_refused(table):
     with pytest.raises(TypeError, match="selection must be a Selection, a file path or None"):
         load_selection(table)
 
 
-def test_a_table_that_is_not_there_is_an_error_and_no_default():
+def test_a_missing_table_is_an_error():
     with pytest.raises(FileNotFoundError):
         load_selection("/nowhere/table.json")
 
@@ -234,14 +236,14 @@ def test_host_buffers_and_each_path_of_device_buffers_have_rules_of_their_own(ru
     assert resolve(Selection(rules), 4, (0, 0, 1, 1), "float32", 9, *where).algorithm == algorithm
 
 
-def test_rules_for_device_buffers_are_nothing_to_host_buffers_nor_the_other_way_round():
+def test_device_rules_and_host_rules_do_not_apply_to_each_other():
     assert Selection(DEVICE_RULES).choose(4, 2, "float32", 9) is None
     assert TABLE.choose(4, 2, "float32", 9, "cuda", "staged") is None
     assert Selection(DEVICE_RULES).choose(4, 2, "float32", 9, "cuda", "aware") is None
     assert Selection(DEVICE_RULES).choose(4, 2, "int32", 9, "cuda", "peer").algorithm == "shared"
 
 
-def test_a_reason_says_where_device_buffers_lie_and_how_they_travel():
+def test_the_reason_names_the_memory_and_the_data_path():
     assert Selection(DEVICE_RULES, path="a.json").choose(4, 2, "float32", 9, "cuda", "staged").why == (
         "a.json selects it for 4 ranks on 2 nodes and float32 buffers of any size in cuda memory, path staged"
     )
@@ -254,7 +256,7 @@ def test_memory_and_path_are_written_and_read(tmp_path):
     assert Selection.load(tmp_path / "a.json").rules == (RULE, *DEVICE_RULES)
 
 
-def test_a_rule_that_tells_nothing_of_memory_is_one_for_host_buffers(tmp_path):
+def test_a_rule_without_memory_fields_applies_to_host_buffers(tmp_path):
     (tmp_path / "a.json").write_text(edited(lambda document: None))
     (rule,) = Selection.load(tmp_path / "a.json").rules
     assert (rule.memory, rule.path) == ("host", "host")
