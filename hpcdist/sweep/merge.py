@@ -16,12 +16,14 @@ import click
 from hpcdist.simulate import cost
 from hpcdist.sweep import figure, report, tune
 from hpcdist.sweep.collectives import ALLREDUCE
-from hpcdist.sweep.record import VERSION, Record, grouped, point, read_json, segment_name, write_csv
+from hpcdist.sweep.headers import check_header
+from hpcdist.sweep.record import INVALID_FILE, VERSION, Record, grouped, point, read_json, segment_name, write_csv
 from hpcdist.tuning.table import Rule, Selection
 from hpcdist.util import atomic_files, typed_json
 from hpcdist.util.parameters import reported
 from hpcdist.util.sampling import digits
 from hpcdist.util.sizes import format_bytes
+from hpcdist.util.text_files import printable
 
 FILE = click.Path(dir_okay=False, path_type=Path)
 REPORT = click.Path(exists=True, dir_okay=False, path_type=Path)
@@ -63,9 +65,9 @@ def merge(
     heads, records, owners = collect(sweeps)
     for head in heads:
         remark = ", interrupted: the results are incomplete" if head["interrupted"] else ""
-        click.echo(f"{head['file']}: {head['machine']['ranks']} ranks, {head['start_time']}{remark}")
+        click.echo(printable(f"{head['file']}: {head['machine']['ranks']} ranks, {head['start_time']}{remark}"))
     for line in report.fastest_summary(records):
-        click.echo(line)
+        click.echo(printable(line))
     if json_:
         _write_json(json_, heads, records, owners)
     if csv:
@@ -74,9 +76,9 @@ def merge(
         rules = tune.rules(records)
         _write_table(table, heads, rules)
         for line in report.format_rules(rules):
-            click.echo(line)
+            click.echo(printable(line))
     for line in figure.write(records, figure_, ratios):
-        click.echo(line)
+        click.echo(printable(line))
     sys.exit(int(any(record.wrong for record in records)))
 
 
@@ -90,19 +92,27 @@ def collect(paths: tuple[Path, ...]) -> tuple[list[dict[str, Any]], list[Record]
         ValueError: If a file is not a sweep result.
     """
     reports = [report for path in paths for report in _reports(path)]
-    reports.sort(key=lambda report: (report[0]["machine"]["ranks"], datetime.fromisoformat(report[0]["start_time"])))
+    reports.sort(key=lambda report: _merge_order(report[0]))
     latest = {point(record): (record, number) for number, (_, records) in enumerate(reports) for record in records}
     return [head for head, _ in reports], [record for record, _ in latest.values()], [own for _, own in latest.values()]
+
+
+def _merge_order(head: dict[str, Any]) -> tuple[int, float]:
+    return head["machine"]["ranks"], datetime.fromisoformat(head["start_time"]).timestamp()
 
 
 def _reports(path: Path) -> list[tuple[dict[str, Any], list[Record]]]:
     """Return (header, records) for each sweep in a file; a merged file contains several."""
     head, records = read_json(path)
+    check_header(head, len(records), f"{path}: {INVALID_FILE}")
     if "sweeps" not in head:
         return [({"file": str(path), **head}, records)]
-    owners = head["owners"] if "owners" in head else _guess_owners(head["sweeps"], records)
+    owners = head.get("owners") or _guess_owners(head["sweeps"], records)
     return [
-        (each, [record for record, owner in zip(records, owners, strict=True) if owner == number])
+        (
+            {"file": str(path), **each},
+            [record for record, owner in zip(records, owners, strict=True) if owner == number],
+        )
         for number, each in enumerate(head["sweeps"])
     ]
 
@@ -165,7 +175,7 @@ def compare(before: Path, after: Path) -> None:
     if not pairs:
         raise click.ClickException(f"{before} and {after} have no case in common")
     for line in text(pairs):
-        click.echo(line)
+        click.echo(printable(line))
     alone = len(old) + len(new) - 2 * len(pairs)
     if alone:
         click.echo(f"{alone} cases appear in only one of the two sweeps")

@@ -5,9 +5,8 @@ Because people read these files, times are in microseconds and bandwidths in dec
 
 from __future__ import annotations
 
-import json
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, TypeVar
@@ -17,9 +16,12 @@ from numpy.typing import NDArray
 
 from hpcdist.compat.formats import refuse_newer
 from hpcdist.device.paths import HOST, current_name
+from hpcdist.kernels.reduce import DTYPES
 from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES
+from hpcdist.tuning.table import PATHS
 from hpcdist.util import atomic_files, typed_json
 from hpcdist.util.sizes import format_bytes
+from hpcdist.util.text_files import parse_json, read_text, suggestion
 
 T = TypeVar("T")
 
@@ -32,6 +34,8 @@ FIGURES = (".png", ".svg")
 
 
 TIMES = tuple(f"time_us_{what}" for what in ("min", "p50", "mean", "p95", "p99", "max"))
+# Lower bounds of the fields that are divided by or plotted on a logarithmic axis.
+_LEAST = dict.fromkeys(TIMES, 1e-9) | dict.fromkeys(("nbytes", "ranks", "nodes", "runs"), 1)
 
 
 def statistics(seconds: NDArray[np.float64]) -> dict[str, Any]:
@@ -118,6 +122,16 @@ class Record:
             run_us_min=min(medians),
             run_us_max=max(medians),
         )
+
+    def problems(self) -> Iterator[tuple[str, str]]:
+        """Yield (field, error message) for each value that no sweep can have measured."""
+        for name, known in (("collective", COLLECTIVES), ("dtype", DTYPES), ("path", PATHS)):
+            if (value := getattr(self, name)) not in known:
+                yield name, f"unknown value {value!r:.60}; {suggestion(value, known)}"
+        for name, value in vars(self).items():
+            least = _LEAST.get(name, 0)
+            if isinstance(value, int | float) and not least <= value < 2**63:
+                yield name, f"expected a number from {least:g} to 2**63; found {value!r:.60}"
 
     @property
     def scatter(self) -> float:
@@ -214,16 +228,21 @@ def read_json(path: Path) -> tuple[dict[str, Any], list[Record]]:
         OSError: If the file cannot be read.
         ValueError: If the file is not a sweep result in a supported format.
     """
-    try:
-        report = json.loads(path.read_text(encoding="utf-8"))
-        refuse_newer(report["version"], VERSION, str(path))
-        if report["version"] != VERSION:
-            raise ValueError(f"{path}: unsupported sweep format version {report['version']}; expected {VERSION}")
-        results = report.pop("results")
-    except (json.JSONDecodeError, UnicodeDecodeError, KeyError, TypeError, AttributeError) as error:
-        raise ValueError(f"{path}: {INVALID_FILE} ({type(error).__name__}: {error})") from None
-    records = typed_json.convert(results, list[Record], f"{path}: {INVALID_FILE}")
-    return report, [replace(record, path=current_name(record.path, warn=False)) for record in records]
+    where = f"{path}: {INVALID_FILE}"
+    report = parse_json(read_text(path), where)
+    if not isinstance(report, dict) or "version" not in report:
+        raise ValueError(f"{where}: it has no key 'version'")
+    refuse_newer(report["version"], VERSION, str(path))
+    if report["version"] != VERSION:
+        raise ValueError(f"{path}: unsupported sweep format version {report['version']!r:.60}; expected {VERSION}")
+    if "results" not in report:
+        raise ValueError(f"{where}: it has no key 'results'")
+    stored = typed_json.convert_exactly(report.pop("results"), list[Record], f"{where}: results")
+    records = [replace(record, path=current_name(record.path, warn=False)) for record in stored]
+    for number, record in enumerate(records):
+        for name, problem in record.problems():
+            raise ValueError(f"{where}: results[{number}].{name}: {problem}")
+    return report, records
 
 
 def write_csv(path: Path, records: Sequence[Record]) -> None:

@@ -10,6 +10,7 @@ from hpcdist.sweep.export import mpich_json, openmpi, ucc
 from hpcdist.sweep.export.table import summary, table
 from hpcdist.sweep.merge import REPORT, collect
 from hpcdist.util import atomic_files
+from hpcdist.util.parameters import reported
 
 FORMATS = {
     "openmpi-classic": openmpi.CLASSIC,
@@ -31,6 +32,7 @@ FORMATS = {
     type=REPORT,
     help="MPICH selection file to modify (mpich-json only).  [default: the table built into the library]",
 )
+@reported(OSError, ValueError)
 def export(sweeps: tuple[Path, ...], name: str, out: Path, nodes: int | None, base: Path | None) -> None:
     """Write a tuning file for an MPI library from the --json files of sweeps with --library-algorithms.
 
@@ -45,13 +47,12 @@ def export(sweeps: tuple[Path, ...], name: str, out: Path, nodes: int | None, ba
     form = FORMATS[name]
     if base and not form.has_base:
         raise click.UsageError(f"--base requires --format mpich-json, got {name}")
+    _, records, _ = collect(sweeps)
     try:
-        _, records, _ = collect(sweeps)
         chosen = table(records, form, nodes)
-        text = form.write(chosen, base)
-    except (OSError, ValueError) as error:
-        raise click.ClickException(f"{', '.join(map(str, sweeps))}: {error}") from None
-    atomic_files.write_text(out, text)
+    except ValueError as error:
+        raise ValueError(f"{', '.join(map(str, sweeps))}: {error}") from None
+    atomic_files.write_text(out, form.write(chosen, base))
     baseline = records if form.maker else []  # speed-ups measured with one library do not apply to another
     for line in [*summary(chosen, baseline, nodes), "To use the file, set:", *form.use(out)]:
         click.echo(line)

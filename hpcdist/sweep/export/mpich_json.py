@@ -17,8 +17,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from hpcdist.sweep.export.table import AUTO, Format, Table
+from hpcdist.sweep.export.table import AUTO, Format, Table, shell_path
 from hpcdist.tuning.table import Bracket
+from hpcdist.util.text_files import parse_json, read_text
 
 Tree = dict[str, Any]
 
@@ -54,7 +55,7 @@ def write(table: Table, base: Path | None = None) -> str:
     Raises:
         ValueError: If the base table is missing or has no entry for intra-communicator all-reduce.
     """
-    document = _read(base) if base else _builtin()
+    document = parse_json(read_text(base), base) if base else _builtin()
     try:
         kinds = document["collective=allreduce"]
         own = kinds["comm_type=intra"]
@@ -90,13 +91,6 @@ def _leaf(algorithm: str, own: Tree) -> Tree:
     return {unfit: own, fit: leaf}
 
 
-def _read(path: Path) -> Tree:
-    try:
-        return json.loads(path.read_text(encoding="utf-8"))
-    except (json.JSONDecodeError, UnicodeDecodeError) as error:
-        raise ValueError(f"{path}: invalid JSON ({error})") from None
-
-
 def _builtin() -> Tree:
     """Extract the default selection table from the MPI library that mpi4py loads, without initializing MPI.
 
@@ -123,7 +117,7 @@ def _builtin() -> Tree:
 def use(path: Path) -> list[str]:
     """Return the shell lines that enable the file. The second disables device collectives, which would bypass it."""
     return [
-        f"export MPIR_CVAR_COLL_SELECTION_TUNING_JSON_FILE={path.resolve()}",
+        f"export MPIR_CVAR_COLL_SELECTION_TUNING_JSON_FILE={shell_path(path)}",
         "export MPIR_CVAR_ALLREDUCE_DEVICE_COLLECTIVE=0",
     ]
 

@@ -17,7 +17,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from hpcdist.sweep.export.table import AUTO, Format, Table, spans
+from hpcdist.sweep.export.table import AUTO, Format, Table, shell_path, spans
 from hpcdist.tuning.table import Bracket
 
 ALLREDUCE = 2
@@ -63,7 +63,7 @@ def use(path: Path) -> list[str]:
     """Return the shell lines that enable the file. The priority stops "han" from taking over on several nodes."""
     return [
         "export OMPI_MCA_coll_tuned_use_dynamic_rules=1",
-        f"export OMPI_MCA_coll_tuned_dynamic_rules_filename={path.resolve()}",
+        f"export OMPI_MCA_coll_tuned_dynamic_rules_filename={shell_path(path)}",
         "export OMPI_MCA_coll_tuned_priority=100",
     ]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -90,6 +91,11 @@ def named(records: Sequence[Record], form: Format, nodes: int | None) -> list[Re
         where = f" on {nodes} nodes" if nodes else ""
         raise ValueError(f"this format supports none of the algorithms measured{where}: {names}")
     return here
+
+
+def shell_path(path: Path) -> str:
+    """Return the absolute path as one word of a shell line."""
+    return shlex.quote(str(path.resolve()))
 
 
 def spans(brackets: Sequence[Bracket]) -> Iterator[tuple[int, Bracket]]:

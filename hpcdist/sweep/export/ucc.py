@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from hpcdist.sweep.export.table import Format, Table, translated
+from hpcdist.sweep.export.table import Format, Table, shell_path, translated
 
 ALGORITHMS = {
     "recursive_doubling": "knomial",
@@ -34,7 +34,7 @@ def use(path: Path) -> list[str]:
     """Return the shell lines that enable the tuning string in an Open MPI built with UCC."""
     return [
         "# UCC itself was not measured: compare before you rely on it",
-        f'export "$(cat {path.resolve()})"',
+        f'export "$(cat {shell_path(path)})"',
         "export OMPI_MCA_coll_ucc_enable=1 OMPI_MCA_coll_ucc_priority=100",
     ]
 

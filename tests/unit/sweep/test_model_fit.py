@@ -1,4 +1,4 @@
-"""Who exchanges with whom when prices are fitted."""
+"""The communication patterns that fit the cost model."""
 
 import numpy as np
 import pytest
@@ -8,17 +8,17 @@ from hpcdist.sweep import model
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 6, 7])
-def test_neighbours_are_around_the_circle(size):
+def test_neighbours_form_a_ring(size):
     assert model._neighbours(size).tolist() == [*range(1, size), 0]
 
 
 @pytest.mark.parametrize(("size", "expected"), [(2, [1, 0]), (3, [1, 0, -1]), (4, [1, 0, 3, 2]), (1, [-1])])
-def test_partners_send_to_each_other_and_a_last_one_to_nobody(size, expected):
+def test_partners_are_mutual_and_an_odd_last_rank_is_idle(size, expected):
     assert model._partners(size).tolist() == expected
 
 
 @pytest.mark.parametrize("size", [2, 3, 5])
-def test_one_message_goes_to_and_one_comes_fro(size):
+def test_ping_pong_sends_one_message_each_way(size):
     there, back = model._ping_pong(size)
     assert np.flatnonzero(there >= 0).tolist() == [0]
     assert np.flatnonzero(back >= 0).tolist() == [1]

@@ -1,4 +1,4 @@
-"""Two sweeps beside each other: what is faster or slower than the samples scatter."""
+"""`hpcdist compare`: differences between two sweeps that exceed the noise."""
 
 from dataclasses import replace
 
@@ -33,18 +33,18 @@ def scattered(us, least):
         ((10, 8), (7.9, 7.9), "faster"),
     ],
 )
-def test_a_case_is_slower_where_medians_are_further_apart_than_samples_scatter(before, after, said):
+def test_a_case_is_slower_if_the_medians_differ_by_more_than_the_noise(before, after, said):
     assert verdict(scattered(*before), scattered(*after)) == said
 
 
-def test_of_several_runs_it_counts_how_far_they_are_apart():
+def test_repeated_runs_use_the_run_to_run_spread_as_noise():
     steady, shaky = (Record.of_runs([scattered(us, 1) for us in runs]) for runs in ((10, 10, 10.1), (8, 10, 12.4)))
     assert verdict(steady, scattered(11, 11)) == "slower", "whatever the samples of a run do"
     assert verdict(shaky, scattered(12.3, 12.3)) == "even"
     assert verdict(shaky, scattered(12.6, 12.6)) == "slower"
 
 
-def test_what_differs_is_told_and_each_algorithm_is_summed_up():
+def test_differences_are_listed_with_a_summary_per_algorithm():
     before = [*pair("ring", 8, (10, 10)), *pair("tree", 8, (10, 10))]
     after = [*pair("ring", 8, (20, 10)), *pair("tree", 8, (5, 5))]
     lines = [*text(list(zip(before, after, strict=True)))]
@@ -54,7 +54,7 @@ def test_what_differs_is_told_and_each_algorithm_is_summed_up():
     assert lines[5] == "tree: after / before = 0.500 (geometric mean of 2 cases): 2 faster, 0 even, 0 slower"
 
 
-def test_collectives_are_told_apart():
+def test_collectives_are_compared_separately():
     both = [*pair("ring"), *pair("ring", collective="allgather")]
     assert [line.partition(":")[0] for line in text([*zip(both, both, strict=True)])][1:] == ["ring", "allgather ring"]
 
@@ -67,7 +67,7 @@ def test_the_exit_code_says_whether_any_is_slower(tmp_path):
     assert "2 even" in compare(tmp_path / "a.json", tmp_path / "a.json").output
 
 
-def test_cases_of_one_only_are_counted_and_nothing_in_common_is_said(tmp_path):
+def test_unmatched_cases_are_counted_and_no_common_case_is_an_error(tmp_path):
     a, b, c = (tmp_path / f"{name}.json" for name in "abc")
     swept(a, 4, 10.0)
     swept(b, 2, 10.0)

@@ -1,4 +1,4 @@
-"""Rows that are slower than their own model, and why."""
+"""Results that are slower than the cost model predicts, and their likely causes."""
 
 from dataclasses import replace
 
@@ -25,7 +25,7 @@ def test_slow_is_more_than_one_and_a_half_times_the_model():
 
 
 @pytest.mark.parametrize("predicted_us", [None, 0.0])
-def test_what_has_no_prediction_is_never_slow(predicted_us):
+def test_a_result_without_a_prediction_is_never_slow(predicted_us):
     assert deviation.ratio(row([500.0], predicted_us=predicted_us)) is None
     assert not deviation.slow(row([500.0], predicted_us=predicted_us))
 
@@ -44,11 +44,11 @@ def test_what_has_no_prediction_is_never_slow(predicted_us):
         (row([900.0], segment_nbytes=1 << 20), {}, "lower bandwidth than fitted"),
     ],
 )
-def test_the_cause_is_the_one_that_the_numbers_speak_for(found, machine, words):
+def test_the_reported_cause_matches_the_measurements(found, machine, words):
     assert words in deviation.cause(found, MACHINE | machine, MODEL)
 
 
-def test_rows_with_one_cause_are_told_together():
+def test_results_with_the_same_cause_are_reported_together():
     rows = [row([200.0 + n], nbytes=n) for n in (8, 16, 32)] + [row([90.0], nbytes=64), row([500.0], nbytes=1 << 20)]
     first, first_cause, second, second_cause = deviation.flags(rows, MACHINE, MODEL)
     assert first == "# slower than predicted: ring, 8 B to 32 B float32 sum: x2.3 to x2.6"

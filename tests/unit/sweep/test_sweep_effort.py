@@ -1,4 +1,4 @@
-"""How long a sweep measures: the samples of a case, and what links that let a burst through ask for."""
+"""The sampling budget of a sweep, including longer samples on links that allow bursts."""
 
 from dataclasses import replace
 
@@ -33,7 +33,7 @@ def test_the_effort_is_bounded(effort, operation, shares):
     assert effort.divide(operation) == shares
 
 
-def test_a_call_is_foretold_by_the_line_through_the_two_largest_sizes():
+def test_call_time_is_extrapolated_from_the_two_largest_sizes():
     records = [*pair(nbytes=8, us=(9.0, 9.0)), *pair(nbytes=1000, us=(50.0, 10.0)), *pair(nbytes=2000, us=(30.0, 40.0))]
     assert limits.extrapolate_seconds(records, 4000) == pytest.approx(70e-6)
     assert limits.extrapolate_seconds(records, 2000) == pytest.approx(30e-6)
@@ -41,7 +41,7 @@ def test_a_call_is_foretold_by_the_line_through_the_two_largest_sizes():
     assert limits.extrapolate_seconds([], 4000) == 0
 
 
-def test_what_would_take_far_longer_than_its_limit_is_left_out_with_the_limit_that_it_wants():
+def test_a_case_far_over_the_time_limit_is_skipped_with_the_limit_it_needs():
     effort = SamplingBudget(samples=20, seconds=0.5, warmup=3)
     assert limits.problem(10.4 / 7, effort) is None
     assert limits.problem(2.0, effort) == (
@@ -52,7 +52,7 @@ def test_what_would_take_far_longer_than_its_limit_is_left_out_with_the_limit_th
 
 
 class Bucket:
-    """Messages over a link that has saved up a burst, in place of real ones."""
+    """A simulated link with a token bucket."""
 
     alpha, beta = 1e-4, 8e-9
 
@@ -76,13 +76,13 @@ def test_bursts_are_found(monkeypatch, burst, burst_beta):
 
 
 @pytest.mark.parametrize(("burst", "burst_beta"), [(0, 0), (1e4, 1e-9), (1 << 20, 5e-9)])
-def test_links_without_a_burst_to_speak_of_have_none(monkeypatch, burst, burst_beta):
+def test_a_negligible_burst_is_reported_as_none(monkeypatch, burst, burst_beta):
     monkeypatch.setattr(model, "_forwarding_program", lambda comm, steps, nbytes: Bucket(burst, burst_beta, nbytes))
     monkeypatch.setattr(model, "sample", lambda comm, messages, calls: messages.seconds())
     assert model.fit_burst(WORLD, Bucket.alpha, Bucket.beta, model.LARGE) == (0, 0)
 
 
-def test_samples_outlast_bursts_only_where_bytes_cost_twice_what_messages_do():
+def test_samples_are_lengthened_for_bursts_only_when_bandwidth_bound():
     model = replace(cost.DEFAULT, alpha=1e-4, beta=4e-8, burst=1e5)
     least = {nbytes: SamplingBudget(seconds=0.3).beyond_bursts(nbytes, model) for nbytes in (8, 5000, 5001, 1 << 20)}
     assert {effort.seconds for effort in least.values()} == {0.3}

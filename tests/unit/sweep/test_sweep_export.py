@@ -42,7 +42,7 @@ BOTH = swept(
 # --- what is the fastest? ---
 
 
-def test_the_fastest_of_the_librarys_own_algorithms_is_taken_and_none_of_ours():
+def test_export_selects_the_fastest_library_algorithm_and_ignores_hpcdist():
     assert table(BOTH, openmpi.CLASSIC) == TWO
 
 
@@ -51,7 +51,7 @@ def test_the_librarys_own_choice_is_kept_until_another_is_clearly_faster():
     assert table(rows, openmpi.CLASSIC) == {4: (Bracket(8, "auto"), Bracket(None, "ring"))}
 
 
-def test_each_number_of_ranks_has_its_own_rule_and_a_lone_rank_none():
+def test_each_rank_count_above_one_has_a_rule():
     times = {"library:ring": {8: 1}}
     found = table([*swept(times), *swept(times, ranks=8), *swept(times, ranks=1)], openmpi.CLASSIC)
     assert list(found) == [4, 8]
@@ -69,7 +69,7 @@ def test_the_best_segment_is_taken():
     assert table(rows, openmpi.CLASSIC) == {4: (Bracket(None, "segmented_ring", 1 << 16),)}
 
 
-def test_what_a_format_cannot_name_is_left_out():
+def test_algorithms_that_a_format_does_not_support_are_omitted():
     rows = [*BOTH, *swept({"library:new": {1024: 1, 16384: 1}})]
     assert table(rows, openmpi.CLASSIC) == TWO
 
@@ -89,7 +89,7 @@ def test_what_a_format_cannot_name_is_left_out():
         ),
     ],
 )
-def test_what_cannot_be_written_is_refused_with_what_to_do(rows, form, message):
+def test_unusable_results_are_refused_with_advice(rows, form, message):
     with pytest.raises(ValueError, match=message):
         table(rows, form)
 
@@ -101,7 +101,7 @@ def test_one_number_of_nodes_can_be_chosen():
         table(rows, openmpi.CLASSIC, nodes=3)
 
 
-def test_the_summary_says_what_is_gained_and_warns_of_what_is_lost():
+def test_the_summary_reports_speed_ups_and_warns_of_slowdowns():
     first, second = summary(TWO, BOTH)
     assert (
         first
@@ -157,7 +157,7 @@ def mpich(tmp_path, chosen):
     return json.loads(mpich_json.write(chosen, tmp_path / "base.json"))
 
 
-def test_mpich_keeps_everything_but_the_all_reduces_that_were_measured(tmp_path):
+def test_mpich_export_replaces_only_the_measured_all_reduces(tmp_path):
     document = mpich(tmp_path, {4: (Bracket(64, "nb"), Bracket(None, "ring"))})
     assert document["collective=bcast"] == BASE["collective=bcast"]
     assert document["collective=allreduce"]["comm_type=inter"] == {"algorithm=other": {}}
@@ -170,7 +170,7 @@ def test_mpich_keeps_everything_but_the_all_reduces_that_were_measured(tmp_path)
     }
 
 
-def test_mpich_takes_an_algorithm_only_where_it_fits_and_with_its_parameters(tmp_path):
+def test_mpich_algorithms_are_guarded_and_have_their_parameters(tmp_path):
     brackets = (Bracket(64, "smp"), Bracket(256, "auto"), Bracket(None, "k_reduce_scatter_allgather"))
     document = mpich(tmp_path, {4: brackets})
     small, middle, large = document["collective=allreduce"]["comm_type=intra"]["comm_size<=4"][
@@ -183,7 +183,7 @@ def test_mpich_takes_an_algorithm_only_where_it_fits_and_with_its_parameters(tmp
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{}", '{"collective=allreduce": {}}'])
-def test_a_base_that_is_none_is_refused_by_name(tmp_path, text):
+def test_an_invalid_base_file_is_refused_by_name(tmp_path, text):
     (tmp_path / "base.json").write_text(text)
     with pytest.raises(ValueError, match=r"base\.json"):
         mpich_json.write({4: (Bracket(None, "ring"),)}, tmp_path / "base.json")
@@ -192,7 +192,7 @@ def test_a_base_that_is_none_is_refused_by_name(tmp_path, text):
 # --- UCC ---
 
 
-def test_ucc_shares_its_names_among_several_algorithms():
+def test_ucc_maps_several_algorithms_to_one_name():
     brackets = (Bracket(64, "recexch"), Bracket(4096, "recursive_doubling"), Bracket(None, "rabenseifner"))
     assert ucc.write({4: brackets}) == (
         "UCC_TL_UCP_TUNE=allreduce:0-4096:host:[4-4]:@knomial#allreduce:4096-inf:host:[4-4]:@sra_knomial\n"
@@ -220,7 +220,7 @@ def test_the_command_writes_the_file_and_says_how_to_use_it(sweep_file, tmp_path
     assert f"export OMPI_MCA_coll_tuned_dynamic_rules_filename={tmp_path}/new/rules.conf" in done.output
 
 
-def test_a_sweep_of_our_algorithms_alone_is_an_error_and_no_file(tmp_path):
+def test_a_sweep_without_library_algorithms_is_an_error_and_writes_no_file(tmp_path):
     machine = {"ranks": 8, "mpi": "Open MPI v5.0.0"}
     write_json(tmp_path / "s.json", Report("2026-01-02", ["hpcdist"], machine, {}, {}, results=pair()))
     done = export(tmp_path / "s.json", "--format", "ucc", "-o", tmp_path / "rules")

@@ -1,4 +1,4 @@
-"""The figure: its files, its lines, its axes."""
+"""The files, curves and axes of a sweep's plots."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -42,7 +42,7 @@ def test_both_files_are_written(tmp_path):
         assert label in (tmp_path / f"{name}.svg").read_text()
 
 
-def test_what_cannot_be_drawn_is_said(tmp_path):
+def test_a_plot_without_data_is_skipped_with_a_note(tmp_path):
     notes = figure.write(records(("ring", "tree"), ranks=1, busbw=0.0), tmp_path / "busbw", tmp_path / "ratios")
     assert [note.partition(" because ")[2] for note in notes] == [
         "the bus bandwidth of a single rank is 0",
@@ -51,7 +51,7 @@ def test_what_cannot_be_drawn_is_said(tmp_path):
     assert not [*tmp_path.iterdir()]
 
 
-def test_ratios_are_of_those_that_are_the_fastest_somewhere_with_the_range_of_runs():
+def test_ratios_show_the_winning_algorithms_with_their_run_to_run_range():
     us = {"MPI_Allreduce": (10.0, 40.0), "ring": (20.0, 10.0), "tree": (5.0, 80.0), "direct": (30.0, 90.0)}
     rows = [
         record(name, nbytes, us=time) for name, times in us.items() for nbytes, time in zip((8, 64), times, strict=True)
@@ -84,7 +84,7 @@ def test_one_line_per_algorithm_and_the_library_dashed_in_black():
     assert list(lines["ring"].get_xdata()) == SIZES
 
 
-def test_segments_are_lines_of_their_own():
+def test_each_segment_size_has_its_own_curve():
     rows = [*records(("ring", "tree")), *records(("ring",), segment_nbytes=1 << 20)]
     (axes,) = figure.busbw(rows).axes
     labels = {line.get_label() for line in axes.get_lines()}
@@ -106,7 +106,7 @@ def test_axes_are_logarithmic_with_sizes_in_binary_units():
     assert axes.get_xticklabels()[-1].get_text() == "4 MiB"
 
 
-def test_each_type_has_its_panel_and_the_legend_every_name_once():
+def test_each_dtype_has_a_panel_and_the_legend_lists_each_name_once():
     mixed = [*records(("ring",), dtype="bfloat16"), *records(), *records(dtype="int32")]
     drawn = figure.busbw(mixed)
     assert len(drawn.axes) == 3
@@ -127,7 +127,7 @@ def test_each_path_of_device_buffers_has_its_panel():
     assert titles == [f"float32, sum{path}" for path in ("", ", staged", ", peer")]
 
 
-def test_ranks_and_nodes_are_said_once():
+def test_rank_and_node_counts_are_shown_once():
     drawn = figure.busbw(records())
     said = [drawn.get_suptitle(), *(axes.get_title(loc="left") for axes in drawn.axes)]
     assert said == ["All-reduce on 8 ranks, 2 nodes, in place (Open MPI v5.0.0)", "float32, sum"]
@@ -147,12 +147,12 @@ def test_ranks_and_nodes_are_said_once():
         ([64], ["64 B"]),
     ],
 )
-def test_sizes_are_named_at_powers_of_two(sizes, ticks):
+def test_size_ticks_are_at_powers_of_two(sizes, ticks):
     (axes,) = figure.busbw([record("ring", nbytes) for nbytes in sizes]).axes
     assert [label.get_text() for label in axes.get_xticklabels()] == ticks
 
 
-def test_lines_differ_without_their_colours():
+def test_curves_are_distinct_in_greyscale():
     looks = [charts.style(number) for number in range(8)]
     assert len({(str(look["linestyle"]), look["marker"]) for look in looks}) == 8
     assert len({str(charts.style(number)) for number in range(24)}) == 24

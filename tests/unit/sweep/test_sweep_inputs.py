@@ -1,4 +1,4 @@
-"""Inputs of the check: exact for every order of the operands, all different, the same on every machine."""
+"""A sweep's test data: exact in any reduction order, distinct, and identical on every machine."""
 
 from fractions import Fraction
 
@@ -51,7 +51,7 @@ def average(total, size, dtype):
 @every_dtype
 @pytest.mark.parametrize("op", ["sum", "prod"])
 @pytest.mark.parametrize("size", [2, 7, 300])
-def test_a_part_that_is_missing_or_counted_twice_shows(dtype, op, size):
+def test_a_missing_or_duplicated_contribution_is_detected(dtype, op, size):
     count = 600
     want = expected(size, count, dtype, op)
     part = inputs(size - 1, size, count, dtype, op).astype(np.float64)
@@ -80,13 +80,13 @@ def test_a_buffer_made_in_blocks_is_the_same_buffer(op):
     np.testing.assert_array_equal(expected(5, 9, dtype, op, start=BLOCK), expected(5, count, dtype, op)[BLOCK:][:9])
 
 
-def test_the_numbers_never_change():
-    """Two versions, or two machines, must mean the same numbers by one seed."""
+def test_the_generated_values_are_stable():
+    """A seed must give the same values in every version and on every machine."""
     np.testing.assert_array_equal(
         inputs(1, 4, 4, np.dtype("int32"), "sum", seed=2), [-217239050, 248513076, -220016851, -35032736]
     )
 
 
-def test_no_elements_are_no_special_case():
+def test_zero_elements_are_supported():
     assert inputs(0, 3, 0, np.dtype("float32"), "prod").shape == (0,)
     assert expected(3, 0, np.dtype("float32"), "sum").shape == (0,)

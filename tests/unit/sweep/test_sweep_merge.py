@@ -1,4 +1,4 @@
-"""Several sweeps as one."""
+"""`hpcdist merge`: combining the results of several sweeps."""
 
 import csv
 import json
@@ -36,8 +36,8 @@ def test_a_report_is_read_as_it_was_written(tmp_path):
     assert head["machine"] == {"ranks": 4, "mpi": "Open MPI v5.0.0"}
 
 
-@pytest.mark.parametrize("text", ["", "[]", "{}", '{"version": 1}', '{"version": 1, "results": [{}]}', "\x00", "3"])
-def test_what_is_no_report_is_refused_by_name(tmp_path, text):
+@pytest.mark.parametrize("text", ["", "[]", "{}", '{"version": 1}', '{"version": 1, "results": [{}]}', "3"])
+def test_an_invalid_sweep_file_is_refused_by_name(tmp_path, text):
     (tmp_path / "a.json").write_text(text)
     done = merge(tmp_path / "a.json")
     assert done.exit_code == 1
@@ -51,7 +51,7 @@ def test_a_report_of_another_version_is_refused(tmp_path):
     assert "unsupported sweep format version 0" in merge(tmp_path / "a.json").output
 
 
-def test_all_files_hold_the_results_of_all(tmp_path):
+def test_every_output_file_has_the_results_of_all_sweeps(tmp_path):
     wanted = [asdict(record) for record in swept(tmp_path / "2.json", 2, 10.0) + swept(tmp_path / "4.json", 4, 30.0)]
     done = merge(
         tmp_path / "4.json", tmp_path / "2.json", "--json", tmp_path / "all.json", "--csv", tmp_path / "all.csv",
@@ -71,7 +71,7 @@ def test_all_files_hold_the_results_of_all(tmp_path):
     assert table.model.alpha == pytest.approx(4e-6)
 
 
-def test_the_later_of_two_measurements_counts(tmp_path):
+def test_the_later_of_two_measurements_is_used(tmp_path):
     swept(tmp_path / "new.json", 4, 20.0, hour=1)
     swept(tmp_path / "old.json", 4, 10.0)
     assert merge(tmp_path / "new.json", tmp_path / "old.json", "--json", tmp_path / "all.json").exit_code == 0
@@ -79,7 +79,7 @@ def test_the_later_of_two_measurements_counts(tmp_path):
     assert [row["time_us_p50"] for row in results] == pytest.approx([20.0, 20.0])
 
 
-def test_the_later_counts_also_where_clocks_are_of_different_zones(tmp_path):
+def test_start_times_are_compared_across_time_zones(tmp_path):
     earlier, later = "2026-01-02T13:00:00+05:00", "2026-01-02T12:00:00+00:00"  # 8 and 12 o'clock
     for name, start, us in (("a", later, 1.0), ("b", earlier, 2.0)):
         swept(tmp_path / f"{name}.json", 4, us)
@@ -90,7 +90,7 @@ def test_the_later_counts_also_where_clocks_are_of_different_zones(tmp_path):
     assert {record.time_us_p50 for record in records} == {1.0}
 
 
-def test_what_was_merged_can_be_merged_again(tmp_path):
+def test_a_merged_file_can_be_merged_again(tmp_path):
     swept(tmp_path / "2.json", 2, 10.0)
     swept(tmp_path / "4.json", 4, 30.0, hour=1)
     swept(tmp_path / "4-later.json", 4, 20.0, hour=3)
@@ -105,12 +105,12 @@ def test_what_was_merged_can_be_merged_again(tmp_path):
     assert len(head["sweeps"]) == 4
 
 
-def test_wrong_elements_are_an_exit_code(tmp_path):
+def test_wrong_elements_give_exit_code_1(tmp_path):
     swept(tmp_path / "a.json", 4, 20.0, wrong=3)
     assert merge(tmp_path / "a.json").exit_code == 1
 
 
-def test_a_lone_rank_has_no_panel(tmp_path):
+def test_a_single_rank_has_no_panel(tmp_path):
     swept(tmp_path / "1.json", 1, 1.0)
     assert merge(tmp_path / "1.json", "--figure", tmp_path / "f.svg").exit_code == 0
     assert not (tmp_path / "f.svg").exists()

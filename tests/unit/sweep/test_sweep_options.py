@@ -1,4 +1,4 @@
-"""What a sweep is asked for: what makes no sense is refused, and what it takes of memory is known before it begins."""
+"""Validation of a sweep's options, and the estimate of its memory."""
 
 from dataclasses import replace
 
@@ -57,20 +57,20 @@ def test_the_memory_needed_is_that_of_buffers_and_inboxes(size):
     assert limits.needed(0, (0,) * size, several) == (buffers, 2 * inboxes)
 
 
-def test_algorithms_of_a_collective_that_are_not_for_so_many_ranks_are_left_out_unless_asked_for():
+def test_algorithms_that_do_not_support_the_rank_count_are_skipped_unless_requested():
     every = options(collective="allgather", algorithms=COLLECTIVES["allgather"].algorithms)
     assert set(every.algorithms) - set(every.sensible((0,) * 3).algorithms) == {"halving_doubling"}
     assert every.sensible((0,) * 4).algorithms == every.algorithms
     assert options(collective="allgather", algorithms=("halving_doubling",)).sensible((0,) * 3).names[0] in every.names
 
 
-def test_parts_of_all_ranks_are_equal():
+def test_all_ranks_have_shards_of_equal_size():
     asked = options(collective="alltoall", min_bytes=8, max_bytes=128, step_factor=4)
     assert [point.count for point in asked.sensible((0,) * 3).points()] == [3, 6, 30]
     assert [point.count for point in asked.sensible((0,)).points()] == [2, 8, 32]
 
 
-def test_hierarchical_is_left_out_where_it_is_another_algorithm_unless_it_is_asked_for():
+def test_hierarchical_is_skipped_on_a_flat_topology_unless_requested():
     every = options(algorithms=(*ALLREDUCE, SHARED))
     one_node, one_rank_each, two_nodes = (0, 0, 0, 0), (0, 1, 2, 3), (0, 0, 1, 1)
     assert every.sensible(two_nodes) == every

@@ -11,7 +11,7 @@ def test_host_buffers_have_one_path(name):
     assert len(ON_HOST.of(name)) == 1
 
 
-def test_ours_are_measured_on_every_path_that_can_be_taken():
+def test_hpcdist_algorithms_are_measured_on_every_available_path():
     assert Paths({"staged": "staged", "peer": "peer"}, {"aware": "not known"}).of("ring") == ("staged", "peer")
 
 
@@ -25,7 +25,7 @@ def test_ours_are_measured_on_every_path_that_can_be_taken():
         ({"auto": "peer"}, ("staged",)),
     ],
 )
-def test_the_library_is_handed_device_memory_only_where_that_is_known_to_work(taken, measured):
+def test_the_library_gets_device_memory_only_if_it_is_cuda_aware(taken, measured):
     assert Paths(taken).of(LIBRARY) == measured
 
 
@@ -39,5 +39,5 @@ def test_the_library_is_handed_device_memory_only_where_that_is_known_to_work(ta
     ],
 )
 @pytest.mark.parametrize("name", ["shared", "shared:ring"])
-def test_shared_knows_the_path_peer_only(name, taken, asked):
+def test_shared_is_measured_only_on_the_peer_path(name, taken, asked):
     assert Paths(taken).of(name) == asked

@@ -1,4 +1,4 @@
-"""Which two ranks send each other messages."""
+"""The choice of rank pairs for the ping-pong benchmark."""
 
 import pytest
 
@@ -16,10 +16,10 @@ from hpcdist.sweep import pingpong
         ((0, 1, 1), [(1, 2), (0, 1)]),
     ],
 )
-def test_one_pair_is_inside_a_node_and_one_between_nodes_where_there_are_such(topology, pairs):
+def test_one_intra_node_and_one_inter_node_pair_are_chosen_if_they_exist(topology, pairs):
     assert [pingpong.pair_of(name) for name in pingpong.names(topology)] == pairs
 
 
-def test_a_lone_rank_has_nobody_to_talk_to():
+def test_a_single_rank_has_no_pair():
     with pytest.raises(AgreedError, match="needs at least 2 ranks, got 1; launch with"):
         pingpong.names((0,))

@@ -34,7 +34,7 @@ def test_statistics_are_samples_that_were_measured():
     assert found == pytest.approx({f"time_us_{name}": us for name, us in wanted.items()})
 
 
-def test_one_sample_is_all_its_statistics():
+def test_all_statistics_of_one_sample_equal_that_sample():
     assert set(statistics(np.array([2e-6])).values()) == {2.0}
 
 
@@ -61,7 +61,7 @@ def test_json_holds_one_flat_row_per_record(tmp_path):
     assert not any(isinstance(value, (dict, list)) for value in document["results"][0].values())
 
 
-def test_csv_holds_the_same(tmp_path):
+def test_csv_holds_the_same_rows_as_json(tmp_path):
     write_csv(tmp_path / "sweep.csv", pair("MPI_Allreduce", sent_bytes=None, command='hpcdist sweep "a, b"'))
     with (tmp_path / "sweep.csv").open(newline="") as file:
         rows = list(csv.DictReader(file))
@@ -72,13 +72,13 @@ def test_csv_holds_the_same(tmp_path):
     assert float(rows[0]["busbw"]) == record().busbw
 
 
-def test_csv_without_records_is_its_line_of_names(tmp_path):
+def test_csv_without_records_has_only_the_header(tmp_path):
     write_csv(tmp_path / "sweep.csv", [])
     assert (tmp_path / "sweep.csv").read_text().startswith("algorithm,nbytes,count,dtype,op,placement,")
 
 
 def read_back(file, **fields):
-    """What is read of a report with one record, some fields of which were changed, or left out if None."""
+    """Write a report with one record, change its fields (None removes one), and read it back."""
     write_json(file, Report("2026-01-02", [], {}, {}, {}, results=[record(memory="cuda", path="peer")]))
     document = json.loads(file.read_text())
     row = document["results"][0] | fields
@@ -87,17 +87,17 @@ def read_back(file, **fields):
     return read_json(file)[1]
 
 
-def test_what_is_read_is_what_was_written(tmp_path):
+def test_a_record_survives_a_round_trip(tmp_path):
     assert read_back(tmp_path / "sweep.json") == [record(memory="cuda", path="peer")]
 
 
-def test_a_row_that_tells_nothing_of_memory_is_one_of_host_buffers(tmp_path):
+def test_a_record_without_memory_fields_defaults_to_host(tmp_path):
     (found,) = read_back(tmp_path / "sweep.json", memory=None, path=None)
     assert found == record()
     assert (found.memory, found.path) == ("host", "host")
 
 
 @pytest.mark.parametrize(("fields", "said"), [({"wrong": None}, "wrong"), ({"ranks": "many"}, "ranks.*'many'")])
-def test_a_row_that_lacks_another_column_or_holds_something_else_is_refused(tmp_path, fields, said):
+def test_a_record_with_a_missing_or_invalid_field_is_refused(tmp_path, fields, said):
     with pytest.raises(ValueError, match=f"sweep.json: not a valid result file of `hpcdist sweep --json`.*{said}"):
         read_back(tmp_path / "sweep.json", **fields)

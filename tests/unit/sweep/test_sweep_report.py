@@ -1,4 +1,4 @@
-"""The text of a sweep: nccl-tests' table, and the wide one."""
+"""The text output of a sweep: the nccl-tests table and the wide table."""
 
 from pathlib import Path
 
@@ -58,7 +58,7 @@ def test_wrong_elements_are_counted_and_cases_fail():
     assert row.count("  1234") == 2
 
 
-def test_what_was_not_checked_is_not_called_right():
+def test_unchecked_results_are_not_reported_as_correct():
     row = list(report.nccl(pair(wrong=None)))[-1]
     assert row.count("N/A") == 2
     assert "N/A" in report.wide_row(record(wrong=None))
@@ -80,7 +80,7 @@ def test_each_segment_has_its_table():
     ]
 
 
-def test_the_prediction_stands_beside_every_row_and_what_is_slow_is_marked():
+def test_every_row_has_a_prediction_and_slow_rows_are_marked():
     records = [*pair(us=(90.0, 180.0)), *pair(nbytes=8, us=(90.0, 90.0)), *pair("library:ring", predicted_us=None)]
     lines = list(report.model(records))
     assert all(line.startswith("#") for line in lines)
@@ -106,7 +106,7 @@ def test_the_wide_table_has_one_width():
     ("change", "note"),
     [({"ranks": 1}, "a single rank"), ({"oversubscribed": True}, "8 ranks share 2 cores"), ({}, None)],
 )
-def test_the_head_warns_of_numbers_that_mislead(change, note):
+def test_the_header_warns_of_misleading_measurements(change, note):
     machine = {
         "hosts": ["n1"],
         "cpu": "a processor",
@@ -131,7 +131,7 @@ def test_the_head_warns_of_numbers_that_mislead(change, note):
     assert [note in line for line in notes] == ([True] if note else [])
 
 
-def test_each_path_of_device_buffers_has_its_table_and_host_buffers_have_theirs_as_ever():
+def test_each_device_path_has_its_own_table():
     records = [
         *pair("ring"),
         *pair("ring", memory="cuda", path="staged"),
@@ -147,7 +147,7 @@ def test_each_path_of_device_buffers_has_its_table_and_host_buffers_have_theirs_
     ]
 
 
-def test_tables_say_who_ran_the_plans():
+def test_tables_name_the_executor():
     ours, library = pair("ring", executor="compiled"), pair("MPI_Allreduce", segment_nbytes=None)
     titles = [line for line in report.nccl([*ours, *library]) if "Algorithm" in line]
     assert titles == ["# Algorithm: ring, segments of 64 KiB, compiled", "# Algorithm: MPI_Allreduce"]
@@ -161,13 +161,13 @@ def test_the_wide_table_says_memory_and_path():
     assert report.wide_row(record()).split().count("host") == 2
 
 
-def test_devices_are_told_with_how_many_ranks_share_one():
+def test_the_device_summary_reports_ranks_per_device():
     found = {"kind": "cuda", "names": {"A GPU": 2}, "ranks_per_device": [2, 4], "versions": {"driver": "550.1"}}
     assert report.devices(found) == "cuda, 2 x A GPU, up to 4 ranks on each, driver 550.1"
     assert "ranks" not in report.devices({**found, "ranks_per_device": [1, 1]})
 
 
-def test_the_answer_is_the_fastest_of_ours_at_each_size_beside_the_library():
+def test_the_summary_compares_the_fastest_hpcdist_algorithm_with_the_library():
     times = {"ring": (9.0, 80.0), "tree": (4.0, 200.0), "MPI_Allreduce": (5.0, 160.0)}
     records = [
         each
@@ -181,7 +181,7 @@ def test_the_answer_is_the_fastest_of_ours_at_each_size_beside_the_library():
     assert told[4] == ["#", "1", "MiB", "ring", "64KiB", "80", "160", "0.50"]
 
 
-def test_without_the_library_the_answer_is_ours_alone_and_without_ours_there_is_none():
+def test_the_summary_needs_hpcdist_results_but_no_library_results():
     assert [*report.fastest_summary(pair("ring", 8, (9.0, 9.0)))][-1].split()[-3:] == ["9", "-", "-"]
     assert not [*report.fastest_summary(pair("MPI_Allreduce", 8, (9.0, 9.0)))]
     assert not [*report.fastest_summary([])]
@@ -195,7 +195,7 @@ def test_long_comments_are_wrapped_without_splitting_options():
     assert all(line.startswith("#") for line in lines)
 
 
-def test_a_table_is_told_in_words():
+def test_selection_rules_are_printed_as_comments():
     us = {("tree", 8): 1.0, ("ring", 8): 9.0, ("ring", 1024): 1.0, ("tree", 1024): 9.0}
     rules = tune.rules([each for (name, nbytes), time in us.items() for each in pair(name, nbytes, (time, time))])
     assert [line.split() for line in report.format_rules(rules)] == [

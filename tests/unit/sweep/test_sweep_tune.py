@@ -28,7 +28,7 @@ def test_tables_are_made_from_all_reduces_only():
         ((9.2, 27), 256),
     ],
 )
-def test_winners_meet_where_they_cross_on_logarithmic_scales(tree, bound):
+def test_the_boundary_is_the_crossover_on_a_log_log_scale(tree, bound):
     small, large = tree
     records = measured({"ring": {64: 9, 256: 9, 1024: 3}, "tree": {64: 3, 256: small, 1024: large}})
     (rule,) = tune.rules(records)
@@ -36,7 +36,7 @@ def test_winners_meet_where_they_cross_on_logarithmic_scales(tree, bound):
     assert rule.choose == (Bracket(bound, "tree", 65536), Bracket(None, "ring", 65536))
 
 
-def test_winners_of_which_one_was_not_measured_at_both_sizes_meet_halfway():
+def test_the_boundary_is_halfway_if_a_winner_lacks_one_of_the_sizes():
     records = measured({"ring": {1024: 3}, "tree": {64: 3, 256: 3, 1024: 27}})
     assert tune.brackets(records) == (Bracket(512, "tree", 65536), Bracket(None, "ring", 65536))
 
@@ -61,7 +61,7 @@ def test_both_placements_count():
     assert [bracket.algorithm for bracket in tune.brackets(records)] == ["tree"]
 
 
-def test_an_algorithm_that_was_measured_once_more_neither_wins_nor_loses_by_it():
+def test_a_repeated_measurement_does_not_bias_the_choice():
     for other in ({"op": "max"}, {"timing": "sync"}):
         records = [*pair("ring", 8, (10.0, 10.0)), *pair("tree", 8, (12.0, 12.0))]
         for again in (0.1, 1000.0):
@@ -114,7 +114,7 @@ def test_each_type_and_each_number_of_ranks_has_its_rule():
     assert keys == [(4, 2, "float32"), (8, 2, "float32"), (8, 2, "float64")]
 
 
-def test_no_records_are_no_rules():
+def test_no_records_give_no_rules():
     assert tune.rules([]) == ()
 
 

@@ -1,0 +1,67 @@
+"""Validate the header of a sweep's JSON file, which is everything except its results."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Annotated, Any
+
+import msgspec
+
+from hpcdist.tuning.table import parse_model
+from hpcdist.util import typed_json
+
+
+class _Machine(msgspec.Struct):
+    """The part of a sweep's free-form machine description that `merge` relies on."""
+
+    ranks: int
+
+
+class _Sweep(msgspec.Struct):
+    """The header of one sweep. `file` is present inside a merged file."""
+
+    start_time: str
+    command: list[str]
+    machine: dict[str, Any]
+    model: dict[str, Any]
+    interrupted: bool
+    version: int | None = None
+    config: dict[str, Any] = {}
+    left_out: list[str] = []
+    file: str = ""
+
+
+class _Merged(msgspec.Struct):
+    """The header of a merged file. Release ccea8a9 wrote no `owners`."""
+
+    version: int
+    sweeps: Annotated[list[_Sweep], msgspec.Meta(min_length=1)]
+    owners: list[int] | None = None
+    model: dict[str, Any] = {}
+    interrupted: bool = False
+
+
+def check_header(head: dict[str, Any], results: int, where: str) -> None:
+    """Check the header of a sweep or of a merged file that has `results` records.
+
+    Raises:
+        ValueError: If a key is missing, unknown or invalid. The message starts with `where`.
+    """
+    if "sweeps" not in head:
+        _check_sweep(typed_json.convert_exactly(head, _Sweep, where), where)
+        return
+    merged = typed_json.convert_exactly(head, _Merged, where)
+    for number, sweep in enumerate(merged.sweeps):
+        _check_sweep(sweep, f"{where}: sweeps[{number}]")
+    owners = merged.owners
+    if owners is not None and (len(owners) != results or not set(owners) <= set(range(len(merged.sweeps)))):
+        raise ValueError(f"{where}: owners: expected an index into 'sweeps' for each of the {results} results")
+
+
+def _check_sweep(sweep: _Sweep, where: str) -> None:
+    typed_json.convert(sweep.machine, _Machine, f"{where}: machine")
+    parse_model(sweep.model, where)
+    try:
+        datetime.fromisoformat(sweep.start_time).timestamp()
+    except (ValueError, OverflowError):
+        raise ValueError(f"{where}: start_time: expected an ISO 8601 time; found {sweep.start_time!r:.60}") from None
