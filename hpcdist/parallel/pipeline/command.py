@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -10,13 +11,18 @@ import click
 from rich.console import Console
 from rich.table import Table
 
-from hpcdist.errors import ScheduleError
-from hpcdist.parallel.pipeline.order import Cell, Order, format_cell, read
-from hpcdist.parallel.pipeline.schedules import NAMES, make
+from hpcdist.parallel.pipeline import limits
+from hpcdist.parallel.pipeline.order import Cell, Order, count_passes, format_cell, read
+from hpcdist.parallel.pipeline.schedules import NAMES, make, passes_of
 from hpcdist.parallel.pipeline.simulation import Costs, simulate
+from hpcdist.util.cgroups import require_memory
 from hpcdist.util.lazy_group import CONTEXT
-from hpcdist.util.parameters import options
+from hpcdist.util.parameters import options, reported
 from hpcdist.util.sampling import digits
+from hpcdist.util.text_files import printable, read_text, suffix_of
+
+SUFFIXES = (".csv", ".tsv", ".txt")
+FEWER = "use fewer stages or micro-batches"
 
 _stages = click.option(
     "--stages", type=click.IntRange(1, 1024), default=4, show_default=True, help="Number of pipeline ranks."
@@ -72,6 +78,7 @@ def pipeline() -> None:
     type=click.Path(dir_okay=False, path_type=Path),
     help="Output file. Default: standard output, or pipeline.png for --format picture.",
 )
+@reported(OSError, ValueError)
 def show(schedule: str, stages: int, micro_batches: int, form: str, out: Path | None, **costs: Any) -> None:
     """Print or plot a pipeline schedule.
 
@@ -79,21 +86,50 @@ def show(schedule: str, stages: int, micro_batches: int, form: str, out: Path | 
     backward pass, I the input gradient and W the weight gradient. Empty cells are pipeline bubbles. The text and CSV
     formats assume that all actions take the same time; the timing options affect only the picture.
     """
-    try:
-        path = Path(schedule)
-        order = read(path.read_text(), path.stem) if path.suffix == ".csv" else make(schedule, stages, micro_batches)
-        if form == "picture":
-            from hpcdist.parallel.pipeline.plot import draw
+    order = _load(schedule, stages, micro_batches, form == "picture")
+    if form == "picture":
+        from hpcdist.parallel.pipeline.plot import draw
 
-            out = out or Path("pipeline.png")
-            draw(order, simulate(order, Costs(**costs)), out)
-            click.echo(f"drawn to {out}")
-        elif out:
-            out.write_text(_text(order, form))
-        else:
-            click.echo(_text(order, form), nl=False)
-    except (ScheduleError, ValueError, OSError) as error:
-        raise click.ClickException(str(error)) from None
+        out = out or Path("pipeline.png")
+        played = simulate(order, Costs(**costs))
+        draw(replace(order, name=Path(order.name).stem), played, out)
+        click.echo(f"drawn to {printable(out)}")
+    elif out:
+        out.write_text(_text(order, form))
+    else:
+        click.echo(_text(order, form), nl=False)
+
+
+def _load(schedule: str, ranks: int, micro_batches: int, drawn: bool) -> Order:
+    """Read a schedule file or build a named schedule, after checking that it is small enough to print or draw."""
+    if suffix_of(Path(schedule)) in SUFFIXES:
+        text = read_text(Path(schedule))
+        _check_output(schedule, count_passes(text), drawn)
+        order = read(text, schedule)
+        _check_slots(schedule, len(order.rows), order.depth, drawn)
+        return order
+    passes = passes_of(schedule, ranks, micro_batches)
+    limits.check_passes(schedule, ranks, passes)
+    _check_output(schedule, passes, drawn)
+    _check_slots(schedule, ranks, passes // micro_batches, drawn)
+    return make(schedule, ranks, micro_batches)
+
+
+def _check_output(name: str, passes: int, drawn: bool) -> None:
+    if drawn and passes > limits.MAX_DRAWN:
+        raise ValueError(
+            f"{name}: stages x micro-batches is {passes}, but the limit for a picture is {limits.MAX_DRAWN}; {FEWER}"
+        )
+    require_memory(passes * limits.PASS_NBYTES, f"simulating {name}", FEWER)
+
+
+def _check_slots(name: str, ranks: int, depth: int, drawn: bool) -> None:
+    """Refuse a table that is too wide: a micro-batch takes at least two time slots per stage."""
+    if not drawn and 2 * depth * ranks > limits.MAX_SLOTS:
+        raise ValueError(
+            f"{name}: {depth} stages on {ranks} ranks need more than the {limits.MAX_SLOTS} cells that can be "
+            "printed; use fewer stages"
+        )
 
 
 def _text(order: Order, form: str) -> str:
@@ -126,12 +162,18 @@ def _in_slots(order: Order) -> list[list[str]]:
 @_stages
 @_micro_batches
 @_costs
+@reported(ValueError)
 def predict(stages: int, micro_batches: int, **costs: Any) -> None:
     """Predict the step time, idle time and memory use of every schedule.
 
     "waiting" is the bubble fraction. "activations" is the peak activation memory of any rank, in micro-batches.
     "parameters" is the number of model replicas in the pipeline: 2 for dualpipe, otherwise 1.
     """
+    if stages * micro_batches > limits.MAX_COMPARED:
+        raise ValueError(
+            f"--stages x --micro-batches is {stages * micro_batches}, but the limit is {limits.MAX_COMPARED}; {FEWER}"
+        )
+    require_memory(2 * stages * micro_batches * limits.PASS_NBYTES, "simulating the schedules", FEWER)
     grid = Table("schedule")
     for head in ("time", "waiting", "activations", "parameters"):
         grid.add_column(head, justify="right")

@@ -7,8 +7,6 @@ on stage 2, and an empty cell is idle time.
 
 from __future__ import annotations
 
-import csv
-import io
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
@@ -18,13 +16,16 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from hpcdist.errors import ScheduleError
+from hpcdist.parallel.pipeline.limits import check_passes
 
 FORWARD, BACKWARD, INPUT, WEIGHT = KINDS = "F", "B", "I", "W"  # B can be split into I and W
 KIND_LABELS = {FORWARD: "forward", BACKWARD: "backward", INPUT: "input gradient", WEIGHT: "weight gradient"}
 
-_ACTION = re.compile(r"(\d+)([FBIW])(\d+)")
+_ACTION = re.compile(r"(\d{1,18})([FBIW])(\d{1,18})")
 _MESSAGE = re.compile(r"\d+(SEND_[FB]|RECV_[FB]|UNSHARD|RESHARD|REDUCE_GRAD)\d*")
 _PAIR = re.compile(r"\((.*);(.*)\)OVERLAP_F_B")
+_SEPARATOR = re.compile(r"[,;\t](?!\w+\)OVERLAP)")  # the semicolon inside an overlapped pair separates no cells
+_IGNORED = re.compile(r'[\s,;"]*(#.*|sep=.[\s,;"]*)?')  # an empty row, a comment, or Excel's separator hint
 
 
 class Action(NamedTuple):
@@ -112,7 +113,8 @@ def format_cell(cell: Cell) -> str:
 def read(text: str, name: str) -> Order:
     """Parse and validate a schedule in the CSV format of torch.distributed.pipelining.
 
-    Communication cells (such as `0SEND_F1`) and empty lines are ignored.
+    Cells may be quoted, and separated by commas, semicolons or tabs. Communication cells (such as `0SEND_F1`), empty
+    rows and lines that start with `#` are ignored.
 
     Args:
         text: The CSV text, with one row per rank.
@@ -120,11 +122,25 @@ def read(text: str, name: str) -> Order:
 
     Raises:
         ScheduleError: If a cell cannot be parsed or the schedule is invalid; see `checked`.
+        ValueError: If the schedule exceeds the size limit.
     """
-    lines = enumerate(filter(None, csv.reader(io.StringIO(text))))
-    rows = [tuple(parse_cells(line, f"{name}, rank {rank}")) for rank, line in lines]
+    lines = [(number, line) for number, line in enumerate(text.splitlines(), 1) if not _IGNORED.fullmatch(line)]
+    check_passes(name, max(1, len(lines)), count_passes(text))
+    rows = [
+        tuple(parse_cells(_SEPARATOR.split(line.replace('"', "")), f"{name}, line {number}, rank {rank}"))
+        for rank, (number, line) in enumerate(lines)
+    ]
     path = {action.stage for row in rows for cell in row for action in cell if action.micro_batch == 0}
-    return checked(Order(name, tuple(rows), max(1, len(path))))
+    order = checked(Order(name, tuple(rows), max(1, len(path))))
+    if (last := max(order.rank_of)) >= len(order.rank_of):
+        missing = next(stage for stage in range(last) if stage not in order.rank_of)
+        raise ScheduleError(f"{name}: there is a stage {last} but no stage {missing}; number the stages from 0.")
+    return order
+
+
+def count_passes(text: str) -> int:
+    """Estimate the number of forward passes in CSV text, without parsing it."""
+    return text.count(FORWARD) - text.count(f"_{FORWARD}")
 
 
 def parse_cells(texts: Iterable[str], where: str) -> Iterator[Cell]:
@@ -135,7 +151,7 @@ def parse_cells(texts: Iterable[str], where: str) -> Iterator[Cell]:
         if all(found):
             yield tuple(Action(int(each[1]), each[2], int(each[3])) for each in found if each)
         elif text and not _MESSAGE.fullmatch(text):
-            raise ScheduleError(f"{where}: cell {number + 1} is {text!r}; expected an action such as 0F3 or 2B0.")
+            raise ScheduleError(f"{where}: cell {number + 1} is {text!r:.60}; expected an action such as 0F3 or 2B0.")
 
 
 def checked(order: Order) -> Order:

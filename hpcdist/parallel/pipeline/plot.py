@@ -10,7 +10,7 @@ from matplotlib.patches import Patch, Rectangle
 
 from hpcdist.parallel.pipeline.order import BACKWARD, FORWARD, INPUT, KIND_LABELS, WEIGHT, Order
 from hpcdist.parallel.pipeline.simulation import PipelineSimulation
-from hpcdist.util import atomic_files
+from hpcdist.util import atomic_files, charts
 
 COLOURS = {  # (a rank's first stage, its other stages)
     FORWARD: ("#3b6fb6", "#86aede"),
@@ -30,10 +30,7 @@ def draw(order: Order, played: PipelineSimulation, path: Path, unit: str = "") -
     figure = Figure(figsize=(inches, 0.5 * ranks + 1.2), layout="constrained")
     FigureCanvasAgg(figure)
     axes = figure.add_subplot()
-    first = {
-        rank: min(each.stage for span in played.spans if span.rank == rank for each in span.cell)
-        for rank in range(ranks)
-    }
+    first = [min(action.stage for cell in row for action in cell) for row in order.rows]
     kinds = {}
     for rank, cell, start, end in played.spans:
         height = 0.86 / len(cell)
@@ -51,5 +48,6 @@ def draw(order: Order, played: PipelineSimulation, path: Path, unit: str = "") -
     axes.spines[["top", "right"]].set_visible(False)
     handles = [Patch(facecolor=kinds[kind], label=KIND_LABELS[kind]) for kind in KIND_LABELS if kind in kinds]
     figure.legend(handles=handles, loc="outside lower center", ncols=len(handles), fontsize="small", frameon=False)
+    charts.keep_text_literal(figure)
     with atomic_files.replacing(path) as draft:
         figure.savefig(draft, dpi=150)

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 
+from hpcdist.parallel.pipeline.limits import check_passes
 from hpcdist.parallel.pipeline.order import BACKWARD, FORWARD, INPUT, WEIGHT, Action, Cell, Order, checked, row_of
 
 Pass = tuple[int, int]  # (stage, micro-batch)
@@ -217,17 +218,29 @@ def make(name: str, ranks: int, micro_batches: int) -> Order:
         The validated schedule.
 
     Raises:
-        ValueError: If the name is unknown, or the schedule does not support this number of ranks and micro-batches.
+        ValueError: If the name is unknown, the schedule does not support this number of ranks and micro-batches, or
+            it exceeds the size limit.
     """
-    family, _, stages = name.partition(":")
-    if family not in NAMES or (stages and (family in RULES or not stages.isdecimal() or int(stages) < 1)):
-        raise ValueError(f"there is no pipeline schedule {name!r}; choose from {', '.join(NAMES)}, interleaved:4")
+    rule, each = _rule_of(name)
     if min(ranks, micro_batches) < 1:
         raise ValueError(f"a pipeline needs at least 1 rank and 1 micro-batch, got {ranks} and {micro_batches}")
-    each = int(stages or 2)
-    rule, each = RULES.get(family) or (_interleaved(each, *INTERLEAVED[family]), each)
+    check_passes(name, ranks, passes_of(name, ranks, micro_batches))
     try:
         rows = tuple(rule(ranks, micro_batches, rank) for rank in range(ranks))
     except ValueError as error:
         raise ValueError(f"{name}: {error}") from None
     return checked(Order(name, rows, each * ranks))
+
+
+def passes_of(name: str, ranks: int, micro_batches: int) -> int:
+    """Return the number of forward passes in a built-in schedule, without building it."""
+    return _rule_of(name)[1] * ranks * micro_batches
+
+
+def _rule_of(name: str) -> tuple[Rule, int]:
+    """Return the rule of a built-in schedule, and the number of stages that a micro-batch passes per rank."""
+    family, _, stages = name.partition(":")
+    if family not in NAMES or (stages and (family in RULES or not stages.isdecimal() or int(stages) < 1)):
+        raise ValueError(f"there is no pipeline schedule {name!r}; choose from {', '.join(NAMES)}, interleaved:4")
+    each = int(stages or 2)
+    return RULES.get(family) or (_interleaved(each, *INTERLEAVED[family]), each)

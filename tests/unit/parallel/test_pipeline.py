@@ -1,4 +1,4 @@
-"""Pipeline schedules: published orders, times and memory; no two ranks ever wait for each other."""
+"""Pipeline schedules: published orders, times and memory use, freedom from deadlock, and schedule files."""
 
 import numpy as np
 import pytest
@@ -44,7 +44,7 @@ def test_times_where_all_passes_take_equally_long(shape):
     assert tuple(simulate(make(name, *shape)).seconds for name in names) == TIMES[shape]
 
 
-def test_forward_and_backward_passes_that_overlap_save_what_they_share():
+def test_overlapped_forward_and_backward_passes_save_time():
     assert simulate(make("dualpipev", 4, 16), Costs(both=2.0)).seconds == 38
 
 
@@ -65,7 +65,7 @@ def test_bubbles_are_those_of_the_formulas(ranks, costs):
             assert played.seconds - count * costs.whole == pytest.approx((ranks - 1) * each)
 
 
-def test_ranks_keep_as_many_activations_as_is_published():
+def test_peak_activations_match_the_published_values():
     ranks, count = 4, 16
     wanted = {
         "gpipe": [16] * 4,
@@ -84,7 +84,7 @@ def test_ranks_keep_as_many_activations_as_is_published():
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("ranks", range(1, 9))
-def test_few_micro_batches_go_through_or_are_refused_in_words(ranks):
+def test_few_micro_batches_work_or_are_refused_with_the_reason(ranks):
     for name in NAMES:
         for count in range(1, 2 * ranks + 1):
             if name.startswith("dualpipe") and (count < 2 * ranks or (name == "dualpipe" and ranks % 2)):
@@ -97,8 +97,8 @@ def test_few_micro_batches_go_through_or_are_refused_in_words(ranks):
 
 
 @pytest.mark.parametrize("seeds", [range(40), pytest.param(range(40, 1000), marks=pytest.mark.long)], ids=str)
-def test_no_order_taken_as_a_hint_leads_to_a_deadlock(seeds):
-    """Random costs, room and jitter; each run is complete and never keeps more than there is room for."""
+def test_dynamic_reordering_never_deadlocks(seeds):
+    """With random costs, memory and jitter, each run completes and stays within its memory limit."""
     for seed in seeds:
         generator = np.random.default_rng(seed)
         name, ranks = NAMES[seed % len(NAMES)], int(generator.integers(1, 4)) * 2
@@ -112,7 +112,7 @@ def test_no_order_taken_as_a_hint_leads_to_a_deadlock(seeds):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", ["1f1b", "zb-h1", "zbv", "dualpipev"])
-def test_a_hint_with_room_for_two_more_is_faster_where_times_vary(name):
+def test_reordering_with_two_extra_activations_is_faster_under_jitter(name):
     order, gains = make(name, 4, 16), []
     actions = [action for row in order.rows for cell in row for action in cell]
     for seed in range(16):
@@ -125,7 +125,7 @@ def test_a_hint_with_room_for_two_more_is_faster_where_times_vary(name):
     assert np.median(gains) > 1.03
 
 
-def test_what_cannot_be_right_is_refused_with_the_action():
+def test_an_invalid_schedule_is_refused_with_the_action():
     good = make("1f1b", 2, 2)
     (first, *rest), last = good.rows
     again, elsewhere = Action(0, FORWARD, 0), Action(1, FORWARD, 1)
@@ -141,7 +141,7 @@ def test_what_cannot_be_right_is_refused_with_the_action():
         ScheduleError, match=r"rank 0 at 0B1 is waiting for 0F1, 1B1.*; rank 1 at 1F0 is waiting for 0F0"
     ):
         simulate(checked(backwards))
-    with pytest.raises(ScheduleError, match=r"mine, rank 1: cell 2 is '1X0'"):
+    with pytest.raises(ScheduleError, match=r"mine, line 2, rank 1: cell 2 is '1X0'"):
         read("0F0,0B0\n1F0,1X0", "mine")
 
 
@@ -157,19 +157,19 @@ def test_backward_passes_may_come_in_any_order_that_a_file_has():
     assert [*map(str, order.needs(Action(0, BACKWARD, 1)))] == ["0F1", "1B1", "0B2"]
 
 
-@pytest.mark.parametrize(("text", "rank"), [("", 0), ("\n\n", 0), ("0F0,0B0\n,,", 1)])
-def test_a_rank_that_has_nothing_to_do_is_said(text, rank):
+@pytest.mark.parametrize(("text", "rank"), [("", 0), ("\n\n", 0), ("0F0,0B0\n1RECV_F0,,", 1)])
+def test_a_rank_without_actions_is_refused(text, rank):
     with pytest.raises(ScheduleError, match=f"mine: rank {rank} has no actions"):
         read(text, "mine")
 
 
-def test_what_takes_no_time_has_no_bubble():
+def test_zero_costs_give_no_bubble():
     played = simulate(make("1f1b", 2, 2), Costs(0, 0, 0))
     assert (played.seconds, played.bubble) == (0, 0)
 
 
 @pytest.mark.parametrize("dtype", ["float32", "float16", "bfloat16"])
-def test_a_stage_computes_what_the_model_does_with_samples_of_any_type(dtype):
+def test_a_stage_matches_the_model_for_any_input_dtype(dtype):
     model, labels = MLP((4,), 3, hidden=5), np.array([0, 2])
     parameters = model.initialize(0).astype(DTYPES[dtype])
     x, wanted = np.array([[0, 1, 2, 3], [250, 5, 6, 7]], np.uint8), np.empty_like(parameters)
@@ -187,7 +187,7 @@ def run(*words):
     return done.exit_code, done.output
 
 
-def test_commands_print_draw_and_read_what_they_print(tmp_path):
+def test_commands_print_and_draw_schedules_and_read_their_own_csv(tmp_path):
     shape = ["--stages", 3, "--micro-batches", 6]
     code, text = run("show", "--schedule", "1f1b", *shape)
     assert (code, text.splitlines()[2][:24]) == (0, "rank 2:         2F0 2B0 ")
@@ -205,7 +205,7 @@ def test_commands_print_draw_and_read_what_they_print(tmp_path):
     assert (code, text.startswith("Error: ")) == (1, True)
 
 
-def test_a_backward_pass_needs_that_of_the_next_stage_and_of_the_micro_batch_before():
+def test_a_backward_pass_depends_on_the_next_stage_and_the_previous_micro_batch():
     whole, halves = make("1f1b", 2, 2), make("zb-h1", 2, 2)
     assert [*whole.needs(Action(0, BACKWARD, 1))] == [
         Action(0, FORWARD, 1),
@@ -214,3 +214,47 @@ def test_a_backward_pass_needs_that_of_the_next_stage_and_of_the_micro_batch_bef
     ]
     assert [*map(str, halves.needs(Action(0, "I", 1)))] == ["0F1", "1I1"]
     assert [*map(str, halves.needs(Action(0, "W", 1)))] == ["0I1", "0W0"]
+
+
+@pytest.mark.parametrize(
+    ("name", "separator", "quote", "before", "after", "encoding"),
+    [
+        ("a.csv", ",", "", "", ",,,\r\n\r\n", "utf-8-sig"),
+        ("a.CSV", ";", '"', "sep=;\r\n", ";;\r\n", "utf-8"),
+        ("a.csv", ";", "", "# mine\r\n", "", "utf-8"),
+        ("a.txt", "\t", "", "\t\t\r\n", "", "utf-16"),
+    ],
+)
+def test_a_schedule_saved_by_a_spreadsheet_is_read(tmp_path, name, separator, quote, before, after, encoding):
+    rows = (line.split(",") for line in str(make("dualpipev", 2, 4)).splitlines())
+    text = "".join(separator.join(f"{quote}{cell}{quote}" for cell in row) + "\r\n" for row in rows)
+    (tmp_path / name).write_bytes(f"{before}{text}{after}".encode(encoding))
+    expected = run("show", "--schedule", "dualpipev", "--stages", "2", "--micro-batches", "4")
+    assert "OVERLAP" in expected[1]
+    assert run("show", "--schedule", tmp_path / name) == expected
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("777777777F0,777777777B0", "a stage 777777777 but no stage 0"),
+        ("0F777777777,0B777777777", "micro-batch 0 needs F and B"),
+        ("\n\n0F0,0X0", "line 3, rank 0: cell 2"),
+        (f"0F{'7' * 5000}", "line 1, rank 0: cell 1"),
+        ("", "rank 0 has no actions"),
+    ],
+    ids=["stage", "micro-batch", "cell", "digits", "empty"],
+)
+def test_a_bad_schedule_file_gives_one_line(tmp_path, text, message):
+    (tmp_path / "bad.csv").write_text(text)
+    status, output = run("show", "--schedule", tmp_path / "bad.csv")
+    (line,) = output.splitlines()
+    assert status == 1
+    assert "bad.csv" in line
+    assert message in line
+
+
+def test_a_dollar_sign_in_the_file_name_is_drawn_as_text(tmp_path):
+    path = tmp_path / "a$\\b{$.csv"
+    path.write_text("0F0,0B0")
+    assert run("show", "--schedule", path, "--format", "picture", "--out", tmp_path / "a.svg")[0] == 0
