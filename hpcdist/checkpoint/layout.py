@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
@@ -15,6 +16,8 @@ from numpy.typing import NDArray
 
 from hpcdist.compat.formats import refuse_newer
 from hpcdist.util import typed_json
+from hpcdist.util.sizes import format_bytes
+from hpcdist.util.text_files import parse_json
 
 FORMAT = 2
 # A model that was trained on scaled features is wrong without the scaling, so a checkpoint with this fact has the next
@@ -25,6 +28,11 @@ LAYOUTS = ("shards", "single", "collective")  # how the files of a checkpoint ar
 COMPRESSIONS = ("none", "gzip")
 PIECE = 64 << 20  # maximum bytes per piece, the unit of checksumming; a piece is never smaller than one row
 COMMITTED = re.compile(r"step-(\d{8,})")
+MAX_COMPRESSION = 1032  # deflate cannot shrink data by a larger factor
+MAX_AXES = 64  # NumPy's limit
+
+_FILE_NAME = re.compile(r"(?!\.\.?$)[^/\0]+")  # a name inside the checkpoint's directory
+_DTYPE = re.compile(r"[<>|][biufcmMSUV]\d{1,9}(\[\w+\])?")  # a NumPy type string without Python objects
 
 
 def directory_name(step: int) -> str:
@@ -149,21 +157,60 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @classmethod
     def from_json(cls, text: str) -> Manifest:
-        """Parse the output of `to_json` and verify its checksum.
+        """Parse the output of `to_json` and verify its checksum, file names and array sizes.
 
         Raises:
             NewerFormatError: A later release wrote the manifest.
             ValueError: The text is damaged.
         """
-        outer = json.loads(text)
+        outer = parse_json(text, "manifest")
         if isinstance(outer, dict):
             refuse_newer(outer.get("format"), SCALED_FORMAT, "the checkpoint")
         if not isinstance(outer, dict) or outer.get("format") not in (FORMAT, SCALED_FORMAT):
             raise ValueError(f"not a manifest of format {FORMAT} or {SCALED_FORMAT}")
-        body = outer["manifest"]
-        if digest(canonical(body)) != outer["digest"]:
+        body = outer.get("manifest", {})
+        try:
+            intact = digest(canonical(body)) == outer.get("digest")
+        except RecursionError:
+            raise ValueError("the manifest is nested too deeply") from None
+        if not intact:
             raise ValueError("the manifest does not match its digest")
-        return typed_json.convert(body, cls, "manifest")
+        manifest = typed_json.convert(body, cls, "manifest")
+        for problem in manifest._problems():
+            raise ValueError(problem)
+        return manifest
+
+    @classmethod
+    def load(cls, directory: Path) -> Manifest:
+        """Read the manifest in `directory`. Raises `OSError` or the errors of `from_json`."""
+        return cls.from_json((directory / MANIFEST).read_text(encoding="utf-8-sig"))
+
+    def _problems(self) -> Iterator[str]:
+        """Yield a message for each entry that would make a reader leave the directory or allocate absurd arrays."""
+        for file in (*self.files, *(piece.file for entry in self.arrays.values() for piece in entry.pieces)):
+            if not _FILE_NAME.fullmatch(file):
+                yield f"{file!r:.80} is not the name of a file inside the checkpoint's directory"
+        stored = sum(self.files.values())
+        for name, entry in self.arrays.items():
+            if problem := _array_problem(entry, stored):
+                yield f"array {name!r:.80} {problem}"
+
+
+def _array_problem(entry: ArrayEntry, stored: int) -> str | None:
+    """Return why an array cannot be part of a checkpoint whose files have `stored` bytes, or None if it can."""
+    try:
+        itemsize = np.dtype(entry.dtype if _DTYPE.fullmatch(entry.dtype) else "invalid").itemsize
+    except TypeError:
+        return f"has the invalid dtype {entry.dtype!r:.60}"
+    shape = list(entry.shape)
+    if len(shape) > MAX_AXES or min(shape, default=0) < 0 or itemsize * math.prod(filter(None, shape)) >= 2**63:
+        return f"has the invalid shape {shape!r:.80}"
+    if not all(0 <= piece.at < 2**63 and 0 <= piece.start <= piece.stop < 2**63 for piece in entry.pieces):
+        return "has a piece with an invalid range of rows"
+    nbytes = max([rows(entry), *(piece.stop for piece in entry.pieces)]) * row_nbytes(entry)
+    if nbytes > MAX_COMPRESSION * stored:
+        return f"of shape {shape} needs {format_bytes(nbytes)}, but the checkpoint's files have only {stored} bytes"
+    return None
 
 
 def stored_facts(facts: Mapping[str, Any]) -> dict[str, Any]:

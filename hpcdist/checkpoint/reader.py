@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -12,8 +13,10 @@ import h5py
 import numpy as np
 from numpy.typing import NDArray
 
+from hpcdist.checkpoint import layout
 from hpcdist.checkpoint.layout import COMMITTED, MANIFEST, ArrayEntry, Manifest, Piece, digest, rows_of
 from hpcdist.compat.formats import NewerFormatError
+from hpcdist.util.text_files import printable
 
 
 class DamagedCheckpoint(RuntimeError):
@@ -30,7 +33,7 @@ class DamagedCheckpoint(RuntimeError):
         self.why = why
 
     def __str__(self) -> str:
-        return f"damaged checkpoint {self.path}: {self.why}"
+        return printable(f"damaged checkpoint {self.path}: {self.why}")
 
 
 @dataclass(frozen=True)
@@ -114,18 +117,34 @@ def inspect(path: Path) -> Checkpoint:
     manifest = read_manifest(path)
     for name, nbytes in manifest.files.items():
         check_size(path, name, nbytes)
-    return Checkpoint(path, manifest)
+    checkpoint = Checkpoint(path, manifest)
+    for problem in incomplete(checkpoint):
+        raise DamagedCheckpoint(path, problem)
+    return checkpoint
+
+
+def incomplete(checkpoint: Checkpoint) -> list[str]:
+    """Return a message for each array whose pieces miss or repeat rows, or refer to a file that is not listed."""
+    manifest, found = checkpoint.manifest, []
+    for name, entry in manifest.arrays.items():
+        if not entry.complete:
+            spans = ", ".join(f"{piece.start}..{piece.stop}" for piece in entry.pieces) or "none"
+            rows = layout.rows(entry)
+            found.append(f"the pieces of {name} ({spans}) do not cover each of its {rows} rows exactly once")
+        unlisted = {piece.file for piece in entry.pieces if piece.file not in manifest.files}
+        found += [f"{name} is stored in {file}, which the manifest does not list" for file in sorted(unlisted)]
+    return found
 
 
 def read_manifest(path: Path) -> Manifest:
     """Read and verify the manifest of the checkpoint at `path`. Raises `DamagedCheckpoint` if it is invalid."""
     try:
-        return Manifest.from_json((path / MANIFEST).read_text(encoding="utf-8"))
+        return Manifest.load(path)
     except FileNotFoundError as error:
         raise DamagedCheckpoint(path, f"{MANIFEST} is missing") from error
     except NewerFormatError as error:
         raise NewerFormatError(f"{path}: {error}") from None
-    except (OSError, ValueError, KeyError, TypeError) as error:
+    except (OSError, ValueError) as error:
         raise DamagedCheckpoint(path, f"{MANIFEST}: {error}") from error
 
 
@@ -178,10 +197,9 @@ class PieceReader(ExitStack):
             DamagedCheckpoint: The piece cannot be read or does not match its checksum.
         """
         entry = self.entries[name]
-        try:
-            self._transfer(name, entry, piece, rows)
-        except UNREADABLE as error:
-            raise DamagedCheckpoint(self.path, f"{piece.file}: {name} cannot be read: {error}") from error
+        data = self.dataset(name, piece)
+        with self._reading(name, piece):
+            read_into(rows, data, piece.at)
         if digest(rows) != piece.digest:
             which = named(name, entry, piece)
             raise DamagedCheckpoint(self.path, f"{piece.file}: checksum mismatch in {which}, expected {piece.digest}")
@@ -189,15 +207,32 @@ class PieceReader(ExitStack):
     def check(self, name: str, piece: Piece) -> None:
         """Read one piece into a temporary buffer to verify it. Raises `DamagedCheckpoint` if it is damaged."""
         entry = self.entries[name]
+        self.dataset(name, piece)
         shape = (piece.stop - piece.start, *entry.shape[1:]) if entry.shape else ()
         self.read(name, piece, np.empty(shape, entry.dtype))
 
-    def _transfer(self, name: str, entry: ArrayEntry, piece: Piece, rows: NDArray) -> None:
-        data = self._file(piece.file)[name]
-        if (data.dtype.str, data.shape[1:]) != (entry.dtype, entry.shape[1:]):
-            found = f"{data.dtype}{list(data.shape)}"
-            raise ValueError(f"the dataset is {found}, but the manifest has {entry.dtype}{list(entry.shape)}")
-        read_into(rows, data, piece.at)
+    def dataset(self, name: str, piece: Piece) -> h5py.Dataset:
+        """Return the dataset that holds a piece. Call this before allocating memory for the piece.
+
+        Raises:
+            DamagedCheckpoint: The dataset is unreadable, or lacks the dtype or shape that the manifest states.
+        """
+        entry, end = self.entries[name], piece.at + piece.stop - piece.start
+        with self._reading(name, piece):
+            data = self._file(piece.file)[name]
+            if not isinstance(data, h5py.Dataset):
+                raise ValueError("it is not a dataset")
+            if (data.dtype.str, data.shape[1:]) != (entry.dtype, entry.shape[1:]) or end > layout.rows(data):
+                found = f"{data.dtype}{list(data.shape)}"
+                raise ValueError(f"the dataset is {found}, but the manifest has {entry.dtype}{list(entry.shape)}")
+        return data
+
+    @contextmanager
+    def _reading(self, name: str, piece: Piece) -> Iterator[None]:
+        try:
+            yield
+        except UNREADABLE as error:
+            raise DamagedCheckpoint(self.path, f"{piece.file}: {name} cannot be read: {error}") from error
 
     def _file(self, name: str) -> h5py.File:
         if name not in self._files:
@@ -218,9 +253,12 @@ def read(checkpoint: Checkpoint) -> dict[str, NDArray]:
         DamagedCheckpoint: A piece cannot be read or does not match its checksum.
     """
     entries = checkpoint.manifest.arrays
-    arrays = {name: np.empty(entry.shape, entry.dtype) for name, entry in entries.items()}
+    arrays = {}
     with PieceReader(checkpoint) as contents:
         for name, entry in entries.items():
+            for piece in entry.pieces:
+                contents.dataset(name, piece)
+            arrays[name] = np.empty(entry.shape, entry.dtype)
             for piece in entry.pieces:
                 contents.read(name, piece, rows_of(arrays[name], piece.start, piece.stop))
     return arrays

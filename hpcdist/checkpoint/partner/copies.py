@@ -245,6 +245,9 @@ class PartnerCopies:
         Returns:
             The state, or None if there is none. Compare its `step` with that of the newest checkpoint on disk to choose
             between them.
+
+        Raises:
+            AgreedError: On all ranks, if a newer hpcdist wrote copies with this key. They are left in place.
         """
         search = Search(self._transport, self._place, self._node)
         found = search.newest()

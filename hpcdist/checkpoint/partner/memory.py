@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from hpcdist.checkpoint.layout import MANIFEST, Manifest, digest, directory_name
 from hpcdist.checkpoint.reader import DamagedCheckpoint
+from hpcdist.compat.formats import NewerFormatError
 from hpcdist.util.atomic_files import opened
 from hpcdist.util.cgroups import available_memory
 from hpcdist.util.sizes import format_bytes
@@ -135,11 +136,14 @@ class NodeMemory:
 
         Raises:
             DamagedCheckpoint: The manifest is unreadable or belongs to a different generation.
+            NewerFormatError: A newer hpcdist wrote the generation.
         """
         path = self.path / name
         try:
-            manifest = Manifest.from_json((path / MANIFEST).read_text(encoding="utf-8"))
-        except (OSError, ValueError, KeyError, TypeError) as error:
+            manifest = Manifest.load(path)
+        except NewerFormatError as error:
+            raise NewerFormatError(f"{path}: {error}, or delete these partner copies") from None
+        except (OSError, ValueError) as error:
             raise DamagedCheckpoint(path, f"{MANIFEST}: {error}") from error
         if generation(manifest.step, manifest.token) != name:
             raise DamagedCheckpoint(path, f"{MANIFEST} belongs to {generation(manifest.step, manifest.token)}")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -140,7 +141,7 @@ class Search:
     def _check_files(self, name: str, manifest: Manifest, files: Sequence[str]) -> dict[str, str | None]:
         """Verify shard files. Return an error message per file, or None for an intact file."""
         sizes = {(name, piece): piece_nbytes(manifest.arrays[name], piece) for name, piece in _pieces(manifest)}
-        scratch = np.empty(max(sizes.values(), default=0), np.uint8)
+        scratch = cache(lambda: np.empty(max(sizes.values()), np.uint8))  # allocated once a file has its stated size
         found: dict[str, str | None] = {}
         for file in files:
             share = file.removesuffix(COPY)
@@ -148,7 +149,7 @@ class Search:
                 continue
             try:
                 path = self.node.path / name / file
-                read(path, manifest, share, lambda *which: scratch[: sizes[which]])
+                read(path, manifest, share, lambda *which: scratch()[: sizes[which]])
                 found[file] = None
             except DamagedCheckpoint as error:
                 found[file] = str(error)

@@ -23,6 +23,7 @@ from hpcdist.checkpoint.tool.verify import damages, fact_differences, state_diff
 from hpcdist.compat.formats import NewerFormatError
 from hpcdist.util.parameters import reported
 from hpcdist.util.sizes import format_bytes
+from hpcdist.util.text_files import printable
 
 DIRECTORY = click.Path(exists=True, file_okay=False, path_type=Path)
 FORCE = click.option(
@@ -77,7 +78,7 @@ def list_(directory: Path, as_json: bool) -> None:
             f"{directory} is a checkpoint; pass its parent directory, or use hpcdist checkpoint show"
         )
     found = listing.listing(directory)
-    for line in [json.dumps(found.to_json(), indent=1)] if as_json else listing.text(found):
+    for line in [json.dumps(found.to_json(), indent=1)] if as_json else map(printable, listing.text(found)):
         click.echo(line)
 
 
@@ -92,7 +93,7 @@ def show(path: Path) -> None:
     """
     taken = _resolve(path)
     for line in listing.manifest_text(taken, read_manifest(taken)):
-        click.echo(line)
+        click.echo(printable(line))
     whole(taken)
 
 
@@ -128,7 +129,7 @@ def _verify(path: Path) -> bool:
     except DamagedCheckpoint as error:
         if not path.exists():
             raise
-        click.echo(f"{path}: {error.why}")
+        click.echo(printable(f"{path}: {error.why}"))
         return True
     count = 0
     with Bar(path.name, state_nbytes(found)) as shown:
@@ -138,7 +139,7 @@ def _verify(path: Path) -> bool:
             shown.say(f"{path}: {problem}")
             count += 1
     if not count:
-        click.echo(f"{path}: intact, {_size(found)}")
+        click.echo(printable(f"{path}: intact, {_size(found)}"))
     return count > 0
 
 
@@ -161,10 +162,10 @@ def compare(one: Path, other: Path, facts: bool) -> None:
             shown.say(difference)
             count += 1
     for difference in fact_differences(a.facts, b.facts):
-        click.echo(difference)
+        click.echo(printable(difference))
         count += facts
     if not count:
-        click.echo(f"equal bit for bit: step {a.step}, {_size(a)}")
+        click.echo(printable(f"equal bit for bit: step {a.step}, {_size(a)}"))
     sys.exit(int(count > 0))
 
 
@@ -202,7 +203,7 @@ def convert(source: Path, directory: Path, layout: str, writers: int | None, com
     count = 1 if layout == "single" else writers or 0
     with Bar("converting", 2 * state_nbytes(found)) as shown:  # the source and the copy are both read
         path = conversion.convert(found, directory, count, compression, force, shown.told)
-    click.echo(f"{path}: written and verified, {_size(found)}")
+    click.echo(printable(f"{path}: written and verified, {_size(found)}"))
 
 
 @checkpoint.command()
@@ -225,11 +226,11 @@ def prune(directory: Path, keep: int, damaged: bool, force: bool) -> None:
         raise click.UsageError(f"{directory} is a checkpoint; pass its parent directory")
     done = pruning.prune(directory, keep, force, damaged)
     for error in done.damaged:
-        click.echo(f"Warning: {error}", err=True)
+        click.echo(printable(f"Warning: {error}"), err=True)
     for path in done.removed:
-        click.echo(f"{path}: removed")
+        click.echo(printable(f"{path}: removed"))
     read = f", {done.read.name} was verified" if done.read else ", no old checkpoints to remove"
-    click.echo(f"{directory}: kept {', '.join(path.name for path in done.kept) or 'none'}{read}")
+    click.echo(printable(f"{directory}: kept {', '.join(path.name for path in done.kept) or 'none'}{read}"))
 
 
 @checkpoint.command()
@@ -258,14 +259,14 @@ def export(path: Path, file: Path, only: str) -> None:
     nbytes = exporting.nbytes_of(found, names)
     with Bar("exporting", nbytes) as shown:
         exporting.export(found, names, file, shown.told)
-    click.echo(f"{file}: {', '.join(names)}, {format_bytes(nbytes)}, from step {found.step}")
+    click.echo(printable(f"{file}: {', '.join(names)}, {format_bytes(nbytes)}, from step {found.step}"))
 
 
 def _resolve(path: Path) -> Path:
     """Resolve a path argument to one checkpoint. If it selects the newest in a directory, report which on stderr."""
     found = resolve_checkpoint(path)
     if found != path:
-        click.echo(f"{path}: the newest is {found.name}", err=True)
+        click.echo(printable(f"{path}: the newest is {found.name}"), err=True)
     return found
 
 

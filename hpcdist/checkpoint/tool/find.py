@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from itertools import chain
 from pathlib import Path
 
 import click
 
-from hpcdist.checkpoint.layout import COMMITTED, MANIFEST, rows
+from hpcdist.checkpoint.layout import COMMITTED, MANIFEST
 from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, committed, inspect
 
 
@@ -51,7 +50,7 @@ def whole(path: Path) -> Checkpoint:
         DamagedCheckpoint: A check failed. The first problem is reported.
     """
     checkpoint = inspect(path)
-    if problem := next(chain(misnamed(checkpoint), incomplete(checkpoint)), None):
+    for problem in misnamed(checkpoint):
         raise DamagedCheckpoint(path, problem)
     return checkpoint
 
@@ -62,15 +61,3 @@ def misnamed(checkpoint: Checkpoint) -> list[str]:
     if match is None or int(match[1]) == checkpoint.step:
         return []
     return [f"the manifest has step {checkpoint.step}, but the directory name has step {int(match[1])}"]
-
-
-def incomplete(checkpoint: Checkpoint) -> list[str]:
-    """Return a message for each array whose pieces miss or repeat rows, or refer to a file that is not listed."""
-    manifest, found = checkpoint.manifest, []
-    for name, entry in manifest.arrays.items():
-        if not entry.complete:
-            spans = ", ".join(f"{piece.start}..{piece.stop}" for piece in entry.pieces) or "none"
-            found.append(f"the pieces of {name} ({spans}) do not cover each of its {rows(entry)} rows exactly once")
-        unlisted = {piece.file for piece in entry.pieces} - set(manifest.files)
-        found += [f"{name} is stored in {file}, which the manifest does not list" for file in sorted(unlisted)]
-    return found

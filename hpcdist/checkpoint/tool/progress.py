@@ -9,6 +9,8 @@ import click
 from rich.console import Console
 from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeRemainingColumn, TransferSpeedColumn
 
+from hpcdist.util.text_files import printable
+
 Advance = Callable[[int], None]  # progress callback; takes the number of bytes just processed
 
 
@@ -29,7 +31,7 @@ class Bar(Progress):
             TimeRemainingColumn(),
         )
         super().__init__(*columns, console=console, disable=not console.is_terminal, transient=True)
-        self.told: Advance = partial(self.advance, self.add_task(what, total=nbytes))
+        self.told: Advance = partial(self.advance, self.add_task(printable(what), total=nbytes))
 
     def stop(self) -> None:
         """Remove the bar from the terminal."""
@@ -39,5 +41,5 @@ class Bar(Progress):
     def say(self, text: str) -> None:
         """Print a line to stdout, hiding the bar meanwhile."""
         self.stop()
-        click.echo(text)
+        click.echo(printable(text))
         self.start()

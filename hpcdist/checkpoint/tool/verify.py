@@ -21,11 +21,12 @@ from hpcdist.checkpoint.reader import (
     DamagedCheckpoint,
     PieceReader,
     check_size,
+    incomplete,
     named,
     open_state,
     read_into,
 )
-from hpcdist.checkpoint.tool.find import incomplete, misnamed
+from hpcdist.checkpoint.tool.find import misnamed
 from hpcdist.checkpoint.tool.listing import flat
 from hpcdist.checkpoint.tool.progress import Advance
 from hpcdist.checkpoint.tool.rows import empty_rows, in_step
@@ -70,8 +71,9 @@ def _array(contents: PieceReader, view: IndexChecker, name: str, entry: ArrayEnt
 
 
 def _piece(contents: PieceReader, view: IndexChecker, name: str, entry: ArrayEntry, piece: Piece) -> str | None:
-    rows = empty_rows(entry, piece.stop - piece.start)
     try:
+        contents.dataset(name, piece)
+        rows = empty_rows(entry, piece.stop - piece.start)
         contents.read(name, piece, rows)
     except DamagedCheckpoint as error:
         return error.why
