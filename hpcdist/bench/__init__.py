@@ -6,9 +6,9 @@
     hpcdist bench overlap --ranks 2 --hosts 2,4
     hpcdist bench table --out results/bench
 
-To cancel machine noise, the cases are interleaved in rounds whose order is rotated and reversed, and the result is the
-median of the per-round ratios. Cases that run in one process are paired sample by sample. Across libraries, whole jobs
-are interleaved.
+To cancel machine noise, the operations being compared ("cases") run once each per round, in an order that is rotated
+and reversed between rounds. The result is the median of the per-round time ratios. Cases that run in one process
+alternate sample by sample. Different libraries alternate job by job.
 
 Layout:
 

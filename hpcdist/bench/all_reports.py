@@ -35,7 +35,10 @@ COMMON_OPTIONS = {"out", "json", "environments", "torch", "peers"}
 
 
 def measure(draft: Draft[AllreducePart], asked: peer_report.PeerSelection, seconds: float | None) -> None:
-    """Run each all-reduce benchmark with its default options, scaling the time budgets to `seconds` in total."""
+    """Run each all-reduce benchmark with its default options, and add the results to the report `draft`.
+
+    If `seconds` is given, the default time budgets are scaled to total that many seconds.
+    """
     defaults = [part.command.make_context(part.PART, []).params for part in PARTS]
     points = len(defaults[-1]["rates"]) * len(defaults[-1]["ranks"])
     whole = sum(part.SECONDS for part in PARTS) + (points - 1) * network.SECONDS
@@ -47,7 +50,7 @@ def measure(draft: Draft[AllreducePart], asked: peer_report.PeerSelection, secon
 
 all_ = peer_report.peer_subcommand(
     "all",
-    "Run the node, algorithms, halves, addresses and network benchmarks with their default options.",
+    "Run five all-reduce benchmarks with their default options: node, algorithms, halves, addresses and network.",
     measure,
     click.option(
         "--seconds",
@@ -87,7 +90,7 @@ KINDS: tuple[ReportKind, ...] = (peer_report.KIND, *(other.KIND for other in OTH
     type=click.Path(file_okay=False, path_type=Path),
     default="results/bench",
     show_default=True,
-    help="Directory that holds the JSON results. The Markdown and the figures are written stored too.",
+    help="Directory that holds the JSON results. The Markdown and the figures are written there too.",
 )
 def table(out: Path) -> None:
     """Regenerate the Markdown and the figures of every report in a directory from its stored JSON results."""

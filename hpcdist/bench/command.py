@@ -71,7 +71,7 @@ SUBCOMMANDS = {
         "Compare the controller runtime with Ray, Dask and Monarch.",
     ),
     "overhead": ("hpcdist.bench.overhead.report:command", "Measure how much checkpointing slows down training."),
-    "all": ("hpcdist.bench.all_reports:all_", "Run node, algorithms, halves, addresses and network."),
+    "all": ("hpcdist.bench.all_reports:all_", "Run the five all-reduce benchmarks with default options."),
     "table": ("hpcdist.bench.all_reports:table", "Regenerate Markdown and figures from stored JSON results."),
 }
 
@@ -80,6 +80,6 @@ SUBCOMMANDS = {
 def bench() -> None:
     """Benchmark hpcdist against other libraries and write reports as JSON, Markdown and figures.
 
-    Results are ratios wherever possible, to cancel machine noise: cases are interleaved in a rotated and reversed order
-    and compared round by round. Reports are saved as they grow, so an interrupted run keeps its results.
+    Results are time ratios wherever possible, to cancel machine noise. The operations being compared run once each per
+    round, in a changing order. Reports are saved as they grow, so an interrupted run keeps its results.
     """

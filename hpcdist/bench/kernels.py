@@ -1,9 +1,8 @@
 """`hpcdist bench kernels`: the memory bandwidth of each CUDA kernel, relative to a device-to-device copy.
 
-A kernel's floor is the minimum number of bytes that it must move, as stated in the kernel's docstring. Its bandwidth is
-floor / time. The reference copy reads and writes an array as large as the kernel's first array, and is measured in the
-same rounds so that clock drift affects both alike. Launches are queued before the GPU reaches them, so the times
-exclude Python overhead.
+A kernel's bandwidth is the minimum number of bytes that it must read and write, divided by its time. The reference copy
+reads and writes an array as large as the kernel's first array. Kernel and copy are timed in alternation, so that GPU
+clock drift affects both alike. Launches are queued before the GPU reaches them, so the times exclude Python overhead.
 """
 
 from __future__ import annotations
@@ -136,7 +135,7 @@ CASES = (
 
 
 class Record(saved.Row):
-    """The result for one kernel at one size.
+    """The measured time and relative bandwidth of one CUDA kernel at one array size.
 
     Attributes:
         kernel: Name of the kernel.
@@ -165,12 +164,15 @@ class Gpu:
     """Times kernel launches with CUDA events on CuPy's current device."""
 
     def __init__(self) -> None:
-        """Allocate the buffers that keep the GPU busy; raise RuntimeError if there is no GPU."""
+        """Allocate two buffers that are copied to keep the GPU busy while kernel launches are queued.
+
+        Raises RuntimeError if there is no GPU.
+        """
         self.cupy = cupy_with_gpu()
         self._from, self._into = (self.cupy.zeros(BUSY_NBYTES, np.uint8) for _ in range(2))
 
     def seconds(self, call: Call) -> tuple[float, bool]:
-        """Time `LAUNCHES` calls queued behind other GPU work.
+        """Time a series of kernel launches, queued behind other GPU work so that Python overhead is not counted.
 
         Returns:
             Seconds per call, and whether all calls were queued before the other work finished.
@@ -219,7 +221,11 @@ def measure(gpu: Gpu, case: Case, nbytes: int, rounds: int) -> Record:
 
 
 def record(case: Case, nbytes: int, times: Sequence[tuple[tuple[float, bool], tuple[float, bool]]]) -> Record:
-    """Build a `Record` from per-round (copy, kernel) timings, each a (seconds, queued) pair."""
+    """Summarize the timings of one kernel as a result with its median time and its bandwidth relative to a copy.
+
+    `times` has one (device copy, kernel) entry per round. Each timing is a pair: the seconds per launch, and whether
+    all launches were queued before the GPU reached them.
+    """
     copy, kernel = (np.array([one[which][0] for one in times]) for which in (0, 1))
     floor = case.floor * (nbytes // case.itemsize)
     return Record(
@@ -284,8 +290,10 @@ command = options.subcommand(
     "kernels",
     "Measure the memory bandwidth of each CUDA kernel relative to a device-to-device copy. Needs a GPU and CuPy.",
     _measure,
-    options.sizes("1MiB,4MiB,16MiB,64MiB,256MiB,1GiB", words="Comma-separated sizes of each kernel's first array."),
-    options.rounds(30, "Number of rounds. Each round times the copy and then the kernel."),
+    options.sizes(
+        "1MiB,4MiB,16MiB,64MiB,256MiB,1GiB", words="Comma-separated sizes of each kernel's first array, e.g. 1MiB,1GiB."
+    ),
+    options.rounds(30, "Number of rounds per kernel and size. A round times a device-to-device copy, then the kernel."),
     click.option(
         "--kernel",
         "kernels",

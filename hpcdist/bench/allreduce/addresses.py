@@ -1,4 +1,4 @@
-"""`hpcdist bench addresses`: all-reduce time at different buffer offsets within a page, on 2 local ranks."""
+"""`hpcdist bench addresses`: how a buffer's offset within a memory page affects all-reduce time on 2 local ranks."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ SAMPLES = Samples(3, 21, 50, 1)
 def measure(
     draft: Draft[AllreducePart], asked: PeerSelection, sizes: tuple[int, ...], rounds: int, seconds: float
 ) -> None:
-    """Measure hpcdist and `MPI_Allreduce` at each buffer offset, on 2 ranks of each MPI library."""
+    """Time hpcdist and `MPI_Allreduce` with buffers at several offsets within a memory page.
+
+    The jobs run on 2 local ranks, with each MPI library in turn.
+    """
     part, found = asked.begin(draft, PART, MPIS)
     effort = RoundSettings(PART, RANKS, rounds, min(LEAST_ROUNDS, rounds), seconds, PAIRS)
     here(draft, part, found, effort, sizes, SAMPLES, lambda peer: tuple(ADDRESSED))

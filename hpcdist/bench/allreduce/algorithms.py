@@ -1,7 +1,7 @@
 """`hpcdist bench algorithms`: each all-reduce algorithm compared with `MPI_Allreduce`, locally or on virtual hosts.
 
-On virtual hosts, the benchmark also measures raw TCP as a baseline and the "auto" algorithm, and records the
-predictions of the cost model, which the first job fits.
+On virtual hosts, the benchmark also measures raw TCP as a baseline, and the "auto" algorithm. The first job on each
+virtual cluster fits a cost model, whose predictions are recorded with the measured times.
 """
 
 from __future__ import annotations
@@ -47,7 +47,11 @@ def measure(
     seconds: float,
     name: str,
 ) -> None:
-    """Measure each local rank count on every MPI library, then each virtual cluster on Open MPI."""
+    """Compare the all-reduce algorithms `names` with `MPI_Allreduce`, and add the results to the report `draft`.
+
+    Each rank count in `ranks` runs on this machine with every MPI library. Each host count in `hosts` runs on virtual
+    hosts with Open MPI only.
+    """
     try:
         networks = [plan.network(count, rate, racks, rack_rate) for rate in rates for count in filter(None, hosts)]
     except ValueError as error:
@@ -101,14 +105,24 @@ command = peer_report.peer_subcommand(
         type=Listed("names", check),
         default=",".join(NAMES),
         show_default=True,
-        help="Comma-separated algorithms to measure. Virtual hosts skip shared, and also skip hierarchical unless "
-        "there are several racks.",
+        help="Comma-separated algorithms to measure. On virtual hosts, the `shared` algorithm is never measured, and "
+        "`hierarchical` only if --racks is above 1.",
     ),
-    options.numbers("--ranks", "2", "Comma-separated rank counts to run on this machine; 0 for none.", none=True),
-    options.numbers("--hosts", "0", "Comma-separated virtual host counts (Open MPI only); 0 for none.", none=True),
+    options.numbers(
+        "--ranks", "2", "Comma-separated rank counts to run on this machine; 0 runs no local jobs.", none=True
+    ),
+    options.numbers(
+        "--hosts",
+        "0",
+        "Comma-separated numbers of virtual hosts to run on, using Open MPI; 0 runs no jobs on virtual hosts.",
+        none=True,
+    ),
     options.rates("200mbit,1gbit"),
     options.RACKS,
-    options.rounds(11, "Rounds per size. On virtual hosts, sizes that exceed their time budget get fewer."),
+    options.rounds(
+        11,
+        "Measurement rounds per size. On virtual hosts, a size stops early if it exceeds its share of --seconds.",
+    ),
     options.seconds(SECONDS, "Approximate time budget in seconds for each rank or host count."),
     options.NAME,
 )

@@ -1,4 +1,7 @@
-"""Per-algorithm tables for virtual hosts: link utilization, measured and predicted times, and the fastest choice."""
+"""Markdown tables that compare all-reduce algorithms on virtual hosts.
+
+They show link utilization, measured and predicted times, and how close "auto" comes to the fastest algorithm.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ EXPLANATION = f"""\
 
 
 def tables(group: Group) -> Iterator[str]:
-    """Yield the Markdown tables for one virtual cluster."""
+    """Yield the Markdown tables that compare the all-reduce algorithms on one virtual cluster."""
     names = cases(group)
     ours = [name for name in names if name not in (RAW, LIBRARY, AUTO)]
     yield from ["Link utilization:", ""]
@@ -53,7 +56,7 @@ def tables(group: Group) -> Iterator[str]:
 
 
 def cases(group: Group) -> list[str]:
-    """Return the names of the cases that were measured in `group`, in order of first appearance."""
+    """Return the names of the algorithms and baselines that have results in `group`, in order of first appearance."""
     return list(dict.fromkeys(case for point in group.points for row in point.rows for case in row.us))
 
 
@@ -70,7 +73,10 @@ def _time(case: str) -> Cell:
 
 
 def error(points: Iterable[Point], names: Sequence[str]) -> float | None:
-    """Return the cost model's median |measured / predicted - 1| over sizes and cases, or None without predictions."""
+    """Return the cost model's error: the median of |measured / predicted - 1|, or None if nothing was predicted.
+
+    The median is over the buffer sizes in `points` and the algorithms in `names`.
+    """
     found = [point.over_predicted(OPEN_MPI, name) for point in points for name in names]
     return median(abs(each.median - 1) for each in found if each) if any(found) else None
 
@@ -82,7 +88,11 @@ def verdict(ours: float, others: Iterable[float]) -> str:
 
 
 def _verdicts(ours: Sequence[str]) -> Iterator[tuple[str, Cell]]:
-    """Yield columns that rate binary blocks against the classic and all algorithms, by measured and predicted time."""
+    """Yield table columns that say whether the binary-blocks algorithm wins, loses or ties against the others.
+
+    It is compared with the classic algorithms (ring, halving-doubling, recursive doubling) and with all of `ours`, by
+    measured and by predicted time.
+    """
     kinds: Sequence[tuple[str, Callable[[Point], dict[str, float]]]] = (
         ("measured", measured),
         ("predicted", predicted_times),
@@ -99,12 +109,12 @@ def _claim(others: Sequence[str], of: Callable[[Point], dict[str, float]], point
 
 
 def measured(point: Point) -> dict[str, float]:
-    """Return the median microseconds of each case, ignoring incorrect results."""
+    """Return the median microseconds of each algorithm and baseline at one buffer size, ignoring incorrect results."""
     return {side.case: us for side, us in medians(point.rows, point.rows[0].us).items()}
 
 
 def predicted_times(point: Point) -> dict[str, float]:
-    """Return the cost model's median predicted microseconds for each case."""
+    """Return the microseconds that the cost model predicts for each algorithm at one buffer size (median of rounds)."""
     first = point.rows[0].predicted
     return {case: median(row.predicted[case] for row in point.rows if case in row.predicted) for case in first}
 

@@ -1,6 +1,7 @@
 """Rank program of the all-reduce benchmarks: `python -m hpcdist.bench.allreduce.cases TASK`.
 
-For each size in the task file, the ranks set up the cases, verify their results and time them interleaved.
+TASK is a JSON file that lists buffer sizes and cases. A case is an operation to time, such as an hpcdist algorithm or
+`MPI_Allreduce`. At each size, the ranks verify the result of every case and then time the cases in alternation.
 """
 
 from __future__ import annotations
@@ -65,7 +66,9 @@ class FittedCostModel:
 
 
 class SizeCases(InterleavedCases):
-    """Context manager for all cases of a task at one size. The cases share buffers; all methods are collective.
+    """Sets up, verifies and times all operations ("cases") of an all-reduce benchmark job at one buffer size.
+
+    Use it as a context manager. The cases share buffers, and all methods are collective.
 
     Args:
         comm: Communicator of the job.
@@ -101,7 +104,10 @@ class SizeCases(InterleavedCases):
             self.close()
 
     def prepare(self) -> None:
-        """Set up all cases. Like `check`, this raises `AgreedError` on all ranks if one runs out of memory."""
+        """Allocate the buffers and build the plans of all operations to be timed.
+
+        If one rank runs out of memory, `AgreedError` is raised on all ranks.
+        """
         for name in self.task.cases:
             self.cases.append(self._case(name))
 
@@ -134,7 +140,10 @@ class SizeCases(InterleavedCases):
         return Case(name, plan, self._numbers(dtype), array, array, plan=plan)
 
     def _array(self, dtype: str, registered: bool) -> NDArray:
-        """Return the cached ordinary or registered array of `dtype`, with its pages already touched."""
+        """Return this size's array of `dtype`, allocating and filling it on first use.
+
+        If `registered` is true, the array is in shared memory from `hpcdist.empty`.
+        """
         key = dtype, registered
         if key not in self.arrays:
             make = partial(np.empty, self.count, DTYPES[dtype])
@@ -145,7 +154,10 @@ class SizeCases(InterleavedCases):
         return self.arrays[key]
 
     def _addressed(self, name: str, case: str, offsets: tuple[int, int | None]) -> Case:
-        """Build an MPI or hpcdist case on arrays at the given page offsets. All offsets use the same pages."""
+        """Set up an `MPI_Allreduce` or hpcdist call on arrays that start at given byte offsets within a memory page.
+
+        `offsets` is (input, output), with None as the output for an in-place call. All offsets reuse the same pages.
+        """
         source, target = offsets
         array = self._at("source", source)
         out = array if target is None else self._at("target", target)
@@ -172,7 +184,7 @@ class SizeCases(InterleavedCases):
         return partial(self.neighbours.exchange, nbytes)
 
     def close(self) -> None:
-        """Close the plans and release the shared memory."""
+        """Close the all-reduce plans of this buffer size, and release their shared memory."""
         for case in self.cases:
             if case.plan:
                 case.plan.close()
@@ -183,13 +195,16 @@ class SizeCases(InterleavedCases):
 
 
 def chosen(cases: Sequence[Case]) -> str:
-    """Return the choice of "auto" as "algorithm/segment size", or "" if no case used "auto"."""
+    """Return what `algorithm="auto"` selected, as "algorithm/segment size", or "" if none of `cases` used "auto"."""
     plan = next((case.plan for case in cases if case.name in (AUTO, *ADDRESSED) and case.plan), None)
     return f"{plan.algorithm}/{segment_name(plan.segment_nbytes)}" if plan else ""
 
 
 def main(path: str) -> None:
-    """Measure every size in the task file `path` that fits in memory. Collective; rank 0 writes the results."""
+    """Run the benchmark job that the JSON file `path` describes, skipping buffer sizes that do not fit in memory.
+
+    Collective over all ranks. Rank 0 writes the results.
+    """
     comm, task = world(), Task.read(Path(path))
     part = AllreducePart()
     found = ResultCollector(comm, Path(task.out), part)
@@ -205,7 +220,7 @@ def main(path: str) -> None:
 def measure(
     comm: MPI.Intracomm, nbytes: int, task: Task, neighbours: Neighbours | None, prices: FittedCostModel | None
 ) -> dict[str, Any]:
-    """Verify and time the task's cases at one size. Collective over `comm`.
+    """Verify and time the operations listed in `task` at one buffer size. Collective over `comm`.
 
     Raises:
         AgreedError: On all ranks, if one rank runs out of memory.

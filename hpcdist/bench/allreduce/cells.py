@@ -1,4 +1,7 @@
-"""Markdown tables with one row per buffer size, and the functions that format their cells."""
+"""Markdown tables of all-reduce results, with one row per buffer size.
+
+A column is defined by a "cell function", which formats the results of one size as the text of a table cell.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,10 @@ NEAR_BEST, NEAR_BEST_SMALL, APART = 1.03, 1.2, 1.15
 
 
 def table(group: Group, columns: Sequence[Column]) -> Iterator[str]:
-    """Yield a Markdown table with one row per size in `group` and the given (title, cell function) columns."""
+    """Yield a Markdown table with one row per buffer size in `group`.
+
+    Each of `columns` is a title and a function that formats the results of one size as a table cell.
+    """
     lines = [[format_bytes(point.nbytes), *(cell(point) for _, cell in columns)] for point in group.points]
     yield from rows(["size", *(title for title, _ in columns)], lines)
 
@@ -32,45 +38,58 @@ def table(group: Group, columns: Sequence[Column]) -> Iterator[str]:
 
 
 def over_own(name: str, case: str) -> Cell:
-    """Return a cell function for the time of `case` divided by that of the MPI library `name` that it runs on."""
+    """Return a column formatter for the time of hpcdist's variant `case` divided by that of `MPI_Allreduce`.
+
+    Both times come from the jobs that ran on the MPI library `name`.
+    """
     return lambda point: ratio(point.within(name, case, LIBRARY), None)
 
 
 def chosen(name: str) -> Cell:
-    """Return a cell function for the algorithm that "auto" chose in the jobs of library `name`."""
+    """Return a column formatter for the algorithm that "auto" selected when hpcdist ran on the MPI library `name`."""
     return lambda point: point.chosen(name)
 
 
 def took(name: str) -> Cell:
-    """Return a cell function for the all-reduce time of library `name` in microseconds."""
+    """Return a column formatter for the time of library `name`'s own all-reduce, in microseconds."""
     return lambda point: number(point.us(Side(name, LIBRARY)))
 
 
 def share_of(name: str) -> Cell:
-    """Return a cell function for the link utilization of library `name`."""
+    """Return a column formatter for the fraction of the link rate that library `name`'s own all-reduce achieved."""
     return lambda point: share(point.share(Side(name, LIBRARY)))
 
 
 def at_address(name: str) -> Cell:
-    """Return a cell function for hpcdist's time over the fastest library's at the buffer offset `name`.
+    """Return a column formatter for hpcdist's time divided by the fastest library's, at one buffer alignment.
 
-    The cell is bold if the upper confidence bound exceeds the target.
+    `name` identifies the buffer's offset within a memory page. A ratio is bold if its upper confidence bound exceeds
+    1.03, or 1.2 for buffers below 4 KiB.
     """
     return lambda point: ratio(point.at_address(name), NEAR_BEST if point.nbytes >= SMALL else NEAR_BEST_SMALL, "high")
 
 
 def worst_over_best(names: Sequence[str]) -> Cell:
-    """Return a cell function for hpcdist's slowest time over its fastest among the buffer offsets `names`."""
+    """Return a column formatter for hpcdist's time at its slowest buffer alignment divided by that at its fastest.
+
+    `names` identifies the offsets within a memory page to compare.
+    """
     return lambda point: ratio(point.worst_over_best([addressed(AUTO, name) for name in names]), APART)
 
 
 def new_over_old(case: str) -> Cell:
-    """Return a cell function for the new commit's time over the old one's, bold if the lower bound is high."""
+    """Return a column formatter for the time of the algorithm `case` in the new commit divided by that in the old.
+
+    A ratio is bold if it shows a regression, which means that its lower confidence bound exceeds 1.05.
+    """
     return lambda point: ratio(point.new_over_old(case), SLOWER, "low")
 
 
 def elements(name: str, half: str, kind: str) -> Cell:
-    """Return a cell function for the elements per second of dtype `half` relative to float32, on library `name`."""
+    """Return a column formatter for the elements per second of the 16-bit dtype `half`, relative to float32.
+
+    `name` is the MPI library that hpcdist ran on. `kind` is the array type: "ordinary" or "registered" (shared memory).
+    """
     return lambda point: rate(point.within(name, f"float32, {kind}", f"{half}, {kind}"))
 
 
@@ -78,7 +97,10 @@ def elements(name: str, half: str, kind: str) -> Cell:
 
 
 def ratio(found: Spread | None, most: float | None = TIE, judged: str = "median") -> str:
-    """Format a time ratio with its range, in bold if its attribute `judged` exceeds `most`."""
+    """Format a time ratio with its range, in bold if it exceeds the limit `most` (never if that is None).
+
+    `judged` names the statistic to compare with the limit: "median", "low" or "high".
+    """
     if found is None or found is WRONG:
         return _placeholder(found)
     return bold(_spread(found, "{:.2f}"), most is not None and getattr(found, judged) > most)
@@ -104,19 +126,19 @@ def percent(part: float | None) -> str:
 
 
 def peer(side: Side | None) -> str:
-    """Return the library name of `side`, or "-" if it is None."""
+    """Return the name of the library on one side of a comparison, or "-" if `side` is None."""
     return side.peer if side else "-"
 
 
 def number(found: Spread | None) -> str:
-    """Format a median, rounded to its significant digits."""
+    """Format the median of a measurement for a table cell; "-" if it is missing, or WRONG if it failed verification."""
     if found is None or found is WRONG:
         return _placeholder(found)
     return digits(found.median)
 
 
 def bold(words: str, missed: bool) -> str:
-    """Return `words` in Markdown bold if a target was `missed`, and unchanged otherwise."""
+    """Return `words` in Markdown bold if `missed` is true. Reports use bold to mark a missed performance target."""
     return f"**{words}**" if missed else words
 
 

@@ -47,7 +47,10 @@ def measure(
     seconds: float,
     name: str,
 ) -> None:
-    """Compare commit `old` with the working tree for each local rank count, then for each virtual host count."""
+    """Compare the all-reduce time of the git commit `old` with that of the working tree.
+
+    The comparison runs on this machine for each count in `ranks`, then on virtual hosts for each count in `hosts`.
+    """
     with tempfile.TemporaryDirectory(prefix="hpcdist-bench-") as folder:
         both = commits(old, Path(folder))
         parts = [begin(draft, each, both) for each in (AGAIN, PART)]
@@ -64,7 +67,7 @@ def measure(
 
 
 def commits(old: str, folder: Path) -> list[Peer]:
-    """Export commit `old` and a snapshot of the working tree into `folder`, and return both as peers.
+    """Export the git commit `old` and a snapshot of the working tree into `folder`, as two libraries to benchmark.
 
     The snapshot keeps later edits from affecting the benchmark.
 
@@ -94,7 +97,7 @@ def _measure(
     cases: tuple[str, ...],
     place: Place,
 ) -> None:
-    """Run all rounds at `place`, then measure again the sizes at which the new commit is slower."""
+    """Time both commits on one machine or virtual cluster, then repeat the sizes at which the new one is slower."""
     parts = draft.report.parts
     Rounds(draft, parts[PART], place, both, asked, task, lambda peer: cases).run()
     found = (
@@ -110,16 +113,25 @@ command = options.subcommand(
     KIND,
     PART,
     "Compare all-reduce time between an earlier git commit of hpcdist and the working tree, on this machine and on "
-    "virtual hosts. Virtual hosts skip sizes above 16 MiB.",
+    "virtual hosts. Buffer sizes above 16 MiB are not measured on virtual hosts.",
     measure,
     click.option("--old", required=True, help="Baseline git commit to compare the working tree with."),
     options.sizes(SIZES),
-    options.numbers("--ranks", "2,4", "Comma-separated rank counts to run on this machine; 0 for none.", none=True),
-    options.numbers("--hosts", "5,8", "Comma-separated virtual host counts; 0 for none.", none=True),
+    options.numbers(
+        "--ranks", "2,4", "Comma-separated rank counts to run on this machine; 0 runs no local jobs.", none=True
+    ),
+    options.numbers(
+        "--hosts",
+        "5,8",
+        "Comma-separated numbers of virtual hosts to run on; 0 runs no jobs on virtual hosts.",
+        none=True,
+    ),
     options.rate("200mbit"),
     options.rounds(11, ROUNDS_HELP),
     options.seconds(
-        SECONDS, "Approximate time budget in seconds per rank or host count. Repeating slower sizes can double it."
+        SECONDS,
+        "Approximate time budget in seconds per rank or host count. Sizes at which the working tree is slower are "
+        "measured again, which can double the time.",
     ),
     options.NAME,
 )

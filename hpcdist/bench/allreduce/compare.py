@@ -1,6 +1,7 @@
 """Statistics for the all-reduce tables and figures: the fastest library at each size, and time ratios.
 
-A statistic is `WRONG` if the case that it describes gave an incorrect result in any round.
+A "case" is a timed operation, such as an hpcdist algorithm or a library's own all-reduce. If a case gave an incorrect
+result in any round, its statistics are replaced by the sentinel `WRONG`.
 """
 
 from __future__ import annotations
@@ -22,7 +23,10 @@ SLOWER = 1.05  # a new/old time ratio is a regression if its lower confidence bo
 
 @dataclass(frozen=True)
 class Point:
-    """All result rows for one benchmark, place, rank count and buffer size."""
+    """The all-reduce results of all libraries and rounds at one buffer size, which make one row of a table.
+
+    They all come from the same benchmark, machine or virtual cluster, and rank count.
+    """
 
     rows: tuple[Row, ...]
 
@@ -33,11 +37,14 @@ class Point:
 
     @property
     def rounds(self) -> int:
-        """Number of rounds that produced at least one row."""
+        """Number of benchmark rounds that produced a result at this buffer size."""
         return len({row.round for row in self.rows})
 
     def wrong(self, case: str, peer: str = "") -> bool:
-        """Return whether `case` gave an incorrect result in any round, optionally only in the jobs of `peer`."""
+        """Return whether the timed operation `case` gave an incorrect result in any round.
+
+        If `peer` is given, only the jobs that ran with that library are considered.
+        """
         return any(row.wrong.get(case) for row in self.rows if peer in ("", row.peer))
 
     @cached_property
@@ -46,20 +53,24 @@ class Point:
         return best(self.rows, LIBRARY)
 
     def home(self, case: str) -> Side | None:
-        """Return the MPI library on which the hpcdist case `case` was fastest."""
+        """Return the MPI library on top of which hpcdist's all-reduce variant `case` ran fastest, or None."""
         return best(self.rows, case)
 
     def beside_best(self, case: str) -> Spread | None:
-        """Return the time of `case` on its fastest MPI library, divided by the fastest library's time."""
+        """Return the time of hpcdist's variant `case` divided by that of the fastest library's own all-reduce.
+
+        hpcdist's time is taken from the MPI library on top of which it ran fastest.
+        """
         if self.wrong(case):
             return WRONG
         ours = self.home(case)
         return ratio(self.rows, ours, self.rival) if ours and self.rival else None
 
     def at_address(self, name: str) -> Spread | None:
-        """Return hpcdist's time over the fastest library's at buffer offset `name`, with confidence bounds.
+        """Return hpcdist's time divided by the fastest library's at one buffer alignment, with confidence bounds.
 
-        Both times come from the jobs of that library.
+        `name` identifies the buffer's offset within a memory page. hpcdist's time is the one measured on top of that
+        fastest library.
         """
         case, library = (addressed(each, name) for each in (AUTO, LIBRARY))
         if self.wrong(case):
@@ -68,7 +79,10 @@ class Point:
         return ratio(self.rows, Side(rival.peer, case), rival, Spread.bounded) if rival else None
 
     def worst_over_best(self, cases: Sequence[str]) -> Spread | None:
-        """Return the slowest time among `cases` over the fastest, on the MPI library with the fastest time."""
+        """Return the time of the slowest of the operations `cases` divided by that of the fastest.
+
+        Both times come from the same MPI library: the one on which the fastest time was measured.
+        """
         if any(self.wrong(case) for case in cases):
             return WRONG
         times = medians(self.rows, cases)
@@ -79,39 +93,48 @@ class Point:
         return ratio(self.rows, slowest, fastest, Spread.bounded)
 
     def new_over_old(self, case: str) -> Spread | None:
-        """Return the new commit's time over the old commit's, with confidence bounds of the median."""
+        """Return the time of the algorithm `case` in the new commit divided by that in the old commit.
+
+        The result is the median over rounds, with its confidence bounds.
+        """
         if self.wrong(case):
             return WRONG
         return ratio(self.rows, Side(NEW, case), Side(OLD, case), Spread.bounded)
 
     @property
     def slower(self) -> list[str]:
-        """The cases whose new/old time ratio has a lower confidence bound above `SLOWER`."""
+        """The regressed algorithms: their new/old commit time ratio has a lower confidence bound above 1.05."""
         found = {case: self.new_over_old(case) for case in self.rows[0].us}
         return [case for case, spread in found.items() if spread and spread.low > SLOWER]
 
     def within(self, peer: str, case: str, other: str) -> Spread | None:
-        """Return the time of `case` divided by the time of `other`, both in the jobs of library `peer`."""
+        """Return the time of the operation `case` divided by that of `other`, both measured with the library `peer`."""
         if self.wrong(case, peer) or self.wrong(other, peer):
             return WRONG
         return ratio(self.rows, Side(peer, case), Side(peer, other))
 
     def at_home(self, case: str, other: str) -> Spread | None:
-        """Return the time of `case` divided by the time of `other`, on the MPI library where `case` is fastest."""
+        """Return the time of the operation `case` divided by that of the operation `other`.
+
+        Both times come from the MPI library on top of which `case` ran fastest.
+        """
         if self.wrong(case):
             return WRONG
         home = self.home(case)
         return self.within(home.peer, case, other) if home else None
 
     def us(self, side: Side) -> Spread | None:
-        """Return the median and range, over rounds, of the microseconds per call of `side`."""
+        """Return microseconds per call for `side`, a (library, operation) pair, as a median and range over rounds."""
         if self.wrong(side.case, side.peer):
             return WRONG
         values = [row.us[side.case] for row in self.rows if row.peer == side.peer and side.case in row.us]
         return Spread.of(values) if values else None
 
     def share(self, side: Side) -> Spread | None:
-        """Return the link utilization of `side` over rounds, as a fraction. Only valid on virtual hosts."""
+        """Return the fraction of the link rate achieved by `side`, a (library, operation) pair.
+
+        The result is a median and range over rounds. It is valid only for results from virtual hosts.
+        """
         if self.wrong(side.case, side.peer):
             return WRONG
         rate = parse_rate(self.rows[0].place.partition(",")[0])
@@ -123,28 +146,38 @@ class Point:
         return Spread.of(values) if values else None
 
     def share_at_home(self, case: str) -> Spread | None:
-        """Return the link utilization of the hpcdist case `case` on the MPI library where it is fastest."""
+        """Return the fraction of the link rate that hpcdist's variant `case` achieved on its fastest MPI library."""
         if self.wrong(case):
             return WRONG
         home = self.home(case)
         return self.share(home) if home else None
 
     def cores(self, side: Side | None) -> float | None:
-        """Return the fraction of all cores that was busy during the samples of `side`, as the median over rounds."""
+        """Return the fraction of all CPU cores that was busy while `side`, a (library, operation) pair, was timed.
+
+        The result is the median over rounds.
+        """
         if side is None:
             return None
         values = [row.cores[side.case] for row in self.rows if row.peer == side.peer and side.case in row.cores]
         return Spread.of(values).median if values else None
 
     def refill(self, side: Side | None) -> float | None:
-        """Return the median token-bucket refill before a sample, as a fraction of the bytes a link must carry."""
+        """Return the fraction of a link's traffic that could bypass the rate limit while `side` was timed.
+
+        Virtual links are limited by token buckets, which are drained before each sample but regain some bytes before it
+        starts. The result is the median of those bytes, divided by the bytes that the all-reduce sends over a link.
+        """
         if side is None:
             return None
         values = [row.refill[side.case] for row in self.rows if row.peer == side.peer and side.case in row.refill]
         return Spread.of(values).median / link_bytes(self.rows[0].ranks, self.nbytes) if values else None
 
     def over_predicted(self, peer: str, case: str) -> Spread | None:
-        """Return measured over predicted time of `case`; None if it was incorrect or has no prediction."""
+        """Return the measured time of the algorithm `case` on the library `peer`, divided by the cost model's time.
+
+        Returns None if the algorithm gave an incorrect result or has no prediction.
+        """
         if self.wrong(case, peer):
             return None
         rows = (row for row in self.rows if row.peer == peer and case in row.us and row.predicted.get(case))
@@ -152,13 +185,16 @@ class Point:
         return Spread.of(values) if values else None
 
     def chosen(self, peer: str) -> str:
-        """Return the algorithm that "auto" chose in the jobs of library `peer`, or "-"."""
+        """Return the algorithm that "auto" selected when hpcdist ran on the library `peer`, or "-" if unknown."""
         return next((row.chosen for row in self.rows if row.peer == peer and row.chosen), "-")
 
 
 @dataclass(frozen=True)
 class Group:
-    """All points for one benchmark, place and rank count, sorted by buffer size."""
+    """The results of one all-reduce benchmark for one machine or virtual cluster and one rank count.
+
+    `points` holds the results of each buffer size, in ascending order of size.
+    """
 
     part: str
     place: str
@@ -167,7 +203,7 @@ class Group:
 
     @property
     def libraries(self) -> list[str]:
-        """The libraries that have results, in the order of `peers.NAMES`."""
+        """The names of the libraries that have results, in the order Open MPI, MPICH, Intel MPI, Gloo."""
         found = {row.peer for point in self.points for row in point.rows}
         return [name for name in NAMES if name in found]
 
@@ -178,13 +214,16 @@ class Group:
 
     @property
     def name(self) -> str:
-        """The stem of the group's figure file, such as "node-2" or "network-200mbit-5"."""
+        """The file name stem of the figure for these results, such as "node-2" or "network-200mbit-5"."""
         place = [] if self.place == HERE else self.place.replace(",", "").split()
         return "-".join([self.part, *place, str(self.ranks)])
 
 
 def groups(rows: Sequence[Row], part: str) -> Iterator[Group]:
-    """Yield the groups of the benchmark `part`, in the order in which they were measured."""
+    """Yield the results of the benchmark named `part`, grouped by machine or virtual cluster and by rank count.
+
+    The groups come in the order in which they were measured.
+    """
     own = [row for row in rows if row.part == part]
     for place, ranks in dict.fromkeys((row.place, row.ranks) for row in own):
         matching = [row for row in own if (row.place, row.ranks) == (place, ranks)]
@@ -194,7 +233,10 @@ def groups(rows: Sequence[Row], part: str) -> Iterator[Group]:
 
 
 def slower(report: Report) -> bool:
-    """Return whether the new commit is slower at any size. A repeated measurement overrides the first one."""
+    """Return whether `hpcdist bench commits` found the new commit slower than the old one at any buffer size.
+
+    If a size was measured twice, only the second measurement counts.
+    """
     every = [(group, p) for part in (COMMITS, AGAIN) for group in groups(report.rows, part) for p in group.points]
     return any({(group.place, group.ranks, p.nbytes): p.slower for group, p in every}.values())
 

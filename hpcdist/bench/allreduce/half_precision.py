@@ -1,4 +1,4 @@
-"""`hpcdist bench halves`: elements per second of float16 and bfloat16 all-reduce at memory-bound sizes."""
+"""`hpcdist bench halves`: all-reduce throughput of float16 and bfloat16 relative to float32, on large buffers."""
 
 from __future__ import annotations
 
@@ -40,6 +40,6 @@ command = peer_report.peer_subcommand(
     "Compare the all-reduce throughput of float16 and bfloat16 with float32, on 2 local ranks.",
     measure,
     options.sizes(SIZES),
-    options.rounds(11, "Number of rounds per size."),
+    options.rounds(11, "Number of times that the measurements are repeated at each buffer size."),
     options.seconds(SECONDS),
 )

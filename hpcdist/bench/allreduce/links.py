@@ -1,10 +1,11 @@
-"""A raw TCP ring between virtual hosts, used as a bandwidth baseline and to drain the links' token buckets.
+"""A raw TCP ring between virtual hosts, used as a bandwidth baseline and to drain the links' rate limiters.
 
-An idle token bucket passes a burst of its full depth at once, which would make an all-reduce of a few hundred KiB seem
-faster than its link. Before each sample, every rank therefore sends twice the depth to its right neighbour, which
-empties the buckets at both ends of all links. All buckets are first given time to fill. Otherwise they would empty at
-different times, and the early ones would fill again. The bytes that a bucket regains before the sample starts are
-reported as its refill.
+Each virtual link is limited by a token bucket. After an idle period, the bucket lets a burst of its full capacity pass
+at once. That would make an all-reduce of a few hundred KiB seem faster than its link.
+
+Before each timing sample, every rank therefore sends twice the bucket capacity to the next rank, which empties the
+buckets at both ends of all links. The ranks first wait until all buckets are full, so that all become empty at the same
+time. The bytes that a bucket regains before the sample starts are reported as its "refill".
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ class Neighbours(ExitStack):
         self.out, self.into = memoryview(bytes(BLOCK)), memoryview(bytearray(BLOCK))
 
     def exchange(self, nbytes: int) -> None:
-        """Send `nbytes` bytes to the right neighbour while receiving as many from the left one.
+        """Send `nbytes` bytes to the next rank in the TCP ring while receiving as many from the previous rank.
 
         Raises:
             TimeoutError: If no data moves for a minute.
@@ -96,7 +97,10 @@ class Neighbours(ExitStack):
 
 @contextmanager
 def network(comm: MPI.Intracomm, link: Link | None, interface: str = "eth0") -> Iterator[Neighbours | None]:
-    """Open a raw TCP ring on `interface`, or yield None if `link` is None. Collective over `comm`."""
+    """Connect the ranks in a ring of plain TCP connections on `interface`. Collective over `comm`.
+
+    Yields None instead if `link` is None, which means that the job does not run on virtual hosts.
+    """
     if link is None:
         yield None
         return

@@ -32,7 +32,11 @@ CALLS = 20  # maximum back-to-back calls per sample
 
 
 def cases(peer: Peer) -> tuple[str, ...]:
-    """Return the cases to measure in the jobs of `peer`. Raw TCP runs only with Open MPI, which is used for tuning."""
+    """Return the names of the operations to time with the library `peer`.
+
+    Every library runs its own all-reduce, and MPI libraries also run hpcdist's. The raw TCP baseline runs only in the
+    Open MPI jobs.
+    """
     if peer.name == OPEN_MPI:
         return RAW, LIBRARY, AUTO
     return (LIBRARY, AUTO) if peer.mpi else (LIBRARY,)
@@ -60,7 +64,7 @@ def measure(
 
 
 class ClusterBenchmark:
-    """The benchmark of one virtual cluster, with a given rank count and link rate."""
+    """Tunes hpcdist and compares it with other libraries on one virtual cluster of a given size and link rate."""
 
     def __init__(
         self,
@@ -125,10 +129,14 @@ command = peer_report.peer_subcommand(
     options.sizes(SIZES),
     options.rates("200mbit,1gbit"),
     options.numbers("--ranks", "5,6,7,8", "Comma-separated rank counts, with one rank per virtual host."),
-    options.rounds(11, "Rounds per size. Sizes that exceed their time budget get fewer."),
+    options.rounds(11, "Measurement rounds per buffer size. A size stops early if it exceeds its share of --seconds."),
     options.seconds(SECONDS, "Approximate time budget in seconds per link rate and rank count, excluding tuning."),
     click.option(
-        "--tune-bytes", type=BYTES, default="2MiB", show_default=True, help="Largest buffer size in the tuning sweeps."
+        "--tune-bytes",
+        type=BYTES,
+        default="2MiB",
+        show_default=True,
+        help="Largest buffer size in the sweeps that tune hpcdist's selection table before the benchmark.",
     ),
     options.NAME,
 )

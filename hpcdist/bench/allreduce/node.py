@@ -1,4 +1,7 @@
-"""`hpcdist bench node`: single-node all-reduce on ordinary and registered arrays, against libraries and memcpy."""
+"""`hpcdist bench node`: hpcdist's all-reduce on one machine, compared with MPI libraries, Gloo and memcpy.
+
+hpcdist is measured on ordinary NumPy arrays and on registered arrays (shared memory from `hpcdist.empty`).
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,7 @@ FEWER = 2  # divides the number of rounds for every rank count after the first
 
 
 def cases(peer: Peer) -> tuple[str, ...]:
-    """Return the cases to measure in the jobs of `peer`. hpcdist's cases run only on MPI libraries."""
+    """Return the names of the operations to time with the library `peer`; hpcdist's are included only for MPI."""
     return MPI_CASES if peer.mpi else GLOO_CASES
 
 
@@ -55,7 +58,10 @@ def measure(
     seconds: float,
     tune: bool,
 ) -> None:
-    """Benchmark each rank count in `ranks`. If there are several, the first gets half of the time budget."""
+    """Compare hpcdist's all-reduce with other libraries on this machine, for each rank count in `ranks`.
+
+    If there are several rank counts, the first gets half of the time budget `seconds`.
+    """
     part, found = asked.begin(draft, PART, NAMES)
     with tempfile.TemporaryDirectory(prefix="hpcdist-bench-") as folder:
         for number, count in enumerate(ranks):
@@ -84,7 +90,10 @@ def here(
 
 
 def fitting(part: AllreducePart, sizes: tuple[int, ...], ranks: int) -> tuple[int, ...]:
-    """Return the sizes whose arrays fit in the available memory, and record the others in `part` as missing."""
+    """Return the buffer sizes that fit in memory on `ranks` local ranks.
+
+    The other sizes are recorded as skipped in the report section `part`.
+    """
     why = {size: memory_shortage(size, ranks) for size in sizes}
     for size, what in why.items():
         if what:
@@ -107,7 +116,7 @@ def memory_shortage(size: int, ranks: int) -> str:
 def tune_tables(part: AllreducePart, found: Sequence[Peer], ranks: int, folder: Path) -> dict[str, Path]:
     """Tune a selection table on each MPI library, and return the tables' paths by library name.
 
-    If a sweep fails, the failure is recorded in `part` and "auto" uses the default cost model on that library.
+    A failed sweep is recorded in the report section `part`. On that library, "auto" then uses the default cost model.
     """
     sweep = tuning.Sweep(64 << 20, 0.03)
     tables = {}
@@ -130,8 +139,10 @@ command = peer_report.peer_subcommand(
     measure,
     options.sizes(SIZES),
     options.numbers("--ranks", "2,4", "Comma-separated rank counts to run on this machine."),
-    options.rounds(11, "Rounds for the first rank count. The other rank counts get half as many."),
-    options.seconds(SECONDS, "Approximate total time budget in seconds. The first rank count gets half of it."),
+    options.rounds(11, "Measurement rounds for the first value of --ranks. The other values get half as many."),
+    options.seconds(
+        SECONDS, "Approximate total time budget in seconds. If --ranks has several values, the first gets half."
+    ),
     click.option(
         "--tune/--no-tune",
         default=True,

@@ -1,4 +1,4 @@
-"""Setup shared by the all-reduce benchmarks: the report type, and the options that select peer libraries."""
+"""Setup shared by the all-reduce benchmarks: their report type, and options that select libraries to compare with."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ KIND = ReportKind(
 
 @dataclass(frozen=True)
 class PeerSelection:
-    """The peer libraries selected on the command line, and the locations of their environments.
+    """The libraries to compare with, as selected by `--peers`, and the locations of their Python environments.
 
     Attributes:
         environments: Directory that contains one environment per MPI library.
@@ -45,9 +45,10 @@ class PeerSelection:
     names: tuple[str, ...]
 
     def begin(self, draft: Draft[AllreducePart], name: str, names: Sequence[str]) -> tuple[AllreducePart, list[Peer]]:
-        """Start the report part `name`, and return it with the selected libraries in `names` that are usable.
+        """Start a report section called `name`, and return it together with the libraries to benchmark.
 
-        The other libraries in `names` are recorded as missing.
+        Those are the libraries in `names` that the user selected and that are installed. The section lists the rest of
+        `names` as missing.
         """
         asked = [each for each in names if each in self.names]
         found, missing = peers.find(asked, self.environments, self.torch)
@@ -58,7 +59,7 @@ class PeerSelection:
 
 
 def begin(draft: Draft[AllreducePart], name: str, found: Sequence[Peer]) -> AllreducePart:
-    """Start the report part `name`, and record the versions of the libraries in `found`."""
+    """Start and return a section called `name` in the report `draft`, recording the versions of libraries `found`."""
     part = draft.start(name)
     part.peers = {peer.name: peer.versions for peer in found}
     return part
@@ -84,7 +85,11 @@ OPTIONS = together(
 
 
 def peer_subcommand(name: str, words: str, measure: Callable[..., None], *given: Callable) -> click.Command:
-    """Build a subcommand with the peer options that calls `measure(draft, libraries, **options)`."""
+    """Build an all-reduce benchmark subcommand, adding the options that select the libraries to compare with.
+
+    The subcommand calls `measure` with the report being written, the selected libraries and the other option values.
+    `words` is the help text, and `given` are the subcommand's own click options.
+    """
 
     def with_peers(
         draft: Draft[AllreducePart], environments: Path, torch: Path, peers: tuple[str, ...], **asked: Any

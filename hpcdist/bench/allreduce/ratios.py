@@ -1,6 +1,7 @@
-"""Paired time ratios and link utilization for the all-reduce benchmarks.
+"""Time ratios and link utilization for the all-reduce benchmarks.
 
-Two cases are paired by sample if they ran in the same job, and by round otherwise. Incorrect results are ignored.
+A ratio compares two timed operations ("cases"). If both ran in the same job, their times are divided sample by sample.
+Otherwise they are divided round by round. Incorrect results are ignored.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ TIE = 1.05  # time ratios from 1 / TIE to TIE count as a tie
 
 
 def link_bytes(ranks: int, nbytes: int) -> float:
-    """Return the bytes per link and direction in a bandwidth-optimal all-reduce: 2(p-1)/p of the buffer."""
+    """Return the bytes that each of p `ranks` sends in a bandwidth-optimal all-reduce: 2(p-1)/p times `nbytes`."""
     return COLLECTIVES[ALLREDUCE].carried(ranks) * nbytes
 
 
@@ -29,19 +30,22 @@ def share(ranks: int, nbytes: int, seconds: float, rate: float) -> float:
 
 
 class Side(NamedTuple):
-    """One side of a comparison: a case, and the library in whose jobs it was measured."""
+    """One side of a time comparison: a timed operation (`case`), and the library that its job ran with (`peer`)."""
 
     peer: str
     case: str
 
 
 def name_of(case: str, other: str) -> str:
-    """Return the key under which a row stores the time ratio of `case` to `other`."""
+    """Return the key under which results store the time ratio of the operation `case` to the operation `other`."""
     return f"{case} / {other}"
 
 
 def paired(times: dict[str, Sequence[float]], pairs: Iterable[tuple[str, str]]) -> dict[str, float]:
-    """Return the median of the per-sample time ratios, for each pair whose two cases were both measured."""
+    """Return the median sample-by-sample time ratio for each pair of operation names in `pairs`.
+
+    `times` holds the samples of each operation. A pair is omitted unless both of its operations were measured.
+    """
     return {
         name_of(case, other): float(np.median(np.divide(times[case], times[other])))
         for case, other in pairs
@@ -50,14 +54,14 @@ def paired(times: dict[str, Sequence[float]], pairs: Iterable[tuple[str, str]]) 
 
 
 def counts(row: Row, case: str) -> bool:
-    """Return whether `case` was measured in `row` and gave a correct result."""
+    """Return whether the job results `row` hold a time for the operation `case`, and its output was correct."""
     return case in row.us and not row.wrong.get(case)
 
 
 def medians(rows: Sequence[Row], cases: Iterable[str]) -> dict[Side, float]:
-    """Return the median microseconds over rounds for each library and each of `cases`.
+    """Return the median microseconds over rounds for each combination of a library and an operation in `cases`.
 
-    A combination with valid results in fewer than half of the rounds is omitted, because its median may be luck.
+    A combination with valid results in fewer than half of the rounds is omitted, because its median is unreliable.
     """
     found: dict[Side, list[float]] = defaultdict(list)
     for case in cases:
@@ -69,7 +73,7 @@ def medians(rows: Sequence[Row], cases: Iterable[str]) -> dict[Side, float]:
 
 
 def best(rows: Sequence[Row], case: str) -> Side | None:
-    """Return the library in whose jobs `case` had the lowest median time, or None without results."""
+    """Return the library with which the operation `case` had the lowest median time, or None if it has no results."""
     times = medians(rows, [case])
     return min(times, key=times.__getitem__, default=None)
 
@@ -80,9 +84,9 @@ def ratio(
     """Return the time ratio ours / theirs over the rounds that measured both, or None if there are none.
 
     Args:
-        rows: Results for one benchmark, place, rank count and size.
-        ours: Numerator of the ratio.
-        theirs: Denominator of the ratio.
+        rows: Results for one benchmark, machine or virtual cluster, rank count and buffer size.
+        ours: Library and operation whose time is the numerator.
+        theirs: Library and operation whose time is the denominator.
         spread: Function that summarizes the per-round ratios as a median and a range.
     """
     rounds: dict[int, dict[str, Row]] = defaultdict(dict)

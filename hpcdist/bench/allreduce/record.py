@@ -19,7 +19,9 @@ WRONG = Spread(nan, nan, nan, 0)  # sentinel that replaces a statistic of incorr
 
 
 class Row(saved.Row):
-    """The results of one job at one buffer size.
+    """The results of one all-reduce benchmark job at one buffer size.
+
+    A "case" is a timed operation, such as an hpcdist algorithm or the library's own all-reduce.
 
     Attributes:
         part: Benchmark: "node", "algorithms", "halves", "addresses", "commits", "commits again" or "network".
@@ -56,7 +58,7 @@ class Row(saved.Row):
     tuned: bool = False
 
     def problems(self) -> list[str]:
-        """Return a message for each case that had incorrect elements."""
+        """Return a message for each timed operation whose output had incorrect elements."""
         where = f"{self.place}, {self.ranks} ranks, {self.peer}"
         return [
             f"{where}, {case}, {format_bytes(self.nbytes)}, round {self.round + 1}: {number} incorrect elements"
@@ -86,18 +88,24 @@ class TuningAccuracy(msgspec.Struct):
 
     @property
     def near(self) -> float | None:
-        """The fraction of sizes at which the table's choice was within 5 % of the fastest, if validated."""
+        """The fraction of buffer sizes at which the selection table's algorithm was within 5 % of the fastest one.
+
+        None if the table was not validated.
+        """
         return near([self])
 
 
 def near(judgements: Sequence[TuningAccuracy]) -> float | None:
-    """Return the fraction of all validated sizes at which the table's choice was within 5 % of the fastest, or None."""
+    """Return the fraction of buffer sizes at which a selection table's algorithm was within 5 % of the fastest one.
+
+    The sizes of all clusters in `judgements` are pooled. Returns None if no table was validated.
+    """
     sizes = sum(each.sizes for each in judgements)
     return 1 - sum(len(each.worse) for each in judgements) / sizes if sizes else None
 
 
 class AllreducePart(saved.ReportPart):
-    """One part of the all-reduce report, with the peer libraries and the cost model that it used.
+    """One section of the all-reduce report: its results, the libraries compared, and the cost model used.
 
     Attributes:
         rows: One row per size and job.
@@ -112,7 +120,7 @@ class AllreducePart(saved.ReportPart):
     judgement: TuningAccuracy | None = None
 
     def software(self) -> list[str]:
-        """Return no versions, because the report header lists them per library instead."""
+        """Return an empty list, because the all-reduce report lists software versions per library, not per section."""
         return []
 
 
@@ -120,7 +128,7 @@ Report = saved.Report[AllreducePart]
 
 
 def place_label(place: str) -> str:
-    """Return the display label of a stored `Row.place`, for headings and figure titles."""
+    """Return a readable label for where a benchmark ran, such as "one machine" or "virtual hosts, 200mbit links"."""
     if place == HERE:
         return "one machine"
     rate, comma, rest = place.partition(",")
@@ -128,5 +136,8 @@ def place_label(place: str) -> str:
 
 
 def part_of(name: str, place: str, ranks: int) -> str:
-    """Return the name of a report part. Each virtual cluster of `network` and `algorithms` has its own part."""
+    """Return the name of the report section that holds the results of the benchmark `name`.
+
+    On virtual hosts, the `network` and `algorithms` benchmarks get one section per cluster (`place`) and rank count.
+    """
     return f"{name}, {place}, {ranks} ranks" if name in (NETWORK, ALGORITHMS) and place != HERE else name

@@ -1,4 +1,7 @@
-"""Run benchmark rounds: one job per library and round, in a rotated and reversed order, saving after each round."""
+"""Run the rounds of an all-reduce benchmark, saving the report after each round.
+
+A round runs one job per library. The order of the libraries is rotated and reversed between rounds.
+"""
 
 from __future__ import annotations
 
@@ -25,13 +28,16 @@ from hpcdist.util.sampling import order
 FAILURES = 2  # consecutive failed jobs after which a library is dropped
 STARTING = 4.0  # estimated start-up time of a job in seconds
 LEAST_ROUNDS = 5  # confidence bounds of the median need at least 5 rounds
-ROUNDS_HELP = f"Rounds per size. Sizes that exceed their time budget stop early, but not before round {LEAST_ROUNDS}."
+ROUNDS_HELP = (
+    "Measurement rounds per buffer size. A size stops early if it exceeds its share of --seconds, "
+    f"but not before round {LEAST_ROUNDS}."
+)
 LONGEST = 1200.0  # timeout of a job in seconds
 
 
 @dataclass(frozen=True)
 class RoundSettings:
-    """The rank count, rounds and time budget of one benchmark at one place.
+    """The rank count, number of rounds and time budget of one benchmark on one machine or virtual cluster.
 
     Attributes:
         part: Name of the benchmark, stored in each row.
@@ -51,7 +57,7 @@ class RoundSettings:
 
 
 class Rounds:
-    """Runs the rounds of one benchmark on the local machine or on one virtual cluster.
+    """Runs one all-reduce benchmark on the local machine or a virtual cluster, in rounds of one job per library.
 
     Args:
         draft: Report to write after each round.
@@ -95,7 +101,11 @@ class Rounds:
             self.draft.write()
 
     def sizes(self, number: int) -> tuple[int, ...]:
-        """Return the sizes to measure in round `number`: those within their time budget or minimum rounds."""
+        """Return the buffer sizes to measure in round `number`.
+
+        After the minimum number of rounds, a size is dropped if another round would exceed its share of the time
+        budget.
+        """
         share = self.asked.seconds / max(1, len(self.task.sizes))
         return tuple(
             size
@@ -169,6 +179,10 @@ def short(value: float) -> float:
 
 
 def case_seconds(asked: RoundSettings, peers: int, sizes: int, cases: int) -> float:
-    """Return the time budget in seconds for one case at one size in one job, excluding job start-up."""
+    """Return the seconds that a job may spend timing one operation at one buffer size.
+
+    The total time budget is divided evenly among rounds, libraries (`peers`), sizes and operations (`cases`), after
+    subtracting job start-up time.
+    """
     job = asked.seconds / (asked.rounds * max(1, peers)) - STARTING
     return max(0.002, job / max(1, sizes * cases))

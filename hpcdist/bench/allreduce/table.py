@@ -1,4 +1,7 @@
-"""Render the all-reduce benchmark report as Markdown: time ratios by buffer size, with missed targets in bold."""
+"""Render the all-reduce benchmark report as Markdown tables of time ratios by buffer size.
+
+Results that miss a performance target are shown in bold.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +79,7 @@ TABLES_OF_THE_NETWORK = "- The selection tables for `auto` were tuned on Open MP
 
 
 def text(report: Report, figures: Mapping[str, str] | None = None) -> str:
-    """Render the complete report as Markdown. `figures` maps group names to the image files to embed."""
+    """Render the all-reduce report as Markdown. `figures` maps figure names, such as "node-2", to image files."""
     judgements = [part.judgement for part in report.parts.values() if part.judgement]
     versions = {peer: words for part in report.parts.values() for peer, words in part.peers.items()}
     body = [f"- {peer}: {words}" for peer, words in versions.items()]
@@ -114,7 +117,10 @@ def _sections(
     head: Sequence[str] = (),
     figures: Mapping[str, str] | None = None,
 ) -> Iterator[str]:
-    """Yield `head` before the first group, then each group's tables, under a heading if `figures` is given."""
+    """Yield the Markdown of one benchmark: the introduction `head`, then the tables of each result group in `found`.
+
+    If `figures` is given, each group also gets a heading and its image. Without results, nothing is yielded.
+    """
     for number, group in enumerate(found):
         yield from head if number == 0 else ()
         yield from () if figures is None else _picture(group, figures)
@@ -122,7 +128,10 @@ def _sections(
 
 
 def _selection_note(part: AllreducePart) -> str:
-    """Describe how "auto" chose its algorithms in `part`; return "" if no case used "auto"."""
+    """Return a header note on whether "auto" used a selection table or a cost model in the report section `part`.
+
+    Returns "" if nothing in that section used "auto".
+    """
     rows = [row for row in part.rows if not CHOOSING.isdisjoint(row.us)]
     without = dict.fromkeys(f"{row.ranks} ranks of {row.peer}" for row in rows if not row.tuned)
     if any(row.predicted for row in rows):
@@ -172,7 +181,7 @@ def _per_library(group: Group) -> Iterator[str]:
 
 
 def _verdict(group: Group, case: str, name: str) -> Iterator[str]:
-    """Yield a line that counts the sizes at which `case` beats or ties the fastest library."""
+    """Yield a line that counts the sizes at which hpcdist's variant `case` beats or ties the fastest library."""
     found = [point.beside_best(case) for point in group.points]
     medians = [each.median for each in found if each and each is not WRONG]
     kept, faster = sum(median <= TIE for median in medians), sum(median < 1 / TIE for median in medians)
@@ -275,7 +284,7 @@ def _commits(again: Mapping[tuple[str, int, int], Point], group: Group) -> Itera
 
 
 def _repeated(group: Group, again: Mapping[tuple[str, int, int], Point], cell: Cell) -> Cell:
-    """Return a cell function that applies `cell` to the repeated measurement of a size, if there is one."""
+    """Return a column formatter that applies the formatter `cell` to a size's second measurement, if there is one."""
     return lambda p: cell(found) if (found := again.get((group.place, group.ranks, p.nbytes))) else "-"
 
 

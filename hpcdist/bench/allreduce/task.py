@@ -1,4 +1,4 @@
-"""The task file that describes one all-reduce benchmark job, and the names of the benchmark cases."""
+"""The JSON task file that describes one all-reduce benchmark job, and the names of the operations it can time."""
 
 from __future__ import annotations
 
@@ -33,7 +33,10 @@ ADDRESSES: dict[str, tuple[int, int | None]] = {  # name -> (input offset, outpu
 
 
 def addressed(case: str, name: str) -> str:
-    """Return the name of the case `LIBRARY` or `AUTO` at the buffer offset `name`, a key of `ADDRESSES`."""
+    """Return the name under which the operation `case` is stored when it is timed at a given buffer alignment.
+
+    `name` gives the offset in bytes within a memory page, such as "16", or "16 to 1056" for input and output.
+    """
     return f"{case}, {name}"
 
 
@@ -45,20 +48,20 @@ CHOOSING = frozenset((AUTO, CALL, REGISTERED, *KINDS, *ADDRESSED))  # cases that
 
 
 def case_label(case: str) -> str:
-    """Return the display label of a stored case name, for the tables and figures of an MPI library's jobs."""
+    """Return the label of a timed operation in tables and figures: "library" becomes "MPI_Allreduce"."""
     return "MPI_Allreduce" if case == LIBRARY else case
 
 
 @dataclass(frozen=True)
 class Link:
-    """A virtual host's link: its rate in bit/s and its token-bucket depth in bytes, matching `plan.shape`."""
+    """A virtual host's link: its rate in bit/s, and the burst size in bytes of its token-bucket rate limiter."""
 
     rate: int
     bucket: int = 256 * 1024
 
 
 class Samples(NamedTuple):
-    """Sampling limits per case: minimum and maximum samples, maximum calls per sample, and warm-up calls."""
+    """Limits for timing one operation: minimum and maximum samples, maximum calls per sample, and warm-up calls."""
 
     least: int
     most: int
@@ -72,7 +75,7 @@ class Task:
 
     Attributes:
         sizes: Sizes of the float32 buffers in bytes. Half-precision cases use the same element counts.
-        cases: Names of the cases, as defined in this module.
+        cases: Names of the operations ("cases") to time, as defined in this module.
         out: JSON file that rank 0 rewrites after each size.
         seconds: Approximate time budget per case and size.
         least: Minimum number of samples.
@@ -101,7 +104,7 @@ class Task:
     racks: tuple[int, ...] = ()
 
     def write(self, path: Path) -> None:
-        """Write the task to `path` as plain JSON, which the standalone programs can also read."""
+        """Write this job description to `path` as plain JSON, which programs without hpcdist can also read."""
         atomic_files.write_text(path, json.dumps(asdict(self)) + "\n")
 
     @classmethod

@@ -27,7 +27,7 @@ DUEL_SECONDS, DUEL_SAMPLES = 2.0, 100
 class Sweep:
     """Settings for a sweep of all algorithms at each power of two from 8 B to `most` bytes.
 
-    `seconds` is the time limit per case, and `segments` lists the segment sizes to try.
+    `seconds` is the time limit per measurement, and `segments` lists the segment sizes to try.
     """
 
     most: int
@@ -35,7 +35,10 @@ class Sweep:
     segments: str = ""
 
     def flags(self) -> list[str]:
-        """Return the `hpcdist sweep` arguments. They allow few samples, because some algorithms are slow by design."""
+        """Return the command-line arguments for `hpcdist sweep`.
+
+        They set a time limit and only one warm-up call, because some algorithms are very slow at some sizes.
+        """
         flags = ["--no-library", "--min-bytes", "8", "--max-bytes", str(self.most)]
         flags += ["--time-limit", str(self.seconds), "--warmup", "1"]
         return [*flags, "--segment-bytes", self.segments] if self.segments else flags
@@ -43,7 +46,10 @@ class Sweep:
 
 @dataclass(frozen=True)
 class Duel:
-    """Settings for a head-to-head sweep of two cases at one size, with a longer time limit than a full sweep."""
+    """Settings for a sweep that compares just two (algorithm, segment size) choices at one buffer size.
+
+    Its time limit is longer than that of a full sweep, to reduce noise.
+    """
 
     nbytes: int
     cases: tuple[Case, Case]
@@ -58,12 +64,18 @@ class Duel:
 
 
 def tune(place: Place, peer: Peer, ranks: int, sweep: Sweep, table: Path) -> tuple[list[Record], str]:
-    """Run a sweep on `peer` and write a selection table to `table`; return the records and an error message or ""."""
+    """Run `hpcdist sweep` on the MPI library `peer`, and write the resulting selection table to `table`.
+
+    Returns the sweep's measurements and an error message, which is "" on success.
+    """
     return _sweep(place, peer, ranks, sweep, table.with_suffix(".sweep.json"), ["--tune", str(table)])
 
 
 def again(place: Place, peer: Peer, ranks: int, sweep: Sweep | Duel, json: Path) -> tuple[list[Record], str]:
-    """Run a validation sweep that writes no table; return the records and an error message or ""."""
+    """Run a further `hpcdist sweep` to check an existing selection table, saving its measurements in the file `json`.
+
+    Returns the measurements and an error message, which is "" on success.
+    """
     return _sweep(place, peer, ranks, sweep, json, [])
 
 
@@ -76,26 +88,29 @@ def _sweep(
 
 
 def judge(place: str, ranks: int, table: Path, records: Sequence[Record]) -> TuningAccuracy:
-    """Compute the error of the cost model stored in `table` against the `records` of the sweep that fitted it."""
+    """Return how accurately the cost model in the selection table file `table` predicts the measurements `records`.
+
+    `records` come from the sweep that the model was fitted to.
+    """
     model = Selection.load(table).model
     return TuningAccuracy(place, ranks, model.as_dict() if model else {}, error(records))
 
 
 def error(records: Sequence[Record]) -> float:
-    """Return the median of |predicted - measured| / measured over all algorithms, sizes and segment sizes."""
+    """Return the cost model's error on a sweep's measurements: the median of |predicted - measured| / measured."""
     return float(np.median([abs(r.predicted_us / r.time_us_p50 - 1) for r in records if r.predicted_us]))
 
 
 def validate_table(
     judgement: TuningAccuracy, table: Path, records: Sequence[Record], meet: Callable[[Duel], Sequence[Record]]
 ) -> TuningAccuracy:
-    """Return `judgement` updated with how the table's choices performed in the validation sweep `records`.
+    """Check a selection table against a new sweep's `records`; return `judgement` with the outcome added.
 
-    The minimum of many noisy medians is biased low. Where the table's choice trails the fastest case, `meet` therefore
-    measures those two again, and that result counts.
+    The fastest of many noisy measurements tends to look too fast. So if the table's algorithm is over 5 % slower than
+    the fastest one, `meet` is called to measure just those two again, and that result counts.
 
     Raises:
-        RuntimeError: If the repeated measurement lacks one of the two cases.
+        RuntimeError: If the repeated measurement lacks one of the two algorithms.
     """
     selection = Selection.load(table)
     behind = {nbytes: _behind(selection, nbytes, found, meet) for nbytes, found in _by_size(records).items()}
@@ -113,7 +128,10 @@ def _by_size(records: Sequence[Record]) -> dict[int, list[Record]]:
 def _behind(
     selection: Selection, nbytes: int, records: Sequence[Record], meet: Callable[[Duel], Sequence[Record]]
 ) -> float:
-    """Return the time of the table's choice divided by the fastest time; infinity if the choice was not measured."""
+    """Return the time of the algorithm that `selection` picks for `nbytes`, divided by the fastest algorithm's time.
+
+    Returns infinity if the picked algorithm was not measured.
+    """
     some = records[0]
     choice = selection.choose(some.ranks, some.nodes, some.dtype, nbytes)
     times = times_of(records)
@@ -126,7 +144,10 @@ def _behind(
 
 
 def _ratio(records: Sequence[Record], taken: Case, best: Case) -> float:
-    """Return the time of `taken` divided by the time of `best`, using the same statistic as the tuner."""
+    """Return the time of the selected algorithm `taken` divided by that of `best`, from a sweep's `records`.
+
+    The times are computed as they are for tuning.
+    """
     times = times_of(records)
     if lacking := {taken, best} - times.keys():
         raise RuntimeError(f"the sweep that compares {taken} with {best} has no result for {lacking}")

@@ -17,7 +17,7 @@ from hpcdist.train.asynchronous import driver
 
 
 class FixedStepDelays(Delays):
-    """Delays that pad every training step to a fixed duration.
+    """Sleeps during asynchronous training, to give every step a fixed duration and to delay replacement workers.
 
     Args:
         each: Duration of a step, in seconds.
@@ -28,11 +28,11 @@ class FixedStepDelays(Delays):
         self._each, self._late, self._device = each, late, Device()
 
     def step(self, seconds: float) -> None:
-        """Sleep for the remainder of a step whose real computation took `seconds`."""
+        """Pad a training step to its fixed duration by sleeping. `seconds` is the time its real computation took."""
         self._device.compute(self._each - seconds)
 
     def join(self) -> None:
-        """Delay a spare rank before it joins the run."""
+        """Sleep before a spare rank replaces a failed worker, to emulate the time needed to replace a host."""
         time.sleep(self._late)
 
 

@@ -115,7 +115,11 @@ ON_HOSTS = ("time to target", "slowdown", "goodput", "relative traffic")
 
 
 def _accuracy_gain(runs: Sequence[AsynchronyResult], plain: Sequence[AsynchronyResult]) -> str:
-    """Format the mean accuracy gain over matching synchronous runs, in percentage points, with its lower bound."""
+    """Format the mean test accuracy of `runs` minus that of synchronous runs, in percentage points.
+
+    Each run is paired with the run in `plain` that has the same seed, batch size and epochs. The 95 % lower confidence
+    bound follows in parentheses.
+    """
     theirs = {(row.seed, row.batch, row.epochs): row.accuracy for row in plain}
     pairs = [(row.accuracy, theirs.get((row.seed, row.batch, row.epochs))) for row in runs]
     above = np.array([100 * (ours - other) for ours, other in pairs if other is not None])
@@ -125,7 +129,7 @@ def _accuracy_gain(runs: Sequence[AsynchronyResult], plain: Sequence[AsynchronyR
 
 
 def _bytes(runs: Sequence[AsynchronyResult], plain: Sequence[AsynchronyResult]) -> str:
-    """Format the network bytes per sample, relative to matching synchronous runs."""
+    """Format the network bytes per training sample of `runs`, relative to comparable synchronous runs in `plain`."""
     alike = [row for row in plain if row.nbytes and (row.workers, row.batch) == (runs[0].workers, runs[0].batch)]
     if not alike:
         return "-"
@@ -140,7 +144,10 @@ def _time(runs: Sequence[AsynchronyResult], accuracy: float) -> float:
 
 
 def _table(rows: Sequence[AsynchronyResult], plain: Sequence[AsynchronyResult]) -> Iterator[str]:
-    """Yield the table of one setup, with a row per preset and scenario. Only runs on virtual hosts show times."""
+    """Yield the Markdown table for one setup (hosts, epochs, batch size), with a row per preset and fault scenario.
+
+    `plain` holds the synchronous baseline runs. Times are shown only for runs on virtual hosts.
+    """
     groups: dict[tuple[str, str], list[AsynchronyResult]] = {}
     for row in rows:
         groups.setdefault((row.way, row.case), []).append(row)
@@ -261,7 +268,8 @@ command = options.subcommand(
         type=Chosen("names", "case", CASES),
         default=",".join(CASES),
         show_default=True,
-        help="Scenarios: alone (no faults), slow (one straggler), killed (repeated host failures) or both.",
+        help="Comma-separated fault scenarios: alone (no faults), slow (one straggler), killed (repeated host "
+        "failures), both (a straggler and host failures).",
     ),
     click.option(
         "--hosts",
@@ -281,14 +289,14 @@ command = options.subcommand(
         type=click.FloatRange(5),
         default=60,
         show_default=True,
-        help="Target duration of an undisturbed run, in seconds.",
+        help="Intended duration of a training run without faults, in seconds. Steps are padded to reach it.",
     ),
     click.option(
         "--period",
         type=click.FloatRange(1),
         default=15,
         show_default=True,
-        help="Seconds between host failures, and until a failed host is replaced.",
+        help="Seconds between injected host failures. A failed host is replaced after the same time.",
     ),
     click.option(
         "--batch",

@@ -34,7 +34,8 @@ SLOW = 4.0  # slowdown factor of the straggler's steps
 class Trial:
     """Settings of one training run and the faults to inject into it.
 
-    The first host also runs the server. Each spare rank is placed on the host of the worker that it will replace.
+    The first host also runs the parameter server. Each spare rank is placed on the host of the worker that it will
+    replace.
 
     Attributes:
         settings: Training settings.
@@ -58,16 +59,19 @@ class Trial:
         return math.ceil(SPARE * self.seconds / self.period) if self.period else 0
 
     def victim(self, number: int) -> int:
-        """Return the host hit by failure `number`; never the first (the server) or the last (the straggler)."""
+        """Return the index of the host whose worker is killed in failure `number`, counting from 0.
+
+        It is never the first host, which runs the parameter server, or the last, which may be the straggler.
+        """
         return 1 + number % (self.hosts - 2)
 
     @property
     def places(self) -> list[int]:
-        """Host index of each rank: the server, then the workers, then the spares."""
+        """Host index of each rank, in rank order: the parameter server, then the workers, then the spare ranks."""
         return [0, *range(self.hosts), *map(self.victim, range(self.spares))]
 
     def working(self, host: int, deaths: int) -> int:
-        """Return the rank that is the worker on `host` after `deaths` failures."""
+        """Return the rank that trains on `host` after `deaths` failures: its first worker or the latest replacement."""
         return next(
             (1 + self.hosts + number for number in reversed(range(deaths)) if self.victim(number) == host), 1 + host
         )
@@ -79,10 +83,11 @@ class Trial:
 
 
 def run(place: Hosts | None, trial: Trial, row: Callable[..., Row]) -> Row | str:
-    """Run one trial on virtual hosts, or on this machine if `place` is None.
+    """Run one asynchronous training job with the faults in `trial`, on the virtual hosts `place` or locally if None.
 
     Returns:
-        The result built by calling `row`, or an error message if the run failed.
+        An error message if the job failed. Otherwise, the result object that the constructor `row` builds from the
+        job's measurements, such as its accuracy curve, goodput and staleness.
     """
     with tempfile.TemporaryDirectory(prefix="hpcdist-asynchrony-") as name:
         folder = Path(name)
@@ -105,7 +110,10 @@ def run(place: Hosts | None, trial: Trial, row: Callable[..., Row]) -> Row | str
 
 
 def _run_with_kills(command: list[str], trial: Trial, out: Path, output: Any) -> list[float]:
-    """Run the job while killing workers, and return the kill times in seconds since the server's first decision."""
+    """Run the training job `command`, killing a worker every `trial.period` seconds, and return the kill times.
+
+    Times are in seconds since the parameter server created its log of merge decisions in the directory `out`.
+    """
     deaths: list[float] = []
     with subprocess.Popen(command, stdout=output, stderr=output) as job, ExitStack() as ending:
         ending.callback(job.terminate)  # on timeout or interrupt

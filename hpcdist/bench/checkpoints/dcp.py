@@ -1,7 +1,7 @@
 """Helper process that runs torch.distributed.checkpoint commands. It needs torch, but not hpcdist.
 
 The protocol is one JSON object per line on stdin and stdout. The first line gives the rank, world size, rendezvous
-address and state directory. Each further line is a command and gets a one-line reply.
+address and the directory of the arrays to checkpoint. Each further line is a command and gets a one-line reply.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ State = dict[str, torch.Tensor]
 
 
 def mapped(folder: Path) -> State:
-    """Map the benchmark's state files as tensors that share memory with the MPI ranks."""
+    """Memory-map each array file in `folder` as a tensor, so that PyTorch saves the same memory as the MPI ranks."""
     files = sorted(folder.iterdir())
     return {
         path.name: torch.from_file(str(path), shared=True, size=path.stat().st_size // 8, dtype=torch.int64)
@@ -33,7 +33,10 @@ def mapped(folder: Path) -> State:
 
 
 def save(state: State, path: str) -> dict[str, float]:
-    """Save `state` synchronously and return the blocking and total times in seconds."""
+    """Save `state` to `path` with torch.distributed.checkpoint, and return the blocking and total times in seconds.
+
+    The two times are equal, because the save is synchronous.
+    """
     dist.barrier()
     began = time.perf_counter()
     checkpoint.save(dict(state), storage_writer=checkpoint.FileSystemWriter(path))
@@ -52,7 +55,7 @@ def save_in_background(state: State, path: str) -> dict[str, float]:
 
 
 def load(state: State, path: str, ranks: int) -> dict[str, Any]:
-    """Load the checkpoint on the first `ranks` processes; return the time and whether the data equals `state`."""
+    """Load the checkpoint at `path` on the first `ranks` processes; return the time and whether it equals `state`."""
     group = dist.new_group(list(range(ranks)))
     if dist.get_rank() >= ranks:
         return {"seconds": 0.0, "equal": True}

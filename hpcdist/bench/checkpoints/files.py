@@ -1,8 +1,8 @@
 """Raw file I/O, the baseline of the checkpoint benchmark, and control of the page cache.
 
-The page cache distorts both directions. Reading a file that was just written measures the cache, not the file system. A
-virtual machine with free page reporting returns idle memory to its host within a second, and getting those pages back
-for the cache is slower than writing to disk.
+The page cache distorts both read and write times. Reading a file that was just written measures the cache, not the file
+system. Writing needs free pages for the cache, but a virtual machine may return idle memory to its host within a
+second. Getting those pages back is slower than writing to disk.
 """
 
 from __future__ import annotations
@@ -23,7 +23,9 @@ BLOCK = 64 << 20  # bytes per read or write system call
 
 
 def prefault_page_cache(folder: Path, nbytes: int) -> None:
-    """Pre-fault `nbytes` of page cache by reading a temporary sparse file in `folder` and then deleting it.
+    """Fault in `nbytes` of page cache and free it again, so that a timed write need not wait for memory.
+
+    This reads a temporary sparse file in `folder` and then deletes it.
 
     Allocating process memory would not work: the kernel does not reuse those pages for the page cache first.
     """
@@ -42,7 +44,10 @@ def drop(folder: Path) -> None:
 
 
 def cached(folder: Path) -> float:
-    """Return the fraction of the files under `folder` that is in this node's page cache. The user must own them."""
+    """Return the fraction of the data under `folder` that is in this node's page cache.
+
+    The current user must own the files, or the kernel does not report their cached pages.
+    """
     found = [_pages(path) for path in _files(folder)]
     return sum(there for there, _ in found) / max(1, sum(pages for _, pages in found))
 
@@ -68,7 +73,10 @@ _mincore = ctypes.CDLL(None, use_errno=True).mincore
 
 
 def write(path: Path, arrays: Mapping[str, NDArray], part: int, parts: int) -> None:
-    """Write slice `part` of `parts` equal slices of every array to a new file, and fsync it."""
+    """Write one writer's share of `arrays` to the new file `path`, and fsync it.
+
+    Each array is split into `parts` equal slices, and the slice with index `part` is written.
+    """
     with opened(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL) as descriptor:
         for values in arrays.values():
             left = np.array_split(values, parts)[part].view(np.uint8).data

@@ -33,7 +33,7 @@ KEPT = (SHARDS, TORCH, RAW)  # methods whose last checkpoint is kept for the res
 
 
 class Saves:
-    """Times the save methods, in directories under `scratch`. All methods are collective over `comm`."""
+    """Times each way of saving a checkpoint, in directories under `scratch`. All calls are collective over `comm`."""
 
     def __init__(self, comm: MPI.Intracomm, state: State, ways: dict[str, SaveMethod], scratch: Path) -> None:
         self.comm, self.state, self.ways, self.scratch = comm, state, ways, scratch
@@ -41,7 +41,10 @@ class Saves:
         self.sizes: dict[str, tuple[int, int]] = {}
 
     def sample(self, most: int, seconds: float) -> None:
-        """Time up to `most` rounds in about `seconds`, after a warm-up round in which each method allocates memory."""
+        """Time every save method once per round, for up to `most` rounds or about `seconds`.
+
+        An untimed warm-up round comes first, so that the methods have already allocated their memory.
+        """
         calls = {name: partial(self._once, name) for name in self.ways}
         rounds(calls, [0])
         self.times = rounds(calls, until(self.comm, LEAST, most, seconds))
@@ -59,7 +62,7 @@ class Saves:
         return times
 
     def keep(self) -> None:
-        """Write one more checkpoint with each method in `KEPT`, for the restore measurements to read."""
+        """Write the checkpoints that the restore measurements will read: sharded hpcdist, PyTorch and raw files."""
         for name in self.ways:
             if name in KEPT:
                 self._prepare(name)
@@ -101,7 +104,10 @@ def _is_asynchronous(times: list[Times]) -> bool:
 
 
 def _empty(folder: Path) -> None:
-    """Create or empty `folder`, keeping a store's owner and lock files, and flush pending disk writes."""
+    """Create or empty the checkpoint directory `folder`, and flush pending disk writes.
+
+    The owner and lock files are kept, because an open hpcdist checkpoint store still uses them.
+    """
     folder.mkdir(exist_ok=True)
     for path in folder.iterdir():
         if path.is_dir():
@@ -112,7 +118,7 @@ def _empty(folder: Path) -> None:
 
 
 class Loads:
-    """Times restoring the checkpoints kept by `Saves` on the first `count` ranks.
+    """Times restoring the benchmark's checkpoints under `scratch`, using only the first `count` ranks.
 
     All methods are collective over the whole of `comm`.
 
@@ -194,7 +200,7 @@ class Loads:
         ]
 
     def close(self) -> None:
-        """Free the communicator."""
+        """Free the sub-communicator that was created for the restoring ranks."""
         self._readers.Free()
 
 
@@ -205,7 +211,10 @@ SAVING = 0.7  # fraction of the time budget for saves; the rest is for restores
 def work(
     found: ResultCollector[Part], sizes: Sequence[int], rounds: int, seconds: float, scratch: str, torch: str | None
 ) -> None:
-    """Measure saves and restores at every size in `sizes`, after a small warm-up size. Collective."""
+    """Time checkpoint saves and restores for each state size in `sizes`, in bytes. Collective over all ranks.
+
+    A small checkpoint is measured first as a warm-up, and its results are discarded.
+    """
     comm = found.comm
     size = Size(found, rounds, Path(comm.bcast(scratch)), Path(torch) if torch else None)
     found.part.machine["file_system"] = mount_of(size.scratch).kind
@@ -216,7 +225,7 @@ def work(
 
 
 class Size:
-    """Runs the save and restore measurements for one state size at a time. Collective.
+    """Times checkpoint saves and restores, for one checkpoint size at a time. All methods are collective.
 
     Args:
         found: Results of this job; skipped measurements are recorded there.
@@ -230,7 +239,10 @@ class Size:
         self.rounds, self.scratch, self.python = rounds, scratch, python
 
     def measure(self, nbytes: int, seconds: float) -> Iterator[Save | Load]:
-        """Yield the results for a state of `nbytes`, measured for about `seconds`. Skip a size that does not fit."""
+        """Yield the save and restore timings for a checkpoint of `nbytes` bytes, measuring for about `seconds`.
+
+        A size that does not fit in memory or on disk is recorded as skipped.
+        """
         if why := why_state_does_not_fit(self.comm, nbytes, self.scratch):
             self.found.miss(nbytes, f"left out: {why}")
             return

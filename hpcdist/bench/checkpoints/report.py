@@ -34,7 +34,7 @@ MEANING = {
 
 
 class Save(saved.Row, tag="save"):
-    """Timings of one save method at one state size and rank count.
+    """Timings of one way of saving a checkpoint, at one checkpoint size and rank count.
 
     Attributes:
         ranks: Number of ranks.
@@ -64,12 +64,12 @@ class Save(saved.Row, tag="save"):
 
     @property
     def bandwidth(self) -> float:
-        """State size divided by the median total time, in bytes per second."""
+        """Checkpoint size divided by the median time until the checkpoint was durable, in bytes per second."""
         return self.nbytes / self.total.median
 
 
 class Load(saved.Row, tag="load"):
-    """Timings of one restore method.
+    """Timings of one way of restoring a checkpoint, at one checkpoint size and rank count.
 
     Every rank restores the whole state. The raw-file baseline reads each file only once, split across the ranks.
 
@@ -105,7 +105,7 @@ Report = saved.Report[Part]
 
 
 def present(saves: Iterable[Save]) -> list[str]:
-    """Return the save methods that have results, in the order of `MEANING`."""
+    """Return the names of the save methods that occur in `saves`, in the order in which the report shows them."""
     found = {save.way for save in saves}
     return [way for way in MEANING if way in found]
 

@@ -26,7 +26,9 @@ PAGE = mmap.PAGESIZE // 8  # int64 elements per page
 
 
 class State:
-    """Random int64 arrays, named 00 to 15, in memory shared by the ranks of a node. Collective over `comm`.
+    """The data that the checkpoint benchmark saves: 16 random int64 arrays in memory shared by the ranks of a node.
+
+    Construction is collective over `comm`.
 
     Other processes can map the arrays from the files in `folder`. Random bits cannot be compressed, and integers
     (unlike floats) compare equal only if all their bits match.
@@ -62,7 +64,10 @@ class State:
         self._node.Barrier()
 
     def forget_names(self) -> None:
-        """Unlink the backing files. The memory stays valid in processes that have mapped it. Collective."""
+        """Delete the shared-memory files behind the arrays, so that a crash cannot leave them behind. Collective.
+
+        The memory stays valid in processes that have already mapped it.
+        """
         self._node.Barrier()
         if self._node.rank == 0:
             shutil.rmtree(self.folder, ignore_errors=True)
@@ -80,7 +85,7 @@ class State:
 
 
 def _fill(nbytes: int) -> str:
-    """Create the state files in shared memory and return their directory."""
+    """Write files of random int64 values, `nbytes` bytes in total, to a new directory in /dev/shm; return its path."""
     folder = Path(tempfile.mkdtemp(prefix="hpcdist-state-", dir=MEMORY))
     generator = np.random.default_rng(0)
     for number in range(ARRAYS):
@@ -99,7 +104,10 @@ RESTORED = (1, 1)  # copies during a restore: the data in transit, and each rank
 
 
 def why_state_does_not_fit(comm: MPI.Intracomm, nbytes: int, scratch: Path) -> str:
-    """Return why a state of `nbytes` does not fit in memory or on disk, or "" if it fits. Collective over `comm`."""
+    """Return why there is too little memory or disk space to benchmark checkpoints of `nbytes`, or "" if not.
+
+    Collective over `comm`.
+    """
     return next(filter(None, comm.allgather(_lacking(nbytes, scratch))), "")
 
 
@@ -118,9 +126,9 @@ def _lacking(nbytes: int, scratch: Path) -> str:
 
 
 def too_large(comm: MPI.Intracomm, nbytes: int, copies: tuple[int, int]) -> str:
-    """Return why extra copies of the state do not fit in a node's memory, or "" if they fit. Collective over `comm`.
+    """Return why a node lacks the memory for extra copies of `nbytes` of checkpoint data, or "" if they fit.
 
-    `copies` is (copies per node, copies per rank). All ranks get the same answer.
+    `copies` is (copies per node, copies per rank). Collective over `comm`; all ranks get the same answer.
     """
     node = comm.Split_type(MPI.COMM_TYPE_SHARED)
     need = (copies[0] + copies[1] * node.size) * nbytes

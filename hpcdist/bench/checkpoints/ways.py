@@ -38,7 +38,9 @@ OUTPUT_TAIL_CHARS = 2000  # characters of a dead helper's output to include in t
 
 
 class Torch:
-    """One PyTorch helper process per rank, connected by Gloo and mapping the same state.
+    """Runs torch.distributed.checkpoint in one helper process per MPI rank.
+
+    The helpers form a Gloo process group, and memory-map the same arrays that the MPI ranks save.
 
     All methods are collective over `comm`.
 
@@ -60,7 +62,7 @@ class Torch:
         self.version = str(self.ask(who)["version"])
 
     def ask(self, command: dict[str, Any]) -> dict[str, Any]:
-        """Send `command` to the helper of every rank, and return the reply of this rank's helper.
+        """Send `command` to each rank's PyTorch helper process, and return the reply of this rank's helper.
 
         Raises:
             AgreedError: On all ranks, if the command failed in any helper.
@@ -118,7 +120,10 @@ def _start(python: Path, log: int) -> subprocess.Popen[str]:
 
 @dataclass(frozen=True)
 class Times:
-    """Seconds of one save on this rank: until the arrays may be modified (`blocking`) and until durable (`total`)."""
+    """Duration of one checkpoint save on this rank, in seconds.
+
+    `blocking` lasts until the saved arrays may be modified again, and `total` until the checkpoint is durable.
+    """
 
     blocking: float
     total: float
@@ -134,9 +139,10 @@ def writers(comm: MPI.Intracomm, state: State) -> int:
 
 @contextmanager
 def ways(comm: MPI.Intracomm, state: State, torch: Torch | None) -> Iterator[dict[str, SaveMethod]]:
-    """Yield the available save methods by name. Collective over `comm`.
+    """Provide the available checkpoint save methods by name, as a context manager. Collective over `comm`.
 
-    The hpcdist methods reuse one `Store` per directory; the stores are closed on exit.
+    Each method saves `state` into a given directory and returns its timings. hpcdist's checkpoint stores stay open
+    between saves and are closed when the context exits.
     """
     stores: dict[str, Store] = {}
     steps = count(1)
@@ -183,7 +189,10 @@ def _raw(comm: MPI.Intracomm, state: State, folder: Path) -> Times:
 
 
 def timed(comm: MPI.Intracomm, save: Callable[[], object], finish: Callable[[], object] = lambda: None) -> Times:
-    """Time `save` (the blocking part) followed by `finish`, starting from a barrier. Collective over `comm`."""
+    """Time one checkpoint save, starting from a barrier. Collective over `comm`.
+
+    `save` is the call that blocks the application, and `finish` waits for any background write.
+    """
     comm.Barrier()
     began = time.perf_counter()
     save()

@@ -22,7 +22,7 @@ from hpcdist.util.sampling import Spread
 
 
 def _wire(trial: Trial) -> int:
-    """Run one step and return the bytes that this host sent on its busiest interface. Collective."""
+    """Run one synthetic training step; return the bytes this host sent on its busiest network interface. Collective."""
     before = _sent()
     trial.step()
     trial.comm.Barrier()
@@ -48,7 +48,7 @@ def _limit(comm: MPI.Intracomm, rate: int) -> None:
 
 
 def work(found: ResultCollector[Part], nbytes: int, rates: Sequence[int], rounds: int, seconds: float) -> None:
-    """Measure every codec at every link rate. Collective.
+    """Time synthetic training steps with every compression codec at every link rate. Collective over all ranks.
 
     Each round covers all combinations, because CPU speed can drift by 20 % from one minute to the next.
     """
@@ -57,7 +57,10 @@ def work(found: ResultCollector[Part], nbytes: int, rates: Sequence[int], rounds
     wires = {codec: _wire(trial) for codec, trial in trials.items()}  # doubles as the warm-up step
 
     def measure(computes: Mapping[int, float], seconds: float) -> dict[int, dict[str, NDArray]]:
-        """Return step times by rate, codec and round; `computes` maps each rate to the compute seconds per step."""
+        """Return the step times in seconds as `times[link rate][codec]`, an array with one entry per round.
+
+        `computes` maps each link rate to the seconds of emulated computation in a step.
+        """
         cases = {
             str(rate): partial(_at, comm, rate, {codec: partial(trial.step, length) for codec, trial in trials.items()})
             for rate, length in computes.items()

@@ -138,11 +138,15 @@ command = options.subcommand(
     "Compare training steps with each gradient codec against uncompressed steps on slow links.",
     _measure,
     click.option(
-        "--nbytes", type=BYTES, default="8MiB", show_default=True, help="Total gradient size, split into 8 matrices."
+        "--nbytes",
+        type=BYTES,
+        default="8MiB",
+        show_default=True,
+        help="Total size of the synthetic gradients, e.g. 8MiB. They are split into 8 matrices.",
     ),
     options.numbers("--hosts", "8", "Comma-separated virtual host counts, with one rank per host."),
     options.rates("50mbit,200mbit,750mbit,1gbit,1500mbit"),
-    options.rounds(25, "Maximum number of rounds per codec."),
+    options.rounds(25, "Maximum number of measurement rounds. A round times every codec at every link rate."),
     options.seconds(240, "Approximate time budget per host count, in seconds."),
     options.NAME,
 )

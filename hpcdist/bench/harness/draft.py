@@ -30,7 +30,7 @@ class ReportKind(Generic[P]):
     Attributes:
         name: Stem of the report's files, NAME.json and NAME.md.
         folder: Default output directory, relative to results/.
-        part: Class of the report's parts.
+        part: Class of the report's parts (named sections of results).
         text: Renders the report as Markdown, given a mapping from figure names to existing image files.
         draw: Draws the figures into a directory and returns their paths. It is separate from `text` because matplotlib
             is slow to import.
@@ -46,7 +46,9 @@ class ReportKind(Generic[P]):
 
 
 class Draft(Generic[P]):
-    """A report in progress, whose files are rewritten as results arrive. Existing results are loaded first.
+    """A benchmark report that is being written. Its files are rewritten as results arrive.
+
+    If the report's JSON file already exists, its results are loaded first and kept.
 
     Args:
         kind: Type of the report.
@@ -66,19 +68,19 @@ class Draft(Generic[P]):
         self.failed = False
 
     def asked(self, config: dict[str, Any]) -> Draft[P]:
-        """Set the options to record in the parts that are started from now on, and return this draft."""
+        """Set the command-line option values to store with all later results of this report, and return `self`."""
         self.config = config
         return self
 
     def start(self, name: str) -> P:
-        """Start an empty part called `name`, replacing any earlier part of that name."""
+        """Add an empty part (a named section of results) to the report, replacing any earlier part called `name`."""
         self.part = self.report.parts[name] = self.kind.part(["hpcdist", *sys.argv[1:]], now(), self.config)
         return self.part
 
     def start_here(self, name: str) -> P:
-        """Start a part like `start`, and record the local machine's description in it.
+        """Add an empty part (a named section of results) to the report, and describe the local machine in it.
 
-        Use this for parts that have no MPI job to report the machine.
+        Use this instead of `start` if no MPI job will supply the machine's description.
         """
         from mpi4py import MPI  # imported here so that --help does not initialize MPI
 
@@ -89,9 +91,10 @@ class Draft(Generic[P]):
         return part
 
     def on_hosts(self, part: P, network: Network, name: str, measure: Callable[[Hosts], None]) -> None:
-        """Create a virtual cluster, call `measure` with it, and tear it down.
+        """Create a virtual cluster, run the benchmark function `measure` on it, and tear the cluster down.
 
-        If the cluster cannot be created or used, the reason is recorded in `part` as a missing measurement.
+        If the cluster cannot be created or used, the reason is recorded as a failed measurement in `part`, the report
+        section being measured.
         """
         try:
             with cluster(name, network) as hosts:
@@ -101,7 +104,7 @@ class Draft(Generic[P]):
             self.write()
 
     def miss(self, part: P, what: str) -> None:
-        """Record a failed measurement in `part`, and make the command exit with status 1."""
+        """Record the failure message `what` in the report section `part`, and make the benchmark exit with status 1."""
         part.miss(what)
         self.failed = True
 
@@ -120,7 +123,9 @@ class Draft(Generic[P]):
 
 
 def run_and_report(draft: Draft, measure: Callable[[], None]) -> None:
-    """Call `measure`, write the report even after Ctrl-C or a termination signal, and exit the process.
+    """Run the benchmark function `measure`, write the report `draft`, and exit the process.
+
+    The report is written even after Ctrl-C or a termination signal.
 
     The exit status is 1 if a measurement failed or was interrupted, or if a result is incorrect.
     """

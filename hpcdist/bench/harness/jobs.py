@@ -40,7 +40,9 @@ def run_jobs(
     peer: Peer = CURRENT_ENVIRONMENT,
     **network: Any,
 ) -> None:
-    """Run one job per local rank count and one per virtual host count. Each job becomes a part of the report.
+    """Run a benchmark module as MPI jobs: once per rank count on this machine, and once per virtual host count.
+
+    The results of each job become one part (a named section) of the report.
 
     If this process is already one of several ranks under `srun` or `mpirun`, run a single job on those ranks instead.
 
@@ -72,7 +74,10 @@ def run_jobs(
 
 
 def job_subcommand(kind: ReportKind, module: str, words: str, *given: Callable) -> click.Command:
-    """Build a subcommand that runs `module` through `run_jobs`, with help text `words` and click options `given`."""
+    """Build an `hpcdist bench` subcommand that runs `module` as an MPI job for each requested rank or host count.
+
+    `kind` is the type of report to write, `words` the help text, and `given` the subcommand's own click options.
+    """
 
     def measure(
         draft: Draft,

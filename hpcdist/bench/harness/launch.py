@@ -49,10 +49,16 @@ class Place(Protocol):
     name: str
 
     def ranks(self, peer: Peer, count: int, program: Sequence[str]) -> list[Process]:
-        """Return the commands that launch `count` MPI ranks, each running `peer`'s Python with `program`."""
+        """Return the commands that launch `count` MPI ranks with the Python environment of the library `peer`.
+
+        `program` holds the arguments for the Python interpreter.
+        """
 
     def gloo(self, peer: Peer, count: int, program: Sequence[str]) -> list[Process]:
-        """Return one command per Gloo rank, each running `peer`'s Python with `program`."""
+        """Return one command per rank of a Gloo job, using the PyTorch environment `peer`.
+
+        `program` holds the arguments for the Python interpreter.
+        """
 
 
 class LocalMachine:
@@ -61,7 +67,10 @@ class LocalMachine:
     name = HERE
 
     def ranks(self, peer: Peer, count: int, program: Sequence[str]) -> list[Process]:
-        """Return an `hpcdist run` command in `peer`'s environment, which picks the options that its MPI needs."""
+        """Return the command that launches `count` local MPI ranks with the Python environment of the library `peer`.
+
+        The command uses `hpcdist run`, which adds the launcher options that this MPI library needs.
+        """
         crowded = count > len(os.sched_getaffinity(0))
         start = [str(peer.python), *CLI, "run", "-n", str(count), "--", str(peer.python), *program]
         return [Process(start, OVERSUBSCRIBED_VARIABLES.get(peer.name, {}) if crowded else {})]
@@ -76,16 +85,19 @@ class LocalMachine:
 
 
 class Hosts:
-    """Runs benchmark jobs on a running virtual cluster, with one rank on each of its first hosts.
+    """Runs benchmark jobs on a running virtual cluster. A job of N ranks has one rank on each of the first N hosts.
 
-    `agent` is the script that Hydra calls instead of ssh to enter a host.
+    `agent` is the script that Hydra, the launcher of MPICH and Intel MPI, calls instead of ssh to enter a host.
     """
 
     def __init__(self, cluster: str, network: Network, name: str, agent: Path) -> None:
         self.cluster, self.network, self.name, self.agent = cluster, network, name, agent
 
     def ranks(self, peer: Peer, count: int, program: Sequence[str]) -> list[Process]:
-        """Return a command that launches the ranks from the head node, with Open MPI's mpirun or with Hydra."""
+        """Return the command that launches `count` MPI ranks, one per virtual host, from the cluster's head node.
+
+        The launcher is mpirun if the library `peer` is Open MPI, and Hydra if it is MPICH or Intel MPI.
+        """
         command = [str(peer.python), *program]
         cluster = [str(peer.python), *CLI, "cluster"]
         if peer.name not in AGENT_OPTIONS:
@@ -98,7 +110,7 @@ class Hosts:
         return [Process([*cluster, "exec", "--name", self.cluster, "--", *placed, *command], variables)]
 
     def gloo(self, peer: Peer, count: int, program: Sequence[str]) -> list[Process]:
-        """Return one command per Gloo rank, each of which enters its own virtual host."""
+        """Return one command per Gloo rank. Each runs the Python arguments `program` on its own virtual host."""
         used = self.network.hosts[:count]
         port = free_port()
         enter = [sys.executable, *CLI, "cluster", "exec", "--name", self.cluster, "--host"]
@@ -124,7 +136,10 @@ def rank_of(rank: int, size: int, address: str, port: int, interface: str) -> di
 
 
 def place_of(network: Network) -> str:
-    """Return a cluster's name in reports: its link rate, followed by any racks, slow hosts and lossless mode."""
+    """Return the label of a virtual cluster in reports, such as "200mbit, 2 racks, 100mbit to each".
+
+    The label gives the link rate, followed by any racks, slow hosts and lossless mode.
+    """
     fastest = max(host.rate for host in network.hosts)
     racks = [f"{network.racks} racks, {format_rate(network.rack_rate)} to each"] if network.rack_rate else []
     slow = [f"{host.name} {format_rate(host.rate)}" for host in network.hosts if host.rate < fastest]

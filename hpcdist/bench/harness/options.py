@@ -36,8 +36,9 @@ def files(kind: ReportKind) -> Callable:
 def subcommand(
     kind: ReportKind, name: str, words: str, measure: Callable[..., None], *given: Callable
 ) -> click.Command:
-    """Build a benchmark subcommand that calls `measure(draft, **options)` and writes the report.
+    """Build an `hpcdist bench` subcommand that runs a benchmark and writes a report of type `kind`.
 
+    The subcommand calls `measure` with the report being written and with the option values as keyword arguments.
     `words` is the help text, and `given` are the subcommand's own click options.
     """
 
@@ -46,8 +47,8 @@ def subcommand(
         run_and_report(draft, lambda: measure(draft.asked(asked), **asked))
 
     words += (
-        "\n\nResults are merged into an existing report: repeating a measurement replaces only that part. Ctrl-C keeps "
-        "the results so far. The exit status is 1 if a result is incorrect or a job failed."
+        "\n\nResults are merged into an existing report: repeating a measurement replaces only its earlier results. "
+        "Ctrl-C keeps the results so far. The exit status is 1 if a result is incorrect or a job failed."
     )
     return click.command(name, help=words)(options(*given, files(kind))(run))
 
@@ -61,14 +62,20 @@ def float32s(text: str) -> int:
 
 
 def sizes(
-    default: str, read: Callable[[str], int] = float32s, words: str = "Comma-separated buffer sizes."
+    default: str,
+    read: Callable[[str], int] = float32s,
+    words: str = "Comma-separated buffer sizes, in bytes or with a unit, e.g. 8,4KiB,1MiB.",
 ) -> Callable:
     """Return the `--sizes` option, a comma-separated list whose items are parsed by `read`."""
     return click.option("--sizes", type=Listed("sizes", read), default=default, show_default=True, help=words)
 
 
 def numbers(name: str, default: str, words: str, least: int = 2, none: bool = False) -> Callable:
-    """Return an option for a list of rank or host counts, each at least `least`; with `none`, 0 is also allowed."""
+    """Return a click option that takes a comma-separated list of rank or host counts.
+
+    Each count must be at least `least`. If `none` is true, 0 is also accepted, which lets the user request no job.
+    `words` is the help text.
+    """
 
     def read(text: str) -> int:
         if none and text == "0":
@@ -80,13 +87,20 @@ def numbers(name: str, default: str, words: str, least: int = 2, none: bool = Fa
     return click.option(name, type=Listed("numbers", read), default=default, show_default=True, help=words)
 
 
-def rounds(default: int, words: str = "Maximum number of rounds per size.", least: int = 1) -> Callable:
-    """Return the `--rounds` option, with `words` as its help text."""
+def rounds(
+    default: int,
+    words: str = "Maximum number of times that the measurements are repeated at each size.",
+    least: int = 1,
+) -> Callable:
+    """Return the `--rounds` option, which sets how often a benchmark repeats its measurements.
+
+    `words` is the help text, and `least` the smallest accepted value.
+    """
     allowed = click.IntRange(min=least, max=1000)
     return click.option("--rounds", type=allowed, default=default, show_default=True, help=words)
 
 
-def seconds(default: float, words: str = "Approximate time budget in seconds.") -> Callable:
+def seconds(default: float, words: str = "Approximate time budget for the measurements, in seconds.") -> Callable:
     """Return the `--seconds` option, the benchmark's time budget."""
     allowed = click.FloatRange(min=0, max=10 * 86400)
     return click.option("--seconds", type=allowed, default=default, show_default=True, help=words)
@@ -94,7 +108,13 @@ def seconds(default: float, words: str = "Approximate time budget in seconds.") 
 
 def rate(default: str) -> Callable:
     """Return the `--rate` option, the link rate of all virtual hosts."""
-    return click.option("--rate", type=RATE, default=default, show_default=True, help="Link rate of each virtual host.")
+    return click.option(
+        "--rate",
+        type=RATE,
+        default=default,
+        show_default=True,
+        help="Link rate of each virtual host in bits per second, e.g. 200mbit or 1gbit.",
+    )
 
 
 def scratch(
@@ -120,7 +140,9 @@ RACKS = options(
         show_default=True,
         help="Number of racks to distribute the virtual hosts over.",
     ),
-    click.option("--rack-rate", type=RATE, help="Uplink rate of each rack. Required with more than one rack."),
+    click.option(
+        "--rack-rate", type=RATE, help="Uplink rate of each rack, e.g. 100mbit. Required if --racks is above 1."
+    ),
 )
 NAME = click.option(
     "--name",
@@ -138,5 +160,5 @@ def rates(default: str) -> Callable:
         type=read,
         default=default,
         show_default=True,
-        help="Comma-separated link rates of the virtual hosts, measured one after another.",
+        help="Comma-separated link rates of the virtual hosts, e.g. 200mbit,1gbit. The benchmark runs at each rate.",
     )

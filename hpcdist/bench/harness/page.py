@@ -1,4 +1,7 @@
-"""Markdown rendering of benchmark reports: a provenance header, tables, and a footer that lists failures."""
+"""Markdown rendering of benchmark reports.
+
+A report has a header that says how and where it was measured, result tables, and a footer that lists failures.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,9 @@ def page(
 def by_part(
     title: str, explanation: str, section: Callable[[str, Any], Iterable[str]], right: str = ""
 ) -> Callable[[Report, Mapping[str, str]], str]:
-    """Return a function that renders a report with one section per non-empty part.
+    """Return a function that renders a report as Markdown, with one section per part (a named set of results).
+
+    Parts without results get no section.
 
     Args:
         title: Top-level heading.
@@ -74,7 +79,10 @@ def _machine(machine: Mapping[str, Any]) -> Iterator[str]:
 
 
 def foot(report: Report, right: str) -> Iterator[str]:
-    """Yield the footer: missing measurements, then either the incorrect results or the closing sentence `right`."""
+    """Yield the Markdown footer of a report, which lists skipped or failed measurements and incorrect results.
+
+    If the report has results and all are correct, the footer ends with the sentence `right`.
+    """
     if report.missing:
         yield from ["## Missing", "", *(f"- {what}" for what in report.missing), ""]
     if report.wrong:

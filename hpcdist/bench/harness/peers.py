@@ -54,12 +54,12 @@ class Peer:
 
     @property
     def mpi(self) -> bool:
-        """Whether this peer is an MPI library, which means that hpcdist can also run on top of it."""
+        """Whether this library is an MPI implementation, in which case hpcdist can also run on top of it."""
         return self.name in MPIS
 
 
 def find(names: Sequence[str], folder: Path, torch: Path) -> tuple[list[Peer], list[str]]:
-    """Return the usable peers, and an error message for each peer that is missing.
+    """Locate the libraries to compare against; return the usable ones, and an error message for each other one.
 
     Args:
         names: Libraries to look for, from `NAMES`.
@@ -79,7 +79,7 @@ def peer_of(name: str, python: Path) -> Peer:
     """Check that the interpreter `python` can use the library `name`, and collect version information.
 
     Raises:
-        Missing: If the interpreter does not exist, cannot load the library, or loads a different one.
+        PeerUnavailable: If the interpreter does not exist, cannot load the library, or loads a different one.
     """
     if not python.exists():
         raise PeerUnavailable(f"{python} does not exist; {_install_hint(python)}")
@@ -97,7 +97,7 @@ def peer_of(name: str, python: Path) -> Peer:
 
 
 def _install_hint(python: Path) -> str:
-    """Return the end of the environment's installation log, or else a hint on how to create it."""
+    """Return advice about a missing interpreter `python`: the end of its installation log, or how to install it."""
     environment = python.parent.parent
     log = environment.with_name(f"{environment.name}.log")
     if log.exists() and log.stat().st_size:

@@ -24,7 +24,11 @@ class Process:
 
 
 def call(processes: Sequence[Process], seconds: float, variables: dict[str, str] | None = None) -> str:
-    """Run the processes until all exit, one fails or `seconds` elapse; return an error message, or "" on success."""
+    """Run the processes of a benchmark job; return an error message, or "" on success.
+
+    If one process fails or `seconds` elapse, the remaining ones are terminated. `variables` are added to the
+    environment of every process.
+    """
     with tempfile.TemporaryFile("w+", errors="replace") as log:
         started = [
             _start(each, {**os.environ, **each.variables, **(variables or {})}, log.fileno()) for each in processes

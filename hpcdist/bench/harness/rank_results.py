@@ -1,4 +1,4 @@
-"""Result collection inside a benchmark job: rank 0 rewrites the job's report part after each size."""
+"""Collect results inside an MPI benchmark job. Rank 0 saves them to a JSON file after each buffer size."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ P = TypeVar("P", bound=ReportPart)
 
 
 class ResultCollector(Generic[P]):
-    """Collects the results of a benchmark job in a report part. All methods are collective over `comm`.
+    """Collects the results of an MPI benchmark job in one section ("part") of a report.
+
+    All methods are collective over `comm`.
 
     Args:
         comm: Communicator of the job.
@@ -37,9 +39,10 @@ class ResultCollector(Generic[P]):
         part.machine.update(machine.describe(comm, self.topology, accelerator))
 
     def sizes(self, sizes: Sequence[int], measure: Callable[[int, int], Iterable[Any]]) -> None:
-        """Call `measure(nbytes, sizes_remaining)` for each size, append its rows, and write the part.
+        """Measure each buffer size in turn, and save the results after each one.
 
-        A size at which all ranks raise `AgreedError` is recorded as missing.
+        `measure` receives the size in bytes and the number of sizes left, including this one, and returns result rows.
+        If it raises `AgreedError` (an error raised on all ranks), that size is recorded as skipped.
         """
         for number, nbytes in enumerate(sizes):
             try:
@@ -53,7 +56,7 @@ class ResultCollector(Generic[P]):
         self.part.missing.append(f"{format_bytes(nbytes)} {what}")
 
     def write(self) -> None:
-        """Write the part to the output file atomically, on rank 0."""
+        """Write the results collected so far to the job's JSON output file, atomically. Only rank 0 writes."""
         if self.comm.rank == 0 and self.out:
             atomic_files.write_text(self.out, typed_json.text(builtins(self.part), None))
 
@@ -64,7 +67,7 @@ def main(
     """Run a benchmark on this rank, as `python -m MODULE TASK`, where TASK is a JSON file of options.
 
     Args:
-        work: Called with a `ResultCollector` object and the options as keyword arguments.
+        work: The benchmark function. It receives a `ResultCollector` and the options as keyword arguments.
         part: Class of the report part that holds the results.
         accelerator: This rank's device, if it has one.
         no_device: Reason why a required device is unavailable on this rank. If set, all ranks fail.

@@ -1,4 +1,7 @@
-"""Timing helpers for MPI benchmarks: cases are interleaved in rounds, and a sample is the slowest rank's time."""
+"""Timing helpers for MPI benchmarks.
+
+The operations being compared ("cases") run once each per round. The time of a sample is that of the slowest rank.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,10 @@ R = TypeVar("R")
 
 
 def rounds(cases: Mapping[str, Callable[[], R]], numbers: Iterable[int]) -> dict[str, list[R]]:
-    """Call each case once per round, in a rotated and reversed order; return the results by case name."""
+    """Call each function in `cases` once per round number in `numbers`; return the lists of results by name.
+
+    The order is rotated and reversed between rounds, so that drift in machine speed affects all functions alike.
+    """
     found: dict[str, list[R]] = {name: [] for name in cases}
     for number in numbers:
         for name in order(list(cases), number):
@@ -26,9 +32,9 @@ def rounds(cases: Mapping[str, Callable[[], R]], numbers: Iterable[int]) -> dict
 
 
 def until(comm: MPI.Intracomm, least: int, most: int, seconds: float) -> Iterator[int]:
-    """Yield between `least` and `most` round numbers, stopping once `seconds` have elapsed on rank 0.
+    """Yield benchmark round numbers from 0 until `seconds` have elapsed on rank 0. Collective over `comm`.
 
-    Collective over `comm`.
+    At least `least` and at most `most` numbers are yielded.
     """
     end = monotonic() + seconds
     for number in range(most):

@@ -1,4 +1,7 @@
-"""The JSON schema of benchmark reports, validated on load: a report has named parts, and a part has rows."""
+"""The JSON schema of benchmark reports, which is validated on load.
+
+A report consists of named parts, such as one per job. Each part holds a list of results, called rows.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ R = TypeVar("R", bound=Row)
 
 
 class ReportPart(msgspec.Struct, Generic[R], forbid_unknown_fields=True):
-    """One part of a benchmark report: its result rows and how they were produced.
+    """One section of a benchmark report, such as the results of one job, with a record of how it was produced.
 
     Attributes:
         command: Command line that produced the part.
@@ -53,12 +56,15 @@ class ReportPart(msgspec.Struct, Generic[R], forbid_unknown_fields=True):
         click.echo(f"Missing: {what}", err=True)
 
     def take(self, found: ReportPart) -> None:
-        """Copy a job's results into this part, keeping this part's command, start time, options and duration."""
+        """Replace the results in this report section with `found`, the results that an MPI job saved.
+
+        The section keeps its own command line, start time, options and duration.
+        """
         for name in set(self.__struct_fields__) - {"command", "start_time", "config", "seconds"}:
             setattr(self, name, getattr(found, name))
 
     def problems(self) -> list[str]:
-        """Return the messages of all failed correctness checks in this part and its rows."""
+        """Return a message for each failed correctness check in this report section, including those of its results."""
         return [*(problem for row in self.rows for problem in row.problems()), *self.wrong]
 
     def software(self) -> list[str]:
@@ -71,32 +77,32 @@ P = TypeVar("P", bound=ReportPart)
 
 
 class Report(msgspec.Struct, Generic[P], forbid_unknown_fields=True, tag_field="version", tag=2):
-    """A benchmark report, made of named parts. Measuring a part again replaces its earlier results."""
+    """A benchmark report, made of named sections ("parts"). Measuring a section again replaces its earlier results."""
 
     parts: dict[str, P]
 
     @property
     def rows(self) -> list[Any]:
-        """The rows of all parts."""
+        """The results of all sections of the report, as one list."""
         return [row for part in self.parts.values() for row in part.rows]
 
     @property
     def missing(self) -> list[str]:
-        """Messages about failed or skipped measurements, each prefixed with the name of its part."""
+        """Messages about failed or skipped measurements, each prefixed with the name of its report section."""
         return [f"{name}: {what}" for name, part in self.parts.items() for what in part.missing]
 
     @property
     def wrong(self) -> list[str]:
-        """Messages about failed correctness checks, each prefixed with the name of its part."""
+        """Messages about failed correctness checks, each prefixed with the name of its report section."""
         return [f"{name}: {what}" for name, part in self.parts.items() for what in part.problems()]
 
     def write(self, path: Path) -> None:
-        """Write the report to `path` atomically, as JSON with one row per line."""
+        """Write the report to `path` atomically, as JSON with one result per line."""
         atomic_files.write_text(path, typed_json.lines(builtins(self), 4))
 
 
 def read(path: Path, part: type[P]) -> Report[P]:
-    """Load a report that `Report.write` wrote, validating its parts against the class `part`.
+    """Load a benchmark report from a JSON file, validating each of its sections against the class `part`.
 
     Raises:
         OSError: If the file cannot be read.

@@ -18,7 +18,7 @@ class Device:
         self._lock, self._thread = threading.Lock(), threading.local()
 
     def compute(self, seconds: float) -> None:
-        """Block until a kernel of `seconds` has run, after all kernels that were submitted earlier."""
+        """Emulate a kernel that takes `seconds`, and block until it ends. It starts after all earlier kernels."""
         with self._lock:
             end = self._free = max(self._free, self._now()) + max(0.0, seconds)
         self._sleep_until(end)
@@ -28,7 +28,7 @@ class Device:
         self._sleep_until(self._now() + seconds)
 
     def _now(self) -> float:
-        """Return the current time minus this thread's last wake-up delay."""
+        """Return the current time minus the amount by which this thread last overslept, to shorten its next sleep."""
         return perf_counter() - getattr(self._thread, "late", 0.0)
 
     def _sleep_until(self, end: float) -> None:

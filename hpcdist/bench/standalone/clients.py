@@ -1,7 +1,7 @@
 """Measure the dispatch rate of Ray, Dask or Monarch: `python clients.py ray|dask|monarch HOSTS SECONDS ROUNDS`.
 
-Only the named library must be installed. Each host is an actor that holds a counter. The client waits only after a
-batch of calls and does not pass the counter back and forth.
+Only the named library must be installed. The program starts HOSTS actors, each holding a counter, and calls them
+remotely to increment it. It waits for results only after a batch of calls.
 """
 
 from __future__ import annotations
@@ -35,7 +35,10 @@ class Host:
 
 
 def by_ray(hosts: int) -> Calls:
-    """Start one Ray actor per host and return a function that calls them. Ray runs a client's calls in order."""
+    """Start `hosts` Ray actors, and return a function that sends them a batch of calls and returns their counters.
+
+    The function waits only for the last call to each actor, because Ray runs a client's calls in order.
+    """
     import ray
 
     ray.init(include_dashboard=False, log_to_driver=False, num_cpus=hosts)
@@ -60,7 +63,8 @@ def by_dask(hosts: int) -> Calls:
 def by_monarch(hosts: int) -> Calls:
     """Start a Monarch actor mesh and return a function that calls it.
 
-    Each call returns a future. In a batch of `LONG` calls, all but the last are broadcasts, which return none.
+    In a short batch, every call creates a future. In a long batch (128 calls), all but the last are sent as
+    broadcasts, which create no future.
     """
     from monarch.actor import Actor, endpoint, this_host
 
@@ -83,7 +87,10 @@ def by_monarch(hosts: int) -> Calls:
 
 
 def rate(run: Calls, calls: int, count: int, seconds: float) -> float:
-    """Return increments per second, running batches of `calls` calls of `count` increments each for `seconds`."""
+    """Return how many counter increments per second each actor performs, measured for about `seconds`.
+
+    `run` sends one batch of `calls` remote calls to every actor. Each call makes `count` increments.
+    """
     before, done, began = run(1, 0), 0, time.perf_counter()
     while not done or time.perf_counter() - began < seconds:
         after, done = run(calls, count), done + calls * count
@@ -93,7 +100,10 @@ def rate(run: Calls, calls: int, count: int, seconds: float) -> float:
 
 
 def main(name: str, hosts: int, seconds: float, rounds: int) -> None:
-    """Print, as JSON, three rates per round: one call per increment, long batches, and many increments per call."""
+    """Benchmark the library `name`, and print three rates per round as JSON, in counter increments per second.
+
+    The rates are for batches of 16 calls of one increment, 128 calls of one increment, and 16 calls of 128 increments.
+    """
     run = {"ray": by_ray, "dask": by_dask, "monarch": by_monarch}[name](hosts)
     rate(run, ROW, 1, 0.5)
     print(json.dumps([[rate(run, *way, seconds) for way in ((ROW, 1), (LONG, 1), (ROW, LONG))] for _ in range(rounds)]))

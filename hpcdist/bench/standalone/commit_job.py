@@ -1,7 +1,7 @@
-"""Rank program that benchmarks one commit of hpcdist: `commit_job.py FOLDER TASK`.
+"""Rank program that benchmarks the all-reduce of one git commit of hpcdist: `commit_job.py FOLDER TASK`.
 
-FOLDER contains that commit's package, of which only `hpcdist.plan` is used. `allreduce.cases` is the equivalent program
-for the current code.
+FOLDER contains that commit's package, of which only `hpcdist.plan` is used. TASK is a JSON file that lists the buffer
+sizes and algorithms. `allreduce.cases` is the equivalent program for the current code.
 """
 
 from __future__ import annotations

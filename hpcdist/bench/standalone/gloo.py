@@ -19,7 +19,7 @@ TIMEOUT = timedelta(minutes=10)
 
 
 class Gloo:
-    """Implements the `harness.Ranks` protocol with torch.distributed's default process group."""
+    """Provides the barrier, all-gather and ring exchange that the timing code needs, using torch.distributed."""
 
     barrier = staticmethod(dist.barrier)
 
@@ -41,7 +41,10 @@ class Gloo:
 
 
 def measure(nbytes: int, task: Any) -> dict[str, Any]:
-    """Verify and time the task's cases at one buffer size. Collective over the default process group."""
+    """Verify and time Gloo's all-reduce and a memcpy baseline, if `task` lists them, at one buffer size.
+
+    Collective over the default process group.
+    """
     turns = Turns(Gloo(), nbytes, task)
     numbers = float32s(dist.get_rank(), dist.get_world_size())
     buffer = np.ones(max(1, nbytes // 4), np.float32)

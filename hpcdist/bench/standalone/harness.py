@@ -1,4 +1,4 @@
-"""Verify and time interleaved all-reduce cases at one buffer size. Depends only on NumPy."""
+"""Verify all-reduce implementations and time them in alternation, at one buffer size. Depends only on NumPy."""
 
 from __future__ import annotations
 
@@ -80,7 +80,10 @@ class Ranks(Protocol):
 
 
 class MpiRanks:
-    """Implements `Ranks` on an mpi4py communicator. The ring exchange uses MPI unless `exchange` is given."""
+    """Provides the barrier, all-gather and ring exchange that the timing code needs, on an mpi4py communicator.
+
+    The optional function `exchange` replaces the MPI ring exchange, for example with raw TCP.
+    """
 
     def __init__(self, comm: Any, exchange: Callable[[int], None] | None = None) -> None:
         self.comm, self.barrier, self.gather = comm, comm.Barrier, comm.allgather
@@ -92,7 +95,7 @@ class MpiRanks:
 
 
 class Cores:
-    """Context manager that accumulates the machine's total and idle CPU ticks over all its uses."""
+    """Context manager that measures CPU load: it sums the machine's total and idle CPU ticks over all `with` blocks."""
 
     def __init__(self) -> None:
         self.total = self.waiting = 0
@@ -113,7 +116,10 @@ class Cores:
 
 @dataclass
 class Case:
-    """One operation to time, with its input buffer, its result buffer and its samples. Raw TCP has no buffers."""
+    """One operation to time, with its input buffer, its result buffer and its timing samples.
+
+    The buffers are None for the raw TCP baseline, which reduces no data.
+    """
 
     name: str
     call: Callable[[], object]
@@ -130,7 +136,9 @@ class Case:
 
 
 class InterleavedCases:
-    """Verifies and times the interleaved cases of one buffer size. All methods are collective.
+    """Verifies several operations ("cases") at one buffer size, and times them in alternation.
+
+    All methods are collective.
 
     Args:
         ranks: Communication operations over all ranks.
@@ -144,7 +152,7 @@ class InterleavedCases:
         self.began, self.iterations = time.monotonic(), 1
 
     def check(self) -> None:
-        """Run every case once on inputs with an exact sum, and count the incorrect elements over all ranks."""
+        """Verify each operation: run it once on inputs with a known exact sum, and count incorrect elements."""
         for case in self.cases:
             if case.buffer is not None:
                 fill(case.buffer, case.numbers.own)
@@ -157,7 +165,7 @@ class InterleavedCases:
             case.wrong = sum(self.ranks.gather(found))
 
     def measure(self) -> int:
-        """Time all cases and return the number of samples per case."""
+        """Time all operations in alternation, and return the number of samples taken of each."""
         samples = self._calibrate()
         for number in range(self.task.turn, self.task.turn + samples):
             with collector_paused():
@@ -168,10 +176,10 @@ class InterleavedCases:
         return samples
 
     def _calibrate(self) -> int:
-        """Warm up, set the calls per sample, and return the number of samples that fit the time budget.
+        """Warm up, choose the number of calls per sample, and return how many samples fit the time budget.
 
-        All cases use the same counts, because more calls per sample dilute the cost of the preceding barrier and would
-        bias the ratios.
+        All operations get the same number of calls per sample. Otherwise the cost of the barrier before a sample would
+        weigh differently on each, and bias their time ratios.
         """
         task, numbers, counts = self.task, [], []
         for case in self.cases:
@@ -185,7 +193,10 @@ class InterleavedCases:
         return max(task.least, min(numbers))
 
     def _sample(self, case: Case) -> None:
-        """Take one sample of `case`. On virtual links, drain the token buckets first."""
+        """Take one timing sample of the operation `case`.
+
+        On virtual hosts, the links' rate limiters (token buckets) are drained first, so that no burst is possible.
+        """
         self._fill(case)
         if self.task.link is None:
             case.times.append(self.sample(case, self.iterations))
@@ -210,7 +221,10 @@ class InterleavedCases:
             fill(case.buffer, case.numbers.small)
 
     def drain(self) -> None:
-        """Wait until the token buckets of all links are full, then empty them simultaneously."""
+        """Empty the rate limiters (token buckets) of all virtual links, so that the next sample cannot burst.
+
+        The ranks first wait until every bucket is full, so that all become empty at the same time.
+        """
         link = self.task.link
         self.ranks.barrier()  # all ranks have finished the previous sample
         time.sleep(link.bucket * 8 / link.rate)
@@ -218,9 +232,10 @@ class InterleavedCases:
         self.ranks.exchange(2 * link.bucket)
 
     def refill(self, idle: list[float]) -> float:
-        """Return the bytes that a token bucket regains between draining and the start of a sample.
+        """Return the bytes that a link's rate limiter (token bucket) regains between being drained and a sample.
 
-        `idle` holds this rank's delay in seconds for each sample. The result uses the median of the longest delays.
+        `idle` holds the length of that gap on this rank, in seconds, for each sample. The calculation takes the longest
+        gap over ranks, then the median over samples.
         """
         link = self.task.link
         return min(float(np.median(self.largest(idle))) * link.rate / 8, link.bucket)
@@ -247,7 +262,10 @@ class InterleavedCases:
 
 
 def order(items: list[Any], number: int) -> list[Any]:
-    """Return `items` in the order for round `number`. A copy of `hpcdist.util.sampling.order`."""
+    """Return `items` in the order for benchmark round `number`: rotated every two rounds, and reversed in odd rounds.
+
+    This duplicates `hpcdist.util.sampling.order`, because this module must run without hpcdist.
+    """
     first = number // 2 % len(items)
     rotated = items[first:] + items[:first]
     return rotated[::-1] if number % 2 else rotated
@@ -266,13 +284,16 @@ def collector_paused() -> Iterator[None]:
 
 
 def task_of(path: str) -> Any:
-    """Load a task file written by `Task.write` as nested namespace objects."""
+    """Load the JSON file that describes a benchmark job, as an object with one attribute per setting."""
     with open(path) as file:
         return json.load(file, object_hook=lambda fields: SimpleNamespace(**fields))
 
 
 def write(task: Any, rank: int, found: Iterable[dict[str, Any]]) -> None:
-    """Consume the per-size results in `found`; after each, rank 0 atomically rewrites the task's output file."""
+    """Save a benchmark job's results as they arrive: `found` yields one result per buffer size.
+
+    After each result, rank 0 atomically rewrites the JSON file `task.out`.
+    """
     rows: list[dict[str, Any]] = []
     for each in found:
         rows.append(each)
