@@ -1,4 +1,4 @@
-"""Per-partition decisions of a parameter server: which updates to merge next, and which workers to reply to.
+"""A parameter server's decisions for each partition of the model: which updates to merge, and when to reply.
 
 `MergePolicy` decides from the synchronization rules. `log.Replay` repeats the decisions of a recorded run.
 """
@@ -34,13 +34,16 @@ class Decider(Protocol):
     """Interface through which a server decides when to merge and reply, for one parameter partition."""
 
     def come(self, update: Arrival, now: float) -> None:
-        """Record that an update arrived at time `now`, in seconds."""
+        """Record that a worker's update (a gradient or parameter delta) reached the server at `now`, in seconds."""
 
     def lose(self, worker: int) -> None:
         """Record that a worker has failed."""
 
     def next(self, version: int, now: float) -> Decision | None:
-        """Return the next action for the partition, which is at `version`, or None if the server must wait."""
+        """Return which worker updates the server should merge and reply to now, or None if it must wait.
+
+        `version` is the number of merges already applied to the parameter partition.
+        """
 
 
 class MergePolicy:
@@ -61,7 +64,10 @@ class MergePolicy:
         self._settled: list[Arrival] = []  # merged or dropped as stale, but not yet replied to
 
     def come(self, update: Arrival, now: float) -> None:
-        """Record an update that arrived at time `now`. Update number 0 registers a worker and only needs a reply."""
+        """Queue a worker's update that reached the server at time `now`, in seconds.
+
+        An update with sequence number 0 carries no data. It registers a new worker and requests the current parameters.
+        """
         worker = update.worker
         if update.number == 0:
             others = [clock for other, clock in self._clocks.items() if other != worker]
@@ -80,7 +86,7 @@ class MergePolicy:
         self._clocks.pop(worker, None)
 
     def next(self, version: int, now: float) -> Decision | None:
-        """Return the updates to merge and to reply to at time `now`, or None if there are none."""
+        """Return which pending worker updates to merge and which to reply to at time `now`, or None to keep waiting."""
         weights = self._merge.decide(MergeState(self._arrived, self._living, version, self._times), now)
         merged = weights if isinstance(weights, dict) else {}
         old = [each for each in self._arrived if not self._merge.counts(each, version)]
@@ -92,7 +98,11 @@ class MergePolicy:
         return Decision({each[:2]: weight for each, weight in merged.items()}, tuple(each[:2] for each in answered))
 
     def _released(self, now: float) -> list[Arrival]:
-        """Remove and return the processed updates whose workers are not too far ahead of the slowest worker."""
+        """Remove and return the updates that the server may now reply to, which lets their workers continue.
+
+        An update qualifies once it has been merged or dropped, unless its worker is too far ahead of the slowest
+        worker.
+        """
         there = {each.worker for each in (*self._arrived, *self._settled)}
         limit = self._merge.limit(self._times)
         clocks = {

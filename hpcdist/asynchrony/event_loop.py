@@ -17,7 +17,7 @@ class Role(Protocol):
 
     @property
     def ended(self) -> bool:
-        """Whether the role has finished, so that the event loop can exit."""
+        """Whether this rank's parameter server or worker pool has finished, so that the event loop can exit."""
 
     def hear(self, source: int, message: Any, now: float) -> None:
         """Handle a message from rank `source`, received at time `now` in seconds."""
@@ -30,7 +30,7 @@ class Role(Protocol):
 
 
 def run_event_loop(role: Role, messenger: Messenger, look: Callable[[], object] = lambda: None) -> None:
-    """Poll for messages and drive a role until it has ended.
+    """Feed incoming messages and rank failures to this rank's parameter server or worker pool until it finishes.
 
     Args:
         role: This rank's server or worker pool.

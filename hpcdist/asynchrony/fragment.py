@@ -1,4 +1,4 @@
-"""A worker's state for one parameter partition: the last server version, and local progress not yet sent."""
+"""A worker's state for one partition of the model: the last values from the server, and unsent local progress."""
 
 from __future__ import annotations
 
@@ -52,17 +52,17 @@ class Fragment:
         self._steps, self._learnt = 0, StepStats()  # since the last update
 
     def learn(self, learnt: StepStats) -> None:
-        """Add one local step's statistics to those that the next update reports."""
+        """Accumulate one local step's sample count, loss and correct predictions for the next update to the server."""
         self._steps += 1
         samples, loss, correct = self._learnt
         self._learnt = StepStats(samples + learnt.samples, loss + learnt.loss, correct + learnt.correct)
 
     def take_up(self, step: int, rules: Rules) -> Answer:
-        """Apply the server's pending reply to the local parameters, and return that reply.
+        """Apply the new parameter values in the server's reply to the worker's local parameters, and return the reply.
 
-        If the worker ran more than `rules.overlap` steps past its last update, its progress since that update is kept
-        on top of the new version. Otherwise the fraction `rules.mix` of the local parameters is kept. When sending
-        gradients, and for the first reply, the local parameters are simply overwritten.
+        If the worker kept training for more than `rules.overlap` steps after sending its update, that local progress is
+        added to the new values. Otherwise local and new values are blended, with weight `rules.mix` on the local ones.
+        The first reply overwrites the local parameters, and so does every reply to a worker that sends gradients.
         """
         answer, self.answer = self.answer, None
         assert answer
@@ -80,7 +80,10 @@ class Fragment:
         return answer
 
     def update(self, worker: int, step: int, rules: Rules, took: tuple[AppliedVersion, ...]) -> Update:
-        """Build the update to send after `step` local steps: the gradient, or the last version minus local values."""
+        """Build the message that reports this partition's training progress to the server after `step` local steps.
+
+        It carries either the latest gradient or a parameter delta: the server's last values minus the local values.
+        """
         message = self._packed(self._gradient if rules.sends == GRADIENTS else self._base - self._own)
         if rules.sends != GRADIENTS:
             self._before[...] = self._own

@@ -25,7 +25,7 @@ class Delays:
 
 
 class LocalSteps:
-    """The `worker.Learner` implementation that trains a model on a data set with a worker-local optimizer.
+    """The computation of one asynchronous worker: it reads batches, computes gradients and takes optimizer steps.
 
     Args:
         model: Model that computes the loss and gradient.
@@ -51,7 +51,11 @@ class LocalSteps:
         self._optimizer, self._policy, self._delays = optimizer, policy, delays or Delays()
 
     def learn(self, worker: int, step: int, seen: int, moves: bool) -> StepStats:
-        """Compute the mean gradient of a worker's batch, and apply it locally if `moves`; see `worker.Learner`."""
+        """Compute the mean gradient of a worker's batch at `step`, and return the step's training statistics.
+
+        If `moves` is true, the local optimizer also applies the gradient. `seen` is the number of samples processed by
+        all workers, which determines the learning rate.
+        """
         began = time.perf_counter()
         mine = self._samples.of(worker, step)
         if not len(mine):

@@ -1,9 +1,9 @@
-"""The decision log, a JSON Lines file from which an asynchronous run can be replayed bit for bit.
+"""The decision log: a JSON Lines record of the servers' merges, used to replay asynchronous training bit for bit.
 
-The first line holds the settings and each worker's rank. Later lines record, in order, the updates merged into each
-version of a partition, the workers replied to, and the versions that each worker applied before each step. Nothing else
-depends on timing: samples and all arithmetic follow from these records. The log of a killed run is readable up to its
-last complete line.
+The first line holds the settings and each worker's rank. Later lines record, in order, which worker updates were merged
+into each version of a parameter partition, which workers got a reply, and which versions each worker applied before
+each step. Nothing else in training depends on timing. If training is killed, the log is readable up to its last
+complete line.
 """
 
 from __future__ import annotations
@@ -24,13 +24,16 @@ FORMAT = 1  # logs without the key "format" in their first line have this format
 
 
 def line_of(part: int, version: int, decision: Decision) -> str:
-    """Return the log line for a decision about partition `part`, which is at `version` after the decision."""
+    """Return the JSON log line that records which worker updates a server merged and replied to, for later replay.
+
+    `part` is the index of the parameter partition, and `version` is its merge count after the decision.
+    """
     merged = [[*name, weight] for name, weight in decision.merged.items()]
     return json.dumps({"part": part, "version": version, "merged": merged, "answered": decision.answered})
 
 
 def line_of_steps(update: Update) -> str:
-    """Return the log line that lists the versions a worker applied before the steps that produced `update`."""
+    """Return the JSON log line that records at which steps a worker applied which parameter versions, for replay."""
     return json.dumps({"worker": update.worker, "step": update.step, "took": update.took})
 
 
@@ -40,7 +43,7 @@ def line_of_rank(worker: int, rank: int) -> str:
 
 
 class DecisionLog:
-    """A parsed decision log.
+    """A parsed record of the merges and replies of asynchronous training, from which the training can be replayed.
 
     Args:
         lines: Lines of the log. Parsing stops at the first line that is not valid JSON, such as a truncated one.
@@ -88,7 +91,10 @@ class DecisionLog:
 
 
 def staleness_histogram(decisions: Iterable[Decision]) -> Counter[int]:
-    """Return a histogram of the staleness, in versions, of the merged updates of one partition."""
+    """Count the merged worker updates of one parameter partition by their staleness.
+
+    Staleness is the number of merges that happened between a worker receiving parameters and its update being merged.
+    """
     version, began, found = 0, dict[UpdateId, int](), Counter[int]()
     for decision in decisions:
         found.update(version - began[worker, number - 1] for worker, number in decision.merged)
@@ -98,7 +104,7 @@ def staleness_histogram(decisions: Iterable[Decision]) -> Counter[int]:
 
 
 def read(path: Path) -> DecisionLog:
-    """Read and parse a decision log.
+    """Read a decision log, the file that records the servers' merges so that asynchronous training can be replayed.
 
     Raises:
         ValueError: The file is not a decision log.
@@ -125,7 +131,7 @@ def _read(lines: Iterable[str]) -> list[dict[str, Any]]:
 
 
 class Replay:
-    """A `decisions.Decider` implementation that repeats the recorded decisions of one parameter partition."""
+    """A merge policy for replays: it repeats a server's logged merges and replies for one parameter partition."""
 
     def __init__(self, decisions: Sequence[Decision]) -> None:
         self._left = deque(decisions)
@@ -136,10 +142,10 @@ class Replay:
         self._there.add(update[:2])
 
     def lose(self, worker: int) -> None:
-        """Ignore a worker failure, because the recorded decisions alone determine the merges."""
+        """Do nothing when a worker fails: a replay follows the logged merges regardless of failures."""
 
     def next(self, version: int, now: float) -> Decision | None:
-        """Return the next recorded decision once all updates it refers to have arrived, and None until then."""
+        """Return the next logged merge and replies, or None until all worker updates that they involve have arrived."""
         if self._left and {*self._left[0].merged, *self._left[0].answered} <= self._there:
             return self._left.popleft()
         return None

@@ -39,7 +39,7 @@ class Arrival(NamedTuple):
 
 @dataclass(frozen=True)
 class MergeState:
-    """The server state on which a merge decision depends.
+    """The inputs from which a parameter server decides whether to merge pending worker updates or to wait.
 
     Attributes:
         arrived: Pending updates in arrival order.
@@ -84,7 +84,10 @@ class MergeRules:
     fade: bool = False
 
     def decide(self, known: MergeState, now: float) -> dict[Arrival, float] | float:
-        """Return the weight of each update to merge now, or else the time in seconds until which to wait for more."""
+        """Decide whether the parameter server merges its pending worker updates now or waits for more.
+
+        Return the weight of each update to merge, or else the deadline (a time in seconds) until which to wait.
+        """
         fresh = [each for each in known.arrived if self.counts(each, known.version)]
         if not fresh:
             return math.inf
@@ -95,7 +98,7 @@ class MergeRules:
         return due if now < due else self._weights(fresh, known)
 
     def counts(self, update: Arrival, version: int) -> bool:
-        """Return whether an update is within the staleness limit for a partition at `version`."""
+        """Return whether a worker's update is recent enough to merge into parameters that are now at `version`."""
         return self.staleness < 0 or version - update.version <= self.staleness
 
     def goes_on(self, clock: int, clocks: Mapping[int, int]) -> bool:
@@ -114,7 +117,7 @@ class MergeRules:
         return max(self.patience, USUAL * median(times or [0.0]))
 
     def _window(self, times: Sequence[float]) -> float:
-        """Return the seconds that a straggler is allowed for its update once the quorum is reached."""
+        """Return how many seconds a straggler may take for its update once enough other workers have sent theirs."""
         if not (self.grace or self.deviations):
             return -math.inf
         if not times:
@@ -123,7 +126,7 @@ class MergeRules:
         return usual + self.grace + self.deviations * median(abs(each - usual) for each in times)
 
     def _weights(self, fresh: Sequence[Arrival], known: MergeState) -> dict[Arrival, float]:
-        """Return the merge weight of each update according to `by`, `of` and `fade`."""
+        """Return each worker update's weight in the merge, based on its sample count and, optionally, its staleness."""
         sizes = [each.samples * (each.samples / each.steps if self.by == TEMPO else 1.0) for each in fresh]
         whole = sum(sizes)
         # Scale as if the missing workers had sent updates of the same average size.

@@ -61,7 +61,7 @@ class Answer(NamedTuple):
 
 
 class Complete(NamedTuple):
-    """Notice from a server to all worker and spare ranks that training of a partition has finished."""
+    """Notice from a server to all non-server ranks that training of the parameter partition `part` has finished."""
 
     part: int
 
@@ -75,19 +75,19 @@ class Stop(NamedTuple):
 
 
 class Join(NamedTuple):
-    """Request from the first server to a spare rank to start running the worker with this number."""
+    """Request from the first parameter server to a spare rank to replace a failed worker with worker `worker`."""
 
     worker: int
 
 
 class Line(NamedTuple):
-    """A line for the decision log, sent by any server to the first server, which writes the log."""
+    """One line of the log from which training can be replayed. Servers send it to the first server, which writes it."""
 
     text: str
 
 
 class Snapshot(NamedTuple):
-    """A copy of a partition's state, sent to the first server for evaluation and checkpointing.
+    """A copy of one parameter partition's state, sent to the first server rank for evaluation and checkpointing.
 
     Attributes:
         part: Index of the parameter partition.

@@ -95,7 +95,7 @@ PRESETS = {
 
 
 def rules_of(preset: str, changes: str = "") -> Rules:
-    """Return a preset's rules with optional overrides applied.
+    """Return the synchronization settings of a named asynchronous-training preset, with optional overrides.
 
     Args:
         preset: Name of a preset in `PRESETS`.
@@ -137,7 +137,7 @@ def _text(value: Any) -> str:
 
 
 def _active_rules(rules: Rules) -> list[tuple[str, Any]]:
-    """Return (name, value) for the rules that apply in this configuration, omitting the unused ones."""
+    """Return (name, value) of each synchronization setting for display, omitting the settings that have no effect."""
     without = {name for name in ("clients", "round", "skew") if not rules.clients}
     without |= {"inner", "outer", "rate", "momentum", "mix"} if rules.sends == GRADIENTS else set()
     return [(name, value) for name, value in asdict(rules).items() if name not in without]

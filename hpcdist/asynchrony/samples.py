@@ -70,7 +70,7 @@ class FederatedSamples:
     seed: int
 
     def of(self, worker: int, step: int) -> Indices:
-        """Return the sample indices for a worker's local step, taken from the client it simulates in that round."""
+        """Return the sample indices of a worker's batch, from the federated client that it simulates at `step`."""
         number, place = divmod(step, self.steps)
         client = int(permutation(len(self.owned), self.seed, number, 1)[worker % self.workers])
         mine, size = self.owned[client], share(self.batch, self.workers, worker)

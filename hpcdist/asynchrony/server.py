@@ -20,14 +20,17 @@ Pace = Callable[[int], tuple[float, float | None]]  # samples merged -> learning
 
 
 class Recorder(Protocol):
-    """Sink for the decision log, partition snapshots and training statistics. The first server stores them."""
+    """Sink for a parameter server's output: log lines for replay, parameter snapshots and training statistics.
+
+    The first server rank stores this output for all servers.
+    """
 
     @property
     def complete(self) -> bool:
-        """Whether the recorder has received everything that it is waiting for."""
+        """Whether no parameter snapshot is still outstanding, so that the server may exit without losing output."""
 
     def take(self, message: Line | Snapshot) -> None:
-        """Record a line of the decision log or a snapshot of a partition."""
+        """Store a line of the log from which training can be replayed, or a snapshot of a parameter partition."""
 
     def learnt(self, part: int, updates: Sequence[Update]) -> None:
         """Record the training statistics of the updates that were just merged into partition `part`."""
@@ -80,7 +83,11 @@ class Server:
 
     @property
     def ended(self) -> bool:
-        """Whether the server can exit: training is finished and recorded and all workers left, or a server failed."""
+        """Whether this parameter server can exit.
+
+        It exits once training has finished, its output is recorded and all workers have left. It also exits if another
+        server has failed.
+        """
         return self._cut_off or (self.complete and not self._others and self._keeper.complete)
 
     def _is_complete(self, shard: Shard) -> bool:
@@ -139,7 +146,7 @@ class Server:
                 self._next += 1
 
     def act(self, now: float) -> bool:
-        """Perform all merges and replies that are due at time `now`, and return whether there were any."""
+        """Merge the worker updates and send the replies that are due at `now`. Return whether anything was due."""
         done = False
         for shard, decider in self.shards.values():
             while not self._is_complete(shard) and (decision := decider.next(shard.version, now)):
@@ -152,7 +159,7 @@ class Server:
         return done
 
     def stop(self) -> None:
-        """Stop training all partitions early. The next `act` records their current state as final."""
+        """Stop training this server's parameter partitions early. The next `act` call saves their final snapshots."""
         self._stopped |= {*self.shards}
 
     def _end(self, shard: Shard) -> None:

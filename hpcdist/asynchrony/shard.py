@@ -1,7 +1,7 @@
-"""A server's state for one parameter partition: its values, its optimizer, and the replies that update workers.
+"""A server's state for one partition of the model's parameters: the values, the optimizer and replies to workers.
 
-With a codec, all workers track a copy of the values that advances by compressed deltas. Each delta is computed against
-that copy, so the compression error of one version is corrected by the next (error feedback).
+With compression, workers receive compressed deltas, so their copy of the values is approximate. The server tracks that
+copy and computes each delta against it, so the next delta corrects the error of the last one (error feedback).
 """
 
 from __future__ import annotations
@@ -58,9 +58,10 @@ class Shard:
             self._publish(self._messages)
 
     def _publish(self, messages: deque[NDArray[Any]]) -> None:
-        """Encode the difference between the values and the workers' copy, apply it to that copy, and store it.
+        """Append to `messages` a compressed delta that moves the workers' copy of the parameters towards the server's.
 
-        Old deltas are dropped once the stored ones are together larger than the full values.
+        The server's record of the workers' copy advances by the same delta. The oldest deltas are dropped once sending
+        all of them would take more bytes than sending the full parameters.
         """
         message = self._wire.pack(self.values - self._known)
         self._known += self._wire.unpack(message)
@@ -69,7 +70,7 @@ class Shard:
             messages.popleft()
 
     def answer(self, worker: int, version: int) -> Answer:
-        """Build the reply that brings a worker from `version` (-1 if it has none) to the newest version."""
+        """Build the server's reply that updates a worker's parameters from `version` (-1 for none) to the newest."""
         contents: tuple[NDArray[Any], ...] = ()
         if version < 0 and self.version == 0 and self._fresh:  # the worker has the same initial values
             version = 0
@@ -92,5 +93,8 @@ class Shard:
         return {PARAMETERS: self.values, **self.optimizer.state(), **known}
 
     def go_on(self, version: int, seen: int) -> None:
-        """Set the merge and sample counters after a checkpoint has been loaded into the arrays from `state`."""
+        """Resume from a checkpoint: restore the number of merges (`version`) and of merged samples (`seen`).
+
+        The caller loads the parameters and optimizer state separately, into the arrays that `state` returns.
+        """
         self.version, self.seen, self._fresh = version, seen, False

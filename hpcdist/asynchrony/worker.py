@@ -1,6 +1,6 @@
-"""The training worker: it takes local steps, sends updates to the servers, and applies the versions they return.
+"""The training worker: it takes local steps, sends updates to the parameter servers, and applies their replies.
 
-Like the server, a worker never blocks: `act` takes one step if the rules allow it and returns whether it did.
+A worker never blocks. Each call to `Worker.act` takes one training step, or returns False if the worker must wait.
 """
 
 from __future__ import annotations
@@ -82,19 +82,22 @@ class Worker:
 
     @property
     def done(self) -> bool:
-        """Whether the worker has finished: all partitions are complete, or it has replayed all its recorded steps."""
+        """Whether the worker has finished: the servers have ended training, or a replay has reached its last step."""
         done = self._record and self.step >= self._record.last.get(self.number, 0)
         return bool(done) or all(each.complete for each in self._parts)
 
     def hear(self, message: Answer | Complete) -> None:
-        """Store a server's reply for a later `act`, or mark a partition as complete."""
+        """Handle a server's message: keep new parameters until they are due, or note that a partition is trained."""
         if isinstance(message, Answer):
             self._parts[message.part].answer = message
         else:
             self._parts[message.part].complete = True
 
     def act(self) -> bool:
-        """Apply due replies, take one local step and send due updates. Return False if finished or waiting."""
+        """Take one training step and return True, or return False if finished or waiting for a parameter server.
+
+        Server replies that are due are applied before the step, and updates that are due are sent after it.
+        """
         if self.done or (due := self._due()) is None:
             return False
         for each in due:
@@ -110,7 +113,10 @@ class Worker:
         return True
 
     def _due(self) -> list[Fragment] | None:
-        """Return the partitions whose replies must be applied before the next step, or None if one has not arrived."""
+        """Return the parameter partitions whose server replies must be applied before the next training step.
+
+        Return None if the worker must wait because a required reply has not arrived.
+        """
         if self._record:  # apply replies at the same steps as in the recorded run
             wanted = [self._parts[part] for part in self._record.versions[self.number].get(self.step, {})]
             return wanted if all(each.answer for each in wanted) else None
@@ -125,9 +131,11 @@ class Worker:
         return due
 
     def _owes_others(self, part: Fragment) -> bool:
-        """Return whether a replacement worker must send its other fragments before waiting for this one's reply.
+        """Return whether a replacement worker must keep training instead of waiting for the server's reply for `part`.
 
-        It starts at the first fragment, while the other workers may be waiting for it at any fragment.
+        Fragments of the model are synchronized at staggered steps, and a replacement worker starts that cycle anew. The
+        other workers may be waiting for its update of any fragment, so blocking before it has sent them all could
+        deadlock.
         """
         return self.newcomer and self.rules.fragments > 1 and self.step + 1 < part.at + self.rules.steps
 
@@ -140,10 +148,11 @@ class Worker:
             told.append((self.step, part.number, answer.version))
 
     def _sends(self, part: Fragment) -> bool:
-        """Return whether a partition's update is due after this step. Fragments are sent at staggered steps.
+        """Return whether the worker should send its update of the parameter partition `part` after the current step.
 
-        Workers that never wait count steps from the last applied merge, which keeps them in phase. With their own step
-        counts they would drift until some updates were a whole round old when merged.
+        Partitions can be sent at staggered steps. A worker that never waits for replies counts the interval from the
+        last reply that it applied. This keeps the workers in phase; otherwise some updates would be a whole interval
+        stale.
         """
         steps, fragments = self.rules.steps, self.rules.fragments
         if self.rules.overlap < 0 and part.sent:

@@ -1,4 +1,4 @@
-"""The role of a non-server rank: run its workers in turn, and start replacement workers when a server requests them."""
+"""The workers of one non-server rank in parameter-server training. They take turns, and servers can add more."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class WorkerPool:
                 worker.hear(message)
 
     def lose(self, ranks: Iterable[int]) -> None:
-        """End with an error if any of the failed ranks serves a partition that is still being trained."""
+        """Stop this rank with an error if the failed `ranks` include a parameter server that is still needed."""
         if lost := {*self._owners.values()}.intersection(ranks):
             self.trouble, self.ended = server_lost_message(lost), True
 

@@ -19,7 +19,10 @@ class AdminServer:
         self._next = dispatcher.links.job.stop  # global rank of the next host that attaches
 
     def answer(self, question: JsonRequest) -> Any:
-        """Handle one JOIN, LEAVE, STATUS or DRAIN request (see `attach`) and return the JSON-serializable reply."""
+        """Handle a request from another job and return the JSON-serializable reply.
+
+        A request asks to join as a group of hosts, to leave, to report the controller's status, or to drain a group.
+        """
         answers: dict[str, Callable[..., Any]] = {
             JOIN: self._assign_ranks,
             LEAVE: lambda rank: self._drain(self._dispatcher.resources.island_of[rank]),
@@ -29,13 +32,13 @@ class AdminServer:
         return answers[question.pop("question")](**question)
 
     def _assign_ranks(self, ranks: int) -> int:
-        """Reserve `ranks` consecutive global ranks for an attaching job and return the first one."""
+        """Reserve `ranks` consecutive global rank numbers for an MPI job that joins as hosts, and return the first."""
         with self._dispatcher.lock:
             first, self._next = self._next, self._next + ranks
         return first
 
     def _drain(self, island: int) -> str:
-        """Drain an island and return "" when it has left, or return the reason why it cannot be drained."""
+        """Move all work off an island (a group of hosts) and remove it. Return "" on success, or an error message."""
         try:
             self._dispatcher.members.drain(island)
         except ArgumentError as error:
@@ -43,7 +46,10 @@ class AdminServer:
         return ""
 
     def _status(self) -> dict[str, Any]:
-        """Return the current islands, unfinished runs, lost ranks and placement epoch for a status request."""
+        """Return the data for `hpcdist controller status`: host groups, unfinished programs and failed ranks.
+
+        The key "epoch" counts how often virtual devices have been remapped to other ranks.
+        """
         dispatcher = self._dispatcher
         with dispatcher.lock:
             dispatcher.listen()

@@ -27,7 +27,7 @@ PAUSE = 0.2  # seconds between attempts to reach the controller
 
 
 class Address(NamedTuple):
-    """Contents of the rendezvous file.
+    """Contents of `controller.json`, the rendezvous file that tells other MPI jobs how to join a running controller.
 
     Attributes:
         contact: Host name, addresses and port on which the controller listens.
@@ -48,7 +48,7 @@ class Address(NamedTuple):
 
 @contextmanager
 def announced(file: Path, contact: Contact, secret: bytes) -> Iterator[None]:
-    """Write the rendezvous file on entering the `with` block, so that jobs can attach, and remove it on exit."""
+    """Publish the controller's address and secret in `file` during the `with` block, so that other jobs can join."""
     address = Address(contact, secret.hex(), os.getcwd(), tuple(sys.orig_argv[1:]))
     text = json.dumps(address._asdict()).encode()
     with (
@@ -64,7 +64,7 @@ def announced(file: Path, contact: Contact, secret: bytes) -> Iterator[None]:
 
 
 def read_address(file: Path) -> Address:
-    """Read and validate a rendezvous file.
+    """Read a running controller's address and secret from its rendezvous file (usually `controller.json`).
 
     Raises:
         LaunchError: The file is malformed, is owned by another user, or grants permissions to other users.
@@ -85,7 +85,7 @@ def read_address(file: Path) -> Address:
         contact = Contact(host, tuple(addresses), port)
         return Address(contact, said["secret"], said["folder"], tuple(said["command"]))
     except (ValueError, KeyError, TypeError) as error:
-        raise LaunchError(f"{file} is not a valid controller file: {error!r}") from None
+        raise LaunchError(f"{file} is not a valid controller file (check --file): {error!r}") from None
 
 
 def reach(file: Path, question: str, patience: float, **about: Any) -> tuple[Address, Any]:

@@ -1,4 +1,4 @@
-"""Dynamic batching: concurrent calls from several clients to one frozen model are combined into a single run."""
+"""Dynamic batching for inference: concurrent calls from several clients to one model execute as a single batch."""
 
 from __future__ import annotations
 
@@ -41,7 +41,9 @@ class Batched:
         self._open: dict[Hashable, list[tuple[ShardedArray, Future[ShardedArray]]]] = {}  # keyed by input type
 
     def __call__(self, x: ShardedArray) -> ShardedArray:
-        """Apply the model to `x`, blocking until `x` is computed and the batched run has been submitted.
+        """Apply the model to `x`, in one batch with any concurrent calls from other threads.
+
+        Blocks until the input `x` has been computed and the batch has been submitted, but does not wait for the output.
 
         Args:
             x: Input rows.
@@ -80,7 +82,10 @@ class Batched:
             result.set_result(y)
 
     def batch(self, weights: Any, parts: list[Any]) -> list[Any]:
-        """Define the batched program: on each device, concatenate the inputs, apply the model and split the output."""
+        """Apply the model to several callers' inputs (`parts`) at once, and return one output per input.
+
+        Each device concatenates its shards of the inputs, calls the model once and splits the result.
+        """
         devices = self._function.devices
         return _split.on(devices)(self._function(weights, _concatenate.on(devices)(parts)), parts)
 

@@ -45,7 +45,10 @@ class ShardedArray:
 
     @property
     def spec(self) -> Spec:
-        """The array's layout, row shape and dtype. For a `sized=False` result, blocks until the array is computed."""
+        """The array's distribution over devices, row shape and dtype.
+
+        If the number of rows depends on the data (`@sharded(sized=False)`), this blocks until the array is computed.
+        """
         if not self._sized:
             self.wait()
             form, (run, number, _) = self._spec.form, self.held
@@ -69,7 +72,7 @@ class ShardedArray:
         return self.spec.form.dtype
 
     def call(self, function: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
-        """Run `function(*arguments)` as a standalone program on this array's client; see `Client.call`."""
+        """Submit `function(*arguments)` to the hosts without waiting, through the client that owns this array."""
         return self.client.call(function, arguments)
 
     def get(self) -> NDArray:
@@ -92,7 +95,9 @@ class ShardedArray:
         self.client.wait(self)
 
     def bring(self) -> None:
-        """Migrate the array's data to the current hosts of its devices, if the devices were remapped.
+        """Move the array's shards to the ranks that now back its virtual devices.
+
+        This is needed only after the devices were remapped because a host failed or left. Otherwise it does nothing.
 
         Raises:
             HostError: A shard was lost with its host.
@@ -145,7 +150,7 @@ class Client:
     another = Renamed("new_client")
 
     def close(self) -> None:
-        """Wait for the runs in flight, then free this client's arrays, programs and slices.
+        """Wait for all submitted work to finish, then free this client's arrays, programs and virtual devices.
 
         The client's arrays become invalid even if references to them remain.
         """
@@ -180,21 +185,24 @@ class Client:
         return self.dispatcher.timeline()
 
     def run(self, program: Callable[[Client], T]) -> T:
-        """Return `program(self)`. The client-side stack shown in a `HostError` starts at this call."""
+        """Call the user's main function `program` with this client and return its result.
+
+        When a host fails to execute a function, the error shows the client's stack frames from this call downwards.
+        """
         return program(self)
 
     # --- islands ---
 
     def islands(self) -> list[Island]:
-        """Return the islands that currently have at least one host."""
+        """Return the islands (groups of hosts that are scheduled together) that currently have at least one host."""
         with self.dispatcher.lock:
             self.dispatcher.listen()
             return self.dispatcher.resources.list_islands()
 
     def drain(self, island: int) -> None:
-        """Remove an island gracefully while programs keep running.
+        """Remove an island (a group of hosts scheduled together) without interrupting running programs.
 
-        Blocks until the island's runs in flight have finished and its slices and arrays have migrated to other islands.
+        Blocks until the island's submitted work has finished and its devices and arrays have moved to other islands.
         The island's hosts then stop serving; if they are an attached job, that job ends.
 
         Args:
@@ -208,7 +216,9 @@ class Client:
     # --- devices and arrays ---
 
     def allocate(self, shape: int | Sequence[int], island: int | None = None) -> Slice:
-        """Allocate a slice of virtual devices on the least loaded hosts of one island, one device per host.
+        """Allocate a slice: a group of virtual devices on which arrays are placed and functions execute.
+
+        Each device gets a different host. The least loaded hosts of one island (a group of hosts) are chosen.
 
         Args:
             shape: Number of devices, or the shape of a device mesh with 1 to 3 axes.
@@ -226,7 +236,7 @@ class Client:
             return self._slices[-1]
 
     def release(self, devices: Slice) -> None:
-        """Release a slice, so that its devices stop counting towards the load of their hosts.
+        """Release a slice (a group of virtual devices), so that later allocations treat its hosts as less loaded.
 
         Args:
             devices: A whole slice returned by this client's `allocate`.
@@ -260,7 +270,7 @@ class Client:
         return self._put(whole, Layout.sharded(len(whole), devices.devices), replicated=False)
 
     def replicate(self, array: ArrayLike, devices: Slice) -> ShardedArray:
-        """Copy an array to every device of a slice.
+        """Copy an array to every device of a slice (a group of virtual devices returned by `allocate`).
 
         Args:
             array: Data to send. A scalar is treated as an array of one element.
@@ -294,7 +304,7 @@ class Client:
         return ShardedArray(self, spec, held)
 
     def bring(self, array: ShardedArray) -> None:
-        """Migrate an array's data to the current hosts of its devices; see `ShardedArray.bring`."""
+        """Move an array's shards to the ranks that now back its virtual devices, after a host has failed or left."""
         members = self.dispatcher.members
         while self._needs_migration(array):
             if members.can_leave(array.held.run):
@@ -304,14 +314,20 @@ class Client:
                 return
 
     def _needs_migration(self, array: ShardedArray) -> bool:
-        """Return whether all of the array's devices are mapped to ranks that differ from those storing its data."""
+        """Return whether an array must move because its virtual devices were remapped to other ranks.
+
+        Return False while any of the devices has no rank to move to.
+        """
         if id(array) not in self.dispatcher.members.arrays:  # its client was closed
             return False
         wanted = self._target_ranks(array)
         return NOWHERE not in wanted and wanted != [*array.held.ranks]
 
     def _migrate(self, array: ShardedArray) -> None:
-        """Have the hosts copy an array to its devices' current ranks. If a host fails, the handle stays unchanged."""
+        """Move an array's shards to the ranks to which its virtual devices were remapped.
+
+        If a host fails during the copy, `array` keeps referring to the old shards.
+        """
         dispatcher, members = self.dispatcher, self.dispatcher.members
         with dispatcher.lock:
             if not self._needs_migration(array):  # another thread may have migrated it
@@ -366,7 +382,9 @@ class Client:
         return whole
 
     def _fetch(self, array: ShardedArray) -> dict[int, Piece]:
-        """Request an array's shards from the hosts, and return the expected shard for each mailbox ID.
+        """Ask the hosts to send an array's shards to the controller, without waiting for them.
+
+        The result maps the ID under which each shard will arrive to the range of rows that it contains.
 
         Raises:
             HostError: A shard was lost with its host.
@@ -398,7 +416,7 @@ class Client:
     # --- programs ---
 
     def program(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        """Wrap a function so that all its sharded function calls are dispatched as one program.
+        """Wrap a function so that all its calls to `@sharded` functions go to the hosts as one dataflow graph.
 
         Use it as a decorator, `@client.program`. See `call` for the tracing rules.
 
@@ -416,7 +434,7 @@ class Client:
         return call
 
     def call(self, function: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
-        """Submit one run of a function as a program, without waiting for the results.
+        """Trace a function into a dataflow graph and submit it to the hosts, without waiting for the results.
 
         The function is traced once for each combination of array layouts, dtypes and non-array argument values. The
         call blocks if the client has too many queued runs, if an argument is still being computed for another client or
@@ -448,7 +466,7 @@ class Client:
         return mapped(lambda _: next(results), registered.program.returned)
 
     def _start(self, registered: RegisteredProgram, arrays: list[ShardedArray]) -> tuple[Run, list[ShardedArray]]:
-        """Submit a run and return it together with the handles to its results."""
+        """Submit one execution of a traced program on `arrays`. Return its record and the futures of its results."""
         program, called = registered.program, stack(until=Client.run)
         with self.dispatcher.lock:
             for each in arrays:
@@ -460,7 +478,7 @@ class Client:
             ]
 
     def _admit(self, registered: RegisteredProgram, arrays: list[ShardedArray]) -> list[ShardedArray]:
-        """Wait until memory can be reserved for a run, then submit the run and return the handles to its results."""
+        """Submit one execution of a traced program once the hosts have enough memory. Return its result futures."""
         program = registered.program
         footprint = self._footprints.get(registered) or Footprint.of(program.graph)
         wanted = [*footprint, *(bytes_of(spec.form) for spec in program.specs)]
@@ -476,7 +494,10 @@ class Client:
 
 
 def _key(value: Any) -> Any:
-    """Return the trace-cache key for arguments: their nesting, the specs of arrays and the values of constants."""
+    """Return the key under which the trace of a call with the arguments `value` is cached.
+
+    The key consists of the arguments' nesting, the layouts and dtypes of arrays, and the values of constants.
+    """
     if isinstance(value, dict):
         return dict, tuple((name, _key(each)) for name, each in value.items())
     if isinstance(value, (tuple, list)):

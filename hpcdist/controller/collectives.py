@@ -1,7 +1,8 @@
-"""Hierarchical all-reduce across slices: reduce-scatter within each, all-reduce between them, all-gather within each.
+"""Hierarchical all-reduce across several slices (groups of virtual devices).
 
-With K slices, each slice sends 2 (K - 1) / K times the array size to the others, independent of its number of devices,
-and all its devices share that traffic. Source: P. Barham et al., "Pathways", MLSys 2022, section 5.3.
+It is a reduce-scatter within each slice, an all-reduce between the slices, and an all-gather within each slice. With K
+slices, each sends 2 (K - 1) / K times the array size to the others, and its devices share that traffic. Source: P.
+Barham et al., "Pathways", MLSys 2022, section 5.3.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from hpcdist.errors import ArgumentError
 
 
 def allreduce(summands: Sequence[Any]) -> list[Any]:
-    """Sum arrays over all devices of several slices, which may be on different islands.
+    """Sum arrays over all devices of several slices (groups of virtual devices), with a hierarchical all-reduce.
 
     Can be called inside a program, or directly, in which case it runs as a program of its own.
 
@@ -90,7 +91,7 @@ def _cut(arrays: Sequence[NDArray], count: int) -> list[NDArray]:
 
 @sharded
 def _join(chunks: Sequence[NDArray], shapes: Sequence[tuple[int, ...]]) -> list[NDArray]:
-    """Concatenate the chunks, drop the padding and restore arrays of the given shapes (the inverse of `_cut`)."""
+    """Reassemble the chunks of a flattened, zero-padded all-reduce buffer into arrays of the given shapes."""
     *parts, _ = np.split(np.concatenate(chunks), [*accumulate(map(math.prod, shapes))])
     return [part.reshape(shape) for part, shape in zip(parts, shapes, strict=True)]
 

@@ -1,4 +1,4 @@
-"""The `hpcdist controller` subcommands: start a client, attach MPI jobs as islands, show the status, drain islands."""
+"""The `hpcdist controller` subcommands: start a client, add or remove groups of hosts, and show the status."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ FILE = click.option(
     type=click.Path(dir_okay=False, path_type=Path),
     default="controller.json",
     show_default=True,
-    help="Rendezvous file with the controller's address and secret. Must be on a file system shared by all jobs.",
+    help="File in which the controller publishes its address and secret. Must be on a file system shared by all jobs.",
 )
 
 
 @click.group(context_settings=CONTEXT)
 def controller() -> None:
-    """Run a single-controller program on MPI jobs that can attach and leave (experimental)."""
+    """Drive many ranks from one Python client, while MPI jobs join and leave as its hosts (experimental)."""
 
 
 @controller.command(context_settings={"allow_interspersed_args": False})
 @FILE
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, required=True)
 def start(file: Path, command: tuple[str, ...]) -> None:
-    """Run COMMAND as the client, and let other jobs attach to it as islands.
+    """Run COMMAND as the client that drives all ranks, and let other MPI jobs join it as hosts.
 
     COMMAND must be a Python program that calls `hpcdist.controller.run`:
 
@@ -53,7 +53,7 @@ def start(file: Path, command: tuple[str, ...]) -> None:
     help="Seconds to wait for the controller to start.",
 )
 def attach(file: Path, wait: float) -> None:
-    """Attach all ranks of this job to a running client as one island.
+    """Add all ranks of this job to a running client as one island (a group of hosts scheduled together).
 
         hpcdist run -n 4 -- hpcdist controller attach
 
@@ -71,7 +71,7 @@ def attach(file: Path, wait: float) -> None:
 @controller.command()
 @FILE
 def status(file: Path) -> None:
-    """Show the islands, the runs in flight and the lost ranks of a running client."""
+    """Show a running client's islands (groups of hosts), its unfinished programs and its failed ranks."""
     address, found = _ask(file, STATUS)
     click.echo(f"python {' '.join(address.command)}, on {address.contact.host}")
     for line in _status_lines(found):
@@ -82,7 +82,10 @@ def status(file: Path) -> None:
 @FILE
 @click.argument("island", type=int)
 def drain(file: Path, island: int) -> None:
-    """Move the slices and arrays of island number ISLAND to other islands, then remove it."""
+    """Move all devices and arrays off the island (group of hosts) numbered ISLAND, then remove it.
+
+    `hpcdist controller status` lists the island numbers.
+    """
     if why := _ask(file, DRAIN, limit=None, island=island)[1]:
         raise click.ClickException(why)
 

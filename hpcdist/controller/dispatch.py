@@ -1,7 +1,7 @@
-"""Program dispatch on the controller: send each program to its hosts once, submit runs, and track their completion.
+"""Dispatch of traced programs: send each to its hosts once, then start executions and track their completion.
 
-Starting a run takes one short message per host, regardless of the size of the program. The messages go to all hosts in
-parallel, and each host detects by itself when its inputs have arrived.
+Starting a run (one execution of a program) takes one short message per host, regardless of the size of the program. The
+messages go to all hosts in parallel, and each host detects by itself when its inputs have arrived.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ MAX_QUEUED_RUNS = 256  # queued runs per client at which further submissions blo
 
 
 class Dispatcher:
-    """Controller state shared by all clients and their threads.
+    """The controller's state, shared by all client threads. It sends programs to hosts and tracks their execution.
 
     Args:
         links: Connections to the hosts.
@@ -68,7 +68,7 @@ class Dispatcher:
     # --- client requests ---
 
     def register(self, program: Program) -> RegisteredProgram:
-        """Send a traced program to the hosts of its devices and return its registration.
+        """Send a traced program to the hosts that will execute it, and return the controller's record of it.
 
         Raises:
             ArgumentError: The program has too many results, cannot be pickled, or uses a device that has no host.
@@ -100,14 +100,14 @@ class Dispatcher:
         return made
 
     def current(self, program: RegisteredProgram) -> RegisteredProgram:
-        """Return the program's registration for the current placement, registering it again if its devices moved."""
+        """Return an up-to-date record of a program, resending the program if its devices moved to other hosts."""
         while program.outdated:
             program.next = program.next or self.register(program.program)
             program = program.next
         return program
 
     def prepare(self, account: Account, arguments: Sequence[ArrayHandle]) -> None:
-        """Block until the client may submit another run with these arguments.
+        """Block until the client that owns `account` may submit another program execution on the arrays `arguments`.
 
         Waits for space in the client's queue and for arguments that other clients are still computing, then migrates
         arguments whose devices were remapped.
@@ -121,13 +121,13 @@ class Dispatcher:
 
     @contextmanager
     def admitted(self, what: str, wanted: Sequence[Bytes]) -> Iterator[list[Reservation]]:
-        """Reserve all of `wanted` atomically, and yield the reservations with the lock held.
+        """Reserve host memory for all requests in `wanted` at once, and yield the reservations with the lock held.
 
-        Blocks while memory is short and runs in flight may still free some. A run reserves its memory before it gets a
-        scheduling ticket, so it never waits for memory while other runs wait for it.
+        Blocks while memory is short and unfinished program executions may still free some. An execution reserves its
+        memory before it is scheduled, so it never waits for memory while other executions wait for it.
 
         Raises:
-            MemoryError: Memory is short and no run is in flight. The message names the request as `what`.
+            MemoryError: Memory is short and nothing is executing. The message names the request as `what`.
         """
         ledger = self.ledger
         assert ledger
@@ -139,7 +139,10 @@ class Dispatcher:
     def submit(
         self, account: Account, program: RegisteredProgram, arguments: Sequence[ArrayHandle], call: Sequence[Line]
     ) -> Run:
-        """Queue a run of a program with the scheduler and return the run, without waiting for it to execute."""
+        """Queue one execution of a program with the scheduler and return its record, without waiting for it.
+
+        `account` identifies the submitting client, and `call` is the client's call stack for error messages.
+        """
         with self.lock:
             if self._runs % RUNS_PER_POLL == 0:  # poll rarely: a poll can cost a time slice when ranks share cores
                 self.listen()
@@ -157,7 +160,7 @@ class Dispatcher:
         return Run(self._runs - 1, *what)  # type: ignore[arg-type]
 
     def send(self, parts: Mapping[int, NDArray]) -> StoredArray:
-        """Send each rank its shard of a new array, and return the array's record."""
+        """Send each rank in `parts` its shard of a new array, and return the controller's record of that array."""
         with self.lock:
             self.orders.drop()
             held = self.hold([*parts])
@@ -167,13 +170,16 @@ class Dispatcher:
         return held
 
     def hold(self, ranks: Sequence[int]) -> StoredArray:
-        """Create the record and ID of an array that will be sent to `ranks` instead of being computed by a program."""
+        """Allocate an ID and a record for an array that will be sent to `ranks` instead of computed by a program."""
         run = self._new()
         run.settle()
         return StoredArray(run, run.number << RESULT_BITS, ranks)
 
     def wait(self, test: Callable[[], object]) -> None:
-        """Poll for host messages and dispatch queued runs until `test()` is true. Unlocks between polls."""
+        """Process host messages and dispatch queued work until `test()` is true.
+
+        The dispatcher's lock is released between polls, so that other client threads can proceed.
+        """
         patience = Backoff(longest=MAX_POLL_INTERVAL)
         self._waiters.append(None)
         try:
@@ -196,9 +202,9 @@ class Dispatcher:
 
     @contextmanager
     def when(self, test: Callable[[], object]) -> Iterator[None]:
-        """Wait until `test()` is true and enter the `with` block with the lock still held.
+        """Wait until `test()` is true, then enter the `with` block while holding the dispatcher's lock.
 
-        Unlike after `wait`, no other thread can invalidate the condition before the block runs.
+        No other thread can therefore invalidate the condition before the block runs.
         """
         while True:
             with self.lock:
@@ -208,7 +214,7 @@ class Dispatcher:
             self.wait(test)
 
     def close(self, programs: Container[Program], arrays: Iterable[ArrayHandle]) -> None:
-        """Wait for all runs currently in flight, then tell the hosts to free the given programs and arrays."""
+        """Wait for all submitted work to finish, then tell the hosts to free the given programs and arrays."""
         with self.lock:
             runs = [*self.open.values()]
         self.wait(lambda: all(map(self.is_settled, runs)))
@@ -222,7 +228,10 @@ class Dispatcher:
             self.orders.drop()
 
     def is_settled(self, run: Run) -> bool:
-        """Return whether a run and all runs it depends on have finished, marking the finished ones as settled."""
+        """Return whether a program execution and all executions that produce its inputs have finished.
+
+        As a side effect, those that have finished are recorded as finished and release their arguments.
+        """
         waiting = [run]
         while waiting:
             last = waiting[-1]
@@ -258,7 +267,7 @@ class Dispatcher:
         ]
 
     def end(self) -> None:
-        """Wait for all runs, then shut down the hosts and consume their remaining messages."""
+        """Wait for all submitted work to finish, then shut down the hosts and consume their remaining messages."""
         self.wait(lambda: not self.open)
         while self.members.hosts:  # more hosts may attach during shutdown
             self.members.let_go({*self.members.hosts})

@@ -1,7 +1,7 @@
 """The host side of the controller runtime: store array shards and execute programs in the order the controller sets.
 
-A host learns of a run before the run's inputs exist. It can therefore receive data from other hosts while its own
-functions still wait for their slots.
+A host is told about a program execution before its inputs exist. It can therefore receive data from other hosts while
+its own functions still wait to be scheduled.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class Host:
         WATCHDOG.watch(self)
 
     def serve(self) -> None:
-        """Execute the controller's commands until END has arrived and all pending work is complete."""
+        """Execute the controller's commands until it orders a shutdown and all pending work is complete."""
         patience, looked, backlog = Backoff(longest=QUIET), 0.0, 0
         while self._busy or self._wanted or not self._over:
             if moved := self._advance():
@@ -115,7 +115,7 @@ class Host:
         return moved
 
     def _report_progress(self) -> None:
-        """Report this host's slot progress to the controller if it changed since the last report."""
+        """Tell the controller how far this host has advanced through its scheduled computations, if that changed."""
         passed = self.order[0].slot if self.order else self._slot
         over = min([passed, *(part.ends[0] for part in self._busy if part.ends)])
         if (passed, over) != self._reported:
@@ -152,7 +152,7 @@ class Host:
         self._drop(arrays)
 
     def _give_up(self, content: bytes) -> None:
-        """Discard a program, its unfinished runs and the placeholders for their results."""
+        """Discard the program named in a controller message, with its unfinished executions and pending results."""
         part = self._programs.pop(*SLOT.unpack(content))
         never = {shard for run in part.runs for _, shard in run.results}
         self.shards = {number: shard for number, shard in self.shards.items() if shard not in never}
@@ -191,7 +191,7 @@ class Host:
             self._wanted.append((self.shards[number], name, CONTROLLER))
 
     def _carry(self, content: bytes) -> None:
-        """Handle a migration command: queue the shard for sending on the source, and expect it on the target."""
+        """Handle the controller's command to move an array shard between two hosts, as its sender or its receiver."""
         number, name, source, target, contacts = pickle.loads(content)
         if self.links.others:
             self.links.others.meet(contacts)
@@ -225,7 +225,7 @@ class Host:
         return (self._slot, self._reported, self.order[0].part.called) if self.order else None
 
     def describe(self) -> str:
-        """Describe the slot, function and transfers that this host is waiting for, for the watchdog's report."""
+        """Describe the function call and transfers that this host is waiting for, for the hang watchdog's report."""
         if not self.order:
             return "nothing"
         part, _, slot = self.order[0]

@@ -38,7 +38,7 @@ class Shard:
 
 
 class HostRun(NamedTuple):
-    """A queued or executing run on this host: its number, and its argument and result shards by buffer name."""
+    """One queued or active execution of a program on this host: its number, and its input and output shards by name."""
 
     number: int
     arguments: dict[str, Shard]
@@ -46,7 +46,11 @@ class HostRun(NamedTuple):
 
 
 class Turn(NamedTuple):
-    """A grant of execution: from island slot `slot`, `part` may call functions until its call count reaches `until`."""
+    """Permission from the controller for a program (`part`) to call functions on this host.
+
+    It lasts until the program's total call count reaches `until`. `slot` is the position of its first call in the
+    scheduler's execution order.
+    """
 
     part: HostProgram
     until: int
@@ -54,7 +58,7 @@ class Turn(NamedTuple):
 
 
 class HostProgram:
-    """The portion of a program that one host executes, with its queue of runs.
+    """The portion of a traced program that one host executes, with its queue of pending executions (runs).
 
     Args:
         number: Program number assigned by the controller.
@@ -114,13 +118,16 @@ class HostProgram:
     # --- commands from the controller ---
 
     def add(self, run: HostRun) -> None:
-        """Append a run to this program's queue."""
+        """Queue one more execution of this program on this host."""
         self._before += len(self.functions) if self.newest >= 0 else 0
         self.newest = run.number
         self.runs.append(run)
 
     def allow(self, stop: int, slot: int) -> None:
-        """Allow the newest run to execute the nodes before `stop`, in the island's slots starting at `slot`."""
+        """Permit the most recently queued execution to call the functions whose graph node numbers are below `stop`.
+
+        `slot` is the position of the first of these calls in the scheduler's execution order.
+        """
         allowed = self._before + bisect_left(self.functions, stop)
         if allowed > self.allowed:
             self._order.append(Turn(self, allowed, slot))
@@ -131,7 +138,7 @@ class HostProgram:
     # --- execution ---
 
     def go_on(self) -> bool:
-        """Advance the current run without blocking, and return whether a function was called or the run finished."""
+        """Advance the program's current execution without blocking. Return whether it called a function or finished."""
         before = self.called
         if self.bound.failed:
             return False  # a peer failed; wait for the controller to discard the program
@@ -170,9 +177,10 @@ class HostProgram:
         return bool(self._order) and self._order[0].part is self
 
     def _call(self, node: Compute, *memory: NDArray) -> None:
-        """Call a node's sharded function and store its results.
+        """Call the user's function of a graph node on this host's shards, and store its results.
 
-        An exception is reported to the controller and the run continues with stale buffers, so that no peer hangs.
+        If the function raises, the exception is reported to the controller. Execution then continues with stale
+        buffers, so that other hosts do not hang waiting for this one's data.
         """
         made, kernel, began = self._made, node.function, perf_counter()
         assert isinstance(kernel, Kernel)

@@ -1,7 +1,7 @@
-"""Host membership: attaching and draining islands, and recovering from host failures while programs run.
+"""Host membership: adding and removing islands (groups of hosts), and recovering from host failures.
 
-A drained island finishes its runs in flight; its arrays migrate, and later runs execute on the new hosts. When a host
-fails, its unfinished runs are restarted on other hosts if their arguments survived.
+An island that is drained first finishes its submitted work. Its arrays then move to other hosts, where later work
+executes. When a host fails, its unfinished program executions restart on other hosts if their inputs survived.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from hpcdist.util.listener import Contact
 
 
 class DispatcherProtocol(Protocol):
-    """The subset of the `Dispatcher` interface that `Members` uses."""
+    """The parts of the controller's dispatcher that are needed to add hosts, remove them and recover from failures."""
 
     links: Links
     orders: SlotQueue
@@ -34,17 +34,17 @@ class DispatcherProtocol(Protocol):
         """Process host messages until `test()` is true."""
 
     def is_settled(self, run: Run) -> bool:
-        """Return whether a run and all runs it depends on have finished."""
+        """Return whether a program execution and all executions that produce its inputs have finished."""
 
     def current(self, program: RegisteredProgram) -> RegisteredProgram:
-        """Return the program's registration for the current device placement."""
+        """Return an up-to-date record of a program, resending the program if its devices moved to other hosts."""
 
     def hold(self, ranks: Sequence[int]) -> StoredArray:
-        """Create the record and ID of an array that will be sent to `ranks`."""
+        """Allocate an ID and a record for an array that will be sent to `ranks` instead of computed by a program."""
 
 
 class Members:
-    """The set of live hosts, and the logic for attaching, draining and failure recovery.
+    """The controller's set of live hosts, and the logic for adding hosts, removing them and recovering from failures.
 
     Callers must hold the dispatcher's lock, except when calling methods that block.
 
@@ -72,7 +72,10 @@ class Members:
     # --- attaching ---
 
     def welcome(self, rank: int, job: range, contact: Contact, may_lose: bool) -> None:
-        """Register a host of an attaching job. When all the job's hosts have registered, add them as a new island."""
+        """Register one rank of an MPI job that joins the controller as hosts.
+
+        Once all ranks of the job have registered, they become a new island (a group of hosts scheduled together).
+        """
         self.hosts.add(rank)
         self.contacts[rank] = contact
         self._tied[rank] = range(rank, rank + 1) if may_lose else job
@@ -82,13 +85,13 @@ class Members:
             self._resources.add([each for each in job if each in self.hosts])
 
     def contacts_of(self, ranks: Iterable[int]) -> dict[int, Contact]:
-        """Return the TCP contacts of the given ranks. The result is empty if no job can attach."""
+        """Return the TCP addresses of the given ranks. Empty if the controller does not accept other MPI jobs."""
         return {rank: self.contacts[rank] for rank in ranks if rank in self.contacts}
 
     # --- draining ---
 
     def drain(self, island: int) -> None:
-        """Finish an island's runs, migrate its arrays and shut down its hosts; see `Client.drain`."""
+        """Remove an island (a group of hosts): finish its work, move its arrays elsewhere and shut down its hosts."""
         dispatcher = self._dispatcher
         with dispatcher.lock:
             leaving = self._check_drainable(island)
@@ -104,7 +107,10 @@ class Members:
         self.let_go(leaving)
 
     def _check_drainable(self, island: int) -> set[int]:
-        """Return an island's ranks, after checking that it exists and that another island can take its slices."""
+        """Return the ranks of an island (a group of hosts) that is about to be removed.
+
+        Raise `ArgumentError` if it does not exist, or if no other island is large enough to take over its devices.
+        """
         islands = self._resources.islands
         if not 0 <= island < len(islands) or not islands[island]:
             there = [number for number, ranks in enumerate(islands) if ranks]
@@ -122,7 +128,7 @@ class Members:
         return [run for run in self._dispatcher.open.values() if run.program in programs]
 
     def let_go(self, hosts: set[int]) -> None:
-        """Send END to the hosts and wait for their END, so that no unread message is left for a later receiver."""
+        """Tell the given hosts to shut down, and wait for each one's final message so that none is left unread."""
         with self._dispatcher.lock:
             for rank in hosts & self.hosts:
                 self._links.send(rank, MessageKind.END)
@@ -131,9 +137,9 @@ class Members:
     # --- failure recovery ---
 
     def lose(self, rank: int) -> None:
-        """Handle a host failure: remap its slices, discard the affected programs, and mark their runs for restart.
+        """Handle a host failure: move its virtual devices to other hosts and mark its unfinished work for restart.
 
-        Runs that depend on the results of an affected run are restarted too.
+        The hosts discard the affected programs. Executions that depend on an interrupted execution are restarted too.
         """
         gone = self.hosts.intersection(self._tied.get(rank, (rank,)))
         if not gone:
@@ -161,13 +167,16 @@ class Members:
         self._to_restart |= again
 
     def give_up(self, program: RegisteredProgram) -> None:
-        """Tell the hosts to discard a program and its unfinished runs."""
+        """Tell the hosts to discard a program and its unfinished executions."""
         program.outdated = program.given_up = True
         for there in self.hosts & {each for ranks in program.ranks.values() for each in ranks}:
             self._links.send(there, MessageKind.GIVE_UP, SLOT.pack(program.number))
 
     def begin_again(self) -> None:
-        """Restart the runs interrupted by a host failure, in submission order. Fail runs whose arguments were lost."""
+        """Restart the program executions that a host failure interrupted, in submission order.
+
+        An execution whose input arrays were lost is marked as failed instead.
+        """
         if self.beginning or not self._to_restart:
             return
         self.beginning = True
@@ -189,7 +198,7 @@ class Members:
     # --- arrays ---
 
     def bring(self, arrays: Sequence[ArrayHandle]) -> None:
-        """Migrate the arrays to the current hosts of their devices, repeating if devices are remapped meanwhile."""
+        """Move arrays to the ranks that now back their virtual devices. Repeat if devices are remapped meanwhile."""
         epoch = 0
         while epoch < self._resources.epoch and (not self.beginning or not epoch):
             epoch = self._resources.epoch
@@ -197,7 +206,10 @@ class Members:
                 each.bring()
 
     def can_leave(self, run: Run) -> bool:
-        """Wait until a run's results can be migrated. Return False if a host fails or the run must restart first."""
+        """Wait until a program execution has finished and its results can be moved to other hosts, then return True.
+
+        Return False if a host fails during the wait, or if the execution must be restarted first.
+        """
         lost = len(self.lost)
 
         def has_to_begin() -> bool:
@@ -209,7 +221,7 @@ class Members:
         return not has_to_begin()
 
     def carry(self, held: StoredArray, sources: Sequence[int], targets: Sequence[int]) -> StoredArray:
-        """Start migrating an array, shard i from `sources[i]` to `targets[i]`, and return the record of the copy."""
+        """Start copying an array's shard i from rank `sources[i]` to `targets[i]`. Return the new array's record."""
         made = self._dispatcher.hold(targets)
         for source, target in zip(sources, targets, strict=True):
             content = pickle.dumps((held.number, made.number, source, target, self.contacts_of((source, target))))
@@ -226,7 +238,10 @@ class Members:
         return has_come
 
     def _outdated_runs_dispatched(self) -> bool:
-        """Return whether every run that uses an outdated placement has been sent to its hosts or awaits a restart."""
+        """Return whether no execution that was submitted before its devices were remapped is still queued.
+
+        Executions that await a restart after a host failure are ignored.
+        """
         return all(
             run.placed or run.number in self._to_restart
             for run in self._dispatcher.open.values()

@@ -1,7 +1,7 @@
-"""Memory accounting on the controller, used to admit arrays and runs only if they fit on their hosts.
+"""Memory accounting on the controller, used to admit arrays and program executions only if they fit on their hosts.
 
-Bytes are reserved per virtual device, so reservations follow a slice when it is remapped. A reservation lasts as long
-as an array, a program or an unfinished run refers to it. Memory that functions allocate internally is not counted.
+Bytes are reserved per virtual device, so a reservation follows its device to another host. It lasts as long as an
+array, a program or an unfinished execution refers to it. Memory that user functions allocate internally is not counted.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ Bytes = Counter[int]  # by virtual device
 
 
 def bytes_of(form: Form) -> Bytes:
-    """Return the number of bytes that an array of this form occupies on each virtual device."""
+    """Return an array's size in bytes on each virtual device, given its layout, row shape and dtype (`form`)."""
     row = form.row_elements * form.dtype.itemsize
     return Counter({device: form.layout.rows(device) * row for device in form.layout.ranks})
 
@@ -38,7 +38,7 @@ class Footprint(NamedTuple):
 
     @classmethod
     def of(cls, graph: Graph) -> Footprint:
-        """Compute a graph's footprint from the memory plan of each of its devices."""
+        """Compute the bytes that a program's dataflow graph needs on each device for transfers and intermediates."""
         moved = {each.name for node in graph.nodes if isinstance(node, Move) for each in (*node.reads, *node.fills)}
         made = {each.name for node in graph.nodes if isinstance(node, Compute) for each in node.fills}
         staying, found = graph.buffers.keys() - moved, cls(Counter(), Counter())
@@ -52,7 +52,7 @@ class Footprint(NamedTuple):
 
 
 class Reservation:
-    """Reserved bytes that return to the ledger when this object is garbage-collected, in any thread."""
+    """A reservation of host memory. It is released when this object is garbage-collected, in any thread."""
 
     def __init__(self, nbytes: Bytes, freed: deque[Bytes]) -> None:
         self._nbytes, self._freed = nbytes, freed
@@ -70,12 +70,12 @@ class Ledger:
         self._freed: deque[Bytes] = deque()
 
     def reserve(self, nbytes: Bytes) -> Reservation:
-        """Reserve bytes without checking the limit. Call `lack` first to check it."""
+        """Record a reservation of host memory, in bytes per virtual device. Call `lack` first to check that it fits."""
         self._reserved += nbytes
         return Reservation(nbytes, self._freed)
 
     def lack(self, wanted: Iterable[Bytes]) -> str:
-        """Describe the first host on which `wanted` would exceed the limit, or return "" if it fits on all hosts."""
+        """Check whether the memory requests in `wanted` fit on the hosts. Return "" if so, or describe the shortage."""
         while self._freed:
             self._reserved -= self._freed.popleft()
         used = self._by_rank([self._reserved])

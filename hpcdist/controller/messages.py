@@ -1,7 +1,7 @@
 """The control protocol between the controller and its hosts.
 
-Control messages are short and are delivered in order between any two ranks. Array data is sent through a `Mailbox`. An
-array ID is `run number << BITS | result index`; lists of IDs are run-length encoded by `words`.
+Control messages are short and are delivered in order between any two ranks. Array data is sent separately. An array ID
+combines the number of the program execution that produces the array with the array's index among the results.
 """
 
 from __future__ import annotations
@@ -60,7 +60,10 @@ CONTROLLER = 0  # global rank of the controller
 
 
 def words(numbers: Iterable[int]) -> bytes:
-    """Run-length encode array IDs: each range of consecutive IDs becomes one 64-bit word, `first << BITS | count`."""
+    """Pack array IDs compactly for a control message: each range of consecutive IDs becomes one 64-bit word.
+
+    The word holds the first ID in its high bits and the length of the range in its low `RESULT_BITS` bits.
+    """
     found = array("Q")
     for number in numbers:
         if (
@@ -75,7 +78,7 @@ def words(numbers: Iterable[int]) -> bytes:
 
 
 def numbers(content: bytes) -> Iterator[int]:
-    """Decode the array IDs from a payload produced by `words`."""
+    """Yield the array IDs in a run-length encoded control message payload."""
     for word in array("Q", content):
         yield from range(word >> RESULT_BITS, (word >> RESULT_BITS) + (word & MAX_RESULTS))
 
@@ -123,14 +126,14 @@ class Links:
             self._sent.popleft()
 
     def post(self, array: NDArray, rank: int, number: int) -> None:
-        """Send an array to the mailbox of a global rank under the ID `number`; see `Mailbox.send`."""
+        """Send an array to a global rank, which retrieves it by the ID `number` without posting a receive first."""
         if rank in self.job:
             self.mail.send(array, rank - self.job.start, number)
         else:
             self.send(rank, MessageKind.MAIL, packed(array, number))  # type: ignore[arg-type]
 
     def expect_from(self, rank: int) -> None:
-        """Prepare to receive arrays from another host. Does nothing if that host is in the same job."""
+        """Prepare to receive arrays over TCP from a host in another MPI job. Do nothing for a host in this job."""
         if self.others and rank not in self.job:
             self.others.expect_from(rank)
 

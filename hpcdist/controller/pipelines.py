@@ -1,7 +1,7 @@
-"""Pipeline parallelism across islands: run a `parallel.pipeline` schedule as a program, one slice per pipeline rank.
+"""Pipeline parallelism under the single controller, with one slice (group of virtual devices) per pipeline rank.
 
-Devices execute functions in the order in which the client called them. It is therefore enough to call the schedule's
-actions in the order of their simulated start times; tracing inserts the transfers between stages.
+Devices execute functions in the order in which the client called them. The client therefore only has to call the
+forward and backward passes in the order of the pipeline schedule; tracing inserts the transfers between stages.
 """
 
 from __future__ import annotations
@@ -19,9 +19,10 @@ from hpcdist.parallel.pipeline.simulation import simulate
 
 
 class Stage(NamedTuple):
-    """One pipeline stage, given as three sharded functions without `summed=True`.
+    """One pipeline stage: its forward pass and the two halves of its backward pass, as `@sharded` functions.
 
-    Each device of the stage's slice processes a subset of the rows of a micro-batch.
+    Each device of the stage processes some rows of a micro-batch. The functions must not all-reduce their outputs
+    (`summed=True`), because the pipeline sums the gradients itself.
 
     Attributes:
         forward: Forward pass, `(weights, x) -> (y, saved)`, where `saved` is passed to both backward functions.

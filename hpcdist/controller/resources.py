@@ -1,7 +1,7 @@
-"""The resource manager: islands of ranks, slices of virtual devices, and the mapping from devices to ranks.
+"""The resource manager, which maps virtual devices to the ranks that act as hosts.
 
-Programs refer only to virtual devices. This module alone decides their ranks, so slices can be remapped when hosts
-leave or fail.
+Hosts form islands (groups that are scheduled together), and clients allocate devices in groups called slices. Programs
+refer only to virtual devices, so a slice can be remapped to other ranks when hosts leave or fail.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ NOWHERE = -1  # rank of a device that has no host
 
 @dataclass(frozen=True)
 class Slice:
-    """A group of virtual devices on one island, each mapped to a different rank. Returned by `Client.allocate`.
+    """A group of virtual devices, each mapped to a different rank of one host group. Returned by `Client.allocate`.
 
     Indexing selects a sub-slice along the first axis: for `mesh = client.allocate((2, 4))`, `mesh[0]` has the first 4
     devices.
@@ -58,7 +58,7 @@ class Island(NamedTuple):
 
 
 class Resources:
-    """Allocator that maps slices of virtual devices to the ranks of islands.
+    """Allocator that maps slices (groups of virtual devices) to the ranks of islands (groups of hosts).
 
     Args:
         islands: Ranks of each initial island.
@@ -80,7 +80,9 @@ class Resources:
         self.load = Counter(dict.fromkeys(self.island_of, 0))  # devices on each rank
 
     def allocate(self, shape: int | Sequence[int], island: int | None = None) -> Slice:
-        """Allocate a slice on the ranks of one island that have the fewest devices. Allocation is all or nothing.
+        """Allocate a slice (a group of virtual devices) on the least loaded ranks of one island (a group of hosts).
+
+        If the request cannot be met in full, nothing is allocated.
 
         Args:
             shape: Number of devices, or the shape of a device mesh with 1 to 3 axes.
@@ -100,35 +102,41 @@ class Resources:
         return self._slices[-1]
 
     def _take(self, count: int, islands: Iterable[int]) -> list[int]:
-        """Choose `count` ranks from the least loaded of the given islands, and add one device to each rank's load."""
+        """Assign `count` new virtual devices to the least loaded ranks within one of the host groups `islands`.
+
+        Return the chosen ranks, one per device.
+        """
         offers = [self._least_loaded(island, count) for island in islands]
         if not (fitting := [ranks for ranks in offers if len(ranks) == count]):
             most = max(map(len, offers), default=0)
             raise ArgumentError(
                 f"cannot allocate {count} devices: the largest eligible island has {most} hosts. "
-                "A slice needs one host per device, all on the same island."
+                "A slice needs one host per device, all on the same island (group of hosts). Request fewer devices."
             )
         chosen = min(fitting, key=lambda ranks: sum(self.load[rank] for rank in ranks))
         self.load.update(chosen)
         return chosen
 
     def _least_loaded(self, island: int, count: int) -> list[int]:
-        """Return up to `count` of an island's least loaded ranks, sorted so that adjacent devices stay close."""
+        """Return up to `count` ranks of a host group that have the fewest virtual devices, in ascending rank order."""
         return sorted(sorted(self.islands[island], key=lambda rank: (self.load[rank], rank))[:count])
 
     def release(self, devices: Slice) -> None:
-        """Remove a whole slice, as returned by `allocate`, from the load of its ranks."""
+        """Release a group of virtual devices returned by `allocate`, so that its ranks count as less loaded."""
         self._slices.remove(devices)
         self.load.subtract(self.rank_of[device] for device in devices.devices)
 
     def add(self, ranks: Iterable[int]) -> set[int]:
-        """Add an island, try to place the slices that have no hosts, and return the devices of those slices."""
+        """Add `ranks` as a new island (a group of hosts), and try to place the virtual devices that have no host.
+
+        Return those devices, whether or not they could be placed.
+        """
         self.islands.append(tuple(ranks))
         self.island_of |= dict.fromkeys(self.islands[-1], len(self.islands) - 1)
         return self._move([each for each in self._slices if self.rank_of[each.devices[0]] == NOWHERE])
 
     def remove(self, gone: Container[int]) -> set[int]:
-        """Remove ranks, remap their slices to other ranks where possible, and return all affected devices."""
+        """Remove the ranks in `gone` and remap their virtual devices if possible. Return all affected devices."""
         self.islands = [tuple(each for each in ranks if each not in gone) for ranks in self.islands]
         moved = self._move(self.slices_on(gone))
         released = [device for device, rank in enumerate(self.rank_of) if rank in gone]
@@ -137,11 +145,14 @@ class Resources:
         return moved.union(released)
 
     def slices_on(self, ranks: Container[int]) -> list[Slice]:
-        """Return the allocated slices that have a device on any of the given ranks."""
+        """Return the allocated slices (groups of virtual devices) that have a device on any of the given ranks."""
         return [each for each in self._slices if any(self.rank_of[device] in ranks for device in each.devices)]
 
     def _move(self, slices: Iterable[Slice]) -> set[int]:
-        """Remap each slice to new ranks, or to NOWHERE if no island is large enough, and return their devices."""
+        """Remap each slice (group of virtual devices) to new ranks, and return the devices of all these slices.
+
+        A slice is left without ranks if no group of hosts is large enough for it.
+        """
         moved: set[int] = set()
         for each in slices:
             self.load.subtract(self.rank_of[device] for device in each.devices)
@@ -155,7 +166,7 @@ class Resources:
         return moved
 
     def list_islands(self) -> list[Island]:
-        """Return the islands that have at least one host."""
+        """Return the islands (groups of hosts that are scheduled together) that have at least one host."""
         return [
             Island(number, ranks, sum(self.load[rank] for rank in ranks))
             for number, ranks in enumerate(self.islands)
@@ -177,5 +188,5 @@ class Resources:
         return ranks
 
     def islands_with(self, devices: Iterable[int]) -> list[int]:
-        """Return the sorted numbers of the islands that host any of the given devices."""
+        """Return the sorted numbers of the islands (groups of hosts) on which the given virtual devices are placed."""
         return sorted({self.island_of[self.rank_of[device]] for device in devices})

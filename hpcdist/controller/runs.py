@@ -1,4 +1,4 @@
-"""The controller's bookkeeping records for registered programs, their runs, failures and result arrays."""
+"""The controller's records of traced programs, their executions (runs), their failures and their result arrays."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Line = tuple[CodeType, int]  # a stack frame: code object and line number
 
 @dataclass(eq=False)
 class RegisteredProgram:
-    """A program that has been sent to its hosts, for one placement of its devices.
+    """A traced program that has been sent to its hosts. It is valid until its virtual devices move to other ranks.
 
     Attributes:
         number: ID by which the hosts know the program.
@@ -51,7 +51,10 @@ class RegisteredProgram:
 
 @dataclass(eq=False)
 class Failure:
-    """A failure of a run at a graph node on a rank. `told` records whether it has been raised to a client."""
+    """An error in one execution of a program, with the graph node and the rank at which it occurred.
+
+    `told` records whether the error has already been raised in client code.
+    """
 
     run: Run
     node: int
@@ -61,11 +64,11 @@ class Failure:
 
     @property
     def place(self) -> tuple[int, int, int]:
-        """Sort key (run, node, rank). The failure with the smallest key is treated as the root cause."""
+        """Sort key that finds the root cause among failures: earliest execution, then graph node, then lowest rank."""
         return self.run.number, self.node, self.rank
 
     def error(self) -> HostError:
-        """Build the `HostError` with the client's call stack and the host's traceback, and mark it as reported."""
+        """Build the exception for this failure, with the client's and the host's tracebacks. Marks it as reported."""
         self.told = True
         assert self.run.program
         graph = self.run.program.program.graph
@@ -84,7 +87,7 @@ class Failure:
 
 @dataclass(eq=False)
 class Run:
-    """One execution of a program, or a placeholder for an array that was sent instead of computed.
+    """One execution of a traced program. An array that is sent to hosts directly also gets one, with no program.
 
     Attributes:
         number: Sequence number, starting at 0.
@@ -119,16 +122,19 @@ class Run:
 
     @property
     def placed(self) -> bool:
-        """Whether the run has been granted all its slots, which means that it was sent to all its hosts."""
+        """Whether this program execution has been scheduled in full and sent to all its hosts."""
         return self.program is None or len(self.ends) == len(self.program.ranks)
 
     @property
     def gone(self) -> Failure | None:
-        """The failure that prevented a restart after a host loss, or None. If set, no host has the run's results."""
+        """The failure that kept this program execution from restarting after a host was lost, or None.
+
+        If there is such a failure, the execution's results exist on no host.
+        """
         return next((each for each in (self.cause, *self.failures) if each and each.node == NO_NODE), None)
 
     def settle(self) -> None:
-        """Mark the run as finished, record its root-cause failure if any, and release its arguments and memory."""
+        """Mark this program execution as finished, record the root cause if it failed, and release its inputs."""
         causes = [run.cause for run in self.needs if run.cause] or self.failures
         self.cause = min(causes, key=lambda failure: failure.place, default=None)
         self.needs, self.arguments, self.reserved, self.unneeded, self.settled = (), (), (), [], True
@@ -159,7 +165,7 @@ class ArrayHandle(Protocol):
     held: StoredArray
 
     def bring(self) -> None:
-        """Migrate the array's data to the current hosts of its devices, if the devices were remapped.
+        """Move the array's shards to the ranks that now back its virtual devices, after a host has failed or left.
 
         Raises:
             HostError: A shard was lost with its host.

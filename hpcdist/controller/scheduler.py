@@ -1,4 +1,4 @@
-"""Deadlock-free gang scheduling: the order in which each island executes the computations of all programs.
+"""Deadlock-free gang scheduling: the order in which each island (group of hosts) executes all programs' functions.
 
 A device executes its computations one at a time and blocks when an input is late. All devices of an island therefore
 follow the same order; a position in that order is a slot. Four rules prevent circular waits between islands:
@@ -43,7 +43,7 @@ class Account:
 
 @dataclass(eq=False)
 class Job:
-    """One run of a program, as seen by the scheduler.
+    """One execution of a traced program, as seen by the gang scheduler.
 
     Attributes:
         number: Submission order, starting at 0.
@@ -59,12 +59,15 @@ class Job:
 
     @property
     def has_ticket(self) -> bool:
-        """Whether the job spans several islands and must therefore be scheduled in ticket order."""
+        """Whether the job spans several islands (groups of hosts).
+
+        To avoid deadlock, all islands must execute such jobs in the same order.
+        """
         return len(self.seconds) > 1
 
 
 class Slots(NamedTuple):
-    """A grant of an island's next slots to a job's computations `first` to `stop - 1` on that island."""
+    """A scheduling decision: an island (a group of hosts) next executes a job's computations `first` to `stop - 1`."""
 
     job: Job
     first: int
@@ -80,7 +83,7 @@ POLICIES: dict[str, Policy] = {
 
 
 class GangScheduler:
-    """Scheduler that assigns each island's slots to the jobs of all clients.
+    """Scheduler that decides in which order each island (group of hosts) executes the computations of all clients.
 
     Args:
         policy: How to choose among eligible jobs: "fifo", "share" or "priority".
@@ -98,14 +101,17 @@ class GangScheduler:
         self._now: dict[int, float] = defaultdict(float)  # by island: pass value of the last scheduled client
 
     def account(self, weight: float = 1.0) -> Account:
-        """Create the scheduling account for a new client with the given positive weight."""
+        """Create the record that tracks a new client's usage. `weight` is its positive share or priority."""
         if not weight > 0:
             raise ArgumentError(f"a client's weight must be greater than 0, got {weight}.")
         self._accounts += 1
         return Account(self._accounts - 1, weight)
 
     def submit(self, account: Account, seconds: Mapping[int, Sequence[float]]) -> Job:
-        """Queue a job, given the estimated duration in seconds of each of its computations on each island."""
+        """Queue one program execution for the client that owns `account`, and return it as a job.
+
+        `seconds` maps each island (group of hosts) to the estimated durations of the job's computations there.
+        """
         job = Job(self._jobs, account, seconds, dict.fromkeys(seconds, 0))
         self._jobs += 1
         for island in seconds:
@@ -119,14 +125,17 @@ class GangScheduler:
         return job
 
     def forget(self, job: Job) -> None:
-        """Remove a job from all queues, so that it gets no further slots."""
+        """Remove a job from all queues, so that its remaining computations are never scheduled."""
         for island in job.seconds:
             for jobs in (self._queues[island][job.account], self._tickets[island]):
                 if job in jobs:
                     jobs.remove(job)
 
     def place(self, island: int, most: int = 1) -> Slots | None:
-        """Grant an island's next slot, or up to `most` slots if only one job is eligible. Return None if none is."""
+        """Choose the computation that an island (a group of hosts) executes next, or return None if no job is ready.
+
+        If only one job is ready, up to `most` of its computations are chosen at once.
+        """
         heads = [queue[0] for queue in self._queues[island].values() if queue and self._may_go(queue[0], island)]
         if not heads:
             return None

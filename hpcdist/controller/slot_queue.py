@@ -1,7 +1,8 @@
-"""Flow control between the gang scheduler and the hosts: grant slots as islands become ready, and send RUN messages.
+"""Flow control between the gang scheduler and the hosts: release queued computations as the hosts become ready.
 
-On an uncontended island, a run gets all its slots in one message per host. If clients compete, or the island's
-look-ahead window is full, the run gets its slots incrementally.
+A slot is a position in the execution order of an island (a group of hosts). A program execution normally gets all its
+slots in one message per host. It gets them incrementally if clients compete, or if the island already has the maximum
+number of unfinished slots.
 """
 
 from __future__ import annotations
@@ -19,7 +20,9 @@ SHORTEST = 2**-13  # minimum seconds charged per function; a power of two, so th
 
 
 class SlotQueue:
-    """Queue of the runs that wait for slots, with the slot progress of every island.
+    """Queue of the program executions (runs) that wait to be scheduled and sent to hosts.
+
+    Each computation needs a slot: a position in the execution order of its island (group of hosts).
 
     Args:
         links: Connections to the hosts.
@@ -46,7 +49,7 @@ class SlotQueue:
         self._drops: dict[int, list[int]] = defaultdict(list)  # by rank: IDs of the arrays that it may free
 
     def line_up(self, run: Run) -> None:
-        """Submit a run to the scheduler, where it waits for slots."""
+        """Submit a program execution to the gang scheduler, with estimated durations for its computations."""
         assert run.program
         assert run.account
         each = max(SHORTEST, run.program.seconds)
@@ -55,7 +58,7 @@ class SlotQueue:
         self.waiting[run.account] += 1
 
     def withdraw(self, runs: Container[int]) -> None:
-        """Remove the runs with the given numbers from the scheduler."""
+        """Remove the program executions whose numbers are in `runs` from the scheduler."""
         for job in [job for job, run in self._jobs.items() if run.number in runs]:
             self.scheduler.forget(job)
             self._end_waiting(job)
@@ -65,7 +68,10 @@ class SlotQueue:
         self.waiting[job.account] -= 1
 
     def give(self) -> None:
-        """Grant slots to waiting runs until each island's look-ahead window is full or no run is eligible."""
+        """Schedule waiting computations and send them to the hosts.
+
+        Each island (group of hosts) gets work until it has `ahead` unfinished computations or no more are ready.
+        """
         for island in range(len(self.resources.islands)):
             while self._jobs and (room := self.ahead - self._slots[island] + self._passed_by_all(island)) > 0:
                 slots = self.scheduler.place(island, room)
@@ -74,24 +80,27 @@ class SlotQueue:
                 self._send_run(island, slots)
 
     def are_over(self, run: Run) -> bool:
-        """Return whether a run has completed on all its hosts."""
+        """Return whether a program execution has completed on all its hosts."""
         assert run.program
         return run.placed and all(
             self.over[rank] >= run.ends[island] for island, ranks in run.program.ranks.items() for rank in ranks
         )
 
     def slots(self, island: int) -> tuple[int, int]:
-        """Return an island's number of completed slots and number of granted slots."""
+        """Return how many computations an island (a group of hosts) has completed, and how many it has been sent."""
         return self._passed_by_all(island), self._slots[island]
 
     def _passed_by_all(self, island: int) -> int:
-        """Return the number of slots that all ranks of an island have completed."""
+        """Return the number of scheduled computations that all ranks of an island (a group of hosts) have completed."""
         ranks = self.resources.islands[island]
         late = (self.passed[rank] for rank in ranks if self.passed[rank] < self._given[rank])
         return min(late, default=self._slots[island])
 
     def _send_run(self, island: int, slots: Slots) -> None:
-        """Send a RUN message for the granted slots to the run's hosts on an island; the first lists the arguments."""
+        """Tell the hosts of an island (a group of hosts) to execute the newly scheduled computations in `slots`.
+
+        The first such message for a program execution also lists the IDs of its argument arrays.
+        """
         run = self._jobs[slots.job]
         program = run.program
         assert program
@@ -115,13 +124,19 @@ class SlotQueue:
                 run.arguments = ()
 
     def drop(self) -> None:
-        """Tell the hosts to free dropped arrays immediately, instead of with their next RUN message."""
+        """Tell the hosts now to free the arrays that clients no longer reference.
+
+        Otherwise this notice is piggybacked on the next command to execute a program.
+        """
         self._sort_unneeded()
         for rank in self._drops.keys() & {rank for ranks in self.resources.islands for rank in ranks}:
             self._dropped(rank, room=0)
 
     def _sort_unneeded(self) -> None:
-        """Add dropped arrays to each host's list to free, deferring results of runs not yet sent to all hosts."""
+        """Add the arrays that clients no longer reference to each host's list of arrays to free.
+
+        An array is deferred if the program execution that produces it has not been sent to all its hosts yet.
+        """
         while self.unneeded:
             held = self.unneeded.popleft()
             if held.run.placed:
@@ -131,7 +146,10 @@ class SlotQueue:
                 held.run.unneeded.append(held)
 
     def _dropped(self, rank: int, room: int) -> bytes:
-        """Return the encoded IDs that a host may free if they fit in `room` bytes; otherwise send them as a DROP."""
+        """Return the encoded IDs of the arrays that host `rank` may free, to be appended to another message.
+
+        If they need more than `room` bytes, send them in a message of their own and return empty bytes.
+        """
         if not (numbers := self._drops.pop(rank, [])):
             return b""
         found = words(numbers)
@@ -141,7 +159,7 @@ class SlotQueue:
         return b""
 
     def describe(self) -> str:
-        """Describe each busy island's slot progress and slowest ranks, for the watchdog's report."""
+        """Describe the progress and slowest ranks of each busy group of hosts, for the hang watchdog's report."""
         at = []
         for island, ranks in enumerate(self.resources.islands):
             slot = self._passed_by_all(island)

@@ -1,4 +1,4 @@
-"""Start-up of the controller runtime: rank 0 becomes the client; other ranks and attached jobs become its hosts."""
+"""Start-up of the controller runtime: rank 0 runs the user's client code, and all other ranks execute work for it."""
 
 from __future__ import annotations
 
@@ -125,7 +125,7 @@ def _serve(program: Callable[[Client], T], dispatcher: Dispatcher, while_it_runs
 
 @contextmanager
 def _accepting_jobs(file: Path, dispatcher: Dispatcher, secret: bytes, islands: int) -> Iterator[None]:
-    """Accept attaching jobs during the `with` block, which is entered once at least `islands` islands exist."""
+    """Let other MPI jobs join as hosts during the `with` block. Entry waits until `islands` host groups exist."""
     others, there = dispatcher.links.others, dispatcher.resources.list_islands
     assert others
     others.answer = AdminServer(dispatcher).answer
@@ -139,7 +139,9 @@ def _accepting_jobs(file: Path, dispatcher: Dispatcher, secret: bytes, islands: 
 
 
 def attach(file: Path, comm: MPI.Intracomm) -> None:
-    """Serve as one island of a running controller until it ends or drains the island. Collective over `comm`.
+    """Join a controller in another MPI job as an island (a group of hosts), and execute its commands.
+
+    Collective over `comm`. Returns when the controller ends or removes the island.
 
     Args:
         file: The controller's rendezvous file.
@@ -175,7 +177,10 @@ def attach(file: Path, comm: MPI.Intracomm) -> None:
 
 @contextmanager
 def _drain_on_signal(address: Address, links: Links) -> Iterator[None]:
-    """Drain this island on SIGUSR1 during the `with` block. Batch systems can send it before a job's time limit."""
+    """During the `with` block, make SIGUSR1 ask the controller to move all work off this job's hosts.
+
+    Batch systems can send that signal shortly before a job's time limit.
+    """
 
     def ask() -> None:
         with suppress(OSError):  # the client has ended

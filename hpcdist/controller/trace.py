@@ -41,12 +41,15 @@ class Spec:
 
 @cache
 def spec_of(form: Form, replicated: bool) -> Spec:
-    """Return the interned `Spec` for a form and replication flag."""
+    """Return the description of a sharded array with the layout, row shape and dtype in `form`.
+
+    The result is cached, so equal descriptions are the same object and can be compared by identity.
+    """
     return Spec(form, replicated)
 
 
 def with_rows(form: Form, replicated: bool, rows: Mapping[int, int]) -> Form:
-    """Return `form` with a layout in which each device holds `rows[device]` rows."""
+    """Return a copy of an array description (`form`) in which each device holds `rows[device]` rows."""
     starts = [0, *accumulate(rows.values())]
     if replicated:
         return form._replace(layout=Layout.replicated(max(rows.values()), [*rows]))
@@ -54,18 +57,21 @@ def with_rows(form: Form, replicated: bool, rows: Mapping[int, int]) -> Form:
 
 
 class Array(Protocol):
-    """An array argument of a sharded function: a `Traced` inside a program, or a `ShardedArray` outside of one."""
+    """An array argument of a `@sharded` function: a placeholder during tracing, or else a handle to data on hosts."""
 
     @property
     def spec(self) -> Spec:
         """The array's layout, row shape and dtype."""
 
     def call(self, function: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
-        """Trace or dispatch `function(*arguments)`, where this array is one of the arguments."""
+        """Call `function(*arguments)`, where this array is one of the arguments.
+
+        A tracing placeholder records the call in its graph. A handle to real data submits the call to the hosts.
+        """
 
 
 def is_array(value: Any) -> bool:
-    """Return whether a value is a `Traced` or a `ShardedArray`."""
+    """Return whether a value is a handle to a sharded array or a tracing placeholder for one."""
     return isinstance(getattr(value, "spec", None), Spec)
 
 
@@ -91,9 +97,9 @@ def mapped(change: Callable[[Any], Any], value: Any) -> Any:
 
 
 class Sharded:
-    """An SPMD function: each device of a slice calls it on its shards of the inputs and returns its output shards.
+    """An SPMD function: each device calls it on its shards of the inputs and returns its shards of the outputs.
 
-    Create one with the `sharded` decorator, which documents the arguments, and bind it to a slice with `on`.
+    Create one with the `sharded` decorator, which documents the arguments, and choose its devices with `on`.
     """
 
     def __init__(
@@ -117,7 +123,7 @@ class Sharded:
         self.__module__, self.__doc__ = function.__module__, function.__doc__
 
     def on(self, devices: Slice) -> Placed:
-        """Bind the function to a slice.
+        """Bind the function to the slice (group of virtual devices) that will execute it.
 
         Args:
             devices: Slice whose devices execute the function.
@@ -133,7 +139,7 @@ class Sharded:
 
 
 def sharded(function: Callable[..., Any] | None = None, **how: Any) -> Any:
-    """Turn a module-level function into a sharded function, which every device of a slice runs on its own rows.
+    """Turn a module-level function into an SPMD function, which each device calls on its own rows of the inputs.
 
     Use it as `@sharded` or with options, as in `@sharded(summed=True)`, and call it as `function.on(devices)(x)`.
 
@@ -157,7 +163,7 @@ def sharded(function: Callable[..., Any] | None = None, **how: Any) -> Any:
 
 @dataclass(frozen=True)
 class Placed:
-    """A sharded function bound to a slice. Returned by `Sharded.on`."""
+    """An SPMD function together with the virtual devices that execute it. Returned by `Sharded.on`."""
 
     function: Sharded
     devices: Slice
@@ -166,7 +172,7 @@ class Placed:
         return self.function.name
 
     def __call__(self, *arguments: Any) -> Any:
-        """Call the function on its slice: record the call inside a program, or dispatch it asynchronously otherwise.
+        """Execute the function asynchronously on its devices. While a program is being traced, only record the call.
 
         Args:
             *arguments: At least one sharded array. Arrays on other slices are transferred automatically. Any other
@@ -197,14 +203,16 @@ class Kernel:
         self._nested = any(isinstance(each, (tuple, list, dict)) for each in arguments)
 
     def call(self, function: Callable[..., Any], arrays: Sequence[NDArray]) -> Any:
-        """Call `function` with the recorded arguments, substituting `arrays` for the ARRAY placeholders."""
+        """Call `function` with the arguments recorded during tracing, with `arrays` in place of the placeholders."""
         given = iter(arrays)
         if self._nested:
             return function(*mapped(lambda each: next(given) if each is ARRAY else each, self.arguments))
         return function(*[next(given) if each is ARRAY else each for each in self.arguments])
 
     def results(self, reads: Sequence[NDArray], fills: Sequence[NDArray]) -> list[NDArray]:
-        """Call the sharded function on `reads` and return its flattened outputs, validated against `fills`.
+        """Call the user's function on the input arrays `reads`, and return its outputs as a flat list.
+
+        The outputs must match the shapes and dtypes of the output buffers `fills`, which are not written.
 
         Raises:
             ValueError: The outputs differ in number, shape or dtype from those inferred during tracing.
@@ -220,7 +228,7 @@ class Kernel:
         return made
 
     def __call__(self, *arrays: NDArray) -> None:
-        """Call the function on the leading input arrays and write its outputs into the remaining arrays."""
+        """Call the user's function and write its results in place. `arrays` holds the inputs, then the outputs."""
         reads = sum(each is ARRAY for each in leaves(self.arguments))
         for result, fill in zip(self.results(arrays[:reads], arrays[reads:]), arrays[reads:], strict=True):
             fill[...] = result
@@ -276,7 +284,7 @@ def trace(function: Callable[..., Any], arguments: tuple[Any, ...]) -> Program:
 
 
 class Traced:
-    """A placeholder for an array during tracing. It has a spec but no values."""
+    """A placeholder for an array during tracing. It has a layout, shape and dtype but no values."""
 
     def __init__(self, trace: Trace, buffer: Buffer, replicated: bool) -> None:
         self.trace, self.buffer, self.spec = trace, buffer, spec_of(buffer.form, replicated)
@@ -300,7 +308,7 @@ class Trace:
         self._moved: dict[tuple[str, tuple[int, ...], bool], Buffer] = {}
 
     def input(self, spec: Spec) -> Traced:
-        """Add a program input with the given spec and return its placeholder."""
+        """Add an input array to the traced graph, with the layout and dtype in `spec`, and return its placeholder."""
         return Traced(self, self.graph.input(f"input{len(self.graph.buffers)}", spec.form), spec.replicated)
 
     def own(self, value: Any) -> Traced:
@@ -314,12 +322,19 @@ class Trace:
         return value
 
     def call(self, function: Placed, arguments: tuple[Any, ...]) -> Any:
-        """Record a function call, its input transfers and, if `summed`, its all-reduce; return the traced outputs."""
+        """Add a call of a `@sharded` function to the traced graph, and return placeholders for its outputs.
+
+        Inputs on other devices are transferred first. If the function has `summed=True`, its outputs are all-reduced.
+        """
         returned = self.compute(function, arguments)
         return mapped(self._sum, returned) if function.function.summed else returned
 
     def compute(self, function: Placed, arguments: tuple[Any, ...]) -> Any:
-        """Record a function call and its input transfers. Outputs of a `summed` function stay unreduced until moved."""
+        """Add a function call and the transfers of its inputs to the traced graph, and return output placeholders.
+
+        No all-reduce is added. The outputs of a `summed=True` function remain partial sums until a transfer reduces
+        them.
+        """
         devices, summed = function.devices.devices, function.function.summed
         if self.sized > function.function.sized:
             raise ArgumentError(
@@ -337,9 +352,9 @@ class Trace:
         return mapped(lambda _: Traced(self, next(results), replicated), returned)
 
     def move(self, array: Traced, devices: Slice, replicated: bool = False) -> Traced:
-        """Record a transfer that shards or replicates an array on a slice, reducing it if it holds partial sums.
+        """Add a transfer to the traced graph that shards or replicates an array on `devices`, and return the result.
 
-        Repeating the same transfer reuses the first one.
+        An array of per-device partial sums is reduced by the transfer. An identical earlier transfer is reused.
         """
         lay = Layout.replicated if replicated else Layout.sharded
         key = array.buffer.name, devices.devices, replicated
@@ -348,7 +363,7 @@ class Trace:
         return Traced(self, self._moved[key], replicated)
 
     def _on(self, array: Traced, devices: Slice) -> Buffer:
-        """Return the array's buffer on the given slice, recording a transfer if the array is on other devices."""
+        """Return the graph buffer that holds `array` on `devices`, adding a transfer if the array is elsewhere."""
         there = array.spec.form.layout.ranks == devices.devices
         return (array if there else self.move(array, devices, array.spec.replicated)).buffer
 
@@ -390,7 +405,10 @@ def _results(
 
 
 def _form(kernel: Kernel, parts: Sequence[NDArray], devices: Sequence[int], replicated: bool) -> Form:
-    """Return the global form of one output from its per-device shards, checking that the shards are compatible."""
+    """Return the global layout, row shape and dtype of a function's output, given each device's shard in `parts`.
+
+    Raise `ArgumentError` if the shards' shapes or dtypes are incompatible.
+    """
     summed = kernel.function.summed
     if len({(part.shape[0 if replicated or summed else 1 :], part.dtype) for part in parts}) > 1:
         shapes = ", ".join(dict.fromkeys(f"{part.dtype}{list(part.shape)}" for part in parts))

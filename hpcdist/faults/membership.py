@@ -1,4 +1,4 @@
-"""Membership tracking over UDP. It runs in a background thread and does not depend on MPI."""
+"""Tracking of which ranks are alive, by UDP heartbeats. It runs in a background thread and does not depend on MPI."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SIGNATURE = 32  # bytes of the HMAC that precedes each message
 
 
 class Membership:
-    """One rank's client of the quorum servers, which decide which ranks are in the job.
+    """One rank's connection to the quorum servers: a few ranks that decide from heartbeats which ranks are alive.
 
     A background thread sends heartbeats and, on the ranks that host one, runs a `QuorumServer`. Datagrams may be lost,
     because every message is repeated. A datagram is unpickled only if its HMAC signature matches `secret`.
@@ -67,11 +67,14 @@ class Membership:
 
     @property
     def hopeless(self) -> bool:
-        """Whether the work since the last quorum was aborted, so that this rank should stop waiting for its peers."""
+        """Whether the current collective operation was aborted, so that this rank should stop waiting for its peers.
+
+        The membership servers abort it when a rank stops sending heartbeats or reports a failure.
+        """
         return self._hopeless == self._last.number
 
     def next(self, seconds: float | None = None, agrees: bool = True) -> Quorum:
-        """Request the next quorum and block until it is formed.
+        """Block until the live ranks have agreed on the next quorum (the set of ranks that remain in the job).
 
         Args:
             seconds: Timeout in seconds, or None to wait indefinitely.
@@ -120,13 +123,16 @@ class Membership:
                     self._send(rank, each)
 
     def _choose_servers(self, ranks: Sequence[int]) -> tuple[int, ...]:
-        """Choose the quorum servers from the front of `ranks`: an odd number, unless there are only two ranks."""
+        """Choose the ranks that run the membership servers: the first few of `ranks`.
+
+        Their number is odd, for majority votes, unless there are only two ranks.
+        """
         return tuple(ranks[: min(self._many, len(ranks) - (len(ranks) > 2 and len(ranks) % 2 == 0))])
 
     def _replace_keepers(self, now: float) -> None:
-        """Choose a new set of quorum servers if one of them has been excluded permanently.
+        """Choose new membership servers if a rank that ran one has been permanently excluded from the job.
 
-        The quorum that caused the change is recorded, so that it can be sent to ranks that still contact the old
+        The membership decision that excluded it is kept, so that it can be sent to ranks that still contact the old
         servers.
         """
         if not self.rules.closed or {*self._keepers} <= {*self._last.ranks}:
@@ -139,7 +145,10 @@ class Membership:
         self._register_death_notice()
 
     def _register_death_notice(self) -> None:
-        """Give this rank's supervisor a `DeathNotice` to send to the quorum servers if the rank is killed."""
+        """Arrange for the membership servers to be notified at once if this rank is killed.
+
+        The notice is handed in advance to the rank's supervisor, the parent process that outlives it.
+        """
         if supervisor.is_supervised():
             addresses = [address for keeper in self._keepers for address in self._addresses[keeper]]
             supervisor.leave(self._packed(DeathNotice(self.rank)), addresses)

@@ -1,7 +1,7 @@
-"""The quorum decision: a pure function that derives the job's membership from heartbeats and quorum requests.
+"""The rule that decides the next quorum (the set of ranks that remain in the job) from heartbeats and requests.
 
-The rules are those of torchft's lighthouse (github.com/pytorch/torchft). The lighthouse is a single process; here
-several ranks replicate the decision (see `quorum_server`).
+It is a pure function that follows torchft's lighthouse (github.com/pytorch/torchft). The lighthouse is a single
+process; here several ranks replicate the decision (see `quorum_server`).
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 @dataclass(frozen=True)
 class Rules:
-    """Conditions and timeouts for forming a quorum.
+    """Conditions and timeouts for forming a quorum, the agreed set of ranks that remain in the job.
 
     Attributes:
         least: Minimum number of ranks in a quorum.
@@ -31,7 +31,7 @@ class Rules:
 
 
 class Quorum(NamedTuple):
-    """The agreed membership of the job for one round.
+    """The set of ranks that are agreed to be in the job, valid until the ranks request the next such agreement.
 
     Attributes:
         number: Sequence number; increases with every quorum.
@@ -49,7 +49,7 @@ class Quorum(NamedTuple):
 def decide(
     last: Quorum, heard: Mapping[int, float], asked: Mapping[int, float], now: float, rules: Rules
 ) -> Quorum | str:
-    """Return the next quorum, or a string that explains why none can be formed yet.
+    """Return the next quorum (the set of ranks that remain in the job), or a string that says why none can form yet.
 
     Args:
         last: The previous quorum.

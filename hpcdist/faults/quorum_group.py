@@ -47,11 +47,11 @@ POLL_INTERVAL = 0.01  # polling interval in seconds
 
 
 class RoundAbortedError(Exception):
-    """Raised inside a wait when a peer has died or has abandoned the current attempt."""
+    """Raised while waiting for a message if another rank has died or has aborted the current all-reduce."""
 
 
 class QuorumGroup(FaultTolerantGroup):
-    """The implementation of `Resilient` for MPI libraries without ULFM.
+    """A group of ranks whose all-reduces survive rank failures on MPI libraries without ULFM, by using heartbeats.
 
     At least two ranks must survive. With five or more ranks, two may fail at the same time; with fewer, only one.
 
@@ -74,7 +74,10 @@ class QuorumGroup(FaultTolerantGroup):
         atexit.register(self._leave)
 
     def agree(self, done: bool) -> bool:
-        """Return True if `done` is True on all ranks and no rank has failed. Exit if this rank was excluded."""
+        """Vote on whether an operation completed: return True if all ranks pass `done=True` and none has failed.
+
+        If this rank was excluded from the job because its heartbeats timed out, the process exits instead.
+        """
         with watchdog.waiting(f"rank {self._me} waits for ranks {self.ranks} to agree that an all-reduce completed"):
             before, self._quorum = self._quorum, self._membership.next(agrees=done)
         if self._me not in self._quorum.ranks:
@@ -84,15 +87,18 @@ class QuorumGroup(FaultTolerantGroup):
         return self._quorum.agreed and before.ranks == self._quorum.ranks
 
     def shrink(self) -> None:
-        """Reduce the group to the ranks of the latest quorum."""
+        """Remove the failed ranks from the group, keeping those that the latest membership agreement found alive."""
         self.ranks = [*self._quorum.ranks]
         self._losses, self._bound = self._losses + 1, 0
 
     def interrupt(self) -> None:
-        """Do nothing: the other ranks are interrupted when this rank calls `agree(False)`."""
+        """Do nothing. Without ULFM there is no revoke; other ranks stop waiting once this rank calls `agree(False)`."""
 
     def is_loss(self, error: Exception) -> bool:
-        """Return whether a rank failure caused `error`. For an MPI error, wait a limited time for an abort notice."""
+        """Return whether a rank failure caused `error`.
+
+        An MPI error can precede the detection of the failure, so wait up to two heartbeat timeouts for confirmation.
+        """
         deadline = time.monotonic() + self._timeout
         while isinstance(error, MPI.Exception) and not self._membership.hopeless and time.monotonic() < deadline:
             time.sleep(POLL_INTERVAL)
@@ -114,7 +120,7 @@ class QuorumGroup(FaultTolerantGroup):
         return _IsolatedAllReduce(Plan(Collective(transport, decide(facts, self._table)), memory, None), memory, buffer)
 
     def _check_aborted(self) -> None:
-        """Raise `RoundAbortedError` if the current round was aborted. Polled during every wait."""
+        """Raise `RoundAbortedError` if a rank failure has aborted the current all-reduce. Polled during every wait."""
         if self._membership.hopeless:
             raise RoundAbortedError
 
@@ -132,7 +138,7 @@ class QuorumGroup(FaultTolerantGroup):
 
 
 class _IsolatedAllReduce:
-    """An all-reduce that runs in a private buffer, so that late messages of an aborted run cannot corrupt user data."""
+    """An all-reduce on a private buffer, so that late messages of an aborted attempt cannot corrupt user data."""
 
     def __init__(self, plan: Plan, memory: NDArray, buffer: NDArray) -> None:
         self.plan, self._memory, self._buffer = plan, memory, buffer
@@ -148,7 +154,7 @@ class _IsolatedAllReduce:
 
 
 class _SubsetTransport(MpiTransport):
-    """A view of a transport that is restricted to a subset of its ranks and to one plan's tag."""
+    """A view of an MPI transport that covers only the surviving ranks and uses one fixed message tag."""
 
     def __init__(self, whole: MpiTransport, ranks: Sequence[int], tag: int, look: Callable[[], None]) -> None:
         # Copy the parent's state: the base constructor is collective and would wait for the dead ranks.
@@ -158,7 +164,7 @@ class _SubsetTransport(MpiTransport):
         self._ranks, self._tag, self._check_aborted = ranks, 1 + tag % (self._last_tag - 1), look
 
     def take_tag(self) -> int:
-        """Return the fixed tag of this transport's plan."""
+        """Return the MPI tag for this transport's messages. It is always the same, because one all-reduce owns it."""
         return self._tag
 
     def send(self, memory: NDArray, peer: int, tag: int) -> _AbortableRequest:
@@ -171,7 +177,7 @@ class _SubsetTransport(MpiTransport):
 
 
 class _AbortableRequest:
-    """A request whose `wait` also polls for an abort notice."""
+    """A wrapper for an MPI request whose `wait` raises instead of hanging when a rank has failed."""
 
     native = None
 
@@ -179,5 +185,5 @@ class _AbortableRequest:
         self.start, self.test, self.free, self._check_aborted = request.start, request.test, request.free, look
 
     def wait(self) -> None:
-        """Block until the request completes; raise `RoundAbortedError` if the round is aborted."""
+        """Block until the request completes. Raise `RoundAbortedError` if a rank failure aborts the all-reduce."""
         wait_until(lambda: self.test() or self._check_aborted())

@@ -19,7 +19,7 @@ BATCH = 8  # entries per message; must fit in a datagram even if each entry list
 
 
 class Heartbeat(NamedTuple):
-    """A message that reports a rank as alive and optionally requests the next quorum.
+    """A periodic message that reports a rank as alive. It can also request a new quorum (agreed set of live ranks).
 
     Attributes:
         rank: The sender.
@@ -39,7 +39,7 @@ class DeathNotice(NamedTuple):
 
 
 class AbortRound(NamedTuple):
-    """A notice to stop waiting for peers in the current round, because a rank is silent or has reported a failure.
+    """A notice to all ranks to abandon the current collective, because a rank is silent or has reported a failure.
 
     Attributes:
         after: Number of the quorum that started the round.
@@ -49,7 +49,9 @@ class AbortRound(NamedTuple):
 
 
 class QuorumServer:
-    """The state machine of one quorum server. The caller provides the network and the clock.
+    """The state machine of one of the servers that agree, through Raft, on which ranks remain in the job.
+
+    Each such agreement is a quorum. The caller provides the network and the clock.
 
     Args:
         rank: The rank that hosts this server.
@@ -114,11 +116,14 @@ class QuorumServer:
 
     @property
     def _replaced(self) -> bool:
-        """Whether a new set of servers has taken over because one of this set was excluded permanently."""
+        """Whether this server is obsolete: all servers are replaced once one of them is excluded from the job."""
         return self.rules.closed and bool(self.last.ranks) and not {*self.keepers} <= {*self.last.ranks}
 
     def _warn(self, now: float) -> list[tuple[int, Any]]:
-        """Return `AbortRound` messages, at most once per heartbeat, if a member is silent or has reported a failure."""
+        """Return notices that tell all ranks to abandon the current collective if a rank is silent or reported failure.
+
+        The notices are repeated at most once per heartbeat interval.
+        """
         silent = any(now - self._heard.get(rank, 0) >= self.rules.healthy for rank in self.last.ranks)
         if not (silent or self._against) or 0 <= self._warned > now - self.rules.heartbeat:
             return []
@@ -126,7 +131,10 @@ class QuorumServer:
         return [(rank, AbortRound(self.last.number)) for rank in self.last.ranks]
 
     def _answer(self, rank: int, after: int, now: float) -> list[tuple[int, Any]]:
-        """Resend the last quorum to a member or excluded rank that missed it; otherwise record the rank's request."""
+        """Handle a rank's request for a quorum (an agreed set of live ranks) newer than number `after`.
+
+        If the rank only missed the latest quorum, return a message that resends it. Otherwise record the request.
+        """
         if after < self.last.number and (rank in self.last.ranks or self.rules.closed):
             return [(rank, self.last)]
         self._asked.setdefault(rank, now)
@@ -137,7 +145,10 @@ class QuorumServer:
         return [*((message.dst, message) for message in messages), *self._apply()]
 
     def _apply(self) -> list[tuple[int, Any]]:
-        """Apply newly committed quorums and return their announcements. The first entry with a given number wins."""
+        """Adopt the membership decisions newly committed to the Raft log, and return messages that announce them.
+
+        If several log entries carry the same sequence number, only the first counts.
+        """
         log, announcements = self.raft.log, []
         if log.start > self._applied:
             self._applied, self.last = log.start, log.snapshot

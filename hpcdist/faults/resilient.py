@@ -46,7 +46,7 @@ class Resilient(FaultTolerantGroup):
     """
 
     def __new__(cls, comm: MPI.Intracomm) -> Self:
-        """Return a ULFM-based group if ULFM is enabled, and a `QuorumGroup` otherwise."""
+        """Create a group that detects failures through MPI's ULFM extension if it is enabled, or else by heartbeats."""
         if survives():
             return super().__new__(cls)
         if not is_supervised():
@@ -66,7 +66,7 @@ class Resilient(FaultTolerantGroup):
         return calls.plan(self.comm, buffer, op=op, algorithm=algorithm)
 
     def agree(self, done: bool) -> bool:
-        """Return True if `done` is True on all ranks and no rank has failed."""
+        """Vote on whether an operation completed: return True if all ranks pass `done=True` and none has failed."""
         try:
             return bool(self.comm.Agree(int(done)))
         except MPI.Exception as error:

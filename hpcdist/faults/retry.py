@@ -53,11 +53,14 @@ class FaultTolerantGroup(ABC):
 
     @abstractmethod
     def agree(self, done: bool) -> bool:
-        """Return True if `done` is True on all ranks and no rank has failed."""
+        """Vote on whether an operation completed: return True if all ranks pass `done=True` and none has failed."""
 
     @abstractmethod
     def shrink(self) -> None:
-        """Reduce the group to the surviving ranks. `ranks` becomes a new list object even if no rank was lost."""
+        """Remove the failed ranks from the group.
+
+        The attribute `ranks` must become a new list even if no rank was lost, because that makes plans rebind.
+        """
 
     @abstractmethod
     def interrupt(self) -> None:

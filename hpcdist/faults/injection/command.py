@@ -31,7 +31,7 @@ Event = tuple[int, str]  # (rank, WHEN)
 
 
 def _event(text: str) -> Event:
-    """Parse a RANK@WHEN option value."""
+    """Parse a --kill or --stop value of the form RANK@WHEN, such as 2@3, into the rank and the time of the fault."""
     rank, _, when = text.partition("@")
     if not (rank.isdecimal() and re.fullmatch(rf"\d+|{RECOVERY}|\d+(\.\d+)?s", when)):
         raise ValueError(
@@ -42,7 +42,7 @@ def _event(text: str) -> Event:
 
 
 def _slow(text: str) -> tuple[int, float]:
-    """Parse a RANK:FACTOR option value."""
+    """Parse a --slow value of the form RANK:FACTOR, such as 2:3, into the rank and its slowdown factor."""
     rank, _, factor = text.partition(":")
     if not (rank.isdecimal() and re.fullmatch(r"\d+(\.\d+)?", factor) and float(factor) >= 1):
         raise ValueError(f"expected RANK:FACTOR with a slowdown factor of at least 1, such as 2:3, got {text!r}")
@@ -64,15 +64,15 @@ def faults() -> None:
     "kills",
     type=Parsed("RANK@WHEN", _event),
     multiple=True,
-    help="Kill a rank with SIGKILL. WHEN is a step of the all-reduce (2@3), the recovery from another failure "
-    "(2@recovery) or, with a COMMAND, a time in seconds (2@1.5s). Can be repeated.",
+    help="Kill a rank with SIGKILL: 2@3 kills rank 2 at step 3 of the all-reduce, and 2@recovery kills it during the "
+    "recovery from another failure. With a COMMAND, give a time instead, such as 2@1.5s. Can be repeated.",
 )
 @click.option(
     "--stop",
     "stops",
     type=Parsed("RANK@WHEN", _event),
     multiple=True,
-    help="Suspend a rank with SIGSTOP. WHEN has the same forms as for --kill. Can be repeated.",
+    help="Suspend a rank with SIGSTOP to simulate a hang. WHEN has the same forms as for --kill. Can be repeated.",
 )
 @click.option(
     "--slow",
@@ -86,7 +86,7 @@ def faults() -> None:
     "--json",
     "out",
     type=click.Path(dir_okay=False, allow_dash=True),
-    help="Write the result as JSON to this file, or to stdout for -.",
+    help="Write the result as JSON to this file. Give - to write it to stdout.",
 )
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @reported(OSError)
@@ -147,7 +147,10 @@ def _step(when: str) -> int:
 
 
 def _report(result: Mapping[str, Any], lost: bool, out: str | None) -> None:
-    """Print a summary of the result, and write it as JSON to `out` if given. If `out` is "-", print only the JSON."""
+    """Print the outcome of a fault-injection test, and write it as JSON to the file `out` if one is given.
+
+    If `out` is "-", print only the JSON. `lost` is whether any rank was killed or stopped.
+    """
     if out == "-":
         click.echo(json.dumps(result))
         return

@@ -19,7 +19,10 @@ POLL_INTERVAL = 0.01  # polling interval in seconds
 
 
 class Injector(NamedTuple):
-    """A scheduled fault: apply `how` ("kill" or "stop") to `rank`, `after` seconds after all ranks have started."""
+    """A planned fault: kill or stop `rank` (`how` is "kill" or "stop"), `after` seconds into the job.
+
+    The time counts from when all ranks have started.
+    """
 
     rank: int
     how: str
@@ -27,9 +30,10 @@ class Injector(NamedTuple):
 
 
 def ranks_of(job: int) -> dict[int, psutil.Process]:
-    """Map each rank number to its local process under the launcher with PID `job`.
+    """Map each rank number to its local process under the MPI launcher with PID `job`.
 
-    If a rank's own process does not exist, its supervisor process is returned instead.
+    A rank may run under a supervisor, a wrapper process that hides its death from the launcher. If only the supervisor
+    exists, it is returned instead.
     """
     found: dict[int, psutil.Process] = {}
     supervisors: dict[int, psutil.Process] = {}

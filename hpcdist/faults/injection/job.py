@@ -47,7 +47,10 @@ def _insert(plan: ResilientPlan, step: int, function: Callable[[], object]) -> N
 
 
 def _program(plan: ResilientPlan) -> BoundProgram | None:
-    """Return the program that the plan executes, or None if the plan has no schedule steps."""
+    """Return the executor program inside a fault-tolerant plan, so that faults can be inserted between its steps.
+
+    Return None if the plan does not execute a schedule step by step.
+    """
     bound = getattr(plan.bound, "plan", plan.bound)
     return bound.bound if isinstance(bound, Plan) and isinstance(bound.bound, BoundProgram) else None
 
@@ -60,7 +63,10 @@ def _allreduce(world: FaultTolerantGroup, values: Sequence[float], op: str) -> l
 
 
 def main(path: str) -> None:
-    """Run the all-reduces in the task file at `path`. The lowest surviving rank writes the result file."""
+    """Run the all-reduces and inject the faults that the JSON file at `path` describes, on this rank.
+
+    The lowest surviving rank writes the outcome to the output file that the JSON names.
+    """
     task = json.loads(Path(path).read_text())
     world, count = Resilient(MPI.COMM_WORLD), max(1, task["nbytes"] // 8)
     mine, wrong, recoveries = MPI.COMM_WORLD.rank, 0, []

@@ -1,1 +1,1 @@
-"""The Raft consensus algorithm, written as pure functions that follow the structure of the paper."""
+"""The Raft consensus algorithm (Ongaro and Ousterhout, 2014), written as pure functions without I/O."""

@@ -64,7 +64,10 @@ class Group:
 
     @property
     def pairs_suffice(self) -> bool:
-        """Whether the leader and one follower form a majority, so that a follower can commit an entry on receipt."""
+        """Whether the Raft group has at most three members, so that the leader and one follower form a majority.
+
+        A follower can then commit an entry as soon as it receives it.
+        """
         return len(self.members) <= 3
 
 
@@ -165,12 +168,15 @@ def follow(s: State, term: int, leader: int | None = None) -> None:
 
 
 def patience(s: State) -> float:
-    """Return a randomized election timeout in seconds, which makes split votes rare."""
+    """Return a randomized Raft election timeout in seconds. Randomization makes split votes rare."""
     return s.group.patience * (1 + Random(hash((s.id, s.term, s.now))).random())
 
 
 def stands_by_leader(s: State, request: RequestVote) -> bool:
-    """Return whether to ignore a vote request because a leader was heard from recently (thesis, 4.2.3)."""
+    """Return whether to ignore a vote request because this server heard from a leader recently.
+
+    This keeps a disconnected server from disrupting a working leader (Ongaro's Raft thesis, 4.2.3).
+    """
     return s.leader is not None and not request.vacant and s.now - s.heard < s.group.patience
 
 
@@ -195,7 +201,7 @@ def campaign(s: State, trial: bool = False, vacant: bool = False) -> list[Messag
 
 
 def appointed(state: State, leader: int) -> State:
-    """Return a new server's state as if `leader` had won the first term unanimously, which skips the election."""
+    """Return a new Raft server's state with `leader` installed for the first term, so that no election is needed."""
     s = copy(state)
     s.term, s.voted_for = 1, leader
     if s.id == leader:
@@ -231,7 +237,10 @@ def voted(s: State, src: int, vote: Vote) -> list[Message]:
 
 
 def elected(s: State) -> list[Message]:
-    """If a majority has voted, advance from pre-candidate to candidate, or from candidate to leader."""
+    """Advance this server if a majority has voted for it, and return the messages to send.
+
+    Winning a pre-vote starts the real election; winning the election makes the server the leader.
+    """
     if 2 * len(s.votes) <= len(s.group.members):
         return []
     if s.role is Role.TRIAL:
@@ -247,7 +256,10 @@ def elected(s: State) -> list[Message]:
 
 
 def _leader_tick(s: State) -> list[Message]:
-    """Send heartbeats, which also resend lost entries, or step down if a majority is unreachable (thesis, 6.2)."""
+    """Do the leader's periodic work: send heartbeats, or step down if it has lost contact with a majority.
+
+    Heartbeats also resend lost entries. Stepping down follows Ongaro's Raft thesis, 6.2.
+    """
     s.heard = sorted([s.now, *s.answered.values()])[-(len(s.group.members) // 2 + 1)]
     if s.now - s.heard >= s.group.patience:
         s.heard = s.now
@@ -274,13 +286,16 @@ def replicate(s: State) -> list[Message]:
 
 
 def committed(s: State) -> int:
-    """Return the leader's new commit index: the last entry on a majority, if it is from the current term (§5.4.2)."""
+    """Return the leader's new commit index: that of the last log entry stored on a majority of the servers.
+
+    The index advances only if that entry is from the current term (Raft paper, §5.4.2).
+    """
     last = sorted([s.log.last, *s.match.values()])[-(len(s.group.members) // 2 + 1)]
     return last if last > s.commit and s.log.term(last) == s.term else s.commit
 
 
 def append(s: State, member: int) -> Message:
-    """Build the next `AppendEntries` for a follower, or an `InstallSnapshot` if those entries were compacted."""
+    """Build the leader's next message to a follower: its missing log entries, or a snapshot if they were compacted."""
     previous = s.next[member] - 1
     s.awaited, s.told = s.awaited | {member}, {**s.told, member: s.commit}
     term, is_witness = s.log.term(previous), member in s.group.witnesses
@@ -294,7 +309,10 @@ def append(s: State, member: int) -> Message:
 
 
 def appending(s: State, src: int, request: AppendEntries) -> list[Message]:
-    """Handle an `AppendEntries`. On a log mismatch, reply with the commit index so that the leader resumes there."""
+    """Handle the leader's `AppendEntries` on a follower: store the entries and return the reply.
+
+    If the logs do not match, the reply carries the follower's commit index, from which the leader resends.
+    """
     follow(s, s.term, src)
     s.heard = s.now
     if not fits(s.log, request):
@@ -323,7 +341,7 @@ def installing(s: State, src: int, request: InstallSnapshot) -> list[Message]:
 
 
 def appended(s: State, src: int, answer: Appended) -> list[Message]:
-    """Handle an `Appended` reply: record the follower's progress and continue replicating."""
+    """Handle a follower's acknowledgement on the leader: record how much of the log it has, and send it the rest."""
     if s.role is not Role.LEADER:
         return []
     match = max(answer.last, s.match[src])

@@ -1,4 +1,4 @@
-"""The inputs of a Raft server: messages from other servers and local events. RPCs are named as in the paper."""
+"""The inputs of a Raft server: messages from other servers and local events. RPCs are named as in the Raft paper."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ class RequestVote(NamedTuple):
     Attributes:
         last: Index of the last entry in the candidate's log.
         last_term: Term of that entry.
-        trial: Whether this is a pre-vote, sent before the candidate starts a new term (thesis, 9.6).
-        vacant: Whether the leader is known to be gone, so that voters need not wait for a timeout (thesis, 4.2.3).
+        trial: Whether this is a pre-vote, sent before the candidate starts a new term (Raft thesis, 9.6).
+        vacant: Whether the leader is known to be gone, so that voters need not wait for a timeout (Raft thesis, 4.2.3).
     """
 
     last: int
@@ -31,7 +31,10 @@ class Vote(NamedTuple):
 
 
 class AppendEntries(NamedTuple):
-    """A leader's entries after index `previous` (none for a heartbeat), and its commit index."""
+    """A Raft leader's message with its log entries after index `previous` and its commit index.
+
+    A heartbeat is such a message without entries.
+    """
 
     previous: int
     previous_term: int
@@ -79,7 +82,7 @@ class Propose(NamedTuple):
 
 
 class Campaign(NamedTuple):
-    """A local event that starts an election immediately, because there is known to be no leader (thesis, 3.10)."""
+    """A local event that starts a Raft election without a timeout, because the group is known to have no leader."""
 
 
 class Compact(NamedTuple):

@@ -1,7 +1,7 @@
-"""One replica's view of the Raft log that its group shares.
+"""One rank's view of the Raft log shared by its replica group (ranks that do the same work for fault tolerance).
 
-The messenger reports dead ranks more reliably than a timeout would, so Raft's clock advances only while the group has
-no leader.
+The messaging layer reports dead ranks more reliably than a timeout would. Raft's timers therefore run only while the
+group has no leader.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class GroupLog:
 
     @property
     def is_led_here(self) -> bool:
-        """Whether this rank is the group's leader."""
+        """Whether this rank is the Raft leader of its replica group."""
         return self.raft.role is Role.LEADER
 
     def put(self, key: Key, value: Any) -> None:
@@ -65,7 +65,10 @@ class GroupLog:
         return True
 
     def look(self) -> None:
-        """Poll for a failed leader. The first surviving member campaigns at once; timeouts are the fallback."""
+        """Check whether the replica group's Raft leader has failed, and if so work towards electing a new one.
+
+        The first surviving member starts an election at once. The others do so only after an election timeout.
+        """
         now, lost = self._clock(), self._messenger.lost
         passed, self._last_poll = now - self._last_poll, now
         leader = self.raft.leader if self.raft.term else self._members[0]
@@ -78,7 +81,10 @@ class GroupLog:
             self._step(Tick(self._vacant))
 
     def forget(self, run: int) -> None:
-        """Discard the entries of all runs up to and including `run`. No live rank may still need them."""
+        """Discard the log entries of all all-reduce calls numbered up to and including `run`, to free memory.
+
+        The caller must ensure that no live rank still needs them.
+        """
         self.present = {key for key in self.present if key.run > run}
         self.settled = {key: value for key, value in self.settled.items() if key.run > run}
         old = self.raft.log.start
@@ -89,7 +95,7 @@ class GroupLog:
         self._step(Compact(old))
 
     def _step(self, event: Event) -> None:
-        """Apply an event to the Raft server, send its messages and add newly committed entries to `settled`."""
+        """Apply an event to this rank's Raft server, send the resulting messages, and store newly committed values."""
         self.raft, messages = step(self.raft, event)
         for message in messages:
             self._messenger.send(message.dst, message)

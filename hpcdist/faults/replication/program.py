@@ -1,4 +1,4 @@
-"""Run an all-reduce schedule on the ordinary executor, with a replica group in place of each rank."""
+"""Execution of an all-reduce schedule in which each rank of the schedule is a group of redundant ranks (replicas)."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class _Message:
 
 
 class _Send(_Message):
-    """A send that completes immediately. It sends a copy, which is kept in case another replica requests it."""
+    """A send to a replica group that completes at once. It keeps a copy of the data to resend after a failure."""
 
     def start(self) -> None:
         key = self.key._replace(run=self.replica.run)
@@ -65,7 +65,7 @@ class _Send(_Message):
 
 class _Receive(_Message):
     def start(self) -> None:
-        """Do nothing: chunks arrive without a posted receive."""
+        """Do nothing: incoming data is buffered on arrival, so no receive has to be posted."""
 
     def test(self) -> bool:
         return self.replica.taken(self.key._replace(run=self.replica.run), self.memory)
@@ -121,12 +121,15 @@ class ReplicatedProgram(Bound):
         super().start()
 
     def _check_no_other_run(self) -> None:
-        """Raise RuntimeError if another all-reduce of these groups is running. Both remain usable."""
+        """Raise RuntimeError if another all-reduce is still running on the same replica groups.
+
+        The error leaves both that all-reduce and this one usable.
+        """
         if self._state == IDLE and not self.replica.is_free():
             raise RuntimeError("another all-reduce of these groups is still running; wait for it to finish first")
 
     def _phases(self) -> Iterator[str]:
-        """Execute one run as a generator that yields a description of each condition it waits for."""
+        """Execute one replicated all-reduce as a generator. At each wait, it yields a description of the cause."""
         replica = self.replica
         replica.begin(self.name, self._source_groups, self._target_groups)
         given = replica.contribute(self._buffer.copy() if replica.by_data else self._buffer)

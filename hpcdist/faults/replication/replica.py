@@ -37,7 +37,10 @@ Bytes = NDArray[np.uint8]
 
 
 class Chunk(NamedTuple):
-    """Data sent from one group to another. `plan` describes the sender's operation and must match the receiver's."""
+    """Data sent from one replica group to another during an all-reduce.
+
+    `plan` describes the sender's all-reduce, so that the receiver can detect mismatched calls.
+    """
 
     key: Key
     data: Bytes
@@ -45,7 +48,11 @@ class Chunk(NamedTuple):
 
 
 class Subscribe(NamedTuple):
-    """A request to receive all chunks addressed to `group` from run `run` onwards, except the keys in `have`."""
+    """A request to another replica to take over as the sender of all-reduce data, usually after a failure.
+
+    It asks for all chunks addressed to replica group `group`, from all-reduce call number `run` onwards. `have` lists
+    the chunks that have already arrived.
+    """
 
     group: int
     run: int
@@ -53,7 +60,7 @@ class Subscribe(NamedTuple):
 
 
 class Done(NamedTuple):
-    """A notice that the sender needs nothing more from the receiver in run `run`."""
+    """A notice that the sender needs no more data from the receiver for all-reduce call number `run`."""
 
     run: int
 
@@ -65,7 +72,7 @@ class FatalError(NamedTuple):
 
 
 class Replica:
-    """One rank's protocol state as a member of a replica group.
+    """One rank's protocol state in a replica group: a few ranks that do the same work so that a minority may fail.
 
     Attributes:
         groups: The ranks of each group. A rank's position in its group is its replica index.
@@ -102,7 +109,9 @@ class Replica:
     # --- a run ---
 
     def begin(self, plan: str, hears_from: Collection[int], tells: Collection[int]) -> None:
-        """Start a run of `plan` that receives from the groups in `hears_from` and sends to the groups in `tells`.
+        """Start the next all-reduce, which receives from the replica groups `hears_from` and sends to those in `tells`.
+
+        `plan` is a description of the all-reduce that must be the same on all ranks.
 
         Raises:
             AgreedError: A rank reported a fatal error earlier, or `leave` was called.
@@ -119,20 +128,23 @@ class Replica:
             self._handle(src, chunk)
 
     def contribute(self, data: Bytes) -> Key:
-        """Submit this replica's input for the current run, and return the key to pass to `taken`."""
+        """Submit this rank's input to the current all-reduce, and return the key under which to read it back."""
         key = Key(0, self.run, 0, INPUT, 0, 0, self.group)
         self._arrive(key, data)
         return key
 
     def send(self, group: int, key: Key, data: Bytes) -> None:
-        """Send a chunk to the replicas of `group` that subscribe to this one. Do not modify `data` afterwards."""
+        """Send a chunk to those ranks of replica group `group` that get their data from this rank.
+
+        The chunk is kept for resending after a failure, so do not modify `data` afterwards.
+        """
         chunk = Chunk(key, data, self._plan)
         self._sent.append((group, chunk))
         for rank in self._readers[group]:
             self.messenger.send(rank, chunk)
 
     def taken(self, key: Key, memory: Bytes) -> bool:
-        """Copy the chunk with `key` into `memory` if it is available, and return whether it was."""
+        """Copy the received chunk identified by `key` into `memory` if it is ready, and return whether it was."""
         if key not in (self.log.settled if self.by_data else self._arrived):
             return False
         data = self.log.settled[key] if self.by_data else self._arrived[key][0]
@@ -141,7 +153,7 @@ class Replica:
         return True
 
     def is_agreed(self) -> bool:
-        """Return whether all data that this replica used in the current run is committed.
+        """Return whether all data that this rank used in the current all-reduce is committed in its group's Raft log.
 
         Raises:
             AgreedError: This replica's input or received data differs from the leader's.
@@ -160,30 +172,33 @@ class Replica:
         return True
 
     def tell_done(self, groups: Collection[int]) -> None:
-        """Notify all replicas of `groups` that this replica needs nothing more from them in the current run."""
+        """Tell all ranks of the replica groups `groups` that this rank needs no more data for this all-reduce."""
         for rank in self._ranks_of(groups):
             self.messenger.send(rank, Done(self.run))
 
     def is_free(self) -> bool:
-        """Return whether every live rank that could request data from this replica is done with the current run."""
+        """Return whether this rank may leave the current all-reduce: no live rank can still ask it to resend data."""
         lost = self.messenger.lost
         return all(
             self._done[rank] >= self.run or rank in lost for rank in self._ranks_of({self.group, *self._target_groups})
         )
 
     def _ranks_of(self, groups: Collection[int]) -> set[int]:
-        """Return the ranks of `groups`, excluding this rank."""
+        """Return the ranks in the replica groups numbered `groups`, excluding this rank."""
         return {rank for group in groups for rank in self.groups[group]} - {self.rank}
 
     def leave(self) -> None:
-        """Start the shutdown: a final, empty run that completes when all live ranks have called `leave`."""
+        """Begin shutting down: refuse further all-reduces, and tell all ranks that this one needs no more data.
+
+        The shutdown is complete when all live ranks have called this method.
+        """
         self.run, self._target_groups, self._error = END, range(len(self.groups)), "the replica groups are closed"
         self.tell_done(self._target_groups)
 
     # --- incoming messages ---
 
     def look(self) -> bool:
-        """Process incoming messages and replace a failed leader or sender, without blocking.
+        """Process incoming messages without blocking, and fail over if the Raft leader or a sending rank has died.
 
         Returns:
             Whether a message arrived or a new failure was detected.
@@ -204,7 +219,7 @@ class Replica:
         return bool(incoming) or new_failures
 
     def _count_losses(self) -> None:
-        """Raise AgreedError if any group has lost its majority."""
+        """Raise AgreedError if half or more of the ranks of any replica group have failed."""
         lost = {rank for rank in self.messenger.lost if self._done[rank] < END}  # ignore ranks that shut down cleanly
         for group, ranks in enumerate(self.groups):
             if 2 * len(lost.intersection(ranks)) >= len(ranks):
@@ -242,14 +257,17 @@ class Replica:
                 raise AgreedError(text)
 
     def _arrive(self, key: Key, data: Bytes) -> None:
-        """Store a chunk unless it is a duplicate. The leader also appends the chunk or its checksum to the log."""
+        """Store a received chunk unless it is a duplicate. The Raft leader also logs the chunk or its checksum."""
         if key not in self._arrived:
             value = data if self.by_data else xxhash.xxh3_64_intdigest(data.data)
             self._arrived[key] = data, value
             self.log.put(key, value)
 
     def _subscribe(self, group: int) -> None:
-        """Subscribe to a surviving replica of `group`, because this rank has no sender there or its sender failed."""
+        """Ask a surviving rank of replica group `group` to send this rank its data from now on.
+
+        This is needed when the previous sender has failed, or when this rank has not received from that group before.
+        """
         survivors = [rank for rank in self.groups[group] if rank not in self.messenger.lost]
         source = self._sources[group] = survivors[self.number % len(survivors)]
         have = {key for key in {*self._arrived, *self.log.present} if key.sender == group}

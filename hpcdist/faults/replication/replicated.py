@@ -66,7 +66,7 @@ class Replicated:
         atexit.register(self.close)
 
     def plan(self, buffer: NDArray, op: str = "sum", algorithm: str = "binary_blocks") -> ReplicatedProgram:
-        """Create an in-place all-reduce across the groups.
+        """Create an in-place all-reduce to which each replica group (ranks that do the same work) contributes once.
 
         All ranks must run the same plans in the same order, one at a time.
 
@@ -91,7 +91,7 @@ class Replicated:
         return ReplicatedProgram(self._replica, schedule, buffer, op)
 
     def close(self) -> None:
-        """Block until no live rank needs this one, then shut down. Collective; called automatically at exit."""
+        """Shut down replication once no live rank needs data from this one. Collective; also called at exit."""
         atexit.unregister(self.close)
         replica = self._replica
         replica.leave()

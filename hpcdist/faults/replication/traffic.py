@@ -38,7 +38,11 @@ def traffic(schedule: Schedule, replicas: int, by_data: bool = False) -> Schedul
 
 
 def _logged(received: Rows, size: int, replicas: int) -> Iterator[Step]:
-    """Yield the steps that log the rows a leader received: append, acknowledgement and commit notice."""
+    """Yield the schedule steps that model Raft replication of the transfers in `received` within each replica group.
+
+    The leader forwards the data to its followers, and they acknowledge it. In groups of more than three, the leader
+    then announces the commit.
+    """
     followers = np.arange(size, size * replicas)
     each = [received.select(received.dst == follower % size) for follower in followers]
     copies = [
