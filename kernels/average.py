@@ -76,13 +76,19 @@ def average(out: Any, total: Any, size: float, *, on: Device = CUDA) -> None:
 
 
 def split_up(x: NDArray) -> NDArray:
-    """Return the interleaved upper and lower bit halves of `x`. This is the NumPy reference for `split`."""
+    """Split each integer of `x` into its upper and lower bits, which can be summed over ranks without overflow.
+
+    The two halves are interleaved in the result. This is the NumPy reference for the `split` kernel.
+    """
     half = 4 * x.itemsize
     return np.stack([x >> half, x & ((1 << half) - 1)], axis=1).reshape(-1)
 
 
 def joined(parts: NDArray, size: int) -> NDArray:
-    """Return the integer mean over `size` ranks from summed bit halves. This is the NumPy reference for `join`."""
+    """Return the exact integer mean over `size` ranks. This is the NumPy reference for the `join` kernel.
+
+    `parts` holds the upper and lower bits of each integer, interleaved and already summed over the ranks.
+    """
     half = 4 * parts.itemsize
     upper, lower = parts.reshape(-1, 2).T.astype(np.int64)
     above, over = np.divmod(upper, size)

@@ -63,7 +63,7 @@ class Bucket:
                 raise ValueError(f"tensors[{one}] and tensors[{other}] share memory; they must not overlap")
 
     def pack(self, flat: Any) -> None:
-        """Copy all tensors into `flat`, a device array of `segments.count` elements.
+        """Concatenate the bucket's tensors into `flat`, a device array of their total length.
 
         Memory traffic: 2 * itemsize bytes per element.
 
@@ -74,7 +74,7 @@ class Bucket:
         self._launch("pack", flat)
 
     def unpack(self, flat: Any) -> None:
-        """Copy `flat` back into the tensors. The requirements on `flat` and the errors are the same as for `pack`."""
+        """Copy the device array `flat` back into the bucket's tensors. This is the inverse of `pack`."""
         self._launch("unpack", flat)
 
     def _launch(self, direction: str, flat: Any) -> None:

@@ -82,7 +82,7 @@ def combine_into_all(op: str, targets: Sequence[Any], sources: Sequence[Any], *,
 def combine_at(
     op: str, kind: str, targets: Sequence[int], sources: Sequence[int], count: int, *, on: Device = CUDA
 ) -> None:
-    """Launch the reduction kernel on raw addresses, without the array checks of `combine_into_all`.
+    """Launch a kernel that reduces arrays element-wise, given raw addresses that it does not validate.
 
     The addresses may point to any memory that the device can access. The caller must ensure that they are valid.
 

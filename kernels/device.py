@@ -40,7 +40,10 @@ class Device(Protocol):
         """Allocate a zero-filled device array of `count` elements."""
 
     def address(self, name: str, array: Any) -> int:
-        """Return the array's address. Raise TypeError or ValueError unless it is contiguous and on this device."""
+        """Return the device address of `array`, which error messages call `name`.
+
+        Raises TypeError or ValueError unless the array is contiguous and on this device.
+        """
 
     def launch(self, source: str, kernel: str, blocks: int, arguments: Sequence[Any]) -> None:
         """Launch `kernel` from `<source>.cu` on a grid of `blocks` thread blocks.
@@ -119,7 +122,10 @@ def _kernel(source: str, kernel: str) -> Any:
 
 
 def compiler_options() -> tuple[str, ...]:
-    """Return the NVRTC options. They include a digest of the headers, because CuPy's cache ignores included files."""
+    """Return the NVRTC options for compiling the CUDA kernels.
+
+    They include a hash of the header files. Without it, CuPy would reuse cached code after a header has changed.
+    """
     headers = b"".join(path.read_bytes() for path in sorted(FOLDER.glob("*.cuh")))
     digest = hashlib.sha256(headers).hexdigest()[:16]
     return (
@@ -133,7 +139,10 @@ def compiler_options() -> tuple[str, ...]:
 
 @cache
 def new_nan_sign() -> int:
-    """Return the sign bit of inf - inf on this host (1 on x86, 0 on Arm), which the CUDA kernels reproduce."""
+    """Return the sign bit of the NaN that this CPU produces for inf - inf: 1 on x86, 0 on Arm.
+
+    The CUDA kernels use the same sign, so that their results match NumPy's bit for bit.
+    """
     with np.errstate(invalid="ignore"):
         infinity = np.full(1, np.inf)
         return int(np.signbit(infinity - infinity)[0])
@@ -147,7 +156,7 @@ def _scalar(value: Any) -> Any:
 
 
 def blocks_for(work: int) -> int:
-    """Return the number of blocks needed for one thread per work item, between 1 and `MAX_BLOCKS`."""
+    """Return the number of CUDA thread blocks that gives each of `work` items a thread, from 1 to `MAX_BLOCKS`."""
     return max(1, min(-(-work // THREADS), MAX_BLOCKS))
 
 

@@ -95,14 +95,17 @@ def narrow(_context: Any, number: Any, like: Any) -> Any:
 
 @intrinsic
 def _wins_ties(_context: Any, bits: Any) -> Any:
-    """Return whether max and min pick the left of two equal operands, which matters for +0 versus -0."""
+    """Return whether max and min pick the left of two equal operands: true for float16, false for bfloat16.
+
+    This decides between +0 and -0. Only the type of `bits` is used.
+    """
     left_wins = bits is types.uint16
     return types.boolean(bits), lambda _context, _builder, _signature, _values: ir.IntType(1)(left_wins)
 
 
 @intrinsic
 def _quiet(_context: Any, bits: Any) -> Any:
-    """Return the quiet NaN that arithmetic on this NaN yields. float16 keeps the payload, bfloat16 only the sign."""
+    """Convert the bits of a 16-bit NaN to a quiet NaN. float16 keeps the NaN's payload, bfloat16 only its sign."""
 
     def float16(_context: Any, builder: Any, _signature: Any, values: Any) -> Any:
         return builder.or_(values[0], _I16(0x0200))
@@ -122,7 +125,7 @@ def _rounded(result: float, left: Any, right: Any) -> Any:
 
 @inner
 def _reduce_in_place(mine: Any, other: Any, operation: int, other_first: bool) -> None:
-    """Reduce `other` into `mine` in place, a form of loop that the compiler can vectorize."""
+    """Reduce `other` element-wise into `mine`. Working in place lets the compiler vectorize the loop."""
     if operation == SUM:
         for i in range(len(mine)):
             left, right = (other[i], mine[i]) if other_first else (mine[i], other[i])

@@ -1,7 +1,7 @@
 """Compiled reduction of several host arrays, in a fixed order, into one or more destination arrays.
 
-A reduction is described by a descriptor row of 64-bit integers: the fields below, then the source addresses, then the
-destination addresses. A floating-point sum may have a divisor; see `reduce.combine_in_order`.
+The compiled code reads its arguments from a descriptor: an int64 array with a fixed header (counts, operation and
+scaling), then the source addresses, then the destination addresses. A floating-point sum can be divided to give a mean.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ PIECE = 512  # elements reduced at a time, so that the sources and the result st
 
 
 class Reduction:
-    """A prepared reduction over fixed addresses: a descriptor row and the compiled function that executes it.
+    """A reusable element-wise reduction of host arrays at fixed addresses. Calling it runs compiled code.
 
     Attributes:
-        row: Address of the descriptor row.
+        row: Address of the descriptor, an int64 array that holds the operation, sizes and array addresses.
         code: Address of the compiled function for this dtype. It takes `row` as its only argument.
     """
 
@@ -45,7 +45,7 @@ class Reduction:
         op: str,
         divisor: float = 1,
     ) -> None:
-        """Build the descriptor for arrays of `count` elements at the `sources` and `destinations` addresses.
+        """Prepare to reduce the arrays at the addresses `sources` into those at `destinations`, each `count` long.
 
         The operation "avg" is a sum divided by `divisor`, and requires a floating-point dtype.
         """
@@ -58,5 +58,5 @@ class Reduction:
         self.code, self._do = code_of("kernels.in_order_loops", dtype.name)
 
     def __call__(self) -> None:
-        """Run the reduction."""
+        """Reduce the current contents of the source arrays into the destination arrays."""
         self._do(self.row)

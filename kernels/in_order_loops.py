@@ -1,7 +1,7 @@
-"""Numba-compiled loops that execute the reduction descriptors defined in `in_order`.
+"""Numba-compiled loops that reduce several host arrays element-wise, in a fixed order, for `in_order.Reduction`.
 
-Each piece is reduced in a scratch buffer before it is written, so a destination may also be a source. 16-bit floats
-accumulate in float32 and are rounded once, at the end.
+Each block of elements is reduced in a scratch buffer before it is written, so a destination may also be a source.
+16-bit floats accumulate in float32 and are rounded once, at the end.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ def _add_scaled(total: NDArray, left: NDArray, left_factor: float, right: NDArra
 
 @inner
 def _in_order(address: int, like: Any, itemsize: int) -> None:
-    """Execute the reduction descriptor at `address` on elements with the type of `like`.
+    """Reduce the arrays listed in the `in_order` descriptor at `address`. Their element type is that of `like`.
 
     To save passes over the data, the first two sources are read together and destinations are written in pairs.
     """
@@ -140,36 +140,36 @@ def _in_order(address: int, like: Any, itemsize: int) -> None:
 
 
 def float64(row: int) -> int:
-    """Execute the reduction descriptor at address `row` on float64 arrays and return 0."""
+    """Reduce float64 arrays element-wise and return 0. `row` points to their addresses and sizes (see `in_order`)."""
     _in_order(row, np.float64(0), 8)
     return 0
 
 
 def float32(row: int) -> int:
-    """Execute the reduction descriptor at address `row` on float32 arrays and return 0."""
+    """Reduce float32 arrays element-wise and return 0. `row` points to their addresses and sizes (see `in_order`)."""
     _in_order(row, np.float32(0), 4)
     return 0
 
 
 def float16(row: int) -> int:
-    """Execute the reduction descriptor at address `row` on float16 arrays and return 0."""
+    """Reduce float16 arrays element-wise and return 0. `row` points to their addresses and sizes (see `in_order`)."""
     _in_order(row, np.uint16(0), 2)
     return 0
 
 
 def bfloat16(row: int) -> int:
-    """Execute the reduction descriptor at address `row` on bfloat16 arrays and return 0."""
+    """Reduce bfloat16 arrays element-wise and return 0. `row` points to their addresses and sizes (see `in_order`)."""
     _in_order(row, np.int16(0), 2)
     return 0
 
 
 def int64(row: int) -> int:
-    """Execute the reduction descriptor at address `row` on int64 arrays and return 0."""
+    """Reduce int64 arrays element-wise and return 0. `row` points to their addresses and sizes (see `in_order`)."""
     _in_order(row, np.int64(0), 8)
     return 0
 
 
 def int32(row: int) -> int:
-    """Execute the reduction descriptor at address `row` on int32 arrays and return 0."""
+    """Reduce int32 arrays element-wise and return 0. `row` points to their addresses and sizes (see `in_order`)."""
     _in_order(row, np.int32(0), 4)
     return 0

@@ -1,7 +1,7 @@
-"""Numba-compiled loops for the codecs in `codecs.words`, `codecs.levels` and `codecs.signs`.
+"""Numba-compiled loops for gradient compression: uniform quantization, sign quantization and digit packing.
 
-Results are bitwise identical to the NumPy code in those modules. The inner loops are branch-free so that they
-vectorize. All arguments are addresses or counts. Codes are small integers stored as float32.
+Results are bitwise identical to the NumPy code in `hpcdist.codecs`. The inner loops are branch-free so that they
+vectorize. All arguments are addresses or counts. A code is a quantized value: a small integer stored as float32.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def _floats(address: int, start: int, count: int) -> NDArray:
 
 @inner
 def _starts(count: int, length: int) -> range:
-    """Return the start index of each piece of `length` elements.
+    """Return the start index of each block when `count` elements are split into blocks of `length`.
 
     The step is clamped to at least 1, because a possible zero step would need the Python runtime to raise an error.
     """
@@ -50,7 +50,10 @@ def _starts(count: int, length: int) -> range:
 
 
 def pack(codes: int, words: int, count: int, digits: int, base: int, tile: int) -> None:
-    """Pack `codes` [digits, count] as base-`base` digits into uint64 `words` [count], `tile` words at a time."""
+    """Pack small integers into `count` uint64 `words`, each of which holds `digits` digits in base `base`.
+
+    `codes` is the address of the integers, stored as float32 [digits, count]. `tile` words are processed at a time.
+    """
     for start in _starts(count, tile):
         size = min(tile, count - start)
         packed = carray(elements_at(words + 8 * start, WORD), size)
@@ -72,7 +75,7 @@ def _divmod(word: Any, by: Any, inverse: float) -> tuple[float, float]:
 
 
 def unpack(codes: int, words: int, count: int, digits: int, base: int, tile: int, scratch: int) -> None:
-    """Unpack uint64 `words` [count] into `codes` [digits, count]. This is the inverse of `pack`.
+    """Extract the base-`base` digits of `count` uint64 `words` into `codes`, a float32 [digits, count] array.
 
     Each word is first split into two halves that float64 represents exactly. `scratch` must hold float64 [2, tile].
     """
@@ -97,7 +100,10 @@ def unpack(codes: int, words: int, count: int, digits: int, base: int, tile: int
 
 
 def largest(values: int, count: int, block: int, found: int) -> None:
-    """Write the value with the largest magnitude in each block to `found`. NaN counts as largest; -x wins over x."""
+    """Write to `found` the value of largest magnitude in each group of `block` float32 values.
+
+    NaN counts as largest, and -x wins a tie with x.
+    """
     for start in _starts(count, block):
         given, most = _floats(values, start, min(block, count - start)), np.uint32(0)
         for i in range(len(given)):
@@ -131,7 +137,7 @@ def to_levels(values: int, count: int, block: int, steps: int, codes: int, base:
 
 
 def from_levels(values: int, count: int, block: int, steps: int, codes: int, base: int) -> None:
-    """Dequantize the `codes` produced by `to_levels` into `values`, using each block's step size."""
+    """Dequantize `codes` into `values`: subtract base // 2 and multiply by the step size of the value's block."""
     most = np.float32(base // 2)
     for start in _starts(count, block):
         size, step = min(block, count - start), _floats(steps, start // block, 1)[0]
@@ -165,7 +171,7 @@ def to_signs(values: int, count: int, block: int, means: int, codes: int) -> Non
 
 
 def from_signs(values: int, count: int, block: int, means: int, codes: int) -> None:
-    """Decode the `codes` produced by `to_signs` into `values`, using each block's positive and negative mean."""
+    """Decode sign `codes` into `values`: 0 gives zero, 1 the block's positive mean and 2 its negative mean."""
     for start in _starts(count, block):
         size, both = min(block, count - start), _floats(means, 2 * (start // block), 2)
         given, found = _floats(codes, start, size), _floats(values, start, size)

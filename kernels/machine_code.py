@@ -173,7 +173,7 @@ class _Source(NamedTuple):
 
 @cache
 def _source(file: Path) -> _Source:
-    """Read a source file and find its hpcdist imports. Cached because many functions share the same files."""
+    """Return the text of a source file and the hpcdist files that it imports. The result is cached."""
     text, found = file.read_bytes(), set()
     for module, names in _IMPORT.findall(text.decode()):
         place = PACKAGE.parent.joinpath(*module.split("."))

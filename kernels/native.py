@@ -1,4 +1,4 @@
-"""Compilation of functions to object code for `machine_code`, and Numba intrinsics for working with raw addresses."""
+"""Compile Python functions to cacheable object code with Numba, and provide intrinsics for raw memory addresses."""
 
 from __future__ import annotations
 

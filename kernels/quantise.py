@@ -23,14 +23,14 @@ KERNELS = ("quantise", "dequantise")
 
 
 def groups(count: int) -> int:
-    """Return the number of quantization groups, and thus of scales, for `count` elements."""
+    """Return how many scales `count` elements need. Each group of 256 elements shares one quantization scale."""
     return -(-count // GROUP)
 
 
 def quantised(
     x: NDArray[np.float32], error: NDArray[np.float32]
 ) -> tuple[NDArray[np.int8], NDArray[np.float32], NDArray[np.float32]]:
-    """Return (codes [n], scales [groups(n)], new error [n]). This is the NumPy reference for `quantise`."""
+    """Quantize `x + error` to int8 and return (codes, scales, new error); the NumPy reference for `quantise`."""
     value = np.zeros((groups(len(x)), GROUP), np.float32)
     with np.errstate(all="ignore"):
         value.reshape(-1)[: len(x)] = x + error
@@ -44,7 +44,7 @@ def quantised(
 
 
 def dequantised(codes: NDArray[np.int8], scales: NDArray[np.float32]) -> NDArray[np.float32]:
-    """Return the float32 values for `codes` and `scales`. This is the NumPy reference for `dequantise`."""
+    """Return each int8 code times the scale of its group of 256. This is the NumPy reference for `dequantise`."""
     return codes.astype(np.float32) * np.repeat(scales, GROUP)[: len(codes)]
 
 

@@ -51,8 +51,8 @@ def binary(op: str) -> np.ufunc:
 def combination(op: str, left: NDArray, right: NDArray, out: NDArray) -> Callable[[], object]:
     """Return a zero-argument callable that writes `left` op `right` into `out`, which may be either operand.
 
-    The result is bitwise identical whichever operand `out` aliases. This needs a temporary for single-element arrays:
-    if `out` is the left operand, NumPy uses its axis-reduction loop, which picks the other operand when both are NaN.
+    The result is bitwise identical whichever operand `out` aliases. Single-element arrays go through a temporary,
+    because NumPy would otherwise keep a different NaN when both operands are NaN.
     """
     combine = binary(op)
     if out.size != 1 and combine in (np.add, np.multiply):
@@ -79,7 +79,7 @@ def copy(target: NDArray, source: NDArray) -> None:
 
 
 def split_divisor(divisor: float) -> tuple[float, float]:
-    """Split a division into (factor, rest), such that x / divisor equals x * factor / rest.
+    """Return (factor, rest) with x / divisor == x * factor / rest, for averaging without overflow.
 
     `factor` is a power of two and `rest` is at most 1. Scaling each term by `factor` keeps a sum from overflowing.
     """
@@ -119,7 +119,10 @@ def combine_in_order(op: str, sources: Sequence[NDArray], targets: Sequence[NDAr
 
 
 def _combined(combine: np.ufunc, pieces: Sequence[NDArray]) -> NDArray:
-    """Reduce `pieces` into a new array. Single elements are not reduced in place, where NumPy picks the other NaN."""
+    """Reduce the arrays in `pieces` from left to right into a new array.
+
+    Arrays of length 1 are not reduced in place, because NumPy would then keep a different one of two NaNs.
+    """
     if len(pieces) == 1:
         return pieces[0].copy()
     total = combine(pieces[0], pieces[1])

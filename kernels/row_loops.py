@@ -1,7 +1,7 @@
-"""Numba-compiled loops for the row scatter and weighted row sums in `rows`.
+"""Numba-compiled loops that scatter and sum matrix rows, for mixture-of-experts dispatch and combine.
 
-The parts are passed as an int64 [parts, 4] table of addresses. The loops advance each part's WHERE and WEIGHT pointers
-in place as they move from one row to the next.
+A part is a matrix with the index arrays that select its rows (`rows.Sums`). The parts are passed as an int64 [parts, 4]
+table of addresses. The loops advance the table's WHERE and WEIGHT pointers in place from one row to the next.
 """
 
 from __future__ import annotations
@@ -20,14 +20,22 @@ MATRIX, WHERE, TERMS, WEIGHT = range(4)
 
 @inner
 def _next(part: NDArray, row: int) -> NDArray:
-    """Return the indices of the part's matrix rows that belong to `row`, and advance the part's WHERE pointer."""
+    """Return the indices of the matrix rows that are summed into, or copied from, row `row`.
+
+    `part` holds the addresses of one matrix and its index arrays. This advances its index pointer, so rows must be
+    visited in order.
+    """
     where = carray(words_at(part[WHERE]), words_at(part[TERMS])[row])
     part[WHERE] += 8 * len(where)
     return where
 
 
 def spread(source: int, count: int, nbytes: int, table: int, parts: int, past_the_caches: int) -> None:
-    """Copy each of `count` source rows of `nbytes` bytes to its destination rows; implements `rows.spread_rows`."""
+    """Copy each of `count` rows of `nbytes` bytes at address `source` to all of its destination rows.
+
+    `table` holds the addresses of `parts` destination matrices and their row indices. A nonzero `past_the_caches`
+    selects non-temporal stores.
+    """
     for row in range(count):
         for number in range(parts):
             part = carray(words_at(table + 32 * number), 4)
@@ -41,7 +49,10 @@ def spread(source: int, count: int, nbytes: int, table: int, parts: int, past_th
 
 @inner
 def _add(total: NDArray, part: NDArray, where: NDArray, fresh: bool, zero: Any) -> None:
-    """Add the weighted matrix rows `where` of a part to `total`. If `fresh`, start from 0 instead of `total`."""
+    """Add the rows `where` of a matrix, each times its weight, to `total`. If `fresh`, overwrite `total` instead.
+
+    `part` holds the addresses of the matrix and of the weights.
+    """
     for place in where:
         one = carray(elements_at(part[MATRIX] + place * total.nbytes, zero), len(total))
         weight = elements_at(part[WEIGHT], zero)[0]
@@ -75,10 +86,16 @@ def _sum_rows(out: int, count: int, width: int, table: int, parts: int, scratch:
 
 
 def float32(out: int, count: int, width: int, table: int, parts: int, scratch: int) -> None:
-    """Compute `rows.sum_rows` for `count` float32 rows of `width` elements. `scratch` must hold one row."""
+    """Write `count` weighted sums of float32 matrix rows, each `width` long, to the address `out`.
+
+    `table` holds the addresses of `parts` matrices and their row indices and weights. `scratch` must hold one row.
+    """
     _sum_rows(out, count, width, table, parts, scratch, np.float32(0))
 
 
 def float64(out: int, count: int, width: int, table: int, parts: int, scratch: int) -> None:
-    """Compute `rows.sum_rows` for `count` float64 rows of `width` elements. `scratch` must hold one row."""
+    """Write `count` weighted sums of float64 matrix rows, each `width` long, to the address `out`.
+
+    `table` holds the addresses of `parts` matrices and their row indices and weights. `scratch` must hold one row.
+    """
     _sum_rows(out, count, width, table, parts, scratch, np.float64(0))

@@ -34,7 +34,9 @@ RowSumPart = tuple[NDArray, Sums]  # a contiguous matrix [rows, width] and the s
 
 
 def spread_rows(source: NDArray, *parts: RowSumPart) -> None:
-    """Copy row i of `source` to every matrix row listed in sum i of each part.
+    """Scatter the rows of `source` into one or more matrices, as in mixture-of-experts dispatch.
+
+    Each of `parts` is a (matrix, `Sums`) pair. Row i of `source` is copied to every matrix row that sum i lists.
 
     This is the unweighted transpose of `sum_rows`. The compiled loop reads each source row once and uses non-temporal
     stores for large outputs, so the destination memory is not read first.
@@ -49,11 +51,13 @@ def spread_rows(source: NDArray, *parts: RowSumPart) -> None:
 
 
 def sum_rows(out: NDArray, *parts: RowSumPart) -> None:
-    """Fill row i of `out` with the total, over all parts, of each part's i-th weighted sum of rows.
+    """Fill each row of `out` with a weighted sum of matrix rows, as in mixture-of-experts combine.
 
-    Each part's sum starts from 0 and adds its terms in order. 16-bit floats accumulate in float32. The sums of all
-    parts but the first are rounded to the dtype of `out`, as if they had been sent, so the result does not depend on
-    which rank computes them. The compiled loop and the NumPy fallback give bitwise-identical results.
+    Each of `parts` is a (matrix, `Sums`) pair. Row i of `out` is the total of the i-th sums of all pairs.
+
+    Each sum starts from 0 and adds its terms in order. 16-bit floats accumulate in float32. The sums of all pairs but
+    the first are rounded to the dtype of `out`, as if they had been sent. The result therefore does not depend on which
+    rank computes them. The compiled loop and the NumPy fallback give bitwise-identical results.
     """
     if loop := _loop(out.dtype.name):
         typed = [(matrix, sums._replace(weight=sums.weight.astype(out.dtype, copy=False))) for matrix, sums in parts]
@@ -64,7 +68,10 @@ def sum_rows(out: NDArray, *parts: RowSumPart) -> None:
 
 
 def summed(out: NDArray, first: RowSumPart, *others: RowSumPart) -> None:
-    """Write the weighted row sums of all parts into `out`. This is the NumPy implementation of `sum_rows`."""
+    """Fill each row of `out` with a weighted sum of matrix rows. This is the NumPy implementation of `sum_rows`.
+
+    `first` and `others` are (matrix, `Sums`) pairs, whose results are added.
+    """
     wide = np.dtype(np.float32) if out.itemsize == 2 else out.dtype
     length = max(1, PIECE // (wide.itemsize * out.shape[1]))
     for start in range(0, len(out), length):
@@ -76,7 +83,7 @@ def summed(out: NDArray, first: RowSumPart, *others: RowSumPart) -> None:
 
 
 def _partial(part: RowSumPart, piece: slice, wide: np.dtype) -> NDArray:
-    """Return one part's weighted sums for the output rows in `piece`, accumulated in dtype `wide`."""
+    """Return the weighted row sums of one (matrix, `Sums`) pair for the output rows `piece`, in dtype `wide`."""
     matrix, (where, terms, weight) = part
     first, its = (np.cumsum(terms) - terms)[piece], terms[piece]
     total = np.zeros((len(its), matrix.shape[1]), wide)
@@ -88,7 +95,7 @@ def _partial(part: RowSumPart, piece: slice, wide: np.dtype) -> NDArray:
 
 
 def _table(parts: Sequence[RowSumPart]) -> NDArray[np.int64]:
-    """Return an int64 [parts, 4] table with the addresses of each part's matrix, `where`, `terms` and `weight`."""
+    """Return the argument table for the compiled loops: the four array addresses of each (matrix, `Sums`) pair."""
     return np.array([[array.ctypes.data for array in (matrix, *sums)] for matrix, sums in parts], np.int64)
 
 

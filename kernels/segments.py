@@ -29,10 +29,16 @@ def tiles_of(sizes: Sequence[int]) -> tuple[NDArray[np.int64], NDArray[np.int64]
 
 
 class Segments:
-    """Device-resident tile tables for a flat buffer of layers or tensors. Built once and reused in every step."""
+    """The layer boundaries of a flat buffer, stored on the device for kernels that work layer by layer.
+
+    Each layer (segment) is split into tiles, which thread blocks process one at a time. Build this once and reuse it.
+    """
 
     def __init__(self, sizes: Sequence[int], *, on: Device = CUDA) -> None:
-        """Build and upload the tables for segments of `sizes` elements. Raise ValueError if a size is negative."""
+        """Split layers of `sizes` elements into tiles and copy their boundaries to the device.
+
+        Raises ValueError if a size is negative.
+        """
         if any(size < 0 for size in sizes):
             raise ValueError(f"segment sizes must not be negative, got {list(sizes)}")
         self.sizes, self.on = tuple(sizes), on
@@ -43,5 +49,5 @@ class Segments:
 
     @property
     def blocks(self) -> int:
-        """The number of thread blocks to launch for a kernel that iterates over the tiles."""
+        """The number of CUDA thread blocks to launch: one per tile of the buffer, from 1 to `MAX_BLOCKS`."""
         return max(1, min(self.tiles, MAX_BLOCKS))

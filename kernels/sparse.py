@@ -32,7 +32,10 @@ def _magnitudes(x: NDArray[np.float32]) -> NDArray[np.uint32]:
 
 
 def threshold_of(x: NDArray[np.float32], k: int, passes: int = 1) -> int:
-    """Return the float32 bits of the top-k magnitude threshold after `passes` radix passes (NumPy reference)."""
+    """Return the top-k threshold that the CUDA kernels find, as float32 bits. This is their NumPy reference.
+
+    The threshold is the k-th largest magnitude in `x`. With fewer than 3 `passes`, its low bits are cleared.
+    """
     shift, _ = DIGITS[passes - 1]
     kth = np.sort(_magnitudes(x))[len(x) - k]
     return int(kth) >> shift << shift
@@ -107,7 +110,7 @@ def select(indices: Any, values: Any, x: Any, k: int, *, passes: int = 1, on: De
 
 
 def _search(x: np.uint64, count: int, k: int, passes: int, on: Device) -> Any:
-    """Launch the radix-select passes and return the device-side `Search` struct that receives the threshold."""
+    """Launch the radix-select kernels that find the top-k threshold, and return the device struct that will hold it."""
     search, counts = on.put(np.array([(0, k)], SEARCH).view(np.uint8)), on.zeros(BINS, np.uint64)
     found, bins = (np.uint64(on.address("workspace", array)) for array in (search, counts))
     for shift, width in DIGITS[:passes]:

@@ -1,4 +1,4 @@
-"""Numba-compiled conversions to and from the wider accumulator in which an average is summed (see `average`)."""
+"""Numba-compiled conversions that let 16-bit floats and integers be averaged over ranks in a wider format."""
 
 from __future__ import annotations
 
@@ -33,14 +33,20 @@ def _split(parts: NDArray, integers: NDArray, half: int) -> None:
 
 @inner
 def _join_int32(integers: NDArray, parts: NDArray, size: float) -> None:
-    """Compute int32 means in float64, which holds the sum exactly and the quotient precisely enough to truncate."""
+    """Compute int32 means over `size` ranks from `parts`, the separately summed upper and lower 16 bits of each value.
+
+    float64 holds the total exactly, and its quotient is precise enough to truncate.
+    """
     for i in range(len(integers)):
         integers[i] = np.int32((65536.0 * parts[2 * i] + parts[2 * i + 1]) / size)
 
 
 @inner
 def _join_int64(integers: NDArray, parts: NDArray, size: int) -> None:
-    """Compute int64 means by dividing each half in float64: exact up to a million ranks, and faster than integers."""
+    """Compute int64 means over `size` ranks from `parts`, the separately summed upper and lower 32 bits of each value.
+
+    Dividing in float64 is faster than integer division, and is exact for up to a million ranks.
+    """
     for i in range(len(integers)):
         above = np.int64(np.floor(parts[2 * i] / size))
         rest = ((parts[2 * i] - above * size) << 32) + parts[2 * i + 1]
@@ -50,9 +56,10 @@ def _join_int64(integers: NDArray, parts: NDArray, size: int) -> None:
 
 
 def enter(kind: int, room: int, array: int, count: int) -> None:
-    """Convert `count` elements at address `array` into the accumulator at address `room`.
+    """Widen `count` elements at address `array` into the workspace at address `room`, before averaging over ranks.
 
-    `kind` is the dtype's index in `average.WIDENED_DTYPES`. 16-bit floats become float32; integers are split in two.
+    `kind` is the dtype's index in `average.WIDENED_DTYPES`. 16-bit floats become float32. Integers are split into their
+    upper and lower bits, which can be summed without overflow.
     """
     if kind == FLOAT16:
         _widen(carray(elements_at(room, np.float32(0)), count), carray(elements_at(array, np.uint16(0)), count))
@@ -66,9 +73,10 @@ def enter(kind: int, room: int, array: int, count: int) -> None:
 
 
 def leave(kind: int, room: int, array: int, count: int, size: int) -> None:
-    """Convert the reduced accumulator at address `room` back into `count` means at address `array`.
+    """Convert the all-reduced, widened values at address `room` into `count` means at address `array`.
 
-    Floats are already averaged and are only rounded to 16 bits. Integer halves are joined and divided by `size`.
+    `kind` is the dtype's index in `average.WIDENED_DTYPES`. Floats are already averaged and are only rounded to 16
+    bits. For integers, the sums of the upper and lower bits are recombined and divided by `size`, the number of ranks.
     """
     if kind == FLOAT16:
         _narrow(carray(elements_at(array, np.uint16(0)), count), carray(elements_at(room, np.float32(0)), count))

@@ -18,7 +18,7 @@ class Codec(ABC):
     all ranks, however often they are forwarded.
 
     Attributes:
-        feedback: Whether to use error feedback, which adds one run's compression error to the next run's input.
+        feedback: Whether to use error feedback, which adds each all-reduce's compression error to the next one's input.
     """
 
     feedback = True

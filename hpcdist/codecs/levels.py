@@ -52,18 +52,21 @@ class Levels(Codec):
         return self.block // self.digits
 
     def nbytes(self, count: int) -> int:
-        """Return the encoded size of `count` values in bytes, padded to whole blocks and words."""
+        """Return the encoded size of `count` values in bytes, including scales and padding to whole blocks."""
         nbytes = -(-count // self.block) * (self._words * WORD + self.scale.itemsize)
         return -(-nbytes // WORD) * WORD
 
     def _parts(self, message: Message) -> tuple[NDArray[np.uint64], NDArray]:
-        """Split a message into views of its packed words and its scales."""
+        """Return views of the two sections of an encoded message: the packed quantized values and the block scales."""
         blocks = len(message) // (self._words * WORD + self.scale.itemsize)
         cut = blocks * self._words * WORD
         return message[:cut].view(np.uint64), message[cut : cut + blocks * self.scale.itemsize].view(self.scale)
 
     def encode(self, values: Floats, message: Message) -> None:
-        """Quantize `values` into `message`. A block with an infinity or NaN becomes NaN, so all ranks see it."""
+        """Quantize `values` into `message`.
+
+        A block that contains an infinity or NaN decodes entirely to NaN, so that all ranks can detect the overflow.
+        """
         words, scales = self._parts(message)
         count, codes = len(values), codes_for(len(values), words, self.base)
         with np.errstate(all="ignore"):
@@ -92,11 +95,14 @@ class Levels(Codec):
         return (most >> 1 | most << 31).view(np.float32)
 
     def _drawn(self, count: int) -> NDArray[np.uint16] | None:
-        """Return 16 random bits per value, or None without stochastic rounding. Each draw yields four, for speed."""
+        """Return `count` random uint16 values for stochastic rounding, or None if that is disabled."""
         return self._random.bit_generator.random_raw(-(-count // 4)).view(np.uint16)[:count] if self._random else None
 
     def _codes(self, values: Floats, steps: Floats, drawn: NDArray[np.uint16] | None) -> Floats:
-        """Return the level index of each value, from 0 to `base - 1`."""
+        """Quantize each value to an index from 0 to `base - 1`, given each block's step size in `steps`.
+
+        `drawn` holds random bits for stochastic rounding, or is None to round to nearest.
+        """
         exact = (rows_of(values, self.block) / np.where(steps != 0, steps, np.inf)).reshape(-1)[: len(values)]
         near = np.rint(exact)
         if drawn is not None:
@@ -105,7 +111,7 @@ class Levels(Codec):
         return np.fmin(np.fmax(near + self.most, 0), self.base - 1)
 
     def _narrow(self, numbers: Floats) -> NDArray:
-        """Round float32 scales to their upper 16 or 24 bits."""
+        """Round float32 block scales to their upper 16 or 24 bits, the form in which they are sent."""
         bits = numbers.view(np.uint32).astype(np.uint64) + (1 << (self._shift - 1))
         return np.where(np.isfinite(numbers), bits >> self._shift, 0x7FC00000 >> self._shift).astype(self.scale)
 

@@ -18,7 +18,7 @@ BLOCK = WORDS * digits_in(3)  # values per block
 
 
 class OneBit(Codec):
-    """Replace each non-zero value with the mean of the values that have the same sign in its block."""
+    """The 1-bit SGD codec: each nonzero value becomes the mean of the same-signed values in its block of 120."""
 
     def nbytes(self, count: int) -> int:
         """Return the encoded size of `count` values in bytes: packed signs and two float32 means per block."""

@@ -38,14 +38,17 @@ class TopK(Codec):
         return ENTRY * self._kept(count)
 
     def encode(self, values: Floats, message: Message) -> None:
-        """Encode the largest values, breaking ties arbitrarily. NaN counts as largest, so that all ranks see it."""
+        """Write the values of largest magnitude, and their indices, into `message`. Ties are broken arbitrarily.
+
+        NaN counts as largest, so it is always sent and all ranks can detect it.
+        """
         kept = len(message) // ENTRY
         indices = largest(np.abs(values), kept)
         message[: kept * 4].view(np.int32)[...] = indices
         message[kept * 4 :].view(np.float32)[...] = values[indices]
 
     def decode(self, message: Message, values: Floats) -> None:
-        """Scatter the kept entries into `values` and set all other elements to zero."""
+        """Write the (index, value) entries of `message` into `values`, and set all other elements to zero."""
         kept = len(message) // ENTRY
         values[...] = 0
         values[message[: kept * 4].view(np.int32)] = message[kept * 4 :].view(np.float32)

@@ -9,7 +9,7 @@ from hpcdist.codecs.words import WORD, codes_for, digits_in, pack, unpack
 
 
 class Votes(Codec):
-    """Round values to integers and pack them exactly, up to a maximum magnitude. Infinities and NaN become NaN.
+    """A codec for small integers, such as signSGD's vote counts. Values are rounded; infinities become NaN.
 
     Args:
         most: Largest magnitude to represent, such as the number of voting ranks.
@@ -17,7 +17,7 @@ class Votes(Codec):
 
     def __init__(self, most: int) -> None:
         if not 1 <= most < 1 << 23:
-            raise ValueError(f"expected a magnitude from 1 to {(1 << 23) - 1}, got {most}")
+            raise ValueError(f"the votes codec expected a magnitude from 1 to {(1 << 23) - 1}, got {most}")
         self.most, self.base = most, 2 * most + 2  # the highest code represents NaN
         self.digits = digits_in(self.base)
 

@@ -33,7 +33,11 @@ def digits_in(base: int) -> int:
 
 
 def compiled(name: str, *arguments: NDArray | int) -> bool:
-    """Run the compiled loop `name` if available and if all arrays are aligned and contiguous; return whether it ran."""
+    """Try to call the compiled function `name` of `kernels.level_loops`, and return whether it ran.
+
+    It does not run if compiled code is unavailable, or if an array is misaligned or not contiguous. The caller must
+    then fall back to NumPy.
+    """
     arrays = (each for each in arguments if isinstance(each, np.ndarray))
     if not (call := loop(name)) or not all(each.flags.aligned and each.flags.c_contiguous for each in arrays):
         return False
@@ -42,7 +46,10 @@ def compiled(name: str, *arguments: NDArray | int) -> bool:
 
 
 def codes_for(count: int, words: NDArray[np.uint64], base: int) -> NDArray[np.float32]:
-    """Allocate an array for all digits of `words`. The caller fills the first `count`; the padding is zero."""
+    """Allocate the array of base-`base` digits that will be packed into the 64-bit `words`.
+
+    The caller fills the first `count` digits. The rest are padding and are set to zero.
+    """
     codes = np.empty(len(words) * digits_in(base), np.float32)
     codes[count:] = 0
     return codes
@@ -56,7 +63,7 @@ def rows_of(values: NDArray, block: int) -> NDArray[np.float32]:
 
 
 def pack(codes: NDArray[np.float32], base: int, words: NDArray[np.uint64]) -> None:
-    """Pack `codes`, each from 0 to `base - 1`, into `words`.
+    """Pack the integers `codes`, each from 0 to `base - 1`, as digits of the 64-bit `words`.
 
     The first `len(words)` codes become the most significant digits of the words, the next ones the second digits, and
     so on.
@@ -69,7 +76,7 @@ def pack(codes: NDArray[np.float32], base: int, words: NDArray[np.uint64]) -> No
 
 
 def unpack(words: NDArray[np.uint64], base: int) -> NDArray[np.float32]:
-    """Return the codes that `pack` stored in `words`."""
+    """Return the base-`base` digits of the 64-bit `words` as a flat float32 array. This is the inverse of `pack`."""
     codes = np.empty((digits_in(base), len(words)), np.float32)
     if not compiled("unpack", codes, words, len(words), len(codes), base, TILE, np.empty((2, TILE))):
         left, by = words, np.uint64(base)

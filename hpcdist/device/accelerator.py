@@ -61,7 +61,10 @@ class Stream(Protocol):
         """
 
     def join(self, out: Any, parts: Any, size: int) -> None:
-        """Enqueue computing the integer mean `out` from `parts`, the output of `split` summed over `size` ranks."""
+        """Enqueue computing the exact integer mean over `size` ranks into `out`.
+
+        `parts` holds the upper and lower bits of each integer, as written by `split` and then summed over the ranks.
+        """
 
 
 @dataclass(frozen=True)
@@ -93,7 +96,7 @@ class Accelerator(Protocol):
     name: str
 
     def use(self) -> None:
-        """Make this the calling thread's current device, which MPI requires before it is given device memory."""
+        """Make this the calling thread's current device. Call this before passing device memory to MPI."""
 
     def problem_with(self, name: str, array: DeviceArray, writable: bool) -> str | None:
         """Return the reason why `array` cannot be a communication buffer, or None if it can.

@@ -59,7 +59,7 @@ class CudaEvent:
 
 
 class CudaStream:
-    """A `Stream` backed by a CuPy stream. It can be used from threads that have another current device."""
+    """An in-order queue of GPU work, backed by a CuPy stream. Any thread can use it, whatever its current GPU."""
 
     def __init__(self, raw: Any, device: Any, cupy: Any, kernels: Device) -> None:
         self.raw, self._device, self._cupy, self._kernels = raw, device, cupy, kernels
@@ -116,12 +116,18 @@ class CudaStream:
             average(out, total, size, on=self._kernels)
 
     def split(self, parts: Any, array: Any) -> None:
-        """Enqueue splitting each integer of `array` into two bit halves, whose sums cannot overflow."""
+        """Enqueue splitting each integer of `array` into its upper and lower bits, stored in `parts`.
+
+        The halves can be summed over ranks without overflow.
+        """
         with self._device, self.raw:
             split(parts, array, on=self._kernels)
 
     def join(self, out: Any, parts: Any, size: int) -> None:
-        """Enqueue computing the integer mean `out` from `parts`, the output of `split` summed over `size` ranks."""
+        """Enqueue computing the exact integer mean over `size` ranks into `out`.
+
+        `parts` holds the upper and lower bits of each integer, as written by `split` and then summed over the ranks.
+        """
         with self._device, self.raw:
             join(out, parts, size, on=self._kernels)
 
@@ -289,9 +295,9 @@ class CudaAccelerator:
         return self._cupy.ndarray((share.nbytes // stored.itemsize,), stored, pointer)
 
     def unreachable(self, other: str) -> str | None:
-        """Return the reason why this GPU has no peer access to the GPU with identity `other`, or None.
+        """Return the reason why this GPU cannot read the memory of the GPU with PCI address `other`, or None if it can.
 
-        Also returns None if `other` is not visible to this process; only opening its memory can then tell.
+        Also returns None if `other` is not visible to this process; access then cannot be checked in advance.
         """
         if other == self.identity:
             return None
@@ -331,7 +337,10 @@ class CudaAccelerator:
                 ) from error
 
     def _open_handle(self, handle: bytes) -> int:
-        """Open an IPC handle. If it is still mapped, collect garbage to unmap it, and retry once."""
+        """Map a CUDA IPC handle and return the address.
+
+        If CUDA reports that it is already mapped, run the garbage collector to release the old mapping, and retry once.
+        """
         try:
             return self._runtime.ipcOpenMemHandle(handle)
         except self._runtime.CUDARuntimeError as error:

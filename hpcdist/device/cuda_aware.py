@@ -63,7 +63,7 @@ def known(library: str, environment: Mapping[str, str]) -> Awareness:
 
 
 def verdict(library: str, environment: Mapping[str, str]) -> bool | None:
-    """Return the cached probe result for this MPI library and environment, or None if there is none."""
+    """Return whether `hpcdist doctor` found this MPI library CUDA-aware in this environment, or None if untested."""
     try:
         return read(cache_file(environment)).get(key(library, environment))
     except OSError:  # for example, the user has no home directory
@@ -71,12 +71,16 @@ def verdict(library: str, environment: Mapping[str, str]) -> bool | None:
 
 
 def least(known_by: Iterable[Awareness]) -> Awareness:
-    """Return the most conservative of the ranks' results: not CUDA-aware, then unknown, then CUDA-aware."""
+    """Combine the ranks' answers to whether MPI is CUDA-aware. Any "no" wins; otherwise any "unknown" wins."""
     return min(known_by, key=lambda each: (False, None, True).index(each.aware))
 
 
 def key(library: str, environment: Mapping[str, str]) -> str:
-    """Return the cache key: the library's path and modification time, the driver version and the transport settings."""
+    """Return the key under which the result of the CUDA-awareness test is cached.
+
+    It consists of the MPI library's path and modification time, the NVIDIA driver version, and the environment
+    variables that configure MPI's transports.
+    """
     settings = [f"{name}={environment[name]}" for name in sorted(environment) if name.startswith(TRANSPORTS)]
     built = os.stat(library).st_mtime_ns if library else 0
     return " ".join([library, str(built), driver_version(), *settings])
@@ -91,12 +95,12 @@ def driver_version() -> str:
 
 
 def cache_file(environment: Mapping[str, str]) -> Path:
-    """Return the path of this user's cache of probe results."""
+    """Return the path of the per-user file that records which MPI libraries were found to be CUDA-aware."""
     return user_cache(environment) / "cuda-aware.json"
 
 
 def read(cache: Path) -> dict[str, bool]:
-    """Return the probe results in the file `cache`, by key. A missing or corrupt file gives an empty dict."""
+    """Return the CUDA-awareness test results stored in the file `cache`, or {} if it is missing or corrupt."""
     try:
         verdicts = json.loads(cache.read_text(encoding="utf-8"))
     except (OSError, ValueError):
@@ -107,6 +111,6 @@ def read(cache: Path) -> dict[str, bool]:
 
 
 def remember(library: str, environment: Mapping[str, str], aware: bool) -> None:
-    """Store a probe result in the cache, for this MPI library and environment."""
+    """Record in the user's cache file whether this MPI library is CUDA-aware in this environment."""
     cache = cache_file(environment)
     write_text(cache, typed_json.text({**read(cache), key(library, environment): aware}))

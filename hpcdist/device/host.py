@@ -1,4 +1,4 @@
-"""The CPU behind the same memory interface as an accelerator, for code that runs on either."""
+"""A CPU stand-in for a GPU device, so that the same code can allocate and transfer arrays on either."""
 
 from __future__ import annotations
 

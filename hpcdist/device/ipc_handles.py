@@ -24,7 +24,7 @@ class IpcAllocation:
     """A CUDA IPC handle, with the metadata that identifies its allocation uniquely on this host.
 
     Attributes:
-        process: `token` of the owning process.
+        process: Random identifier of the owning process.
         number: CUDA buffer ID of the allocation in the owning process.
         base: Start address in the owning process.
         nbytes: Size of the allocation in bytes.
@@ -58,7 +58,10 @@ class IpcAllocation:
         return self.process == token(os.getpid())
 
     def replaces(self, other: IpcAllocation) -> bool:
-        """Return whether this allocation overlaps `other` in the same process, which means `other` was freed."""
+        """Return whether this allocation reuses addresses of `other`, an older allocation of the same process and GPU.
+
+        If so, `other` has been freed and its mapping is stale.
+        """
         apart = self.base + self.nbytes <= other.base or other.base + other.nbytes <= self.base
         return (self.process, self.device) == (other.process, other.device) and not apart
 
@@ -86,7 +89,10 @@ class MappingCache:
         self._mappings: WeakValueDictionary[IpcAllocation, Mapping] = WeakValueDictionary()
 
     def mapping(self, allocation: IpcAllocation) -> Mapping:
-        """Return the mapping of `allocation`, opening it if needed after closing any stale mapping it overlaps."""
+        """Return this process's CUDA IPC mapping of `allocation`, and open it if necessary.
+
+        Before opening, this closes the mappings of freed allocations that had the same addresses.
+        """
         found = self._mappings.get(allocation)
         if found is None:
             self._close_replaced(allocation)
@@ -99,7 +105,7 @@ class MappingCache:
                 mapping.close()
 
     def close(self) -> None:
-        """Close all mappings."""
+        """Unmap all device memory that was mapped through this cache."""
         for mapping in list(self._mappings.values()):
             mapping.close()
         self._mappings.clear()

@@ -78,7 +78,7 @@ def chosen(environment: Mapping[str, str], rank: int, count: int) -> int:
 
 
 def named(environment: Mapping[str, str]) -> list[str] | None:
-    """Return the entries of CUDA_VISIBLE_DEVICES up to the first terminator, such as -1, or None if it is unset."""
+    """Return the GPUs listed in CUDA_VISIBLE_DEVICES, or None if it is unset. An entry such as -1 ends the list."""
     if VISIBLE not in environment:
         return None
     names = [name.strip() for name in environment[VISIBLE].split(",")]
@@ -145,7 +145,7 @@ def gpu_assignment(device: CudaAccelerator) -> GpuAssignment:
 
 
 def double_booked(node: Sequence[int], bookings: Sequence[GpuAssignment]) -> str | None:
-    """Return an error message if ranks share a GPU although their node has one per rank, otherwise None.
+    """Return an error message if ranks share a GPU although their host has enough GPUs for all, otherwise None.
 
     Args:
         node: Node index of each rank.
@@ -162,15 +162,18 @@ def double_booked(node: Sequence[int], bookings: Sequence[GpuAssignment]) -> str
 
 
 def crowded(node: Sequence[int], bookings: Sequence[GpuAssignment]) -> str | None:
-    """Return a warning if ranks share a GPU because their node has too few, otherwise None.
+    """Return a warning if ranks share a GPU because their host has fewer GPUs than ranks, otherwise None.
 
-    Such sharing is valid but slow. The arguments are the same as for `double_booked`.
+    Such sharing is valid but slow. `node` and `bookings` give each rank's host index and GPU assignment.
     """
     return "; ".join(text for ranks, gpus, text in _shared(node, bookings) if gpus < ranks) or None
 
 
 def _shared(node: Sequence[int], bookings: Sequence[GpuAssignment]) -> Iterator[tuple[int, int, str]]:
-    """Yield (ranks on the node, GPUs visible on the node, message) for each GPU that several ranks selected."""
+    """Find the GPUs that several ranks selected, given each rank's host index (`node`) and GPU assignment.
+
+    Yields (ranks on that host, GPUs visible on that host, message) for each shared GPU.
+    """
     for place in sorted(set(node)):
         ranks = [rank for rank in range(len(node)) if node[rank] == place]
         gpus = {gpu for rank in ranks for gpu in bookings[rank].visible}

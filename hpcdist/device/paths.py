@@ -24,14 +24,14 @@ IN_HOST_MEMORY = "the buffers are in host memory"
 
 @dataclass(frozen=True)
 class PathFacts:
-    """The inputs to the choice of data path, gathered from all ranks.
+    """What the ranks found out about their hosts, buffers and MPI library, used to choose how GPU data is sent.
 
     Attributes:
         nodes: Number of nodes that the ranks run on.
         unshareable: Reason why some ranks' buffers cannot be shared with other processes, or None if all can.
         unopened: Reason why some ranks failed to map their peers' buffers, or None if mapping worked or was not tried.
         aware: Whether MPI is CUDA-aware, or None if that is unknown.
-        source: Where `aware` came from, or why it is unknown.
+        source: How CUDA-awareness was determined, or why it is unknown; used in messages.
     """
 
     nodes: int
@@ -42,12 +42,15 @@ class PathFacts:
 
 
 def asked_for(path: str) -> str:
-    """Resolve a `path` argument: "auto" is replaced by HPCDIST_PATH if that variable is set."""
+    """Return the requested way to transfer GPU data: `path`, or HPCDIST_PATH if that is set and `path` is "auto"."""
     return current_name((os.environ.get(ENVIRONMENT) or AUTO) if path == AUTO else path)
 
 
 def current_name(path: str, *, warn: bool = True) -> str:
-    """Map the deprecated path name "direct" to "peer". Readers of stored files pass `warn=False`."""
+    """Return the name of a GPU transfer method, replacing the deprecated "direct" with "peer".
+
+    The old name causes a deprecation warning unless `warn` is false.
+    """
     if path != "direct":
         return path
     if warn:
@@ -56,9 +59,10 @@ def current_name(path: str, *, warn: bool = True) -> str:
 
 
 def decide(asked: str, facts: PathFacts) -> tuple[str, str]:
-    """Return the data path to use and the reason for choosing it.
+    """Choose how collectives transfer GPU data, and return (path name, reason for the choice).
 
-    If `asked` is "auto", this is the first usable path among peer, aware and staged.
+    If `asked` is "auto", this is the first usable of "peer" (CUDA IPC), "aware" (CUDA-aware MPI) and "staged" (copies
+    through host memory).
 
     Raises:
         ArgumentError: If the requested path is unknown or cannot be used.
@@ -86,8 +90,8 @@ def against_aware(facts: PathFacts) -> str | None:
     """Return the reason why device pointers must not be passed to MPI, or None if that is safe.
 
     An MPI without CUDA support crashes on device pointers. Many CUDA-aware libraries use CUDA IPC internally, so they
-    also crash on unshareable memory, or when ranks on a node cannot map each other's memory. The probe misses the last
-    case, because it only sends to itself.
+    also crash on unshareable memory, or when ranks on a node cannot map each other's memory. The test in `hpcdist
+    doctor` misses the last case, because it uses one process that sends to itself.
     """
     if facts.aware is None:
         return f"this MPI is not known to be CUDA-aware ({facts.source})"

@@ -22,7 +22,7 @@ class Cost(NamedTuple):
     own: float = 1.0
 
     def took(self, rate: float) -> float:
-        """Predict the duration in seconds on links of `rate` bit/s.
+        """Predict the duration of the gradient all-reduce, in seconds, on links of `rate` bit/s.
 
         Ranks that share a core compute while others wait for the link. The result is therefore the larger of the total
         CPU time and the pipelined time of one rank on its own core.
@@ -31,7 +31,7 @@ class Cost(NamedTuple):
         return max(self.cores, max(link, alone) + min(link, alone) / self.buckets)
 
     def even(self, plain: Cost) -> float:
-        """Return the link rate in bit/s below which this method is faster than the uncompressed `plain`.
+        """Return the link rate in bit/s below which this compression method beats `plain`, the cost without it.
 
         The result is 0 if the method is never faster, and infinity if it always is.
         """

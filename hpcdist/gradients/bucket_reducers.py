@@ -25,11 +25,11 @@ Planned = Callable[..., Plan]  # plans an all-reduce of an array, optionally wit
 
 @dataclass(frozen=True)
 class BucketTask:
-    """The inputs from which a bucket reducer is built.
+    """One gradient bucket, with the communicator and the plan factory that are needed to all-reduce it.
 
     Attributes:
         comm: The ranks to reduce over.
-        values: The flat bucket. It holds the local gradients before a run and their sum afterwards.
+        values: The flat bucket. It holds the local gradients before the all-reduce and their sum afterwards.
         layers: The layers in the bucket.
         plan: Creates a plan for an array, like `hpcdist.plan` with the chosen algorithm. Collective.
     """
@@ -40,13 +40,13 @@ class BucketTask:
     plan: Planned
 
     def views(self) -> list[Floats]:
-        """Return a view of `values` for each layer, in the layer's shape."""
+        """Return a view of each layer's gradient within the flat bucket, in the layer's shape."""
         first = self.layers[0].start
         return [self.values[each.start - first : each.stop - first].reshape(each.shape) for each in self.layers]
 
 
 class BucketReducer:
-    """Reduce one bucket with a single all-reduce. Also the base class of the compressed reducers.
+    """Sums one gradient bucket over all ranks with a single all-reduce. Subclasses add compression.
 
     Attributes:
         plan: The plan that carries most of the data.
@@ -71,11 +71,17 @@ class BucketReducer:
     # --- hooks for subclasses ---
 
     def steps(self) -> Iterator[Plan]:
-        """Yield each all-reduce once its input is ready. The generator resumes when that all-reduce has completed."""
+        """Yield the plan of each all-reduce that the bucket needs, doing any local work in between.
+
+        The caller runs each plan to completion before it resumes the generator.
+        """
         yield self.plan
 
     def prepare(self, step: int, momentum: float) -> None:
-        """Prepare for the next step, given the number of completed steps and the optimizer's momentum. Collective."""
+        """Prepare for training step `step` (from 0), switching compression on once its warm-up is over. Collective.
+
+        `momentum` is the optimizer's momentum, for subclasses that apply it themselves.
+        """
         if step < self.plain and not self._plain_plan:
             self._plain_plan = self.beside(self.values)
         elif step >= self.plain and self._plain_plan:
@@ -84,18 +90,24 @@ class BucketReducer:
 
     @property
     def apart(self) -> dict[str, Floats]:
-        """Per-rank state by name, each array the size of the bucket. Only its sum over all ranks matters."""
+        """The compression state that differs between ranks, such as error-feedback residuals, by name.
+
+        Each array has the size of the bucket. Checkpoints store only its sum over all ranks.
+        """
         return {}
 
     @property
     def alike(self) -> dict[str, Floats]:
-        """Replicated state by name: arrays that persist between runs and are identical on all ranks."""
+        """The compression state that is identical on all ranks and persists between training steps, by name."""
         return {}
 
     # --- the interface of `Plan` ---
 
     def beside(self, values: Floats) -> Plan:
-        """Plan an auxiliary all-reduce with the main plan's algorithm, which checkpoints record. Collective."""
+        """Plan an additional, uncompressed all-reduce of `values`. Collective.
+
+        It uses the same algorithm as the bucket's main all-reduce, because checkpoints record only that algorithm.
+        """
         return self.task.plan(values, algorithm=self.plan.algorithm)
 
     def start(self) -> None:
@@ -133,7 +145,7 @@ class BucketReducer:
 
     @property
     def plans(self) -> list[Plan]:
-        """All plans that `steps` runs."""
+        """The plans of all all-reduces that are run to reduce this bucket."""
         return [self.plan]
 
     @property
@@ -142,7 +154,7 @@ class BucketReducer:
         return sum(plan.payload for plan in ([self._plain_plan] if self._plain_plan else self.plans))
 
     def close(self) -> None:
-        """Close all plans. Collective."""
+        """Close the bucket's all-reduce plans. All ranks must call this."""
         for plan in [*self.plans, *([self._plain_plan] if self._plain_plan else [])]:
             plan.close()
 
@@ -153,11 +165,11 @@ class BucketReducer:
         return [*self.apart.values(), *self.alike.values()]
 
     def remember(self) -> None:
-        """Save a copy of the compression state before every future run, so that `forget` can roll the run back."""
+        """Enable rollback: from now on, save the compression state before each reduction, for `forget` to restore."""
         self._before = []
 
     def forget(self) -> None:
-        """Restore the compression state from before the last run. Requires an earlier call to `remember`."""
+        """Roll the compression state back to before the last reduction. Requires an earlier call to `remember`."""
         for kept, before in zip(self._kept, self._before or [], strict=True):
             kept[...] = before
 
@@ -168,7 +180,7 @@ def uncompressed_reducer(task: BucketTask) -> BucketReducer:
 
 
 class CodecReducer(BucketReducer):
-    """A bucket reducer that applies a codec at every hop, with error feedback if the codec uses it."""
+    """Sums a gradient bucket with an all-reduce that compresses every message, with error feedback if applicable."""
 
     def __init__(self, task: BucketTask, codec: str) -> None:
         super().__init__(task, task.plan(task.values, codec=codec))
@@ -205,7 +217,11 @@ class DeepCompression(CodecReducer):
         self._norms, self._stats_plan = norms, self.beside(norms)
 
     def prepare(self, step: int, momentum: float) -> None:
-        """Set the momentum and the fraction for this step. A new fraction needs a new plan for its message sizes."""
+        """Set the momentum, and the fraction of values to send in training step `step`.
+
+        The fraction shrinks during the warm-up. Each change alters the message sizes, so the all-reduce is planned
+        again.
+        """
         self.momentum = momentum
         part, stage = self.part, len(self.WARMUP) * step // max(1, self._warmup)
         if step < self._warmup:
@@ -217,7 +233,10 @@ class DeepCompression(CodecReducer):
             before.close()
 
     def steps(self) -> Iterator[Plan]:
-        """Run one iteration of algorithm 4 in the paper."""
+        """Yield the all-reduces of one Deep Gradient Compression step: the layer norms, then the sparse velocities.
+
+        Clipping and momentum are applied along the way, as in algorithm 4 of Lin et al. (2018).
+        """
         if self._clip:
             norm = math.sqrt(np.vdot(self.values, self.values))
             clip(self.values, norm, self._clip / math.sqrt(self.task.comm.size))
@@ -233,7 +252,7 @@ class DeepCompression(CodecReducer):
 
     @property
     def plans(self) -> list[Plan]:
-        """The plans for the velocities and for the layer norms."""
+        """The all-reduce plans for the sparse velocities (momentum buffers) and for the per-layer gradient norms."""
         return [self.plan, self._stats_plan]
 
     @property
@@ -257,7 +276,7 @@ class MajorityVote(BucketReducer):
         self._stats_plan = self.beside(self._magnitudes)
 
     def steps(self) -> Iterator[Plan]:
-        """Reduce the per-layer magnitudes, then the sign votes."""
+        """Yield the two all-reduces of a signSGD step: the per-layer gradient magnitudes, then the gradient signs."""
         self._magnitudes[:] = [np.abs(layer).mean() ** 2 if layer.size else 0 for layer in self._layers]
         yield self._stats_plan
         self.values[...] = np.sign(self.values)  # NumPy's in-place sign is six times slower
@@ -267,5 +286,5 @@ class MajorityVote(BucketReducer):
 
     @property
     def plans(self) -> list[Plan]:
-        """The plans for the votes and for the magnitudes."""
+        """The all-reduce plans for the gradient signs and for the per-layer gradient magnitudes."""
         return [self.plan, self._stats_plan]

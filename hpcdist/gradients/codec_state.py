@@ -20,8 +20,8 @@ from hpcdist.schedule.layout import part
 def gather(reducer: Reducer, step: int) -> dict[str, Floats]:
     """Return the compression state after `step` steps, identical on all ranks. Collective over `reducer.comm`.
 
-    Per-rank arrays are summed over the ranks; replicated arrays are returned as they are. Each rank then continues with
-    its shard of the sums, as after `restore`.
+    Per-rank arrays are summed over the ranks; replicated arrays are returned as they are. As a side effect, each rank's
+    own state is replaced by its shard of the sums, exactly as when a checkpoint is restored.
     """
     found: dict[str, Floats] = {}
     for bucket, each in zip(reducer.buckets, reducer.sums, strict=True):
@@ -35,7 +35,7 @@ def gather(reducer: Reducer, step: int) -> dict[str, Floats]:
 
 
 def restore(reducer: Reducer, step: int, found: Mapping[str, Floats]) -> None:
-    """Load the state that `gather` returned after `step` steps, and reseed the codecs."""
+    """Load the compression state `found`, saved after `step` training steps, and reseed stochastic rounding."""
     mine = np.zeros(len(reducer.gradient), bool)
     mine[part(len(mine), reducer.comm.rank, reducer.comm.size)] = True
     for number, (bucket, each) in enumerate(zip(reducer.buckets, reducer.sums, strict=True)):

@@ -43,7 +43,10 @@ class LowRank(BucketReducer):
         self._second = self.beside(right)
 
     def steps(self) -> Iterator[Plan]:
-        """Run algorithm 1 of the paper, with sums instead of means."""
+        """Yield the two all-reduces of a PowerSGD step: the left factors, then the right factors.
+
+        This is algorithm 1 of Vogels et al. (2019), with sums instead of means.
+        """
         for (matrix, lost), left, right in zip(self._matrices.values(), self._left, self._right, strict=True):
             matrix += lost
             _renew(right)
@@ -64,7 +67,7 @@ class LowRank(BucketReducer):
 
     @property
     def plans(self) -> list[Plan]:
-        """The plans for the left and the right factors."""
+        """The all-reduce plans for the left and the right low-rank factors of the gradient matrices."""
         return [self.plan, self._second]
 
     @property
@@ -79,14 +82,20 @@ class LowRank(BucketReducer):
 
 
 def _allocate_factors(heights: list[int], width: int, more: int) -> tuple[Floats, list[Floats]]:
-    """Allocate one flat buffer with `more` extra elements, and return it with a (height, width) view per height."""
+    """Allocate low-rank factor matrices in one flat buffer, so that a single all-reduce covers them all.
+
+    Returns the buffer, which ends with `more` extra elements, and a (height, width) view for each of `heights`.
+    """
     flat_buffer = np.zeros(width * sum(heights) + more, np.float32)
     ends = accumulate((height * width for height in heights), initial=0)
     return flat_buffer, [flat_buffer[start:stop].reshape(-1, width) for start, stop in pairwise(ends)]
 
 
 def _renew(directions: Floats) -> None:
-    """Replace all-zero columns, which zero gradients produce, with random values that are the same on all ranks."""
+    """Replace the all-zero columns of a PowerSGD factor with random values that are the same on all ranks.
+
+    A zero gradient produces such columns, and power iteration would never recover from them.
+    """
     gone = ~directions.any(axis=0)
     if gone.any():
         directions[:, gone] = np.random.default_rng(0).normal(size=directions.shape)[:, gone]

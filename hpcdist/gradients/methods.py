@@ -1,4 +1,4 @@
-"""Gradient compression methods by name: the codecs, plus `dgc`, `signsgd` and `powersgd`."""
+"""Look up gradient compression methods by name: message codecs such as `topk`, and `dgc`, `signsgd`, `powersgd`."""
 
 from __future__ import annotations
 

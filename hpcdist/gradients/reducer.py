@@ -45,7 +45,8 @@ class Reducer:
         buckets: Partition of the buffer into buckets; must be the same on all ranks.
         how: Keyword arguments for `hpcdist.plan`: one mapping per bucket, or a single mapping for all. In sharded mode,
             the algorithm must have a reduce-scatter and an all-gather phase.
-        parameters: Flat parameter buffer. Passing it selects sharded mode, in which `share` all-gathers it.
+        parameters: Flat parameter buffer. Passing it selects sharded mode (as in ZeRO-1): gradients are
+            reduce-scattered, and `share` all-gathers the updated parameters.
         watch: Called as `watch(plan, finished)` when a bucket starts and completes, possibly from another thread.
         comms: A communicator for each bucket, to use instead of `comm`. Not supported in sharded mode.
         method: Factory for the bucket reducers; see `gradients.methods`. Sharded mode supports only the default.
@@ -90,7 +91,10 @@ class Reducer:
         self._expect()
 
     def owned(self, rank: int) -> list[tuple[int, int]]:
-        """Return, for each bucket, the (start, stop) range of the buffer in which `rank` receives the sum."""
+        """Return, for each bucket, the (start, stop) range of the gradient buffer whose sum `rank` receives.
+
+        This is the rank's shard if the optimizer is sharded, and otherwise the whole bucket.
+        """
         if not self.split:
             return [(bucket.start, bucket.stop) for bucket in self.buckets]
         size = self.comm.size
@@ -104,7 +108,7 @@ class Reducer:
     # --- the backward pass ---
 
     def ready(self, name: str) -> None:
-        """Mark a layer's gradient as ready, and start any buckets that are now full.
+        """Mark a layer's gradient as ready, and start reducing the buckets whose gradients are now all ready.
 
         The caller must not touch that gradient again until `wait` returns.
 
@@ -121,7 +125,10 @@ class Reducer:
         self._start()
 
     def _start(self) -> None:
-        """Progress the buckets that the progress thread is not driving, and start full buckets in order."""
+        """Start reducing, in order, the buckets whose gradients are all ready.
+
+        First poll the running reductions that the progress thread does not handle.
+        """
         self._progress([each for each in self._in_flight if not each.in_background])
         while self._started < len(self.sums) and not self._missing[self._started]:
             following = self.sums[self._started]
@@ -131,7 +138,10 @@ class Reducer:
             self._started += 1
 
     def wait(self) -> None:
-        """Block until all buckets are reduced. A layer not marked ready counts as zeros, with a one-time warning."""
+        """Block until all gradient buckets are reduced.
+
+        The gradient of a layer that was not marked ready is set to zero, with one warning per layer.
+        """
         for missing in self._missing:
             for name, layer in missing.items():
                 self.gradient[layer.start : layer.stop] = 0
@@ -160,11 +170,11 @@ class Reducer:
     # --- the forward pass, in sharded mode ---
 
     def share(self) -> None:
-        """Start all-gathering the updated parameter shards, first layers first. Used in sharded mode."""
+        """Start all-gathering the updated parameter shards, in layer order. Used when the optimizer is sharded."""
         self._sharing.start(AUTO)
 
     def need(self, name: str) -> None:
-        """Block until the all-gather of the layer `name` has completed."""
+        """Block until the updated parameters of layer `name` have been all-gathered for the forward pass."""
         place, gathers, sharing = len(self.buckets) - self._bucket_of[name], self._gathers, self._sharing
         if gathers.running:
             with watchdog.waiting(gathers.describe):
@@ -179,7 +189,10 @@ class Reducer:
         self._sharing.wait()
 
     def _progress(self, sums: Sequence[BucketReducer]) -> bool:
-        """Poll all of `sums`, since a peer may wait for any of them; return whether no bucket is still in flight."""
+        """Poll the bucket reductions in `sums`, and return whether all started reductions have now completed.
+
+        Every one is polled, because another rank may be waiting for any of them.
+        """
         for done in [each for each in sums if each.test()]:
             self._in_flight.remove(done)
             self._watch(done.plan, True)
@@ -199,7 +212,7 @@ def _unwatched(plan: Plan, ends: bool) -> None:
 
 
 def _awaited(runs: Sequence[BucketReducer | Plan]) -> str:
-    """Describe what the first of `runs` is waiting for, for watchdog reports."""
+    """Describe what the first of the pending collectives `runs` is waiting for, for reports of a hang."""
     return next((each.describe() for each in runs), "nothing")
 
 

@@ -20,7 +20,9 @@ ROUNDS, STEPS = 3, 3  # codecs alternate over rounds because CPU speed drifts; t
 
 
 class Trial:
-    """A synthetic gradient of square matrices, reduced by a ring as if each rank were on its own host.
+    """A benchmark of gradient reduction: a ring all-reduce of random square matrices, optionally compressed.
+
+    Every rank is treated as a separate host, so that all data is sent as messages.
 
     The constructor and `step` are collective over `comm`.
 
@@ -40,7 +42,10 @@ class Trial:
         self.reducer = Reducer(comm, self.gradient, buckets, [how], method=method_of(codec))
 
     def step(self, computes: float = 0.0) -> float:
-        """Run a step whose backward pass sleeps for `computes` seconds, and return the slowest rank's time."""
+        """Simulate one training step and return the slowest rank's time in seconds.
+
+        The backward pass is replaced by sleeping for `computes` seconds in total.
+        """
         self.comm.Barrier()
         began = time.perf_counter()
         for layer in reversed(self.layers):
@@ -57,7 +62,7 @@ class Trial:
 
 
 def costs_of(comm: MPI.Intracomm, codecs: Sequence[str], nbytes: int) -> dict[str, Cost]:
-    """Measure the `Cost` of each codec. Collective over `comm`.
+    """Measure the bytes sent and the CPU time of all-reducing `nbytes` with each codec. Collective over `comm`.
 
     All ranks must be on one machine, so that network time is negligible.
     """
@@ -66,7 +71,7 @@ def costs_of(comm: MPI.Intracomm, codecs: Sequence[str], nbytes: int) -> dict[st
 
 
 def _cost_of(comm: MPI.Intracomm, codec: str, nbytes: int) -> Cost:
-    """Measure one codec once. The `Trial` is rebuilt each time, because keeping all would use too much memory."""
+    """Measure the bytes sent and the time of all-reducing a synthetic gradient of `nbytes` with one codec."""
     trial = Trial(comm, codec, nbytes)
     trial.step()  # warm-up step that touches all memory
     seconds = float(np.median([trial.step() for _ in range(STEPS)]))

@@ -1,1 +1,1 @@
-"""Distributed computation graphs: compute nodes on devices, and transitions of arrays between layouts."""
+"""Distributed computation graphs, whose nodes call functions on devices or redistribute arrays between them."""

@@ -1,4 +1,4 @@
-"""A distributed computation graph, independent of placement: compute nodes, layout transitions and dependencies.
+"""A distributed computation graph, whose nodes call functions on devices or redistribute arrays between them.
 
 Devices are integers that are mapped to ranks when the graph is lowered. Nodes run in a topological order of the data
 dependencies and the explicit ordering constraints. All ranks use the same order, which rules out deadlock.
@@ -23,7 +23,7 @@ from hpcdist.schedule.layout import Layout
 
 
 class Form(NamedTuple):
-    """The type of a distributed array.
+    """The description of a distributed array: how its first axis is distributed, its other axes, and its dtype.
 
     Attributes:
         layout: The rows that each device holds.
@@ -37,7 +37,7 @@ class Form(NamedTuple):
 
     @property
     def row_elements(self) -> int:
-        """Number of elements in one row."""
+        """Number of elements per index of the array's first axis."""
         return math.prod(self.row)
 
     def __str__(self) -> str:
@@ -79,7 +79,7 @@ class Node:
 
 @dataclass(frozen=True)
 class Compute(Node):
-    """A node that calls `function` on each device, with the local parts of `reads` and then of `fills`.
+    """A graph node that calls `function` on each device, with that device's rows of the inputs and then the outputs.
 
     `seconds` is the duration of one call in simulations.
     """
@@ -93,9 +93,9 @@ class Compute(Node):
 
 @dataclass(frozen=True)
 class Move(Node):
-    """A node that moves a buffer to another layout.
+    """A graph node that redistributes an array over the devices, for example by all-gather or resharding.
 
-    If `counted` is true, only a prefix of each row is sent, and `reads` ends with the count buffers.
+    If `counted` is true, rows have variable lengths. `reads` then ends with the buffers that hold those lengths.
     """
 
     algorithm: str
@@ -106,7 +106,7 @@ class Move(Node):
 
 
 class Graph:
-    """A distributed computation, made of compute nodes, layout transitions and ordering constraints.
+    """A distributed computation: a graph whose nodes call functions on devices or redistribute arrays between them.
 
     Build the graph with `input`, `compute`, `move` and `keep`. Then bind it to a communicator with
     `hpcdist.plan_graph`, or lower it to per-rank programs with `hpcdist.graph.lower.lower`.
@@ -127,7 +127,7 @@ class Graph:
     # --- construction ---
 
     def input(self, name: str, form: Form) -> Buffer:
-        """Declare an input array, which the caller fills before a run and the graph does not modify.
+        """Declare an input array, which the caller fills before running the graph. The graph does not modify it.
 
         Args:
             name: A unique buffer name.
@@ -149,7 +149,7 @@ class Graph:
         *forms: Form,
         seconds: float = 0.0,
     ) -> tuple[Buffer, ...]:
-        """Add a node that calls a function on every device that holds part of an output.
+        """Add a graph node that calls a function on every device that holds part of an output.
 
         A node without outputs runs on the devices that hold its inputs.
 
@@ -184,7 +184,7 @@ class Graph:
     def move(
         self, buffer: Buffer, after: Layout, *, name: str = "", algorithm: str = "ring", counts: Buffer | None = None
     ) -> Buffer:
-        """Add a node that moves a buffer to another layout; `transition` describes the communication.
+        """Add a graph node that redistributes `buffer`, using a collective or point-to-point messages as needed.
 
         Args:
             buffer: The buffer to move.
@@ -227,18 +227,18 @@ class Graph:
         return made
 
     def keep(self, *buffers: Buffer) -> None:
-        """Mark buffers as outputs, so that they remain readable after a run and their memory is not reused."""
+        """Mark buffers as outputs, so that their memory is not reused and they can be read after the graph has run."""
         self._check_owned(buffers)
         self.kept.update(buffer.name for buffer in buffers)
 
     # --- order ---
 
     def before(self, first: str, second: str) -> None:
-        """Require the node named `first` to finish before the node named `second` starts, on each device."""
+        """Require the graph node named `first` to finish before the one named `second` starts, on each device."""
         self.earlier[self[second].number].add(self[first].number)
 
     def order(self, device: int, names: Sequence[str]) -> None:
-        """Fix the order in which a device runs its compute nodes.
+        """Fix the order in which a device runs its compute nodes (the graph nodes that call functions).
 
         Args:
             device: The device.
@@ -250,7 +250,7 @@ class Graph:
         self._orders[device] = tuple(names)
 
     def sequence(self) -> list[Node]:
-        """Return the nodes in the topological order that all ranks follow. Ties are broken by insertion order.
+        """Return the graph's nodes in the topological order that all ranks follow; ties go by insertion order.
 
         Raises:
             GraphError: If the graph has a cycle, or if an order given to `order` does not list each compute node of its

@@ -1,4 +1,4 @@
-"""Lowering of a graph to per-rank programs, with one global node order and memory reuse between buffers."""
+"""Translate a computation graph into per-rank programs: ordered operations, and buffers that reuse memory."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ WHOLE, INBOX = ">whole", ">inbox"  # name suffixes of a node's full-size workspa
 
 @dataclass(frozen=True)
 class GraphProgram:
-    """The operations and the memory layout of one rank for a graph.
+    """The operations that one rank executes for a computation graph, and the layout of its memory.
 
     Attributes:
         name: The name of the graph.
         rank: The rank that runs the program.
         nodes: The names of all nodes, indexed by `Operation.node`.
         operations: The operations, in an order that respects their dependencies.
-        slots: The memory slots, which form one contiguous element address space.
-        arrays: The location of each input and each kept buffer, keyed by (buffer name, device).
+        slots: The memory regions that hold the buffers. Together they form one contiguous element address space.
+        arrays: The location of each graph input and output, keyed by (buffer name, device).
         reachable: The ranks whose memory this program accesses directly. Always empty for graphs.
     """
 
@@ -47,7 +47,7 @@ class GraphProgram:
 
     @property
     def length(self) -> int:
-        """Total number of elements in all slots."""
+        """Total size of the rank's memory for the graph, in elements."""
         return sum(slot.count for slot in self.slots)
 
     @cached_property
@@ -55,7 +55,7 @@ class GraphProgram:
         return list(accumulate(slot.count for slot in self.slots))
 
     def slot_at(self, start: int) -> Slot:
-        """Return the slot that contains the element at offset `start`."""
+        """Return the memory region that contains the element at offset `start` of the rank's memory."""
         return self.slots[bisect_right(self._ends, start)]
 
 
@@ -67,7 +67,7 @@ def lower(
     segment_nbytes: int = SEGMENT,
     most_nbytes: float = math.inf,
 ) -> GraphProgram:
-    """Lower a graph to the program of one rank.
+    """Translate a computation graph into the operations and the memory layout of one rank.
 
     Args:
         graph: The graph.
@@ -85,7 +85,10 @@ def lower(
     last = max(graph.devices, default=-1)
     place_of = range(last + 1) if placement is None else placement
     if last >= len(place_of):
-        raise GraphError(f"{graph.name} uses device {last}, but placement has only {len(place_of)} entries.")
+        raise GraphError(
+            f"{graph.name} uses device {last}, but placement has only {len(place_of)} entries. "
+            "It must list one rank for each device."
+        )
     devices = [device for device in graph.devices if place_of[device] == rank]
     nodes, memory = _planned(graph, devices)
     if memory.nbytes > most_nbytes:
@@ -117,7 +120,7 @@ def lower(
 
 
 class _DependencyLinker:
-    """Collects the operations of a rank and derives their dependencies from memory hazards and node order."""
+    """Collects a rank's operations and derives their dependencies from memory accesses and the graph's node order."""
 
     def __init__(self, graph: Graph) -> None:
         self.graph, self.hazards = graph, Hazards()
@@ -125,7 +128,7 @@ class _DependencyLinker:
         self.ends: dict[int, set[int]] = {}  # node -> its operations that have no successor within the node
 
     def add(self, node: Node, operations: Sequence[Operation]) -> None:
-        """Append all operations of `node`, which must be given in a valid execution order."""
+        """Append the operations of a graph node and record their dependencies. They must be in execution order."""
         predecessors = set().union(*(self.ends.get(earlier, ()) for earlier in self.graph.earlier[node.number]))
         ends: set[int] = set()
         for op in operations:
@@ -141,12 +144,12 @@ class _DependencyLinker:
 
 
 def memory_of(graph: Graph, device: int) -> MemoryPlan:
-    """Return the memory plan of a rank that hosts only `device`."""
+    """Return how the graph's buffers are laid out in the memory of a rank that runs only `device`."""
     return _planned(graph, [device])[1]
 
 
 def _planned(graph: Graph, devices: Sequence[int]) -> tuple[list[Node], MemoryPlan]:
-    """Return the ordered nodes and the memory plan of a rank that hosts `devices`."""
+    """Return the graph nodes that involve `devices`, in order, and the memory layout of a rank that runs them."""
     nodes = [node for node in graph.sequence() if not {*devices}.isdisjoint(node.devices)]
     return nodes, MemoryPlan([*_buffers(graph, nodes, devices), *_scratch(nodes, devices)])
 
@@ -154,8 +157,9 @@ def _planned(graph: Graph, devices: Sequence[int]) -> tuple[list[Node], MemoryPl
 def _buffers(graph: Graph, nodes: Sequence[Node], devices: Sequence[int]) -> Iterator[MemoryRequest]:
     """Yield the size and lifetime of each buffer on the given devices.
 
-    A buffer lives from its producer to its last reader; inputs and kept buffers live forever. A received buffer lives
-    from the preceding compute node, and a sent buffer until the following one, so that transfers overlap with compute.
+    A buffer lives from the graph node that writes it to the last one that reads it. Graph inputs and outputs live
+    forever. To let transfers overlap with computation, the lifetime of a received or sent buffer is extended to the
+    preceding or following compute node.
     """
     used: dict[str, list[int]] = {}
     calls = [-1, *(place for place, node in enumerate(nodes) if isinstance(node, Compute)), len(nodes)]
@@ -176,7 +180,10 @@ def _buffers(graph: Graph, nodes: Sequence[Node], devices: Sequence[int]) -> Ite
 
 
 def _scratch(nodes: Sequence[Node], devices: Sequence[int]) -> Iterator[MemoryRequest]:
-    """Yield the scratch memory of transitions. It lives for one extra node, so that the next one can overlap."""
+    """Yield requests for the temporary memory that graph nodes need to redistribute arrays.
+
+    The memory stays reserved during the following graph node, so that the two nodes can overlap.
+    """
     for place, node in enumerate(nodes):
         if isinstance(node, Move) and (way := _transition_of(node)).whole:
             form = node.fills[0].form
@@ -218,12 +225,12 @@ class _KeyedOperation(NamedTuple):
     operation: Operation
 
     def place(self) -> tuple[int, ...]:
-        """Return the sort key."""
+        """Return the key that sorts messages identically on sender and receiver: (step, phase, source, target)."""
         return self[:-1]
 
 
 def _parts(node: Node, memory: MemoryPlan, device: int, segment_nbytes: int) -> Iterator[_KeyedOperation]:
-    """Yield the operations that `device` runs for `node`."""
+    """Yield the operations that `device` runs for the graph node `node`, each with its sort key."""
     if isinstance(node, Move):
         yield from _MoveLowering(node, memory, device).parts(segment_nbytes)
     if isinstance(node, Compute):
@@ -241,22 +248,25 @@ def _transition_of(node: Move) -> Transition:
 
 
 def _is_whole(way: Transition, device: int) -> bool:
-    """Return whether `device` ends up with the whole array in one piece, so that the output can be the workspace."""
+    """Return whether `device` holds the whole array, contiguously, after the redistribution `way`.
+
+    Its output buffer can then serve as the workspace.
+    """
     return way.after.held(device) == ((0, (device, 0, way.after.length)),)
 
 
 @lru_cache(maxsize=4096)
 def _lowered(way: Transition, device: int, row: int, segment: int) -> tuple[tuple[Operation, ...], int]:
-    """Return a device's operations for a transition, with transition-local offsets, and its inbox size in elements.
+    """Return a device's operations for the redistribution `way`, and the elements it needs for staging received data.
 
-    The result is cached, because many nodes use the same transition.
+    The offsets are not yet mapped to the rank's memory, so graph nodes with the same redistribution share the result.
     """
     program = lower_schedule(way.schedule, way.ranks.index(device), way.chunk_map(device, row), segment)
     return program.operations, program.inbox
 
 
 class _MoveLowering:
-    """Lowers one `Move` node for one device."""
+    """Generates one device's operations for a graph node that redistributes an array."""
 
     def __init__(self, node: Move, memory: MemoryPlan, device: int) -> None:
         self.node, self.memory, self.device, self.way = node, memory, device, _transition_of(node)
@@ -265,7 +275,7 @@ class _MoveLowering:
         self.whole = self.made if _is_whole(self.way, device) else memory.start(node.name + WHOLE, device)
 
     def parts(self, segment_nbytes: int) -> Iterator[_KeyedOperation]:
-        """Yield the device's operations, with offsets into the rank's memory."""
+        """Yield the device's sends, receives and local operations, with offsets into the rank's memory."""
         way, device = self.way, self.device
         segment = ALWAYS if self.node.counted else max(1, segment_nbytes // self.node.fills[0].form.dtype.itemsize)
         operations, _ = _lowered(way, device, self.row, segment)
@@ -292,7 +302,7 @@ class _MoveLowering:
             yield from self._copies(way.after, self.made, len(way.schedule.steps))
 
     def _place(self, start: int) -> int:
-        """Translate an element offset of the transition's schedule to an offset in the rank's memory."""
+        """Translate an element offset in the redistribution's schedule to an offset in the rank's memory."""
         if self.way.whole:
             inbox = self.way.after.length * self.row
             return (
@@ -304,7 +314,10 @@ class _MoveLowering:
         return self.made + start if start < made else self.source + start - made
 
     def _copies(self, layout: Layout, held: int, step: int) -> Iterator[_KeyedOperation]:
-        """Yield copies of the device's local rows into the full-size workspace (`step` < 0) or out of it."""
+        """Yield operations that copy the device's rows, stored at offset `held`, to or from a whole-array workspace.
+
+        A negative `step` copies into the workspace; any other copies out of it.
+        """
         for at, piece in layout.held(self.device):
             count = (piece.stop - piece.start) * self.row
             inside, outside = self.whole + piece.start * self.row, held + at * self.row
@@ -318,7 +331,7 @@ class _MoveLowering:
     # --- variable-length rows ---
 
     def _bounds(self) -> Iterator[_KeyedOperation]:
-        """Yield the operations that wait for the row counts and check their range."""
+        """For variable-length rows, yield operations that wait for the row lengths and check that they are in range."""
         if self.node.counted:
             for counts in self.node.reads[1:]:
                 start, shape = _argument(counts, self.memory, self.device)

@@ -1,4 +1,4 @@
-"""Memory planning for graphs: buffers with disjoint lifetimes share a slot (interval colouring)."""
+"""Memory planning for graphs: buffers with disjoint lifetimes share a memory region, called a slot."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ ALWAYS = 1 << 62  # a lifetime from -ALWAYS to ALWAYS covers the whole run
 
 @dataclass(frozen=True)
 class Slot:
-    """A memory region that buffers of one dtype use in turn. `count` is the element count of the largest."""
+    """A memory region that several buffers of one dtype use in turn. `count` is its size in elements."""
 
     dtype: np.dtype
     count: int
@@ -22,7 +22,10 @@ class Slot:
 
 @dataclass(frozen=True)
 class MemoryRequest:
-    """A request for `count` elements for buffer `name` on `device`, live from the rank's node `first` to `last`."""
+    """A request for `count` elements of memory for the buffer `name` on `device`.
+
+    `first` and `last` give its lifetime, as positions in the sequence of graph nodes that the rank runs.
+    """
 
     name: str
     device: int
@@ -38,7 +41,7 @@ class MemoryRequest:
 
 
 class MemoryPlan:
-    """The assignment of a rank's memory requests to consecutive slots.
+    """The assignment of a rank's graph buffers to memory regions (slots), reusing a region once its buffer is dead.
 
     Requests are processed in order of their start. Each takes the smallest free slot of its dtype that is large enough.
     Failing that, it takes the largest free slot and grows it, or a new slot if none is free.
@@ -67,7 +70,7 @@ class MemoryPlan:
 
     @property
     def nbytes(self) -> int:
-        """Total size of all slots in bytes."""
+        """Total memory that the rank needs for the graph's buffers, in bytes."""
         return sum(slot.count * slot.dtype.itemsize for slot in self.slots)
 
     def start(self, name: str, device: int) -> int:
@@ -75,7 +78,10 @@ class MemoryPlan:
         return self._starts.get((name, device), 0)
 
     def peak(self, nodes: int) -> tuple[int, str]:
-        """Return the position of peak memory use among `nodes` nodes, and a text listing the largest live buffers."""
+        """Find where memory use peaks in the rank's sequence of `nodes` graph nodes.
+
+        Returns that position, and a text that lists the largest buffers in use there.
+        """
 
         def held(place: int) -> list[MemoryRequest]:
             return [need for need in self.needs if need.first <= place <= need.last]

@@ -1,4 +1,4 @@
-"""The reference interpreter for graphs: runs all nodes sequentially in one process, without messages."""
+"""The reference interpreter for computation graphs: runs a whole graph sequentially in one process, without MPI."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def run_serially(graph: Graph, inputs: Mapping[tuple[str, int], NDArray]) -> Hel
 
 
 def _assembled(held: Held, name: str, layout: Layout, shape: tuple[int, ...]) -> NDArray:
-    """Assemble the whole array from the devices' parts, summing them if the layout is partial."""
+    """Assemble the distributed array `name` from each device's rows in `held`, adding them if they are partial sums."""
     whole = np.zeros(shape, held[name, layout.ranks[0]].dtype)
     for rank in layout.ranks:
         for at, piece in layout.held(rank):

@@ -22,7 +22,7 @@ MAX_MATERIALIZED_RANKS = 64  # up to this number of ranks, the transfers of each
 
 @dataclass(frozen=True, eq=False)
 class Transition:
-    """A verified schedule that moves an array between two layouts.
+    """A verified schedule that redistributes an array from one layout (assignment of rows to ranks) to another.
 
     Attributes:
         before: The source layout.
@@ -40,13 +40,14 @@ class Transition:
 
     @property
     def whole(self) -> bool:
-        """Whether ranks need a workspace for the whole array, rather than only their source and target parts."""
+        """Whether each rank needs a workspace for the whole array, not just for the rows it holds before and after."""
         return not self.schedule.input_chunks
 
     def chunk_map(self, rank: int, row: int = 1) -> ChunkMap:
         """Return the location of each chunk in a rank's memory.
 
-        The memory is the rank's target part followed by its source part, or the whole array if `whole` is true.
+        That memory holds the rank's rows in the target layout, followed by its rows in the source layout. If `whole` is
+        true, it holds the whole array instead.
 
         Args:
             rank: One of `ranks`.
@@ -77,7 +78,8 @@ def transition(before: Layout, after: Layout, algorithm: str = "ring", apart: bo
     Args:
         before: The source layout. If several ranks hold a row, the least loaded one sends it.
         after: The target layout, on the same or on other ranks.
-        algorithm: One of `algorithms.ALLREDUCE`. For a reduce-scatter or an all-gather it must have these phases.
+        algorithm: One of `algorithms.ALLREDUCE`. If the move needs a reduce-scatter or an all-gather, the algorithm
+            must provide that phase.
         apart: Send each row directly to its destination in a separate message.
 
     Raises:
@@ -104,7 +106,10 @@ def transition(before: Layout, after: Layout, algorithm: str = "ring", apart: bo
 
 
 def _collective(before: Layout, after: Layout, algorithm: str) -> tuple[Sequence[int], Schedule] | None:
-    """Return (cuts, schedule) if the transition is an all-reduce, reduce-scatter or all-gather, else None."""
+    """Return (chunk boundaries, schedule) if one standard collective changes layout `before` to `after`, else None.
+
+    The candidates are all-reduce, reduce-scatter and all-gather.
+    """
     size = len(before.ranks)
     if before.ranks != after.ranks:
         return None
@@ -138,7 +143,10 @@ def _one_part_each(layout: Layout) -> list[int] | None:
 def _general(
     before: Layout, after: Layout, ranks: tuple[int, ...], algorithm: str, apart: bool
 ) -> tuple[Sequence[int], Schedule]:
-    """Return (cuts, schedule) for a general transition: direct moves, plus collective phases where needed."""
+    """Return (chunk boundaries, schedule) for a layout change that is not a single standard collective.
+
+    Rows are sent point to point, after a reduce-scatter and before an all-gather where needed.
+    """
     length, name = before.length, f"{len(before.ranks)} to {len(after.ranks)} ranks"
     scattered, gathered = (Layout.sharded(length, layout.ranks) for layout in (before, after))
     here = scattered if before.partial else before
@@ -154,7 +162,7 @@ def _general(
     cuts = sorted((both | Counter({*before.cuts(), *after.cuts()})).elements())
 
     def phase(schedule: Schedule, layout: Layout, ends: Sequence[int]) -> Sequence[Step]:
-        """Return the steps of a collective phase, mapped to the ranks of `layout` and to the shard bounds `ends`."""
+        """Return the steps of `schedule`, run by the ranks of `layout` on the shards with row boundaries `ends`."""
         at = [cuts.index(end) + ends[:number].count(end) for number, end in enumerate(ends)]
         members = [ranks.index(rank) for rank in layout.ranks]
         return place(relabel(schedule, members, len(ranks)), at, len(cuts) - 1).steps
@@ -169,7 +177,7 @@ def _general(
 
 
 def _most_sent(before: Layout, after: Layout) -> int:
-    """Return the number of rows that the busiest rank would send if all rows were sent directly."""
+    """Return how many rows the busiest rank would send to change layout `before` to `after` point to point."""
     sent = Counter(dict.fromkeys(before.ranks, 0))
     for src, dst, start, stop in _runs(before, after, before.length):
         sent[src] += (stop - start) * (src != dst)
@@ -202,7 +210,7 @@ def _moves(
 
 
 def _runs(before: Layout, after: Layout, most: int) -> list[tuple[int, int, int, int]]:
-    """Return (sender, receiver, start row, stop row) for each message.
+    """List the messages that change layout `before` to `after`, as (sender, receiver, start row, stop row).
 
     Each message is the longest range that is contiguous on both ranks, up to `most` rows.
 
@@ -230,7 +238,7 @@ def _runs(before: Layout, after: Layout, most: int) -> list[tuple[int, int, int,
 
 
 def _chunks_of(cuts: Sequence[int], start: int, stop: int) -> NDArray[np.bool_]:
-    """Return a mask of the non-empty chunks that lie within rows `start` to `stop`."""
+    """Return a mask of the non-empty chunks within rows `start` to `stop`, given the chunk boundaries `cuts`."""
     begins, ends = np.array(cuts[:-1]), np.array(cuts[1:])
     return (begins >= start) & (ends <= stop) & (begins < ends)
 
@@ -279,5 +287,5 @@ def rounds_of(messages: Sequence[tuple[int, int]]) -> list[int]:
 
 
 def _first_free(taken: dict[int, int]) -> int:
-    """Return the lowest round that has no message."""
+    """Return the lowest round number that is not a key of `taken`."""
     return next(number for number in range(len(taken) + 1) if number not in taken)

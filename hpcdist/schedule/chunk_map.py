@@ -9,7 +9,10 @@ from hpcdist.schedule.ir import Schedule
 
 @dataclass(frozen=True)
 class ChunkMap:
-    """The element offset of each chunk in a buffer of `count` elements, followed by an input of `input_count`.
+    """The element offset at which each chunk of a schedule starts in a rank's buffer of `count` elements.
+
+    Collectives such as all-to-all also have a separate input array, of `input_count` elements. Its chunks are addressed
+    as if it followed the buffer.
 
     Chunks have near-equal sizes, unless `starts` gives the offset of each chunk of the buffer.
     """
@@ -22,21 +25,27 @@ class ChunkMap:
 
     @classmethod
     def near_equal(cls, schedule: Schedule, count: int, input_count: int = 0) -> ChunkMap:
-        """Split a buffer of `count` elements and an input of `input_count` evenly into the chunks of `schedule`."""
+        """Split a buffer of `count` elements evenly into the chunks of `schedule`.
+
+        `input_count` is the length of the separate input array, if the collective has one (as all-to-all does).
+        """
         return cls(schedule.chunks, count, schedule.input_chunks, input_count)
 
     def stretched(self, each: int) -> ChunkMap:
-        """Return the map for an array with `each` elements per buffer element, and no separate input."""
+        """Return a chunk map with all offsets multiplied by `each`, for an array that is `each` times as long.
+
+        The result covers only the result buffer, not a separate input array.
+        """
         starts = tuple(each * self.start(chunk) for chunk in range(self.chunks))
         return ChunkMap(self.chunks, each * self.count, starts=starts)
 
     @property
     def length(self) -> int:
-        """The number of elements in the buffer and the input together."""
+        """The number of elements in the result buffer plus those in the separate input array, if there is one."""
         return self.count + self.input_count
 
     def start(self, chunk: int) -> int:
-        """Return the element offset of `chunk`. The input is addressed as if it directly followed the buffer."""
+        """Return the element offset of `chunk`. A separate input array is addressed as if it followed the buffer."""
         if self.starts and chunk < self.chunks:
             return self.starts[chunk]
         if chunk <= self.chunks:
@@ -50,7 +59,7 @@ class ChunkMap:
 
 @dataclass(frozen=True)
 class HeldChunks(ChunkMap):
-    """A chunk map for a rank whose buffer and input store only some chunks of the whole array.
+    """The chunk offsets of a rank that stores only some chunks of a distributed array.
 
     Attributes:
         places: Local element offset of each chunk, input chunks last. Undefined for chunks that the rank does not hold.

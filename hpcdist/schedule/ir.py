@@ -25,7 +25,10 @@ Ints = NDArray[np.int64]
 
 @dataclass(frozen=True, slots=True)
 class Transfer:
-    """One message of `count` chunks from rank `src` to rank `dst`, which reduces it into its buffer or overwrites."""
+    """One message of `count` chunks from rank `src` to rank `dst`.
+
+    The receiver reduces the data into its chunks if `reduce` is true, and overwrites them otherwise.
+    """
 
     src: int
     dst: int
@@ -113,11 +116,11 @@ class Rows:
         return (Transfer(*row) for row in zip(*(c.tolist() for c in self.columns), strict=True))
 
     def select(self, which: NDArray | slice) -> Rows:
-        """Return the rows selected by a boolean mask, an index array or a slice."""
+        """Return the transfers selected by a boolean mask, an index array or a slice."""
         return Rows(*(column[which] for column in self.columns))
 
     def mirrored(self) -> Rows:
-        """Return these transfers with sender and receiver swapped, and with `reduce` set to False."""
+        """Return the transfers with sender and receiver swapped, all overwriting instead of reducing."""
         return Rows(self.dst, self.src, self.dst_chunk, self.src_chunk, self.count, np.zeros_like(self.reduce))
 
 
@@ -125,9 +128,10 @@ NO_ROWS = Rows.of([], [], [], reduce=[])
 
 
 def each_chunk(count: Ints) -> tuple[Ints, Ints]:
-    """Expand transfers of `count` chunks each into one (row index, offset within the transfer) pair per chunk.
+    """Enumerate the chunks of several transfers, where transfer i moves `count[i]` chunks.
 
-    For example, counts [2, 3] give rows [0, 0, 1, 1, 1] and offsets [0, 1, 0, 1, 2].
+    Returns each chunk's transfer index and its offset within that transfer. For example, counts [2, 3] give [0, 0, 1,
+    1, 1] and [0, 1, 0, 1, 2].
     """
     row = np.repeat(np.arange(len(count)), count)
     return row, np.arange(len(row)) - np.repeat(np.cumsum(count) - count, count)
@@ -168,7 +172,7 @@ class Step:
 
 @dataclass(frozen=True)
 class Contract:
-    """The precondition and postcondition of a schedule, which `verify` checks.
+    """The collective that a schedule must implement: what each rank holds before and after. The verifier checks it.
 
     kind            before                                    after
     allreduce       each rank has its own contribution        each rank has the full sum in every chunk
@@ -192,12 +196,12 @@ ALLTOALL = Contract("alltoall")
 
 
 def reduce_scatter_to(owner: ArrayLike) -> Contract:
-    """Return the contract of a reduce-scatter that leaves the sum of chunk c on rank `owner[c]`."""
+    """Return the specification of a reduce-scatter that leaves the sum of chunk c on rank `owner[c]`."""
     return Contract("reduce_scatter", np.asarray(owner, np.int64))
 
 
 def allgather_from(owner: ArrayLike) -> Contract:
-    """Return the contract of an all-gather in which chunk c starts on rank `owner[c]`."""
+    """Return the specification of an all-gather in which chunk c starts on rank `owner[c]`."""
     return Contract("allgather", np.asarray(owner, np.int64))
 
 
@@ -226,7 +230,7 @@ class Schedule:
 
     @property
     def all_chunks(self) -> int:
-        """The number of chunks in the buffer and the separate input together."""
+        """The number of chunks in the result buffer plus those in the separate input array (as in all-to-all)."""
         return self.chunks + self.input_chunks
 
     line = Renamed("all_chunks")

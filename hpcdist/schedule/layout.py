@@ -20,7 +20,7 @@ def near_equal(length: int, parts: int) -> list[int]:
 
 
 def part(length: int, number: int, parts: int) -> slice:
-    """Return the slice of part `number` when `length` is split into `parts` near-equal parts."""
+    """Split `length` elements into `parts` near-equal ranges, and return the slice of the range with index `number`."""
     return slice(length * number // parts, length * (number + 1) // parts)
 
 
@@ -42,7 +42,7 @@ class Layout:
         partial: Whether the ranks hold summands, so that the logical array is their sum.
 
     Raises:
-        ValueError: If a piece lies outside the array, a rank holds a row twice, or a summand does not cover all rows.
+        ValueError: If a range lies outside the array, a rank holds a row twice, or a summand does not cover all rows.
     """
 
     length: int
@@ -54,7 +54,10 @@ class Layout:
             if not 0 <= piece.start <= piece.stop <= self.length or piece.rank < 0:
                 raise ValueError(f"{piece} must lie within the {self.length} rows of the array and have a rank >= 0.")
             if self.partial and piece[1:] != (0, self.length):
-                raise ValueError(f"each piece of a partial layout must cover all {self.length} rows, got {piece}.")
+                raise ValueError(
+                    f"each piece of a partial layout must cover all {self.length} rows, got {piece}. "
+                    "In a partial layout, each rank holds one term of a sum of whole arrays."
+                )
         for one, other in pairwise(sorted(self.pieces)):
             if one.rank == other.rank and other.start < min(one.stop, other.stop):
                 raise ValueError(f"rank {one.rank} holds rows {other.start}..{min(one.stop, other.stop) - 1} twice.")
@@ -66,7 +69,7 @@ class Layout:
 
     @classmethod
     def summands(cls, length: int, ranks: Iterable[int]) -> Layout:
-        """Return the partial layout in which each of `ranks` holds a summand of all `length` rows."""
+        """Return the layout of an unreduced array: each of `ranks` holds all `length` rows of one term of the sum."""
         return cls(length, cls.replicated(length, ranks).pieces, partial=True)
 
     @classmethod
@@ -95,7 +98,7 @@ class Layout:
 
     @cached_property
     def ranks(self) -> tuple[int, ...]:
-        """The ranks in the layout, in ascending order, including ranks whose pieces are empty."""
+        """The ranks in the layout, in ascending order, including ranks whose row ranges are empty."""
         return tuple(sorted({piece.rank for piece in self.pieces}))
 
     @cached_property
@@ -108,15 +111,15 @@ class Layout:
         return placed
 
     def held(self, rank: int) -> tuple[tuple[int, Piece], ...]:
-        """Return (first row in the rank's local array, piece) for each piece that `rank` holds."""
+        """Return (offset in the rank's local array, row range) for each range of the array's rows that `rank` holds."""
         return self._by_rank.get(rank, ())
 
     def rows(self, rank: int) -> int:
-        """Return the number of rows that `rank` holds."""
+        """Return how many rows (indices along the first axis) of the distributed array `rank` holds."""
         return sum(piece.stop - piece.start for _, piece in self.held(rank))
 
     def cuts(self) -> Iterator[int]:
-        """Yield the boundaries of the array and of every piece, unsorted and with duplicates."""
+        """Yield 0, the array's length, and the start and stop of every rank's row ranges; unsorted, with duplicates."""
         yield from (0, self.length)
         for piece in self.pieces:
             yield from piece[1:]

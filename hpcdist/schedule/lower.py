@@ -43,7 +43,7 @@ class Hazards:
     readers: list[set[int]] = field(default_factory=lambda: [set()])
 
     def _parts(self, start: int, stop: int) -> range:
-        """Split the tracked ranges at `start` and `stop`, and return the indices of the ranges in between."""
+        """Return the indices of the tracked memory ranges that cover `start` to `stop`, splitting ranges as needed."""
         return range(self._cut(start), self._cut(stop))
 
     def _cut(self, at: int) -> int:
@@ -55,18 +55,18 @@ class Hazards:
         return index
 
     def read(self, operation: int, start: int, stop: int) -> set[int]:
-        """Record that `operation` reads a range, and return the operations that must complete first."""
+        """Record that `operation` reads elements `start` to `stop - 1`; return the last operations that wrote them."""
         parts = self._parts(start, stop)
         for part in parts:
             self.readers[part].add(operation)
         return {w for w in (self.writer[part] for part in parts) if w is not None}
 
     def is_written(self, start: int, stop: int) -> bool:
-        """Return whether any operation has written to part of the range."""
+        """Return whether any recorded operation has written any of the elements `start` to `stop - 1`."""
         return any(self.writer[part] is not None for part in self._parts(start, stop))
 
     def unwritten(self, start: int, stop: int) -> list[tuple[int, int]]:
-        """Return (start, stop) for each part of the range that no operation has written."""
+        """Return the subranges of `start` to `stop` that no recorded operation has written, as (start, stop) pairs."""
         ranges: list[tuple[int, int]] = []
         for part in self._parts(start, stop):
             if self.writer[part] is None:
@@ -75,7 +75,7 @@ class Hazards:
         return ranges
 
     def write(self, operation: int, start: int, stop: int) -> set[int]:
-        """Record that `operation` writes a range, and return the operations that must complete first."""
+        """Record that `operation` writes elements `start` to `stop - 1`, and return the operations it must wait for."""
         before: set[int] = set()
         for part in self._parts(start, stop):
             before |= self.readers[part]
@@ -95,13 +95,13 @@ class _Message:
     count: int
 
     def cut(self, segment: int) -> Iterator[tuple[int, int]]:
-        """Yield (offset, count) for each segment. Sender and receiver compute the same segments."""
+        """Split the message into segments of at most `segment` elements, and yield (offset, count) for each."""
         for offset in range(0, self.count, segment):
             yield offset, min(segment, self.count - offset)
 
 
 class _Lowering:
-    """Builds the operations of one rank, step by step."""
+    """Translates a schedule, step by step, into the sends, receives and local operations of one rank."""
 
     def __init__(
         self,
@@ -154,11 +154,10 @@ class _Lowering:
         return m.row.dst == self.rank and self._is_sent(m)
 
     def _incoming(self, number: int, messages: list[_Message]) -> dict[int, int]:
-        """Return {message index: element count} for the messages of a step that must be received into the inbox.
+        """Return {message index: element count} for a step's messages that need the receive staging buffer (inbox).
 
-        These are all messages of a staged program, messages to be reduced, and messages whose target range the same
-        step still reads. Receiving the last kind in place would wait for this rank's send while the peer waits for its
-        own, which deadlocks.
+        A message needs it if all messages are staged, if it is to be reduced, or if the same step also sends from its
+        target range. In the last case, receiving in place would deadlock: both ranks would wait for their send first.
         """
         reads = [(m.src_start, m.src_start + m.count) for m in messages if m.row.src == self.rank]
         boxed = {}
@@ -170,7 +169,10 @@ class _Lowering:
         return boxed
 
     def _outgoing(self, messages: list[_Message]) -> dict[tuple[int, int], int]:
-        """Return {(start, count): count} for the ranges that a staged step copies to the outbox, each range once."""
+        """Return {(start, count): count} for the distinct ranges that a step copies to the send staging buffer.
+
+        The result is empty unless messages are staged, as they are for device memory that MPI cannot read.
+        """
         return {(m.src_start, m.count): m.count for m in messages if self.staged and self._sends(m)}
 
     def run(self) -> tuple[Operation, ...]:
@@ -201,7 +203,7 @@ class _Lowering:
     # --- messages ---
 
     def _send_all(self, step: int, messages: list[_Message], places: dict[tuple[int, int], int]) -> None:
-        """Add the sends of a step, either directly from the buffer or from copies in the outbox."""
+        """Add the sends of a step. Ranges in `places` are first copied to that offset of the send staging buffer."""
         sent = [m for m in messages if self._sends(m)]
         for m in sent:
             self._predivide(step, m.src_start, m.count)
@@ -250,13 +252,16 @@ class _Lowering:
         return Location(HERE, m.src_start)
 
     def _own_operand(self, step: int, m: _Message) -> Location:
-        """Return the location of this rank's own operand: its contribution at first, the partial result later."""
+        """Return where this rank's operand for reducing message `m` is: its original data or an earlier partial sum."""
         if self.hazards[HERE].is_written(m.dst_start, m.dst_start + m.count):
             return Location(HERE, m.dst_start)
         return self._read_at(step, self.rank, m.row.dst_chunk)
 
     def _read_at(self, step: int, rank: int, chunk: int) -> Location:
-        """Return the location of a rank's chunk: its separate input, if any, until the chunk is first written."""
+        """Return where step `step` reads a chunk of `rank`.
+
+        This is the result buffer, unless the rank has a separate input array and no earlier step has written the chunk.
+        """
         here = HERE if rank == self.rank else rank
         start = self.chunk_map.start
         if self.chunk_map.input_chunks and self.reach.ranks:
@@ -265,7 +270,10 @@ class _Lowering:
         return Location(here, start(chunk))
 
     def _exchange(self, step: int, messages: list[_Message]) -> None:
-        """Add the direct transfers of a step: write copies to the peers, and reduce their data in rank order."""
+        """Add the transfers of a step that access a peer's memory directly instead of sending a message.
+
+        The sender performs copies. The receiver performs reductions, combining the operands in rank order.
+        """
         sums: dict[tuple[int, int], list[_Message]] = {}
         for m in messages:
             if self._is_sent(m):
@@ -286,7 +294,10 @@ class _Lowering:
             self._work(OpKind.REDUCE, step, m, Location(HERE, m.dst_start), places, m.row.src, divisor=divisor)
 
     def _fetch(self, step: int, messages: list[_Message], places: dict[int, int]) -> None:
-        """Copy the peers' data to the inbox, then add a barrier so that no rank overwrites its data too early."""
+        """Add copies from the peers' memory into the receive staging buffer, followed by a barrier.
+
+        The barrier keeps each rank from overwriting data that another rank is still copying.
+        """
         for index, m in enumerate(messages):
             if m.row.dst == self.rank and not self._is_sent(m):
                 self._work(OpKind.COPY, step, m, Location(HERE, places[index]), [self._source(step, m)], m.row.src)
@@ -299,7 +310,7 @@ class _Lowering:
         self.barrier = len(self.operations) - 1
 
     def _copy_the_rest(self) -> None:
-        """Copy the chunks that no step has written from the separate input to the result buffer."""
+        """Add copies from the separate input array to the result buffer for the chunks that no step writes."""
         if not (self.reach.ranks and self.chunk_map.input_chunks):
             return
         written = self.reach.first_write[self.reach.ranks.index(self.rank)] != NEVER
@@ -313,7 +324,10 @@ class _Lowering:
     # --- averages ---
 
     def _predivide(self, step: int, start: int, count: int) -> None:
-        """Pre-divide this rank's contribution for an average, skipping ranges that have already been written."""
+        """Scale down a range of this rank's data before it is summed for an average, so the sum cannot overflow.
+
+        Elements that have already been scaled or overwritten are skipped.
+        """
         if self._prescale > 1:
             for begin, end in self.hazards[HERE].unwritten(start, start + count):
                 self._divide(step, begin, end, self._prescale)
@@ -332,7 +346,7 @@ class _Lowering:
         return {number: adds & (last == number) for number in set(last[adds].tolist())}
 
     def _divide_sums(self, step: int) -> None:
-        """Divide the sums completed in `step` by the factor that remains after the pre-division."""
+        """Turn the sums completed in `step` into averages, allowing for the scaling already applied to their terms."""
         if step in self.sums:
             edges = np.flatnonzero(np.diff(self.sums[step], prepend=False, append=False))
             for run, behind in edges.reshape(-1, 2).tolist():
@@ -379,13 +393,17 @@ class _Lowering:
 
 
 def _two_boxes(wanted: Sequence[dict[Any, int]]) -> tuple[int, int]:
-    """Return the sizes of two staging buffers that steps use alternately (double buffering)."""
+    """Return the sizes of two staging buffers that steps use alternately, given each step's message sizes."""
     needs = [sum(counts.values()) for counts in wanted if counts]
     return max(needs[::2], default=0), max(needs[1::2], default=0)
 
 
 def _places(wanted: dict[T, int], boxes: Iterator[int]) -> dict[T, int]:
-    """Assign each entry of `wanted` an offset in the next staging buffer. An empty step does not use up a buffer."""
+    """Lay out one step's messages in the next staging buffer, and return the offset of each.
+
+    `wanted` maps each message to its element count, and `boxes` yields the buffers' start offsets. A step without
+    messages does not advance `boxes`.
+    """
     free = next(boxes) if wanted else 0
     places = {}
     for key, count in wanted.items():
@@ -394,7 +412,10 @@ def _places(wanted: dict[T, int], boxes: Iterator[int]) -> dict[T, int]:
 
 
 def segment_between_hosts(nbytes: int, eager: int | None) -> int:
-    """Return the segment size in bytes for a host buffer of `nbytes`, given MPI's eager limit `eager` in bytes."""
+    """Return the size in bytes of the segments into which messages between hosts are split.
+
+    If MPI's eager limit `eager` is known and the whole buffer (`nbytes`) is at most 16 MiB, segments fit that limit.
+    """
     return min(SEGMENT, eager) if eager and nbytes <= MAX_EAGER_BUFFER else SEGMENT
 
 
@@ -410,15 +431,15 @@ def lower(
     reads_input: bool = False,
     at_once: bool = False,
 ) -> Program:
-    """Translate a schedule into the program of one rank.
+    """Translate a schedule into one rank's program: its sends, receives and local operations, with dependencies.
 
     Args:
         schedule: A verified schedule.
         rank: The rank to generate the program for.
         chunk_map: The element offsets of the chunks.
         segment: Segment size in elements, or one size per peer. Two ranks must use the same size for each other.
-        staged: Whether all messages pass through staging buffers: outgoing data is first copied to the outbox, and
-            incoming data is copied or reduced from the inbox.
+        staged: Whether all messages pass through staging buffers: one for outgoing data (the outbox) and one for
+            incoming data (the inbox).
         average: Whether to divide the sums by the number of ranks. Requires floating-point data.
         reachable: The ranks with direct access to each other's memory (see `schedule.reach`). Must include `rank` or be
             empty.

@@ -39,7 +39,7 @@ class OpKind(Enum):
 
     @property
     def waits(self) -> bool:
-        """Whether the operation involves other ranks, so that it is started first and completes later."""
+        """Whether the operation is a send, receive or barrier, which is started and later waited for."""
         return self in (OpKind.SEND, OpKind.RECV, OpKind.BARRIER)
 
 
@@ -51,7 +51,7 @@ class Location(NamedTuple):
 
 
 class Argument(NamedTuple):
-    """An array argument of a compute function: its element offset in the rank's memory, and its shape."""
+    """An array passed to a graph's compute function: its element offset in the rank's memory, and its shape."""
 
     start: int
     shape: tuple[int, ...]
@@ -63,7 +63,10 @@ class Argument(NamedTuple):
 
 
 class Task(NamedTuple):
-    """A compute function, called with its input arrays and then its output arrays. `seconds` is its estimated time."""
+    """A user function that a graph node calls with its input arrays (`reads`) and then its outputs (`fills`).
+
+    `seconds` is the estimated duration of one call.
+    """
 
     name: str
     function: Callable[..., object]
@@ -73,7 +76,10 @@ class Task(NamedTuple):
 
 
 class Counter(NamedTuple):
-    """The run-time length of a variable-size message: the integer stored at offset `start`, times `each` elements."""
+    """Where a variable-size message finds its length at run time.
+
+    The length in elements is `each` times the integer stored at offset `start` of the rank's memory.
+    """
 
     start: int
     each: int
@@ -90,7 +96,9 @@ class Access(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """One operation on elements `start` to `stop - 1` of the rank's own memory, or of the memory of rank `owner`.
+    """One action in a rank's program, such as a send, receive, reduction or copy.
+
+    It acts on elements `start` to `stop - 1` of the rank's own memory, or of the memory of rank `owner`.
 
     REDUCE combines its operands in rank order, so all ranks that compute a sum get the same bits. It can also divide
     the result by `divisor`. DIVIDE divides the range in place. COPY has one operand. WAIT_COUNT checks that the range
@@ -118,12 +126,12 @@ class Operation:
 
     @property
     def count(self) -> int:
-        """The number of elements. For a variable-size message (one with a `counter`), this is the maximum."""
+        """The number of elements that the operation acts on. For a variable-size message, this is the maximum."""
         return self.stop - self.start
 
     @property
     def key(self) -> tuple[int, int, int, int]:
-        """The identifier of a message, equal on sender and receiver: (node, step, row, segment)."""
+        """The identifier of a message, equal on both ends: (graph node, step, first target chunk, segment index)."""
         return self.node, self.step, self.row, self.segment
 
     def accesses(self) -> Iterator[Access]:
@@ -175,17 +183,17 @@ class Program:
 
     @property
     def length(self) -> int:
-        """The number of elements in the buffer and the input together."""
+        """The number of elements in the result buffer plus those in the separate input array, if there is one."""
         return self.chunk_map.length
 
     @property
     def inbox_start(self) -> int:
-        """The element offset of the inbox in the rank's memory."""
+        """The element offset, in the rank's memory, of the staging buffer for received data."""
         return self.chunk_map.length
 
     @property
     def outbox_start(self) -> int:
-        """The element offset of the outbox in the rank's memory."""
+        """The element offset, in the rank's memory, of the staging buffer for data to be sent."""
         return self.inbox_start + self.inbox
 
 
@@ -205,7 +213,7 @@ class Memory:
         raise IndexError(f"offset {start} is {at} elements past the end of the rank's memory")
 
     def array(self, argument: Argument) -> NDArray:
-        """Return the array view to pass to a compute function for `argument`."""
+        """Return a view of the rank's memory with the offset and shape given by `argument`."""
         return self.view(argument.start, math.prod(argument.shape)).reshape(argument.shape)
 
     def number(self, start: int) -> Any:

@@ -26,8 +26,8 @@ class Reach:
     Attributes:
         ranks: The ranks of the group, in ascending order.
         barriers: The steps that are preceded by a barrier. The index `len(steps)` means a barrier after the last step.
-        boxed: The steps that overwrite data which they also read. Their data is copied to the inbox first, and to its
-            destination after a barrier.
+        boxed: The steps that overwrite data which they also read. Their data is copied to a staging buffer first, and
+            to its destination after a barrier.
         first_write: The first step that writes each chunk, indexed by [position in `ranks`, chunk]. NEVER if none does.
         input_is_read: Whether every transferred range is either entirely unmodified or entirely written by earlier
             steps. If so, contributions can be read from a separate input array.
@@ -47,7 +47,7 @@ class Reach:
 
 
 def reach(schedule: Schedule, ranks: Sequence[int]) -> Reach:
-    """Find the barriers that `ranks` need if they access each other's memory directly. Scans all their transfers.
+    """Find where `schedule` needs barriers if `ranks` access each other's memory instead of sending messages.
 
     Raises:
         ValueError: If the schedule has a separate input, as all-to-all does.
@@ -58,7 +58,10 @@ def reach(schedule: Schedule, ranks: Sequence[int]) -> Reach:
 
 
 class _Analysis:
-    """Scans the steps and tracks which ranks have accessed each cell (one chunk of one rank) since the last barrier."""
+    """Finds where ranks that access each other's memory need barriers.
+
+    It scans the steps and tracks which ranks have accessed each cell (one chunk of one rank) since the last barrier.
+    """
 
     def __init__(self, schedule: Schedule, ranks: list[int]) -> None:
         self.schedule, self.ranks = schedule, ranks
@@ -74,7 +77,7 @@ class _Analysis:
         self.boxed: set[int] = set()
 
     def run(self) -> Reach:
-        """Analyse all steps, add a final barrier if one is needed, and return the result."""
+        """Scan all steps of the schedule, and return where the ranks need barriers, including after the last step."""
         for number, step in enumerate(self.schedule.steps):
             rows = Rows.concatenate([step.rows_of(rank) for rank in self.ranks])
             if len(rows):
@@ -117,31 +120,40 @@ class _Analysis:
         self.first_write[target] = np.minimum(self.first_write[target], number)
 
     def _cells(self, index: Ints, first: Ints, count: Ints) -> tuple[Ints, Ints]:
-        """Return (row indices, cell indices) for all cells of the group that one end of the transfers accesses."""
+        """List the chunks that transfers access on one side, sender or receiver, skipping ranks without direct access.
+
+        Returns two arrays: the transfer index and the flat (rank, chunk) index of each accessed chunk.
+        """
         each, offset = each_chunk(count)
         here = index[each] != NO_RANK
         cells = index[each] * self.schedule.chunks + first[each] + offset
         return each[here], cells[here]
 
     def _are_whole(self, sums: Ints, src: Ints) -> bool:
-        """Return whether each cell in `sums` receives a contribution from every other rank."""
+        """Return whether each reduction target in `sums` receives data from all other ranks in this one step.
+
+        `sums[i]` is a flat (rank, chunk) index, and `src[i]` is a rank that sends to it.
+        """
         size = self.schedule.size
         _, adding = np.unique(np.unique(sums * size + src) // size, return_counts=True)
         return bool((adding == size - 1).all())
 
     def _check_input_reads(self, number: int, rows: Ints, cells: Ints) -> None:
-        """Clear `input_is_read` if a transfer reads a mix of unmodified and already written cells."""
+        """Rule out reading from a separate input array if a transfer mixes original and already written chunks."""
         touched = self.first_write[cells] < number
         written, read = (np.bincount(rows, weights) for weights in (touched, None))
         self.input_is_read &= bool(((written == 0) | (written == read)).all())
 
     def _is_written(self, cells: Ints, by: Ints) -> bool:
-        """Return whether a rank other than `by` has written any of the cells since the last barrier."""
+        """Return whether a rank other than `by` wrote any of `cells`, (rank, chunk) indices, since the last barrier."""
         written_by = self.writer[cells]
         return bool(((written_by != NO_RANK) & (written_by != by)).any())
 
     def _is_touched(self, cells: Ints, by: Ints) -> bool:
-        """Return whether a rank other than `by` has read or written any of the cells since the last barrier."""
+        """Return whether a rank other than `by` has read or written any of `cells` since the last barrier.
+
+        `cells` holds flat (rank, chunk) indices.
+        """
         first, last = self.readers[:, cells]
         return self._is_written(cells, by) or bool(((first < by) | (last > by)).any())
 

@@ -1,4 +1,4 @@
-"""Schedule verification: execute a schedule symbolically and check the final state against its contract.
+"""Schedule verification: execute a schedule symbolically and check that it computes the collective it declares.
 
 Each rank contributes a unique token to each chunk. A cell (rank, chunk) counts the tokens that it holds from each rank
 (0 means missing, 2 means reduced twice) and records their chunk. This check is exact for any commutative and
@@ -22,7 +22,7 @@ ONE = 1 << 16  # counter value of one token; the low 16 bits hold the token's ch
 
 
 def verify(schedule: Schedule) -> None:
-    """Check that a schedule is well formed and satisfies its contract.
+    """Check that a schedule is well formed and computes the collective that it declares.
 
     For an all-reduce, this means that every rank ends with every rank's contribution exactly once in every chunk.
 
@@ -60,7 +60,7 @@ def check_form(schedule: Schedule) -> None:
             (rows.count < 1, "moves no chunk"),
             (_outside(schedule, rows.src_chunk, rows.count), "reads chunks that do not exist"),
             (_outside(schedule, rows.dst_chunk, rows.count), "writes chunks that do not exist"),
-            (rows.dst_chunk >= schedule.chunks, "writes into the input"),
+            (rows.dst_chunk >= schedule.chunks, "writes into the input array, which is read-only"),
             ((rows.src == rows.dst) & (rows.src_chunk < schedule.chunks), "sends to itself"),
         ):
             if bad.any():
@@ -72,13 +72,16 @@ def check_form(schedule: Schedule) -> None:
 
 
 def _outside(schedule: Schedule, chunk: Ints, count: Ints) -> NDArray[np.bool_]:
-    """Return a mask of the chunk ranges that are out of bounds or span both the buffer and the input."""
+    """Return a mask of the chunk ranges that are out of bounds or cross from the result buffer into the input array."""
     end = chunk + count
     return (chunk < 0) | (end > schedule.all_chunks) | ((chunk < schedule.chunks) & (end > schedule.chunks))
 
 
 def _clash(schedule: Schedule, rows: Rows) -> tuple[int, int] | None:
-    """Return a (rank, chunk) that one step writes more than once, unless all those writes reduce; otherwise None."""
+    """Return a (rank, chunk) that one step's transfers write in conflicting ways, or None.
+
+    Two writes to the same chunk conflict unless both are reductions.
+    """
     if rows.reduce.all():
         return None
     start = rows.dst * schedule.all_chunks + rows.dst_chunk
@@ -95,9 +98,10 @@ def _clash(schedule: Schedule, rows: Rows) -> tuple[int, int] | None:
 
 @dataclass(frozen=True)
 class _Tokens:
-    """Symbolic contributions: rank r contributes the k-vector `unit[r] * mark[c]` to chunk c.
+    """Stand-in data for verifying a schedule, from which each rank's contribution to each chunk can be recognized.
 
-    `unit` has shape [size, k] and `mark` has shape [chunks, 1]. `_undefined` is the value of uninitialised cells.
+    Rank r contributes the k-vector `unit[r] * mark[c]` to chunk c. `unit` has shape [size, k] and `mark` has shape
+    [chunks, 1]. `_undefined` is the value of uninitialised chunks.
     """
 
     unit: NDArray
@@ -106,18 +110,21 @@ class _Tokens:
 
     @classmethod
     def exact(cls, size: int, chunks: int) -> _Tokens:
-        """Return tokens with one counter per source rank: the high 16 bits count, the low 16 bits hold the chunk."""
+        """Return stand-in data that verifies a schedule exactly, using one counter per contributing rank.
+
+        A counter's high 16 bits count the contributions, and its low 16 bits hold their chunk index.
+        """
         return cls(np.eye(size, dtype=np.uint32), (np.arange(chunks, dtype=np.uint32) + ONE)[:, None], ONE * 0x7FFF)
 
     @classmethod
     def random(cls, size: int, chunks: int) -> _Tokens:
-        """Return random 64-bit tokens. Sums of different tokens are equal only with negligible probability."""
+        """Return random 64-bit stand-in data for verifying a large schedule. A wrong sum almost never looks right."""
         odd = np.random.default_rng(0).integers(1 << 63, size=(size + chunks + 1, 1), dtype=np.uint64) * 2 + 1
         return cls(odd[:size], odd[size : size + chunks], int(odd[-1, 0]))
 
 
 def _wrong_cells(schedule: Schedule, tokens: _Tokens) -> Ints:
-    """Execute the schedule on `tokens` and return the (rank, chunk) pairs that violate the contract."""
+    """Execute the schedule on the stand-in data `tokens`; return the (rank, chunk) pairs that end up incorrect."""
     held = _before(schedule, tokens)
     for step in schedule.steps:
         _apply_step(held, step.rows())
@@ -126,7 +133,10 @@ def _wrong_cells(schedule: Schedule, tokens: _Tokens) -> Ints:
 
 
 def _before(schedule: Schedule, tokens: _Tokens) -> NDArray:
-    """Return the initial state [rank, chunk, k]. Cells that the contract leaves undefined hold a sentinel value."""
+    """Return the stand-in data that each rank holds before the collective, indexed by [rank, chunk, counter].
+
+    Chunks that hold no input get a sentinel value.
+    """
     size, everything, chunks = schedule.size, schedule.all_chunks, schedule.chunks
     kind, owner = schedule.contract.kind, schedule.contract.owner
     unit, mark = tokens.unit, tokens.mark
@@ -148,7 +158,7 @@ def _before(schedule: Schedule, tokens: _Tokens) -> NDArray:
 
 
 def _after(schedule: Schedule, tokens: _Tokens) -> tuple[Any, Any]:
-    """Return (expected final values, mask of the cells to check), broadcastable to [rank, chunk(, k)]."""
+    """Return the stand-in data that a correct collective leaves, and a mask of the (rank, chunk) pairs to check."""
     size, chunks = schedule.size, schedule.chunks
     kind, owner = schedule.contract.kind, schedule.contract.owner
     unit, mark = tokens.unit, tokens.mark
@@ -164,11 +174,14 @@ def _after(schedule: Schedule, tokens: _Tokens) -> tuple[Any, Any]:
     if kind in ("move", "sum", "switched"):
         before, after = schedule.contract.holders
         return (unit[0] if kind == "move" else before.T.astype(unit.dtype) @ unit) * mark[:chunks], after
-    raise ScheduleError(f"{schedule.name} has an unknown contract: {kind}.")
+    raise ScheduleError(
+        f"{schedule.name} has an unknown contract: {kind}. "
+        "The kind of collective must be allreduce, reduce_scatter, allgather, alltoall, move, sum or switched."
+    )
 
 
 def _apply_step(held: NDArray, rows: Rows) -> None:
-    """Apply one step to `held`: all transfers first read the old state, then overwrite or reduce."""
+    """Simulate one step's transfers on `held`, the data of all ranks. All of them read before any of them writes."""
     each, offset = each_chunk(rows.count)
     data = held[rows.src[each], rows.src_chunk[each] + offset]
     dst, chunk, reduce = rows.dst[each], rows.dst_chunk[each] + offset, rows.reduce[each]
@@ -186,7 +199,7 @@ def _error(schedule: Schedule, step: int, what: str) -> ScheduleError:
 
 
 def _blame(schedule: Schedule, rank: int, chunk: int) -> None:
-    """Raise a ScheduleError for an incorrect cell, naming the step that most likely caused it."""
+    """Raise a ScheduleError because `rank` ends with wrong data in `chunk`, naming the step most likely at fault."""
     if schedule.contract.kind not in ("allreduce", "reduce_scatter"):
         last = _last_write(schedule, rank, chunk, len(schedule.steps))
         raise _error(schedule, 0 if last is None else last[0], f"rank {rank} ends with incorrect data in chunk {chunk}")
@@ -203,9 +216,11 @@ def _blame(schedule: Schedule, rank: int, chunk: int) -> None:
 
 
 def _history(schedule: Schedule, chunk: int) -> list[NDArray]:
-    """Return the contribution counts [rank, source rank] of one chunk, before each step and after the last.
+    """Trace one chunk: count how often each rank's copy includes each rank's contribution.
 
-    Data from other chunks is not counted: it is treated as coming from an extra rank that holds no tokens.
+    Returns one [rank, source rank] matrix for the state before each step, and one for the final state.
+
+    Data that comes from other chunks is not counted.
     """
     size = schedule.size
     held = np.eye(size + 1, size, dtype=np.uint16)[:, None]
@@ -235,7 +250,10 @@ def _first_double(history: list[NDArray], source: int) -> int:
 
 
 def _trail(schedule: Schedule, history: list[NDArray], rank: int, chunk: int, source: int) -> int:
-    """Return the step at which the contribution of `source` was lost, following the chain of senders backwards."""
+    """Return the step at which the contribution of rank `source` failed to reach `chunk` of `rank`.
+
+    The search follows the chain of senders backwards from the last step.
+    """
     step = len(schedule.steps)
     found = max(0, step - 1)
     while (write := _last_write(schedule, rank, chunk, step)) is not None:
