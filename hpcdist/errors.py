@@ -8,7 +8,7 @@ class ScheduleError(ValueError):
 
 
 class GraphError(ValueError):
-    """A graph is invalid and cannot run. The message names the nodes involved."""
+    """A computation graph (`hpcdist.Graph`) is invalid and cannot run. The message names the graph nodes involved."""
 
 
 class AgreedError(RuntimeError):
@@ -24,4 +24,7 @@ class LaunchError(RuntimeError):
 
 
 class HostError(RuntimeError):
-    """A function failed on a controller host. The message identifies the client call and where it failed."""
+    """A function failed on one of the worker hosts that a single-controller client program drives.
+
+    The message identifies the client's call and where it failed.
+    """

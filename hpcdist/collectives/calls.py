@@ -110,7 +110,7 @@ def plan(
 
 
 def _node_numbers(topology: Any) -> tuple[tuple[int, ...] | None, str | None]:
-    """Return (the `topology` argument as a tuple or None, an error message or None)."""
+    """Convert the user's `topology` (each rank's node number) to a tuple. Return (tuple or None, error or None)."""
     try:
         return None if topology is None else tuple(topology), None
     except TypeError as error:
@@ -152,7 +152,7 @@ def empty(shape: int | Sequence[int], dtype: DTypeLike, comm: MPI.Intracomm) -> 
 
 
 def release(comm: MPI.Intracomm) -> int:
-    """Free the shared memory of unreferenced `empty` arrays and the bounce buffers of closed plans.
+    """Free the shared memory of unreferenced `hpcdist.empty` arrays and the bounce buffers of closed plans.
 
     Collective over `comm`. Delete all references to the arrays first (`del x`). A plan references its arrays until it
     is closed.
@@ -173,7 +173,7 @@ def release(comm: MPI.Intracomm) -> int:
 
 
 def _shape_and_dtype(shape: Any, dtype: Any) -> tuple[tuple[int, ...], np.dtype, str | None]:
-    """Normalize the arguments of `empty` and return (shape, dtype, an error message or None)."""
+    """Validate the arguments of `hpcdist.empty` and return (shape, dtype, an error message or None)."""
     try:
         sizes = tuple(map(operator.index, shape)) if isinstance(shape, Iterable) else (operator.index(shape),)
         element = np.dtype(dtype)
@@ -203,9 +203,9 @@ def allreduce(
 ) -> NDArray:
     """Reduce `buffer` across all ranks and give every rank the bitwise-identical result.
 
-    Blocking and collective over `comm`. The plan is cached on the communicator, and the four most recently used
-    arrays of each cached plan stay bound (and therefore alive). Reusing them is fast. Any other array or count is
-    bound first, which for small arrays costs far more than the all-reduce itself. Each call also checks that all
+    Blocking and collective over `comm`. The set-up is cached on the communicator: for each combination of
+    arguments, the four most recently used arrays are kept alive and are fast to reuse. Any other array or count needs
+    a new set-up, which for small arrays costs far more than the all-reduce itself. Each call also checks that all
     ranks make the same call; a `plan` makes this check only once.
 
     Args:
@@ -227,11 +227,11 @@ def allreduce(
 
 
 def own_part(buffer: NDArray, rank: int, size: int) -> NDArray:
-    """Return the part of `buffer` that `rank` owns in `reduce_scatter` and `allgather`.
+    """Return the slice of `buffer` that `rank` receives in `reduce_scatter` and contributes to `allgather`.
 
     Args:
         buffer: C-contiguous array of `count` elements.
-        rank: Rank whose part to return.
+        rank: Rank whose slice to return.
         size: Number of ranks.
 
     Returns:
@@ -241,9 +241,9 @@ def own_part(buffer: NDArray, rank: int, size: int) -> NDArray:
 
 
 def reduce_scatter(comm: MPI.Intracomm, buffer: NDArray, op: str = "sum", algorithm: str = "ring") -> NDArray:
-    """Reduce `buffer` across all ranks in place, leaving part r of the result on rank r.
+    """Reduce `buffer` across all ranks in place, leaving the r-th of `comm.size` slices of the result on rank r.
 
-    Blocking and collective over `comm`. The other parts of `buffer` have undefined contents afterwards.
+    Blocking and collective over `comm`. The other slices of `buffer` have undefined contents afterwards.
 
     Args:
         comm: An mpi4py intracommunicator.
@@ -252,7 +252,7 @@ def reduce_scatter(comm: MPI.Intracomm, buffer: NDArray, op: str = "sum", algori
         algorithm: "ring", "direct", or "halving_doubling" if the number of ranks is a power of two.
 
     Returns:
-        This rank's part of `buffer`, as a flat view; see `own_part`.
+        This rank's slice of `buffer`, as a flat view; see `own_part`.
 
     Raises:
         AgreedError: On all ranks, in the same cases as `plan`.
@@ -262,13 +262,13 @@ def reduce_scatter(comm: MPI.Intracomm, buffer: NDArray, op: str = "sum", algori
 
 
 def allgather(comm: MPI.Intracomm, buffer: NDArray, algorithm: str = "ring") -> NDArray:
-    """Gather every rank's part of `buffer` on all ranks, in place.
+    """Gather in place: rank r contributes the r-th of `comm.size` slices of `buffer`, and receives all the others.
 
     Blocking and collective over `comm`.
 
     Args:
         comm: An mpi4py intracommunicator.
-        buffer: C-contiguous full-size array in which this rank has filled its own part; see `own_part`.
+        buffer: C-contiguous full-size array in which this rank has filled its own slice; see `own_part`.
         algorithm: "ring", "direct", or "halving_doubling" if the number of ranks is a power of two.
 
     Returns:

@@ -1,4 +1,7 @@
-"""Choose the data path, algorithm and segment sizes of a collective, as a pure function of the gathered `Facts`."""
+"""Choose the algorithm, segment sizes and GPU data path of a collective.
+
+The choice depends only on information gathered from all ranks, so every rank makes the same choice.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,7 @@ class Decision:
         segment_nbytes: Segment size in bytes; applies to inter-node messages if there are several nodes.
         node_segment_nbytes: Segment size in bytes for intra-node messages.
         why: Human-readable reason for the choice of algorithm.
-        path: Data path; a key of `SEGMENTS`.
+        path: Data path: "host" for host memory; "staged", "aware" (CUDA-aware MPI) or "peer" for GPU memory.
         why_path: Human-readable reason for the choice of path.
         bounced: Whether the data passes through shared bounce buffers, which requires all ranks to be on one node.
     """
@@ -97,7 +100,10 @@ def decide(facts: Facts, table: Selection | None) -> Decision:
 
 
 def _sharing(facts: Facts, path: str, why_path: str) -> Sharing:
-    """Choose between shared arrays and bounce buffers. Small arrays are faster through bounce buffers."""
+    """Decide how the ranks of a node can share memory: by accessing each other's arrays, by bounce buffers, or not.
+
+    If both ways are possible, small arrays use bounce buffers, which are faster for them.
+    """
     if facts.signature.codec:
         return Sharing("a codec can only compress messages")
     if path != HOST:
@@ -135,14 +141,17 @@ def _algorithm(facts: Facts, table: Selection | None, sharing: Sharing, path: st
 
 
 def _too_small(facts: Facts) -> str | None:
-    """Return why messages are faster than shared arrays for this small buffer, or None if they are not."""
+    """Return why messages beat shared memory if the buffer is small and Numba is unavailable; otherwise None."""
     if facts.device or facts.nbytes >= LEAST_WITHOUT_FLAGS or facts.compiled:
         return None
     return f"messages are faster for {format_bytes(facts.nbytes)} when Numba's compiled barriers are unavailable"
 
 
 def _in_memory(choice: Choice, in_place: bool) -> tuple[str, str]:
-    """Return (algorithm, reason), replacing "hierarchical" with "shared" if the arrays are in shared memory."""
+    """Adapt the automatically chosen algorithm to arrays in shared memory, and return (algorithm, reason).
+
+    If `in_place` is true, a "hierarchical" algorithm is replaced by its "shared" counterpart.
+    """
     family, _, parts = choice.algorithm.partition(":")
     if not in_place:
         return choice.algorithm, choice.why
@@ -156,8 +165,8 @@ def _in_memory(choice: Choice, in_place: bool) -> tuple[str, str]:
 def _segments(facts: Facts, path: str, asked: int | None) -> tuple[int, int]:
     """Return the segment sizes in bytes for inter-node and intra-node messages.
 
-    A requested size (0 for whole messages) applies to the network if there are several nodes. Intra-node segments are
-    then at least the default size, because memory copies are faster in larger pieces.
+    `asked` is the user's segment size: 0 for whole messages, or None for the default. With several nodes, intra-node
+    segments are never smaller than the default, because memory copies are faster in larger blocks.
     """
     default = SEGMENTS[path]
     if facts.signature.codec:  # codecs encode whole chunks

@@ -1,4 +1,4 @@
-"""Exchange the arguments and capabilities of all ranks once per new call, before an algorithm is chosen."""
+"""Exchange all ranks' arguments and capabilities when a collective is set up, before its algorithm is chosen."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ NO_FLAGS = "they need compiled code on all ranks: install hpcdist[fast] for Numb
 
 @dataclass(frozen=True)
 class Facts:
-    """The inputs to algorithm selection for one call. Identical on all ranks.
+    """The arguments and rank capabilities from which a collective's algorithm is chosen. Identical on all ranks.
 
     Attributes:
-        signature: Signature of the call.
+        signature: The collective's arguments, on which all ranks agree.
         topology: Node number of each rank, as passed to the algorithm. The caller may override it.
         hosts: Actual node number of each rank.
         sent_at_once: Eager limit in bytes for messages to other hosts, or None.
-        compiled: Whether all ranks have compiled code, or None if this has not been determined.
+        compiled: Whether all ranks can use Numba-compiled code, or None if this has not been determined.
         not_in_place: Reason why the ranks cannot access each other's arrays directly, or None if they can.
         not_bounced: Reason why bounce buffers cannot be used, or None if they can.
         device: Inputs to the choice of data path for device memory, or None for host memory.
@@ -70,7 +70,7 @@ class Facts:
 
 @dataclass(frozen=True)
 class _RankInfo:
-    """One rank's contribution to the exchange in `gather`."""
+    """One rank's arguments, errors and capabilities, which are all-gathered when a collective is set up."""
 
     signature: Signature
     problem: str | None = None
@@ -90,7 +90,11 @@ def is_shared(algorithm: object) -> bool:
 
 
 def places_of(call: str, algorithm: object, buffer: Any, out: Any) -> Places | None:
-    """Return the shared-memory locations of this rank's arrays, or None if the call cannot use shared memory."""
+    """Return where this rank's (result, separate input) arrays lie in shared memory.
+
+    An entry is None for an array that is absent or not shared. Return None instead of a pair if this collective,
+    algorithm or memory kind cannot use shared host memory.
+    """
     if call != "allreduce" or not (algorithm == AUTO or is_shared(algorithm)) or accelerator_of(buffer):
         return None
     return (place_of(buffer), None) if out is None else (place_of(out), place_of(buffer))
@@ -119,8 +123,8 @@ def gather(
         wanted: Size in bytes of each bounce buffer that the call would need, by buffer ID.
 
     Returns:
-        The facts, the loaded selection table, and whether the arrays have the same shared-memory locations on all
-        ranks.
+        The inputs to algorithm selection, the loaded selection table, and whether the arrays have the same
+        shared-memory locations on all ranks.
 
     Raises:
         ArgumentError: On all ranks, if any rank reports a problem or the signatures differ.
@@ -169,7 +173,7 @@ def _local_info(
     table: Table,
     wanted: Mapping[int, int],
 ) -> _RankInfo:
-    """Collect this rank's local information for the exchange in `gather`."""
+    """Collect this rank's arguments, errors and capabilities, to be all-gathered when a collective is set up."""
     dropped = frozenset(transport.dropped)
     if problem:
         return _RankInfo(signature, problem, dropped=dropped)
@@ -228,7 +232,7 @@ def _awareness(transport: MpiTransport) -> cuda_aware.Awareness | None:
 def _device_facts(
     transport: MpiTransport, device: Accelerator, buffer: NDArray, out: NDArray | None, answers: Sequence[_RankInfo]
 ) -> paths.PathFacts:
-    """Gather the inputs to the choice of data path for device memory. Collective."""
+    """Determine which GPU transfer methods all ranks can use, such as peer access or CUDA-aware MPI. Collective."""
     nodes = len(set(transport.topology))
     unshareable, unopened = format_rank_messages([each.unshareable for each in answers]) or None, None
     if nodes == 1 and not unshareable and answers[0].signature.path in (AUTO, PEER):

@@ -1,4 +1,4 @@
-"""Run graphs over MPI: `plan_graph` binds a graph to a communicator, and `reshard` changes an array's layout."""
+"""Run computation graphs over MPI (`plan_graph`), and redistribute an array's rows over the ranks (`reshard`)."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ from hpcdist.transport.mpi import MpiTransport, transport_of
 
 
 class GraphPlan:
-    """A graph bound to a communicator, created by `plan_graph`, that can run many times.
+    """A computation graph bound to a communicator, created by `plan_graph`, that can run many times.
 
     Call the plan to run it blocking, or use `start`, `test` and `wait`.
 
     Attributes:
-        arrays: This rank's inputs (fill them before a run) and kept outputs (read them afterwards), by
-            (buffer name, device).
+        arrays: This rank's graph inputs and outputs, by (buffer name, device). Fill the inputs before running the
+            graph, and read the outputs afterwards. Outputs are the buffers marked with `Graph.keep`.
     """
 
     def __init__(self, comm: MPI.Intracomm, bound: BoundGraph, tag: int) -> None:
@@ -46,9 +46,9 @@ class GraphPlan:
         self._dropping.atexit = False
 
     def __call__(self) -> None:
-        """Run the graph and block until this rank's part is complete.
+        """Run the graph and block until this rank's operations are complete.
 
-        With MPI_THREAD_MULTIPLE, a progress thread advances messages while compute nodes run.
+        With MPI_THREAD_MULTIPLE, a progress thread advances messages while the graph's compute functions run.
         """
         with self._let_messages_travel():
             self._bound()
@@ -97,7 +97,7 @@ def plan_graph(
     epoch: int = 0,
     most_nbytes: float = float("inf"),
 ) -> GraphPlan:
-    """Bind a graph to a communicator and return a plan that can run many times.
+    """Bind a computation graph to a communicator and return a plan that can run many times.
 
     Collective over `comm`.
 
@@ -105,7 +105,7 @@ def plan_graph(
         comm: An mpi4py intracommunicator.
         graph: The graph. Must be the same on all ranks.
         placement: Rank of each graph device; several devices may share a rank. If None, device i is on rank i.
-        arrays: This rank's arrays for inputs and kept outputs, by (buffer name, device). They are used without
+        arrays: This rank's arrays for the graph's inputs and outputs, by (buffer name, device). They are used without
             copying. Buffers without an entry are allocated.
         epoch: Membership epoch, incremented when the set of ranks changes. Messages from earlier epochs are dropped.
         most_nbytes: Memory limit for this rank, in bytes.
@@ -141,7 +141,9 @@ def plan_graph(
 
 
 def _check_arrays(graph: Graph, arrays: Mapping[tuple[str, int], NDArray]) -> None:
-    """Check that output arrays are writable, and that written arrays overlap others only at identical rows.
+    """Check the user's arrays for a graph: outputs must be writable and must not overwrite unrelated data.
+
+    An output may share memory with another array only where both hold the same rows of the distributed array.
 
     Raises:
         GraphError: If either check fails.
@@ -168,7 +170,7 @@ def _check_arrays(graph: Graph, arrays: Mapping[tuple[str, int], NDArray]) -> No
 
 
 def _agree_on(transport: MpiTransport, text: str) -> None:
-    """Raise `ArgumentError` on all ranks if their graphs differ, quoting the first differing line."""
+    """Raise `ArgumentError` on all ranks if `text`, the printed form of a graph, differs between ranks."""
     if len(set(transport.exchange(zlib.crc32(text.encode()), "compare graphs"))) == 1:
         return
     texts = transport.exchange(text.splitlines(), "exchange their graphs")
@@ -186,8 +188,8 @@ def reshard(
 
     Args:
         comm: An mpi4py intracommunicator. The layouts refer to its ranks.
-        array: This rank's rows under `before`, in the order of its pieces; zero rows if it holds none. The row shape
-            and the dtype must be the same on all ranks.
+        array: This rank's rows under `before`, in the order that the layout lists them; zero rows if it holds none.
+            The row shape and the dtype must be the same on all ranks.
         before: Current layout.
         after: Target layout.
         out: Array for this rank's rows under `after`; may be `array` itself. If None, a new array is allocated.

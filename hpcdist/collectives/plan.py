@@ -97,7 +97,7 @@ class Plan:
         self.bound()
 
     def start(self, progress: str = AUTO) -> None:
-        """Start a non-blocking run. Complete it with `test` or `wait`.
+        """Start the collective without blocking. Complete it with `test` or `wait`.
 
         Args:
             progress: How the run makes progress. "calls": only inside your calls to `test` and `wait`. "thread": a
@@ -116,13 +116,13 @@ class Plan:
         """Make as much progress as possible without blocking.
 
         Returns:
-            True if the run is complete or no run is active.
+            True if the collective has completed or was not started.
         """
         return self._background.test()
 
     @property
     def in_background(self) -> bool:
-        """Whether the progress thread is driving the current run."""
+        """Whether the background progress thread is currently driving this plan's collective."""
         return self._background.in_background
 
     left = Renamed("in_background")
@@ -137,12 +137,12 @@ class Plan:
     take_back = Renamed("detach_progress")
 
     def wait(self) -> None:
-        """Block until the run started by `start` is complete."""
+        """Block until the collective started by `start` is complete."""
         self._background.wait()
 
     @property
     def running(self) -> bool:
-        """Whether a run has started and not yet completed. A failed run counts as running."""
+        """Whether the collective has started and not yet completed. Stays true after a failure."""
         return self.bound.running
 
     def describe(self) -> str:
@@ -151,7 +151,7 @@ class Plan:
 
     @property
     def payload(self) -> int:
-        """Bytes that this rank sends in messages per run, excluding transfers through shared memory."""
+        """Bytes that this rank sends in messages each time the plan runs, excluding transfers through shared memory."""
         return self.bound.payload
 
     @property
@@ -187,7 +187,10 @@ class Plan:
 
 
 def drop(transport: MpiTransport, tag: int | None, requests: list[Request]) -> None:
-    """Free the requests of a garbage-collected plan, and queue its tag for release at the next exchange."""
+    """Free the requests of a garbage-collected plan, and mark its MPI tag as unused on this rank.
+
+    The tag is reused only after all ranks have reported it as unused.
+    """
     if MPI.Is_finalized() or transport.freed:
         return
     for request in requests:
@@ -197,7 +200,10 @@ def drop(transport: MpiTransport, tag: int | None, requests: list[Request]) -> N
 
 
 class Collective:
-    """The address-independent part of a plan (decision, schedule, program and tag), shared by its bindings."""
+    """The set-up of a collective that does not depend on buffer addresses: algorithm, schedule and message tag.
+
+    Plans that differ only in their buffers can share one instance.
+    """
 
     def __init__(self, transport: MpiTransport, decision: Decision, call: int = 0) -> None:
         """Build the schedule and reserve a message tag. All ranks must call this in the same order.
@@ -205,8 +211,8 @@ class Collective:
         Args:
             transport: Transport of the participating ranks.
             decision: Chosen algorithm, data path and segment sizes.
-            call: For a blocking call, the ID that the ranks compare before each run; such calls share common bounce
-                buffers. 0 for an explicit plan, which gets its own bounce buffer.
+            call: For a blocking call such as `hpcdist.allreduce`, a checksum of its arguments, which the ranks
+                compare each time. 0 for `hpcdist.plan`, which gets its own bounce buffer instead of a common one.
         """
         self.transport, self.decision, self.signature = transport, decision, decision.signature
         self.shared = is_shared(self.signature.algorithm)
@@ -225,7 +231,7 @@ class Collective:
         self.spoiled = False  # a run was interrupted, so its messages or flag updates may still arrive
 
     def _elements(self, nbytes: int) -> int:
-        """Convert a segment size from bytes to accumulator elements, at least 1."""
+        """Convert `nbytes` to a number of elements, at least 1, of the dtype in which the reduction is computed."""
         return max(1, nbytes // self.room.dtype.itemsize)
 
     def _schedule(self) -> Schedule:
@@ -245,11 +251,14 @@ class Collective:
 
     @property
     def _at_once(self) -> bool:
-        """Whether all contributions are summed in a single pass. On devices this takes several kernels."""
+        """Whether all ranks' inputs are summed in a single pass over shared host memory. Never true for GPU buffers."""
         return self._reach.at_once and self.decision.path == HOST
 
     def program(self, reads_input: bool) -> Program:
-        """Return this rank's lowered program, cached. `reads_input` selects the variant with a separate input."""
+        """Return this rank's sends, receives and reductions for the schedule, computing them on first use.
+
+        With `reads_input`, they read from a separate input array instead of working in place.
+        """
         if reads_input not in self._programs:
             self._programs[reads_input] = self._lowered(reads_input)
         return self._programs[reads_input]
@@ -275,7 +284,7 @@ class Collective:
         )
 
     def _inbox(self, program: Program, buffer: NDArray, device: Accelerator | None) -> NDArray:
-        """Return the message scratch buffer that all bindings on `device` share."""
+        """Return the scratch buffer for messages, shared by all plans of this collective on `device`."""
         key = device.identity if device else HOST
         if key not in self._inboxes:
             self._inboxes[key] = allocate_scratch(program, buffer.dtype, device)
@@ -283,7 +292,7 @@ class Collective:
 
     @cached_property
     def bounce_buffer(self) -> NDArray[np.uint8]:
-        """The bounce buffer that all bindings share. The first access is collective."""
+        """The bounce buffer that all plans of this collective share. The first access is a collective call."""
         nbytes = self.signature.nbytes
         wanted = bounce_buffers_for(nbytes) if self.number else {self.tag: bounce_layout.nbytes_for(nbytes)}
         return pool_of(self.transport).bounce_buffers(wanted)[-1]
@@ -293,7 +302,7 @@ class Collective:
         self.__dict__.pop("bounce_buffer", None)
 
     def bound(self, buffer: NDArray, out: NDArray | None) -> Bound:
-        """Bind the collective to these arrays, adding an accumulator array if an average needs one."""
+        """Return an executor for `buffer` and `out`, with a wider accumulator array if an average needs one."""
         if self.room == (1, DTYPES[self.signature.dtype], self.signature.op):
             return self._reduced(buffer, out)
         device = accelerator_of(buffer)
@@ -302,7 +311,10 @@ class Collective:
         return Averaged(self._reduced(room, None), room, buffer, result, self.transport.size, device)
 
     def _accumulator(self, device: Accelerator | None) -> NDArray:
-        """Return the accumulator array for all bindings on `device`. Allocating it in shared memory is collective."""
+        """Return the wider array in which an average is summed, shared by all plans of this collective on `device`.
+
+        The first call is collective if the array is allocated in shared memory.
+        """
         key, count = device.identity if device else HOST, self.room.each * self.signature.count
         if key not in self._accumulators:
             if device:
@@ -316,7 +328,7 @@ class Collective:
         return self._accumulators[key]
 
     def _reduced(self, buffer: NDArray, out: NDArray | None) -> Bound:
-        """Choose the executor and bind it to arrays that are already in the accumulator format."""
+        """Choose and create the executor for `buffer` and `out`, which must need no conversion to a wider dtype."""
         op, tag, transport = self.room.op, self.tag, self.transport
         result = buffer if out is None else out
         if self.decision.bounced:
@@ -352,7 +364,7 @@ class Collective:
         return self.transport
 
     def bind_together(self, buffer: NDArray, out: NDArray | None) -> Plan:
-        """Create the first plan on all ranks, or on none if any rank fails. Collective.
+        """Create a plan for `buffer` and `out` on all ranks, or on none if any rank fails. Collective.
 
         Raises:
             AgreedError: On all ranks, if any rank cannot bind its buffers.
@@ -380,7 +392,10 @@ class Collective:
         return plan  # type: ignore[return-value]  # None only if an error was raised above
 
     def plan_for(self, buffer: NDArray, out: NDArray | None) -> Plan:
-        """Return this rank's cached plan for these arrays, or bind one and evict the least recently used."""
+        """Return this rank's cached plan for `buffer` and `out`, creating it if necessary.
+
+        If the cache is full, the least recently used plan is evicted.
+        """
         key = addresses_of(buffer, out)
         if key in self.plans:
             return self.plans[key]
@@ -402,9 +417,9 @@ class Collective:
             self.drop(key)
 
     def free(self) -> None:
-        """Free all cached plans and release the tag. Collective.
+        """Free all cached plans of this collective and release its message tag. All ranks must call this.
 
-        If a run failed on any rank, the tag is never reused, because its messages may still arrive.
+        If the collective failed on any rank, the tag is never reused, because its messages may still arrive.
         """
         for key in list(self.plans):
             self.drop(key)
@@ -422,11 +437,14 @@ def own_bounce_buffer(
 
 
 def bounce_buffers_for(nbytes: int) -> dict[int, int]:
-    """Return {buffer ID: size in bytes} for the bounce buffers of blocking calls; the last serves `nbytes`."""
+    """Return {buffer ID: size in bytes} for the bounce buffers that a blocking all-reduce of `nbytes` needs.
+
+    The small buffer that all blocking calls share is always included. The last entry is the one that holds the data.
+    """
     small = {COMMON_SMALL: bounce_layout.nbytes_for(0)}
     return small if nbytes <= bounce_layout.SMALL else {**small, COMMON: bounce_layout.nbytes_for(nbytes)}
 
 
 def addresses_of(buffer: NDArray, out: NDArray | None) -> tuple[int, int]:
-    """Return the buffer addresses that identify a binding of a collective, with -1 for a missing `out`."""
+    """Return the addresses of `buffer` and `out` (-1 if `out` is None), as the key of a cached plan."""
     return address_of(buffer), -1 if out is None else address_of(out)

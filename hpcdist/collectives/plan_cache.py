@@ -1,4 +1,4 @@
-"""Plan cache behind the blocking calls. Each call runs a cached plan after checking that all ranks make the same call.
+"""Plan cache for blocking calls such as `hpcdist.allreduce`, with a check that all ranks make the same call.
 
 A call whose arguments this rank has seen before takes the fast path, a single dictionary lookup. A call that is new,
 invalid or different on another rank takes the slow path, in which all ranks exchange their arguments.
@@ -94,20 +94,23 @@ def _run_if_same(transport: MpiTransport, plan: Plan) -> bool:
 
 
 def _spoil(transport: MpiTransport, plan: Plan) -> None:
-    """Mark the plan's collective as unusable after an interrupted run."""
+    """Mark the plan's collective as unusable after an exception interrupted it, leaving the ranks out of sync."""
     plan.collective.spoiled = True
     transport.seen.clear()
 
 
 def _remember(transport: MpiTransport, sight: tuple | None, plan: Plan) -> None:
-    """Store `plan` in the fast-path cache under `sight` only, so that freeing the plan removes its entry."""
+    """Cache `plan` under `sight`, a key built from a call's arguments, so that repeating the call skips validation.
+
+    The plan's previous key is removed, because freeing a plan removes only one cache entry.
+    """
     transport.seen.pop(plan.sight, None)
     if sight:
         transport.seen[sight], plan.sight = plan, sight
 
 
 def _fast_key(call: str, buffer: Any, out: Any, op: Any, algorithm: Any, root: Any) -> tuple | None:
-    """Return the fast-path cache key of a call, or None if its arguments need full validation.
+    """Return the key under which a repeated call finds its plan without validation, or None if it must be validated.
 
     The key includes every property that validation depends on, so a cache hit implies valid arguments.
     """
@@ -133,7 +136,7 @@ class _CallArgs(NamedTuple):
 
     @property
     def what(self) -> tuple:
-        """The part of the cache key that does not depend on where the arrays are stored."""
+        """The plan-cache key's fields that do not depend on array addresses: collective, count, dtype, op and so on."""
         device = None if type(self.buffer) is np.ndarray else accelerator_of(self.buffer)
         memory, path = (HOST, AUTO) if device is None else (device.kind, asked_for(AUTO))
         count, dtype = getattr(self.buffer, "size", -1), getattr(self.buffer, "dtype", None)
@@ -141,7 +144,7 @@ class _CallArgs(NamedTuple):
 
     @property
     def places(self) -> Any:
-        """The part of the cache key that describes whether and where the arrays are in shareable memory."""
+        """The plan-cache key's field that describes whether and where other ranks can access the arrays directly."""
         device = accelerator_of(self.buffer)
         if device is not None:
             return tuple(device.unshareable(each) for each in (self.buffer, self.out) if accelerator_of(each))
@@ -149,15 +152,15 @@ class _CallArgs(NamedTuple):
 
     @property
     def signature(self) -> Signature:
-        """The signature on which all ranks must agree."""
+        """The call's arguments that must be equal on all ranks."""
         path = asked_for(AUTO) if accelerator_of(self.buffer) else AUTO
         return signature_of(self.call, self.buffer, self.op, self.algorithm, root=self.root, path=path)
 
 
 def _cached_plan(transport: MpiTransport, args: _CallArgs) -> Plan | None:
-    """Return a plan from a cached collective, binding new arrays if needed.
+    """Return a plan for `args` if the same collective is cached, even for other arrays; otherwise return None.
 
-    On a cache miss, make the same-call check fail on all ranks and return None.
+    On a miss, the other ranks are told that the calls differ, so that all ranks go on to exchange their arguments.
     """
     if transport.same_call is None:  # no rank has a cached plan yet
         return None
@@ -170,7 +173,7 @@ def _cached_plan(transport: MpiTransport, args: _CallArgs) -> Plan | None:
 
 
 def _agree_on_plan(transport: MpiTransport, args: _CallArgs) -> Plan:
-    """Take the slow path: exchange and validate the arguments, and return a cached or new plan. Collective."""
+    """Exchange and validate the arguments of all ranks, and return a cached or new plan for them. Collective."""
     _, buffer, out, _, _, _ = args
     signature, places = args.signature, args.places
     known: Collective | None = transport.cache.get((*args.what, places))
@@ -192,7 +195,10 @@ def _agree_on_plan(transport: MpiTransport, args: _CallArgs) -> Plan:
 def _create_collective(
     transport: MpiTransport, facts: Facts, table: Selection | None, key: tuple, buffer: NDArray, out: NDArray | None
 ) -> Collective:
-    """Create and cache a `Collective` with a plan for these arrays, and the same-call check if missing. Collective."""
+    """Choose the algorithm for a new blocking call, and cache its set-up with a plan for `buffer` and `out`.
+
+    All ranks must call this. The first call also creates the check that all ranks make the same call.
+    """
     if len(transport.cache) == CACHED_PLANS:
         oldest = min(transport.cache.values(), key=lambda collective: collective.last_call)  # the same on all ranks
         transport.cache.pop(oldest.key).free()
@@ -208,7 +214,10 @@ def _create_collective(
 
 
 def _create_check(transport: MpiTransport, facts: Facts, nbytes: int) -> SharedMemoryCallCheck | MessageCallCheck:
-    """Create the same-call check, allocating its bounce buffer together with the first call's. Collective."""
+    """Create the object with which each blocking call checks that all ranks make the same call. Collective.
+
+    If the check uses shared memory, the bounce buffer for an all-reduce of `nbytes` is allocated at the same time.
+    """
     if facts.not_bounced is None:
         return SharedMemoryCallCheck(transport, pool_of(transport).bounce_buffers(bounce_buffers_for(nbytes))[0])
     return on_all(transport.comm, partial(MessageCallCheck, transport))
@@ -232,7 +241,7 @@ NAME = "the check that all ranks make the same call"  # shown in watchdog report
 
 
 class SharedMemoryCallCheck:
-    """Same-call check on one node: an empty all-reduce through the bounce buffer of small blocking calls."""
+    """Checks that all ranks of a single node make the same blocking call, by comparing IDs in shared memory."""
 
     def __init__(self, transport: MpiTransport, bounce: np.ndarray) -> None:
         nothing = np.empty(0, np.float32)
@@ -240,7 +249,7 @@ class SharedMemoryCallCheck:
         self._nothing = BouncedProgram(schedule, transport, nothing, nothing, "sum", bounce, name=NAME)
 
     def __call__(self, number: int) -> bool:
-        """Return whether all ranks passed the same call ID `number`. Collective."""
+        """Return whether all ranks passed the same `number`, a checksum of a call's arguments. Collective."""
         self._nothing.number(number)
         return self._nothing.checked()
 
@@ -250,9 +259,9 @@ class SharedMemoryCallCheck:
 
 
 class MessageCallCheck:
-    """Same-call check over MPI messages: a persistent max all-reduce of the call ID and its negation.
+    """Checks that all ranks make the same blocking call, by a max all-reduce of the call's ID and its negation.
 
-    It is bound once because every blocking call waits for it. Construction is collective, since it reserves a tag.
+    Every blocking call waits for this all-reduce, so it is set up only once. The constructor is collective.
     """
 
     def __init__(self, transport: MpiTransport) -> None:
@@ -264,7 +273,7 @@ class MessageCallCheck:
         self._largest = BoundProgram(program, transport, numbers, op="max", tag=transport.take_tag())
 
     def __call__(self, number: int) -> bool:
-        """Return whether all ranks passed the same call ID `number`. Collective."""
+        """Return whether all ranks passed the same `number`, a checksum of a call's arguments. Collective."""
         numbers = self._numbers
         numbers[0], numbers[1] = number, -number
         self._largest()

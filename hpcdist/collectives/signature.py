@@ -31,7 +31,7 @@ CALLS = ("allreduce", "reduce_scatter", "allgather", "bcast", "reduce", "alltoal
 class Signature:
     """The arguments of a collective call that must be equal on all ranks. Buffer addresses are excluded.
 
-    `memory` is "host" or the kind of device that holds the buffer. `path` is the requested data path.
+    `memory` is "host" or the kind of device that holds the buffer. `path` is the requested way to move GPU data.
     """
 
     call: str
@@ -53,12 +53,15 @@ class Signature:
         return self.count * accumulator_format(dtype, self.op, at_once=True).each * dtype.itemsize
 
     def number(self, said: Any = None) -> int:
-        """Return a CRC-32 of the signature and the extra value `said`. It is the same on every rank."""
+        """Return a CRC-32 of these arguments and any extra value `said`, which ranks compare to detect a mismatch."""
         return zlib.crc32(repr((self, said)).encode())
 
 
 def signature_of(call: str, buffer: Any, op: str, algorithm: str, **more: Any) -> Signature:
-    """Build the signature of a call. If `buffer` is not an array, the count is -1 and the dtype is its type name."""
+    """Collect the arguments of a collective call that must be equal on all ranks.
+
+    If `buffer` is not an array, the count is -1 and the dtype is the name of its type.
+    """
     if device := accelerator_of(buffer):
         count, dtype, memory = buffer.size, device.dtype_of(buffer).name, device.kind
     elif isinstance(buffer, np.ndarray):
@@ -178,7 +181,7 @@ def _codec_problems(signature: Signature) -> Iterator[str]:
 
 
 def compare(signatures: Sequence[Signature]) -> None:
-    """Raise `ArgumentError` if the ranks' signatures differ. The message lists the differing fields by rank."""
+    """Raise `ArgumentError` if the ranks passed different arguments to a collective, listing them by rank."""
     if len(set(signatures)) == 1:
         return
     differing = [f.name for f in fields(Signature) if len({getattr(s, f.name) for s in signatures}) > 1]
@@ -189,7 +192,7 @@ def compare(signatures: Sequence[Signature]) -> None:
 
 
 def agree_on(transport: MpiTransport, signature: Signature, problem: str | None) -> None:
-    """Raise `ArgumentError` on all ranks if any rank reports a `problem` or the signatures differ. Collective."""
+    """Raise `ArgumentError` on all ranks if any rank reports a `problem` or their arguments differ. Collective."""
     answers = transport.exchange((problem, signature), f"agree on {signature.call}")
     raise_together([answer[0] for answer in answers], ArgumentError)
     compare([answer[1] for answer in answers])

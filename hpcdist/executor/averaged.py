@@ -21,7 +21,10 @@ from hpcdist.kernels.jit import compiled_function
 
 
 class AccumulatorFormat(NamedTuple):
-    """Accumulator format of a reduction: `each` elements of `dtype` per input element, reduced with `op`."""
+    """The format in which a reduction holds its intermediate results.
+
+    Each input element becomes `each` elements of `dtype`, which are reduced with `op`.
+    """
 
     each: int
     dtype: np.dtype
@@ -29,7 +32,9 @@ class AccumulatorFormat(NamedTuple):
 
 
 def accumulator_format(dtype: np.dtype, op: str, at_once: bool) -> AccumulatorFormat:
-    """Return the accumulator format for a reduction. It equals the input format except for some averages.
+    """Return the format in which a reduction holds its intermediate results.
+
+    This is the input's format, except for averages whose sum could overflow or lose precision in it.
 
     Args:
         dtype: Element type of the input.
@@ -48,11 +53,14 @@ Conversions = tuple[Callable[[], object], Callable[[], object]]  # convert to an
 
 
 def _nothing() -> None:
-    """Replace a conversion after the accumulator has been freed."""
+    """Do nothing. Replaces the functions that convert to and from an accumulator array once that array is freed."""
 
 
 def _conversions(room: NDArray, buffer: NDArray, out: NDArray, size: int) -> Conversions:
-    """Return the conversions into and out of the accumulator, compiled if available and if the arrays are aligned."""
+    """Return two functions: one converts `buffer` into the wider accumulator `room`, the other `room` into `out`.
+
+    They use compiled code if it is available and the arrays are aligned, and NumPy otherwise.
+    """
     enter, leave = (compiled_function("kernels.widen_loops", name) for name in ("enter", "leave"))
     if not (enter and leave and buffer.flags.aligned and out.flags.aligned):
         return _numpy_conversions(room, buffer, out, size)
@@ -74,7 +82,10 @@ def _numpy_conversions(room: NDArray, buffer: NDArray, out: NDArray, size: int) 
 
 
 def _device_conversions(accelerator: Accelerator, room: Any, buffer: Any, out: Any, size: int) -> Conversions:
-    """Return conversions that run on the caller's stream. The conversion back blocks until the result is ready."""
+    """Return two GPU functions: one converts `buffer` into the wider accumulator `room`, the other `room` into `out`.
+
+    Both run on the caller's stream. The second blocks until `out` is ready.
+    """
     integers = room.size > buffer.size
 
     def enter() -> None:

@@ -1,4 +1,4 @@
-"""Bind a rank's program to its buffers and a transport, so that it can be run any number of times.
+"""Bind a rank's program (its sends, receives and reductions) to buffers and a transport, to run it many times.
 
 Binding turns the program into a flat list of calls (start a message, wait for a message, reduce a range). A run is one
 pass over this list, with no lookups, slicing or allocation. A runner executes the list: in plain Python (`python`), in
@@ -31,7 +31,7 @@ from hpcdist.transport.coded import CodedTransport
 
 
 def runner_for(calls: Sequence[Call]) -> Runner:
-    """Return the compiled runner for `calls` if it is usable, and the Python runner otherwise.
+    """Return an interpreter for a rank's list of sends, receives and reductions: compiled if possible, else Python.
 
     HPCDIST_COMPILED=0 forces the Python runner; HPCDIST_COMPILED=1 makes a failure to load compiled code an error.
 
@@ -45,7 +45,10 @@ def runner_for(calls: Sequence[Call]) -> Runner:
 
 
 def _compiled_for(calls: Sequence[Call]) -> Callable[[Sequence[Call]], Runner] | None:
-    """Load the compiled code that `calls` need and return `CompiledRunner`, or None if it cannot run them."""
+    """Load the compiled code that `calls` need and return the `CompiledRunner` class.
+
+    Return None if compiled code cannot execute these calls, for example because an array is unaligned.
+    """
     requests = [call.request for call in calls if call.request]
     native = bool(requests) and all(request.native or isinstance(request, FlagBarrier) for request in requests)
     if not native or not all(array.flags.aligned for call in calls for array in call.arrays):
@@ -80,10 +83,10 @@ READY, WRITTEN = "its input ready", "its part written"
 def allocate_scratch(
     program: Program, dtype: DTypeLike, accelerator: Accelerator | None = None
 ) -> NDArray | DeviceArray:
-    """Allocate the scratch buffer (inbox and outbox) for a program's messages.
+    """Allocate the scratch buffer that holds a rank's incoming and outgoing messages during a collective.
 
-    It is in the same memory as the program's buffer, or in pinned host memory for a staged program. Receives into the
-    inbox do not wait for the caller's stream, so no pending device work may still be using this memory.
+    It is on `accelerator` if one is given, but in pinned host memory if the program stages its data through the host. A
+    device buffer is returned with no device work pending on it, because receives do not wait for the caller's stream.
     """
     count = program.inbox + program.outbox
     if accelerator is None:
@@ -92,7 +95,7 @@ def allocate_scratch(
 
 
 class BoundProgram(Bound):
-    """A rank's program bound to buffers and a transport, stored as a list of calls.
+    """One rank's sends, receives and reductions for a collective, bound to buffers and ready to run repeatedly.
 
     Attributes:
         executor: Name of the runner: "python", "compiled" or "gpu_streams".
@@ -116,8 +119,8 @@ class BoundProgram(Bound):
         """Bind `program` to the buffers and create its message requests.
 
         Args:
-            program: Result of `lower` for the transport's rank. It must be staged if the transport cannot access the
-                buffer, and lowered with `average=True` if `op` is "avg".
+            program: This rank's operations, from `schedule.lower`. Pass `staged=True` to `lower` if the transport
+                cannot access the buffer, and `average=True` if `op` is "avg".
             transport: Transport that carries the messages.
             buffer: C-contiguous array that holds the schedule's chunks and receives the result.
             source: Separate input array, if the program reads one.
@@ -158,7 +161,10 @@ class BoundProgram(Bound):
         super().__init__()
 
     def _call(self, operation: Operation) -> Call:
-        """Convert an operation to a call. For a message or a barrier, return the call that starts it."""
+        """Bind one operation of the program to its arrays or request, and return it as an executable `Call`.
+
+        For a message or a barrier, the call only starts it; the wait is added later.
+        """
         kind = operation.kind
         if kind is OpKind.BARRIER:
             return Call(ExecutorAction.START, operation, self._barrier())
@@ -189,16 +195,17 @@ class BoundProgram(Bound):
         return memory.view(place.start, count)
 
     def _ordered(self, calls: Sequence[Call]) -> list[Call]:
-        """Order the calls and insert the waits, so that the rank never blocks earlier than necessary."""
+        """Return `calls` in execution order, with the wait for each message inserted as late as possible."""
         order = in_order(self.program.operations)
         return [
             replace(calls[number], act=act) if act is ExecutorAction.WAIT else calls[number] for act, number in order
         ]
 
     def insert(self, step: int, function: Callable[[], object]) -> None:
-        """Insert a call to `function` before the first operation of `step` or later, for fault injection.
+        """Inject a fault by calling `function` when the collective reaches schedule step `step`.
 
-        The program then uses the Python runner.
+        If this rank has no operation in that step, `function` is called before its next operation or at the end. The
+        program is interpreted in Python from then on.
         """
         late = (call.operation is not None and call.operation.step >= step for call in self._calls)
         place = next((number for number, is_late in enumerate(late) if is_late), len(self._calls))
@@ -206,7 +213,7 @@ class BoundProgram(Bound):
         self._runner = PythonRunner(self._calls)
 
     def _begin(self) -> None:
-        """Do nothing: the runner's first call starts the run."""
+        """Do nothing: this executor needs no set-up before each execution of the collective."""
 
     def _attempt(self) -> bool:
         return self._runner.attempt()

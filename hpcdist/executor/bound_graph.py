@@ -1,4 +1,4 @@
-"""Executor for graphs: binds a rank's part of a graph to memory once, then runs it any number of times."""
+"""Executor for computation graphs: binds one rank's operations to memory once, then runs them many times."""
 
 from __future__ import annotations
 
@@ -26,11 +26,13 @@ from hpcdist.util.backoff import wait_until
 
 
 class BoundGraph(Bound):
-    """A rank's graph program bound to memory, stored as a list of calls. Every message carries an identifying key.
+    """One rank's operations of a computation graph, bound to memory and ready to run repeatedly.
+
+    Every message carries a header that identifies it, so that stale or mismatched messages are detected.
 
     Attributes:
-        arrays: The graph's inputs and kept outputs on this rank, by (buffer name, device).
-        computing: Whether a user function is running. This thread does not poll messages during that time.
+        arrays: The graph's inputs and outputs (see `Graph.keep`) on this rank, by (buffer name, device).
+        computing: Whether a compute node's function is running. This thread does not poll messages during that time.
     """
 
     executor = "python"
@@ -59,8 +61,8 @@ class BoundGraph(Bound):
                 run as soon as their inputs are ready.
 
         Raises:
-            GraphError: If an array is given for a buffer that is neither an input nor kept, or has the wrong shape,
-                dtype or memory layout.
+            GraphError: If an array is given for a buffer that is neither an input nor an output, or has the wrong
+                shape, dtype or memory layout.
         """
         self.program, self.epoch = program, epoch
         self._transport, self._tag = transport, tag
@@ -86,7 +88,10 @@ class BoundGraph(Bound):
         super().__init__()
 
     def _call(self, op: Operation, keys: Iterator[NDArray]) -> Call:
-        """Convert an operation to a call. For a message, return the call that starts it."""
+        """Bind one operation of the graph to its arrays or request, and return it as an executable `Call`.
+
+        For a message, the call only starts it; the wait is added later.
+        """
         if op.task:
             function = partial(op.task.function, *map(self._memory.array, (*op.task.reads, *op.task.fills)))
             return Call(ExecutorAction.DO, op, function=partial(self._compute, function))
@@ -105,7 +110,7 @@ class BoundGraph(Bound):
         )
 
     def _compute(self, function: Callable[[], object]) -> None:
-        """Call a user function in the caller's context, so that the caller's NumPy error settings apply."""
+        """Call a compute node's function with the NumPy error settings that applied when the graph was bound."""
         self.computing = True
         try:
             self._as_caller(function)
@@ -125,7 +130,10 @@ class BoundGraph(Bound):
         return CountedRequest(bound, memory, self._memory.view(op.counter.start, 1), op.counter.each)
 
     def _check(self, op: Operation, counts: NDArray) -> None:
-        """Record an out-of-range count. The error is raised after the run, so that no peer is left waiting."""
+        """Check that the entry counts of a variable-length transfer are within its capacity, and record any error.
+
+        The error is raised only after the graph has finished, so that no peer is left waiting.
+        """
         wrong = np.flatnonzero((counts < 0) | (counts > op.most)).tolist()
         if wrong:
             where = f"{self.program.nodes[op.node]}, rank {self.program.rank}"
@@ -191,7 +199,7 @@ def _computes(call: Call) -> bool:
 
 
 class _Turn:
-    """Adapter that lets a runner wait for the `turn` predicate like a request."""
+    """Wraps a predicate as a request, so that the executor can wait for it to become true as it waits for a message."""
 
     native = None
 
@@ -207,12 +215,15 @@ def _wait_call(start: Call) -> Call:
 
 
 def _slots(program: GraphProgram, given: Mapping[tuple[str, int], NDArray]) -> Iterator[NDArray]:
-    """Yield the array for each memory slot: the caller's array if given, otherwise a new zero-filled one."""
+    """Yield the array behind each memory region of `program`: the caller's from `given`, or a new zero-filled one."""
     provided = {}
     for key, array in given.items():
         where = f"{key[0]} on device {key[1]}"
         if key not in program.arrays:
-            raise GraphError(f"{program.name}: {where} is neither an input nor kept, so `arrays` must not contain it.")
+            raise GraphError(
+                f"{program.name}: {where} is neither an input nor kept as an output with Graph.keep, "
+                "so `arrays` must not contain it."
+            )
         place = program.arrays[key]
         dtype = program.slot_at(place.start).dtype
         if array.shape != place.shape or array.dtype != dtype or not array.flags.c_contiguous:

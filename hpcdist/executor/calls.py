@@ -1,4 +1,4 @@
-"""The call list of a bound program, and the `Runner` interface that executes it."""
+"""The executable form of a rank's operations (a list of `Call` objects), and the interface that executes it."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from hpcdist.transport import Request
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """One entry of a bound program: start a request, wait for a request, or reduce or copy arrays locally.
+    """One action of a rank during a collective: start a request, wait for a request, or reduce or copy local arrays.
 
     Attributes:
-        act: Kind of call: START, WAIT or DO.
+        act: START or WAIT for a request, or DO for local work.
         operation: Program operation that the call implements, or None for setup and teardown calls.
         request: For START and WAIT, the message or barrier.
         op: For DO, the operator that reduces `sources` in order. "" copies the single source.
@@ -50,7 +50,10 @@ class Call:
 
 
 def fused(calls: Sequence[Call]) -> list[Call]:
-    """Fuse each reduction over peer memory with the copies of its result that follow, to save memory passes."""
+    """Merge each reduction that reads other ranks' memory with the copies of its result that follow it.
+
+    The merged call writes all targets in one pass over memory.
+    """
     done: list[Call] = []
     for call in calls:
         last = done[-1] if done else None
@@ -78,16 +81,16 @@ def _same(one: NDArray, other: NDArray) -> bool:
 
 
 class Runner(Protocol):
-    """Executes the calls of a bound program in order, and rewinds to the first call after the last."""
+    """Interpreter for a rank's list of sends, receives and reductions. It rewinds after the last, to run again."""
 
     name: str
 
     @property
     def position(self) -> int:
-        """Index of the current call."""
+        """Index of the next entry to complete in the list of sends, receives and reductions."""
 
     def run(self) -> None:
-        """Execute the remaining calls, blocking until all have completed."""
+        """Execute the rank's remaining sends, receives and reductions, blocking until all have completed."""
 
     def attempt(self) -> bool:
-        """Execute the remaining calls until one would block. Return whether the run is complete."""
+        """Execute the rank's remaining operations until one would block. Return whether all have completed."""

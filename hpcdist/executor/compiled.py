@@ -1,4 +1,4 @@
-"""Compiled executor: encodes a bound program as an integer table that a Numba-compiled loop interprets.
+"""Compiled executor: encodes a rank's sends, receives and reductions as an integer table for a Numba loop.
 
 The loop calls MPI and the reduction kernels through function pointers, without Python and without holding the GIL.
 While it waits for a message, it returns to Python every `table_loops.PATIENCE` nanoseconds so that signals are handled.
@@ -47,9 +47,9 @@ ADVANCE = "executor.table_loops", "advance"  # module and name of the compiled l
 
 
 class CompiledRunner:
-    """Runner that executes the calls of a bound program in a single compiled function.
+    """Executes a rank's sends, receives and reductions in a single compiled function, without Python overhead.
 
-    All messages must be native requests of the same MPI library, and all barriers must be `FlagBarrier` objects.
+    All messages must be plain MPI requests of one library, and all barriers must use shared memory (`FlagBarrier`).
 
     Raises:
         ImportError: If the ufunc inner loops of the installed NumPy cannot be called directly.
@@ -73,18 +73,18 @@ class CompiledRunner:
 
     @property
     def position(self) -> int:
-        """Index of the current call."""
+        """Index of the next entry to complete in the list of sends, receives and reductions."""
         return int(self._table[POSITION])
 
     def run(self) -> None:
-        """Execute the remaining calls, pausing in long waits to handle signals and let MPI make progress."""
+        """Execute the rank's remaining operations, pausing in long waits to handle signals and let MPI progress."""
         while code := self._block():
             if code != PENDING:
                 raise self._error(code)
             self._meanwhile()
 
     def attempt(self) -> bool:
-        """Execute the remaining calls until one would block. Return whether the run is complete."""
+        """Execute the rank's remaining operations until one would block. Return whether all have completed."""
         code = self._attempt()
         if code not in (DONE, PENDING):
             raise self._error(code)
@@ -97,7 +97,10 @@ class CompiledRunner:
         return TransferError.of(int(self._table[COUNT]), _native(call).due, call.operation.peer)  # type: ignore[union-attr]
 
     def _row(self, call: Call) -> list[int]:
-        """Encode a call as a table row. Array sizes are checked here, because the compiled loop trusts them."""
+        """Encode `call` as a row of the integer table that the compiled loop interprets.
+
+        Raise ValueError if its arrays differ in size or dtype, because the compiled loop does not check them.
+        """
         if len({(array.size, array.dtype) for array in call.arrays}) > 1:
             found = ", ".join(f"{array.dtype}[{array.size}]" for array in call.arrays)
             raise ValueError(f"the arrays of {call.operation} must have the same size and dtype, got {found}")
@@ -113,7 +116,7 @@ class CompiledRunner:
         return words + [0] * (ROW - len(words))
 
     def _work(self, call: Call) -> list[int]:
-        """Encode a local copy or reduction as a table row."""
+        """Encode a local copy or reduction as a row of the integer table that the compiled loop interprets."""
         sources, targets = ([address_of(array) for array in each] for each in (call.sources, call.targets))
         out = call.targets[0]
         if not call.is_plain:
@@ -132,7 +135,7 @@ def _native(call: Call) -> Native:
 
 
 def _head(library: Library | None, status: np.ndarray) -> list[int]:
-    """Return the table header, with the MPI library's function addresses and the polling settings."""
+    """Return the header of the table that the compiled loop interprets: MPI function addresses and polling settings."""
     words = [0] * HEAD
     if library is None:
         return words

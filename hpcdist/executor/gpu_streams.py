@@ -1,6 +1,6 @@
 """Executor for device memory: the host drives the messages, and copies and reductions run on device streams.
 
-A run executes in dataflow order. A message starts once events show that all its dependencies are complete, so no data
+Operations execute in dataflow order. A message starts once events show that its dependencies are complete, so no data
 is sent before the kernel that produces it has finished. A copy or reduction is enqueued as soon as the messages it
 depends on are complete and the device work it depends on is enqueued; stream order and events handle the rest. The
 executor never synchronizes the whole device.
@@ -29,7 +29,7 @@ Key = tuple[float, bool, int]  # (step, is a send, index); the ready node with t
 
 
 class _Node:
-    """A node of the dataflow graph. It starts once per run, after its dependencies have started or completed.
+    """A message or a unit of GPU work in a collective's dependency graph. It starts once its dependencies are met.
 
     Attributes:
         key: Start priority; the lowest key starts first.
@@ -86,18 +86,24 @@ class _Streams(NamedTuple):
     work: Stream
 
     def begin(self, current: Callable[[], Stream], copied: Sequence[DeviceArray]) -> None:
-        """Order the run after the caller's stream. If `copied` is (source, target), enqueue that copy."""
+        """Make the collective's GPU work wait for the work already enqueued on the caller's `current` stream.
+
+        If `copied` is a (source, target) pair, also enqueue that copy.
+        """
         self.work.follow(current().record())
         if copied:
             source, target = copied
             self.work.copy(target, source)
 
     def end(self) -> None:
-        """Join the host-to-device stream into the work stream. Device-to-host copies have already been sent."""
+        """Make the stream for reductions wait for all host-to-device copies, so that one event marks the end.
+
+        Device-to-host copies need no wait, because the sends that depend on them have already completed.
+        """
         self.work.follow(self.into.record())
 
     def node(self, number: int, call: Call) -> _Node:
-        """Create the dataflow node for a call. Within a step, receives start before sends."""
+        """Create the dependency-graph node for `call`. Within a schedule step, receives get priority over sends."""
         operation = call.operation
         if operation is None:
             raise TypeError("a dataflow node requires a call with an operation, got None")
@@ -119,7 +125,7 @@ _PREPARED: set[tuple[str, str, np.dtype]] = set()  # (device identity, operator,
 
 
 def prepare(accelerator: Accelerator, op: str, dtype: np.dtype) -> None:
-    """Launch the reduction kernels once, so that they are compiled, or fail, before the first run."""
+    """Launch the GPU kernels for `op` and `dtype` once, so that they compile, or fail, before the first collective."""
     if (accelerator.identity, op, dtype) in _PREPARED:
         return
     first, second = (idle(accelerator, 1, dtype) for _ in range(2))
@@ -133,16 +139,16 @@ def prepare(accelerator: Accelerator, op: str, dtype: np.dtype) -> None:
 
 
 class DeviceRunner:
-    """Runner for device memory that starts each call of a bound program as soon as its dependencies allow.
+    """Executes a rank's sends, receives and reductions on GPU buffers, each as soon as its dependencies allow.
 
-    A run is ordered after the work already enqueued on the caller's current stream. When the run ends, all its device
-    work is complete.
+    The collective starts after the work already enqueued on the caller's current stream. When the collective completes,
+    all its GPU work has finished.
     """
 
     name = "gpu_streams"
 
     def __init__(self, accelerator: Accelerator, program: Program, calls: Sequence[Call]) -> None:
-        """Create the streams and build the dataflow graph.
+        """Create the GPU streams and build the dependency graph of the rank's operations.
 
         Args:
             accelerator: Device that holds the buffers.
@@ -163,7 +169,10 @@ class DeviceRunner:
         self._reset()
 
     def _link(self, program: Program) -> None:
-        """Add the dependency edges. Messages with the same peer and direction start in program order."""
+        """Add the dependencies between the operations of `program` to the dependency graph.
+
+        Messages with the same peer and direction are also made to start in program order.
+        """
         last = len(self._nodes) - 1
         previous: dict[Hashable, _Node] = {}
         for number, operation in enumerate(program.operations, 1):
@@ -179,7 +188,10 @@ class DeviceRunner:
             self._wait(last, number)
 
     def _wait(self, number: int, first: int) -> None:
-        """Make node `number` wait for node `first`: for its start if both are device work, else its completion."""
+        """Make graph node `number` depend on graph node `first`.
+
+        If both are GPU work, `first` only needs to have been enqueued. Otherwise it must have completed.
+        """
         node, other = self._nodes[number], self._nodes[first]
         both_work = isinstance(node, _Work) and isinstance(other, _Work)
         (other.on_start if both_work else other.on_done).append(number)
@@ -187,16 +199,16 @@ class DeviceRunner:
 
     @property
     def position(self) -> int:
-        """Index of the first incomplete call."""
+        """Index of the rank's first operation that has not completed."""
         return next((number for number, node in enumerate(self._nodes) if not node.complete), 0)
 
     def run(self) -> None:
-        """Poll until the run is complete, yielding the CPU between polls."""
+        """Poll until the collective is complete, yielding the CPU between polls."""
         while not self.attempt():
             os.sched_yield()
 
     def attempt(self) -> bool:
-        """Make as much progress as possible without blocking. Return whether the run is complete."""
+        """Make as much progress as possible without blocking. Return whether the collective is complete."""
         self._start_all()
         while self._poll():
             self._start_all()
@@ -212,7 +224,7 @@ class DeviceRunner:
         heapq.heapify(self._startable)
 
     def _start_all(self) -> None:
-        """Start all ready nodes, including nodes that become ready as a result."""
+        """Start all operations whose dependencies are met, including those that become ready as a result."""
         while self._startable:
             node = heapq.heappop(self._startable)[1]
             node.start()
@@ -223,7 +235,7 @@ class DeviceRunner:
             self._release(node.on_start)
 
     def _poll(self) -> bool:
-        """Poll the oldest in-flight node of each lane. Return whether any node completed."""
+        """Poll the oldest pending operations of each stream and message queue. Return whether any completed."""
         moved = False
         for flight in self._flights.values():
             while flight and flight[0].done():
@@ -241,10 +253,10 @@ class DeviceRunner:
 
 
 def _dependencies(operation: Operation, program: Program) -> Iterator[int]:
-    """Yield the indices of the nodes that an operation depends on.
+    """Yield the indices of the dependency-graph nodes that `operation` must wait for.
 
-    Node 0 starts the run and must precede every access to the buffer. An operation that follows other device work
-    inherits this dependency, and a receive into the inbox does not need it.
+    Graph node 0 waits for the caller's stream, so it must precede every access to the caller's buffer. It is omitted if
+    the operation follows other GPU work, or is a receive into the scratch buffer.
     """
     for number in operation.after:
         yield number + 1
@@ -255,7 +267,10 @@ def _dependencies(operation: Operation, program: Program) -> Iterator[int]:
 
 
 def _track_completion(first: _Node, node: _Node) -> None:
-    """Track the completion of `first` for its dependent `node`, unless stream order already guarantees it."""
+    """Arrange for the graph node `node` to learn when its dependency `first` has completed.
+
+    Nothing is needed if both run on the same GPU stream, which already orders them.
+    """
     if isinstance(first, _Work) and isinstance(node, _Work) and first.stream is node.stream:
         return
     first.told = True

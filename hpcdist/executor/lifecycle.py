@@ -1,4 +1,7 @@
-"""State machine shared by all bound programs: start, test, wait and free. A failed or freed program cannot rerun."""
+"""Life cycle shared by all executors of a collective or graph: start, test, wait and free.
+
+An executor that has failed or been freed cannot run again.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,9 @@ _IN_FLIGHT: set[Bound] = set()  # keeps programs and their buffers alive while d
 
 
 class Bound(ABC):
-    """Base class of programs bound to buffers. Call it to run it, or use `start`, `test` and `wait` for overlap.
+    """Base class for one rank's operations of a collective or graph, bound to buffers and ready to run repeatedly.
+
+    Call the object to execute the operations once (a "run"), or use `start`, `test` and `wait` to overlap other work.
 
     Results are bitwise identical on all ranks. The caller must not access the buffers between `start` and completion.
 
@@ -37,18 +42,18 @@ class Bound(ABC):
 
     @abstractmethod
     def _begin(self) -> None:
-        """Start a run without blocking."""
+        """Start one execution of the collective or graph, without blocking."""
 
     @abstractmethod
     def _attempt(self) -> bool:
-        """Make as much progress as possible without blocking. Return whether the run is complete."""
+        """Make as much progress as possible without blocking. Return whether the collective or graph is complete."""
 
     @abstractmethod
     def _complete(self) -> None:
-        """Block until the current run is complete."""
+        """Block until the started collective or graph is complete."""
 
     def _run_whole(self) -> None:
-        """Start a run and block until it is complete."""
+        """Execute the collective or graph once, blocking until it is complete."""
         self._begin()
         self._complete()
 
@@ -58,16 +63,16 @@ class Bound(ABC):
 
     @abstractmethod
     def _position(self) -> Hashable:
-        """Return a value that changes as the current run makes progress."""
+        """Return a value that changes as the collective or graph advances, so that the watchdog can detect a hang."""
 
     @abstractmethod
     def describe(self) -> str:
-        """Return one line that names the rank, the run and what it is waiting for."""
+        """Return one line for hang reports that names this rank, its collective or graph, and what it waits for."""
 
     # --- common interface ---
 
     def __call__(self) -> object:
-        """Run the program and block until the result is ready."""
+        """Execute the collective or graph once and block until the result is ready."""
         if self._state != IDLE:
             self._refuse()
         self._run += 1
@@ -81,7 +86,7 @@ class Bound(ABC):
         return None
 
     def start(self) -> None:
-        """Start a run and make as much progress as possible without blocking."""
+        """Start the collective or graph, and make as much progress as possible without blocking."""
         if self._state != IDLE:
             self._refuse()
         self._run += 1
@@ -110,7 +115,7 @@ class Bound(ABC):
         return done
 
     def wait(self) -> None:
-        """Block until the started run is complete."""
+        """Block until the collective or graph started by `start` is complete."""
         if self._state == FAILED:
             self._refuse()
         if not self.running:
@@ -125,16 +130,19 @@ class Bound(ABC):
 
     @property
     def running(self) -> bool:
-        """Whether a run has started and not yet completed. A failed run counts as running."""
+        """Whether the collective or graph has started and not yet completed. Stays true after a failure."""
         return self._state in (STARTED, BLOCKED, FAILED)
 
     @property
     def failed(self) -> bool:
-        """Whether a run has failed. Its messages may still arrive."""
+        """Whether an execution of the collective or graph raised an exception. Its messages may still arrive."""
         return self._state == FAILED
 
     def free(self) -> None:
-        """Free the requests and, unless a run is in flight, release the buffers. The program cannot run again."""
+        """Free the message requests and release the buffers. The collective or graph cannot run again.
+
+        If it is still in flight, the buffers are kept alive, because data may still arrive.
+        """
         for request in self.requests:
             request.free()
         self.requests = []
@@ -145,7 +153,10 @@ class Bound(ABC):
         self._state, self._unusable = CLOSED, "it was closed"
 
     def progress(self) -> Hashable | None:
-        """Return (run number, position) for the watchdog while blocked in a run, and None otherwise."""
+        """Return (execution count, current position), which the watchdog samples to detect a hang.
+
+        Return None unless the caller is blocked waiting for the collective or graph.
+        """
         return (self._run, self._position()) if self._state == BLOCKED else None
 
     def _end(self) -> None:
@@ -158,5 +169,5 @@ class Bound(ABC):
 
     def _refuse(self) -> None:
         if self._unusable:
-            raise RuntimeError(f"this plan cannot run: {self._unusable}.")
+            raise RuntimeError(f"this plan cannot run: {self._unusable}. Create a new plan.")
         raise RuntimeError("this plan is still running; call wait() before you run it again.")

@@ -1,4 +1,4 @@
-"""Progress thread that advances non-blocking runs while the caller computes.
+"""Progress thread that advances non-blocking collectives while the caller computes.
 
 MPI generally makes progress only inside MPI calls, and shared-memory collectives only when polled. Either the caller
 polls its plans between pieces of work, or this thread polls them.
@@ -24,7 +24,7 @@ INTERVAL = 1e-4  # seconds that the thread sleeps between polling rounds
 
 
 class PendingRun:
-    """A run that has been handed to the progress thread.
+    """A non-blocking operation in flight (a "run") that has been handed to the progress thread.
 
     Attributes:
         lock: Held by whichever thread is polling the run.
@@ -39,7 +39,7 @@ class PendingRun:
         self._poll = look
 
     def go_on(self) -> None:
-        """Poll the run once from the progress thread, unless the caller is polling it at the moment."""
+        """Poll the non-blocking operation once from the progress thread, unless another thread is polling it."""
         if not self.lock.acquire(blocking=False):
             return
         try:
@@ -51,7 +51,7 @@ class PendingRun:
 
 
 class ProgressThread:
-    """Background thread that polls all pending runs in round-robin order."""
+    """Background thread that polls all pending non-blocking operations in round-robin order."""
 
     def __init__(self) -> None:
         self._change = threading.Condition()
@@ -60,7 +60,7 @@ class ProgressThread:
         self._ended = False
 
     def begin(self) -> None:
-        """Start the thread if it is not running yet.
+        """Start the progress thread if it is not running yet.
 
         Raises:
             RuntimeError: If the system cannot start another thread.
@@ -72,7 +72,7 @@ class ProgressThread:
             atexit.register(self._end, os.getpid())  # the thread must stop before MPI is finalized
 
     def take(self, run: PendingRun) -> None:
-        """Add `run` to the runs that the thread polls until they finish."""
+        """Have the progress thread poll the non-blocking operation `run` until it finishes."""
         with self._change:
             self._runs.append(run)
             self._change.notify()
@@ -85,7 +85,7 @@ class ProgressThread:
             time.sleep(INTERVAL)
 
     def _next(self) -> list[PendingRun]:
-        """Block until there are unfinished runs and return them. Return an empty list at shutdown."""
+        """Block until there are unfinished operations to poll and return them. Return an empty list at shutdown."""
         with self._change:
             self._runs = [run for run in self._runs if not run.over]
             self._change.wait_for(lambda: self._runs or self._ended)
@@ -129,9 +129,9 @@ def background_progress(when: Callable[[], bool] = lambda: True) -> Iterator[Non
 
 
 def resolve_progress_mode(progress: str, topology: Sequence[int]) -> str:
-    """Resolve a progress mode to `CALLS` or `THREAD`.
+    """Decide which thread polls a non-blocking collective: return "calls" (the caller) or "thread" (a background one).
 
-    "auto" selects the thread if the ranks span several nodes, where polling is cheap, and MPI supports threads.
+    "auto" selects "thread" if MPI supports threads and the ranks span several nodes. Polling is cheap in that case.
 
     Raises:
         ValueError: If `progress` is not "auto", "calls" or "thread".
@@ -155,27 +155,27 @@ class Program(Protocol):
 
     @property
     def running(self) -> bool:
-        """Whether a run has started and not yet completed."""
+        """Whether the operation has started and not yet completed."""
 
     def start(self) -> None:
-        """Start a run and make as much progress as possible without blocking."""
+        """Start the operation and make as much progress as possible without blocking."""
 
     def test(self) -> bool:
         """Make as much progress as possible without blocking. Return whether the result is ready."""
 
     def wait(self) -> None:
-        """Block until the started run is complete."""
+        """Block until the started operation is complete."""
 
 
 class BackgroundRun:
-    """Wrapper that can hand a program's runs to the progress thread.
+    """Wraps a non-blocking operation so that the progress thread can poll it while the caller computes.
 
-    The caller and the thread never poll a run at the same time, and the thread stops polling once the caller has
-    observed completion.
+    The caller and the thread never poll the operation at the same time, and the thread stops polling once the caller
+    has observed completion.
     """
 
     def __init__(self, program: Program, topology: Sequence[int], accelerator: Accelerator | None) -> None:
-        """Wrap `program`.
+        """Wrap the non-blocking operation `program` without starting it.
 
         Args:
             program: Program to run.
@@ -186,7 +186,10 @@ class BackgroundRun:
         self._pending: PendingRun | None = None  # the current run, while it is attached to the progress thread
 
     def start(self, progress: str) -> None:
-        """Start a run, and hand it to the progress thread if `progress` selects it; see `resolve_progress_mode`."""
+        """Start the operation, and hand it to the progress thread if `progress` asks for that.
+
+        `progress` is "calls", "thread" or "auto"; see `resolve_progress_mode`.
+        """
         mode = resolve_progress_mode(progress, self._topology)
         if mode == THREAD:
             PROGRESS.begin()
@@ -199,7 +202,7 @@ class BackgroundRun:
             PROGRESS.take(self._pending)
 
     def _poll(self) -> bool:
-        """Poll the program from the progress thread, with the program's device selected."""
+        """Select the operation's GPU, if any, in the progress thread, and return whether the operation is complete."""
         if self._accelerator:
             self._accelerator.use()
         return self._program.test()
@@ -218,11 +221,11 @@ class BackgroundRun:
 
     @property
     def in_background(self) -> bool:
-        """Whether the progress thread is driving the current run."""
+        """Whether the progress thread is currently polling the operation."""
         return self._pending is not None and not self._pending.over
 
     def detach_progress(self) -> None:
-        """Detach the run from the progress thread; the caller must then call `test` or `wait`."""
+        """Stop the progress thread from polling the operation; the caller must then call `test` or `wait`."""
         pending, self._pending = self._pending, None
         if pending:
             with pending.lock:
@@ -230,12 +233,12 @@ class BackgroundRun:
             self._raise(pending)
 
     def wait(self) -> None:
-        """Block until the started run is complete."""
+        """Block until the started operation is complete."""
         self.detach_progress()
         self._program.wait()
 
     def _raise(self, pending: PendingRun) -> None:
-        """Re-raise, once, an exception that the run raised in the progress thread."""
+        """Re-raise, once, any exception that the operation raised in the progress thread."""
         error, pending.error = pending.error, None
         if error:
             raise error

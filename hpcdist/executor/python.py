@@ -1,4 +1,4 @@
-"""Pure-Python runner that executes the calls of a bound program in order; the simplest runner to read.
+"""Pure-Python executor of a rank's sends, receives and reductions, in order. It is the simplest executor to read.
 
 `RecordingRunner` also timestamps each call, for timelines.
 """
@@ -21,7 +21,7 @@ from hpcdist.schedule.program import Operation
 
 
 class PythonRunner:
-    """Runner that turns each call into a function without arguments and loops over these functions."""
+    """Executes a rank's sends, receives and reductions by looping over a list of prepared Python functions."""
 
     name = "python"
 
@@ -36,16 +36,16 @@ class PythonRunner:
 
     @property
     def position(self) -> int:
-        """Index of the current call, derived from the iterator so that a run needs no counter."""
+        """Index of the next entry to complete in the list of sends, receives and reductions."""
         return max(0, len(self._functions) - length_hint(self._rest) - self._taken)
 
     def run(self) -> None:
-        """Execute the remaining calls, blocking until all have completed."""
+        """Execute the rank's remaining sends, receives and reductions, blocking until all have completed."""
         self._taken = 1
         self._quietly(self._run_rest)
 
     def attempt(self) -> bool:
-        """Execute the remaining calls until one would block. Return whether the run is complete."""
+        """Execute the rank's remaining operations until one would block. Return whether all have completed."""
         self._taken = 0
         return self._quietly(self._try_rest)
 
@@ -80,7 +80,7 @@ def _function(call: Call) -> Callable[[], object]:
 
 
 class RecordingRunner(PythonRunner):
-    """Python runner that records a timestamp after each call. Use it to trace a single run."""
+    """Executes a rank's operations once in Python and records a timestamp after each, to build a timeline."""
 
     def __init__(self, calls: Sequence[Call]) -> None:
         super().__init__(calls)
@@ -94,7 +94,7 @@ class RecordingRunner(PythonRunner):
             note(clock())
 
     def spans(self) -> Iterator[tuple[Operation, float, float]]:
-        """Yield (operation, start, end) for the completed run, in seconds since the run began.
+        """Yield (operation, start, end) for each executed operation, in seconds since the execution began.
 
         The span of a message lasts from its start until this rank observes its completion.
         """

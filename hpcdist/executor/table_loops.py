@@ -1,4 +1,4 @@
-"""Numba-compiled loop that interprets the call table built by `executor.compiled`."""
+"""Numba-compiled loop that executes a rank's sends, receives and reductions, encoded as a table of integers."""
 
 from __future__ import annotations
 
@@ -49,7 +49,10 @@ _clock_gettime: Any = types.ExternalFunction("clock_gettime", types.int32(types.
 
 @inner
 def _is_late(table: int) -> bool:
-    """Yield the CPU if the wait has been long, and return whether it is time to return to Python."""
+    """Return whether an MPI request has been polled for so long that Python should get to handle signals.
+
+    Also yields the CPU once the wait has exceeded the configured spin time.
+    """
     head = carray(words_at(table), HEAD)
     _clock_gettime(MONOTONIC, words_at(table + 8 * SECONDS))
     now = head[SECONDS] * 1_000_000_000 + head[NANOSECONDS]
@@ -82,7 +85,7 @@ def _wait(table: int, request: int, due: int, block: int) -> int:
 
 
 def advance(table: int, block: int) -> int:
-    """Execute the remaining rows of the call table at address `table`, and rewind it after the last row.
+    """Execute a rank's remaining operations, encoded as an integer table at address `table`, then rewind the table.
 
     If `block` is 0, stop at the first call that would block. Return DONE, PENDING, WRONG_LENGTH or an MPI error code.
     """

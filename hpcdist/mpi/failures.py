@@ -1,4 +1,4 @@
-"""Helpers for MPI's User-Level Failure Mitigation (ULFM): detect support, recognize rank failures and revoke."""
+"""Helpers for MPI's User-Level Failure Mitigation (ULFM): detect support and failures, and revoke communicators."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`hpcdist run -n N -- COMMAND`: start ranks on this machine, whichever MPI is found.
+"""`hpcdist run -n N -- COMMAND`: start ranks on this machine with the mpirun of the installed MPI library.
 
 A bare `mpirun` refuses to run as root or with more ranks than cores, and its waiting ranks spin on cores that other
 ranks need. This command adds the options that avoid this and then execs the launcher, so signals and exit codes are the
@@ -59,7 +59,7 @@ class Launcher:
 
 
 class Started(NamedTuple):
-    """The launcher that started this process, its process count, and advice for a launcher of the wrong MPI."""
+    """The launcher that started this process, its process count, and advice in case it belongs to another MPI."""
 
     launcher: str
     processes: int
@@ -68,7 +68,10 @@ class Started(NamedTuple):
 
 
 def started(environment: Mapping[str, str]) -> Started | None:
-    """Return the innermost launcher found in `environment`, or None if there is none."""
+    """Identify the launcher (mpirun, mpiexec or srun) that started this process from `environment`, or return None.
+
+    If launchers are nested, such as mpirun inside srun, return the innermost one.
+    """
     for variable, launcher, advice in LAUNCHERS:
         count = environment.get(variable, "")
         if count.isdigit():
@@ -109,9 +112,10 @@ def launch(
 
 
 def _open_mpi(crowded: bool, root: bool) -> tuple[list[str], dict[str, str]]:
-    """Return Open MPI's options and variables: no slot limit, and no binding, which could put two ranks on one core.
+    """Return the mpirun options and environment variables for starting Open MPI ranks on one machine.
 
-    The libfabric component is disabled: one machine does not need it, and MPI_Init sleeps for a second without a fabric
+    They allow more ranks than cores, and disable core binding, which could put two ranks on one core. They also disable
+    the libfabric component: one machine does not need it, and without a fabric it makes MPI_Init sleep for a second
     (seen in Open MPI 5.0.11: sleep(1) when mca_btl_ofi is closed).
     """
     options = ["--map-by", ":OVERSUBSCRIBE", "--bind-to", "none"]
@@ -141,7 +145,10 @@ OPTIONS: dict[str, Callable[[bool, bool], tuple[list[str], dict[str, str]]]] = {
 
 @cache
 def own_memory(launcher: Launcher) -> dict[str, str]:
-    """Return variables that give this process's jobs their own shared-memory folder; see `shm_cleanup`."""
+    """Return environment variables that give the Open MPI jobs of this process a private shared-memory directory.
+
+    This prevents file-name collisions with other jobs; see `shm_cleanup`. The result is empty for other MPI libraries.
+    """
     if launcher.maker != "Open MPI" or not shm_cleanup.SHM.is_dir():
         return {}
     shm_cleanup.remove()
@@ -155,7 +162,7 @@ def maker(text: str) -> str | None:
 
 
 def find(mpirun: str | None) -> Launcher:
-    """Return the given launcher, or else the first one that matches the MPI library that mpi4py loads.
+    """Return the launcher at path `mpirun` or, if that is None, the first one found that matches mpi4py's MPI library.
 
     Raises:
         click.ClickException: There is no launcher, or it belongs to another MPI implementation than the library.
@@ -169,7 +176,7 @@ def find(mpirun: str | None) -> Launcher:
 
 
 def _candidates(mpirun: str | None) -> Iterator[str]:
-    """Yield paths of launchers: first in this Python's folder, where wheels put them, then in PATH."""
+    """Yield paths of MPI launchers: first those next to the Python executable, where pip puts them, then in PATH."""
     beside = str(Path(sys.executable).parent)
     folders = [beside, os.environ.get("PATH", os.defpath)]
     names = [mpirun] if mpirun else ["mpirun", "mpiexec"]
@@ -199,12 +206,16 @@ def _mismatch(found: Sequence[Launcher], library: str | None) -> str:
     launchers = ", ".join(f"{launcher.path} ({launcher.maker})" for launcher in found)
     return (
         f"mpi4py loads {library}, but the launcher is of another kind: {launchers}; each rank would be alone "
-        f"in a world of size 1. Give {library}'s own with --mpirun PATH"
+        f"in a world of size 1. Pass {library}'s own mpirun with --mpirun PATH"
     )
 
 
 def environment(base: Mapping[str, str], variables: Mapping[str, str], terminal: bool) -> dict[str, str]:
-    """Return the ranks' environment: this installation comes first in PATH, and each rank has one OpenMP thread."""
+    """Return the environment for the ranks: `variables` and OMP_NUM_THREADS=1, unless `base` already sets them.
+
+    The directory of this Python executable is put first in PATH. `terminal` tells the ranks whether their output goes
+    to a terminal.
+    """
     path = f"{Path(sys.executable).parent}{os.pathsep}{base.get('PATH', os.defpath)}"
     return {"OMP_NUM_THREADS": "1", TERMINAL: str(int(terminal)), **variables, **base, "PATH": path}
 
@@ -212,8 +223,12 @@ def environment(base: Mapping[str, str], variables: Mapping[str, str], terminal:
 # Arguments after COMMAND belong to it, with or without a `--` before it.
 @click.command(context_settings={"allow_interspersed_args": False})
 @click.option("-n", "ranks", type=click.IntRange(min=1), required=True, help="Number of ranks to start.")
-@click.option("--mpirun", metavar="PATH", help="The launcher to use instead of the one found.")
-@click.option("--dry-run", is_flag=True, help="Print the command line and start nothing.")
+@click.option(
+    "--mpirun",
+    metavar="PATH",
+    help="The mpirun or mpiexec to use. Default: the first one found that matches mpi4py's MPI library.",
+)
+@click.option("--dry-run", is_flag=True, help="Print the mpirun command line without running it.")
 @click.option("--survive", is_flag=True, help="Keep the job running when ranks die (fault tolerance).")
 @click.option(
     "--stdin/--no-stdin",
@@ -258,5 +273,5 @@ def _refuse_inside_a_rank() -> None:
     if rank:
         raise click.ClickException(
             f"this is already a rank of a running MPI job ({rank}={os.environ[rank]}); "
-            "start hpcdist run outside of it, or leave it out here"
+            "start `hpcdist run` outside that job, or run the command here without `hpcdist run`"
         )

@@ -113,7 +113,7 @@ class OutOfBand:
     # --- serving requests ---
 
     def answer(self, question: str, about: Mapping[str, Any]) -> Any:
-        """Handle a request of type `question`, with arguments `about`, and return the reply."""
+        """Return the reply to another rank's hang-diagnosis request of type `question`, with arguments `about`."""
         match question:
             case "state":
                 return own_state()
@@ -131,9 +131,10 @@ class OutOfBand:
     # --- querying other ranks ---
 
     def ask(self, peer: Peer, question: str, limit: float = LIMIT, **about: Any) -> tuple[str, Any]:
-        """Send a request to `peer` and return (status, reply), waiting up to `limit` seconds for the reply.
+        """Send a hang-diagnosis request to `peer` and return (status, reply), waiting up to `limit` seconds.
 
-        The status is WAITS if the peer replied. Otherwise it is DEAD, MUTE or CUT, and the reply is None.
+        The status is WAITS if the peer replied. Otherwise the reply is None, and the status is DEAD (connection
+        refused), MUTE (connected, but no valid reply) or CUT (unreachable).
         """
         try:
             said = {"question": question, "about": about}
@@ -192,7 +193,7 @@ class OutOfBand:
             return text
 
     def _reached(self, states: Mapping[Peer, State]) -> dict[Peer, str]:
-        """Map each rank that is unreachable from this host to another host that can reach it, if any."""
+        """For each rank that this host cannot reach, find another host that can. Return the hosts found, by rank."""
         found = {}
         hosts = {peer.host: peer for peer, state in states.items() if state.kind in (WAITS, BUSY)}
         for lost in (peer for peer, state in states.items() if state.kind == CUT):
@@ -203,7 +204,7 @@ class OutOfBand:
         return found
 
     def _evict(self, peers: Iterable[Peer]) -> str:
-        """Kill stopped ranks so that MPI reports them as failed. Return text to append to the diagnosis."""
+        """Kill the suspended ranks `peers`, so that MPI reports them as failed. Return text for the hang report."""
         text = ""
         for peer in peers:
             ended = any(self.ask(other, "evict", process=peer.process)[0] == WAITS for other in self._same_host(peer))

@@ -41,7 +41,7 @@ def eager_limit(limits: Iterable[int]) -> int | None:
     messages reach the full rate.
 
     Args:
-        limits: The result of `own_limit` on each rank.
+        limits: Each rank's TCP eager limit in bytes, from `own_limit`.
 
     Returns:
         The payload size, or None if a rank uses another transport or the limit is too small to be useful.
@@ -63,7 +63,7 @@ def own_limit() -> int:
 
 @contextmanager
 def without_ucx_complaint() -> Iterator[None]:
-    """Suppress a harmless Open MPI warning during window creation. Has no effect with other libraries.
+    """Suppress a harmless Open MPI warning while an MPI window is created. Has no effect with other libraries.
 
     If Open MPI was built with UCX but finds no network for it, each rank prints "OSC UCX component priority set inside
     component query failed" when it creates its first window. Another component then creates the window.

@@ -22,22 +22,22 @@ GRACE_PERIOD = 60.0  # grace period in seconds: a starting job may not have mapp
 
 
 def find(folder: Path = SHM) -> list[Path]:
-    """Return this user's stale segment files: those in `folder` that no process maps and that are over 60 s old."""
+    """Return this user's stale Open MPI shared-memory files in `folder`: mapped by no process and over 60 s old."""
     found = [path for path in folder.glob(f"sm_segment.*.{os.geteuid()}.*") if _old(path)]
     used = _mapped() if found else set()
     return [path for path in found if str(path) not in used]
 
 
 def killed(folder: Path = SHM) -> int:
-    """Return the number of stale segments left by launcher-started ranks, which other ranks would map.
+    """Count the stale Open MPI shared-memory files in `folder` that a new job could map by mistake.
 
-    Segments of singleton processes are not counted.
+    Files left by processes that were started without a launcher are not counted.
     """
     return sum(not path.name.split(".")[-2].endswith("0000") for path in find(folder))
 
 
 def remove(folder: Path = SHM) -> int:
-    """Delete stale segments and the directories of finished jobs. Return the number of stale segments."""
+    """Delete stale Open MPI shared-memory files and the directories of finished jobs. Return the number of files."""
     found = find(folder)
     for path in found:
         path.unlink(missing_ok=True)
@@ -49,9 +49,9 @@ def remove(folder: Path = SHM) -> int:
 
 
 def own_folder(folder: Path = SHM) -> Path:
-    """Create and return a private directory for one job's segments.
+    """Create and return a private directory in `folder` for one job's Open MPI shared-memory files.
 
-    The directory is locked against `remove` until this process exits. The lock is inherited across exec.
+    A lock protects the directory from clean-up until this process exits. The lock is inherited across exec.
     """
     made = Path(tempfile.mkdtemp(prefix=OWN, dir=folder))
     if (lock := _lock(made)) is not None:
@@ -81,7 +81,7 @@ def _old(path: Path) -> bool:
 
 
 def _mapped() -> set[str]:
-    """Return the paths of all segment files mapped by processes that this user can inspect."""
+    """Return the paths of all Open MPI shared-memory files mapped by processes that this user can inspect."""
     found = set()
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):  # the process has exited or belongs to another user

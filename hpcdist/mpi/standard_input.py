@@ -29,10 +29,10 @@ def can_reopen() -> bool:
 
 
 def is_redirected_here() -> bool:
-    """Return whether the standard input was redirected for this command rather than for a loop around it.
+    """Return whether standard input was redirected for `hpcdist run` itself, not for a shell loop around it.
 
-    A loop has already read a line from its file, and its shell has the same pipe as standard input. A wrapper such as
-    `timeout` shares the pipe as well and cannot be told from a loop, so that case logs a warning.
+    Input is taken to belong to a loop if it is a partly read file, or a pipe that the parent process shares. A wrapper
+    such as `timeout` also shares its pipe, so a warning is logged if a shared pipe has data waiting.
     """
     if not can_reopen():
         return False

@@ -28,12 +28,12 @@ FORWARDED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR
 
 
 def is_supervised() -> bool:
-    """Return whether this process was started by the supervisor."""
+    """Return whether this rank runs under the wrapper process that `hpcdist run --survive` uses to hide rank deaths."""
     return VARIABLE in os.environ
 
 
 def leave(will: bytes, addresses: Sequence[tuple[str, int]]) -> None:
-    """Ask the supervisor to send the UDP datagram `will` to `addresses` if this process is killed.
+    """Ask this rank's supervising parent process to send the UDP datagram `will` to `addresses` if the rank is killed.
 
     Each call replaces the previous request.
     """
@@ -42,7 +42,10 @@ def leave(will: bytes, addresses: Sequence[tuple[str, int]]) -> None:
 
 
 def _send_will(requests: bytes) -> None:
-    """Send the last datagram that the rank registered; `requests` is the content of the pipe."""
+    """Announce a killed rank's death by sending the last UDP datagram that it registered for this purpose.
+
+    `requests` holds all of the rank's registrations, one JSON line each.
+    """
     for line in requests.splitlines()[-1:]:
         will, addresses = json.loads(line)
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as out:

@@ -28,7 +28,7 @@ class Library:
 
 @dataclass(frozen=True, slots=True)
 class Native:
-    """The raw MPI form of a request, for use by compiled code.
+    """The MPI handle and arguments behind a send or receive, with which compiled code calls MPI directly.
 
     Attributes:
         library: The MPI library that owns the request.
@@ -51,7 +51,7 @@ class Request(Protocol):
     After `start`, the buffer belongs to the transport until `wait` returns or `test` returns True. For a receive, both
     raise TransferError if the message does not have exactly the expected size.
 
-    If `native` is not None, compiled code uses it instead of the methods.
+    Compiled code bypasses these methods and calls MPI directly if the request has a raw MPI handle (`native`).
     """
 
     @property
@@ -107,7 +107,7 @@ class Messenger(Protocol):
 
 
 class TransferError(RuntimeError):
-    """A message's size or key does not match the schedule."""
+    """A message has a different size or identifying header than the schedule expects."""
 
     @classmethod
     def of(cls, got: int, expected: int, peer: int) -> TransferError:

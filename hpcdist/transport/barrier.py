@@ -33,7 +33,7 @@ class MessageBarrier:
     def __init__(
         self, transport: Transport, ranks: Sequence[int], tag: int, syncs: Sequence[Callable[[], None]], what: str
     ) -> None:
-        """Create the persistent requests of all rounds.
+        """Create the persistent sends and receives for all rounds of the dissemination barrier.
 
         Args:
             transport: Carries the messages.
@@ -65,7 +65,7 @@ class MessageBarrier:
             self._sends[self._round].start()
 
     def test(self) -> bool:
-        """Advance through the rounds without blocking, and return whether the barrier is complete."""
+        """Advance the barrier without blocking, and return whether it is complete."""
         while self._round < len(self._peers):
             if not (self._receives[self._round].test() and self._sends[self._round].test()):
                 return False
@@ -76,7 +76,7 @@ class MessageBarrier:
         return True
 
     def wait(self) -> None:
-        """Block until all rounds are complete."""
+        """Block until all ranks have entered the barrier."""
         while not self.test():
             self._receives[self._round].wait()
             self._sends[self._round].wait()
@@ -110,7 +110,11 @@ class FlagBarrier:
     def __init__(
         self, job: NDArray[np.int64], ranks: Sequence[int], what: str, meanwhile: Callable[[], object]
     ) -> None:
-        """Wrap a state array from `barrier_flags.job`. `what` completes the phrase "waits for rank N to have ..."."""
+        """Create a barrier over `ranks` from the state array `job`, as built by `barrier_flags.job`.
+
+        `what` completes the phrase "waits for rank N to have ..." in hang reports. `meanwhile` is called periodically
+        during a wait.
+        """
         self.job, self.meanwhile = job, meanwhile
         self._address, self._ranks, self._what = job.ctypes.data, ranks, what
         self._begin, self._is_over = (code_of("transport.barrier_loops", name).call for name in ("begin", "is_over"))
@@ -129,7 +133,7 @@ class FlagBarrier:
             self.meanwhile()
 
     def waits_for(self) -> str:
-        """Describe the first rank that has not been seen to arrive."""
+        """Describe, for hang reports, the first rank that has not been seen to reach the barrier."""
         return f"rank {barrier_flags.late(self.job, self._ranks)} to have {self._what}"
 
     def free(self) -> None:

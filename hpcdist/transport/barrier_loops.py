@@ -52,13 +52,13 @@ _yield = types.ExternalFunction("sched_yield", types.int32())
 
 @inner
 def set_goal(job: NDArray) -> None:
-    """Set the goal to the next value of this rank's flag, without incrementing the flag."""
+    """Store in the barrier state `job` the counter value that all ranks must reach next: this rank's value plus 1."""
     job[GOAL] = _load(job[FLAGS + job[ME]]) + 1
 
 
 @inner
 def raise_flag(job: NDArray) -> None:
-    """Increment this rank's flag, and make its new value the goal for all other flags."""
+    """Enter the barrier by incrementing this rank's counter. All other ranks' counters must reach the new value."""
     set_goal(job)
     job[AT] = 0
     _store(job[FLAGS + job[ME]], job[GOAL])
@@ -66,7 +66,7 @@ def raise_flag(job: NDArray) -> None:
 
 @inner
 def all_there(job: NDArray, looks: int) -> bool:
-    """Return whether all flags have reached the goal, giving up after `looks` unsuccessful polls."""
+    """Return whether all ranks have reached the barrier with state `job`, giving up after `looks` failed polls."""
     at, polls = job[AT], 0
     while at < job[SIZE]:
         if _load(job[FLAGS + at]) >= job[GOAL]:

@@ -1,8 +1,8 @@
 """A transport wrapper that compresses messages with a codec at every hop of a schedule.
 
 A send overwrites its source with the decoded message, so that sender and receiver continue with identical values. The
-compression error is stored and added to the first send of the same elements in the next run (error feedback; F. Seide
-et al., Interspeech 2014).
+compression error is stored and added to the first send of the same elements in the next all-reduce (error feedback;
+F. Seide et al., Interspeech 2014).
 
 Each chunk of the schedule is encoded separately, even if a message carries several chunks. A final result that a rank
 has received is forwarded without being encoded again.
@@ -30,7 +30,7 @@ class CodedTransport:
 
     Attributes:
         kept: This rank's error-feedback residual, with one value per buffer element.
-        payload: Total compressed bytes that this rank sends per run.
+        payload: Total compressed bytes that this rank sends per all-reduce.
     """
 
     def __init__(self, transport: Transport, codec: Codec, starts: Sequence[int]) -> None:
@@ -52,16 +52,19 @@ class CodedTransport:
         return CodedView(self, start, result)
 
     def changes(self, start: int, stop: int) -> None:
-        """Record that the next operation modifies elements `start:stop`, so a later send must encode them again."""
+        """Record that the schedule modifies buffer elements `start:stop` at this point.
+
+        A later send must then compress them again instead of forwarding the compressed bytes that were received.
+        """
         for place in [place for place in self.results if place[0] < stop and start < sum(place)]:
             del self.results[place]
 
     def send(self, memory: NDArray, peer: int, tag: int) -> Request:
-        """Create a compressed send that begins at element 0; see `at`."""
+        """Create a persistent compressed send of `memory`, which must begin at element 0 of the buffer."""
         return self.at(0).send(memory, peer, tag)
 
     def receive(self, memory: NDArray, peer: int, tag: int) -> Request:
-        """Create a compressed receive that begins at element 0; see `at`."""
+        """Create a persistent compressed receive into `memory`, which must begin at element 0 of the buffer."""
         return self.at(0).receive(memory, peer, tag)
 
 
@@ -73,7 +76,7 @@ class CodedView:
         self._result = result
 
     def _pieces(self, memory: NDArray) -> tuple[NDArray[np.uint8], list[tuple[NDArray, NDArray[np.uint8]]]]:
-        """Allocate the message buffer, and return it with a (values, encoded bytes) pair of views for each chunk."""
+        """Allocate the compressed message for `memory`; return it and each chunk's (values, compressed bytes) views."""
         codec, end = self.coded.codec, self.start + memory.size
         inside = self.coded.starts[(self.coded.starts > self.start) & (self.coded.starts < end)]
         cuts = [0, *(inside - self.start).tolist(), memory.size]
@@ -83,7 +86,7 @@ class CodedView:
         return message, [(memory[slice(*here)], message[slice(*there)]) for here, there in parts]
 
     def _places(self, pieces: Sequence[tuple[NDArray, NDArray[np.uint8]]]) -> list[tuple[int, int]]:
-        """Return the (offset, length) of each piece in the buffer, in elements."""
+        """Return the (offset, length) in elements of each chunk of a message, within the buffer being reduced."""
         sizes = [values.size for values, _ in pieces]
         return [*zip(accumulate(sizes, initial=self.start), sizes, strict=False)]
 

@@ -24,7 +24,7 @@ _HEAD = struct.Struct("<QQH")  # offset, nbytes, length of the allocation handle
 
 
 def packed(share: Share) -> NDArray[np.uint8]:
-    """Serialize a `Share` into a token of `TOKEN` bytes. Raise ValueError if its allocation handle is too long."""
+    """Serialize a CUDA IPC handle with its offset and size to 512 bytes. Raise ValueError if the handle is too long."""
     if len(share.allocation) > TOKEN - _HEAD.size:
         raise ValueError(f"an IPC handle must be at most {TOKEN - _HEAD.size} bytes long, got {len(share.allocation)}")
     data = _HEAD.pack(share.offset, share.nbytes, len(share.allocation)) + share.allocation
@@ -32,13 +32,13 @@ def packed(share: Share) -> NDArray[np.uint8]:
 
 
 def unpacked(token: NDArray[np.uint8]) -> Share:
-    """Deserialize a token into a `Share`."""
+    """Deserialize `token` into the CUDA IPC handle, offset and size that identify another rank's GPU memory."""
     offset, nbytes, length = _HEAD.unpack_from(token.data)
     return Share(token[_HEAD.size : _HEAD.size + length].tobytes(), offset, nbytes)
 
 
 class PeerMemory:
-    """A mapping of another rank's device memory that is reopened only when the token changes."""
+    """A mapping of another rank's GPU memory, which is reopened only when that rank sends a different IPC handle."""
 
     def __init__(self, accelerator: Accelerator, rank: int, like: DeviceArray) -> None:
         """Expect memory from `rank` that has the same dtype and size as the local array `like`."""
@@ -48,7 +48,7 @@ class PeerMemory:
         self._memory: DeviceArray = None
 
     def at(self, token: NDArray[np.uint8]) -> DeviceArray:
-        """Return the memory that `token` identifies, as a flat array. Raise TransferError if its size is wrong."""
+        """Map the serialized IPC handle `token` as a flat GPU array. Raise TransferError if its size is wrong."""
         if token.tobytes() != self._token:
             share = unpacked(token)
             if share.nbytes != self._nbytes:
@@ -61,7 +61,7 @@ class IpcTransport:
     """A transport for device buffers between the ranks of one node. The constructor is not collective."""
 
     def __init__(self, transport: MpiTransport, accelerator: Accelerator) -> None:
-        """Use `transport` for tokens and acknowledgements. All local buffers must be on `accelerator`."""
+        """Use the MPI `transport` for IPC handles and acknowledgements. Local buffers must be on `accelerator`."""
         self.rank, self.size = transport.rank, transport.size
         self._transport, self._accelerator = transport, accelerator
         self._stream = accelerator.stream()
@@ -89,7 +89,10 @@ class _Request:
 
 
 class _Send(_Request):
-    """An IPC send. An empty reply confirms the copy; a non-empty reply rejects it and holds the expected size."""
+    """A send that passes an IPC handle to the receiver, which copies the GPU data itself and then replies.
+
+    An empty reply confirms the copy. A non-empty reply rejects the message and holds the expected size.
+    """
 
     def __init__(
         self, transport: MpiTransport, token: NDArray[np.uint8], memory: DeviceArray, peer: int, tag: int
@@ -101,7 +104,7 @@ class _Send(_Request):
         self._answered = True
 
     def start(self) -> None:
-        """Send the token and post the receive for the reply."""
+        """Send the buffer's IPC handle and post the receive for the acknowledgement."""
         self._answered = False
         self._answer.Start()
         self._token.Start()
@@ -123,7 +126,7 @@ class _Send(_Request):
 
 
 class _Receive(_Request):
-    """An IPC receive: a device copy from the sender's memory, progressed in order by its `_Pair`."""
+    """A receive that copies directly from the sender's GPU memory, once the sender's IPC handle has arrived."""
 
     def __init__(
         self,
@@ -143,7 +146,7 @@ class _Receive(_Request):
         self._complete = True
 
     def start(self) -> None:
-        """Post the receive for the token and queue this request behind earlier ones."""
+        """Post the receive for the sender's IPC handle, and queue this request behind earlier ones from that sender."""
         self._complete = False
         self._token.Start()
         self._pair.expected.append(self)
@@ -155,11 +158,11 @@ class _Receive(_Request):
         return self._complete
 
     def offered(self) -> bool:
-        """Return whether the token has arrived."""
+        """Return whether the sender's IPC handle has arrived."""
         return self._token.Test()
 
     def copy(self) -> None:
-        """Enqueue the device copy from the memory that the token identifies."""
+        """Enqueue the copy from the sender's GPU memory into the receive buffer."""
         try:
             source = self._source.at(self._bytes)
         except TransferError:
@@ -169,11 +172,11 @@ class _Receive(_Request):
         self._event = self._stream.record()
 
     def copied(self) -> bool:
-        """Return whether the device copy has finished."""
+        """Return whether the copy from the sender's GPU memory has finished."""
         return self._event.done()
 
     def answer(self) -> None:
-        """Acknowledge the copy, so that the sender can reuse its buffer."""
+        """Tell the sender that its data has been copied, so that it can reuse its buffer."""
         self._comm.Isend([self._due, 0, MPI.BYTE], *self._to).Free()
         self._complete = True
 
@@ -190,7 +193,7 @@ class _Pair:
         self.copying: deque[_Receive] = deque()
 
     def advance(self) -> None:
-        """Start copies whose tokens have arrived and acknowledge finished copies, without blocking."""
+        """Start the GPU copies whose IPC handles have arrived and acknowledge finished ones, without blocking."""
         while self.expected and self.expected[0].offered():
             receive = self.expected.popleft()
             receive.copy()
@@ -200,7 +203,9 @@ class _Pair:
 
 
 class TokenBarrier:
-    """A barrier in which all ranks exchange memory tokens. Sending a token also signals that the memory is ready.
+    """A barrier in which all ranks exchange tokens (serialized CUDA IPC handles) for their GPU memory.
+
+    Sending a token also signals that the memory is ready.
 
     Attributes:
         tokens: The token received from each other rank.
@@ -209,7 +214,10 @@ class TokenBarrier:
     def __init__(
         self, transport: MpiTransport, ranks: Sequence[int], tag: int, token: NDArray[np.uint8], what: str
     ) -> None:
-        """Create the requests. `what` completes the phrase "waits for rank N to have ..." in watchdog reports."""
+        """Create the requests that exchange `token`, this rank's serialized IPC handles, with the other `ranks`.
+
+        `what` completes the phrase "waits for rank N to have ..." in hang reports.
+        """
         self._peers = [rank for rank in ranks if rank != transport.rank]
         self._what = what
         self.tokens = {rank: np.empty_like(token) for rank in self._peers}
@@ -220,25 +228,25 @@ class TokenBarrier:
     native = None
 
     def start(self) -> None:
-        """Post the receives and send this rank's token to all other ranks."""
+        """Post the receives and send this rank's IPC handles to all other ranks."""
         self._at = 0
         for request in self._requests:
             request.start()
 
     def test(self) -> bool:
-        """Return whether all tokens have been exchanged, without blocking."""
+        """Return whether all ranks' IPC handles have been exchanged, without blocking."""
         while self._at < len(self._requests) and self._requests[self._at].test():
             self._at += 1
         return self._at == len(self._requests)
 
     def wait(self) -> None:
-        """Block until all tokens have been exchanged."""
+        """Block until all ranks' IPC handles have been exchanged."""
         for request in self._requests[self._at :]:
             request.wait()
         self._at = len(self._requests)
 
     def waits_for(self) -> str:
-        """Describe the first rank whose exchange is incomplete."""
+        """Describe, for hang reports, the first rank with which the exchange of IPC handles is incomplete."""
         return (
             f"rank {self._peers[self._at % len(self._peers)]} to have {self._what}" if self._peers else "no other rank"
         )

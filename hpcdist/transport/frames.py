@@ -1,6 +1,7 @@
 """Framing and flow control for one TCP connection.
 
-A standalone message is sent immediately. A tagged message of a program is sent only after the receiver requests it.
+A standalone message needs no posted receive and is sent immediately. A tagged message is sent only after the receiver
+has posted a receive and requested it.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ MAX_BUFFERS_PER_WRITE = 64  # maximum number of buffers per sendmsg call
 
 
 class Bound(Protocol):
-    """A tagged send or receive that is bound to its key and payload buffers."""
+    """A tagged TCP send or receive with its two buffers: an identifying header and the payload."""
 
     parts: tuple[NDArray, NDArray]
     nbytes: int
@@ -32,7 +33,7 @@ class Bound(Protocol):
 
 
 class Peer:
-    """The connection to a rank of another job, with its queues of pending sends and receives.
+    """The TCP connection to a rank of another MPI job, with its queues of pending sends and receives.
 
     Attributes:
         connection: The socket, or None until it is connected.

@@ -1,4 +1,7 @@
-"""Keyed messages: each message carries a header that identifies it, and receivers drop messages of earlier epochs."""
+"""Messages with an identifying header (a "key"), which lets receivers detect stale or mismatched messages.
+
+A message is stale, and is dropped, if it was sent before the set of participating ranks last changed.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +21,11 @@ class Key(NamedTuple):
 
     Attributes:
         epoch: Membership epoch; increases whenever the set of participating ranks changes.
-        run: Run number of the program, starting at 1.
-        node: Node of the graph.
+        run: Number of the graph's execution, starting at 1.
+        node: Number of the node in the computation graph.
         step: Step of the schedule.
         row: First chunk that the message writes.
-        segment: Index of the segment within the row.
+        segment: Index of the pipelining segment within the transfer.
         sender: The sending rank.
     """
 
@@ -39,22 +42,23 @@ class Key(NamedTuple):
 
 
 class KeyedTransport(Protocol):
-    """A transport whose messages consist of a `Key` followed by a payload."""
+    """A transport whose messages consist of an identifying header (a `Key`) followed by a payload."""
 
     rank: int
     size: int
 
     def send_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> Request:
-        """Create a persistent send of `key` followed by `memory`."""
+        """Create a persistent send of the identifying header `key` followed by the payload `memory`."""
 
     def receive_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> Request:
-        """Create a persistent receive of a key into `key` and of the payload into `memory`."""
+        """Create a persistent receive of an identifying header into `key` and of the payload into `memory`."""
 
 
 class KeyedReceive:
-    """A receive that accepts only the expected key and drops messages of earlier epochs.
+    """A receive that accepts only a message with the expected identifying header.
 
-    `wait` and `test` raise TransferError if a message of the current or a later epoch has a different key.
+    Messages sent before the set of ranks last changed are dropped. For any other mismatch, `wait` and `test` raise
+    TransferError.
     """
 
     native = None
@@ -85,7 +89,10 @@ class KeyedReceive:
         return False
 
     def _finish(self, finish: Callable[[], object]) -> object:
-        """Call the request's `wait` or `test`, ignoring errors such as a size mismatch if the message is stale."""
+        """Call `finish`, the underlying request's `wait` or `test`, and return its result.
+
+        Errors are ignored if the message was sent before the set of ranks last changed, because it will be dropped.
+        """
         try:
             return finish()
         except Exception:
@@ -121,7 +128,7 @@ class CountedRequest:
         self._request: Request | None = None
 
     def start(self) -> None:
-        """Read the count, then create and start a request of that length."""
+        """Read the current number of items to transfer, then create and start a request of that length."""
         count = max(0, int(self._count[0]))  # an invalid count is reported by a check after the run
         self._request = self._bind(self._memory[: count * self._each])
         self._request.start()

@@ -19,7 +19,7 @@ _TYPES = [*DTYPES.values(), *map(np.dtype, "?bBhHILFD")]
 class Mailbox:
     """Sends and receives numbered arrays over a dedicated communicator.
 
-    Several threads may call `send`, but only one may call `look`.
+    Several threads may send, but only one may poll for incoming arrays with `look`.
     """
 
     def __init__(self, comm: MPI.Intracomm) -> None:
@@ -61,7 +61,7 @@ class Mailbox:
                 self._incoming.append((request, message))
 
     def put(self, message: NDArray[np.uint8]) -> None:
-        """Store a message built by `packed`, for example one from a sender outside the communicator."""
+        """Deliver a serialized array (see `packed`) that did not arrive through this communicator."""
         number, array = _unpack(message)
         self._arrived[number] = array
 

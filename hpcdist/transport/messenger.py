@@ -1,4 +1,4 @@
-"""A `Messenger` over MPI: exchanges Python objects and detects dead ranks. Requires ULFM."""
+"""Exchange Python objects over MPI and detect dead ranks. Requires MPI's User-Level Failure Mitigation (ULFM)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ LARGEST = 1 << 30  # maximum piece size in bytes
 
 
 class MpiMessenger:
-    """A `transport.Messenger` for the ranks of a communicator. The constructor is collective over `comm`.
+    """Exchanges Python objects between ranks that may fail, without blocking. The constructor is collective.
 
     Messages are pickled, with array data sent out of band as raw bytes. Over TCP, a message is split into pieces below
     MPI's eager limit; see `quirks.eager_limit`.
@@ -51,7 +51,7 @@ class MpiMessenger:
                 self._sent.append((request, piece))
 
     def receive(self) -> list[tuple[int, Any]]:
-        """Return the (sender, message) pairs that have arrived completely, and update `lost`."""
+        """Return the (sender, message) pairs that have arrived completely, and update the set of dead ranks, `lost`."""
         self._sent = [each for each in self._sent if not has_ended(each[0])]
         status = MPI.Status()
         while message := unless_lost(self._comm.Improbe, status=status):
@@ -62,7 +62,7 @@ class MpiMessenger:
         return found
 
     def _complete(self, src: int) -> Iterator[Any]:
-        """Yield the messages from `src` whose pieces have all arrived."""
+        """Reassemble and yield the messages from rank `src` whose fragments have all arrived."""
         pieces, begun = self._incoming[src], self._begun[src]
         while pieces and (request := pieces[0][0]) is not None:
             if (done := unless_lost(request.Test)) is None:
@@ -75,7 +75,7 @@ class MpiMessenger:
                 begun.clear()
 
     def _update_lost(self) -> None:
-        """Query MPI for newly failed ranks and update `lost`."""
+        """Query MPI for newly failed ranks and add them to `lost`, the set of dead ranks."""
         failed = self._comm.Get_failed()
         if failed.size > len(self.lost):
             self.lost = acknowledge_failures(self._comm)
@@ -83,7 +83,11 @@ class MpiMessenger:
 
 
 def pack(message: Any) -> Bytes:
-    """Serialize a message: total length, number of parts and part offsets, then the pickle and its array buffers."""
+    """Serialize a Python object into a byte array for sending.
+
+    The array starts with its total length and the number and offsets of its sections. The pickle follows, and then the
+    raw data of any arrays.
+    """
     buffers: list[pickle.PickleBuffer] = []
     head = pickle.dumps(message, 5, buffer_callback=buffers.append)
     parts = [np.frombuffer(head, np.uint8), *(np.frombuffer(buffer.raw(), np.uint8) for buffer in buffers)]

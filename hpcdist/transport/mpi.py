@@ -75,21 +75,27 @@ class MpiTransport:
         return _Receive(self.comm.Recv_init(_bytes_of(memory), peer, tag), memory.nbytes, peer)
 
     def send_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> _Send:
-        """Create a persistent send of `key` followed by the host array `memory`, as one message."""
+        """Create a persistent send of the identifying header `key` and the host array `memory`, as one message."""
         return _Send(_joined(self.comm.Send_init, key, memory, peer, tag), None, (key, memory))
 
     def receive_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> _Receive:
-        """Create a persistent receive that matches `send_keyed`."""
+        """Create a persistent receive of an identifying header into `key` and of the payload into `memory`."""
         request = _joined(self.comm.Recv_init, key, memory, peer, tag)
         return _Receive(request, key.nbytes + memory.nbytes, peer, (key, memory))
 
     def exchange(self, item: Any, what: str) -> list[Any]:
-        """All-gather a Python object. Collective. `what` completes the watchdog's "waits for all ranks to ..."."""
+        """All-gather the Python object `item`. Collective.
+
+        `what` describes the purpose for hang reports, which read "waits for all ranks to <what>".
+        """
         with watchdog.waiting(f"rank {self.rank} of {self.size} waits for all ranks to {what}"):
             return self.comm.allgather(item)
 
     def from_rank_0(self, item: Any, what: str) -> Any:
-        """Broadcast a Python object from rank 0. Collective. `what` completes the watchdog's "waits to ..."."""
+        """Broadcast the Python object `item` from rank 0. Collective.
+
+        `what` describes the purpose for hang reports, which read "waits to <what>".
+        """
         with watchdog.waiting(f"rank {self.rank} of {self.size} waits to {what}"):
             return self.comm.bcast(item)
 
@@ -242,7 +248,7 @@ def _free_transport(comm: MPI.Comm, keyval: int, transport: MpiTransport) -> Non
 
 
 def _forget_plans(transport: MpiTransport) -> None:
-    """Free all plans of the transport. They can no longer run and would keep their arrays alive."""
+    """Free all plans of a communicator that is being freed, so that they do not keep their arrays alive."""
     for plan in list(transport.plans):
         plan.free()
         plan.collective.plans.clear()  # break the reference cycle between plan and collective

@@ -37,14 +37,17 @@ _POPULATE_WRITE = 23  # madvise flag (Linux 5.14+): pre-fault pages, and return 
 
 
 class Place(NamedTuple):
-    """The location of a shared array: allocation ID and byte offset. Corresponding arrays have equal locations."""
+    """The location of an array in shared memory: allocation ID and byte offset.
+
+    It is equal on all ranks that take the same slice of the same collective allocation.
+    """
 
     token: int
     offset: int  # bytes
 
 
 class Window:
-    """One collectively allocated shared window, with an equally sized segment for each rank of the node."""
+    """One MPI shared-memory window, with an equally sized segment for each rank of the node."""
 
     def __init__(self, home: SharedMemoryPool, nbytes: int) -> None:
         self.home, self.nbytes, self.token = home, nbytes, -1
@@ -55,13 +58,13 @@ class Window:
         self.user: weakref.ref[Memory] | None = None
 
     def part(self, index: int) -> NDArray[np.uint8]:
-        """Return the segment of node-local rank `index`. The view does not keep the window alive."""
+        """Return the memory that node-local rank `index` owns in this MPI window. The view does not keep it alive."""
         memory: Any = self.window.Shared_query(index)[0]
         return np.frombuffer(memory, np.uint8)
 
     @property
     def used(self) -> bool:
-        """Whether any array on this rank still references the window."""
+        """Whether any array on this rank still references this MPI shared-memory window."""
         return self.user is not None and self.user() is not None
 
     def free(self) -> None:
@@ -71,7 +74,10 @@ class Window:
 
 
 class Memory:
-    """This rank's segment of a window. Every array in the segment references this object through its `base`."""
+    """This rank's segment of an MPI shared-memory window.
+
+    Every array in the segment references this object through its `base`, which shows whether the window is in use.
+    """
 
     def __init__(self, window: Window) -> None:
         self.window = window
@@ -84,7 +90,7 @@ class Memory:
 
 
 class SharedMemoryPool:
-    """The shared windows, barrier flags and bounce buffers of one communicator."""
+    """The MPI shared-memory windows, barrier flags and bounce buffers of one communicator."""
 
     def __init__(self, transport: MpiTransport) -> None:
         self.transport, self.node = transport, transport.node
@@ -94,7 +100,10 @@ class SharedMemoryPool:
         self._bounce_buffers: dict[int, NDArray[np.uint8]] = {}  # by buffer ID
 
     def flag(self, tag: int) -> NDArray[np.uint8]:
-        """Return the cache line with this rank's flag for the plan `tag`. Collective if a new flag page is needed."""
+        """Return the shared memory that holds this rank's barrier counter for the plan with message tag `tag`.
+
+        The call is collective if more memory for counters must be allocated.
+        """
         page, slot = divmod(tag, SLOTS)
         while len(self._pages) <= page:
             fresh = self.allocate(SLOTS * LINE, f"a page of {SLOTS} flags")
@@ -121,7 +130,7 @@ class SharedMemoryPool:
         return number in self._bounce_buffers and self._bounce_buffers[number].nbytes >= nbytes
 
     def forget_bounce_buffers(self, numbers: Iterable[int]) -> None:
-        """Drop the references to unused bounce buffers, so that their windows can be freed."""
+        """Drop the references to the bounce buffers with the IDs `numbers`, so that their memory can be freed."""
         for number in numbers:
             self._bounce_buffers.pop(number, None)
 
@@ -158,7 +167,7 @@ class SharedMemoryPool:
         return shortage(nbytes, self.node.size, directory(), what) if self.node.rank == 0 else None
 
     def _window(self, part: int, what: str) -> tuple[Window, Memory]:
-        """Allocate a window of `part` bytes per rank, or raise AgreedError on all ranks. Collective."""
+        """Allocate an MPI shared window of `part` bytes per rank, or raise AgreedError on all ranks. Collective."""
         window = memory = failure = None
         try:
             window = Window(self, part)
@@ -178,7 +187,7 @@ class SharedMemoryPool:
         return window, memory  # type: ignore[return-value]
 
     def collect(self) -> int:
-        """Free the windows that no rank references, and return the bytes freed per rank. Collective over the node."""
+        """Free the MPI windows that no rank references; return the bytes freed per rank. Collective over the node."""
         used = np.array([window.used for window in self.windows], np.int8)
         self.node.Allreduce(MPI.IN_PLACE, used, MPI.MAX)
         gone = [window for window, by_any in zip(self.windows, used, strict=True) if not by_any]
@@ -197,7 +206,10 @@ class SharedMemoryPool:
         self.group.Free()
 
     def position(self, transport: MpiTransport) -> list[tuple[int, int]] | None:
-        """Return (node, node-local index) for each rank of `transport`, or None if a rank is not in this pool."""
+        """Return (node number, rank within that node) for each rank of `transport`.
+
+        Return None if one of these ranks is not in the communicator that owns this pool.
+        """
         group = transport.comm.Get_group()
         ranks = group.Translate_ranks(list(range(transport.size)), self.group)
         group.Free()
@@ -215,7 +227,7 @@ def pool_of(transport: MpiTransport) -> SharedMemoryPool:
 
 
 def memory_of(array: Any) -> Memory | None:
-    """Return the shared segment that backs `array`, or None if the array is not in shared memory."""
+    """Return the segment of an MPI shared window that backs `array`, or None if the array is not in shared memory."""
     while isinstance(array, np.ndarray):
         array = array.base
     return array if isinstance(array, Memory) else None
@@ -230,9 +242,9 @@ def place_of(array: Any) -> Place | None:
 
 
 def views(transport: MpiTransport, array: NDArray, ranks: Sequence[int]) -> list[NDArray]:
-    """Return flat views of the arrays that correspond to `array` on the given ranks of this node.
+    """Return flat views of the same slice as `array` in the shared memory of each of `ranks` on this node.
 
-    The views do not keep the window alive.
+    The views do not keep the shared memory alive.
 
     Raises:
         ValueError: `array` is not in shared memory, or a rank of `transport` is not part of the allocation.
@@ -240,7 +252,9 @@ def views(transport: MpiTransport, array: NDArray, ranks: Sequence[int]) -> list
     memory, place = memory_of(array), place_of(array)
     positions = memory.window.home.position(transport) if memory else None
     if memory is None or place is None or positions is None:
-        raise ValueError("the array is not in memory that these ranks share")
+        raise ValueError(
+            "the array is not in memory that these ranks share; allocate it with hpcdist.empty on all of them"
+        )
     parts = [memory.window.part(positions[rank][1]) for rank in ranks]
     return [part[place.offset : place.offset + array.nbytes].view(array.dtype) for part in parts]
 
@@ -291,7 +305,7 @@ def _whole_pages(nbytes: int) -> int:
 
 
 def directory() -> Path:
-    """Return the file system that backs shared windows: /dev/shm, unless Open MPI is configured to use another."""
+    """Return the mount point that backs MPI shared memory: /dev/shm, unless Open MPI is configured to use another."""
     folder = Path(os.environ.get(BACKING, "/dev/shm"))
     return next((each for each in (folder, *folder.parents) if each.is_mount()), folder) if folder.is_dir() else folder
 
@@ -306,7 +320,7 @@ def free_memory(where: Path) -> tuple[int, int]:
 
 
 def needed_for(part: int, ranks: int) -> int:
-    """Return the free bytes needed for a window of `ranks` segments of `part` bytes each.
+    """Return the free bytes needed to allocate an MPI shared window with `part` bytes for each of `ranks` ranks.
 
     Open MPI adds one page plus a few bytes per rank, and requires a further 5% to be free. It reports a shortage only
     to the node's first rank while the other ranks hang, so the space must be checked in advance.
@@ -316,9 +330,9 @@ def needed_for(part: int, ranks: int) -> int:
 
 
 def shortage(part: int, ranks: int, where: Path, what: str) -> str | None:
-    """Return an error message if `ranks` segments of `part` bytes do not fit in `where`, and None otherwise.
+    """Return an error message if `part` bytes for each of `ranks` ranks do not fit in file system `where`, else None.
 
-    Without this check, writing to an overcommitted window would raise SIGBUS.
+    Without this check, writing to overcommitted shared memory would raise SIGBUS.
     """
     free, available = free_memory(where)
     needed = needed_for(part, ranks)
@@ -334,7 +348,7 @@ def shortage(part: int, ranks: int, where: Path, what: str) -> str | None:
 
 
 def _populate(memory: Memory) -> bool:
-    """Pre-fault this rank's segment, which places its pages on the local NUMA node. Return whether that succeeded."""
+    """Pre-fault this rank's shared memory, which places its pages on the local NUMA node. Return whether it worked."""
     libc = ctypes.CDLL(None, use_errno=True)
     address, length = ctypes.c_void_p(memory.address), ctypes.c_size_t(memory.window.nbytes)
     if libc.madvise(address, length, _POPULATE_WRITE) == 0:

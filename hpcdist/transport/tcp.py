@@ -30,7 +30,7 @@ KEEPALIVE_OPTIONS = {
 
 
 class TcpTransport:
-    """This rank's TCP connections to the ranks of other jobs. Only one thread may use an instance.
+    """This rank's TCP connections to the ranks of other MPI jobs. Only one thread may use an instance.
 
     In each pair, the higher rank opens the connection. The lower rank queues its messages until then.
 
@@ -81,7 +81,7 @@ class TcpTransport:
         return self._peers[rank]
 
     def expect_from(self, rank: int) -> None:
-        """Prepare to receive from `rank`, connecting to it if it is the lower rank."""
+        """Prepare to receive from `rank`. If it is lower than this rank, open the connection to it."""
         self._peer(rank)
 
     def watch(self, rank: int) -> None:
@@ -100,13 +100,13 @@ class TcpTransport:
             self._arrive(rank, silent, connection)
 
     def _arrive(self, *found: Any) -> None:
-        """Queue a new connection for `look`. Called from the thread that opened or accepted it."""
+        """Hand a new connection from the thread that opened or accepted it to the thread that polls this transport."""
         self._arrived.append(found)
         if self._ended:
             self._refuse()
 
     def _refuse(self) -> None:
-        """Close connections that were established after `end`."""
+        """Close the new connections that are still queued, because this transport has been shut down."""
         with suppress(IndexError):
             while True:
                 *_, connection = self._arrived.popleft()
@@ -147,7 +147,7 @@ class TcpTransport:
         connection.close()
 
     def drop(self, rank: int) -> None:
-        """Disconnect from `rank` permanently and add it to `lost`."""
+        """Disconnect from `rank` permanently and record it as lost."""
         peer = self._peer(rank)
         if peer.lost:
             return
@@ -159,20 +159,20 @@ class TcpTransport:
     # --- messages ---
 
     def send(self, rank: int, kind: int, content: Any) -> None:
-        """Send a standalone message without blocking. Do not modify `content` afterwards."""
+        """Send `content`, labelled `kind`, without blocking or a posted receive. Do not modify it afterwards."""
         self._peer(rank).put(MESSAGE, kind, [content])
         self._write(self._peer(rank))
 
     def send_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> _Send:
-        """Create a persistent send of `key` followed by `memory`."""
+        """Create a persistent send of the identifying header `key` followed by the payload `memory`."""
         return _Send(self, self._peer(peer), tag, (key, memory))
 
     def receive_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> _Receive:
-        """Create a persistent receive of a key into `key` and of the payload into `memory`."""
+        """Create a persistent receive of an identifying header into `key` and of the payload into `memory`."""
         return _Receive(self, self._peer(peer), tag, (key, memory))
 
     def look(self) -> None:
-        """Make progress on all connections without blocking. Do nothing after `end`."""
+        """Make progress on all connections without blocking. Do nothing if the transport has been shut down."""
         if self._ended:
             return
         while self._arrived:
@@ -294,7 +294,7 @@ class _Receive(_Message):
 
 
 class JointTransport:
-    """A keyed transport that spans several jobs: local ranks use the job's own transport, and remote ranks use TCP.
+    """A transport that spans several MPI jobs: it uses the job's own transport within a job, and TCP between jobs.
 
     Args:
         own: Transport for the ranks of this job.
@@ -307,12 +307,12 @@ class JointTransport:
         self.rank, self.size = first + own.rank, first + own.size
 
     def send_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> Any:
-        """Create a persistent send of `key` followed by `memory` to the global rank `peer`."""
+        """Create a persistent send of the header `key` and the payload `memory` to `peer`, a rank across all jobs."""
         route, peer = self._route(peer)
         return route.send_keyed(key, memory, peer, tag)
 
     def receive_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> Any:
-        """Create a persistent receive of a key and a payload from the global rank `peer`."""
+        """Create a persistent receive of a header into `key` and a payload from `peer`, a rank across all jobs."""
         route, peer = self._route(peer)
         return route.receive_keyed(key, memory, peer, tag)
 

@@ -36,7 +36,10 @@ class ThreadWorld:
         """Do nothing. Waiting ranks call this hook, and a subclass can raise from it to abort the wait."""
 
     def match(self, key: tuple[int, int, int]) -> None:
-        """Match pending sends and receives for a (source, destination, tag) key. The caller must hold `changed`."""
+        """Pair up the pending sends and receives for `key`, a (source, destination, tag) triple, and copy their data.
+
+        The caller must hold the lock of the condition variable `changed`.
+        """
         while self.sent[key] and self.wanted[key]:
             self.wanted[key].popleft().take(*self.sent[key].popleft())
         self.changed.notify_all()
@@ -57,11 +60,11 @@ class ThreadTransport:
         return _Receive(self.world, (peer, self.rank, tag), memory.reshape(-1).view(np.uint8))
 
     def send_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> _Send:
-        """Create a persistent send of `key` followed by `memory`, as one message."""
+        """Create a persistent send of the identifying header `key` and the payload `memory`, as one message."""
         return _Send(self.world, (self.rank, peer, tag), memory.reshape(-1).view(np.uint8), key.view(np.uint8))
 
     def receive_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> _Receive:
-        """Create a persistent receive that matches `send_keyed`."""
+        """Create a persistent receive of an identifying header into `key` and of the payload into `memory`."""
         return _Receive(self.world, (peer, self.rank, tag), memory.reshape(-1).view(np.uint8), key.view(np.uint8))
 
 
@@ -81,7 +84,9 @@ class _Message:
     def wait(self) -> None:
         with self.world.changed:
             if not self.world.changed.wait_for(self._seen, self.world.patience):
-                raise TimeoutError(f"no message from rank {self.pair[0]} to rank {self.pair[1]} (tag {self.pair[2]})")
+                raise TimeoutError(
+                    f"timed out: no message from rank {self.pair[0]} to rank {self.pair[1]} (tag {self.pair[2]})"
+                )
 
     def _seen(self) -> bool:
         if not self.complete:
@@ -145,7 +150,7 @@ class ThreadMessengers:
 
 
 class ThreadMessenger:
-    """The `Messenger` of one rank in a `ThreadMessengers` group."""
+    """Sends and receives Python objects for one rank of a group whose ranks run as threads."""
 
     def __init__(self, all_of_them: ThreadMessengers, rank: int) -> None:
         self.rank, self._all = rank, all_of_them
@@ -156,7 +161,10 @@ class ThreadMessenger:
         self._all.mail[rank].append((self.rank, message))
 
     def receive(self) -> list[tuple[int, Any]]:
-        """Return the queued (sender, message) pairs. A rank's last messages are delivered no later than its failure."""
+        """Return the queued (sender, message) pairs, and update the set of dead ranks, `lost`.
+
+        By the time a rank appears in `lost`, all its messages have been returned.
+        """
         self.lost = frozenset(self._all.lost)
         mail = self._all.mail[self.rank]
         return [mail.popleft() for _ in range(len(mail))]

@@ -1,6 +1,6 @@
 """Single-node all-reduce of ordinary arrays through bounce buffers in shared memory.
 
-A run is one fused kernel. It implements only the `one_shot` and `two_shot` schedules of `algorithms.shared`.
+One compiled function does the whole all-reduce. It implements only the `one_shot` and `two_shot` shared algorithms.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class BouncedProgram(Bound):
         bounce: NDArray[np.uint8],
         name: str = "",
     ) -> None:
-        """Bind the kernel to the arrays. Not a collective call.
+        """Bind the compiled all-reduce kernel to this rank's arrays. Not a collective call.
 
         Args:
             schedule: Schedule that the kernel implements, from `bounce_layout.schedule`.
@@ -71,17 +71,17 @@ class BouncedProgram(Bound):
 
     @property
     def compares(self) -> bool:
-        """Whether a run also checks that all ranks are making the same call; see `checked`."""
+        """Whether this all-reduce can also detect ranks that make different calls. True only for small arrays."""
         return len(self._schedule.steps) == 1
 
     def number(self, call: int) -> None:
-        """Set the call ID that the ranks compare in `checked`."""
+        """Set the call ID, a checksum of the arguments that the ranks compare to detect mismatched collectives."""
         self._job[bounce_job.CALL] = call
 
     def checked(self) -> bool:
-        """Run the all-reduce if all ranks have the same call ID, and return whether they do.
+        """Run the all-reduce if all ranks have the same call ID (a checksum of the arguments); return whether they do.
 
-        On a mismatch the output is unchanged. IDs are compared only if `compares` is true.
+        On a mismatch the output is unchanged. IDs are compared only for small arrays; see `compares`.
         """
         if self._state != IDLE:
             self._refuse()
@@ -117,7 +117,10 @@ class BouncedProgram(Bound):
         self._after(True)
 
     def _after(self, done: bool) -> bool:
-        """If `done`, copy the result from the aligned temporary to an unaligned output. Return `done`."""
+        """Return `done`, first copying the result to the caller's output if it was computed in a temporary array.
+
+        A temporary is used if the caller's arrays are unaligned.
+        """
         if done and self._pair:
             np.copyto(self._pair[1], self._inner)
         return done
@@ -134,7 +137,7 @@ class BouncedProgram(Bound):
         return f"rank {rank} to have {bounce_job.awaited(self._job)}"
 
     def describe(self) -> str:
-        """Return the current run and the rank that it is waiting for."""
+        """Return one line for hang reports that names this all-reduce and the rank that it is waiting for."""
         where = f"rank {self._transport.rank} of {self._transport.size} in {self._name} ({self.op}"
         where += f", {self.dtype}, run {self._run})"
         return f"{where}: waits for {self._waits_for()}" if self.running else f"{where} is between two runs"

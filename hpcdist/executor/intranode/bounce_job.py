@@ -1,4 +1,4 @@
-"""Job descriptor for the compiled single-node all-reduce through shared bounce buffers.
+"""Parameters and state (the "job", an int64 array) of the compiled single-node all-reduce through bounce buffers.
 
 The array is processed in pieces. Each rank copies a piece into its bounce buffer. After a barrier, each rank reduces
 its part of the piece from all bounce buffers and writes the result to its own. After another barrier, each rank copies
@@ -42,7 +42,7 @@ PENDING, DONE, DIFFERENT = range(3)  # return codes; DIFFERENT: the call IDs dif
 
 
 def reduction(dtype: np.dtype, size: int, op: str) -> Reduction:
-    """Create the reduction kernel for `size` ranks. The job fills in its addresses at run time."""
+    """Create the kernel that reduces one array from each of `size` ranks. The array addresses are filled in later."""
     return Reduction(dtype, [0] * size, [0], 0, op, size if op == "avg" else 1)
 
 
@@ -56,17 +56,17 @@ def job(
     crowded: bool,
     number: int = 0,
 ) -> NDArray[np.int64]:
-    """Build the int64 descriptor that the compiled loops read, for rank `me`.
+    """Build the int64 array of parameters and state for the compiled bounce-buffer all-reduce on rank `me`.
 
     Args:
         me: This rank.
         flags: Address of each rank's barrier flag.
-        slots: Address of the first slot in each rank's bounce buffer.
+        slots: Address of the data area in each rank's bounce buffer.
         work: Reduction kernel, from `reduction`.
         source: Input array.
         target: Output array.
         crowded: Whether ranks share cores. If so, a waiting rank yields its core after every poll.
-        number: Call ID, which the ranks compare before a small reduction.
+        number: Checksum of the call's arguments, which the ranks compare before they reduce a small array.
     """
     fields = barrier_flags.job(me, flags, crowded, slots)
     fields[CALL] = number
@@ -81,6 +81,6 @@ def job(
 
 
 def awaited(job: NDArray[np.int64]) -> str:
-    """Describe, for watchdog reports, the stage that `job` is waiting for another rank to reach."""
+    """Describe, for hang reports, the stage that another rank must reach before the all-reduce `job` can continue."""
     passed, pieces = job[PASSED], job[PIECES]
     return f"reached piece {passed + 1} of {pieces}" if passed < pieces else "reduced its part of the last piece"

@@ -1,7 +1,8 @@
-"""Memory layout of a bounce buffer, and the pieces and schedule with which an array passes through it.
+"""Memory layout of a shared-memory bounce buffer, and how an array is split into pieces to pass through it.
 
-A bounce buffer starts with one page for the rank's barrier flag, followed by rotating slots that each hold one piece
-of an array. The slot of a small array starts with a call ID, which lets the ranks check that they make the same call.
+A bounce buffer starts with one page for the rank's barrier flag. Three regions ("slots") follow, which are used in
+rotation and each hold one piece of the array. A small array is preceded in its slot by a checksum of the call's
+arguments, so that the ranks can check that they make the same call.
 """
 
 from __future__ import annotations
@@ -21,7 +22,10 @@ NUMBER = 16  # bytes for the call ID before a small array; the first elements sh
 
 
 def length_of(nbytes: int) -> int:
-    """Return the slot size in bytes for an array of `nbytes`. It is the same for all small arrays."""
+    """Return the size in bytes of each of the three data regions of the bounce buffer for an array of `nbytes`.
+
+    The size is the same for all arrays of up to 4 KiB.
+    """
     length = NUMBER + SMALL if nbytes <= SMALL else min(nbytes, PIECE)
     return -(-length // LINE) * LINE
 
@@ -32,17 +36,17 @@ def nbytes_for(nbytes: int) -> int:
 
 
 def pieces_of(nbytes: int) -> int:
-    """Return the number of pieces into which an array of `nbytes` is split."""
+    """Return the number of pieces in which an array of `nbytes` passes through a bounce buffer."""
     return max(1, -(-nbytes // length_of(nbytes)))
 
 
 def schedule(size: int, nbytes: int) -> Schedule:
-    """Return the schedule for an array of `nbytes` on `size` ranks: `one_shot` if small, otherwise `two_shot`."""
+    """Return the schedule of a bounce-buffer all-reduce on `size` ranks: `one_shot` up to 4 KiB, else `two_shot`."""
     return one_shot(size) if nbytes <= SMALL else two_shot(size, pieces_of(nbytes))
 
 
 def chunk_map(size: int, nbytes: int, itemsize: int) -> ChunkMap:
-    """Return the element ranges of the chunks of `schedule(size, nbytes)`."""
+    """Return the element range of each chunk in a bounce-buffer all-reduce of `nbytes` on `size` ranks."""
     count, chunks = nbytes // itemsize, schedule(size, nbytes).chunks
     if chunks == 1:
         return ChunkMap(1, count)

@@ -59,14 +59,18 @@ _clock_gettime: Any = types.ExternalFunction("clock_gettime", types.int32(types.
 
 @inner
 def _turn(job: NDArray, piece: int) -> int:
-    """Return a piece's position in the trial cycle: cached-store trials come first, then streaming-store trials."""
+    """Return the position of piece number `piece` of the array in the cycle that periodically times memory writes.
+
+    Each cycle starts with trials of cached stores, then of streaming (non-temporal) stores. The rest of the cycle uses
+    the faster kind.
+    """
     number = job[BEFORE] + piece
     return number % (AT_FIRST if number < EVERY else EVERY)
 
 
 @inner
 def _streams(job: NDArray, piece: int) -> bool:
-    """Return whether this rank writes `piece` with streaming (non-temporal) stores."""
+    """Return whether this rank writes piece number `piece` of the array with streaming (non-temporal) stores."""
     turn, cached, streamed = _turn(job, piece), COST, COST + 3
     if turn < 2 * TRIALS:
         return turn >= TRIALS
@@ -75,7 +79,7 @@ def _streams(job: NDArray, piece: int) -> bool:
 
 @inner
 def _now(job: NDArray, piece: int) -> int:
-    """Return the monotonic time in nanoseconds if `piece` is a trial, and 0 otherwise."""
+    """Return the monotonic time in ns if piece `piece` of the array is timed to compare store methods, else 0."""
     if _turn(job, piece) >= 2 * TRIALS:
         return 0
     _clock_gettime(MONOTONIC, _address(job) + 8 * TIME)
@@ -84,7 +88,10 @@ def _now(job: NDArray, piece: int) -> int:
 
 @inner
 def _record_trial(job: NDArray, piece: int, what: int, began: int) -> None:
-    """Record the duration of phase `what` of a trial piece, keeping the minimum for each kind of store."""
+    """Record the time taken by phase `what` (copy in, reduce or copy out) for one piece of the array, if it is timed.
+
+    The minimum times of cached and of streaming stores decide which kind the later pieces use.
+    """
     turn = _turn(job, piece)
     if turn >= 2 * TRIALS:
         return
@@ -97,32 +104,32 @@ def _record_trial(job: NDArray, piece: int, what: int, began: int) -> None:
 
 @inner
 def _copy(job: NDArray, piece: int, target: int, source: int, nbytes: int) -> None:
-    """Copy bytes of a piece into the bounce buffer, with cached or streaming stores."""
+    """Copy `nbytes` into the bounce buffer, with the stores (cached or streaming) chosen for this array piece."""
     call(job[STREAM] if _streams(job, piece) else job[COPY], (target, source, nbytes))
 
 
 @inner
 def _slot(job: NDArray, rank: int, piece: int) -> int:
-    """Return the address of the slot for `piece` in the bounce buffer of `rank`."""
+    """Return the address at which the bounce buffer of `rank` holds piece number `piece` of the array."""
     turn = (job[GOAL] - job[PASSED] + piece) % SLOTS
     return job[FLAGS + job[SIZE] + rank] + turn * job[LENGTH]
 
 
 @inner
 def _nbytes(job: NDArray, piece: int) -> int:
-    """Return the size of `piece` in bytes."""
+    """Return the size in bytes of piece number `piece` of the array. The last piece may be shorter than the others."""
     return min(job[LENGTH], job[NBYTES] - piece * job[LENGTH])
 
 
 @inner
 def _call_at(slot: int) -> NDArray:
-    """Return a one-element view of the call ID at the start of a small array's slot."""
+    """Return a one-element view of the checksum of a call's arguments, stored at bounce-buffer address `slot`."""
     return carray(words_at(slot), 1)
 
 
 @inner
 def _is_same_call(job: NDArray) -> bool:
-    """Return whether all ranks have written the same call ID."""
+    """Return whether all ranks make the same call, by comparing the argument checksums in their bounce buffers."""
     for rank in range(job[SIZE]):  # noqa: SIM110  # Numba does not support generator expressions
         if _call_at(_slot(job, rank, 0))[0] != job[CALL]:
             return False
@@ -142,13 +149,13 @@ def _reduce_whole(job: NDArray) -> None:
 
 @inner
 def _start(job: NDArray, piece: int, rank: int) -> int:
-    """Return the byte offset in `piece` of the part that `rank` reduces."""
+    """Return the byte offset, within piece number `piece` of the array, of the range that `rank` reduces."""
     return _nbytes(job, piece) // job[ITEMSIZE] * rank // job[SIZE] * job[ITEMSIZE]
 
 
 @inner
 def _copy_in(job: NDArray, piece: int) -> None:
-    """Copy a piece of the input into the bounce buffer, except the part that this rank reduces."""
+    """Copy one piece of the input array into the bounce buffer, except the range that this rank reduces itself."""
     began = _now(job, piece)
     slot, source, nbytes = _slot(job, job[ME], piece), job[SOURCE] + piece * job[LENGTH], _nbytes(job, piece)
     own, behind = _start(job, piece, job[ME]), _start(job, piece, job[ME] + 1)
@@ -159,7 +166,7 @@ def _copy_in(job: NDArray, piece: int) -> None:
 
 @inner
 def _reduce(job: NDArray, piece: int, first: int, end: int) -> None:
-    """Reduce the byte range [first, end) of a piece, in rank order."""
+    """Reduce bytes [first, end) of one piece of the array over all ranks, in rank order, into the output array."""
     row, size, skip = carray(words_at(job[ROW]), ADDRESSES + job[SIZE] + 1), job[SIZE], piece * job[LENGTH] + first
     row[COUNT] = (end - first) // job[ITEMSIZE]
     for rank in range(size):
@@ -171,7 +178,7 @@ def _reduce(job: NDArray, piece: int, first: int, end: int) -> None:
 
 @inner
 def _reduce_part(job: NDArray, piece: int) -> None:
-    """Reduce this rank's part of a piece, and copy the result into the bounce buffer for the other ranks."""
+    """Reduce this rank's share of one piece of the array, and put the result in the bounce buffer for the others."""
     began = _now(job, piece)
     first, end = _start(job, piece, job[ME]), _start(job, piece, job[ME] + 1)
     _reduce(job, piece, first, end)
@@ -182,7 +189,7 @@ def _reduce_part(job: NDArray, piece: int) -> None:
 
 @inner
 def _copy_out(job: NDArray, piece: int) -> None:
-    """Copy the parts of a piece that other ranks have reduced into the output."""
+    """Copy the other ranks' results for one piece of the array from their bounce buffers into the output array."""
     began = _now(job, piece)
     target = job[TARGET] + piece * job[LENGTH]
     for rank in range(job[SIZE]):
@@ -194,21 +201,21 @@ def _copy_out(job: NDArray, piece: int) -> None:
 
 @inner
 def _end(job: NDArray) -> None:
-    """Mark the run as complete."""
+    """Mark the all-reduce whose state array is `job` as complete."""
     job[BEFORE] += job[PIECES]
     job[STAGE] = COMPLETE
 
 
 @inner
 def _job_at(address: int) -> NDArray[np.int64]:
-    """Return the job array at `address`. Passing an integer from Python is faster than passing an array."""
+    """Return the all-reduce's state array at `address`. Python passes an address faster than it passes an array."""
     size = carray(words_at(address), FLAGS)[SIZE]
     return carray(words_at(address), FLAGS + 2 * size)
 
 
 @inner
 def begin(address: int) -> None:
-    """Start a run of the job at `address`: copy in the first piece and enter the first barrier."""
+    """Start the all-reduce whose state array is at `address`: copy in the first data and enter the first barrier."""
     job = _job_at(address)
     job[STAGE], job[PASSED] = WAITING, 0
     set_goal(job)  # the slot index is derived from the goal
@@ -224,7 +231,10 @@ def begin(address: int) -> None:
 
 @inner
 def advance(address: int, looks: int) -> int:
-    """Advance the job at `address`, with a budget of `looks` polls per barrier. Return DONE, PENDING or DIFFERENT."""
+    """Advance the all-reduce whose state array is at `address`, polling each barrier at most `looks` times.
+
+    Return DONE, PENDING if a barrier is still incomplete, or DIFFERENT if the ranks are making different calls.
+    """
     job = _job_at(address)
     while job[STAGE] == WAITING:
         if not all_there(job, looks):
@@ -251,6 +261,9 @@ def advance(address: int, looks: int) -> int:
 
 
 def run(address: int, looks: int) -> int:
-    """Call `begin` and `advance` in one compiled call, which saves overhead for small arrays."""
+    """Start and advance the all-reduce whose state array is at `address`, and return the status from `advance`.
+
+    Doing both in one compiled call saves overhead for small arrays.
+    """
     begin(address)
     return advance(address, looks)

@@ -1,7 +1,7 @@
 """Single-node executor in which ranks access each other's device memory directly, through CUDA IPC.
 
-At the first barrier of a run, each rank publishes the IPC handles of its arrays once they are ready. Kernels then read
-and write peer memory in place.
+When its input is ready, each rank sends the IPC handles of its arrays to the other ranks. GPU kernels then read and
+write peer memory in place.
 """
 
 from __future__ import annotations
@@ -36,15 +36,15 @@ class DeviceRequest:
         self._event: Event
 
     def start(self) -> None:
-        """Enqueue the work."""
+        """Enqueue this request's GPU work."""
         self._event = self._submit()
 
     def test(self) -> bool:
-        """Return whether the work has completed."""
+        """Return whether this request's GPU work has completed."""
         return self._event.done()
 
     def wait(self) -> None:
-        """Poll until the work completes, driving MPI progress and yielding the CPU between polls."""
+        """Poll until this request's GPU work completes, driving MPI progress and yielding the CPU between polls."""
         while not self._event.done():
             give_mpi_a_turn()
             os.sched_yield()
@@ -58,14 +58,14 @@ class DeviceRequest:
 
 
 class PeerMemoryProgram(Bound):
-    """A program bound to device memory that all ranks can map. No array data is sent in messages."""
+    """A collective whose kernels access the other ranks' GPU memory directly. No array data is sent in messages."""
 
     executor = "gpu_peer_memory"
 
     def __init__(
         self, program: Program, transport: MpiTransport, buffer: DeviceArray, out: DeviceArray, op: str, tag: int
     ) -> None:
-        """Bind `program` to the arrays. Not a collective call.
+        """Bind this rank's operations, `program`, to its GPU arrays. Not a collective call.
 
         Args:
             program: Result of `lower` with all ranks reachable. It reads a separate input if `out` is not `buffer`.
@@ -95,7 +95,7 @@ class PeerMemoryProgram(Bound):
         super().__init__()
 
     def _begin(self) -> None:
-        """Do nothing: the runner's first call starts the run."""
+        """Do nothing: this executor needs no set-up before each execution of the collective."""
 
     def _attempt(self) -> bool:
         return self._runner.attempt()
@@ -133,15 +133,16 @@ class _Work:
         peers: _PeerArrays,
         copied: tuple[DeviceArray, DeviceArray] | None,
     ) -> None:
-        """Create the stream. `copied` is the (target, source) of an initial copy, or None."""
+        """Create this rank's GPU stream. `copied` is the (target, source) pair of an initial copy, or None."""
         self._accelerator, self._op = accelerator, op
         self._memory, self._peers, self._copied = memory, peers, copied
         self._stream = accelerator.stream()
 
     def calls(self, program: Program) -> Iterator[Call]:
-        """Yield calls that enqueue the work in program order, and wait for it before each barrier and at the end.
+        """Yield the executor calls that enqueue the operations of `program` on the GPU, in order.
 
-        A run first waits for the caller's stream, which may still be writing the input or reading the last result.
+        The calls first wait for the caller's stream, which may still be using the arrays. They also wait for the
+        enqueued work before each barrier and at the end.
         """
         yield from _start_and_wait(DeviceRequest(self._first))
         for group in _fused(program.operations):
@@ -154,7 +155,10 @@ class _Work:
         yield from _start_and_wait(DeviceRequest(self._stream.record))
 
     def _first(self) -> Event:
-        """Enqueue the initial copy, if any, after the caller's work, and return an event that follows both."""
+        """Return a GPU event after which the collective may use its arrays.
+
+        The event follows the work on the caller's stream and, if one is needed, a copy of the input into the output.
+        """
         event = self._accelerator.current().record()
         if self._copied is None:
             return event
@@ -163,7 +167,7 @@ class _Work:
         return self._stream.record()
 
     def _submit(self, group: Sequence[Operation]) -> Event:
-        """Enqueue one group of fused operations and return an event that follows it."""
+        """Enqueue the operations in `group` as one GPU kernel or copy, and return an event that marks its end."""
         first = group[0]
         targets = [self._view(Location(each.owner, each.start), each.count) for each in group]
         sources = [self._view(place, first.count) for place in first.operands]
@@ -199,7 +203,7 @@ def _fused(operations: Sequence[Operation]) -> list[list[Operation]]:
 
 
 class _PeerArrays:
-    """The other ranks' device arrays, mapped from the handles exchanged at the first barrier of each run."""
+    """The other ranks' GPU arrays, mapped from the IPC handles that are exchanged at the start of each collective."""
 
     def __init__(
         self,
@@ -217,7 +221,7 @@ class _PeerArrays:
         self._given = False
 
     def barrier(self) -> Barrier:
-        """Return the request for the run's next barrier. The first barrier also exchanges the IPC handles."""
+        """Return the request for the collective's next barrier. The first barrier also exchanges the IPC handles."""
         if not self._given:
             self._given = True
             return self._tokens
@@ -226,7 +230,7 @@ class _PeerArrays:
         return later
 
     def memory(self, rank: int) -> Memory:
-        """Return the memory of `rank`, mapped from its most recently received handles."""
+        """Return the GPU arrays of `rank`, mapped from the IPC handles that it sent most recently."""
         tokens = self._tokens.tokens[rank].reshape(-1, TOKEN)
         return Memory(*(known.at(token) for known, token in zip(self._known[rank], tokens, strict=True)))
 

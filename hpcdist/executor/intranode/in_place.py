@@ -25,7 +25,7 @@ from hpcdist.transport.shared_memory import memory_of, pool_of, views
 
 
 def compiled_on_all(transport: MpiTransport) -> bool:
-    """Return whether compiled code is available and enabled on all ranks. The first call is collective.
+    """Return whether Numba-compiled code is available and enabled on all ranks. The first call is collective.
 
     Raises:
         AgreedError: On all ranks, if HPCDIST_COMPILED is invalid or cannot be satisfied on some rank.
@@ -36,9 +36,9 @@ def compiled_on_all(transport: MpiTransport) -> bool:
 
 
 def compiled_here(transport: MpiTransport) -> tuple[bool, str | None]:
-    """Return (whether this rank has compiled code, an HPCDIST_COMPILED error message or None).
+    """Return (whether this rank can use Numba-compiled code, an error message about HPCDIST_COMPILED or None).
 
-    Once the ranks have agreed, the agreed value is returned.
+    If the ranks have already exchanged their answers, return whether all of them can use it.
     """
     if transport.compiled is not None:
         return transport.compiled, None
@@ -47,7 +47,7 @@ def compiled_here(transport: MpiTransport) -> tuple[bool, str | None]:
 
 
 def agree_on_compiled(transport: MpiTransport, answers: Sequence[tuple[bool, str | None]]) -> None:
-    """Store in `transport.compiled` whether all ranks have compiled code, from their `compiled_here` results.
+    """Record in `transport` whether all ranks can use Numba-compiled code, given each rank's (usable, error) answer.
 
     Raises:
         AgreedError: If any rank reported an error.
@@ -57,7 +57,7 @@ def agree_on_compiled(transport: MpiTransport, answers: Sequence[tuple[bool, str
 
 
 def _load() -> bool:
-    """Load the compiled functions now, so that the agreement between the ranks also covers load failures."""
+    """Load the Numba-compiled executor loops now, so that a failure is known before the ranks agree to use them."""
     for function in (ADVANCE, RUN):
         code_of(*function)
     return True
