@@ -13,7 +13,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
-from harness import Case, OfMpi, Turns, float32s, task_of, write
+from harness import Case, InterleavedCases, MpiRanks, float32s, task_of, write
 from mpi4py import MPI
 
 comm = MPI.COMM_WORLD
@@ -21,7 +21,7 @@ comm = MPI.COMM_WORLD
 
 def measure(plan: Callable[..., Any], nbytes: int, task: Any) -> dict[str, Any]:
     """Verify and time each algorithm in `task.cases` at one buffer size. Collective over `COMM_WORLD`."""
-    turns, numbers = Turns(OfMpi(comm), nbytes, task), float32s(comm.rank, comm.size)
+    turns, numbers = InterleavedCases(MpiRanks(comm), nbytes, task), float32s(comm.rank, comm.size)
     buffer = np.empty(nbytes // 4, np.float32)
     plans = {name: plan(comm, buffer, algorithm=name) for name in task.cases}
     turns.cases = [Case(name, call, numbers, buffer, buffer) for name, call in plans.items()]

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import torch
 import torch.distributed as dist
-from harness import Case, Turns, float32s, task_of, write
+from harness import Case, InterleavedCases, float32s, task_of, write
 
 TIMEOUT = timedelta(minutes=10)
 
@@ -45,7 +45,7 @@ def measure(nbytes: int, task: Any) -> dict[str, Any]:
 
     Collective over the default process group.
     """
-    turns = Turns(Gloo(), nbytes, task)
+    turns = InterleavedCases(Gloo(), nbytes, task)
     numbers = float32s(dist.get_rank(), dist.get_world_size())
     buffer = np.ones(max(1, nbytes // 4), np.float32)
     target = np.ones_like(buffer)
