@@ -30,7 +30,7 @@ MAX_PAIRS = 1 << 22  # limit on ranks x --ep, the number of pairs of ranks that 
 
 
 class _Messages(NamedTuple):
-    """The nonzero entries of a traffic matrix."""
+    """The nonzero entries of a rank-to-rank traffic matrix, as arrays of senders, receivers and byte counts."""
 
     src: Ints
     dst: Ints
@@ -38,7 +38,7 @@ class _Messages(NamedTuple):
 
     @classmethod
     def of(cls, matrix: np.ndarray) -> _Messages:
-        """Extract the messages of `matrix`, which is indexed by [sender, receiver]."""
+        """Extract the nonzero entries of a traffic matrix, which holds bytes and is indexed by [sender, receiver]."""
         src, dst = matrix.nonzero()
         return cls(src, dst, matrix[src, dst])
 
@@ -47,27 +47,29 @@ class _Messages(NamedTuple):
 @click.option("--dp", type=click.IntRange(1), default=1, show_default=True, help="Data-parallel degree.")
 @click.option("--pp", type=click.IntRange(1), default=1, show_default=True, help="Pipeline-parallel degree.")
 @click.option("--ep", type=click.IntRange(1), default=1, show_default=True, help="Expert-parallel degree.")
-@click.option("--gradients", type=BYTES, default="100MiB", show_default=True, help="Size of the gradients of one rank.")
+@click.option(
+    "--gradients", type=BYTES, default="100MiB", show_default=True, help="Size in bytes of one rank's gradients."
+)
 @click.option(
     "--activations",
     type=BYTES,
     default="10MiB",
     show_default=True,
-    help="Activation bytes sent between adjacent pipeline stages per step.",
+    help="Activation bytes sent between adjacent pipeline stages per training step.",
 )
 @click.option(
     "--tokens",
     type=BYTES,
     default="10MiB",
     show_default=True,
-    help="Token bytes that one rank sends to experts per step.",
+    help="Bytes of token data that one rank sends to mixture-of-experts layers per training step.",
 )
 @click.option(
     "--ranks-per-host",
     type=click.IntRange(1),
-    help="Number of rank slots on each host.  [default: `ranks` in the topology file, or 1]",
+    help="Maximum number of ranks on each host.  [default: `ranks` in the topology file, or 1]",
 )
-@click.option("--cluster", help="Take the topology from the running virtual cluster with this name.")
+@click.option("--cluster", help="Take the topology from the named virtual cluster, started with `hpcdist cluster up`.")
 @click.option(
     "--topology",
     "file",
@@ -77,7 +79,7 @@ class _Messages(NamedTuple):
 @click.option(
     "--out",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Write the mapping to this file instead of printing it.",
+    help="Write the rank-to-host mapping to this file instead of printing it.",
 )
 @click.option(
     "--format",
@@ -162,7 +164,10 @@ def _check_limits(size: int, ep: int) -> None:
 
 
 def _topology_and_hosts(cluster: str | None, file: Path | None) -> tuple[Topology, Ints]:
-    """Return the topology, and the indices of the hosts to use: those of the Slurm job, or all outside a job."""
+    """Load the cluster topology from --cluster, --topology or Slurm, and return it with the usable hosts' indices.
+
+    Inside a Slurm job, only the job's hosts are usable. Otherwise all hosts are.
+    """
     job = hostlist.job_hosts()
     if cluster:
         topology, source = topology_of(state.load(cluster).network), f"cluster {cluster}"
@@ -191,7 +196,7 @@ def _topology_and_hosts(cluster: str | None, file: Path | None) -> tuple[Topolog
 
 
 def _seconds(messages: _Messages, network: Network, slots: Ints) -> float:
-    """Return the simulated time to send all messages concurrently, given the slot of each rank."""
+    """Return the simulated seconds to send all messages concurrently, if rank i runs at position `slots[i]`."""
     work = Workload(network)
     exchange = network.exchange(slots[messages.src], slots[messages.dst], messages.nbytes)
     work.exchange("all", 0, exchange, np.array([NONE]))
@@ -211,7 +216,10 @@ def _rankfile(hosts: list[str]) -> Iterator[str]:
 
 
 def _table(sent: dict[str, _Messages], racks: dict[str, Ints]) -> Table:
-    """Build a table of the bytes that cross between racks, given the rack of each rank in each placement."""
+    """Build a table that compares rank placements by the bytes of each kind of traffic that cross between racks.
+
+    `racks` maps the name of each placement to the rack of each rank.
+    """
     grid = Table()
     grid.add_column("between racks", no_wrap=True)
     for name in racks:

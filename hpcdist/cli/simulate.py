@@ -44,7 +44,7 @@ FOLDER = click.Path(file_okay=False, path_type=Path)
 
 
 class _Finite(click.FloatRange):
-    """A range of floats without NaN and infinity, which `click.FloatRange` lets through."""
+    """A click type for floats in a range. Unlike `click.FloatRange`, it rejects NaN and infinity."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Parse one command-line value."""
@@ -77,12 +77,19 @@ _what = options(
         "several.  [default: all]",
     ),
     click.option("-n", "--ranks", type=click.IntRange(2, 1 << 20), help="Number of ranks in the collective."),
-    click.option("--nbytes", type=BYTES, default="64MiB", show_default=True, help="Buffer size of the collective."),
+    click.option(
+        "--nbytes",
+        type=BYTES,
+        default="64MiB",
+        show_default=True,
+        help="Buffer size of the collective in bytes, such as 64MiB.",
+    ),
     click.option(
         "--calls",
         type=click.IntRange(1, MOST_PACKETS),
         default=1,
-        help="Simulate this many consecutive calls and report the mean time (packet-level simulation only).",
+        help="Simulate this many consecutive calls of the collective and report the mean time. Needs packet-level "
+        "simulation, as with --topology virtual or --cluster.",
     ),
     click.option(
         "--groups",
@@ -94,7 +101,8 @@ _what = options(
         "--trees",
         type=click.IntRange(0),
         default=1,
-        help="Number of groups that can use in_network at once; the others fall back to halving_doubling.",
+        help="With --algorithm in_network: how many of the --groups can reduce in the switches at once. The other "
+        "groups use halving_doubling.",
     ),
     click.option("--model", help=f"Simulate a training step of this model: {', '.join(MODELS)} or FILE.toml."),
     click.option("--dp", type=click.IntRange(1), default=1, show_default=True, help="Data-parallel degree."),
@@ -106,14 +114,15 @@ _what = options(
         type=click.IntRange(1),
         default=32,
         show_default=True,
-        help="Micro-batches per data-parallel replica and step.",
+        help="Micro-batches per data-parallel replica and training step.",
     ),
     click.option(
         "--skew",
         type=_Finite(0, 5),
         default=0.3,
         show_default=True,
-        help="Imbalance of the token load across experts; 0 is uniform.",
+        help="Load imbalance between the experts of a mixture-of-experts model, as the sigma of a log-normal "
+        "distribution. With 0, all experts get the same number of tokens.",
     ),
 )
 _files = options(
@@ -121,7 +130,7 @@ _files = options(
         "--json",
         "out",
         type=click.Path(dir_okay=False, allow_dash=True),
-        help="Write the results as JSON to this file; - prints only the JSON to stdout.",
+        help="Write the results as JSON to this file. Give - to print the JSON to stdout instead of the report.",
     ),
     click.option(
         "--timeline",
@@ -132,7 +141,7 @@ _files = options(
         "--chakra",
         "traces",
         type=FOLDER,
-        help="Write one Chakra execution trace per rank to this directory, for ASTRA-sim.",
+        help="Write one MLCommons Chakra execution trace per rank to this directory, as input for ASTRA-sim.",
     ),
 )
 _where = options(
@@ -141,11 +150,14 @@ _where = options(
         help=f"Cluster to simulate: {TOPOLOGIES}, or a topology file.  [default: a flat network described by "
         "--alpha, --beta and --gamma]",
     ),
-    click.option("--cluster", help="Simulate the running virtual cluster with this name instead of a --topology."),
+    click.option(
+        "--cluster",
+        help="Simulate the named virtual cluster, started with `hpcdist cluster up`, instead of a --topology.",
+    ),
     click.option(
         "--sweep",
         type=click.Path(exists=True, path_type=Path),
-        help="Read the fitted cost model from this sweep result (JSON).",
+        help="Take latency, transfer and reduction times from this JSON result file of `hpcdist sweep`.",
     ),
     click.option("--alpha", type=_Finite(0, 1e6), help="Latency in seconds per message.  [default: 5e-6]"),
     click.option("--beta", type=_Finite(0, 1e6), help="Transfer time in seconds per byte.  [default: 8e-11]"),
@@ -155,21 +167,22 @@ _where = options(
         type=click.Choice(ROUTING),
         default=SPREAD,
         show_default=True,
-        help="Routing between switches: spread over all links, or one link per pair of ranks by a hash (ecmp).",
+        help="Routing between switches: spread balances traffic over all links; ecmp hashes each pair of ranks to "
+        "one link.",
     ),
     click.option(
         "--straggler",
         "stragglers",
         type=_SHARE,
         multiple=True,
-        help="Make a rank compute at this fraction of its speed, such as 5=0.7. Repeatable.",
+        help="Slow down a rank's computation: 5=0.7 makes rank 5 compute at 70 % of its normal speed. Repeatable.",
     ),
     click.option(
         "--slow-link",
         "slow",
         type=_SHARE,
         multiple=True,
-        help="Limit a rank's NIC to this fraction of its bandwidth, such as 5=0.5; 0 is a failed link. Repeatable.",
+        help="Slow down a rank's NIC: 5=0.5 halves the bandwidth of rank 5, and 5=0 is a failed link. Repeatable.",
     ),
     click.option(
         "--background",
@@ -207,7 +220,7 @@ class _ClusterOptions:
     seed: int
 
     def of(self, size: int) -> Topology:
-        """Build the topology for `size` ranks."""
+        """Build the cluster topology that the command-line options describe, with enough hosts for `size` ranks."""
         prices = {name: getattr(self, name) for name in ("alpha", "beta", "gamma") if getattr(self, name) is not None}
         model = Model.from_dict((load_cost_model(self.sweep)[0] if self.sweep else DEFAULT).as_dict() | prices)
         if hosts := self._virtual(size):
@@ -215,7 +228,10 @@ class _ClusterOptions:
         if self.topology is None:
             return from_cost_model(model, size)
         if prices or self.sweep:
-            raise ValueError("--alpha, --beta, --gamma and --sweep apply only to virtual hosts or without a --topology")
+            raise ValueError(
+                "--alpha, --beta, --gamma and --sweep apply only to virtual hosts or without a --topology; "
+                "remove them, or remove --topology"
+            )
         if self.topology in PRESETS:
             return named(self.topology, size)
         if not Path(self.topology).exists() or Path(self.topology).is_dir():
@@ -229,7 +245,7 @@ class _ClusterOptions:
         if not self.cluster and self.topology != VIRTUAL:
             return None
         if self.cluster and self.topology:
-            raise ValueError("give either --topology or --cluster")
+            raise ValueError("give either --topology or --cluster, not both")
         if self.beta is not None:
             raise ValueError("--beta does not apply to virtual hosts, whose links have a configured bandwidth")
         return state.load(self.cluster).network if self.cluster else plan.network(size, VIRTUAL_RATE, lossless=True)
@@ -325,20 +341,20 @@ def simulate(
 def _step(
     name: str, place: _ClusterOptions, dp: int, pp: int, ep: int, schedule: str, micro_batches: int, skew: float
 ) -> SimulationResult:
-    """Simulate a training step. One data-parallel replica is simulated and represents all of them."""
+    """Simulate one training step of the model `name`. Only one data-parallel replica is simulated, as all are equal."""
     split = ParallelDegrees(dp, pp, ep)
     step = TrainingStep(model_of(name), split, schedule, micro_batches, skew, place.seed)
     step.check()
     topology = place.of(split.size)
     if not topology.flops:
-        raise ValueError("a training step needs a --topology that sets flops, such as h100")
+        raise ValueError("a training step needs a --topology that sets flops (the FLOP/s of one rank), such as h100")
     outcome = step.play(place.network(topology.of(pp * ep)))
     more = {"ranks": split.size, "tokens_per_s": step.tokens / outcome.seconds}
     return SimulationResult(f"{name}, {schedule}, {dp} x {pp} x {ep} GPUs", outcome.seconds, outcome, more)
 
 
 def _write_timeline(result: SimulationResult, path: Path) -> None:
-    """Write the events of the first ranks as a Chrome trace or a figure, depending on the file extension."""
+    """Write the simulated timeline of the first 64 ranks to `path`: a Chrome trace for .json, otherwise a figure."""
     events = [*result.outcome.events()]
     if path.suffix.lower() == ".json":
         write_chrome_trace(events, path)

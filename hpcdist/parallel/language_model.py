@@ -22,7 +22,7 @@ class LanguageModel(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         layers: Number of transformer layers.
         hidden: Hidden size, in elements per token.
         attention: Number of attention parameters per layer.
-        scores: Number of heads times (key size + value size): the elements a token processes per preceding token.
+        scores: Number of attention heads times (key size + value size). It determines the FLOPs of attention.
         mlp: Number of MLP parameters in a dense layer.
         vocabulary: Vocabulary size.
         sequence: Sequence length in tokens. A micro-batch is one sequence.
@@ -65,7 +65,7 @@ class LanguageModel(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return bool(self.experts) and layer >= self.dense
 
     def own(self, layer: int) -> float:
-        """Return the number of parameters of `layer` that every token uses, which excludes routed experts."""
+        """Return the number of parameters in `layer`, excluding the routed experts of a mixture-of-experts layer."""
         return self.attention + (self.shared * self.expert if self.routed(layer) else self.mlp)
 
     def flops(self, layer: int) -> tuple[float, float, float]:

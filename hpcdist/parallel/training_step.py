@@ -35,7 +35,7 @@ MAX_ROUTES = 1 << 28  # pairs of ranks (or experts, if there are more), summed o
 
 @dataclass(frozen=True)
 class ParallelDegrees:
-    """The degrees of data (`copies`), pipeline (`ranks`) and expert (`sharers`) parallelism."""
+    """The parallelism degrees of a job: `copies` is data-, `ranks` is pipeline- and `sharers` is expert-parallel."""
 
     copies: int
     ranks: int
@@ -69,7 +69,7 @@ class TrainingStep:
 
     @cached_property
     def order(self) -> Order:
-        """The pipeline schedule."""
+        """The pipeline schedule: the order of forward and backward passes on each pipeline rank."""
         return make(self.schedule, self.split.ranks, self.micro_batches)
 
     @cached_property
@@ -78,7 +78,10 @@ class TrainingStep:
         return self.model.stages(self.order.depth)
 
     def held(self, rank: int) -> list[int]:
-        """Return the stages that pipeline rank `rank` holds, counting the two DualPipe copies of a stage once."""
+        """Return the indices of the pipeline stages that pipeline rank `rank` holds.
+
+        The DualPipe schedule keeps two copies of each stage. Both have the same index here.
+        """
         return sorted({stage % self.order.depth for stage, home in self.order.rank_of.items() if home == rank})
 
     @property
@@ -87,7 +90,7 @@ class TrainingStep:
         return self.model.sequence * self.micro_batches * self.split.copies * self.split.sharers
 
     def check(self) -> None:
-        """Check that the degrees fit the model and that the step is small enough to simulate, without building it.
+        """Check that the parallelism degrees fit the model, and that the training step is small enough to simulate.
 
         Raises:
             ValueError: If the experts or the layers cannot be split as asked, or a size limit is exceeded.
@@ -101,7 +104,7 @@ class TrainingStep:
         if routed and (ep > MAX_EXPERT_RANKS or routed * max(ep * ep, model.experts) > MAX_ROUTES):
             raise ValueError(
                 f"cannot simulate {routed} layers of {model.experts:,} experts with --ep {ep}: --ep must be at most "
-                f"{MAX_EXPERT_RANKS}, and layers x the larger of ep^2 and experts at most {MAX_ROUTES:,}"
+                f"{MAX_EXPERT_RANKS}, and layers x max(ep^2, experts) must be at most {MAX_ROUTES:,}"
             )
         operations = self.micro_batches * (2 * (model.layers - routed) + 9 * routed)  # see `_WorkloadBuilder._layer`
         if operations > MAX_OPERATIONS:
@@ -137,7 +140,7 @@ class _Routing(NamedTuple):
 
 
 class _WorkloadBuilder:
-    """Builder of the simulator workload of one training step, for `copies` data-parallel replicas."""
+    """Builds the simulator's task graph for one training step, covering `copies` data-parallel replicas."""
 
     def __init__(self, step: TrainingStep, network: Network, copies: int) -> None:
         self.step, self.model, self.copies = step, step.model, copies
@@ -151,10 +154,11 @@ class _WorkloadBuilder:
     # --- token routing ---
 
     def _route(self, random: np.random.Generator) -> _Routing:
-        """Draw random expert popularities and return the resulting token traffic.
+        """Return the token traffic of one mixture-of-experts layer, with the popularity of each expert drawn at random.
 
-        A token is sent once to each host that needs it, to the rank with the sender's local index. That rank forwards
-        it to the ranks on the host whose experts it selected.
+        Tokens are sent in two hops. A token is first sent once to each host that has one of its experts, to the rank
+        with the same local rank as the sender. That rank forwards it within the host to the ranks that hold those
+        experts.
         """
         model, near = self.model, self.topology.ranks * self.topology.domain
         popularity = np.exp(self.step.skew * random.standard_normal(model.experts))
@@ -173,7 +177,10 @@ class _WorkloadBuilder:
         return _Routing(tokens, src[there], dst[there], shares[there] * model.sequence)
 
     def _exchange(self, what: str, layer: int, ranks: Ints, nbytes: int, after: Ints) -> Ints:
-        """Add the token dispatch or combine of a layer to the workload, and return its task for each rank."""
+        """Add one all-to-all (token dispatch or combine) of a mixture-of-experts layer to the simulated task graph.
+
+        It is a single task. Return its index, repeated once for each of `ranks`.
+        """
         key = layer, int(ranks[0]), nbytes
         if key not in self.exchanges:
             routing = self.routing[layer]
@@ -184,7 +191,7 @@ class _WorkloadBuilder:
     # --- pipeline actions ---
 
     def _layer(self, layer: int, kind: str, ranks: Ints, after: list[Ints]) -> Ints:
-        """Add the forward or backward pass of a layer on an expert-parallel group, and return the final tasks."""
+        """Add simulator tasks for one layer's forward or backward pass on `ranks`; return each rank's last task."""
         model, work, what = self.model, self.work, PASSES[kind]
         parts = np.array([kind == FORWARD, kind in (INPUT, BACKWARD), kind in (WEIGHT, BACKWARD)], float)
         flops = float(np.array(model.flops(layer)) @ parts)
@@ -209,7 +216,10 @@ class _WorkloadBuilder:
         return after[0]
 
     def _pipeline(self, first: int) -> list[Ints]:
-        """Add the pipeline of the replica that starts at rank `first`; return each pipeline rank's final tasks."""
+        """Add simulator tasks for all forward and backward passes of one data-parallel replica.
+
+        `first` is the replica's lowest rank. Return the last tasks of each pipeline rank.
+        """
         order, done = self.step.order, dict[Action, Ints]()
         ranks = [first + number * len(self.group) + self.group for number in range(len(order.rows))]
         last = [np.full(len(self.group), NONE) for _ in ranks]
@@ -233,7 +243,7 @@ class _WorkloadBuilder:
     # --- gradients ---
 
     def _gradients(self, stage: int, ranks: Ints, after: Ints) -> None:
-        """Add the gradient all-reduces of one pipeline rank.
+        """Add simulator tasks for the gradient all-reduces of the layers that one pipeline rank holds.
 
         Dense gradients are reduced over all ranks that hold the stage, and expert gradients over the replicas only.
         """
@@ -254,7 +264,7 @@ class _WorkloadBuilder:
                 self.work.send("gradients", ranks, to, nbytes * laps / count, [after], far=far, times=laps)
 
     def run(self) -> Outcome:
-        """Build the workload and simulate it."""
+        """Build the task graph of the training step, simulate it, and return the outcome."""
         split = self.step.split
         for copy in range(self.copies):
             first = copy * split.ranks * split.sharers

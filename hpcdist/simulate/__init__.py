@@ -1,1 +1,1 @@
-"""Offline analysis of schedules: cost model, network simulator (experimental) and interleaving checks."""
+"""Analyse schedules without running them: a cost model, a network simulator (experimental) and race checks."""

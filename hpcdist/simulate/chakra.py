@@ -1,4 +1,4 @@
-"""Export programs as MLCommons Chakra execution traces, one file per rank, for ASTRA-sim and similar tools.
+"""Export per-rank programs as MLCommons Chakra execution traces, the input of simulators such as ASTRA-sim.
 
 This module defines only the subset that it needs of et_def.proto from github.com/mlcommons/chakra.
 """
@@ -54,7 +54,7 @@ def messages() -> dict[str, Any]:
 
 
 def write(programs: Iterable[Program], folder: Path, itemsize: int = 4, reducing: float = 0.0) -> None:
-    """Write each program as a Chakra execution trace named NAME.RANK.et.
+    """Write each rank's program (its sends, receives and reductions) as a Chakra execution trace, NAME.RANK.et.
 
     Args:
         programs: The programs of all ranks.
@@ -77,7 +77,7 @@ def write(programs: Iterable[Program], folder: Path, itemsize: int = 4, reducing
 
 
 def _node(program: Program, number: int, op: Operation, itemsize: int, reducing: float) -> dict[str, Any]:
-    """Return the fields of the Chakra node for one operation, including its dependencies."""
+    """Return the fields of the Chakra graph node that represents one send, receive or local operation of a rank."""
     nbytes, sends = op.count * itemsize, op.kind is OpKind.SEND
     node = {"id": number, "name": f"{program.name}, step {op.step}: {op.kind.value}", "data_deps": op.after}
     if op.kind not in (OpKind.SEND, OpKind.RECV):

@@ -1,4 +1,4 @@
-"""Flow-level simulation of a schedule: converts each step's messages and reductions into tasks on a network."""
+"""Simulate a schedule at flow level: each message is a continuous flow that shares link bandwidth with others."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ MORE = 8  # additional steps simulated to measure the steady-state time per step
 
 
 class _Steps:
-    """Adds steps to a workload. A rank starts its next step when all its sends and receives have completed."""
+    """Converts the steps of a schedule into simulator tasks.
+
+    A rank starts its next step when all its sends and receives have completed.
+    """
 
     def __init__(self, work: Workload, size: int, per_chunk: float, ranks: Ints) -> None:
         self.work, self.size, self.per_chunk, self.ranks = work, size, per_chunk, ranks
@@ -29,7 +32,7 @@ class _Steps:
         self.going = [(np.zeros(0, np.int64), np.zeros(0, np.int64))]  # (ranks, messages in flight that they await)
 
     def add(self, rows: Rows, what: str) -> None:
-        """Add the messages of one step, labelled `what`."""
+        """Add simulator tasks for the transfers (`rows`) of one schedule step. `what` is their label in reports."""
         rows = rows.select(rows.src != rows.dst)
         if not len(rows):
             return
@@ -43,7 +46,7 @@ class _Steps:
         self.going += [(rows.src, messages), (rows.dst, messages)]
 
     def settle(self, what: str, ranks: Ints) -> None:
-        """Add tasks in which `ranks` wait for their messages in flight and then do their pending processor work."""
+        """Add tasks in which `ranks` wait for their outstanding messages, then spend CPU time on processing them."""
         chosen = np.zeros(self.size, bool)
         chosen[ranks] = True
         to, messages = map(np.concatenate, zip(*self.going, strict=True))
@@ -59,7 +62,7 @@ class _Steps:
 
 
 def add(work: Workload, schedule: Schedule, nbytes: float, ranks: Ints) -> None:
-    """Add the messages and reductions of a schedule to a workload.
+    """Add the messages and reductions of a schedule to a workload (the task graph that the simulator runs).
 
     Args:
         work: The workload to extend.
@@ -77,7 +80,8 @@ def add(work: Workload, schedule: Schedule, nbytes: float, ranks: Ints) -> None:
 class Simulated:
     """The predicted time of a schedule in seconds, and the simulation that it is based on.
 
-    For large schedules, `outcome` covers only the first steps of each long run of identical steps.
+    In a large schedule, only the beginning of each long sequence of identical steps is simulated. `outcome` then covers
+    only those steps, while `seconds` also includes the extrapolated rest.
     """
 
     seconds: float
@@ -85,10 +89,10 @@ class Simulated:
 
 
 def simulate(schedule: Schedule, nbytes: float, network: Network) -> Simulated:
-    """Simulate a schedule for a buffer of `nbytes` bytes on `network`.
+    """Predict the time of a schedule for a buffer of `nbytes` bytes by simulating it on `network`.
 
-    If there are too many messages, long runs of steps with the same pattern (as in a ring) are simulated until they
-    reach steady state, and the rest is extrapolated.
+    A schedule with very many messages is shortened: a long sequence of identical steps (as in a ring) is simulated
+    until it reaches steady state, and the time of its remaining steps is extrapolated.
 
     Raises:
         ValueError: If there are too many messages even with extrapolation.
@@ -97,7 +101,10 @@ def simulate(schedule: Schedule, nbytes: float, network: Network) -> Simulated:
 
 
 def together(groups: Sequence[tuple[Schedule, Ints]], nbytes: float, network: Network) -> Simulated:
-    """Simulate several (schedule, network ranks) groups that run concurrently on one network; see `simulate`."""
+    """Predict the time of several collectives that run concurrently and compete for the links of one network.
+
+    Each entry of `groups` is a schedule and the ranks of the network that run it.
+    """
     cut = [_StepRuns(schedule) for schedule, _ in groups]
     ranks = [each for _, each in groups]
 
@@ -126,13 +133,19 @@ def together(groups: Sequence[tuple[Schedule, Ints]], nbytes: float, network: Ne
 
 
 def simulated_size(schedule: Schedule) -> tuple[int, int]:
-    """Return the numbers of messages and of steps that remain to be simulated after extrapolation."""
+    """Return (messages, steps) that the simulator must process for a schedule, for checking size limits.
+
+    Only the beginning of each long sequence of identical steps is counted, because the rest is extrapolated.
+    """
     cut = _StepRuns(schedule)
     return cut.messages(WARMUP_STEPS), sum(len(run[:WARMUP_STEPS]) for run in cut.runs)
 
 
 class _StepRuns:
-    """A schedule split into runs of consecutive steps with the same pattern."""
+    """A schedule split into sequences of consecutive steps that have the same senders, receivers and message sizes.
+
+    Long sequences, as in a ring, can be shortened for simulation and their time extrapolated.
+    """
 
     def __init__(self, schedule: Schedule) -> None:
         self.schedule = schedule
@@ -141,11 +154,14 @@ class _StepRuns:
         self.long = [steps for steps in self.runs if len(steps) > WARMUP_STEPS + MORE]
 
     def messages(self, most: int | None = None) -> int:
-        """Return the number of messages, counting at most `most` steps of each run."""
+        """Return the schedule's number of messages, counting at most `most` steps of each sequence of equal steps."""
         return sum(len(steps[:most]) * len(steps[0].rows()) for steps in self.runs)
 
     def shortened(self, most: int, longer: int = -1) -> Schedule:
-        """Return the schedule with each long run cut to `most` steps. Run number `longer` keeps `MORE` extra steps."""
+        """Return the schedule with each long sequence of identical steps cut to `most` steps.
+
+        The long sequence with index `longer` keeps a few extra steps, so that the caller can measure its time per step.
+        """
         steps: list[Step] = []
         for run in self.runs:
             more = MORE if 0 <= longer < len(self.long) and run is self.long[longer] else 0

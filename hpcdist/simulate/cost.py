@@ -53,7 +53,7 @@ class Model:
     gap: float | None = None
 
     def start(self, messages: Ints, alpha: float, begun: Ints | None = None) -> NDArray:
-        """Return each rank's total message start-up time in seconds, excluding the time for the bytes.
+        """Return the latency (alpha) term of each rank's time in seconds: the cost of its messages at zero size.
 
         Args:
             messages: Number of inter-node messages per rank.
@@ -67,12 +67,15 @@ class Model:
         return alpha * first + min(alpha, alpha if self.gap is None else self.gap) * further
 
     def alpha_beside(self, others: float) -> float:
-        """Return the latency of a message in seconds while the fraction `others` of the other nodes also send one."""
+        """Return the latency of one message in seconds under load.
+
+        `others` is the fraction (0 to 1) of the other nodes that send a message at the same time.
+        """
         return self.alpha * (self.lone_part + (1 - self.lone_part) * min(1.0, others))
 
     @property
     def lone_part(self) -> float:
-        """The fraction of `alpha` that a message takes while no other message is in flight."""
+        """The latency of a message on an idle network, as a fraction of its latency under full load (`alpha`)."""
         return 1.0 if self.lone_alpha is None or not self.alpha else min(1.0, self.lone_alpha / self.alpha)
 
     def as_dict(self) -> dict[str, float | None]:
@@ -86,7 +89,7 @@ class Model:
 
     @property
     def pair_surcharge(self) -> float:
-        """The extra time per byte between two nodes that send to each other in the same step [s/byte]."""
+        """The extra seconds per byte when two nodes send to each other at once, compared with one-way traffic."""
         return 0.0 if self.pair_beta is None else max(0.0, self.pair_beta - self.beta)
 
     @classmethod
@@ -151,7 +154,7 @@ def count(schedule: Schedule) -> Counts:
 
 
 def _by_pattern(schedule: Schedule) -> list[tuple[Step, int]]:
-    """Return (one representative step, number of steps) for each step pattern."""
+    """Group a schedule's steps that have the same communication pattern; return (one step, group size) for each."""
     alike: dict[Hashable, list[Step]] = {}
     for step in schedule.steps:
         alike.setdefault(step if step.pattern is None else step.pattern, []).append(step)
@@ -159,7 +162,10 @@ def _by_pattern(schedule: Schedule) -> list[tuple[Step, int]]:
 
 
 def _of_rank_0(rows: Rows) -> NDArray:
-    """Return rank 0's counts for a step: [messages, 1 if it sends any, chunks sent, received, reduced]."""
+    """Count rank 0's traffic in one step.
+
+    Return [messages sent, 1 if it sends any, chunks sent, chunks received, chunks reduced].
+    """
     rows = _messages(rows)
     into = rows.dst == 0
     sent, received = rows.count[~into], rows.count[into]
@@ -167,13 +173,13 @@ def _of_rank_0(rows: Rows) -> NDArray:
 
 
 def _exchanged(rows: Rows) -> int:
-    """Return the number of chunks that rank 0 sends to ranks that also send to it in this step."""
+    """Return the number of chunks that rank 0 sends, in one step, to ranks that also send to rank 0 in that step."""
     rows = _messages(rows)
     return int(rows.count[(rows.src == 0) & _mutual(rows)].sum())
 
 
 def _mutual(rows: Rows) -> NDArray[np.bool_]:
-    """Return a mask of the transfers between two ranks that send to each other in this step."""
+    """Return a mask of those transfers of one step whose receiver also sends to their sender in that step."""
     size = 1 + max(rows.src.max(), rows.dst.max()) if len(rows) else 1
     there, back = rows.src * size + rows.dst, rows.dst * size + rows.src
     seen = np.zeros(SIEVE, bool)  # hash filter: no false negatives, few false positives
@@ -243,7 +249,7 @@ def predict(
 
 
 class _Links:
-    """The network links of all nodes in one direction, modelled as token buckets."""
+    """The outgoing (or the incoming) network link of every node, each modelled as a token-bucket rate limiter."""
 
     def __init__(self, model: Model, nodes: int) -> None:
         self.beta, self.burst, self.burst_beta = model.beta, model.burst, model.burst_beta
@@ -252,7 +258,7 @@ class _Links:
         self.since = np.zeros(nodes)  # time at which `saved` was last updated [s]
 
     def carry(self, start: NDArray, nbytes: NDArray) -> NDArray:
-        """Return the seconds that each link needs for `nbytes` available from time `start`, and update its bucket."""
+        """Return the seconds that each link needs to send `nbytes` from time `start`, and deduct the tokens used."""
         if not self.bursts:
             return nbytes * self.beta
         saved = np.minimum(self.burst, self.saved + np.maximum(0.0, start - self.since) / self.beta)
@@ -266,7 +272,10 @@ class _Links:
 
 
 def _alike_with_bursts(schedule: Schedule, per_chunk: float, model: Model) -> float:
-    """Predict the time in seconds of a symmetric schedule with one rank per node and token-bucket links."""
+    """Predict a schedule's time in seconds on links that allow bursts (token buckets), by following rank 0 only.
+
+    Every rank must have its own node and the same amount of traffic.
+    """
     clock, link = np.zeros(1), _Links(model, 1)
     for step in schedule.steps:
         rows = step.rows_of(0)
@@ -299,7 +308,10 @@ def _total(rank: Ints, amount: NDArray, size: int) -> NDArray:
 
 
 class _Direction:
-    """The outgoing or incoming traffic of a step: each rank's own time, and the bytes on each node's link."""
+    """The cost of the outgoing (or the incoming) messages of one schedule step.
+
+    It has two parts: the time that each rank spends by itself, and the bytes on each node's shared network link.
+    """
 
     def __init__(
         self, rank: Ints, nbytes: NDArray, inside: NDArray[np.bool_], mutual: NDArray, step: _StepCost
@@ -324,7 +336,7 @@ class _Direction:
 
 
 class _StepCost:
-    """The cost of one step, reusable for all steps with the same pattern."""
+    """The precomputed cost of one schedule step, reused for all steps with the same communication pattern."""
 
     def __init__(self, rows: Rows, per_chunk: float, model: Model, node: Ints) -> None:
         self.rows, self.model, self.node, self.nodes = rows, model, node, int(node.max()) + 1
@@ -336,7 +348,10 @@ class _StepCost:
         self.reducing = np.bincount(rows.dst, model.gamma * nbytes * rows.reduce, len(node))
 
     def advance(self, clock: NDArray, links_by_direction: tuple[_Links, _Links]) -> NDArray:
-        """Return the ranks' clocks in seconds after the step, given the nodes' (outgoing, incoming) links."""
+        """Return the time in seconds at which each rank finishes this step, given the time at which it gets there.
+
+        `links_by_direction` holds the state of the nodes' (outgoing, incoming) network links, and is updated.
+        """
         if not len(self.rows):
             return clock
         ready = clock.copy()

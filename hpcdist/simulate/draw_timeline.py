@@ -1,4 +1,4 @@
-"""Draw a timeline as a Gantt chart with one row per rank."""
+"""Draw the events of a real or simulated execution as a Gantt chart with one row per rank."""
 
 from __future__ import annotations
 

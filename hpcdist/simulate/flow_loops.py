@@ -1,6 +1,8 @@
-"""The discrete-event engine for the task model in `flows`. It is compiled with Numba if that is installed.
+"""The network simulator's discrete-event engine, compiled with Numba if that is installed.
 
-When a task starts or ends, rates are recomputed only for the tasks connected to it through shared resources.
+It computes when each task (a message or a computation) starts and ends, while tasks share resources (links and
+processors). When a task starts or ends, rates are recomputed only for the tasks that compete with it, directly or
+indirectly.
 """
 
 from __future__ import annotations
@@ -19,12 +21,15 @@ from hpcdist.simulate.flows import QUEUES, YIELDS, Resources, TaskResults, Tasks
 
 
 def _plain(function: Callable) -> Any:
-    """Return `function` unchanged. Without Numba, the engine gives the same results more slowly."""
+    """Return `function` unchanged: the no-op decorator that replaces JIT compilation if Numba is not installed."""
     return function
 
 
 def _compiled(function: Callable) -> Any:
-    """Compile `function` with Numba's runtime, which lists need, and cache the code on disk if possible."""
+    """JIT-compile the simulator's entry function with Numba, and cache the machine code on disk if possible.
+
+    Numba's memory-management runtime stays enabled, because the simulator uses lists.
+    """
     import numba
 
     config: Any = numba.config  # its attributes are created dynamically from the environment
@@ -80,7 +85,7 @@ class _Now(NamedTuple):
 
 @inner
 def _join(task: int, tasks: Tasks, now: _Now) -> None:
-    """Add a task to the list of active users of each of its resources."""
+    """Register a task that starts its work as an active user of each resource (link or processor) that it needs."""
     for use in range(tasks.first[task], tasks.first[task + 1]):
         resource = tasks.uses[use]
         first = now.head[resource]
@@ -104,7 +109,10 @@ def _leave(task: int, tasks: Tasks, now: _Now) -> None:
 
 @inner
 def _connected(changed: list, turn: int, tasks: Tasks, now: _Now) -> tuple[list, list]:
-    """Return the (resources, tasks) that are transitively connected to the `changed` resources."""
+    """Return the (resources, tasks) whose rates must be recomputed after the load on the `changed` resources changed.
+
+    These are the active tasks on the changed resources, the other resources of those tasks, and so on.
+    """
     found, working = [0], [0]
     found.pop()
     working.pop()
@@ -132,7 +140,10 @@ def _connected(changed: list, turn: int, tasks: Tasks, now: _Now) -> tuple[list,
 
 @inner
 def _open(found: list, time: float, tasks: Tasks, resources: Resources, now: _Now) -> None:
-    """Advance the token buckets of the resources in `found` to `time`, and reset their rate allocation."""
+    """Prepare the resources (links and processors) in `found` for a new division of their capacity among tasks.
+
+    Bring their token buckets up to date at `time`, and mark their whole capacity as unallocated.
+    """
     for resource in found:
         if resources.saved[resource] > 0:
             more = (resources.rate[resource] - now.drawn[resource]) * (time - now.dated[resource])
@@ -155,7 +166,11 @@ def _open(found: list, time: float, tasks: Tasks, resources: Resources, now: _No
 
 @inner
 def _share(found: list, turn: int, tasks: Tasks, now: _Now, speeds: NDArray, limit: NDArray) -> None:
-    """Compute max-min fair rates by progressive filling: raise all rates until a saturated resource fixes each."""
+    """Divide the capacity of the resources in `found` max-min fairly among the tasks that use them.
+
+    All task rates rise together, and each stops rising when one of the task's resources is saturated. Each task's rate
+    is written to `speeds`, and its bottleneck resource to `limit`.
+    """
     filling = found.copy()
     while len(filling):
         least = np.inf
@@ -200,7 +215,10 @@ def _end(task: int, time: float, agenda: list, tasks: Tasks, now: _Now, played: 
 
 @inner
 def _queue(task: int, time: float, tasks: Tasks, resources: Resources, now: _Now, played: TaskResults) -> float:
-    """Append a task to a token bucket's FIFO queue and return its end time. Queued work is a negative balance."""
+    """Append a task (a packet) to the FIFO queue of its link, and return the time at which it has been sent.
+
+    The link is a token bucket. Queued bytes are represented as a negative number of tokens.
+    """
     resource = tasks.uses[tasks.first[task]]
     rate = resources.rate[resource]
     spare = min(resources.saved[resource], now.spare[resource] + rate * (time - now.dated[resource]))
@@ -213,7 +231,10 @@ def _queue(task: int, time: float, tasks: Tasks, resources: Resources, now: _Now
 def _yield(
     task: int, time: float, agenda: list, tasks: Tasks, resources: Resources, now: _Now, played: TaskResults
 ) -> None:
-    """End a task if its resource is idle; otherwise retry just after the current work, so new work goes first."""
+    """Handle a task that only waits for its resource (a processor) to be idle.
+
+    If the resource is idle, end the task. Otherwise check again just after the current work is expected to end.
+    """
     resource = played.limit[task] = tasks.uses[tasks.first[task]]
     if now.head[resource] < 0:
         _end(task, time, agenda, tasks, now, played)
@@ -225,7 +246,10 @@ def _yield(
 
 @inner
 def _lock(task: int, time: float, agenda: list, tasks: Tasks, now: _Now, played: TaskResults) -> None:
-    """Acquire a lock or queue for it; or release it and pass it to the next waiting task."""
+    """Handle a task that acquires or releases a simulated lock.
+
+    An acquiring task ends once it gets the lock, in FIFO order. A releasing task passes the lock to the next waiter.
+    """
     lock = abs(tasks.lock[task])
     if tasks.lock[task] < 0:
         _end(task, time, agenda, tasks, now, played)
@@ -245,7 +269,10 @@ def _lock(task: int, time: float, agenda: list, tasks: Tasks, now: _Now, played:
 def _handle_event(
     task: int, when: float, time: float, agenda: list, tasks: Tasks, now: _Now, played: TaskResults
 ) -> bool:
-    """Handle a scheduled event of a task. Return whether the rates on its resources must be recomputed."""
+    """Start or finish a task whose event is due in the simulation, or ignore the event if it is out of date.
+
+    Return whether the task joined or left its resources, in which case the rates on them must be recomputed.
+    """
     first, last = tasks.first[task], tasks.first[task + 1]
     if now.state[task] == STARTS and tasks.amount[task] > 0 and first < last:
         now.state[task], now.since[task] = WORKS, time
@@ -268,7 +295,7 @@ def _handle_event(
 
 @inner
 def _set_rate(task: int, speed: float, time: float, agenda: list, now: _Now) -> None:
-    """Change a task's rate, and schedule a new event if it now ends earlier."""
+    """Change the rate at which a task progresses, and reschedule its completion event if it now ends earlier."""
     if abs(speed - now.speed[task]) <= SAME * speed and now.due[task] < np.inf:
         return
     now.left[task] = max(0.0, now.left[task] - now.speed[task] * (time - now.since[task]))
@@ -281,7 +308,7 @@ def _set_rate(task: int, speed: float, time: float, agenda: list, now: _Now) -> 
 
 @inner
 def _run(tasks: Tasks, resources: Resources, now: _Now, played: TaskResults) -> None:
-    """Process events in time order until none remain."""
+    """Run the simulator's main loop: process events in time order until none remain."""
     speeds, turn, changed = np.zeros(len(tasks.amount)), 0, [0]
     agenda = [(0.0, 0)]  # heap of (time, task), or (time, ~resource) for the end of a burst
     agenda.pop()
@@ -341,9 +368,10 @@ def _play(
     cause: NDArray,
     limit: NDArray,
 ) -> None:
-    """Run the simulation on flat arrays: fill `start`, `end`, `cause` and `limit`, and overwrite `missing`.
+    """Run the simulation. This is the Numba entry point, so its inputs and outputs are passed as separate arrays.
 
-    The arguments are the fields of `Tasks`, `Resources` and `TaskResults`.
+    The arguments are the fields of `Tasks`, `Resources` and `TaskResults`. The results are written to `start`, `end`,
+    `cause` and `limit`. The dependency counts in `missing` are overwritten.
     """
     tasks = Tasks(latency, amount, first, uses, weights, first_after, after, missing, sort, lock)
     count, shared, owner = len(latency), len(rate), np.empty(len(uses), np.int64)
@@ -378,7 +406,10 @@ def _play(
 
 
 def play(tasks: Tasks, resources: Resources) -> TaskResults:
-    """Simulate the tasks. Tasks in a dependency cycle or on a zero-rate resource never end, and get NaN end times."""
+    """Simulate tasks (messages and computations) on shared resources, and return when each one starts and ends.
+
+    A task in a dependency cycle, or on a resource whose rate is zero, never ends. Its end time is NaN.
+    """
     count = len(tasks.latency)
     played = TaskResults(np.full(count, np.nan), np.full(count, np.nan), np.full(count, -1), np.full(count, -1))
     floats = tasks.latency, tasks.amount, tasks.weights, *resources, played.start, played.end

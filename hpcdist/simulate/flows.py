@@ -22,7 +22,10 @@ SHARES, QUEUES, YIELDS = range(3)
 
 
 class Tasks(NamedTuple):
-    """The tasks to simulate, as one array per field. `first[i] : first[i + 1]` slices `uses` and `weights`."""
+    """The tasks (messages and computations) to simulate, as one array per field.
+
+    Task i uses the resources `uses[first[i] : first[i + 1]]`, and the same slice of `weights` applies to them.
+    """
 
     latency: NDArray[np.float64]  # s
     amount: NDArray[np.float64]
@@ -37,7 +40,10 @@ class Tasks(NamedTuple):
 
 
 class Resources(NamedTuple):
-    """The shared resources, one entry each. Each is a token bucket that starts full and refills while idle."""
+    """The simulated links and processors that tasks share, as arrays with one entry per resource.
+
+    Each is rate-limited by a token bucket that starts full and refills while the resource is idle.
+    """
 
     rate: NDArray[np.float64]  # per s
     burst: NDArray[np.float64]  # per s

@@ -1,4 +1,4 @@
-"""Slurm host lists, such as `rack[1-2]n[01-18],login`, and the hosts of the current job."""
+"""Expand Slurm host lists, such as `rack[1-2]n[01-18],login`, and find the hosts of the current Slurm job."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def _expand_pattern(pattern: str, listed: int) -> list[str]:
 
 
 def _ranges(text: str, pattern: str) -> list[tuple[range, int]]:
-    """Parse the text between two brackets into (numbers, width) pairs."""
+    """Parse the bracketed part of a Slurm host list, such as "01-04,07", into (numbers, zero-padded width) pairs."""
     ranges = []
     for each in text.split(","):
         match = _RANGE.fullmatch(each)
@@ -71,7 +71,7 @@ def _ranges(text: str, pattern: str) -> list[tuple[range, int]]:
 
 
 def job_hosts() -> tuple[str, list[str]] | None:
-    """Return the name of the variable that lists the Slurm job's hosts, and those hosts. Return None outside a job.
+    """Return the current Slurm job's hosts as (environment variable they came from, host names); None outside a job.
 
     Raises:
         ValueError: If the variable is not a valid host list.

@@ -1,8 +1,8 @@
-"""Check lowered programs by executing all ranks in one process, in a random legal interleaving.
+"""Check per-rank programs for races and deadlocks by executing all ranks in one process, in a random legal order.
 
-`verify` checks a schedule; this module checks the programs lowered from it. It detects accesses to memory that is in
-flight, data races between two barriers, deadlocks when no send is buffered, and results that depend on the order in
-which messages arrive.
+A program is one rank's sends, receives and reductions, generated from a schedule. The check detects accesses to the
+buffer of an unfinished message, data races in shared memory, deadlocks that occur if MPI buffers no send, and results
+that depend on the order in which messages arrive.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ PRESCALE_MARK, REMAINDER_MARK = 3, 5  # divisions are replaced by these factors,
 
 
 class RankProgram(Protocol):
-    """The interface of a per-rank program that the interleaving check can execute."""
+    """The interface that one rank's program must have to be checked for races and deadlocks by this module."""
 
     @property
     def name(self) -> str:
@@ -40,30 +40,34 @@ class RankProgram(Protocol):
 
     @property
     def operations(self) -> tuple[Operation, ...]:
-        """The operations, in dependency order."""
+        """The rank's sends, receives and local operations, each listed after those that it depends on."""
 
     @property
     def length(self) -> int:
-        """The number of elements that the caller may access between runs."""
+        """The number of elements of the rank's memory that the application may access between two executions."""
 
     @property
     def reachable(self) -> tuple[int, ...]:
-        """The ranks with direct access to each other's memory."""
+        """The group of ranks that this rank shares memory with, including itself; empty if it uses only messages."""
 
 
 def _marked(divisor: float) -> int:
-    """Return the marker factor that stands for a division by `divisor`, which is done in up to two stages."""
+    """Return the small integer by which the check multiplies instead of dividing by `divisor`.
+
+    Test values thus stay exact integers, and a missing or repeated division still changes the result. A division has up
+    to two stages (a power of two, then the rest), and each stage has its own factor.
+    """
     return (PRESCALE_MARK if divisor > 1 else 1) * (1 if math.frexp(divisor)[0] == 0.5 else REMAINDER_MARK)
 
 
 def accesses(operation: Operation, rank: int) -> Iterator[Access]:
-    """Yield the memory accesses of `operation`, with the placeholder HERE replaced by `rank`."""
+    """Yield the memory ranges that `operation` reads or writes when `rank` runs it, each with its owner's rank."""
     for access in operation.accesses():
         yield access._replace(rank=rank) if access.rank == HERE else access
 
 
 def meet(one: Access, other: Access) -> bool:
-    """Return whether two accesses conflict: they overlap, and at least one of them writes."""
+    """Return whether two memory accesses conflict: their ranges overlap, and at least one of them writes."""
     return one.rank == other.rank and one.start < other.stop and other.start < one.stop and (one.writes or other.writes)
 
 
@@ -90,7 +94,10 @@ class _RankState:
                 self.queues.setdefault((op.kind, op.peer), deque()).append(number)
 
     def possible(self) -> list[tuple[ExecutorAction, int]]:
-        """Return the actions that this rank can take now: the next in its static order, or any that is ready."""
+        """Return the (action, operation index) pairs that this simulated rank can execute now.
+
+        A rank that follows a fixed order has at most one. Otherwise, every operation that is ready qualifies.
+        """
         if self.script is not None:
             if not self.script:
                 return []
@@ -108,7 +115,10 @@ class _RankState:
         return queue is None or queue[0] == number
 
     def act(self, act: ExecutorAction, number: int, states: Sequence[_RankState]) -> None:
-        """Start a message or barrier, or perform a local operation. Raise ScheduleError if that is unsafe now."""
+        """Execute one action of this rank: start a message or a barrier, or perform a local operation.
+
+        Raise ScheduleError if the action would cause a data race or violate the required order of operations.
+        """
         if self.script is not None:
             self.script.popleft()
         if act is ExecutorAction.WAIT:
@@ -148,7 +158,7 @@ class _RankState:
             target *= _marked(op.divisor)
         elif op.kind is OpKind.WAIT_COUNT:
             if not ((target >= 0) & (target <= op.most)).all():
-                raise self._error(op, f"has counts outside 0..{op.most}")
+                raise self._error(op, f"has element counts outside the valid range 0..{op.most}")
         else:
             read = [self._memory_of(rank, states).view(start, op.count) for rank, start in op.operands]
             target[:] = np.sum(read, axis=0) * _marked(op.divisor)
@@ -162,7 +172,7 @@ class _RankState:
         return self.memory if rank == HERE else states[rank].memory
 
     def _check_flight(self, op: Operation, mine: Sequence[Access]) -> None:
-        """Raise ScheduleError if `op` writes a range that is being sent or accesses one that is being received."""
+        """Raise ScheduleError if `op` writes to an unfinished send's buffer, or accesses an unfinished receive's."""
         for number, theirs in self.in_flight.items():
             if any(meet(a, b) for b in theirs for a in mine):
                 raise self._error(
@@ -177,12 +187,15 @@ class _RankState:
             self.touched.extend(mine)
 
     def _met(self, mine: Sequence[Access], states: Sequence[_RankState]) -> int | None:
-        """Return a rank with an access since the last barrier that conflicts with `mine`, or None."""
+        """Return another rank whose memory accesses since the last barrier race with the accesses `mine`, or None."""
         others = (rank for rank in self.program.reachable if rank != self.program.rank)
         return next((rank for rank in others if any(meet(a, b) for a in mine for b in states[rank].touched)), None)
 
     def check_end(self, states: Sequence[_RankState]) -> None:
-        """Check that all operations have completed and that the caller can safely overwrite the buffer."""
+        """Raise ScheduleError if this rank is deadlocked at the end of the check, or its buffer is unsafe to reuse.
+
+        The buffer is unsafe if another rank has accessed it since the last barrier.
+        """
         where, rank = f"{self.program.name} on {len(states)} ranks", self.program.rank
         if not all(self.complete) or self.script:
             raise ScheduleError(f"{where}: deadlock; rank {rank} has not finished.")
@@ -207,19 +220,22 @@ def check_interleaving(
     reads_input: bool = False,
     at_once: bool = False,
 ) -> None:
-    """Lower an all-reduce for all ranks, execute it in one random interleaving, and check the result.
+    """Check an all-reduce schedule for races, deadlocks and wrong sums by executing all its ranks in one process.
+
+    The operations of the ranks run in one random order that respects their dependencies.
 
     Args:
         schedule: An all-reduce schedule.
         count: Number of elements in the buffer.
-        segment: Segment size in elements, or a matrix of sizes indexed by [rank][peer].
+        segment: Maximum message size in elements, or a matrix of such sizes indexed by [rank][peer].
         seed: Random seed for the interleaving and the input values.
-        driver: "any" allows every order that respects the dependencies; "in_order" follows `order.in_order`.
+        driver: The order of operations within a rank. "any" allows every order that respects the dependencies;
+            "in_order" uses the fixed order of the sequential executor.
         staged: Whether messages pass through staging buffers.
         average: Whether to divide the sums by the number of ranks.
         nodes: The node of each rank. If given, the ranks of a node access each other's memory directly.
-        reads_input: Whether contributions are read from a separate input array.
-        at_once: Whether a reduction may also divide; see `lower`.
+        reads_input: Whether the all-reduce is out of place, with a separate input array.
+        at_once: Whether the division for an average may be fused into a reduction.
 
     Raises:
         ScheduleError: On a data race, a deadlock or a wrong result.
@@ -264,7 +280,10 @@ def check_interleaving(
 
 
 def check_all_modes(schedule: Schedule, nodes: Sequence[int]) -> int:
-    """Run `check_interleaving` in each execution mode (messages, staged messages, shared memory) with both drivers.
+    """Check an all-reduce schedule for races, deadlocks and wrong sums in every execution mode.
+
+    The modes are direct messages, messages through staging buffers, and shared memory. Each is checked once with every
+    rank in the sequential executor's fixed order, and once in any order that respects the dependencies.
 
     Args:
         schedule: An all-reduce schedule.
@@ -295,7 +314,8 @@ def play(programs: Sequence[RankProgram], memories: Sequence[Memory], random: Ra
         programs: The program of each rank.
         memories: The memory of each rank, which is modified in place.
         random: Chooses the next action.
-        driver: "any" allows every order that respects the dependencies; "in_order" follows `order.in_order`.
+        driver: The order of operations within a rank. "any" allows every order that respects the dependencies;
+            "in_order" uses the fixed order of the sequential executor.
 
     Raises:
         ScheduleError: On a data race or a deadlock.
@@ -316,7 +336,7 @@ def play(programs: Sequence[RankProgram], memories: Sequence[Memory], random: Ra
 
 
 def _moves(states: list[_RankState], flights: Flights) -> Iterator[tuple[int, ExecutorAction | None, int]]:
-    """Yield every possible next move.
+    """Yield everything that could happen next among the simulated ranks, so that the caller can pick one at random.
 
     A move is (rank, action, operation index) for an action, (sender, None, encoded pair) for a message that can be
     delivered, or (first rank, None, -1) for a group whose ranks have all reached a barrier.
@@ -338,7 +358,7 @@ def _at_barrier(state: _RankState) -> int | None:
 
 
 def _pass_barrier(states: list[_RankState], reachable: Sequence[int]) -> None:
-    """Complete the barrier on all ranks in `reachable`, and clear their recorded accesses."""
+    """Release the ranks in `reachable` from their barrier, and forget their earlier accesses, which cannot race now."""
     for rank in reachable:
         number = _at_barrier(states[rank])
         assert number is not None

@@ -19,7 +19,7 @@ def fewest_messages(name: str, ranks: int, hosts: int, phases: int = 2, longest_
         ranks: Number of ranks.
         hosts: Number of hosts that have these ranks.
         phases: 2 for an all-reduce, 1 for other collectives.
-        longest_run: Count at most this many steps of each run of identical steps. Default: all steps.
+        longest_run: Count at most this many steps of each sequence of identical steps. Default: all steps.
     """
     family, _, parameters = name.partition(":")
     if family in ("hierarchical", "shared"):
@@ -35,7 +35,7 @@ def fewest_messages(name: str, ranks: int, hosts: int, phases: int = 2, longest_
 
 
 def _phase(family: str, parameter: str, ranks: int, longest_run: int | None) -> int:
-    """Return a lower bound on the messages of the reduce-scatter or the all-gather phase."""
+    """Return a lower bound on the messages in one phase (reduce-scatter or all-gather) of the algorithm `family`."""
 
     def steps(count: int) -> int:
         return min(count, longest_run or count)

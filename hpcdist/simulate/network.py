@@ -22,7 +22,7 @@ SPREAD, ECMP = ROUTING = "spread", "ecmp"
 
 @dataclass(frozen=True)
 class ResourceGroup:
-    """A group of equivalent resources, such as all outgoing NICs: name, first index, count and rate of each."""
+    """A consecutively numbered group of simulated links or processors of one kind, such as all outgoing NICs."""
 
     name: str
     first: int
@@ -34,7 +34,11 @@ class ResourceGroup:
 
 
 class Exchange(NamedTuple):
-    """Many concurrent messages as one task: the bytes on the bottleneck resource, and each resource's relative load."""
+    """Many concurrent messages, such as an all-to-all, combined into one simulator task.
+
+    `nbytes` is the traffic on the bottleneck link. `uses` lists all links involved, and `shares` gives the traffic on
+    each as a multiple of `nbytes`. `latency` is that of the slowest route, in seconds.
+    """
 
     nbytes: float
     uses: Ints
@@ -86,11 +90,11 @@ class Network:
 
     @property
     def resources(self) -> Resources:
-        """The rates and token buckets of all resources, as input for `flow_loops.play`."""
+        """The rate and burst allowance of every link and processor, in the form that the simulation engine takes."""
         return Resources(self.rates, np.maximum(self.burst, self.rates), self.saved)
 
     def slow(self, kinds: Sequence[ResourceGroup], number: int, share: float) -> None:
-        """Multiply the rate of resource `number` of each of `kinds` by `share`."""
+        """Slow down one processor or link: in each resource group in `kinds`, scale entry `number` by `share`."""
         self.rates[[kind.first + number for kind in kinds]] *= share
 
     def share_links(self, others: float) -> None:
@@ -100,11 +104,11 @@ class Network:
                 self.rates[kind.first : kind.first + kind.count] *= 1 - others
 
     def kind_of(self, resource: int) -> ResourceGroup:
-        """Return the group that a resource index belongs to."""
+        """Return the group of links or processors, such as all outgoing NICs, that contains index `resource`."""
         return next(kind for kind in self.kinds if resource in kind)
 
     def name_of(self, resource: int) -> str:
-        """Return a readable name for a resource, including its host, rank or switch."""
+        """Return a readable name for the link or processor with index `resource`, such as "NIC out of n3"."""
         kind = self.kind_of(resource)
         number = resource - kind.first
         if kind is self.processors or kind in self.inside:
@@ -117,20 +121,24 @@ class Network:
     # --- routing ---
 
     def switches_of(self, ranks: Ints) -> Ints:
-        """Return the pseudo-ranks of the leaf switches of `ranks`, plus the root if several; see `in_network`."""
+        """Return the switches that take part in an in-network reduction over `ranks`, as extra rank numbers.
+
+        These are the leaf switches of `ranks`, plus a root switch if there are several leaves. Switches are numbered
+        after the last real rank, so that a schedule can send to them.
+        """
         size, leaves = self.topology.size, np.unique(self.leaves[ranks])
         return size + (np.append(leaves, self.leaves.max() + 1) if len(leaves) > 1 else leaves)
 
     @cached_property
     def leaves(self) -> Ints:
-        """The leaf switch of each rank, numbered from 0, for use as the topology of `algorithms.in_network`."""
+        """The leaf switch that each rank is attached to, numbered from 0. In-network reduction groups ranks by it."""
         nics = self.nic_of(np.arange(self.topology.size))
         return (
             np.unique(self.links[0][1][nics], return_inverse=True)[1] if self.links else np.zeros(len(nics), np.int64)
         )
 
     def nic_of(self, rank: ArrayLike) -> Ints:
-        """Return the global index of the NIC that a rank uses."""
+        """Return the index, among all NICs of the cluster, of the NIC that a rank uses."""
         host, place = np.divmod(rank, self.topology.ranks)
         return host * self.topology.nics + place * self.topology.nics // self.topology.ranks
 
@@ -140,11 +148,11 @@ class Network:
         Args:
             src: Sending ranks.
             dst: Receiving ranks.
-            far: Whether `dst` represents an equivalent rank under different switches at every tier. This is implied if
-                `src` equals `dst`.
+            far: Route as if the receiver were under different switches at every tier. Use this if `dst` stands in for
+                a distant rank that is not simulated. It is implied if `src` equals `dst`.
 
         Returns:
-            The resources that each message uses (one row per message, -1 for none), and its latency in seconds.
+            The links that each message uses (one row per message, -1 for none), and its latency in seconds.
         """
         src, dst, far = np.broadcast_arrays(np.atleast_1d(np.asarray(src, np.int64)), np.asarray(dst, np.int64), far)
         topology = self.topology
@@ -171,12 +179,18 @@ class Network:
         return np.stack(columns, axis=1), latency
 
     def hops(self, src: Ints, dst: Ints) -> tuple[Ints, NDArray[np.float64]]:
-        """Return the result of `way` with each route in traversal order: out and up, then down and in."""
+        """Return the links that each message crosses, in order from sender to receiver, and its latency in seconds.
+
+        The links form one row per message, with -1 for an unused hop.
+        """
         uses, latency = self.way(src, dst)
         return np.concatenate([uses[:, ::2], uses[:, ::-2]], axis=1), latency
 
     def _to_switches(self, src: Ints, dst: Ints) -> tuple[Ints, NDArray[np.float64]]:
-        """Route messages to or from switches. Leaf switches are numbered after the ranks, followed by the root."""
+        """Return the links and the latency of messages to or from switches, as sent by an in-network reduction.
+
+        Switches are addressed like ranks: the leaf switches follow the last rank, and the root switch comes last.
+        """
         size, columns, latency = self.topology.size, [], np.full(len(src), self.topology.switch)
         above = size + len(np.unique(self.leaves))
         of_leaf = np.zeros(above, np.int64)  # index in `links` of the leaf switch of each rank or leaf
@@ -195,7 +209,7 @@ class Network:
         return np.stack(columns, axis=1), latency
 
     def exchange(self, src: ArrayLike, dst: ArrayLike, nbytes: ArrayLike) -> Exchange:
-        """Combine messages that start and end together, as in an all-to-all, into one task."""
+        """Combine messages that start and end together, as in an all-to-all, into one simulator task."""
         uses, latency = self.way(src, dst)
         each = np.broadcast_to(np.asarray(nbytes, float)[:, np.newaxis], uses.shape)
         load = np.bincount(uses[uses >= 0], each[uses >= 0], len(self.rates))

@@ -1,8 +1,8 @@
-"""Packet-level simulation: each link is a FIFO queue, and a window limits the bytes in flight per connection.
+"""Packet-level simulation: each link is a FIFO queue, and each connection has a TCP-like send window.
 
-Fair sharing (`flows`) describes links with short queues. If a queue can hold whole messages, they leave in arrival
-order, a sender continues while its data is still queued, and acknowledgements wait behind other data. Packet loss is
-not modelled.
+The simulator's default, fair sharing of bandwidth, is accurate only for links with short queues. This module is for
+queues that can hold whole messages: messages leave in arrival order, a sender continues while its data is still
+queued, and acknowledgements wait behind other data. Packet loss is not modelled.
 
 Messages above the eager limit use a rendezvous, as in Open MPI over TCP: request, reply, data, completion notice. A
 connection sends one message at a time, so each of these waits behind earlier messages, and two ranks that send to each
@@ -28,7 +28,7 @@ HEADERS = 66  # bytes of a packet without data: Ethernet, IP and TCP
 
 
 class Sent(NamedTuple):
-    """The indices of the tasks that were created for a batch of messages."""
+    """The indices of the simulator tasks that represent a batch of messages, for use as dependencies of other tasks."""
 
     buffered: Ints  # per message: ends when the last packet enters the window, so the sender can continue
     arrived: Ints  # per message: ends when the last packet has arrived
@@ -36,7 +36,9 @@ class Sent(NamedTuple):
 
 
 def send(work: Workload, src: Ints, dst: Ints, nbytes: NDArray, started: Ints, expected: Ints) -> Sent:
-    """Add messages as packets to a workload whose topology has a `window`.
+    """Split messages into packets and add them to a workload (the simulator's task graph).
+
+    The workload's topology must set `window`, the maximum number of unacknowledged bytes per connection.
 
     Args:
         work: The workload to extend.
@@ -68,7 +70,10 @@ def send(work: Workload, src: Ints, dst: Ints, nbytes: NDArray, started: Ints, e
 
 
 def _control(work: Workload, src: Ints, dst: Ints, connection: Ints, after: list[Ints]) -> Ints:
-    """Add rendezvous control messages, each queued on its connection, and return their arrival tasks."""
+    """Simulate control messages of MPI's rendezvous protocol, and return the tasks that end when they arrive.
+
+    Each one waits behind the earlier messages on its connection.
+    """
     turn = work.mark("rendezvous", src, after, lock=connection)
     *_, arrived = _traverse(
         work, "rendezvous", src, dst, HEADERS, work.mark("rendezvous", src, [turn], lock=-connection)
@@ -77,13 +82,19 @@ def _control(work: Workload, src: Ints, dst: Ints, connection: Ints, after: list
 
 
 def _noticed(work: Workload, ranks: Ints, arrived: Ints) -> Ints:
-    """Add tasks that end when a control message has arrived and its receiver's processor is idle."""
+    """Model the delay until `ranks` notice rendezvous control messages, and return the tasks that end at that time.
+
+    Without a progress thread, a rank notices a message that has arrived only when it is not computing.
+    """
     processors = work.network.processors.first + ranks[:, np.newaxis]
     return work.add("rendezvous", ranks, 0.0, processors, after=[arrived], sort=YIELDS)
 
 
 def _stream(work: Workload, src: Ints, dst: Ints, nbytes: NDArray, after: Ints) -> tuple[Sent, Ints]:
-    """Add the packets and acknowledgements of messages. Also return the tasks at which each has left its host."""
+    """Add simulator tasks for the data packets of messages and for their acknowledgements.
+
+    Return the messages' task indices, and for each message the task that ends when its last packet leaves the sender.
+    """
     counts = np.maximum(1, np.ceil(nbytes / PACKET)).astype(np.int64)
     message = np.repeat(np.arange(len(counts)), counts)
     src, dst, sizes, tasks_before = src[message], dst[message], (nbytes / counts)[message], work.count
@@ -93,7 +104,10 @@ def _stream(work: Workload, src: Ints, dst: Ints, nbytes: NDArray, after: Ints) 
     offsets = np.cumsum(sizes) - sizes
 
     def wait(tasks: Ints, awaited: Ints, ahead: float) -> None:
-        """Make each packet wait for the latest packet of its connection that starts `ahead` or more bytes earlier."""
+        """Limit each connection's outstanding data to about `ahead` bytes.
+
+        A packet's entry in `tasks` waits for the entry in `awaited` of the packet that is `ahead` bytes before it.
+        """
         earlier = np.minimum(np.searchsorted(offsets, offsets - ahead, "right"), np.arange(len(offsets))) - 1
         same = (earlier >= 0) & (src[earlier] == src) & (dst[earlier] == dst)
         work.order(awaited[earlier[same]], tasks[same])
@@ -106,7 +120,10 @@ def _stream(work: Workload, src: Ints, dst: Ints, nbytes: NDArray, after: Ints) 
 
 
 def _traverse(work: Workload, what: str, src: Ints, dst: Ints, nbytes: ArrayLike, after: Ints) -> Iterator[Ints]:
-    """Add one task per packet and link, and yield the tasks hop by hop. The latency follows the first hop."""
+    """Send packets along their routes: add one simulator task per packet and link, and yield the tasks hop by hop.
+
+    The latency of the whole route is charged once, after the first link.
+    """
     links, latency = work.network.hops(src, dst)
     for number, link in enumerate(links.T):
         after = work.add(what, src, nbytes, link[:, np.newaxis], latency * (number == 1), after=[after], sort=QUEUES)

@@ -1,6 +1,7 @@
-"""Topology-aware rank placement: assign ranks to slots so that the heaviest traffic takes the cheapest routes.
+"""Topology-aware rank placement: assign ranks to hosts so that the heaviest traffic takes the cheapest routes.
 
-The objective is the sum, over all pairs of ranks, of their traffic times the distance between their slots.
+A slot is a place for one rank on a host, as in MPI host files. The objective is the sum, over all pairs of ranks, of
+their traffic times the distance between their slots.
 """
 
 from __future__ import annotations
@@ -20,31 +21,39 @@ MAX_RANKS = 8192  # the search holds four dense matrices, of 0.5 GiB each at thi
 
 
 def cost(traffic: Matrix, distances: Matrix, places: Places) -> float:
-    """Return the cost of a placement: traffic times distance, summed over all pairs of ranks.
+    """Return the cost of a placement of ranks on hosts: traffic times distance, summed over all pairs of ranks.
 
     Args:
         traffic: Bytes sent from rank to rank, shape [n, n].
         distances: Cost per byte from slot to slot, shape [m, m].
-        places: The slot of each rank, shape [n].
+        places: The slot (place on a host) of each rank, shape [n].
     """
     src, dst = traffic.nonzero()
     return float(traffic[src, dst] @ distances[places[src], places[dst]])
 
 
 def optimum(traffic: Matrix, distances: Matrix) -> Places:
-    """Return the optimal placement by exhaustive search. Practical for up to about 8 slots."""
+    """Return the cheapest assignment of ranks to slots (places on hosts) by exhaustive search.
+
+    This is practical for up to about 8 slots.
+    """
     count = len(traffic)
     orders = (np.array(order[:count]) for order in permutations(range(len(distances))))
     return min(orders, key=lambda places: cost(traffic, distances, places))
 
 
 def fullest_racks_first(racks: NDArray) -> Places:
-    """Return the indices of slots, given the rack of each, ordered by decreasing number of slots in their rack."""
+    """Return the indices of all slots (places for one rank on a host), those in the largest racks first.
+
+    `racks` gives the rack of each slot.
+    """
     return np.argsort(-np.bincount(racks)[racks], kind="stable")
 
 
 def candidates(racks: NDArray, count: int) -> Places:
-    """Select the slots among which to place `count` ranks, so that the search does not grow with the cluster.
+    """Select the slots (places for one rank on a host) that the placement search considers for `count` ranks.
+
+    The selection keeps the search time independent of the size of the cluster.
 
     Args:
         racks: The rack of each available slot.
@@ -58,7 +67,9 @@ def candidates(racks: NDArray, count: int) -> Places:
 
 
 def place(traffic: Matrix, distances: Matrix, start: Places | None = None) -> Places:
-    """Find a low-cost placement by pairwise swaps from several starting points.
+    """Assign ranks to slots (places on hosts) so that the sum of traffic times distance is low.
+
+    This is a local search that swaps pairs of ranks, repeated from several initial placements.
 
     Args:
         traffic: Bytes sent from rank to rank, shape [n, n].
@@ -88,9 +99,10 @@ def place(traffic: Matrix, distances: Matrix, start: Places | None = None) -> Pl
 
 
 def _improved(both: Matrix, distances: Matrix, places: Places) -> Places:
-    """Swap ranks until no swap lowers the cost.
+    """Improve a placement by swapping pairs of ranks until no swap lowers its cost, and return the result.
 
-    Up to `MANY` slots, each swap is the best of all pairs. Above that, it is the best swap of one rank after another.
+    Small problems (up to `MANY` slots) take the best swap among all pairs each time. Larger ones visit the ranks in
+    turn and take the best swap for that rank.
     """
     places, ranks = places.copy(), np.arange(len(places))
     sums = np.empty_like(both)  # [rank, slot]: the cost of the rank's traffic if it took that slot

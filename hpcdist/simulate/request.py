@@ -1,4 +1,4 @@
-"""Check and simulate a collective that is given by its name, algorithm, ranks and size."""
+"""Validate and run a request of `hpcdist simulate --collective`: a collective, its algorithm, ranks and size."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ MAX_TRACES = 1 << 14  # ranks, each of which gets a file
 
 
 class SimulationResult(NamedTuple):
-    """One simulation: its name, predicted time in seconds, detailed outcome and extra JSON fields."""
+    """The result of one simulation: its name, predicted time in seconds, task timings and extra fields for JSON."""
 
     name: str
     seconds: float
@@ -80,14 +80,26 @@ class CollectiveRequest(NamedTuple):
         if IN_NETWORK in names and self.kind != "allreduce":
             raise ValueError(f"{IN_NETWORK} is an all-reduce; choose another --algorithm for {self.kind}")
         if topology.window and (self.groups > 1 or IN_NETWORK in names):
-            raise ValueError(f"--groups and {IN_NETWORK} need flow-level simulation: use a topology without a window")
+            raise ValueError(
+                f"--groups and {IN_NETWORK} need flow-level simulation, which virtual hosts do not support: use "
+                "another --topology, without the `window` key"
+            )
         if not topology.window and self.calls > 1:
-            raise ValueError("--calls needs packet-level simulation: use virtual hosts or a topology with a window")
+            raise ValueError(
+                "--calls needs packet-level simulation: use --topology virtual, --cluster, or a topology file that "
+                "sets `window` (bytes in flight per connection)"
+            )
         members = np.arange(0, self.ranks, self.groups)  # the first group stands for all
         if topology.window:
             for name in names:
                 messages = self.calls * self._fewest_messages(name, members, topology, None)
-                self._limit(name, messages, MOST_PACKETS, "packets", "ranks or calls, or a topology without a window")
+                self._limit(
+                    name,
+                    messages,
+                    MOST_PACKETS,
+                    "packets",
+                    "ranks or calls, or flow-level simulation (a topology that is not virtual and sets no `window`)",
+                )
             for name in names:
                 check_packets(_schedule(self.kind, name, members, topology), self.nbytes, topology.eager, self.calls)
             return
@@ -100,7 +112,7 @@ class CollectiveRequest(NamedTuple):
             self._limit(name, steps, MAX_STEPS, "steps", "--groups")
 
     def check_chakra(self, name: str, topology: Topology) -> None:
-        """Raise a `ValueError` if the Chakra traces of algorithm `name` would be too large."""
+        """Raise a `ValueError` if exporting algorithm `name` as Chakra execution traces would exceed a size limit."""
         if self.ranks > MAX_TRACES:
             raise ValueError(f"--chakra writes one file per rank, for at most {MAX_TRACES:,} ranks, got {self.ranks:,}")
         messages = self._fewest_messages(name, np.arange(self.ranks), topology, None)
@@ -118,18 +130,27 @@ class CollectiveRequest(NamedTuple):
         return fewest_messages(name, len(members), hosts, 2 if self.kind == "allreduce" else 1, longest_run)
 
     def _split_groups(self, name: str) -> tuple[int, int, str]:
-        """Return the number of groups that reduce in switches, the number of other groups, and their algorithm."""
+        """Decide how many of the concurrent rank groups (--groups) use in-network reduction, which switches limit.
+
+        Return (groups that reduce in switches, remaining groups, algorithm of the remaining groups).
+        """
         trees = min(self.trees, self.groups) if name == IN_NETWORK else 0
         return trees, self.groups - trees, FALLBACK if name == IN_NETWORK else name
 
     def _fewest_of_all_groups(self, name: str, members: Ints, topology: Topology) -> int:
-        """Return a lower bound on the simulated messages of all groups, without building a schedule."""
+        """Return a lower bound on the messages to simulate, summed over the concurrent rank groups (--groups).
+
+        No schedule is built, so an oversized request can be rejected quickly.
+        """
         trees, others, by_ranks = self._split_groups(name)
         in_switches = trees * 2 * len(members) * pieces_of(self.nbytes)
         return in_switches + others * self._fewest_messages(by_ranks, members, topology, collective.WARMUP_STEPS)
 
     def _simulated_size(self, name: str, members: Ints, topology: Topology) -> tuple[int, int]:
-        """Return the simulated messages and steps of all groups, from the schedule of the group `members`."""
+        """Return the numbers of (messages, steps) to simulate, summed over the concurrent rank groups (--groups).
+
+        Only the schedule of the group with the ranks `members` is built; the other groups are assumed to be equal.
+        """
         trees, others, by_ranks = self._split_groups(name)
         messages, steps = (
             collective.simulated_size(_schedule(self.kind, by_ranks, members, topology)) if others else (0, 0)
@@ -137,12 +158,15 @@ class CollectiveRequest(NamedTuple):
         return others * messages, others * steps + trees * (pieces_of(self.nbytes) + 1)
 
     def write_chakra(self, name: str, topology: Topology, folder: Path) -> None:
-        """Write the per-rank programs of algorithm `name` as Chakra traces."""
+        """Export algorithm `name` to `folder` as Chakra execution traces (the input of ASTRA-sim), one per rank."""
         schedule = _schedule(self.kind, name, np.arange(self.ranks), topology)
         chakra.write(programs_of(schedule, self.nbytes, self.nbytes), folder, reducing=topology.reducing)
 
     def as_flows(self, name: str, network: Network) -> SimulationResult:
-        """Simulate algorithm `name` at flow level, in all groups concurrently."""
+        """Simulate the collective with algorithm `name`, modelling messages as flows that share links fairly.
+
+        If the ranks are split into groups (--groups), all groups run the collective concurrently.
+        """
         parts = []
         for group in range(self.groups):
             members = np.arange(group, self.ranks, self.groups)
@@ -156,7 +180,7 @@ class CollectiveRequest(NamedTuple):
         return SimulationResult(name, made.seconds, made.outcome, {"ranks": self.ranks, "nbytes": self.nbytes})
 
     def as_packets(self, name: str, network: Network) -> SimulationResult:
-        """Simulate the per-rank programs of algorithm `name` at packet level."""
+        """Simulate the collective with algorithm `name` packet by packet, and return the mean time per call."""
         schedule = _schedule(self.kind, name, np.arange(self.ranks), network.topology)
         outcome = simulate_plan(schedule, self.nbytes, network, self.calls)
         return SimulationResult(

@@ -1,6 +1,7 @@
-"""Slurm's tree and block topologies, as `scontrol show topology` prints them and as topology.conf defines them.
+"""Read which hosts share a rack from Slurm's topology.conf or from the output of `scontrol show topology`.
 
-Only the lowest level is read: each leaf switch or base block is one rack.
+Slurm's tree and block topologies are supported. Only the lowest level is read: each leaf switch or base block counts as
+one rack.
 """
 
 from __future__ import annotations
@@ -24,12 +25,14 @@ _FIELD = re.compile(r'(\w+)\s*=(?:\s+(?=\w+\s*=)|\s*(?:"([^"]*)"|((?:,\s+(?!\w+\
 
 
 def is_slurm(text: str) -> bool:
-    """Return whether `text` defines a switch or a block in Slurm's syntax."""
+    """Return whether `text` looks like a Slurm topology: it has an entry such as SwitchName= or BlockName=."""
     return bool(_RECOGNIZED.search(text))
 
 
 def racks_of(text: str, where: str) -> list[list[str]]:
-    """Return the hosts of each leaf switch or base block. A host on several leaves belongs to the first.
+    """Parse a Slurm topology and return the hosts of each rack (a leaf switch or, in a block topology, a base block).
+
+    A host that is listed in several racks is assigned to the first.
 
     Args:
         text: The content of topology.conf, or the output of `scontrol show topology`.
@@ -90,7 +93,7 @@ def _logical_lines(text: str) -> Iterator[tuple[int, str]]:
 
 
 def _fields(line: str) -> dict[str, str]:
-    """Parse the Key=value pairs of a line. Keys are case-insensitive, and returned in Slurm's spelling."""
+    """Parse the Key=value pairs of one line of a Slurm topology. Keys may have any case, and are normalized."""
     if line.split(maxsplit=1)[0].lower() == "include":
         raise ValueError(f"Include is not supported; give the output of `{COMMAND}` instead")
     fields: dict[str, str] = {}
@@ -110,7 +113,7 @@ def _fields(line: str) -> dict[str, str]:
 
 
 def _leaf_hosts(fields: dict[str, str]) -> str:
-    """Return the host list of a leaf switch or base block, and "" for any other line."""
+    """Return the Nodes= value of a Slurm topology line that defines a leaf switch or base block; otherwise ""."""
     if sum(key in fields for key in _RECORDS) != 1:
         raise ValueError("a line must have exactly one SwitchName= or BlockName=; end a continued line with \\")
     if "BlockName" in fields:

@@ -1,4 +1,4 @@
-"""Timeline events of real or simulated runs, and their export in the Chrome trace format."""
+"""Timeline events (what each rank did, and when) of real or simulated executions, and Chrome trace export."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ LANE = {OpKind.COMPUTE: COMPUTES, OpKind.SEND: SENDS, OpKind.RECV: RECEIVES}
 
 
 class Event(NamedTuple):
-    """An activity of one rank from `start` to `end`, in seconds. Events in different lanes may overlap."""
+    """An activity of one rank from `start` to `end`, in seconds.
+
+    `lane` is its category, such as "computes" or "sends". Events of different categories may overlap.
+    """
 
     rank: int
     name: str
@@ -37,7 +40,7 @@ class Event(NamedTuple):
 def event_of(
     program: Program | GraphProgram, op: Operation, start: float = 0.0, end: float = 0.0, epoch: int = 0, run: int = 1
 ) -> Event:
-    """Return the timeline event for operation `op` of a program."""
+    """Return a named timeline event for `op`, one send, receive or local operation of a rank's program."""
     where = program.nodes[op.node] if isinstance(program, GraphProgram) else program.name
     sender = op.peer if op.kind is OpKind.RECV else program.rank
     name = f"{where}, step {op.step}: "
@@ -51,7 +54,10 @@ def event_of(
 
 
 def chrome_trace(events: Iterable[Event]) -> list[dict[str, Any]]:
-    """Convert events to Chrome trace records for Perfetto, with one process per rank and one thread per lane."""
+    """Convert timeline events to Chrome trace records for Perfetto.
+
+    Each rank appears as a process, and each category of event (such as sends) as a thread.
+    """
     found: list[dict[str, Any]] = []
     lanes = set()
     for event in events:
@@ -67,6 +73,6 @@ def chrome_trace(events: Iterable[Event]) -> list[dict[str, Any]]:
 
 
 def write_chrome_trace(events: Iterable[Event], path: Path) -> None:
-    """Write the events to a file for chrome://tracing or Perfetto."""
+    """Write timeline events to a JSON file for chrome://tracing or Perfetto."""
     with atomic_files.replacing(path) as draft:
         draft.write_text(json.dumps({"traceEvents": chrome_trace(events)}, allow_nan=False))

@@ -1,4 +1,4 @@
-"""Validate the TOML tables of topology and model files against a struct whose fields state their ranges."""
+"""Validate the simulator's TOML input (topologies, model descriptions) against typed, range-checked schemas."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Amount = Annotated[float, Meta(ge=0, le=1e30, description="a number from 0 to 1e
 
 
 def convert(table: Mapping[str, Any], schema: type[Struct], where: str) -> Struct:
-    """Convert a TOML table to a struct.
+    """Validate a parsed TOML table against the msgspec struct type `schema`, and return it as an instance.
 
     Args:
         table: The parsed table.

@@ -64,8 +64,8 @@ class Topology:
         eager: Eager limit: the largest message that does not wait for its receiver [bytes].
         copying: Processor time per byte of a message, half at each end [s/B].
         burst: Token-bucket size: the amount that a link can send at once after being idle [bytes].
-        window: Maximum data in flight per connection [bytes]. If nonzero, programs are simulated as `packets`. If 0,
-            messages share links fairly, as they always do in training steps.
+        window: Maximum data in flight per connection [bytes]. If nonzero, collectives are simulated packet by packet.
+            If 0, messages share links fairly. Training steps always use fair sharing.
     """
 
     hosts: tuple[str, ...]
@@ -97,7 +97,7 @@ class Topology:
         return (self.overhead + self.copying * nbytes) / 2
 
     def check_size(self) -> None:
-        """Raise a `ValueError` if the topology has more than `MAX_RESOURCES` rank slots, NICs or uplinks in a tier."""
+        """Raise a `ValueError` if the cluster is too large to simulate: it has too many ranks, NICs or uplinks."""
         counts = [("hosts x ranks", self.size), ("hosts x nics", len(self.hosts) * self.nics)]
         counts += [("switches x links", (max(tier.groups) + 1) * tier.links) for tier in self.tiers]
         for what, count in counts:
@@ -105,11 +105,11 @@ class Topology:
                 raise ValueError(f"{what} must be at most {MAX_RESOURCES:,}, got {count:,}")
 
     def rack_of(self, slots: NDArray) -> NDArray:
-        """Return the leaf switch of each rank slot; 0 if there are no switches."""
+        """Return the rack (leaf switch) of each slot, a place for one rank on a host; 0 if there are no switches."""
         return np.asarray(self.tiers[0].groups)[slots // self.ranks] if self.tiers else np.zeros_like(slots)
 
     def distances(self, slots: NDArray | None = None) -> NDArray:
-        """Return the relative cost per byte between any two rank slots under full load, as a square matrix.
+        """Return the matrix of relative costs per byte between slots (places for one rank on a host) under full load.
 
         The cost is 0 within a host or NVLink domain, 1 under one leaf switch, and higher across oversubscribed links.
 
@@ -130,7 +130,7 @@ class Topology:
         return found
 
     def of(self, size: int) -> Topology:
-        """Return this topology cut down to the first hosts that `size` ranks need.
+        """Return a copy of this topology that keeps only as many hosts, from the first, as `size` ranks need.
 
         Raises:
             ValueError: If `size` ranks do not fit.
@@ -143,7 +143,7 @@ class Topology:
 
 
 class Switches(msgspec.Struct, forbid_unknown_fields=True):
-    """A `[[switches]]` table of a topology file: one tier of switches, each above `hosts` adjacent hosts."""
+    """A `[[switches]]` table of a topology file: one tier of switches, each serving `hosts` consecutive hosts."""
 
     hosts: PositiveCount
     oversubscription: Oversubscription = 1.0
@@ -191,10 +191,10 @@ def from_cost_model(model: Model, size: int) -> Topology:
 
 
 def fitted(topology: Topology, model: Model) -> Topology:
-    """Return `topology` with latency, overhead, copy and reduction times taken from a fitted cost model.
+    """Return `topology` with its latency, overhead, copy and reduction times taken from a measured cost model.
 
-    The model is measured while all hosts send. It also holds for hosts that share cores, whether or not the others are
-    busy, because a waiting rank polls and so keeps its share of the cores.
+    The cost model is measured while all hosts send, but its values are also used when only some do. This is valid even
+    for virtual hosts that share CPU cores: a waiting rank polls, so it uses as much CPU time as a busy one.
     """
     overhead = model.alpha if model.gap is None else min(model.gap, model.alpha)
     return replace(topology, latency=model.alpha, overhead=overhead, copying=model.burst_beta, reducing=model.gamma)
@@ -227,7 +227,7 @@ PRESETS: dict[str, dict[str, Any]] = {
 
 
 def named(name: str, size: int) -> Topology:
-    """Build the preset topology `name`, a key of `PRESETS`, with enough hosts for `size` ranks."""
+    """Build a built-in GPU cluster topology, such as "h100", with enough hosts for `size` ranks."""
     values = PRESETS[name]
     hosts = -(-size // values["ranks"])
     domain = values.get("domain", 1)

@@ -1,8 +1,9 @@
-"""Simulate the per-rank programs of a collective or graph in virtual time on a modelled network.
+"""Simulate a collective or a computation graph on a modelled network, following each rank's own program.
 
-Each rank follows the sequential executor's order (`order.in_order`) while its messages are in flight. A message starts
-when both ends have posted it, and messages between two ranks stay in order. Concurrent messages share links fairly, or
-are simulated as `packets` if the topology has a window.
+A program is one rank's sends, receives and local operations. Each rank issues them in the same order as the real
+sequential executor. A message starts when both ends have posted it, and messages between two ranks stay in order.
+Concurrent messages share links fairly. If the topology sets `window` (a limit on the bytes in flight per connection),
+they are simulated packet by packet instead.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ SKEW = 0.02
 
 @dataclass(frozen=True)
 class Timeline:
-    """The result of simulating programs.
+    """The result of a simulation: what each rank did and when, the critical path, and the total time.
 
     Attributes:
         events: The events of all ranks.
@@ -54,7 +55,11 @@ class Timeline:
 
 
 class _Task(NamedTuple):
-    """Processor work (`amount` in seconds), or one half of a message to `peer`: its latency (`late`) or its bytes."""
+    """One unit of simulated work: a computation, the latency of a message, or the transfer of a message's bytes.
+
+    For a computation, `peer` is -1 and `amount` is in seconds. For a message, `peer` is the receiver; `late` marks the
+    latency task, and the transfer task has the number of bytes in `amount`.
+    """
 
     rank: int
     ends: tuple[Number, ...]  # the operations that the task represents
@@ -64,7 +69,7 @@ class _Task(NamedTuple):
 
 
 class _Columns(NamedTuple):
-    """The fields of all `_Task` objects, as arrays."""
+    """The fields of all simulator tasks (`_Task`), as one array per field for vectorised processing."""
 
     rank: Ints
     amount: NDArray
@@ -73,7 +78,7 @@ class _Columns(NamedTuple):
 
 
 class _Offer(NamedTuple):
-    """A posted send or receive, with the tasks and messages that must finish before it is posted."""
+    """A send or receive that awaits matching with its counterpart. `after` lists what must finish before it starts."""
 
     this: Number
     nbytes: int
@@ -81,7 +86,7 @@ class _Offer(NamedTuple):
 
 
 class _Scripts:
-    """Converts programs into simulator tasks.
+    """Converts the programs (sends, receives and local operations) of all ranks into simulator tasks, and runs them.
 
     A message becomes two consecutive tasks, latency and bytes, so that its latency can overlap another's transfer.
     """
@@ -112,7 +117,7 @@ class _Scripts:
     def _read(
         self, rank: int, program: Program | GraphProgram, script: list[tuple[ExecutorAction, int]], runs: int
     ) -> None:
-        """Add the tasks of one rank in execution order. `done` holds the tasks that the next action waits for."""
+        """Convert one rank's program into simulator tasks, in the execution order `script`, repeated `runs` times."""
         done: list[int | Number] = [rank]
         for run, (act, index) in product(range(runs), script):
             op, this = program.operations[index], (rank, index + run * len(program.operations))
@@ -129,7 +134,7 @@ class _Scripts:
                 self.offers[(rank, peer) if sends else (peer, rank)][not sends].append(offer)
 
     def _seconds(self, program: Program | GraphProgram, op: Operation, act: ExecutorAction) -> float:
-        """Return the processor time of an action: a compute function, a reduction or per-message overhead."""
+        """Return the processor time in seconds that `op` costs its rank: computation, reduction or message overhead."""
         if op.task:
             return op.task.seconds
         topology = self.network.topology
@@ -138,7 +143,7 @@ class _Scripts:
         return topology.reducing * self._nbytes(program, op) * (op.kind is OpKind.REDUCE)
 
     def _copied(self, nbytes: int) -> int:
-        """Return the bytes of a message that are copied before it is sent and after it arrives."""
+        """Return how many bytes of a message are charged as CPU copy time at its sender and at its receiver."""
         return nbytes
 
     def _nbytes(self, program: Program | GraphProgram, op: Operation) -> int:
@@ -154,7 +159,7 @@ class _Scripts:
             self.messages[alone.this] = self._add(_Task(alone.this[0], (alone.this,)), [len(self.tasks)])
 
     def _message(self, pair: tuple[int, int], send: _Offer, receive: _Offer, before: list[int]) -> int:
-        """Add the tasks of a message, and return the task that ends on its arrival."""
+        """Add the simulator tasks for a matched send and receive, and return the task that ends on arrival."""
         (src, dst), ends = pair, (send.this, receive.this)
         awaited = receive.after if send.nbytes > self.network.topology.eager else []
         begun = self._add(_Task(src, ends, 0.0, dst, late=True), [*send.after, *awaited])
@@ -163,7 +168,10 @@ class _Scripts:
         return arrived
 
     def workload(self) -> tuple[Workload, Ints, Ints]:
-        """Return (workload, workload index of each of `self.tasks`, index in `self.tasks` of each workload task)."""
+        """Build the task graph that the simulation engine runs, which numbers tasks differently from `self.tasks`.
+
+        Return (graph, graph index of each entry of `self.tasks`, index in `self.tasks` of each graph task).
+        """
         work = Workload(self.network)
         columns = _Columns(*(np.array([getattr(task, name) for task in self.tasks]) for name in _Columns._fields))
         computes, sends = np.flatnonzero(columns.peer < 0), np.flatnonzero(columns.peer >= 0)
@@ -175,7 +183,10 @@ class _Scripts:
         return work, numbers, np.concatenate([computes, of_sends])
 
     def _send(self, work: Workload, columns: _Columns, sends: Ints, numbers: Ints) -> Ints:
-        """Add the message tasks to `work` and record them in `numbers`. Return the origin of each added task."""
+        """Add the message tasks `sends` to the task graph `work`, and store their graph indices in `numbers`.
+
+        Return, for each task added to the graph, the index in `self.tasks` that it came from.
+        """
         ranks, amounts, peers, late = (each[sends] for each in columns)
         ways, latency = self.network.way(ranks, peers)
         numbers[sends] = work.add("programs", ranks, amounts, ways, latency * late)
@@ -226,7 +237,10 @@ class _Scripts:
 
 
 class _PacketScripts(_Scripts):
-    """Converts programs into tasks for packet-level simulation, where message tasks only mark points in time."""
+    """Converts the ranks' programs into simulator tasks, with every message split into packets.
+
+    A message's own tasks take no time. They only mark when it is posted, buffered and delivered.
+    """
 
     def __init__(self, *given: Any) -> None:
         self.moments: list[tuple[int, int, int, int]] = []  # per message: started, expected, buffered, arrived
@@ -264,15 +278,15 @@ def simulate(
     roles: Sequence[int] | None = None,
     runs: int = 1,
 ) -> Timeline:
-    """Simulate the programs of all ranks in virtual time.
+    """Predict the timeline of all ranks' programs (their sends, receives and computations) on a simulated network.
 
     Args:
         programs: The program of each rank, or of each role if `roles` is given.
         where: A network, or a cost model for ranks that each have their own host.
         itemsize: Bytes per element, for programs that do not specify a dtype.
-        roles: The role of each rank. Ranks with the same role behave identically, so only one of them is simulated. It
-            receives the messages sent to any rank of its role, including its own messages.
-        runs: Number of consecutive runs of each program.
+        roles: For each rank, the index in `programs` of the program that represents it. Ranks with the same index
+            (role) behave identically, so only one of them is simulated. It receives the messages sent to any of them.
+        runs: Number of back-to-back executions of each program.
 
     Returns:
         The events, the critical path and the total time.
@@ -286,25 +300,34 @@ def simulate(
 
 
 def programs_of(schedule: Schedule, nbytes: int, segment_nbytes: int) -> Iterator[Program]:
-    """Yield each rank's program for a float32 buffer of `nbytes`, with segments of `segment_nbytes`."""
+    """Yield each rank's program (its sends, receives and reductions) for a schedule on `nbytes` of float32 data.
+
+    Transfers are split into messages of about `segment_nbytes` bytes.
+    """
     count = max(1, nbytes // 4)
     chunk_map = ChunkMap.near_equal(schedule, count, count if schedule.input_chunks else 0)
     return (lower(schedule, rank, chunk_map, max(1, segment_nbytes // 4)) for rank in range(schedule.size))
 
 
 def check_packets(schedule: Schedule, nbytes: int, eager: int, calls: int) -> None:
-    """Raise a `ValueError` if `simulate_plan` needs more than `MOST_PACKETS` packets at this eager limit."""
+    """Raise a `ValueError` if `calls` executions of a schedule have too many packets to simulate one by one.
+
+    `eager` is MPI's eager limit in bytes, which affects how transfers are split into messages.
+    """
     per_chunk = max(1, nbytes) / schedule.chunks / min(segment_between_hosts(nbytes, eager), packets.PACKET)
     count = calls * sum(np.ceil(step.rows().count * per_chunk).sum() for step in schedule.steps)
     if count > MOST_PACKETS:
         raise ValueError(
             f"{schedule.name} on {schedule.size} ranks has {count:.1e} packets, but at most {MOST_PACKETS:.0e} "
-            "can be simulated: use fewer ranks, bytes or calls, or a topology without a window"
+            "can be simulated: use fewer ranks, bytes or calls, or flow-level simulation (a topology that is not "
+            "virtual and sets no `window`)"
         )
 
 
 def simulate_plan(schedule: Schedule, nbytes: int, network: Network, calls: int = 1) -> Outcome:
-    """Simulate `calls` consecutive runs of the programs that `hpcdist.plan` builds for a host buffer of `nbytes`.
+    """Simulate `calls` back-to-back calls of a collective on a CPU buffer of `nbytes` bytes.
+
+    The ranks send the same messages as they would with a real `hpcdist.plan` for this schedule.
 
     Raises:
         ValueError: If the simulation would need more than `MOST_PACKETS` packets.

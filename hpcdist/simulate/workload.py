@@ -1,4 +1,4 @@
-"""Build a graph of compute and message tasks in vectorised batches, simulate it on a network, and analyse it."""
+"""Build a dependency graph of computations and messages, simulate it on a network, and find its critical path."""
 
 from __future__ import annotations
 
@@ -25,7 +25,11 @@ LATENCY = "latency"  # name of the pseudo-resource for time spent on latency
 
 
 class TaskBatch(NamedTuple):
-    """A batch of tasks that were added together: label, first task index, rank of each task, and scheduling kind."""
+    """Simulator tasks that were added together.
+
+    The fields are their label, the index of the first task, the rank of each task, and how they use their resources
+    (fair sharing, FIFO queueing, or waiting until idle).
+    """
 
     what: str
     first: int
@@ -55,7 +59,7 @@ class Workload:
         after: Sequence[ArrayLike] = (),
         sort: int = SHARES,
     ) -> Ints:
-        """Add a batch of tasks.
+        """Add a batch of tasks (computations or messages) to the dependency graph to simulate.
 
         Args:
             what: Label of the tasks in reports.
@@ -86,7 +90,10 @@ class Workload:
         self._edges.append((one, other))
 
     def mark(self, what: str, ranks: Ints, after: Sequence[ArrayLike] = (), lock: ArrayLike = 0) -> Ints:
-        """Add zero-duration tasks that others can depend on, and that may acquire or release a `Tasks.lock`."""
+        """Add zero-duration tasks that serve as synchronization points for other tasks, and return their indices.
+
+        With `lock` = k > 0 a task acquires the simulated lock k, and with -k it releases that lock.
+        """
         numbers = self.add(what, ranks, 0.0, np.full((len(ranks), 1), NONE), after=after)
         self._locks.append((numbers, lock))
         return numbers
@@ -108,19 +115,26 @@ class Workload:
         far: ArrayLike = False,
         times: int = 1,
     ) -> Ints:
-        """Add messages routed by `Network.way`, and return their task indices. Each pays its latency `times` times."""
+        """Add one task per message from rank `src` to rank `dst`, and return the task indices.
+
+        A message's latency is counted `times` times, so that one task can stand for all steps of a ring. If `far` is
+        true, a message is routed as if its receiver were under different switches at every tier.
+        """
         uses, latency = self.network.way(src, dst, far)
         return self.add(what, np.broadcast_to(src, len(uses)), nbytes, uses, latency * times, after=after)
 
     def exchange(self, what: str, rank: int, exchange: Exchange, after: Ints) -> int:
-        """Add an `Exchange` as one task that starts after all tasks in `after`, and return its index."""
+        """Add a set of concurrent messages, such as an all-to-all, as a single task, and return its index.
+
+        The task starts when all tasks in `after` have ended.
+        """
         nbytes, uses, shares, latency = exchange
         (number,) = self.add(what, rank, nbytes, uses[np.newaxis], latency, shares[np.newaxis])
         self.order(after, number)
         return int(number)
 
     def tasks(self) -> Tasks:
-        """Return all tasks as input for `flow_loops.play`, with the network's jitter applied."""
+        """Return all tasks as arrays for the simulation engine, with random jitter applied to their amounts of work."""
         latency, amount = (np.concatenate([row[column] for row in self._columns]) for column in (0, 1))
         if self.network.jitter:
             random = np.random.default_rng(self.network.seed)
@@ -163,7 +177,7 @@ class Workload:
 
 
 class CriticalPathShare(NamedTuple):
-    """A share of the critical path: the activity, the kind of resource that limited it, and its time in seconds.
+    """The time that the critical path spends on one activity (`what`) while limited by one kind of resource.
 
     `most` names the individual resource that was the bottleneck for the longest time.
     """
@@ -176,7 +190,7 @@ class CriticalPathShare(NamedTuple):
 
 @dataclass(frozen=True)
 class Outcome:
-    """The result of simulating a workload, with methods to analyse its critical path and resource utilization."""
+    """The result of a simulation, with methods to analyse its critical path and the utilization of links and CPUs."""
 
     workload: Workload
     tasks: Tasks
@@ -188,7 +202,7 @@ class Outcome:
         return float(self.played.end.max())
 
     def row(self, task: int) -> TaskBatch:
-        """Return the batch that contains `task`."""
+        """Return the batch (tasks added in one call, with their label and ranks) that contains task index `task`."""
         rows = self.workload.rows
         return rows[bisect_right(rows, task, key=lambda row: row.first) - 1]
 
@@ -205,7 +219,7 @@ class Outcome:
             task = int(self.played.cause[task])
 
     def parts(self) -> list[CriticalPathShare]:
-        """Break the critical path down by activity and limiting resource, longest share first."""
+        """Return the time that the critical path spends on each activity and kind of bottleneck, longest first."""
         found: dict[tuple[str, str], dict[int, float]] = defaultdict(lambda: defaultdict(float))
         network = self.workload.network
         for task in self.path():
@@ -237,7 +251,7 @@ class Outcome:
                     )
 
     def shares(self) -> dict[str, float]:
-        """Return the utilization (0 to 1) of the busiest resource of each kind."""
+        """Return, for each kind of resource (such as outgoing NICs), the utilization of its busiest one, 0 to 1."""
         owner = np.repeat(np.arange(len(self.tasks.amount)), np.diff(self.tasks.first))
         network = self.workload.network
         used = np.bincount(self.tasks.uses, self.tasks.weights * self.tasks.amount[owner], len(network.rates))
