@@ -44,7 +44,13 @@ def cluster() -> None:
 @cluster.command()
 @click.option("--hosts", "count", type=click.IntRange(min=1), required=True, help="Number of hosts (n1, n2, ...).")
 @click.option("--rate", type=RATE, required=True, help="Link rate of each host, per direction, e.g. 200mbit.")
-@click.option("--racks", type=click.IntRange(min=1), default=1, show_default=True, help="Number of racks.")
+@click.option(
+    "--racks",
+    type=click.IntRange(min=1),
+    default=1,
+    show_default=True,
+    help="Number of racks to spread the hosts over.",
+)
 @click.option("--rack-rate", type=RATE, help="Uplink rate of each rack, per direction. Required if --racks is above 1.")
 @click.option(
     "--slow",
@@ -54,7 +60,9 @@ def cluster() -> None:
     help="Override the link rate of one host, e.g. n3=20mbit. May be repeated.",
 )
 @click.option(
-    "--front-rate", type=RATE, help="Add a front-end network (eth1) with this link rate. MPI does not use it."
+    "--front-rate",
+    type=RATE,
+    help="Add a second network (eth1) with this link rate, e.g. for storage. MPI does not use it.",
 )
 @click.option(
     "--lossless",
@@ -64,7 +72,7 @@ def cluster() -> None:
 @click.option(
     "--folder",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="Directory that the hosts mount from the head node, once per network. Requires sshfs and socat.",
+    help="Directory to share as a network file system. Hosts mount it over each network. Requires sshfs and socat.",
 )
 @click.option("--slurm", "with_slurm", is_flag=True, help="Start Slurm with the hosts as its nodes. Requires root.")
 @click.option("--cores", type=click.IntRange(min=1), help="Cores per host to declare to Slurm.  [default: 4]")
@@ -185,7 +193,10 @@ def execute(host: str | None, name: str, command: tuple[str, ...]) -> None:
 
 
 def _add_host_command(act: Callable[[str, str], None], done: str, text: str) -> None:
-    """Register a subcommand that calls `act(cluster_name, host)` and then prints "HOST `done`"."""
+    """Register a `hpcdist cluster` subcommand that applies the function `act` to one host.
+
+    `text` is its help text. On success, it prints the host name followed by `done`, as in "n3 is dead".
+    """
 
     @cluster.command(act.__name__, help=text)
     @click.argument("host")

@@ -109,7 +109,7 @@ def _save(cluster: Cluster) -> None:
 
 
 def down(name: str) -> None:
-    """Kill all processes of a cluster, wait for them to exit, and delete the cluster's files.
+    """Shut down the virtual cluster `name`: kill its processes, wait for them to exit, and delete its files.
 
     Also removes the files that a crashed cluster of this name left behind.
 
@@ -140,14 +140,14 @@ def _condition(host: Host, first: Process, link_up: bool) -> HostStatus:
 
 
 def cut(name: str, host_name: str) -> None:
-    """Take down a host's network link, as if its cable were unplugged. Its processes keep running."""
+    """Unplug a virtual host of the cluster `name` from the network. Its processes keep running."""
     with state.lock():
         cluster = state.load(name)
         namespaces.call(cluster.switch, ("ip", "link", "set", require_alive(cluster, host_name).port, "down"))
 
 
 def heal(name: str, host_name: str) -> None:
-    """Restore a host's network link. If the host is dead, restart it without its earlier processes."""
+    """Restore the network link of a virtual host in the cluster `name`, or boot the host again if it is dead."""
     with state.lock():
         cluster = state.load(name)
         host = cluster.network.host(host_name)
@@ -162,7 +162,7 @@ def heal(name: str, host_name: str) -> None:
 
 
 def kill(name: str, host_name: str) -> None:
-    """Kill all processes of a host at once. Its peers see their connections close."""
+    """Kill all processes of a virtual host in the cluster `name`. Other hosts see their connections to it close."""
     with state.lock():
         cluster = state.load(name)
         host = require_alive(cluster, host_name)
@@ -185,12 +185,12 @@ def require_alive(cluster: Cluster, host_name: str) -> Host:
 
 
 def _wait_until_unplugged(cluster: Cluster, host: Host) -> None:
-    """Wait until a dead host's switch port disappears; the kernel removes interfaces asynchronously."""
+    """Wait until the kernel has removed a dead host's port from the virtual switch, which happens asynchronously."""
     namespaces.wait_until(
         lambda: host.port not in [link["ifname"] for link in _links(cluster)], f"the link of {host.name} to be removed"
     )
 
 
 def _links(cluster: Cluster) -> list[dict[str, Any]]:
-    """Return the switch's network interfaces, as reported by `ip -json link show`."""
+    """Return the virtual switch's network interfaces, as reported by `ip -json link show`."""
     return json.loads(namespaces.call(cluster.switch, ("ip", "-json", "link", "show")))

@@ -36,7 +36,7 @@ def mpirun(
     order: Path | None = None,
     survive: bool = False,
 ) -> list[str]:
-    """Return the mpirun command line that starts `slots[i]` ranks on host i. It must be run on the head node.
+    """Return the mpirun command line that starts `slots[i]` ranks on virtual host i. Run it on the head node.
 
     Ranks on the same host use shared memory; ranks on different hosts use TCP. `order` is a host file with one line per
     rank, which overrides the placement. With `survive`, the job keeps running when ranks die.
@@ -105,9 +105,9 @@ def _open_mpi(path: str | None) -> Launcher:
 
 
 def _start_on_head(cluster: Cluster, argv: Sequence[str]) -> subprocess.Popen:
-    """Start `argv` on the head node.
+    """Start the command `argv` on the virtual cluster's head node.
 
-    The child joins the switch's namespaces except for the PID namespace, and is killed when this process exits.
+    The child joins the head node's namespaces except for the PID namespace, and is killed when this process exits.
     """
     variables = environment(os.environ, ALLOW_ROOT, sys.stderr.isatty())
     return subprocess.Popen(
@@ -169,7 +169,10 @@ def _wait(job: subprocess.Popen) -> int:
 
 
 def _require_hosts_up(cluster: Cluster, names: Sequence[str]) -> None:
-    """Raise `StateError` if any of the hosts is dead or cut off; mpirun would hang until TCP times out."""
+    """Raise `StateError` if any host in `names` is dead or its link is down.
+
+    Without this check, mpirun would hang until TCP times out.
+    """
     absent = [each for each in hosts.host_statuses(cluster) if each.host.name in names and each.state != "up"]
     if absent:
         how = ", ".join(f"{each.host.name} is {each.state}" for each in absent)

@@ -1,9 +1,11 @@
 """Create and enter Linux namespaces with util-linux's `unshare` and `nsenter`.
 
 A set of namespaces lives as long as its init process (called `first` in this package). No namespace is bind-mounted
-under a name, so none can leak. The hosts' PID namespaces are nested in the switch's: when the switch's init process
-exits, the kernel kills every process of every host and then removes their interfaces. Until setup is confirmed, the
-switch's init process also exits if the process that started it dies.
+under a name, so none can leak.
+
+A virtual cluster has one set per host and one for the switch that connects the hosts. The hosts' PID namespaces are
+nested in the switch's. When the switch's init process exits, the kernel therefore kills every process of every host and
+removes their interfaces. While a cluster is being set up, that process also exits if its creator dies.
 """
 
 from __future__ import annotations
@@ -114,7 +116,7 @@ def _stat(pid: int) -> list[str] | None:
 
 
 def wait_until(condition: Callable[[], bool], what: str) -> None:
-    """Poll until `condition()` is true. `what` completes the error message "timed out ... waiting for".
+    """Poll until `condition()` is true. `what` names the awaited event for the timeout message.
 
     Raises:
         NamespaceError: If the condition is still false after 20 s.
@@ -127,9 +129,9 @@ def wait_until(condition: Callable[[], bool], what: str) -> None:
 
 
 def check_tools() -> None:
-    """Check that the required system tools are installed.
+    """Check that the system tools needed for virtual hosts, such as ip, tc, nsenter and unshare, are installed.
 
-    Appends /usr/sbin and /sbin to PATH, because ordinary users often lack them.
+    Appends /usr/sbin and /sbin to PATH, because the PATH of ordinary users often lacks them.
 
     Raises:
         NamespaceError: If tools are missing. The message names the packages to install.
@@ -144,7 +146,7 @@ def check_tools() -> None:
 
 
 def start_switch(name: str, folder: Path) -> tuple[Process, IO[str]]:
-    """Create the namespaces of the switch, which also serve as the head node.
+    """Create the Linux namespaces that hold a virtual cluster's network switch and also act as its head node.
 
     Args:
         name: Host name to set in the new namespaces.
@@ -162,7 +164,7 @@ def start_switch(name: str, folder: Path) -> tuple[Process, IO[str]]:
 
 
 def start_host(switch: Process, name: str, folder: Path) -> Process:
-    """Create a host's namespaces inside those of the switch, and return the host's init process."""
+    """Create a virtual host's namespaces, nested in those of the cluster's `switch`, and return its init process."""
     detach = ["sh", "-c", '"$@" &', "sh"]  # reparents `unshare` to the switch's init process
     unshare = ["unshare", "--fork", *ALL_NAMESPACES, "sh", "-c", HOST, "sh", name, str(folder)]
     first, pipe = _start([*enter(switch, *ALL_NAMESPACES), *detach, *unshare], folder)
@@ -171,7 +173,10 @@ def start_host(switch: Process, name: str, folder: Path) -> Process:
 
 
 def _start(command: list[str], folder: Path) -> tuple[Process, IO[str]]:
-    """Start an init process in a new session, and return the process and its stdin. Its only output is its PID."""
+    """Run `command`, which creates namespaces and prints the PID of their init process.
+
+    Returns that init process and a pipe to its stdin. Error output goes to the file `log` in `folder`.
+    """
     log = folder / "log"
     with log.open("w") as messages:
         started = subprocess.Popen(

@@ -57,12 +57,12 @@ class Host:
 
     @property
     def port(self) -> str:
-        """Name of the switch-side interface of the host's link."""
+        """Name of the network interface on the virtual switch to which this host is connected."""
         return f"port-{self.name}"
 
     @property
     def front(self) -> str:
-        """The host's IPv4 address on the front-end network, if the cluster has one."""
+        """The host's IPv4 address on the optional front-end network, a second network that MPI does not use."""
         return on_front(self.address)
 
 
@@ -74,7 +74,7 @@ class Network:
         hosts: All hosts, in order.
         racks: Number of racks.
         rack_rate: Rate of each rack's uplink to the core switch in bit/s, or None if there is only one rack.
-        front_rate: Rate of each host's link to the front-end network in bit/s, or None if there is no such network.
+        front_rate: Rate in bit/s of each host's link to a second, non-MPI network, or None if there is none.
         folder: Directory on this machine that the hosts mount over each network, or "" for none.
         lossless: Whether to emulate a lossless fabric such as InfiniBand, with a small TCP window and queues that are
             large enough never to drop packets.
@@ -128,7 +128,7 @@ def parse_rate(text: str) -> int:
 
 
 def format_rate(bits: int) -> str:
-    """Format a rate in bit/s in the syntax of `parse_rate`: 200000000 becomes "200mbit"."""
+    """Format a rate in bit/s as on the command line: 200000000 becomes "200mbit"."""
     for prefix in "gmk":
         if bits >= _FACTOR[prefix]:
             return f"{bits / _FACTOR[prefix]:.6g}{prefix}bit"
@@ -153,7 +153,7 @@ def network(
         racks: Number of racks. Each rack holds consecutive hosts.
         rack_rate: Uplink rate of each rack in bit/s. Required with several racks, and not allowed with one.
         slow: Link rates in bit/s that override `rate`, by host name.
-        front_rate: Link rate of the front-end network in bit/s, or None for no such network.
+        front_rate: Link rate in bit/s of a second network that MPI does not use, or None for no such network.
         folder: Directory on this machine for the hosts to mount, or "" for none.
         lossless: Whether to emulate a lossless fabric; see `Network`.
 
@@ -185,7 +185,7 @@ def network(
 
 
 def on_front(address: str) -> str:
-    """Map an IPv4 address on the MPI network to the same host's address on the front-end network."""
+    """Map a host's IPv4 address on the MPI network to its address on the second (front-end) network."""
     return FRONT_NET + address.split(".", 2)[2]
 
 
@@ -203,10 +203,10 @@ def hosts_file(plan: Network) -> str:
 
 
 def switch_commands(plan: Network) -> list[Command]:
-    """Return the commands that create the bridges and rack uplinks, to be run in the switch's namespace.
+    """Return the `ip` and `tc` commands that build the virtual switch: its Linux bridges and rack uplinks.
 
-    The head node uses the core bridge's own interface. That bridge gets a fixed MAC address; otherwise Linux would take
-    the address of one of its ports and change it when ports come and go.
+    Run them in the switch's network namespace. The head node uses the interface of the top-level (core) bridge. That
+    bridge gets a fixed MAC address, because Linux would otherwise change the address as ports come and go.
     """
     commands = [
         ("ip", "link", "set", "lo", "up"),
@@ -228,7 +228,7 @@ def switch_commands(plan: Network) -> list[Command]:
 
 
 def _rack(plan: Network, rack: int, rate: int) -> list[Command]:
-    """Return the commands that create a rack's bridge and its uplink, rate-limited in both directions.
+    """Return the `ip` and `tc` commands that create a rack's Linux bridge and its uplink, limited to `rate` each way.
 
     ARP is disabled on the bridge. Otherwise the bridge would answer for the head node and bypass the limited uplink.
     """
@@ -245,12 +245,12 @@ def _rack(plan: Network, rack: int, rate: int) -> list[Command]:
 
 
 def bridge_of(rack: int, racks: int = 2) -> str:
-    """Return the name of the bridge that connects the hosts of `rack`, in a cluster with `racks` racks."""
+    """Return the name of the Linux bridge that connects the hosts of `rack`, in a cluster with `racks` racks."""
     return f"rack{rack}" if racks > 1 else CORE
 
 
 def port_commands(plan: Network, host: Host, pid: int) -> list[Command]:
-    """Return the commands that create a host's links and limit its incoming traffic.
+    """Return the `ip` and `tc` commands that connect a host to the virtual switch and limit its incoming traffic.
 
     Run them in the switch's namespace. `pid` is the PID of the host's init process.
     """
@@ -270,7 +270,7 @@ def _port(plan: Network, port: str, bridge: str, device: str, address: str, rate
 
 
 def host_commands(plan: Network, host: Host) -> list[Command]:
-    """Return the commands that configure a host's interfaces, outgoing rate limit and TCP settings.
+    """Return the commands that configure a virtual host's interfaces, outgoing rate limit and TCP settings.
 
     Run them in the host's namespace.
     """
@@ -299,7 +299,7 @@ def shape(device: str, rate: int, verb: str = "add", lossless: bool = False) -> 
 
 
 def place(ranks: int, hosts: int, per_host: int | None = None) -> list[int]:
-    """Return the number of ranks on each host.
+    """Distribute `ranks` ranks over `hosts` hosts, and return the number of ranks on each host.
 
     Hosts are filled in order with `per_host` ranks each. If `per_host` is None, the ranks are spread evenly.
 

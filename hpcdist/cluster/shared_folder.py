@@ -1,6 +1,6 @@
 """Emulate a network file system: the virtual hosts mount a directory from the head node with sshfs.
 
-The SFTP server has no authentication, because any process that can reach it is already root in the cluster.
+The SFTP server has no authentication, because any process that can reach it is already root in the virtual cluster.
 """
 
 from __future__ import annotations
@@ -30,7 +30,10 @@ def check_tools() -> None:
 
 
 def mount_points(cluster: Cluster) -> dict[str, Path]:
-    """Return the mount points of the shared directory by server address; empty if the cluster has none."""
+    """Return where the virtual hosts mount the cluster's shared directory, keyed by the file server's IP address.
+
+    There is one mount point per network, and none if the cluster has no shared directory.
+    """
     if not cluster.network.folder:
         return {}
     known = {plan.HEAD_ADDRESS: cluster.folder / "back"}
@@ -40,7 +43,7 @@ def mount_points(cluster: Cluster) -> dict[str, Path]:
 
 
 def serve(cluster: Cluster) -> None:
-    """Start the SFTP server on the head node. The server exits when the cluster is shut down."""
+    """Start the SFTP server that exports the shared directory from the head node. It exits with the cluster."""
     listen = ["socat", f"TCP-LISTEN:{PORT},fork,reuseaddr,nodelay", f"EXEC:{SERVER}"]
     inside = namespaces.enter(cluster.switch, *namespaces.ALL_NAMESPACES)
     quiet = subprocess.DEVNULL
@@ -48,7 +51,7 @@ def serve(cluster: Cluster) -> None:
 
 
 def mount(cluster: Cluster, first: Process) -> None:
-    """Mount the shared directory, once per network, on the host whose init process is `first`.
+    """Mount the cluster's shared directory, once per network, on the virtual host whose init process is `first`.
 
     Raises:
         NamespaceError: If sshfs fails.

@@ -154,7 +154,7 @@ def start(cluster: Cluster, equipment: NodeResources) -> None:
 
 
 def start_node(cluster: Cluster, host: str) -> None:
-    """Start slurmd on a restarted host and wait until the node is usable.
+    """Start slurmd on a restarted virtual host, and wait until Slurm can schedule jobs on it.
 
     Raises:
         NamespaceError: If slurmd exits or the node is not usable after 60 s.
@@ -184,7 +184,10 @@ def _node(cluster: Cluster, host: str) -> None:
 
 
 def _daemon(cluster: Cluster, first: Process, log: str, *command: str) -> None:
-    """Start a self-daemonizing program in the namespaces of `first`. Errors include the end of its log."""
+    """Start a Slurm or MUNGE daemon on the virtual host or head node whose init process is `first`.
+
+    If the daemon fails to start, the error includes the end of the log file named `log`.
+    """
     try:
         _call(cluster, first, *command)
     except NamespaceError as error:

@@ -22,7 +22,7 @@ NAME = re.compile(r"[a-z0-9][a-z0-9-]{0,30}")
 
 
 class StateError(RuntimeError):
-    """The cluster's state does not allow the operation: it is not running, already exists, or has a failed host."""
+    """An operation is impossible because the virtual cluster is not running, already exists, or has a failed host."""
 
 
 @dataclass(frozen=True)
@@ -32,7 +32,7 @@ class Cluster:
     Attributes:
         name: Name of the cluster.
         network: The hosts and their links.
-        switch: Init process of the switch's namespaces.
+        switch: Init process of the namespaces that hold the virtual switch and act as the head node.
         hosts: Init process of each host, by host name.
         slurm: Cores and GPUs per host as declared to Slurm, or None if the cluster runs without Slurm.
     """
@@ -45,7 +45,7 @@ class Cluster:
 
     @property
     def folder(self) -> Path:
-        """The cluster's state directory."""
+        """The directory that holds this virtual cluster's state and configuration files."""
         return folder(self.name)
 
 

@@ -11,10 +11,10 @@ EAGER = 60 << 10  # Open MPI's eager limit over TCP, in bytes; see `quirks.eager
 
 
 def topology_of(network: Network) -> Topology:
-    """Return the simulator topology of `network`.
+    """Describe a virtual cluster's `network` as a topology for hpcdist's simulator.
 
     Every host gets the rate of the fastest link (see `slow_links` for the others), and the hosts of a rack share its
-    uplink. The latency is zero; `fitted` sets it.
+    uplink. The latency is left at zero, to be filled in from a measured cost model.
     """
     hosts = tuple(host.name for host in network.hosts)
     racks = tuple(host.rack - 1 for host in network.hosts)

@@ -26,9 +26,9 @@ NAME = "CUDA-aware MPI"
 
 
 def check(job: Job) -> list[Finding]:
-    """Probe for CUDA-aware MPI on the first rank with a GPU, and compare with the support reported on rank 0.
+    """Test whether MPI can send GPU memory, and compare the outcome with the CUDA support that the library reports.
 
-    Collective over `job.comm`.
+    The test runs on the first rank that has a GPU. Collective over `job.comm`.
     """
     said = job.ask_rank_0("query MPI for CUDA support", lambda: claims(next(iter(libraries()), ""), os.environ))
     first = job.ask("detect GPUs", driver.gpus_present).index(True)
@@ -39,7 +39,10 @@ def check(job: Job) -> list[Finding]:
 
 
 def claims(path: str, environment: Mapping[str, str]) -> dict[str, bool]:
-    """Return the CUDA support that the MPI library at `path` reports, keyed by the query or variable reporting it."""
+    """Return whether the MPI library at `path` reports CUDA support, according to each available source.
+
+    The keys name the sources: an MPI query function, an environment variable or an MPI info key.
+    """
     said: dict[str, bool] = {}
     built = query(path, "MPIX_Query_cuda_support")
     if built is not None:
@@ -53,7 +56,7 @@ def claims(path: str, environment: Mapping[str, str]) -> dict[str, bool]:
 
 
 def cached_probe() -> Verdict | None:
-    """Return the cached probe result for this MPI library, driver and transport settings, or run the probe.
+    """Test whether MPI can send GPU memory, or return the cached result for this MPI, driver and transport settings.
 
     A conclusive new result is cached. Returns None if CuPy is not installed.
     """
@@ -71,7 +74,11 @@ def cached_probe() -> Verdict | None:
 
 
 def judge(said: Mapping[str, bool], verdict: Verdict | None) -> Finding:
-    """Return the CUDA-aware MPI finding. The probe's `verdict` takes precedence over the support reported in `said`."""
+    """Report whether MPI is CUDA-aware.
+
+    `verdict` is the result of a test send of GPU memory. It takes precedence over `said`, the support that the library
+    itself reports.
+    """
     claimed = (
         ", ".join(f"{source} reports {'yes' if supported else 'no'}" for source, supported in said.items())
         or "the library does not report whether it supports CUDA"
@@ -143,7 +150,7 @@ else:
 
 @dataclass(frozen=True)
 class Verdict:
-    """The result of the CUDA-aware MPI probe.
+    """The result of a test send of GPU memory, which shows whether MPI is CUDA-aware.
 
     Attributes:
         aware: Whether MPI transferred the buffer correctly, or None if the probe was inconclusive.
@@ -155,7 +162,10 @@ class Verdict:
 
 
 def run(memory: str) -> Verdict:
-    """Run the probe as a single-rank MPI job in a child process. `memory` is `DEVICE` or `HOST`."""
+    """Test in a child process whether MPI can send a buffer, so that a crash does not affect the caller.
+
+    `memory` is the source code that allocates the buffers: `DEVICE` for GPU memory or `HOST` for host memory.
+    """
     try:
         done = subprocess.run(
             [sys.executable, "-c", PROGRAM.format(memory=memory)],
@@ -180,7 +190,10 @@ def singleton_environment(environment: Mapping[str, str]) -> dict[str, str]:
 
 
 def interpret(code: int, output: str, errors: str) -> Verdict:
-    """Derive the probe result from the child's exit code and output. A failure before "ready" is inconclusive."""
+    """Decide whether MPI is CUDA-aware from the exit code and output of the child process that tested it.
+
+    A failure before the child prints "ready" is inconclusive, because it had not tried to send yet.
+    """
     words = output.split()
     if code == 0 and "moved" in words:
         return Verdict(True, "messages of 8 B to 16 MiB arrived intact")

@@ -45,7 +45,7 @@ STDOUT = "-"
     type=click.FloatRange(min=1, max=3600),
     default=20.0,
     show_default=True,
-    help="Time budget in seconds for the network measurement. Host pairs that do not fit in it are skipped.",
+    help="Time limit in seconds for the network measurement. Host pairs not measured by then are skipped.",
 )
 @click.option(
     "--timeout",
@@ -85,7 +85,7 @@ def doctor(checkpoint_dir: Path, network: bool, network_seconds: float, timeout:
 
 
 def exit_if_report_unwritable(comm: MPI.Intracomm, report: Report | None) -> None:
-    """Exit on all ranks if the --json file cannot be written; the reporting rank exits with status 2.
+    """Exit on all ranks if the --json file cannot be written. The rank that holds `report` exits with status 2.
 
     Collective over `comm`.
     """
@@ -97,7 +97,7 @@ def exit_if_report_unwritable(comm: MPI.Intracomm, report: Report | None) -> Non
 
 
 def all_checks(checkpoint_dir: Path, network_seconds: float | None) -> list[Check]:
-    """Return all checks in the order in which they run. `network_seconds=None` skips the network check."""
+    """Return all doctor checks in the order in which they run. `network_seconds=None` skips the network check."""
     from hpcdist.doctor import aware, cores, gpu, hdf5, launch, library, memory, network, storage
     from hpcdist.doctor.job import Check, skipped_check
 
@@ -117,9 +117,9 @@ def all_checks(checkpoint_dir: Path, network_seconds: float | None) -> list[Chec
 
 
 def run(comm: MPI.Intracomm, checks: list[Check], report: Report | None, timeout: float, problem: str | None) -> None:
-    """Run the checks and add their findings to `report`, which is None on all but the reporting rank.
+    """Run the doctor's `checks` and add their results to `report`, which is None on ranks that do not print.
 
-    `problem` is the launcher error from `start`, if any. Collective over `comm`.
+    `problem` is an error message if the launcher gave each process its own MPI world. Collective over `comm`.
     """
     from hpcdist.doctor import launch
     from hpcdist.doctor.job import CheckWatchdog, Job, run_checks, timeout_finding
@@ -142,7 +142,7 @@ def run(comm: MPI.Intracomm, checks: list[Check], report: Report | None, timeout
 
 
 class Report:
-    """The doctor's output: prints findings as they arrive, and writes the summary and JSON at the end."""
+    """The output of `hpcdist doctor`: prints check results as they arrive, and the summary and JSON at the end."""
 
     def __init__(self, file: str | None) -> None:
         self.file = file
@@ -167,7 +167,7 @@ class Report:
         }
 
     def tell(self, finding: Finding) -> None:
-        """Record a finding and print it immediately, so that it is visible even if the next check hangs."""
+        """Record a check result and print it immediately, so that it is visible even if the next check hangs."""
         self.findings.append(finding)
         if self.file != STDOUT:
             click.echo(str(finding))

@@ -105,7 +105,7 @@ def _describe_host(name: str, ranks: dict[int, RankCpuInfo]) -> str:
 
 
 def _shared(name: str, ranks: dict[int, RankCpuInfo]) -> Iterator[str]:
-    """Describe each group of ranks that is bound to the same set of cores and outnumbers those cores."""
+    """Yield a message for each group of ranks on host `name` that is bound to fewer cores than it has ranks."""
     for cores in dict.fromkeys(share.cores for share in ranks.values()):
         bound = [rank for rank, share in ranks.items() if share.cores == cores]
         if len(bound) > len(cores):

@@ -16,7 +16,7 @@ INDENT = 6 + 17  # width of the level and name columns
 
 @dataclass(frozen=True)
 class Finding:
-    """The result of one check, printed as one entry of the report.
+    """The result of one `hpcdist doctor` check, printed as one entry of its report.
 
     Attributes:
         level: `OK`, `WARN`, `FAIL`, or `SKIP` if the check could not run.
@@ -37,7 +37,7 @@ class Finding:
             raise ValueError(f"level must be one of {', '.join(LEVELS)}, got {self.level!r}")
 
     def __str__(self) -> str:
-        """Format the finding for the text report, with "why" and "do" lines if there is a problem."""
+        """Format this check result for the text report. A problem adds lines for its impact ("why") and fix ("do")."""
         first = _wrapped(self.found, f"{self.level:<6}{self.name:<{INDENT - 7}} ")
         more = [
             _wrapped(text, f"{'':{INDENT}}{head:<5}") for head, text in (("why", self.why), ("do", self.todo)) if text
@@ -54,7 +54,7 @@ def _wrapped(text: str, head: str) -> list[str]:
 
 
 def summary(findings: Sequence[Finding]) -> str:
-    """Return the last line of the report, which counts the findings at each level."""
+    """Return the last line of the doctor's report, which counts the ok, warning, failed and skipped results."""
     count = Counter(finding.level for finding in findings)
     words = {OK: "ok", WARN: "with warnings", FAIL: "failed", SKIP: "skipped"}
     return f"{len(findings)} findings: " + ", ".join(f"{count[level]} {word}" for level, word in words.items())

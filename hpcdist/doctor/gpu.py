@@ -1,4 +1,4 @@
-"""GPU checks: one GPU per rank, peer access, CUDA IPC-compatible allocators, and the device-buffer transfer path."""
+"""GPU checks: one GPU per rank, peer access, allocators that work with CUDA IPC, and how GPU data will be sent."""
 
 from __future__ import annotations
 
@@ -48,7 +48,10 @@ def check(job: Job) -> list[Finding]:
 
 
 def device_of(job: RankPlacement, rank: int, seen: Sequence[Devices]) -> str | None:
-    """Return the PCI address of the GPU that `rank` selects by its node-local rank, or None if it sees no GPU."""
+    """Return the PCI address of the GPU that `rank` will use, or None if it sees no GPU.
+
+    The ranks of a node take their visible GPUs round-robin, by node-local rank. `seen` lists the visible GPUs by rank.
+    """
     visible = seen[rank].bus_ids
     return visible[job.nodes[job.node[rank]].index(rank) % len(visible)] if visible else None
 
@@ -133,7 +136,10 @@ def judge_allocators(settings: Sequence[Sequence[str]]) -> Finding:
 
 
 def facts_of(job: Job, allocator: Finding, peers: Finding) -> paths.PathFacts:
-    """Gather the inputs that `paths.decide` needs to select a device-buffer path. Collective over `job.comm`."""
+    """Collect what decides how GPU data is sent: node count, CUDA IPC problems, and whether MPI is CUDA-aware.
+
+    `allocator` and `peers` are the results of the allocator and peer-access checks. Collective over `job.comm`.
+    """
     library = next(iter(libraries()), "")
     known = job.ask(
         "read the cached CUDA-aware MPI probe result",
@@ -147,7 +153,11 @@ def facts_of(job: Job, allocator: Finding, peers: Finding) -> paths.PathFacts:
 
 
 def judge_path(asked: str, facts: paths.PathFacts, cupy: bool) -> Finding:
-    """Report the transfer path that a plan would select for device buffers, given the requested path `asked`."""
+    """Report how hpcdist would send GPU data: through host memory, with CUDA-aware MPI or by peer access.
+
+    `asked` is the requested transfer path, `facts` describes what the job supports, and `cupy` tells whether CuPy is
+    installed.
+    """
     name = "device path"
     if not cupy:
         return Finding(SKIP, name, "CuPy is not installed, so device buffers are not available")

@@ -1,4 +1,4 @@
-"""Infrastructure for running checks: rank placement, gathering per-rank results, error handling and timeouts.
+"""Infrastructure for `hpcdist doctor` checks: rank placement, gathering per-rank results, errors and timeouts.
 
 A watchdog thread enforces a time limit on each check, so a hang is reported and the doctor still terminates.
 """
@@ -27,7 +27,7 @@ GRACE = 1.0  # seconds between the timeout stages: stuck ranks print, rank 0 rep
 
 
 class CheckWatchdog:
-    """A watchdog thread that enforces a time limit on the current check.
+    """A watchdog thread that reports a doctor check that exceeds its time limit, and then aborts the job.
 
     Args:
         seconds: Time limit for each check.
@@ -84,7 +84,7 @@ END = "the end of the check"
 
 
 class OutOfStep(RuntimeError):
-    """Raised when some ranks left a check with a local exception while the others continued."""
+    """Raised when ranks are at different points of a doctor check, because an exception made some leave it early."""
 
 
 class RankPlacement:
@@ -119,12 +119,12 @@ class RankPlacement:
         return [ranks[0] for ranks in self.nodes]
 
     def by_host(self, answers: Sequence[T]) -> dict[str, T]:
-        """Map each host name to the entry of the per-rank list `answers` for the host's lowest rank."""
+        """Turn the per-rank list `answers` into a dict by host name, using the value of each host's lowest rank."""
         return {name: answers[ranks[0]] for name, ranks in zip(self.names, self.nodes, strict=True)}
 
 
 class Job(RankPlacement):
-    """The MPI job under test: its communicator and rank placement. Construction is collective over `comm`.
+    """The MPI job that `hpcdist doctor` checks: its communicator and rank placement. Construction is collective.
 
     Attributes:
         comm: Duplicate of the communicator, reserved for the doctor's messages.
@@ -166,11 +166,14 @@ class Job(RankPlacement):
         return self._allgather(what, answer, problem)
 
     def ask_rank_0(self, what: str, look: Callable[[], T]) -> T:
-        """Call `look` on rank 0 and return its result on all ranks. Collective over `comm`; raises like `ask`."""
+        """Call `look` on rank 0 and return its result on all ranks. Collective over `comm`.
+
+        `what` describes the step for timeout messages. If `look` raises, all ranks raise `AgreedError`.
+        """
         return self.ask(what, lambda: look() if self.rank == 0 else None)[0]  # type: ignore[return-value]
 
     def close(self, problem: str | None) -> str | None:
-        """Finish a check and return the errors of all ranks as one message, or None if there were none.
+        """Finish the current doctor check, and return all ranks' errors as one message, or None if there were none.
 
         `problem` is this rank's error, if any. All ranks receive the same result. Collective over `comm`.
         """
@@ -195,7 +198,7 @@ def format_exception(error: BaseException) -> str:
 
 @dataclass(frozen=True)
 class Check:
-    """A named check and its run-time requirements.
+    """One check of `hpcdist doctor`: its name, its function, and the conditions under which it runs.
 
     Attributes:
         name: Name shown if the check is skipped, raises or times out.
@@ -228,7 +231,7 @@ def run_checks(job: Job, checks: Sequence[Check], tell: Callable[[Finding], None
 
 
 def run_check(job: Job, check: Check) -> list[Finding]:
-    """Run one check and return its findings, or a FAIL finding if it raised. Collective over `job.comm`."""
+    """Run one doctor check and return its results; an exception becomes a failed result. Collective over `job.comm`."""
     found: list[Finding] = []
     problem = None
     with job.limit.on(check.name, check.more):

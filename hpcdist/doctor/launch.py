@@ -43,7 +43,7 @@ def software() -> dict[str, str]:
 
 
 def singletons(problem: str) -> Finding:
-    """Return the FAIL finding for a launcher that started each process as a separate MPI world of size 1.
+    """Return the failed check result for a launcher that started each process as its own MPI world of size 1.
 
     `problem` is the error message that names the launcher.
     """
@@ -62,7 +62,10 @@ def singletons(problem: str) -> Finding:
 
 
 def judge_size(size: int, hosts: int, said: launcher.Started | None) -> Finding:
-    """Compare the MPI world size with the number of processes that the launcher reports in `said`."""
+    """Check that the MPI world's `size` is not below the number of processes that the launcher started.
+
+    `said` holds what the launcher's environment variables report, or None if no launcher was detected.
+    """
     if said is None and size == 1:
         return Finding(
             SKIP, "launcher", "single process without a launcher, so multi-rank checks cannot run; use the same "

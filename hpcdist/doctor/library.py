@@ -1,4 +1,4 @@
-"""MPI library checks: version, thread level, executor, transports and ULFM fault tolerance.
+"""MPI library checks: version, thread level, transports and ULFM fault tolerance, and whether Numba is in use.
 
 Successful ULFM calls do not show that a job survives a rank failure, because they also succeed without fault tolerance
 as long as no rank dies. Without `--with-ft ulfm`, Open MPI 5 still revokes and shrinks communicators, but mpirun aborts
@@ -35,7 +35,10 @@ VARIABLES = ("FI_PROVIDER", "UCX_TLS", "UCX_NET_DEVICES", "I_MPI_FABRICS", "MPIC
 
 
 def check(job: Job) -> list[Finding]:
-    """Query the MPI library on rank 0, assuming that all ranks use the same one. Collective over `job.comm`."""
+    """Check the MPI library's version, thread level, transports and fault tolerance. Collective over `job.comm`.
+
+    Only rank 0 is queried, on the assumption that all ranks use the same library.
+    """
     thread, chosen = job.ask_rank_0("query the MPI library", lambda: (MPI.Query_thread(), transports()))
     revoke, enabled, launcher = job.ask_rank_0(
         "revoke a test communicator", lambda: (can_revoke(), value_of("mpi_ft_enable"), launcher_command())
@@ -50,7 +53,10 @@ def check(job: Job) -> list[Finding]:
 
 
 def judge_executor(numba: bool, said: str | None) -> Finding:
-    """Report whether plans on host buffers use the compiled executor. `said` is the value of HPCDIST_COMPILED."""
+    """Report whether all-reduces in host memory run as Numba-compiled code, and warn if they run as plain Python.
+
+    `numba` tells whether Numba is installed. `said` is the value of the environment variable HPCDIST_COMPILED.
+    """
     if numba and said != "0":
         return Finding(OK, "executor", "compiled (Numba is installed)")
     return Finding(

@@ -25,7 +25,7 @@ LONG = 0.15  # seconds; budget for the latency test, and the round-trip time at 
 
 @dataclass(frozen=True)
 class Link:
-    """A measurement between two ranks: one-way latency of 8 bytes in seconds, and bandwidth in bytes per second."""
+    """Measured speed between two ranks: one-way latency of an 8-byte message in seconds, and bandwidth in bytes/s."""
 
     latency: float
     bandwidth: float
@@ -35,7 +35,7 @@ class Link:
 
 
 def measure(job: Job, peer: int | None) -> Link | None:
-    """Measure the link to rank `peer`, which must make the matching call.
+    """Measure latency and bandwidth to rank `peer` by ping-pong. `peer` must call this function at the same time.
 
     Returns the result on the lower of the two ranks, and None on the higher rank or if `peer` is None.
     """
@@ -55,7 +55,7 @@ def _latency(comm: MPI.Intracomm, peer: int) -> float:
 
 
 def _bandwidth(comm: MPI.Intracomm, peer: int) -> float:
-    """Return the bandwidth in bytes per second, doubling the message size until a round trip takes `LONG`."""
+    """Return the bandwidth to `peer` in bytes/s, from messages that grow to 16 MiB or a round trip of 0.15 s."""
     nbytes, seconds = FIRST, _exchange(comm, peer, FIRST, 1)
     while nbytes < LARGEST and seconds < LONG:
         nbytes *= 2
@@ -64,7 +64,10 @@ def _bandwidth(comm: MPI.Intracomm, peer: int) -> float:
 
 
 def _exchange(comm: MPI.Intracomm, peer: int, nbytes: int, turns: int) -> float:
-    """Time `turns` round trips. Both ranks return the lower rank's time, so they make the same loop decisions."""
+    """Return the seconds for `turns` round trips of `nbytes` bytes with rank `peer`.
+
+    Both ranks return the lower rank's measurement, so that they agree on when to stop measuring.
+    """
     message, leads = np.zeros(nbytes, np.uint8), comm.rank < peer
     comm.sendrecv(None, peer, source=peer)  # synchronize before timing
     start = time.perf_counter()
@@ -110,7 +113,9 @@ def tournament(count: int) -> list[Round]:
 
 
 def sample(count: int, rounds: int, seed: int = 0) -> list[Round]:
-    """Return `rounds` rounds of disjoint host pairs: first all ring neighbors, then random pairings.
+    """Choose which of `count` hosts to measure against each other when there are too many to measure all pairs.
+
+    Returns `rounds` rounds of disjoint host pairs: first all ring neighbors, then random pairings.
 
     The ring takes two rounds, or three if `count` is odd. The random pairings exercise links between switches.
     """
@@ -127,14 +132,17 @@ def _pairing(count: int, draw: random.Random) -> Round:
 
 
 def plan(count: int) -> tuple[list[Round], str]:
-    """Return the measurement rounds for `count` hosts, and a description of their coverage for the report."""
+    """Choose the host pairs whose links to measure, grouped into rounds that each use a host at most once.
+
+    Also returns a phrase for the report that tells whether all pairs of the `count` hosts are covered.
+    """
     if count <= ALL_PAIRS:
         return tournament(count), "all pairs"
     return sample(count, ALL_PAIRS - 1), f"a ring and random pairs, because there are more than {ALL_PAIRS} hosts"
 
 
 def partner(pairs: Sequence[tuple[int, int]], player: int) -> int | None:
-    """Return the host paired with host `player` in this round, or None if `player` is idle."""
+    """Return the host that `pairs` matches with host number `player`, or None if `player` is in no pair."""
     return next((b if a == player else a for a, b in pairs if player in (a, b)), None)
 
 
@@ -163,7 +171,10 @@ def _neighbour(job: Job) -> int | None:
 
 
 def _between(job: Job, give_up: float) -> list[Finding]:
-    """Measure links between hosts, using one rank per host, until all rounds are done or `give_up` is near."""
+    """Measure links between pairs of hosts, using one rank per host.
+
+    Stops early when the deadline `give_up`, a `time.monotonic` value, is near.
+    """
     hosts = len(job.names)
     if hosts == 1:
         return [Finding(SKIP, "between hosts", "one host only")]
@@ -226,7 +237,10 @@ def judge_between(links: Links, words: str) -> list[Finding]:
 
 
 def slow_hosts(links: Links) -> set[str]:
-    """Return the hosts whose fastest link has less than half of the median bandwidth of all hosts' fastest links."""
+    """Return the hosts that are slow on all their links.
+
+    A host is rated by the bandwidth of its fastest link, and is slow if that is below half of the median rating.
+    """
     best = {host: max(link.bandwidth for link in _links_of(links, host).values()) for pair in links for host in pair}
     usual = median(best.values())
     return {host for host, bandwidth in best.items() if bandwidth < usual / 2}

@@ -47,7 +47,7 @@ class ReadStats:
 
 
 def check_renames(job: Job, folder: Path, sees: Sequence[bool]) -> list[Finding]:
-    """Test rename atomicity: rank 0 repeatedly replaces a file while the ranks from `readers_of` read it.
+    """Test rename atomicity: rank 0 repeatedly replaces a file in `folder` while one rank per host reads it.
 
     `sees` tells for each rank whether `folder` is visible to it. Collective over `job.comm`.
     """
@@ -67,7 +67,10 @@ def check_renames(job: Job, folder: Path, sees: Sequence[bool]) -> list[Finding]
 
 
 def readers_of(job: Job, sees: Sequence[bool]) -> list[int]:
-    """Return the second rank on rank 0's host and the first rank on each other host, if they see the directory."""
+    """Choose the ranks that test file sharing with rank 0: one other rank on its host, and one on each other host.
+
+    `sees` tells for each rank whether the test directory is visible to it. Ranks that cannot see it are left out.
+    """
     others = [*job.nodes[job.node[0]][1:2], *(head for head in job.heads if job.node[head] != job.node[0])]
     return [rank for rank in others if sees[rank]]
 
@@ -79,14 +82,17 @@ def _replace(path: Path, version: int) -> None:
 
 
 def replace_often(path: Path) -> None:
-    """Replace the file at `path` with each successive test version, using a rename each time."""
+    """Rename a series of numbered files over `path`, so that concurrent readers can test rename atomicity."""
     for version in range(1, VERSIONS):
         _replace(path, version)
         time.sleep(PAUSE)
 
 
 def read_often(path: Path, patience: float = PATIENCE) -> ReadStats:
-    """Read `path` repeatedly until the last version appears, or until `patience` seconds after it was due."""
+    """Read `path` repeatedly while rank 0 replaces it, and count missing, partial and stale reads.
+
+    Stops when the final version of the file appears, or `patience` seconds after that version was due.
+    """
     seen = ReadStats()
     give_up = time.monotonic() + VERSIONS * PAUSE + patience
     while not seen.last and time.monotonic() < give_up:
@@ -112,7 +118,10 @@ def _judge_text(text: str, seen: ReadStats) -> None:
 
 
 def judge_renames(readers: Mapping[str, ReadStats]) -> Finding:
-    """Fail if any reader saw a missing or torn file; warn about stale handles or a final version never seen."""
+    """Evaluate the rename atomicity test from what each reading rank observed.
+
+    A missing or partial file is a failure. Stale file handles, or never seeing the final version, give a warning.
+    """
     broken = [f"{who}: {seen.missing} missing and {seen.torn} torn files in {seen.reads} reads"
               for who, seen in readers.items() if seen.missing or seen.torn]  # fmt: skip
     if broken:
@@ -149,7 +158,7 @@ LOCK_ADVICE = (
 
 
 def check_locks(job: Job, folder: Path, sees: Sequence[bool], mounts: Mapping[str, Mount]) -> list[Finding]:
-    """Test that flock and fcntl locks held by rank 0 are refused to the ranks from `readers_of`.
+    """Test that flock and fcntl locks held by rank 0 in `folder` exclude ranks on its own host and on other hosts.
 
     Collective over `job.comm`.
     """
@@ -178,7 +187,10 @@ LOCKS = {"flock": fence.acquired, "fcntl locks": _posix}  # `fence.acquired` is 
 
 
 def _take(folder: Path, name: str, held: ExitStack) -> str:
-    """Try to acquire a lock and hold it until `held` closes. Return "granted", "refused" or the OS error text."""
+    """Try to lock a file in `folder` with the lock type `name`, and keep the lock until `held` is closed.
+
+    Returns "granted", "refused" or the OS error text.
+    """
     descriptor = held.enter_context(opened(folder / name.replace(" ", "-"), os.O_RDWR | os.O_CREAT))
     try:
         return GRANTED if LOCKS[name](descriptor, folder) else REFUSED
@@ -187,7 +199,10 @@ def _take(folder: Path, name: str, held: ExitStack) -> str:
 
 
 def attempts(folder: Path) -> dict[str, str]:
-    """Try each kind of lock once, release them, and return the result of `_take` for each."""
+    """Try to take and release a flock and an fcntl lock in `folder`.
+
+    Returns "granted", "refused" or the OS error text for each lock type.
+    """
     with ExitStack() as held:
         return {name: _take(folder, name, held) for name in LOCKS}
 
@@ -196,7 +211,7 @@ def attempts(folder: Path) -> dict[str, str]:
 
 
 def judge_lock(name: str, taken: str, others: Mapping[str, str], mounts: Mapping[str, Mount]) -> Finding:
-    """Check that one kind of lock can be acquired and excludes other ranks.
+    """Check that a type of file lock can be acquired in the checkpoint directory and excludes other ranks.
 
     Args:
         name: "flock" (used by hpcdist and HDF5) or "fcntl locks" (used by MPI-IO).

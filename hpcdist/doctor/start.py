@@ -1,4 +1,7 @@
-"""MPI initialization for the doctor. Warns of likely failures first, because a failed MPI_Init kills the process."""
+"""MPI initialization for `hpcdist doctor`.
+
+Likely problems are printed before MPI_Init is called, because a failed MPI_Init kills the process.
+"""
 
 from __future__ import annotations
 
@@ -22,13 +25,16 @@ SRUN = {"pmix": "srun --mpi=pmix", "hydra": "srun --mpi=pmi2"}
 
 
 def is_first(environment: Mapping[str, str]) -> bool:
-    """Return whether the launcher started this process as rank 0, even if each process is a separate MPI world."""
+    """Return whether the launcher's environment variables mark this process as rank 0, or name no rank at all.
+
+    Unlike the MPI rank, this picks one process even if a mismatched launcher gave each process its own MPI world.
+    """
     ranks = [environment[name] for name in (*RANK_VARIABLES, "SLURM_PROCID") if environment.get(name)]
     return not ranks or ranks[0] == "0"
 
 
 def start(timeout: float) -> tuple[MPI.Intracomm, str | None]:
-    """Initialize MPI and return the world communicator, with a launcher error message or None.
+    """Initialize MPI, and return the world communicator and an error message (None if the launch was correct).
 
     If initialization takes longer than `timeout` seconds, the process prints its stack and exits.
     """
@@ -55,7 +61,10 @@ def start(timeout: float) -> tuple[MPI.Intracomm, str | None]:
 
 
 def launcher_mismatch_warning(environment: Mapping[str, str], library: str) -> Finding | None:
-    """Return a warning if an MPICH derivative was started through PMIx, which makes most builds abort, else None."""
+    """Return a warning if an MPICH-based library was launched through PMIx, and None otherwise.
+
+    Most builds of MPICH and its derivatives abort in MPI_Init under PMIx.
+    """
     made = maker(library)
     if "PMIX_RANK" not in environment or "PMI_RANK" in environment or KIND.get(made or "") != "hydra":
         return None

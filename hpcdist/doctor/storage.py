@@ -29,7 +29,7 @@ VANISHING = ("tmpfs", "ramfs", "devtmpfs")
 
 
 def check(directory: Path, job: Job) -> list[Finding]:
-    """Run all storage checks on `directory`, an absolute path. Collective over `job.comm`."""
+    """Check that `directory`, an absolute path, is suitable for checkpoints. Collective over `job.comm`."""
     token = job.ask_rank_0("choose a temporary directory name", lambda: f".hpcdist-doctor-{uuid.uuid4().hex[:8]}")
     problem, made = job.ask_rank_0(f"create {directory / token}", lambda: _make(directory / token))
     if problem:
@@ -46,7 +46,10 @@ def check(directory: Path, job: Job) -> list[Finding]:
 
 
 def _make(folder: Path) -> tuple[str | None, list[Path]]:
-    """Create the test directory. Return an error message or None, and the new directories, outermost first."""
+    """Create the temporary test directory `folder`, its missing parents and a marker file in it.
+
+    Returns an error message or None, and the directories that were created, outermost first.
+    """
     missing = [each for each in (folder, *folder.parents) if not each.exists()]
     try:
         folder.mkdir(parents=True)
@@ -75,7 +78,10 @@ def _leftovers(left: Sequence[str]) -> list[Finding]:
 
 
 def _inside(job: Job, directory: Path, folder: Path) -> list[Finding]:
-    """Run the checks that use the test directory. Hosts that cannot see it skip the write, rename and lock tests."""
+    """Run the storage checks for the checkpoint `directory`, using its temporary subdirectory `folder`.
+
+    Hosts that cannot see `folder` skip the write, rename and lock tests.
+    """
     mounts = job.ask("find the directory's mount", lambda: mount_of(directory))
     delays = job.ask(f"wait for {folder.name} to appear", lambda: delay(folder / "here"))
     sees = [seconds is not None for seconds in delays]
@@ -95,7 +101,7 @@ def _inside(job: Job, directory: Path, folder: Path) -> list[Finding]:
 
 
 def judge_mounts(directory: Path, mounts: Mapping[str, Mount]) -> Finding:
-    """Report the directory's file system type, and warn if it is memory-backed on any host."""
+    """Report the checkpoint directory's file system type, and warn if it is memory-backed (tmpfs) on any host."""
     kinds = listing(dict.fromkeys(str(mount) for mount in mounts.values()), 3)
     vanishing = [host for host, mount in mounts.items() if mount.kind in VANISHING]
     if vanishing:
@@ -113,7 +119,10 @@ def judge_mounts(directory: Path, mounts: Mapping[str, Mount]) -> Finding:
 
 
 def _routes(job: Job, mount: Mount) -> tuple[str, str, str]:
-    """Return (file server, interface to the server, interface to another host of the job), with "" if unknown."""
+    """Return the file server of `mount`, the network interface that reaches it, and the one that reaches other hosts.
+
+    Each is "" if unknown.
+    """
     others = [name for name in job.names if name != job.names[job.node[job.rank]]]
     between = interfaces.interface_for_host(others[0]) if others else ""
     return mount.server, interfaces.interface_for_host(mount.server) if mount.server else "", between
@@ -150,7 +159,10 @@ def delay(path: Path, patience: float = PATIENCE) -> float | None:
 
 
 def judge_shared(delays: Mapping[str, float | None], mounts: Mapping[str, Mount]) -> Finding:
-    """Check that a file written by rank 0 promptly becomes visible on every host."""
+    """Check that the checkpoint directory is shared: a file written by rank 0 must soon appear on every host.
+
+    `delays` gives each host's seconds until the file appeared, or None if it never did.
+    """
     blind = [host for host, seconds in delays.items() if seconds is None]
     first = next(iter(delays))
     if blind:
@@ -190,7 +202,7 @@ def _write(folder: Path, rank: int) -> str:
 
 
 def judge_writes(answers: Sequence[str | None]) -> Finding:
-    """Check that every rank that sees the directory can write to it.
+    """Check that every rank that can see the checkpoint directory can also write to it.
 
     `answers` has one entry per rank: "" for success, an error text, or None if the rank cannot see the directory.
     """

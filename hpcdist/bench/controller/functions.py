@@ -1,4 +1,4 @@
-"""Sharded functions that the controller benchmarks run on hosts: additions and fixed-duration kernels."""
+"""Workloads for the controller benchmarks: additions and fixed-duration kernels that each allocated host runs."""
 
 from __future__ import annotations
 
@@ -19,12 +19,15 @@ def add(x: float, count: int = 1) -> float:
 
 @controller.sharded(summed=True)
 def add_all(x: NDArray, hosts: int) -> NDArray:
-    """Increment `x` by one through an all-reduce: each host contributes `(x + 1) / hosts`."""
+    """Return this host's share of `x + 1`. The controller sums the shares of all `hosts`, which increments `x`."""
     return (x + 1) / hosts
 
 
 @controller.sharded(like=lambda x, *_: x)
 def sleep(x: NDArray, seconds: float, *after: NDArray) -> NDArray:
-    """Simulate a kernel that takes `seconds` and return `x`. The arrays in `after` only add dependencies."""
+    """Simulate a kernel that takes `seconds`, and return `x` unchanged.
+
+    The arrays in `after` are not read. Passing them makes the call wait until they have been computed.
+    """
     DEVICE.compute(seconds)
     return x

@@ -1,4 +1,4 @@
-"""Failover benchmark of the controller: islands (MPI jobs) attach one at a time and are killed at random moments.
+"""Failover benchmark of the controller: kill islands (MPI jobs that provide its hosts) at random moments.
 
 The calling process is the client, and one island stays up throughout. A program alternates between that island and the
 one to be killed, while a second client computes on the surviving island only. Running this module as a program starts
@@ -39,7 +39,9 @@ FAIL_OVER, DRAIN = "kill, until the program is lowered anew and has ended", "dra
 
 
 class Trials:
-    """Kill and drain trials, run by a controller client.
+    """Trials that time the controller's recovery when an island (an MPI job that provides hosts) is removed.
+
+    An island is either killed or drained, that is, detached in an orderly way.
 
     Args:
         part: Report section that receives the results.
@@ -51,7 +53,10 @@ class Trials:
         self._seconds: dict[str, list[float]] = defaultdict(list)
 
     def run(self, kills: int, client: Client) -> None:
-        """Kill `kills` islands, drain a tenth as many, and record the median and maximum times."""
+        """Kill `kills` islands (attached MPI jobs) one by one, then detach a tenth as many in an orderly way.
+
+        The median and maximum times of attachment and recovery are added to the report.
+        """
         for seed in range(kills + -(-kills // 10)):
             with client.new_client() as own, client.new_client() as other:
                 self._try(own, other, seed, dies=seed < kills)
@@ -61,7 +66,7 @@ class Trials:
             self._part.rows.append(ControllerResult(CHANGES, line, "longest", Spread.of([times.max()])))
 
     def _attached(self, client: Client) -> list[psutil.Process]:
-        """Launch an island, wait until it has attached, and return its processes."""
+        """Launch an island (an MPI job of hosts), wait until it has joined the controller, and return its processes."""
         began, job = time.perf_counter(), self._start()
         while len(client.islands()) < 2:
             if job.poll() is not None:
@@ -109,7 +114,10 @@ def _kill(processes: list[psutil.Process]) -> None:
 
 
 def kill_islands(part: Part, kills: int) -> None:
-    """Run a controller in this process, kill `kills` islands one after another, and add the results to `part`."""
+    """Measure controller failover by killing `kills` islands (MPI jobs that provide hosts) one after another.
+
+    The controller runs in this process. The results are added to the report section `part`.
+    """
     with tempfile.TemporaryDirectory(prefix="hpcdist-bench-") as folder, ExitStack() as jobs:
         file = Path(folder) / "controller.json"
         argv, where = launch_command(HOSTS, [sys.executable, "-m", __name__, str(file)])

@@ -1,4 +1,4 @@
-"""Rank program of `hpcdist bench controller`: measure dispatch rates and scheduling, and run the MPI baselines."""
+"""MPI program of `hpcdist bench controller`: measure dispatch rates and scheduling, and run the MPI baselines."""
 
 from __future__ import annotations
 
@@ -39,14 +39,17 @@ ENOUGH = 95  # percent of the SPMD throughput that counts as parity
 
 @controller.sharded(like=lambda x, _: x)
 def note(x: NDArray, number: int) -> NDArray:
-    """Append the client `number` to this host's call log and return `x` unchanged."""
+    """Record on this host that client `number` had a call executed, and return `x` unchanged.
+
+    The fairness benchmark uses the recorded order to see how the scheduler divided the hosts among clients.
+    """
     NOTED.append(number)
     return x
 
 
 @controller.sharded
 def noted(x: NDArray) -> NDArray:
-    """Return the first `SLOTS` entries of this host's call log, padded with -1."""
+    """Return which client made each of the first 150 calls recorded on this host by `note`, padded with -1."""
     return np.array([*NOTED, *[-1] * SLOTS][:SLOTS])
 
 
@@ -71,7 +74,10 @@ def rate(call: Callable[[int], object], computations: int, seconds: float) -> fl
 
 
 def ours(comm: MPI.Intracomm, seconds: float) -> dict[str, float] | None:
-    """Measure hpcdist.controller's computations per second for each call pattern. Returns None on host ranks."""
+    """Measure hpcdist.controller's computations per second when they are submitted singly, chained or fused.
+
+    Returns the rates by submission pattern on the client rank, and None on host ranks.
+    """
 
     def program(client: Client) -> dict[str, float]:
         hosts = comm.size - 1
@@ -105,7 +111,10 @@ def ours(comm: MPI.Intracomm, seconds: float) -> dict[str, float] | None:
 
 
 def futures(comm: MPI.Intracomm, seconds: float) -> dict[str, float] | None:
-    """Measure the computations per second of mpi4py.futures, whose client waits for every result. None on workers."""
+    """Measure the computations per second of mpi4py.futures, as a baseline for the controller.
+
+    The client waits for every result before it submits the next call. Returns None on worker ranks.
+    """
     with MPICommExecutor(comm, root=0) as given:
         executor: Any = given
         if executor is None:
@@ -122,7 +131,10 @@ def futures(comm: MPI.Intracomm, seconds: float) -> dict[str, float] | None:
 
 
 def ranks_alone(comm: MPI.Intracomm, seconds: float, sleeps: float = 0.0) -> dict[str, float]:
-    """Measure the SPMD baseline: all-reduces per second without a controller, each after `sleeps` seconds of work."""
+    """Measure all-reduces per second in plain SPMD code, as a baseline without a controller.
+
+    Each all-reduce follows `sleeps` seconds of simulated work. Rank 0, which is otherwise the client, stays idle.
+    """
     hosts: Any = comm.Split(comm.rank == 0, comm.rank)
     count, x, total = 8, np.zeros(1), np.empty(1)
     found = 0.0
@@ -147,7 +159,10 @@ def ranks_alone(comm: MPI.Intracomm, seconds: float, sleeps: float = 0.0) -> dic
 
 
 def stages(comm: MPI.Intracomm, rounds: int) -> dict[str, list[float]] | None:
-    """Time a chain of one stage per host with parallel and with sequential dispatch, in seconds per round."""
+    """Time a chain of dependent stages, one per host, dispatched all at once and dispatched one after another.
+
+    Returns the seconds of each round by dispatch mode on the client rank, and None on host ranks.
+    """
 
     def program(client: Client) -> dict[str, list[float]]:
         hosts = [client.allocate(1) for _ in range(comm.size - 1)]
@@ -183,7 +198,11 @@ def stages(comm: MPI.Intracomm, rounds: int) -> dict[str, list[float]] | None:
 
 
 def shares(comm: MPI.Intracomm, weights: tuple[int, ...]) -> float | None:
-    """Return the largest deviation, in scheduler slots, of backlogged clients from their weighted fair shares."""
+    """Measure how fairly the scheduler serves clients with the given `weights` that all have calls waiting.
+
+    Returns the largest difference between the number of calls that a client has had executed and its weighted share of
+    all calls executed so far. Returns None on host ranks.
+    """
 
     def program(client: Client) -> float:
         devices = client.allocate(comm.size - 1)
@@ -207,7 +226,10 @@ def shares(comm: MPI.Intracomm, weights: tuple[int, ...]) -> float | None:
 
 
 def multi_client_utilization(comm: MPI.Intracomm, count: int, seconds: float, rounds: int) -> list[float] | None:
-    """Return the host utilization in percent, per round, when `count` client threads submit short functions."""
+    """Return the percentage of time that hosts compute while `count` client threads submit 3.3 ms functions.
+
+    The result has one value per round, and is None on host ranks.
+    """
     calls = math.ceil(seconds / SMALL / count)
 
     def program(client: Client) -> list[float]:
@@ -228,7 +250,11 @@ def multi_client_utilization(comm: MPI.Intracomm, count: int, seconds: float, ro
 
 
 def parity(comm: MPI.Intracomm, seconds: float) -> Iterator[ControllerResult]:
-    """Yield the controller's throughput relative to SPMD for increasing function durations, until it reaches 95 %."""
+    """Find how long a function must run to hide the controller's dispatch overhead.
+
+    Yields the controller's throughput as a percentage of plain SPMD code for increasing function durations, and stops
+    once it reaches 95 %.
+    """
 
     def program(length: float, client: Client) -> float:
         hosts = comm.size - 1
@@ -255,7 +281,7 @@ def parity(comm: MPI.Intracomm, seconds: float) -> Iterator[ControllerResult]:
 
 
 def work(found: ResultCollector[Part], seconds: float, rounds: int) -> None:
-    """Run the dispatch-rate, staging, fairness, utilization and SPMD-parity measurements. Collective."""
+    """Measure the controller's dispatch rate, parallel dispatch, fairness, utilization and overhead. Collective."""
     comm, rows = found.comm, found.part.rows
     ways: dict[str, Callable[[], dict[str, float] | None]] = {
         tables.OURS: partial(ours, comm, seconds),

@@ -51,7 +51,10 @@ def _measure(
 
 
 def _peers(draft: Draft[Part], environments: Path, *asked: float) -> None:
-    """Run the Ray, Dask and Monarch baselines, each in its own virtual environment, and add their results."""
+    """Measure the dispatch rates of Ray, Dask and Monarch, and add them to the report being written (`draft`).
+
+    Each framework runs in its own virtual environment, a subdirectory of `environments`.
+    """
     part = draft.part
     assert part is not None
     for peer in PEERS:
@@ -76,7 +79,7 @@ def _by(peer: str, python: Path, *asked: float) -> Iterator[ControllerResult]:
 command = options.subcommand(
     KIND,
     KIND.name,
-    "Measure the single-controller runtime: dispatch rates, pipelines, slow or failing islands, and scaling.",
+    "Measure the single-controller runtime: dispatch rates, pipelines, slow or failing host groups, and scaling.",
     _measure,
     click.option(
         "--only",
@@ -88,7 +91,7 @@ command = options.subcommand(
     options.numbers(
         "--hosts",
         "2,4,8",
-        "Comma-separated host counts for the calls benchmark. Each host and the client use one rank.",
+        "Comma-separated host counts for the dispatch-rate benchmark (calls). N hosts need N + 1 ranks.",
         least=1,
     ),
     click.option(
@@ -98,14 +101,16 @@ command = options.subcommand(
         show_default=True,
         help="Directory that contains the virtual environments ray, dask and monarch.",
     ),
-    options.seconds(1.0, "Approximate duration of a sample, in seconds. A pipeline step takes six times as long."),
-    options.rounds(5, "Number of rounds; each round takes one sample of every case."),
+    options.seconds(
+        1.0, "Approximate seconds per timing sample. A step of the pipeline benchmark is six times as long."
+    ),
+    options.rounds(5, "Number of rounds; each round times every compared variant once."),
     click.option(
         "--kills",
         type=click.IntRange(1),
         default=100,
         show_default=True,
-        help="Number of islands to kill in the kills benchmark.",
+        help="Number of islands (MPI jobs attached to the controller) to kill in the failover benchmark (kills).",
     ),
     options.NAME,
 )

@@ -1,4 +1,4 @@
-"""Controller scaling to thousands of hosts: real client dispatch time combined with a simulated network."""
+"""Estimate how the controller scales to thousands of hosts, from measured dispatch times and a simulated network."""
 
 from __future__ import annotations
 
@@ -31,9 +31,10 @@ HOSTS, GPUS, RUNS = (2, 8, 64, 512, 2048), 8, 32
 
 
 class FakeHostLinks(Links):
-    """Fake host links that report every run as finished immediately.
+    """Stand-in for the controller's connections to its hosts, which reports every program run as done at once.
 
-    Run messages are still sent through MPI, to this process, so that the cost of sending is included.
+    A run message (a request to execute a program) is still sent through MPI, to this process itself, so that the
+    benchmark includes the cost of sending.
 
     Attributes:
         longest: Size of the largest run message, in bytes.
@@ -46,7 +47,10 @@ class FakeHostLinks(Links):
         self._pending: deque[int] = deque()
 
     def send(self, rank: int, kind: int, content: bytes = b"") -> None:
-        """Send a run message to this process and queue the reply of `rank`. Other messages are dropped."""
+        """Send a request to run a program to this process instead of host `rank`, and queue that host's reply.
+
+        Messages of any other `kind` are dropped.
+        """
         if kind == MessageKind.RUN:
             self.longest = max(self.longest, len(content))
             self._pending.append(rank)
@@ -56,7 +60,7 @@ class FakeHostLinks(Links):
         """Discard `array`, since the fake hosts need no data."""
 
     def receive(self) -> tuple[int, int, bytes] | None:
-        """Return a completion message for the oldest pending run, or None if no run message has arrived."""
+        """Return a fake host's "done" reply to the oldest unanswered run request, or None if none has arrived."""
         if not (found := super().receive()):
             return None
         slot = HEAD.unpack_from(found[2])[-1]
@@ -64,7 +68,7 @@ class FakeHostLinks(Links):
 
 
 def many_hosts(rounds: int) -> Iterator[ControllerResult]:
-    """Yield the dispatch cost and predicted throughput for each host count in `HOSTS`."""
+    """Yield the controller's dispatch cost and predicted throughput for 2 to 2048 simulated hosts."""
     for hosts in HOSTS:
         for what, value in _figures(hosts, rounds).items():
             yield ControllerResult(SCALE, what, f"{hosts} hosts", Spread.of([value]))

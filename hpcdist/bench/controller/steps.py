@@ -1,4 +1,4 @@
-"""Rank program of `hpcdist bench controller` for pipelined and cross-island steps with fixed-duration kernels."""
+"""MPI program of `hpcdist bench controller` that times pipelined and data-parallel steps with simulated kernels."""
 
 from __future__ import annotations
 
@@ -28,7 +28,10 @@ STEP, ELEMENTS = 0.5, 1 << 18  # compute seconds and gradient elements of a cros
 
 @controller.sharded
 def forward(seconds: NDArray, x: NDArray) -> tuple[NDArray, NDArray]:
-    """Simulate a stage's forward pass. The stage's only weight, `seconds`, holds the duration."""
+    """Simulate a pipeline stage's forward pass, and return `x` as both its output and its saved activation.
+
+    The array `seconds` takes the place of the stage's weights and holds the duration of the pass.
+    """
     DEVICE.compute(float(seconds[0]))
     return x, x
 
@@ -42,7 +45,10 @@ def backward(seconds: NDArray, kept: NDArray, dy: NDArray) -> NDArray:
 
 @controller.sharded
 def both(seconds: NDArray, kept: NDArray, dy: NDArray) -> NDArray:
-    """Simulate both halves of a backward pass, so that the first stage has as much work as the others."""
+    """Simulate a whole backward pass (input gradient and weight gradient) in one call.
+
+    The first pipeline stage needs no input gradient. It uses this function so that it has as much work as the others.
+    """
     DEVICE.compute(2 * float(seconds[0]))
     return dy
 
@@ -54,7 +60,7 @@ def loss(y: NDArray, target: NDArray) -> tuple[NDArray, NDArray]:
 
 
 def _seconds(call: Callable[[], Any], rounds: int) -> NDArray:
-    """Return the seconds of each of `rounds` calls, including the wait for the result."""
+    """Time `call` `rounds` times and return the durations in seconds. Each includes the wait for the result."""
     return np.array([timed(lambda: next(leaves(call())).wait()) for _ in range(rounds)])
 
 
@@ -77,7 +83,10 @@ def _pipeline(schedule: str, depth: int, busy: float, rounds: int, client: Clien
 
 
 def pipelines(comm: MPI.Intracomm, seconds: float, rounds: int) -> Iterator[ControllerResult | None]:
-    """Yield the host utilization of the same workload for each pipeline schedule and depth. None on host ranks."""
+    """Yield the percentage of time that hosts spend computing, for each pipeline schedule and number of stages.
+
+    The total work is the same each time. Only the client rank gets the results; host ranks yield None.
+    """
     for schedule, depths in (("1f1b", (1, 4, 8, 16)), ("zb-h1", (4, 8, 16))):
         for depth in depths:
             yield controller.run(
@@ -99,13 +108,16 @@ def _summed(rounds: int, client: Client) -> ControllerResult:
 
 
 def islands(comm: MPI.Intracomm, seconds: float, rounds: int) -> Iterator[ControllerResult | None]:
-    """Yield the data-parallel step time with the hosts grouped into one island and into two. None on host ranks."""
+    """Yield the data-parallel step time with the hosts in one island (a group scheduled together), then in two.
+
+    Only the client rank gets the results; host ranks yield None.
+    """
     for count in (1, 2):
         yield controller.run(partial(_summed, rounds), count, comm=comm)
 
 
 def work(found: ResultCollector[Part], what: str, seconds: float, rounds: int) -> None:
-    """Run the benchmark named by `what`, "pipelines" or "islands". Collective."""
+    """Run the benchmark named by `what`, "pipelines" or "islands", and save its results in `found`. Collective."""
     for row in {"pipelines": pipelines, "islands": islands}[what](found.comm, seconds, rounds):
         found.part.rows += [row] if row else []
         found.write()

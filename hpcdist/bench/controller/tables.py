@@ -75,7 +75,7 @@ predictions from a formula or from the pipeline simulator.
 
 
 class ControllerResult(saved.Row):
-    """One cell of a table in the controller report.
+    """One measured value of the controller benchmark, with its position in a table of the report.
 
     Attributes:
         table: Name of the measured quantity, including its unit.
@@ -99,7 +99,10 @@ Part = saved.ReportPart[ControllerResult]
 
 
 def label(name: str) -> str:
-    """Return the display label of a stored table, row or column name, keeping a suffix such as ", 10 times"."""
+    """Translate a table, row or column name from the JSON report into the label shown in the Markdown report.
+
+    A repetition count at the end of the name, such as ", 10 times", is kept.
+    """
     stem, comma, count = name.rpartition(", ") if name.endswith(" times") else (name, "", "")
     return LABELS.get(stem, stem) + comma + count
 

@@ -1,4 +1,4 @@
-"""Kill and resume a training run until it completes. Each trial waits for a trigger, kills, and checks the files."""
+"""Kill and resume a training run until it completes, and verify its checkpoints and log after every kill."""
 
 from __future__ import annotations
 
@@ -44,7 +44,11 @@ POLL_INTERVAL = 0.0005  # polling interval in seconds
 
 @dataclass(frozen=True)
 class Choice:
-    """Parameters of one trial: the process to kill, the trigger event, and the steps and seconds to wait."""
+    """Which process one crash trial kills, and when.
+
+    The trial waits for `steps` training steps, then for the `trigger` event (such as a checkpoint commit), and then for
+    `delay` seconds. A kill during start-up waits only for the delay.
+    """
 
     victim: str
     trigger: str
@@ -53,7 +57,10 @@ class Choice:
 
     @classmethod
     def of(cls, number: int, chance: random.Random) -> Choice:
-        """Choose the parameters of trial `number`: the victim round-robin, and the timing at random from `chance`."""
+        """Choose which process crash trial `number` kills, and when.
+
+        The kinds of process take turns, and the timing is drawn from the random generator `chance`.
+        """
         victim = job.VICTIMS[number % len(job.VICTIMS)]
         trigger = DRAFT if victim == job.WRITER else chance.choices(list(WEIGHTS), list(WEIGHTS.values()))[0]
         most = {START: STARTING, STEP: 0.01, DRAFT: SAVING, COMMIT: REMOVING}[trigger]
@@ -61,11 +68,11 @@ class Choice:
 
 
 class Missed(Exception):
-    """The run completed before it could be killed."""
+    """The training run completed before the crash test could kill it."""
 
 
 class Attempt:
-    """One launch of the training job, which a trial will kill."""
+    """One launch of the crash test's training job, from its start until it is killed."""
 
     def __init__(self, process: subprocess.Popen[bytes], out: Path, done: int, steps: int) -> None:
         self.process, self.out, self.done, self.steps = process, out, done, steps
@@ -73,7 +80,7 @@ class Attempt:
         self.members: list[psutil.Process] = []
 
     def kill(self, choice: Choice, chance: random.Random) -> None:
-        """Wait for the chosen moment, kill the victim, and wait for the launcher to exit.
+        """Kill the process that `choice` selects at the moment it specifies, and wait for the MPI launcher to exit.
 
         Raises:
             Missed: The run completed before the kill.
@@ -89,7 +96,7 @@ class Attempt:
             raise Missed
 
     def _reach(self, choice: Choice) -> None:
-        """Wait for the chosen start-up delay or training step."""
+        """Wait until training has advanced by `choice.steps` steps or, for a kill during start-up, for its delay."""
         if choice.trigger == START:
             time.sleep(choice.delay)
         else:
@@ -97,7 +104,10 @@ class Attempt:
             self._until(lambda: _rows(self.out) >= goal)
 
     def _moment(self, choice: Choice) -> psutil.Process | None:
-        """Wait for the trigger event. Return the writing process if it is the victim, otherwise None."""
+        """Wait for the event that triggers the kill, such as the start or the commit of a checkpoint.
+
+        Returns the process that is writing a checkpoint if that process is the one to kill, and None otherwise.
+        """
         directory = self.out / "checkpoints"
         if choice.victim == job.WRITER:
             return self._until(lambda: job.writing(self.members, directory))
@@ -122,7 +132,7 @@ class Attempt:
         return found
 
     def stop(self) -> None:
-        """Kill the job if its launcher is still running, which happens after a hang or an interrupt."""
+        """Kill the whole training job if it is still running, for example after a hang or Ctrl-C."""
         if self.process.poll() is None:
             job.kill(job.JOB, self.launcher, job.ranks(self.launcher), None, random.Random())
             self.process.wait(PATIENCE)
@@ -132,7 +142,7 @@ class Attempt:
         return not any(map(psutil.Process.is_running, self.members))
 
     def wait_for_end(self) -> list[psutil.Process]:
-        """Wait for the ranks to exit. Kill and return any that are still running after `SOON` seconds."""
+        """Wait up to 20 s for the training job's ranks to exit. Kill and return any that are still running."""
         _, alive = psutil.wait_procs(self.members, timeout=SOON)
         for process in alive:
             process.kill()
@@ -146,7 +156,7 @@ def _rows(out: Path) -> int:
 
 
 def examine(number: int, choice: Choice, attempt: Attempt, reference: Reference) -> Trial:
-    """Compare the log and the checkpoints of a killed run with the reference run, and return the trial's result."""
+    """Compare the log and checkpoints of a killed training run with those of an uninterrupted run (`reference`)."""
     directory = attempt.out / "checkpoints"
     orphans = not attempt.ended()
     rows, drafts, paths = log(attempt.out), leftovers(directory), committed(directory)
@@ -160,7 +170,7 @@ def examine(number: int, choice: Choice, attempt: Attempt, reference: Reference)
 
 
 def _compare(path: Path, reference: Reference, trial: Trial) -> None:
-    """Read a committed checkpoint, and record in `trial` if it is unreadable or differs from the reference."""
+    """Record in `trial` if the checkpoint at `path` is unreadable or differs from that of the uninterrupted run."""
     try:
         checkpoint = inspect(path)
         if digests(checkpoint) != reference.digests.get(checkpoint.step):
@@ -171,20 +181,25 @@ def _compare(path: Path, reference: Reference, trial: Trial) -> None:
 
 
 class Chain:
-    """One training run in the directory `out`, killed and resumed repeatedly. Results are appended to `part`."""
+    """One training run in the directory `out`, which is killed and resumed until it completes.
+
+    The result of each kill is appended to the report section `part`.
+    """
 
     def __init__(self, job: Job, reference: Reference, out: Path, part: CrashSection) -> None:
         self.job, self.reference, self.out, self.part = job, reference, out, part
         self._orphans: list[Attempt] = []
 
     def run(self, numbers: range, seed: int) -> int:
-        """Run the trials in `numbers` until the training run is nearly complete, then finish and verify that run.
+        """Kill and resume the training run once per trial number in `numbers`, then let it finish and verify it.
+
+        The remaining trials are left out once the training run is nearly complete.
 
         Returns:
             The number of trials performed.
 
         Raises:
-            JobError: The training job failed without being killed.
+            JobError: The training job failed on its own, not because of a deliberate kill.
         """
         done = 0
         while done < len(numbers) and len(log(self.out)) < self.reference.steps - FARTHEST:
@@ -212,7 +227,10 @@ class Chain:
         self.part.rows.append(examine(number, choice, attempt, self.reference))
 
     def _end(self, attempt: Attempt, choice: Choice) -> None:
-        """Wait for the ranks to exit, unless the launcher was killed: orphans may overlap with the next launch."""
+        """Clean up after a kill: wait for the ranks to exit, and report an error if they do not.
+
+        If only the MPI launcher was killed, do not wait, so that its orphaned ranks can overlap with the next launch.
+        """
         attempt.stop()
         if choice.victim == job.LAUNCHER:
             self._orphans.append(attempt)
@@ -220,14 +238,17 @@ class Chain:
             self.part.wrong.append(f"ranks kept running long after {choice.victim} was killed")
 
     def _note_resumed(self, words: str, started: bool) -> None:
-        """Record in the previous trial the step that this launch resumed from, if its output `words` shows it."""
+        """Record in the previous kill's result which step training resumed from, parsed from the output `words`.
+
+        If training `started` but reported no resume, the step is 0.
+        """
         before: Trial | None = self.part.rows[-1] if self.part.rows else None
         if before and before.resumed is None:
             step = resumed_from(words)
             before.resumed = 0 if step is None and started else step
 
     def _check_end(self) -> None:
-        """Verify that the completed run has the reference run's log and checkpoints, then delete its directory."""
+        """Verify the completed run's log and checkpoints against the uninterrupted run, then delete its directory."""
         wrong = []
         for attempt in self._orphans:
             wrong += ["ranks kept running after their launcher was killed"] if attempt.wait_for_end() else []
@@ -255,7 +276,7 @@ class Chain:
 
 
 def run(part: CrashSection, job: Job, written: Callable[[], None] = lambda: None) -> None:
-    """Run the number of kill trials given by `part.config`.
+    """Run the crash test: kill and resume training runs until `part.config["trials"]` kills have been checked.
 
     Args:
         part: Report section that receives the results.
@@ -263,7 +284,7 @@ def run(part: CrashSection, job: Job, written: Callable[[], None] = lambda: None
         written: Called after each completed training run.
 
     Raises:
-        JobError: The training job failed without being killed.
+        JobError: The training job failed on its own, not because of a deliberate kill.
     """
     began = monotonic()
     trials, number = part.config["trials"], 0

@@ -41,8 +41,8 @@ _RESUMED = re.compile(r"resumed from .* after (\d+) of \d+ steps")
 def each_setting() -> Iterator[tuple[str, ...]]:
     """Yield sets of `hpcdist train` flags that cover every optimizer, learning-rate policy, precision and codec.
 
-    The sets also vary optimizer sharding and gradient accumulation. The last set enables the shadow rank, which writes
-    the checkpoints itself.
+    The sets also vary optimizer sharding and gradient accumulation. The last set enables the shadow rank, an extra rank
+    that receives the reduced gradients and writes the checkpoints.
     """
     for number in range(max(map(len, (OPTIMIZERS, POLICIES, TYPES)))):
         optimizer, policy, precision = ([*names][number % len(names)] for names in (OPTIMIZERS, POLICIES, TYPES))
@@ -56,12 +56,12 @@ def each_setting() -> Iterator[tuple[str, ...]]:
 
 
 class JobError(RuntimeError):
-    """The training job failed or hung without being killed."""
+    """The crash test's training job failed or hung on its own, not because of a deliberate kill."""
 
 
 @dataclass(frozen=True)
 class Job:
-    """Launch settings of the training job.
+    """Launch settings of the training job that the crash test kills.
 
     Args:
         ranks: Number of ranks.
@@ -76,7 +76,7 @@ class Job:
     settings: tuple[str, ...] = ()
 
     def start(self, out: Path, keep: int = KEEP) -> subprocess.Popen[bytes]:
-        """Start or resume a run in the directory `out`, appending its output to `out/output.txt`."""
+        """Start or resume a training run in the directory `out`, appending its output to `out/output.txt`."""
         options = ["--checkpoint-every", str(EVERY), "--checkpoint-writers", str(self.writers), "--keep", str(keep)]
         train = [*HPCDIST, *TRAIN, *self.settings, *options, "--out", str(out), "--resume", "auto"]
         own = {
@@ -97,7 +97,7 @@ class Job:
             )
 
     def finish(self, out: Path, keep: int = KEEP) -> None:
-        """Start or resume a run in the directory `out`, and wait for it to complete.
+        """Start or resume a training run in the directory `out`, and wait for it to complete.
 
         Raises:
             JobError: The run failed or timed out.
@@ -114,19 +114,19 @@ class Job:
 
 
 def read_output(out: Path) -> str:
-    """Return the combined output of all launches of the run in `out`."""
+    """Return everything that the training run in the directory `out` has printed, across all its restarts."""
     path = out / "output.txt"
     return path.read_text(errors="replace") if path.exists() else ""
 
 
 def resumed_from(text: str) -> int | None:
-    """Return the step that a launch resumed from, parsed from its output `text`, or None if none is mentioned."""
+    """Return the step that a training run resumed from, according to its output `text`, or None if it names none."""
     found = _RESUMED.findall(text)
     return int(found[-1]) if found else None
 
 
 def log(out: Path) -> list[dict[str, str]]:
-    """Return the complete rows of the training log in `out`, without the timing columns."""
+    """Return the rows of the training log in directory `out`, without timing columns or a half-written last line."""
     path = out / "log.csv"
     text = path.read_text() if path.exists() else ""
     rows = list(csv.DictReader(text[: text.rfind("\n") + 1].splitlines()))
@@ -134,7 +134,7 @@ def log(out: Path) -> list[dict[str, str]]:
 
 
 def digests(checkpoint: Checkpoint) -> dict[str, str]:
-    """Read and verify a checkpoint, and return the digest of each array.
+    """Read and verify a checkpoint, and return a hash of each array for comparison with other runs.
 
     Raises:
         DamagedCheckpoint: The checkpoint is incomplete or corrupt.
@@ -144,19 +144,19 @@ def digests(checkpoint: Checkpoint) -> dict[str, str]:
 
 @dataclass(frozen=True)
 class Reference:
-    """The log and the checkpoint digests (by step) of an uninterrupted run."""
+    """Expected results for the crash test: the log and per-step checkpoint hashes of an uninterrupted training run."""
 
     log: list[dict[str, str]]
     digests: dict[int, dict[str, str]]
 
     @property
     def steps(self) -> int:
-        """Total number of steps in the run."""
+        """Total number of training steps in the uninterrupted run."""
         return len(self.log)
 
     @classmethod
     def of(cls, job: Job, out: Path) -> Reference:
-        """Run `job` to completion in `out`, and collect its log and checkpoint digests."""
+        """Train without interruption in the directory `out`, and collect the log and the checkpoints' hashes."""
         job.finish(out, keep=ALL)
         found = [inspect(path) for path in committed(out / "checkpoints")]
         return cls(log(out), {checkpoint.step: digests(checkpoint) for checkpoint in found})
@@ -172,7 +172,7 @@ def ranks(launcher: psutil.Process) -> list[psutil.Process]:
 
 
 def writing(processes: list[psutil.Process], directory: Path) -> psutil.Process | None:
-    """Return the first process that has a file of an uncommitted checkpoint in `directory` open, or None."""
+    """Return the first of `processes` that is writing a checkpoint in `directory`, based on open files, or None."""
     within = re.compile(re.escape(str(directory.resolve())) + r"/step-\d+\.tmp-[^/]*/.+")
     return next((process for process in processes if _has_open(process.pid, within)), None)
 
@@ -199,7 +199,7 @@ def kill(
     writer: psutil.Process | None,
     chance: random.Random,
 ) -> None:
-    """Send SIGKILL to the processes selected by `victim`.
+    """Send SIGKILL to a random rank, the checkpoint writer, the MPI launcher or the whole job, as `victim` selects.
 
     Args:
         victim: One of `VICTIMS`.

@@ -1,4 +1,4 @@
-"""Results of crash trials: which checkpoint stage each kill interrupted, what was found, and the Markdown report."""
+"""Results of the checkpoint crash test: what each kill interrupted, which checks failed, and the Markdown report."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def leftovers(directory: Path) -> dict[str, frozenset[str]]:
 
 
 def stage(drafts: Mapping[str, Collection[str]], newest: int) -> str:
-    """Return the checkpoint stage that a kill interrupted, one of `STAGES`.
+    """Return which stage of checkpointing a kill interrupted: idle, writing shards, committing or pruning.
 
     Args:
         drafts: Temporary checkpoint directories, as returned by `leftovers`.
@@ -48,16 +48,19 @@ def stage(drafts: Mapping[str, Collection[str]], newest: int) -> str:
 
 
 def _has_all_parts(files: Collection[str]) -> bool:
-    """Return whether all shards were written, as shown by the index file or a (possibly temporary) manifest."""
+    """Return whether the `files` of an uncommitted checkpoint show that all its shards were written.
+
+    The evidence is the index file or the manifest, possibly under a temporary name. Both are written after the shards.
+    """
     manifest = any(MANIFEST.partition(".")[0] in name for name in files)
     return manifest or (STATE in files and any(map(_SHARD.fullmatch, files)))
 
 
 class Trial(saved.Row):
-    """Result of one kill.
+    """Result of killing a training run once and checking the checkpoints and log that it left behind.
 
     Attributes:
-        number: Trial number. Together with the seed, it determines the victim and the timing.
+        number: Trial number. Together with the seed, it determines which process is killed, and when.
         victim: Process that was killed, one of `VICTIMS`.
         trigger: Event that the kill waited for.
         stage: Checkpoint stage that the kill interrupted, one of `STAGES`.
@@ -90,7 +93,7 @@ class Trial(saved.Row):
 
     @property
     def lost(self) -> int | None:
-        """Number of steps that had to be repeated, or None if the resume step is unknown."""
+        """Number of training steps that had to be repeated after the kill, or None if the resume step is unknown."""
         return None if self.resumed is None else max(0, self.logged - self.resumed)
 
     def problems(self) -> list[str]:
@@ -111,7 +114,7 @@ class CrashSection(saved.ReportPart):
 
     Attributes:
         rows: One result per trial.
-        complete: Number of runs that completed with the same log and checkpoints as the reference run.
+        complete: Number of runs that completed with the same log and checkpoints as an uninterrupted run.
     """
 
     rows: list[Trial] = field(default_factory=list)

@@ -1,4 +1,4 @@
-"""The `hpcdist bench crash` command, which runs the kill trials and writes their report."""
+"""The `hpcdist bench crash` command, which kills training runs at random moments and reports on their checkpoints."""
 
 from __future__ import annotations
 
@@ -27,7 +27,10 @@ def measure(
     writers: int,
     scratch: Path | None,
 ) -> None:
-    """Run the kill trials for each selected set of training flags, saving the report after each completed run."""
+    """Run the crash test once per selected set of `hpcdist train` flags.
+
+    The report being written (`draft`) is saved whenever a repeatedly killed training run completes.
+    """
     draft.config["every"] = EVERY
     wanted = [((), trials), *((settings, each_setting) for settings in job.each_setting() if each_setting)]
     named = {" ".join(settings) or "crash": (settings, number) for settings, number in wanted}
@@ -66,19 +69,19 @@ command = options.subcommand(
         type=click.IntRange(min=0),
         default=0,
         show_default=True,
-        help="Number of additional kills for each optimizer, learning-rate policy, precision and codec.",
+        help="Number of extra kills per optimizer, learning-rate policy, precision and gradient compression codec.",
     ),
     click.option(
         "--only",
         default="",
-        help="Run only the settings whose training flags contain this text, e.g. codec.  [default: all]",
+        help="Test only the --each-setting configurations whose flags contain this text, e.g. codec.  [default: all]",
     ),
     click.option(
         "--seed",
         type=int,
         default=0,
         show_default=True,
-        help="Random seed that selects the ranks to kill and the timing.",
+        help="Random seed that selects which ranks are killed, and when.",
     ),
     click.option(
         "--ranks", type=click.IntRange(min=1), default=4, show_default=True, help="Number of ranks of the training run."
@@ -93,6 +96,6 @@ command = options.subcommand(
     click.option(
         "--scratch",
         type=click.Path(file_okay=False, exists=True, path_type=Path),
-        help="Directory for the runs' temporary files.  [default: the system's temporary directory]",
+        help="Directory for the training runs' temporary files.  [default: the system's temporary directory]",
     ),
 )

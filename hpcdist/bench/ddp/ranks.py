@@ -1,4 +1,4 @@
-"""Rank program of `hpcdist bench ddp`: time PyTorch training steps with hpcdist and with DDP."""
+"""MPI program of `hpcdist bench ddp`: time PyTorch training steps with hpcdist and with DDP."""
 
 from __future__ import annotations
 
@@ -85,7 +85,10 @@ class TrainedModel:
 
 
 def measure(comm: MPI.Intracomm, name: str, most: int, seconds: float) -> DdpResult:
-    """Time training steps of the model `name` with each synchronization method. Collective over `comm`."""
+    """Time training steps of the model `name` with hpcdist, with DDP and without gradient synchronization.
+
+    Runs at most `most` timing rounds, within about `seconds`. Collective over `comm`.
+    """
     ways = {way: TrainedModel(comm, way, MODELS[name]) for way in (ALONE, DDP, OURS)}
     losses = {way: [trained.step() for _ in range(ALIKE)] for way, trained in ways.items()}
     apart = max(abs(ours - theirs) / theirs for ours, theirs in zip(losses[OURS], losses[DDP], strict=True))
@@ -109,7 +112,7 @@ def measure(comm: MPI.Intracomm, name: str, most: int, seconds: float) -> DdpRes
 
 
 def work(found: ResultCollector[DdpSection], rounds: int, seconds: float) -> None:
-    """Set up the Gloo process group and measure every model in `MODELS`. Collective."""
+    """Set up a Gloo process group, and compare hpcdist with DDP on each benchmark model. Collective."""
     comm = found.comm
     torch.set_num_threads(threads_per_rank(comm))
     with tempfile.TemporaryDirectory(prefix="hpcdist-bench-") as folder:

@@ -1,4 +1,4 @@
-"""Command, result rows and table of `hpcdist bench ddp`."""
+"""Command definition, result types and report table of `hpcdist bench ddp`."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ to 90th percentile in parentheses.
 
 
 class DdpResult(saved.Row):
-    """Step timings of one model.
+    """Training step times of one model with hpcdist, with PyTorch DDP and without gradient synchronization.
 
     Attributes:
         model: Model name.
@@ -52,7 +52,7 @@ class DdpResult(saved.Row):
 
 
 class DdpSection(saved.ReportPart):
-    """Results for one rank count or host count."""
+    """Section of the DDP comparison report, with the results for one number of ranks or virtual hosts."""
 
     rows: list[DdpResult] = field(default_factory=list)
 
@@ -101,12 +101,17 @@ command = options.subcommand(
     "Compare the step time of hpcdist.adapters.torch with DistributedDataParallel over Gloo.",
     measure,
     options.TORCH,
-    options.numbers("--ranks", "2", "Comma-separated rank counts to run on this machine; 0 to skip.", none=True),
     options.numbers(
-        "--hosts", "4", "Comma-separated virtual host counts, with one rank per host; 0 to skip.", none=True
+        "--ranks", "2", "Comma-separated rank counts to run on this machine. 0 runs on virtual hosts only.", none=True
+    ),
+    options.numbers(
+        "--hosts",
+        "4",
+        "Comma-separated virtual host counts, with one rank per host. 0 uses no virtual hosts.",
+        none=True,
     ),
     options.rate("1gbit"),
-    options.rounds(15, "Maximum number of rounds per model."),
-    options.seconds(60, "Approximate time budget per rank or host count, in seconds."),
+    options.rounds(15, "Maximum number of timing rounds per model."),
+    options.seconds(60, "Approximate seconds of measurement for each value of --ranks and --hosts."),
     options.NAME,
 )

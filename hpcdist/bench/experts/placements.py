@@ -1,4 +1,4 @@
-"""Evaluate expert placements after the load has drifted: unchanged, incrementally repaired, or recomputed."""
+"""Compare ways to place experts on GPUs after their loads change: keep, repair or recompute the placement."""
 
 from __future__ import annotations
 
@@ -27,7 +27,10 @@ LOADS = {"lognormal, 0.5": _lognormal(0.5), "lognormal, 1": _lognormal(1.0), "Zi
 
 
 def busiest(phy2log: NDArray, load: NDArray, gpus: int) -> NDArray:
-    """Return the maximum GPU load divided by the mean, per layer. Replicas of an expert split its load evenly."""
+    """Return the maximum GPU load divided by the mean, per layer. Replicas of an expert split its load evenly.
+
+    `phy2log[layer]` gives the expert of each replica, GPU by GPU. `load[layer]` gives the load of each expert.
+    """
     layers, experts = load.shape
     count = np.stack([np.bincount(slots, minlength=experts) for slots in phy2log])
     sums = np.take_along_axis(load / count, phy2log, axis=1).reshape(layers, gpus, -1).sum(axis=2)
@@ -35,7 +38,10 @@ def busiest(phy2log: NDArray, load: NDArray, gpus: int) -> NDArray:
 
 
 def placements() -> Iterator[PlacementResult]:
-    """Yield the placement results for every load distribution and drift. The results are deterministic."""
+    """Yield the GPU load balance with a kept, a repaired and a recomputed expert placement.
+
+    There is one result per synthetic load distribution and amount of random load change. The results are deterministic.
+    """
     for name, draw in LOADS.items():
         for drift in DRIFTS:
             rng = np.random.default_rng(0)

@@ -1,4 +1,4 @@
-"""Rank program of `hpcdist bench experts`: time token dispatch and combine with each method."""
+"""MPI program of `hpcdist bench experts`: time token dispatch and combine with hpcdist, MPI_Alltoallv and Gloo."""
 
 from __future__ import annotations
 
@@ -52,7 +52,10 @@ class Micro(NamedTuple):
 
 
 class HpcdistDispatch:
-    """Dispatch and combine with hpcdist's `Dispatcher`. `sent` counts the bytes of this rank's last dispatch."""
+    """Mixture-of-experts token dispatch and combine with hpcdist, wrapped for benchmarking.
+
+    The attribute `sent` holds the token bytes that this rank sent to other ranks in its last dispatch.
+    """
 
     def __init__(
         self, comm: MPI.Intracomm, experts: int, width: int, topology: Sequence[int] | None = None, shared: bool = False
@@ -61,7 +64,7 @@ class HpcdistDispatch:
         self._rank, self._inputs, self._sums, self.sent = comm.rank, *(RowBuffer(width, FLOAT) for _ in range(2)), 0
 
     def __call__(self, micro: Micro, multiplied: bool = False) -> NDArray:
-        """Dispatch and combine `micro`, and return the weighted sums. Collective.
+        """Send the tokens of micro-batch `micro` to their experts, and return each token's weighted sum. Collective.
 
         If `multiplied` is true, each expert scales its inputs, so that misrouted tokens change the result.
         """
@@ -87,7 +90,10 @@ class AllToAll:
         self._inputs = RowBuffer(width, FLOAT)
 
     def __call__(self, micro: Micro, multiplied: bool = False) -> NDArray:
-        """Dispatch and combine `micro`, and return the weighted sums; see `HpcdistDispatch.__call__`. Collective."""
+        """Send the tokens of micro-batch `micro` to their experts, and return each token's weighted sum. Collective.
+
+        If `multiplied` is true, each expert scales its inputs, so that misrouted tokens change the result.
+        """
         comm, ends, top_k = self._comm, self._ends, micro.experts.shape[1]
         flat = micro.experts.reshape(-1)
         order = np.argsort(flat, kind="stable")
@@ -130,7 +136,10 @@ def by_mpi(comm: MPI.Intracomm, here: NDArray, out: Sequence[int], there: NDArra
 
 @contextmanager
 def gloo(comm: MPI.Intracomm) -> Iterator[Exchange | None]:
-    """Yield a row-exchange function that uses Gloo's all-to-all, or None without torch. Collective over `comm`."""
+    """Set up Gloo, and yield a function that exchanges array rows with its all-to-all. Collective over `comm`.
+
+    Yields None if torch is not installed.
+    """
     if not find_spec("torch"):
         yield None
         return
@@ -158,7 +167,9 @@ def micro_batches(comm: MPI.Intracomm, workload: str, tokens: int, width: int, e
 
 
 def min_bytes_sent(micro: Micro, part: NDArray, mine: int) -> int:
-    """Return the minimum bytes that this rank must send: one copy of each token per remote rank or node it needs.
+    """Return a lower bound on the bytes that this rank sends to dispatch a micro-batch.
+
+    Each token must be sent once to every other rank (or node) that holds one of its experts.
 
     Args:
         micro: This rank's micro-batch.
@@ -179,7 +190,7 @@ def measure(
     most: int,
     seconds: float,
 ) -> DispatchResult:
-    """Verify and time one workload with every dispatch method. Collective."""
+    """Verify and time each dispatch implementation in `ways` on one token-routing pattern. Collective."""
     comm, owner = found.comm, owners(experts, found.comm.size)
     parts = {OURS: np.array(found.topology)[owner], MESSAGES: owner}
     own = {OURS: found.topology[comm.rank], MESSAGES: comm.rank}
@@ -216,7 +227,7 @@ def work(
     rounds: int,
     seconds: float,
 ) -> None:
-    """Measure every workload, then evaluate expert placements on rank 0. Collective."""
+    """Time token dispatch for every routing pattern, then evaluate expert load balancing on rank 0. Collective."""
     comm = found.comm
     with gloo(comm) as by_gloo:
         ways: dict[str, DispatchMethod] = {

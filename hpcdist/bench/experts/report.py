@@ -1,4 +1,4 @@
-"""Command, result rows and tables of `hpcdist bench experts`."""
+"""Command definition, result types and report tables of `hpcdist bench experts`."""
 
 from __future__ import annotations
 
@@ -53,7 +53,9 @@ from scratch. The percentage of expert slots that change is in parentheses.
 
 
 class DispatchResult(saved.Row):
-    """Results of one routing workload. Every dictionary is keyed by dispatch method.
+    """Time and traffic of mixture-of-experts dispatch and combine for one token-routing pattern.
+
+    Every dictionary is keyed by the implementation measured, such as hpcdist or MPI_Alltoallv.
 
     Attributes:
         workload: Workload name.
@@ -79,13 +81,13 @@ class DispatchResult(saved.Row):
 
 
 class PlacementResult(saved.Row):
-    """Load balance of each placement strategy after the load has drifted.
+    """GPU load balance after the experts' loads have changed, for each strategy of placing experts on GPUs.
 
     Attributes:
         load: Name of the load distribution over experts.
         drift: Standard deviation of the logarithm of each expert's load change.
         busiest: Load of the busiest GPU divided by the mean, by placement strategy.
-        changed: Fraction of expert slots that change, by placement strategy.
+        changed: Fraction of expert replicas that are replaced by another expert, by placement strategy.
     """
 
     load: str
@@ -95,7 +97,7 @@ class PlacementResult(saved.Row):
 
 
 class ExpertsSection(saved.ReportPart):
-    """Dispatch timings for one rank count or host count, and the placement results."""
+    """Report section for one number of ranks or virtual hosts: token dispatch times and expert load balance."""
 
     rows: list[DispatchResult] = field(default_factory=list)
     placed: list[PlacementResult] = field(default_factory=list)
@@ -183,12 +185,17 @@ command = options.subcommand(
         show_default=True,
         help="Number of experts that each token is routed to.",
     ),
-    options.numbers("--ranks", "2,4", "Comma-separated rank counts to run on this machine; 0 to skip.", none=True),
     options.numbers(
-        "--hosts", "0", "Comma-separated virtual host counts, with one rank per host; 0 to skip.", none=True
+        "--ranks", "2,4", "Comma-separated rank counts to run on this machine. 0 runs on virtual hosts only.", none=True
+    ),
+    options.numbers(
+        "--hosts",
+        "0",
+        "Comma-separated virtual host counts, with one rank per host. 0 uses no virtual hosts.",
+        none=True,
     ),
     options.rate("1gbit"),
-    options.rounds(15, "Maximum number of rounds per workload."),
-    options.seconds(60, "Approximate time budget per rank or host count, in seconds."),
+    options.rounds(15, "Maximum number of timing rounds per token-routing pattern."),
+    options.seconds(60, "Approximate seconds of measurement for each value of --ranks and --hosts."),
     options.NAME,
 )

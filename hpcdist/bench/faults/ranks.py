@@ -1,4 +1,4 @@
-"""Rank program of `hpcdist bench faults`: time all-reduces with and without each fault-tolerance feature."""
+"""MPI program of `hpcdist bench faults`: time all-reduces with and without each fault-tolerance feature."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ Calls = Mapping[str, Callable[[], object]]
 
 
 def shadow(comm: MPI.Intracomm, buffer: NDArray) -> Calls:
-    """Return training-step functions with and without the last rank acting as a shadow. Collective over `comm`."""
+    """Return two simulated training steps to compare, with and without a shadow rank. Collective over `comm`.
+
+    A shadow rank, here the last one, receives the reduced gradients so that it can write checkpoints.
+    """
     works = comm.rank < comm.size - 1
     workers = MPI.Intracomm(comm.Split(works, comm.rank))
 
@@ -56,7 +59,7 @@ def slow(comm: MPI.Intracomm, buffer: NDArray) -> Calls:
 
 
 class _UntrackedRunner(PythonRunner):
-    """A runner that does not expose its progress to the watchdog."""
+    """Baseline all-reduce executor that does not record its progress for the hang-detection watchdog."""
 
     def _run_rest(self) -> None:
         for function in self._functions:
@@ -64,9 +67,9 @@ class _UntrackedRunner(PythonRunner):
 
 
 def seen(comm: MPI.Intracomm, buffer: NDArray) -> Calls:
-    """Return all-reduce functions with and without progress tracking for the watchdog. Collective over `comm`.
+    """Return two all-reduces to compare, with and without progress tracking for hang detection. Collective over `comm`.
 
-    Each variant cycles through many runner instances, because a runner's address affects its speed by 1 to 2 %.
+    Each variant cycles through many executor objects, because an object's memory address affects its speed by 1 to 2 %.
     """
     plan = hpcdist.plan(comm, buffer, algorithm=RING)
     bound = plan.bound
@@ -84,7 +87,11 @@ MAKE = {SHADOW: shadow, SLOW: slow, SEEN: seen}
 
 
 def work(found: ResultCollector[Part], what: str, nbytes: int, sums: int, turns: int) -> None:
-    """Run the benchmark `what` for `turns` rounds of `sums` calls per variant. Collective."""
+    """Measure the cost of one fault-tolerance feature, selected by `what`. Collective.
+
+    `what` is "shadow" (an extra rank that writes checkpoints), "slow" (all-reduce with one slow host) or "seen"
+    (progress tracking). Each variant is timed for `turns` rounds of `sums` all-reduces.
+    """
     comm = found.comm
 
     def together_all(call: Callable[[], object]) -> float:

@@ -1,4 +1,4 @@
-"""Command, result rows and tables of `hpcdist bench faults`."""
+"""Command definition, result types and report tables of `hpcdist bench faults`."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class FaultResult(saved.Row):
     """One sample of a fault-tolerance benchmark.
 
     Attributes:
-        case: Name of the measured case.
+        case: Name of the measured variant, such as an algorithm or a kind of failure.
         value: Seconds of a recovery, step or all-reduce; for a training run, the test accuracy.
         wrong: Number of incorrect result elements.
     """
@@ -79,7 +79,7 @@ Part = saved.ReportPart[FaultResult]
 
 
 def losses(seed: int, ranks: int = RANKS) -> tuple[list[dict[str, Any]], list[int]]:
-    """Generate all-reduce calls that each kill one or two ranks, until two ranks remain.
+    """Generate a random fault-injection scenario: all-reduces that each lose one or two ranks, until two remain.
 
     Returns:
         The calls, in the format of `faults.injection.command.run_with_faults`, and the surviving ranks.
@@ -144,13 +144,13 @@ def _section(name: str, part: Part) -> Iterator[str]:
 
 
 def _label(case: str) -> str:
-    """Return the display label of a stored case name, which may end in a failure count such as ": 2 times"."""
+    """Translate a variant's name from the JSON report, which may end in ": N times", into its display label."""
     name, _, count = case.partition(": ")
     return LABELS.get(name, name) + (f" (kills: {count.removesuffix(' times')})" if count else "")
 
 
 def _over(cases: Mapping[str, Sequence[float]], ours: str, other: str) -> str:
-    """Format the time of case `ours` as a percentage of the time of case `other`, paired by round."""
+    """Format the time of variant `ours` as a percentage of that of variant `other`, comparing round by round."""
     return page.percent(Spread.bounded([a / b for a, b in zip(cases[ours], cases[other], strict=True)]), 1)
 
 
@@ -202,17 +202,20 @@ command = options.subcommand(
         type=click.IntRange(0),
         default=500,
         show_default=True,
-        help="Number of ranks to kill during all-reduces; 0 to skip.",
+        help="Total number of ranks to kill during all-reduces. 0 skips the recovery benchmark.",
     ),
     click.option(
         "--seed",
         type=int,
         default=0,
         show_default=True,
-        help="Random seed that selects the ranks to kill and the steps.",
+        help="Random seed that selects which ranks are killed, and in which step of the all-reduce.",
     ),
     options.numbers(
-        "--hosts", "8", "Comma-separated virtual host counts, with one rank per host. A shadow rank adds one host."
+        "--hosts",
+        "8",
+        "Comma-separated virtual host counts, with one rank per host. The --nbytes benchmark adds a host for the "
+        "checkpoint writer.",
     ),
     options.rate("1gbit"),
     click.option(
@@ -220,34 +223,35 @@ command = options.subcommand(
         type=BYTES,
         default="1MiB",
         show_default=True,
-        help="Gradient size in the shadow-rank benchmark; 0 to skip.",
+        help="Gradient size in bytes for measuring the cost of a shadow rank (an extra rank that writes checkpoints). "
+        "0 skips that benchmark.",
     ),
     click.option(
         "--slow-nbytes",
         type=BYTES,
         default="16MiB",
         show_default=True,
-        help="All-reduce size in the slow-host benchmark; 0 to skip.",
+        help="All-reduce size in bytes for the benchmark in which one host has a slow link. 0 skips that benchmark.",
     ),
     click.option(
         "--watched/--no-watched",
         default=True,
         show_default=True,
-        help="Measure the overhead of the watchdog's progress tracking.",
+        help="Measure the cost of tracking an all-reduce's progress, which the watchdog uses to report hangs.",
     ),
     click.option(
         "--seeds",
         type=click.IntRange(0),
         default=2,
         show_default=True,
-        help="Number of seeds for the training runs with failures; 0 to skip.",
+        help="Number of random seeds with which to train while ranks or hosts are killed. 0 skips the training runs.",
     ),
     click.option(
         "--period",
         type=click.FloatRange(1),
         default=60,
         show_default=True,
-        help="Seconds between failures in the training runs.",
+        help="Seconds between two injected rank or host failures during training.",
     ),
     options.NAME,
 )

@@ -33,7 +33,11 @@ TRAIN = (
 
 
 def runs(place: Hosts, seeds: int, period: float) -> Iterator[tuple[str, float]]:
-    """Train each seed without failures, with rank failures and with host failures; yield (case, test accuracy)."""
+    """Train on the virtual hosts `place` without failures, with rank failures and with host failures, for each seed.
+
+    A failure is injected every `period` seconds. Yields a description of the failures and the test accuracy of each
+    run.
+    """
     for seed in range(seeds):
         for case, lose in ((NOBODY, None), (RANK, _lose_rank), (HOST, _lose_host)):
             click.echo(f"training, seed {seed}, failing component: {case} ...", err=True)
@@ -45,7 +49,10 @@ def runs(place: Hosts, seeds: int, period: float) -> Iterator[tuple[str, float]]
 
 
 def _train(place: Hosts, seed: int, out: Path, period: float, lose: Callable[[Hosts, int, int], None] | None) -> int:
-    """Train to completion, calling `lose` every `period` seconds and restarting as needed; return the kill count."""
+    """Train to completion despite injected failures, and return the number of failures.
+
+    `lose` is called every `period` seconds to kill a rank or a host. The job is restarted whenever it aborts.
+    """
     count, lost = len(place.network.hosts), 0
     train = [sys.executable, *CLI, *TRAIN, "--seed", str(seed), "--out", str(out), "--resume", "auto"]
     command = [

@@ -1,6 +1,6 @@
-"""Time hpcdist's GPU all-reduce algorithms on every transfer path, together with their baselines.
+"""Time hpcdist's GPU all-reduce algorithms with each way of moving device data, against MPI, NCCL and plain copies.
 
-Two device-to-device copies run in the same rounds: one on a single rank, and one on all ranks at once. An all-reduce
+Two device-to-device copies are timed as well: one on a single rank, and one on all ranks at once. An all-reduce
 must read and write each rank's buffer once, which moves as many bytes as one copy per rank. The faster of the two
 copies therefore gives a lower bound (the floor) for the GPU that is shared by the most ranks.
 
@@ -42,7 +42,7 @@ Times = dict[tuple[str, str], NDArray[np.float64]]  # (algorithm, path) -> secon
 class DeviceBench(Bench):
     """Benchmark of in-place float32 sum all-reduces in device memory, at one buffer size.
 
-    Call `check` before `add_copies`, because the copy cases have no result to verify.
+    Call `check`, which verifies the all-reduces, before `add_copies`, because the copies have no result to verify.
 
     Args:
         comm: Communicator whose ranks are all on one node.
@@ -78,14 +78,17 @@ class DeviceBench(Bench):
         self.copies: list[Case] = []
 
     def add_copies(self, accelerator: Accelerator) -> None:
-        """Insert the two device-copy baselines at the front of the case list."""
+        """Add two baselines to the benchmark: a GPU memory copy on rank 0 alone, and one on all ranks at once."""
         copy = _copies(accelerator, [(self.target, self.source), *self._more], self.row)
         alone = copy if self.comm.rank == 0 else lambda: None
         self.copies = [Case(ONE, "in_place", alone, path=""), Case(ALL, "in_place", copy, path="")]
         self.cases[:0] = self.copies
 
     def measure(self, rounds: int, seconds: float) -> None:
-        """Time all cases for the same number of rounds: at most `rounds`, and about `seconds` for the slowest case."""
+        """Time every all-reduce and copy baseline for the same number of rounds.
+
+        That number is at most `rounds`, and is reduced so that the slowest of them takes about `seconds` in total.
+        """
         self.warm_up(SamplingBudget(samples=rounds, iterations=20, seconds=seconds))
         number = max(LEAST, min(case.samples for case in self.cases))
         for case in self.cases:
@@ -94,7 +97,7 @@ class DeviceBench(Bench):
             pass
 
     def results(self) -> Iterator[Limit | Record]:
-        """Yield the device-copy bound, then one record per all-reduce case. Collective."""
+        """Yield the lower bound derived from GPU copy times, then the timing of each all-reduce. Collective."""
         times = {(case.algorithm, case.path): self.seconds(case) for case in self.cases}
         one, every = times[ONE, ""] / self.row, times[ALL, ""] / self.row
         floor = np.minimum(self.sharers * one, every)
@@ -151,7 +154,7 @@ def work(
     """Verify and time GPU all-reduces at every size in `sizes`. Collective; every rank needs a device.
 
     Raises:
-        AgreedError: On all ranks, if they span several nodes or none of `paths` is available.
+        AgreedError: On all ranks, if they span several nodes or none of the transfer `paths` is available.
     """
     comm, accelerator, part = found.comm, found.accelerator, found.part
     nodes = len(set(found.topology))

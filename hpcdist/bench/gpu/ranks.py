@@ -1,4 +1,4 @@
-"""Rank program of `hpcdist bench gpu`: select a GPU, then initialize MPI and run the benchmark."""
+"""MPI program of `hpcdist bench gpu`: select a GPU, then initialize MPI and run the benchmark."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from hpcdist.sweep.command import device_or_error
 
 
 def main() -> None:
-    """Select this rank's GPU and run the benchmark through `rank_results.main`."""
+    """Select this rank's GPU before MPI is initialized, then run the GPU benchmark and save its results."""
     accelerator, no_device = device_or_error("cuda")  # must precede MPI initialization
     from hpcdist.bench.gpu.bench import work
     from hpcdist.bench.harness import rank_results

@@ -1,4 +1,4 @@
-"""Command, result rows and tables of `hpcdist bench gpu`."""
+"""Command definition, result types and report tables of `hpcdist bench gpu`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,9 @@ TURN = 256 << 20  # bytes read and written before a buffer is reused; several ti
 
 
 class Limit(saved.Row, tag="limit"):
-    """Device-to-device copy baseline at one size, as medians over rounds.
+    """GPU memory copy bandwidth at one buffer size, and the lower bound on all-reduce time that follows from it.
+
+    Values are medians over timing rounds.
 
     Bandwidths are in decimal GB/s and count both the bytes read and the bytes written.
 
@@ -48,19 +50,19 @@ class Limit(saved.Row, tag="limit"):
 
 
 class Record(saved.Row, tag="record"):
-    """Timing of one algorithm on one transfer path, for an in-place float32 sum.
+    """Timing of an in-place float32 sum on GPUs, for one all-reduce algorithm and one way of moving device data.
 
     Attributes:
         ranks: Number of ranks.
         nbytes: Buffer size in bytes.
         algorithm: Name of an hpcdist algorithm, the MPI library's all-reduce, or NCCL.
-        path: Transfer path of the device buffers.
+        path: How device data moves, such as "staged" (through host memory), "aware" (CUDA-aware MPI) or "peer".
         segment_nbytes: Segment size in bytes; None for MPI and NCCL.
         us: Microseconds per all-reduce on the slowest rank.
         busbw: Bus bandwidth at the median time, in decimal GB/s.
-        share: Lower bound divided by the measured time, paired by round. None for a single rank, which moves no data.
+        share: Efficiency: the time to copy the buffers once, divided by the measured time. None for a single rank.
         to_staged: Speedup over the same algorithm on the staged path, paired by round; None on that path.
-        to_library: Speedup over the MPI library on the staged path, paired by round; None for that case.
+        to_library: Speedup over the MPI library on the staged path, paired by round; None for that baseline itself.
         wrong: Number of incorrect result elements, summed over all ranks.
     """
 
@@ -140,7 +142,7 @@ class Tables:
     def _table(
         self, title: str, records: Sequence[Record], cell: Callable[[Record], str], *more: list[str]
     ) -> Iterator[str]:
-        """Yield a table with one row per algorithm and path."""
+        """Yield a Markdown table with one row per algorithm and GPU transfer path, and a column per size."""
         yield from [f"## {self.title}: {title}", ""]
         cells = {(record.algorithm, record.path, record.nbytes): cell(record) for record in records}
         lines = [
@@ -151,7 +153,7 @@ class Tables:
 
 
 def _fastest(records: Sequence[Record], nbytes: int) -> str:
-    """Format the speedup of the fastest peer-path algorithm over the fastest staged one, by median time."""
+    """Format the speedup of direct GPU-to-GPU access over staging through host memory, each with its best algorithm."""
     times = {
         path: [record.us.median for record in records if (record.nbytes, record.path) == (nbytes, path)]
         for path in (STAGED, PEER)
@@ -194,9 +196,10 @@ command = options.subcommand(
         type=Chosen("paths", "path", PATHS),
         default=",".join((STAGED, AWARE, PEER)),
         show_default=True,
-        help="Comma-separated transfer paths. Unsupported paths are skipped, and the report gives the reason.",
+        help="Comma-separated ways to move GPU data, such as staged (through host memory), aware (CUDA-aware MPI) "
+        "and peer (direct GPU access). Unsupported ones are skipped, and the report gives the reason.",
     ),
     options.numbers("--ranks", "1,2,4,8", "Comma-separated rank counts to run on this machine.", least=1),
     options.rounds(31, least=LEAST),
-    options.seconds(0.3, f"Approximate time budget per case and size, in seconds. At least {LEAST} rounds always run."),
+    options.seconds(0.3, f"Approximate seconds per algorithm, path and size. At least {LEAST} rounds always run."),
 )

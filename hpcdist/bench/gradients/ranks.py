@@ -1,4 +1,4 @@
-"""Rank program of `hpcdist bench gradients`: time synthetic training steps with each overlap strategy."""
+"""MPI program of `hpcdist bench gradients`: time synthetic training steps with and without communication overlap."""
 
 from __future__ import annotations
 
@@ -39,7 +39,10 @@ Compute = Callable[[float], object]  # computes for the given number of seconds
 
 
 class Steps:
-    """Synthetic training steps over a layered gradient, with all-reduce and sharded reducers. Collective."""
+    """Synthetic training steps for timing how gradient communication overlaps with computation. Collective.
+
+    The gradients of 16 layers are either all-reduced or, as with a sharded optimizer, reduce-scattered.
+    """
 
     def __init__(self, comm: MPI.Intracomm, nbytes: int, bucket_nbytes: int) -> None:
         self.comm = comm
@@ -52,7 +55,11 @@ class Steps:
         self.split = Reducer(comm, self.gradient, self.buckets, how, self.parameters)
 
     def step(self, way: str, compute: Compute, forward: float, backward: float) -> None:
-        """Run one step with the strategy `way`. `forward` and `backward` are the pass durations in seconds."""
+        """Run one synthetic training step whose passes compute for `forward` and `backward` seconds.
+
+        `way` selects how gradients are sent: after the backward pass, in buckets during it, or sharded
+        (reduce-scatter).
+        """
         reducer = self.split if way == SPLIT else self.whole
         for layer in self.layers:
             reducer.need(layer.name)
@@ -68,7 +75,7 @@ class Steps:
             reducer.share()
 
     def sample(self, way: str, compute: Compute, forward: float, backward: float) -> float:
-        """Return the steady-state seconds per step on the slowest rank. Collective."""
+        """Time a few steps after a warm-up, and return the seconds per step on the slowest rank. Collective."""
         self.step(way, compute, forward, backward)
         began = time.perf_counter()
         for _ in range(STEPS):
@@ -78,11 +85,11 @@ class Steps:
         return self.comm.allreduce(seconds, MPI.MAX)
 
     def messages(self) -> float:
-        """Return the seconds of a step without computation, on the slowest rank. Collective."""
+        """Return the seconds that a step's gradient communication takes alone, on the slowest rank. Collective."""
         return together(self.comm, partial(self.step, BUCKETS, lambda seconds: None, 0, 0))
 
     def wrong(self) -> int:
-        """Return the number of incorrect gradient and gathered parameter elements over all ranks. Collective."""
+        """Run steps on known data, and count the wrong gradient and parameter values over all ranks. Collective."""
         comm, found = self.comm, 0
         numbers = np.arange(len(self.gradient), dtype=np.float32) % 97
         for way, reducer in ((BUCKETS, self.whole), (SPLIT, self.split)):
@@ -98,13 +105,16 @@ class Steps:
         return comm.allreduce(found + int(np.count_nonzero(self.parameters != numbers)))
 
     def close(self) -> None:
-        """Close both reducers. Collective."""
+        """Release the communication resources of the all-reduce and of the sharded variant. Collective."""
         self.whole.close()
         self.split.close()
 
 
 def products(comm: MPI.Intracomm) -> Compute:
-    """Return a function that runs matrix products for a given time, calibrated with all ranks busy. Collective."""
+    """Return a function that simulates computation by multiplying matrices for a given number of seconds.
+
+    The time per product is calibrated here, while all ranks compute at once. Collective.
+    """
     work = Work(comm)
     once = float(np.median([together(comm, partial(work.do, PRODUCTS, PRODUCTS)) for _ in range(5)])) / PRODUCTS
     return lambda seconds: work.do(round(seconds / once), PRODUCTS)
@@ -113,7 +123,10 @@ def products(comm: MPI.Intracomm) -> Compute:
 def measure(
     steps: Steps, model: str, compute: Compute, ratio: float, most: int, seconds: float
 ) -> GradientOverlapResult:
-    """Time each overlap strategy with a backward pass of `ratio` times the communication time. Collective."""
+    """Time training steps without overlap, with gradient buckets and with a sharded optimizer. Collective.
+
+    The simulated backward pass takes `ratio` times as long as the gradient communication alone.
+    """
     messages = steps.comm.bcast(float(np.median([steps.messages() for _ in range(5)])))
     backward = messages * ratio
     forward = backward / 2
@@ -136,7 +149,7 @@ def measure(
 
 
 def work(found: ResultCollector[Part], nbytes: int, bucket_bytes: int, rounds: int, seconds: float) -> None:
-    """Measure every combination of compute model and backward-pass length. Collective."""
+    """Measure gradient overlap for long and short backward passes, with idle and with busy CPUs. Collective."""
     with threadpool_limits(1, "blas"):
         steps = Steps(found.comm, nbytes, bucket_bytes)
         models: dict[str, Compute] = {SLEEPS: Device().compute, COMPUTES: products(found.comm)}

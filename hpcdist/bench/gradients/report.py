@@ -32,10 +32,10 @@ Figures are medians over rounds, with the 10th to 90th percentile in parentheses
 
 
 class GradientOverlapResult(saved.Row):
-    """Step timings for one compute model and backward-pass length.
+    """Training step times with and without overlapping gradient communication, for one simulated workload.
 
     Attributes:
-        model: Stand-in for the computation, `SLEEPS` or `COMPUTES`.
+        model: How the computation is simulated: "sleeps" or "matrix products".
         backward: Duration of the backward pass relative to the communication time.
         nbytes: Gradient size in bytes.
         buckets: Number of gradient buckets.
@@ -109,17 +109,30 @@ command = jobs.job_subcommand(
     "hpcdist.bench.gradients.ranks",
     "Measure how much gradient communication overlaps with computation, bucketed and with a sharded optimizer.",
     click.option(
-        "--nbytes", type=BYTES, default="8MiB", show_default=True, help="Total gradient size, split into 16 layers."
+        "--nbytes",
+        type=BYTES,
+        default="8MiB",
+        show_default=True,
+        help="Total gradient size in bytes, split into 16 layers.",
     ),
     click.option(
-        "--bucket-bytes", type=BYTES, default="1MiB", show_default=True, help="Minimum size of a gradient bucket."
+        "--bucket-bytes",
+        type=BYTES,
+        default="1MiB",
+        show_default=True,
+        help="Minimum size of a gradient bucket, in bytes.",
     ),
-    options.numbers("--ranks", "0", "Comma-separated rank counts to run on this machine; 0 to skip.", none=True),
     options.numbers(
-        "--hosts", "4", "Comma-separated virtual host counts, with one rank per host; 0 to skip.", none=True
+        "--ranks", "0", "Comma-separated rank counts to run on this machine. 0 runs on virtual hosts only.", none=True
+    ),
+    options.numbers(
+        "--hosts",
+        "4",
+        "Comma-separated virtual host counts, with one rank per host. 0 uses no virtual hosts.",
+        none=True,
     ),
     options.rate("200mbit"),
-    options.rounds(9, "Maximum number of rounds per case."),
-    options.seconds(60, "Approximate time budget per rank or host count, in seconds."),
+    options.rounds(9, "Maximum number of timing rounds per simulated workload."),
+    options.seconds(60, "Approximate seconds of measurement for each value of --ranks and --hosts."),
     options.NAME,
 )

@@ -1,4 +1,7 @@
-"""Rank program of `hpcdist bench mesh`: train on the parallel mesh, then on rank 0 alone to verify the losses."""
+"""MPI program of `hpcdist bench mesh`: time training with combined data, pipeline and expert parallelism.
+
+Rank 0 then repeats the training alone to verify the losses.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,7 @@ SAMPLES = 4  # samples per rank in a micro-batch
 
 
 class PaddedStage:
-    """Wrapper that pads each pass of a pipeline stage to at least `seconds`, to simulate a device."""
+    """Wrapper that makes each pass of a pipeline stage last at least `seconds`, to simulate a GPU's compute time."""
 
     def __init__(self, stage: Stage, device: Device, seconds: float) -> None:
         self.stage, self.device, self.seconds = stage, device, seconds
@@ -49,21 +52,21 @@ class PaddedStage:
         self.device.compute(began + self.seconds - time.perf_counter())
 
     def forward(self, number: int, x: NDArray) -> NDArray:
-        """Run the padded forward pass of micro-batch `number`."""
+        """Run the forward pass of micro-batch `number`, then wait until the pass has taken its minimum time."""
         began = time.perf_counter()
         y = self.stage.forward(number, x)
         self._pass(began)
         return y
 
     def by_input(self, number: int, delta: NDArray) -> NDArray:
-        """Run the padded input-gradient pass of micro-batch `number`."""
+        """Compute the input gradient of micro-batch `number`, then wait until the pass has taken its minimum time."""
         began = time.perf_counter()
         found = self.stage.by_input(number, delta)
         self._pass(began)
         return found
 
     def by_weights(self, number: int) -> None:
-        """Run the padded weight-gradient pass of micro-batch `number`."""
+        """Compute the weight gradient of micro-batch `number`, then wait until the pass has taken its minimum time."""
         began = time.perf_counter()
         self.stage.by_weights(number)
         self._pass(began)
@@ -84,7 +87,10 @@ def work(
     steps: int,
     links: dict[str, Any],
 ) -> None:
-    """Time training steps on one mesh. With several racks, also time the placement of `hpcdist place`. Collective."""
+    """Time training steps with `stages` pipeline stages and expert-parallel degree `sharers`. Collective.
+
+    If the hosts span several racks, the steps are also timed with the rank placement that `hpcdist place` recommends.
+    """
     comm, seconds = found.comm, milliseconds / 1e3
     samples = SAMPLES * micro_batches * comm.size // stages
     shared: dict[str, Any] = {"pp": stages, "ep": sharers, "experts": experts, "schedule": schedule}
@@ -113,7 +119,7 @@ def _placed(config: Config, data: Dataset, network: plan.Network) -> list[int]:
 def _measure(
     comm: MPI.Intracomm, config: Config, data: Dataset, seconds: float, steps: int, placement: str
 ) -> MeshResult:
-    """Time `steps` training steps whose passes are padded to `seconds`. Collective over `comm`."""
+    """Time `steps` training steps in which every forward or backward pass takes at least `seconds`. Collective."""
     mesh, order = Mesh.of(comm.size, comm.rank, config.pp, config.ep), order_of(config)
     times, losses, spans = list[float](), list[float](), list[tuple[int, str, float, float]]()
 

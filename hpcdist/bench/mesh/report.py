@@ -30,7 +30,7 @@ can share a few CPU cores. Step times are medians, with the 10th to 90th percent
 
 
 class MeshResult(saved.Row):
-    """Step timings of one mesh and rank placement.
+    """Training step times for one combination of data, pipeline and expert parallelism and one rank placement.
 
     Attributes:
         copies: Data-parallel degree.
@@ -38,12 +38,12 @@ class MeshResult(saved.Row):
         sharers: Expert-parallel degree.
         schedule: Name of the pipeline schedule.
         micro_batches: Number of micro-batches per step.
-        passes: Seconds per pass of a stage.
+        passes: Seconds per forward or backward pass of a pipeline stage.
         foreseen: Simulated seconds per step.
         seconds: Measured seconds per step on the slowest rank.
         different: Largest relative difference between the losses and those of a single-rank run.
-        spans: Timeline of the last step, as (rank, schedule cell, start, end) with times in seconds.
-        placement: Placement of ranks on hosts, `BLOCKS` or `PLACED`.
+        spans: Timeline of the last step, as (rank, passes executed, start, end) with times in seconds.
+        placement: Assignment of ranks to hosts: in rank order (`BLOCKS`) or by `hpcdist place` (`PLACED`).
     """
 
     copies: int
@@ -129,7 +129,10 @@ def draw(folder: Path, report: saved.Report[Part]) -> list[Path]:
 
 
 def together(order: Order, row: MeshResult) -> Order:
-    """Combine the schedules of all parallel pipelines into one `Order`, with a row per rank of the mesh."""
+    """Replicate the pipeline schedule `order` for every parallel pipeline, so that one timeline can show all ranks.
+
+    The benchmark result `row` gives the data-, pipeline- and expert-parallel degrees.
+    """
     size = row.copies * row.stages * row.sharers
     places = [Mesh.of(size, rank, row.stages, row.sharers, row.copies) for rank in range(size)]
     return Order(
@@ -140,7 +143,10 @@ def together(order: Order, row: MeshResult) -> Order:
 
 
 def moved(cell: Cell, line: int, order: Order) -> Cell:
-    """Renumber the stages and micro-batches of `cell` for the pipeline with index `line`."""
+    """Return the passes in `cell`, one entry of a pipeline schedule, renumbered for parallel pipeline number `line`.
+
+    Stage and micro-batch numbers are offset so that they stay distinct when several pipelines share one timeline.
+    """
     count = order.micro_batches
     return tuple(Action(stage + line * order.depth, kind, number + line * count) for stage, kind, number in cell)
 
@@ -156,11 +162,17 @@ def _measure(draft: Draft[Part], ranks: tuple[int, ...], hosts: tuple[int, ...],
 command = options.subcommand(
     KIND,
     KIND.name,
-    "Time training with combined data, pipeline and expert parallelism. With --racks, also test hpcdist place.",
+    "Time training with combined data, pipeline and expert parallelism. With --racks, also time the rank "
+    "placement that `hpcdist place` recommends.",
     _measure,
-    options.numbers("--ranks", "0", "Comma-separated rank counts to run on this machine; 0 to skip.", none=True),
     options.numbers(
-        "--hosts", "8", "Comma-separated virtual host counts, with one rank per host; 0 to skip.", none=True
+        "--ranks", "0", "Comma-separated rank counts to run on this machine. 0 runs on virtual hosts only.", none=True
+    ),
+    options.numbers(
+        "--hosts",
+        "8",
+        "Comma-separated virtual host counts, with one rank per host. 0 uses no virtual hosts.",
+        none=True,
     ),
     options.rate("1gbit"),
     options.RACKS,
@@ -173,7 +185,11 @@ command = options.subcommand(
         help="Expert-parallel degree: the number of ranks that split the experts of a stage.",
     ),
     click.option(
-        "--experts", type=click.IntRange(2), default=8, show_default=True, help="Number of experts per model block."
+        "--experts",
+        type=click.IntRange(2),
+        default=8,
+        show_default=True,
+        help="Number of experts per mixture-of-experts layer.",
     ),
     click.option("--schedule", default="1f1b", show_default=True, help="Name of the pipeline schedule."),
     click.option(

@@ -1,4 +1,4 @@
-"""Rank program of `hpcdist bench networks`: time steps with no storage traffic, one network and two networks."""
+"""MPI program of `hpcdist bench networks`: time training steps as storage traffic competes with the all-reduce."""
 
 from __future__ import annotations
 
@@ -31,7 +31,10 @@ RATE = 640 << 10  # checkpoint write limit in bytes/s with two networks; finishe
 
 @dataclass
 class _Storage:
-    """The data loader, log file and checkpoint store of one case. All are None in the case without storage traffic."""
+    """The sources of storage traffic in a benchmark step: a data loader, a log file and a checkpoint store.
+
+    All are None in the baseline without storage traffic.
+    """
 
     data: prefetch.Prefetcher | None = None
     log: TextIO | None = None
@@ -39,7 +42,9 @@ class _Storage:
 
 
 def work(found: ResultCollector[Part], nbytes: int, batch_bytes: int, steps: int, back: str, front: str) -> None:
-    """Time `steps` steps of each case, switching cases every `PERIOD` steps. Collective.
+    """Time training steps with storage traffic off, on the all-reduce network, and on a second network. Collective.
+
+    Each configuration runs `steps` steps, and they take turns in blocks of 50 steps.
 
     `back` and `front` are mounts of the same directory over the all-reduce network and over the second network.
     """
@@ -51,7 +56,10 @@ def work(found: ResultCollector[Part], nbytes: int, batch_bytes: int, steps: int
     prefetch.SMALL = 0  # prefetch in a thread even if the data set would fit in memory
 
     def way(over: str, rate: int = 0) -> _Storage:
-        """Open the data and the log under the mount `over`. Checkpoints always use the all-reduce network."""
+        """Open the data set and the log under the mount point `over`, which selects the network that they use.
+
+        Checkpoints always use the all-reduce network, limited to `rate` bytes/s (0 for no limit).
+        """
         log = (Path(over) / "log").open("w") if comm.rank == 0 else None
         store = Store(comm, Path(back) / f"checkpoints-{rate}", rate=rate)
         return _Storage(prefetch.Prefetcher(Dataset(Path(over) / "set.h5")), log, store)

@@ -1,4 +1,4 @@
-"""Command, result rows and table of `hpcdist bench networks`."""
+"""Command definition, result types and report table of `hpcdist bench networks`."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ is relative to the case without storage traffic.
 
 
 class NetworkResult(saved.Row):
-    """Step timings of one network configuration.
+    """Training step times without storage traffic, or with it on the all-reduce network or on a separate one.
 
     Attributes:
         kind: Network configuration, one of `KINDS`.
@@ -97,28 +97,28 @@ command = options.subcommand(
         type=RATE,
         default="200mbit",
         show_default=True,
-        help="Link rate of the second (front-end) network.",
+        help="Link rate of the second network, which carries data and log traffic but no MPI messages.",
     ),
     click.option(
         "--nbytes",
         type=BYTES,
         default="1MiB",
         show_default=True,
-        help="Size of the gradient that is all-reduced in each step.",
+        help="Size in bytes of the gradient that is all-reduced in each step.",
     ),
     click.option(
         "--batch-bytes",
         type=BYTES,
         default="768KiB",
         show_default=True,
-        help="Size of the samples that each rank reads per step.",
+        help="Bytes of training data that each rank reads per step.",
     ),
     click.option(
         "--steps",
         type=click.IntRange(20),
         default=500,
         show_default=True,
-        help="Number of steps per network configuration.",
+        help="Number of training steps to time per network configuration.",
     ),
     options.NAME,
 )

@@ -1,6 +1,6 @@
-"""Rank program of `hpcdist bench overhead`: time one trainer over periods with equal numbers of steps.
+"""MPI program of `hpcdist bench overhead`: time the same number of training steps with and without checkpoints.
 
-Each round has three periods: without checkpoints, with sharded background checkpoints, and with blocking single-writer
+Each round trains three times: without checkpoints, with sharded background checkpoints, and with blocking single-writer
 checkpoints. Their order is rotated and reversed between rounds.
 """
 
@@ -48,12 +48,15 @@ def hidden_units(nbytes: int) -> int:
 
 
 def save_after(steps: int, count: int) -> list[int]:
-    """Return `count` evenly spaced checkpoint steps in a period of `steps`, starting half an interval in."""
+    """Return the steps after which to checkpoint, so that `count` checkpoints are spread evenly over `steps` steps.
+
+    The first checkpoint comes after half an interval.
+    """
     return [max(1, round((number + 0.5) * steps / count)) for number in range(count)]
 
 
 class Bench:
-    """A trainer with one checkpoint store per checkpointing mode. All methods are collective."""
+    """A benchmark of training with no, background or blocking checkpoints. All methods are collective."""
 
     def __init__(self, trainer: Trainer, stores: dict[str, Store]) -> None:
         self.trainer, self.stores = trainer, stores
@@ -69,7 +72,10 @@ class Bench:
         return self.trainer.comm.bcast((time.perf_counter() - began) / WARM_UP)
 
     def period(self, kind: str, steps: int, saves: int) -> Period:
-        """Time `steps` steps with `saves` checkpoints in the mode `kind`, including the wait for the last commit."""
+        """Time `steps` training steps that write `saves` checkpoints in the checkpointing mode `kind`.
+
+        The time includes waiting for the last checkpoint to be committed.
+        """
         comm, saver = self.trainer.comm, self.savers.get(kind)
         after = save_after(steps, saves) if saver else []
         blocking = []
@@ -96,7 +102,7 @@ def work(
     rounds: int,
     scratch: str,
 ) -> None:
-    """Time `rounds` rounds, each with one period of about `seconds` per checkpointing mode. Collective."""
+    """Train for about `seconds` in each checkpointing mode, `rounds` times, and record the times. Collective."""
     with _bench(found.comm, state, batch, Path(found.comm.bcast(scratch))) as bench:
         part, per_step = found.part, bench.seconds_per_step()
         part.seconds_per_step, part.state = (
@@ -111,7 +117,7 @@ def work(
 
 @contextmanager
 def _bench(comm: MPI.Intracomm, nbytes: int, batch: int, folder: Path) -> Iterator[Bench]:
-    """Yield a `Bench` that trains on random data with about `nbytes` of state, and saves under `folder`."""
+    """Set up the benchmark: a model with about `nbytes` of state, and random data and checkpoints under `folder`."""
     config = Config(data=str(folder / "noise.h5"), batch=batch, epochs=10**6, **STEADY)
     on_root(comm, lambda: _write_noise(Path(config.data)))
     with dataset.Dataset(Path(config.data)) as data:

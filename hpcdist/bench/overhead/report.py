@@ -1,6 +1,7 @@
-"""Command, result rows and tables of `hpcdist bench overhead`.
+"""Command definition, result types and report tables of `hpcdist bench overhead`.
 
-Overheads are ratios within a round, so that drift in machine performance cancels out.
+The benchmark measures how much checkpointing slows down training. It compares times from the same timing round only, so
+that drift in machine performance cancels out.
 """
 
 from __future__ import annotations
@@ -21,7 +22,10 @@ LABELS = {BACKGROUND: "sharded, asynchronous", SINGLE: "single writer, synchrono
 
 
 class Period(saved.Row):
-    """Timing of one period on the slowest rank: the total `seconds`, and the `blocking` seconds of each checkpoint."""
+    """Timing of a fixed number of training steps in one checkpointing mode (`kind`), on the slowest rank.
+
+    `seconds` is the total time, and `blocking` lists the seconds for which each checkpoint stopped training.
+    """
 
     kind: str
     seconds: float
@@ -29,7 +33,9 @@ class Period(saved.Row):
 
 
 class OverheadSection(saved.ReportPart[Period]):
-    """Results for one rank count. Each round adds one period per mode in `KINDS`.
+    """Checkpointing overhead for one rank count.
+
+    Each timing round adds one period (a fixed number of training steps) per checkpointing mode.
 
     Attributes:
         state: Size of the parameters and momentum in bytes.
@@ -68,7 +74,10 @@ def _section(name: str, part: OverheadSection) -> Iterator[str]:
 
 
 def costs(rows: Sequence[Period]) -> Iterator[list[str]]:
-    """Yield a table row per checkpointing mode, comparing each period with the checkpoint-free one of its round."""
+    """Yield a table row per checkpointing mode, with its blocking time and its slowdown of training.
+
+    Each timing in `rows` is compared with the timing without checkpoints from the same round.
+    """
     periods = {kind: [row for row in rows if row.kind == kind] for kind in KINDS}
     for kind in (BACKGROUND, SINGLE):
         pairs = list(zip(periods[kind], periods[NONE], strict=True))
@@ -92,7 +101,7 @@ command = jobs.job_subcommand(
         type=BYTES,
         default="512MiB",
         show_default=True,
-        help="Minimum total size of the parameters and momentum.",
+        help="Size in bytes of the training state to checkpoint (parameters and momentum). Sets the model size.",
     ),
     click.option(
         "--batch", type=click.IntRange(min=1), default=64, show_default=True, help="Global batch size, in samples."
@@ -101,7 +110,7 @@ command = jobs.job_subcommand(
         "--every", type=click.FloatRange(min=0.1), default=30, show_default=True, help="Seconds between checkpoints."
     ),
     options.numbers("--ranks", "4", "Comma-separated rank counts to run on this machine.", least=1),
-    options.rounds(3, "Number of rounds; each round has one period per checkpointing mode."),
-    options.seconds(90, "Approximate duration of a period, in seconds."),
+    options.rounds(3, "Number of timing rounds. Each round trains for --seconds in every checkpointing mode."),
+    options.seconds(90, "Approximate seconds of training per checkpointing mode and round."),
     options.scratch(),
 )

@@ -1,8 +1,8 @@
-"""Rank program of `hpcdist bench overlap`: run computation concurrently with an all-reduce in each progress mode.
+"""MPI program of `hpcdist bench overlap`: overlap computation with an all-reduce, with and without polling or a thread.
 
 The computation is a series of single-threaded matrix products that takes about as long as the all-reduce. Each round
 times, in rotating order, hpcdist's all-reduce alone, the MPI library's alone, the computation alone, and both together
-in each mode. Overlap is the time saved over running them sequentially, as a fraction of the shorter of the two.
+in each variant. Overlap is the time saved over running them sequentially, as a fraction of the shorter of the two.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ WARM_UP = 9  # calls
 
 
 class Work:
-    """Small matrix products that stand in for the caller's computation."""
+    """Small matrix products that simulate an application's computation while an all-reduce is in flight."""
 
     def __init__(self, comm: MPI.Intracomm) -> None:
         """Time one product on rank 0 and broadcast it, so that all ranks do equal work. Collective over `comm`."""
@@ -40,7 +40,7 @@ class Work:
         self.seconds = comm.bcast(once)  # per product
 
     def do(self, products: int, piece: int, look: Callable[[], object] | None = None) -> None:
-        """Compute `products` matrix products, calling `look` after every `piece` of them."""
+        """Compute `products` matrix products, and call the polling function `look` after every `piece` products."""
         for done in range(1, products + 1):
             np.matmul(self._left, self._right, out=self._out)
             if look and done % piece == 0:
@@ -49,14 +49,14 @@ class Work:
 
 @dataclass(frozen=True)
 class ProgressMode:
-    """One progress mode of a non-blocking all-reduce.
+    """One way to make a non-blocking all-reduce progress during computation: polling, a thread, or neither.
 
     Attributes:
-        name: Name of the case.
-        alone: Name of the baseline case that runs the same all-reduce without computation.
+        name: Name under which the timing is stored.
+        alone: Name of the baseline that runs the same all-reduce without computation.
         start: Starts the all-reduce.
         wait: Waits for its completion.
-        look: Polls it between pieces of computation; None for no polling.
+        look: Polls it at intervals during the computation; None for no polling.
     """
 
     name: str
@@ -83,7 +83,11 @@ class _MpiIallreduce:
 
 
 def ways(comm: MPI.Intracomm, buffer: NDArray, plan: Plan) -> list[ProgressMode]:
-    """Return the progress modes to measure: those of hpcdist's `plan`, then those of MPI_Iallreduce."""
+    """Return the non-blocking all-reduce variants to compare.
+
+    hpcdist's `plan` runs without polling, with polling and with a progress thread; MPI_Iallreduce runs without and with
+    polling.
+    """
     library = _MpiIallreduce(comm, buffer)
     return [
         ProgressMode("calls before and after the work", OURS, partial(plan.start, CALLS), plan.wait),
@@ -107,7 +111,7 @@ def hidden(alone: Sequence[float], work: Sequence[float], both: Sequence[float])
 def measure(
     comm: MPI.Intracomm, nbytes: int, work: Work, looks: int, most: int, seconds: float, **how: Any
 ) -> OverlapResult:
-    """Measure every progress mode at one buffer size. Collective over `comm`.
+    """Measure how well each non-blocking all-reduce variant overlaps with computation. Collective over `comm`.
 
     The operation is an in-place float32 maximum, so the result is the same after any number of calls.
 
@@ -115,7 +119,7 @@ def measure(
         comm: Communicator of the benchmark ranks.
         nbytes: Buffer size in bytes.
         work: Computation to overlap with the all-reduce.
-        looks: Number of pieces into which the computation is split for polling.
+        looks: Number of times that the polling variants test the all-reduce during the computation.
         most: Maximum number of rounds.
         seconds: Approximate time budget for all rounds.
         **how: Keyword arguments for `hpcdist.plan`.
@@ -165,7 +169,7 @@ def work(
     rounds: int,
     seconds: float,
 ) -> None:
-    """Measure the overlap at every size in `sizes`. Collective."""
+    """Measure the overlap of all-reduce and computation at every buffer size in `sizes`. Collective."""
     comm, how = found.comm, {"algorithm": algorithm, "segment_nbytes": segment_bytes}
     with threadpool_limits(1, "blas"):
         meanwhile = Work(comm)

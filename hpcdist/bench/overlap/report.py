@@ -1,4 +1,4 @@
-"""Command, result rows and tables of `hpcdist bench overlap`."""
+"""Command definition, result types and report tables of `hpcdist bench overlap`."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ time.
 
 
 class OverlapResult(saved.Row):
-    """Overlap results at one buffer size.
+    """How well a non-blocking all-reduce overlaps with computation, at one buffer size.
 
     Attributes:
         nbytes: Buffer size in bytes.
         algorithm: Name of the hpcdist algorithm used.
         products: Number of matrix products in the computation.
-        seconds: Time on the slowest rank, by case.
+        seconds: Time on the slowest rank for each activity alone, and for both together in each progress mode.
         hidden: Time saved as a fraction of the shorter of all-reduce and computation, by progress mode.
         wrong: Number of incorrect result elements, summed over all ranks.
     """
@@ -97,18 +97,23 @@ command = jobs.job_subcommand(
     click.option(
         "--segment-bytes",
         type=BYTES,
-        help="Size of the segments in which the all-reduce is pipelined.  [default: automatic]",
+        help="Size in bytes of the segments in which the all-reduce is pipelined.  [default: automatic]",
     ),
     click.option(
         "--looks",
         type=click.IntRange(min=1),
         default=20,
         show_default=True,
-        help="Number of times that the polling cases test the all-reduce during the computation.",
+        help="Number of test() or MPI_Test calls during the computation, in the variants that poll for progress.",
     ),
-    options.numbers("--ranks", "2", "Comma-separated rank counts to run on this machine; 0 to skip.", none=True),
     options.numbers(
-        "--hosts", "0", "Comma-separated virtual host counts, with one rank per host; 0 to skip.", none=True
+        "--ranks", "2", "Comma-separated rank counts to run on this machine. 0 runs on virtual hosts only.", none=True
+    ),
+    options.numbers(
+        "--hosts",
+        "0",
+        "Comma-separated virtual host counts, with one rank per host. 0 uses no virtual hosts.",
+        none=True,
     ),
     options.rate("200mbit"),
     options.rounds(41),

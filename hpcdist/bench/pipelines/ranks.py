@@ -1,4 +1,4 @@
-"""Rank program of `hpcdist bench pipelines`: run every pipeline schedule with stages that sleep."""
+"""MPI program of `hpcdist bench pipelines`: run every pipeline schedule with stages that sleep."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class Sleeper:
 
 
 def pipeline(comm: MPI.Intracomm, order: Order, seconds: float, traffic: float) -> Pipeline:
-    """Build a pipeline of `Sleeper` stages.
+    """Build a pipeline that follows the schedule `order`, with stages that sleep instead of computing.
 
     A pass through all stages of one rank computes for `seconds` and waits `traffic` seconds for expert communication.
     """
@@ -72,7 +72,7 @@ def pipeline(comm: MPI.Intracomm, order: Order, seconds: float, traffic: float) 
 
 
 def work(found: ResultCollector[PipelinesSection], micro_batches: Sequence[int], **how: Any) -> None:
-    """Measure all schedules that support this rank count, for each count in `micro_batches`. Collective."""
+    """Time every pipeline schedule that supports this rank count, for each count in `micro_batches`. Collective."""
     for number in micro_batches:
         measure(found, number, **how)
 
@@ -85,7 +85,10 @@ def measure(
     nbytes: int,
     rounds: int,
 ) -> None:
-    """Time and simulate each schedule for one micro-batch count, with and without expert traffic. Collective."""
+    """Time and simulate each pipeline schedule with `micro_batches` micro-batches. Collective.
+
+    DualPipe, DualPipeV and 1F1B are also run with simulated mixture-of-experts communication, unless `traffic` is 0.
+    """
     comm, seconds, x = found.comm, milliseconds / 1e3, np.zeros(max(1, nbytes // 4), np.float32)
     orders = {}
     for name in NAMES:

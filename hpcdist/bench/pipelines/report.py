@@ -1,4 +1,4 @@
-"""Command, result rows and tables of `hpcdist bench pipelines`."""
+"""Command definition, result types and report tables of `hpcdist bench pipelines`."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class PipelineResult(saved.Row):
 
 
 class PipelinesSection(saved.ReportPart):
-    """Results for one rank count or host count."""
+    """Section of the pipeline schedule report, with the results for one number of ranks or virtual hosts."""
 
     rows: list[PipelineResult] = field(default_factory=list)
 
@@ -92,7 +92,7 @@ EXPOSED = ("schedule", "micro-batches", "expert communication", "exposed, predic
 
 
 def _exposed(rows: Sequence[PipelineResult]) -> Iterator[list[str]]:
-    """Yield a table row per schedule with the fraction of expert communication that is not overlapped."""
+    """Yield a table row per pipeline schedule with the share of mixture-of-experts traffic that it fails to hide."""
     without = {(row.schedule, row.micro_batches): row for row in rows if not row.tokens}
     for row in sorted((row for row in rows if row.tokens), key=lambda row: row.foreseen):
         other = without[row.schedule, row.micro_batches]
@@ -116,9 +116,14 @@ command = options.subcommand(
     "pipelines",
     "Time pipeline schedules with fixed-duration passes, and compare them with the pipeline simulator.",
     measure,
-    options.numbers("--ranks", "4", "Comma-separated rank counts to run on this machine; 0 to skip.", none=True),
     options.numbers(
-        "--hosts", "0", "Comma-separated virtual host counts, with one rank per host; 0 to skip.", none=True
+        "--ranks", "4", "Comma-separated rank counts to run on this machine. 0 runs on virtual hosts only.", none=True
+    ),
+    options.numbers(
+        "--hosts",
+        "0",
+        "Comma-separated virtual host counts, with one rank per host. 0 uses no virtual hosts.",
+        none=True,
     ),
     options.rate("1gbit"),
     options.numbers("--micro-batches", "16,64", "Comma-separated numbers of micro-batches per batch."),
@@ -134,15 +139,16 @@ command = options.subcommand(
         type=click.FloatRange(0, 10),
         default=1.0,
         show_default=True,
-        help="Expert communication time per pass, relative to its compute time; 0 skips the table with experts.",
+        help="Simulated mixture-of-experts communication time per pass, as a multiple of the pass's compute time. "
+        "0 skips the measurements with experts.",
     ),
     click.option(
         "--nbytes",
         type=BYTES,
         default="64KiB",
         show_default=True,
-        help="Size of the activations sent from one stage to the next.",
+        help="Size in bytes of the activations sent from one pipeline stage to the next.",
     ),
-    options.rounds(3, "Number of rounds per schedule."),
+    options.rounds(3, "Number of times to measure each pipeline schedule."),
     options.NAME,
 )

@@ -1,4 +1,4 @@
-"""Rank program of `hpcdist bench replicas`: time an unreplicated all-reduce and both replication modes."""
+"""MPI program of `hpcdist bench replicas`: time the replicated, fault-tolerant all-reduce against a plain one."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ CALLS = 5  # consecutive calls per sample, to use up the burst allowance of rate
 def work(
     found: ResultCollector[Part], sizes: tuple[int, ...], algorithm: str, replicas: int, most: int, seconds: float
 ) -> None:
-    """Time and predict each all-reduce variant at every size in `sizes`. Collective."""
+    """Time the replicated and the plain all-reduce at each buffer size, and compare with the cost model. Collective."""
     comm = found.comm
     worlds = {way: hpcdist.Replicated(comm, replicas, by_data=way == DATA) for way in (CHECKSUMS, DATA)}
     world = worlds[CHECKSUMS]
@@ -48,7 +48,7 @@ def work(
             )
 
     def _predicted(way: str, size: int, nbytes: int, model: Model) -> tuple[float, int]:
-        """Return the predicted seconds and the bytes sent by the busiest rank."""
+        """Return the predicted seconds of the all-reduce variant `way`, and the bytes that its busiest rank sends."""
         schedule = hpcdist.algorithms.allreduce(algorithm, size)
         if way != PLAIN:
             schedule = traffic(schedule, replicas, way == DATA)

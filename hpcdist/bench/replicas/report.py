@@ -1,4 +1,4 @@
-"""Command, result rows and table of `hpcdist bench replicas`."""
+"""Command definition, result types and report table of `hpcdist bench replicas`."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ applies a cost model, fitted on the baseline's ranks, to the messages of each va
 
 
 class ReplicationResult(saved.Row):
-    """Timing of one all-reduce variant at one buffer size.
+    """Timing of a replicated (fault-tolerant) all-reduce, or of its unreplicated baseline, at one buffer size.
 
     Attributes:
-        way: Variant, one of `WAYS`.
+        way: Variant: unreplicated, or replicated with a log of checksums or of data.
         nbytes: Buffer size in bytes.
         seconds: Time per all-reduce on the slowest rank.
         ratio: Time relative to the unreplicated all-reduce, paired by round.
@@ -85,7 +85,11 @@ command = options.subcommand(
     options.rate("200mbit"),
     options.sizes("64KiB,1MiB,4MiB"),
     click.option(
-        "--replicas", type=click.Choice([3, 5]), default=3, show_default=True, help="Number of replicas per group."
+        "--replicas",
+        type=click.Choice([3, 5]),
+        default=3,
+        show_default=True,
+        help="Number of ranks that replicate each logical rank.",
     ),
     click.option("--algorithm", default="binary_blocks", show_default=True, help="All-reduce algorithm to use."),
     click.option(
@@ -93,7 +97,7 @@ command = options.subcommand(
         type=click.IntRange(3),
         default=20,
         show_default=True,
-        help="Maximum number of rounds per buffer size.",
+        help="Maximum number of timing rounds per buffer size.",
     ),
     options.seconds(60.0),
     options.NAME,

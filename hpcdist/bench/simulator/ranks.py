@@ -1,4 +1,4 @@
-"""Rank program of `hpcdist bench simulator`: time all-reduces on virtual hosts and simulate the same programs."""
+"""MPI program of `hpcdist bench simulator`: time all-reduces on virtual hosts and simulate the same programs."""
 
 from __future__ import annotations
 
@@ -51,7 +51,10 @@ def work(
     most: int,
     seconds: float,
 ) -> None:
-    """Measure and simulate every algorithm at every size, with a cost model fitted on other sizes. Collective."""
+    """Time each all-reduce algorithm at each buffer size, and compare the time with its simulation. Collective.
+
+    The simulator's cost model is calibrated on message sizes other than those being tested.
+    """
     comm, network = found.comm, plan.network(found.comm.size, rate, racks, rack_rate, lossless=lossless)
     links = replace(topology_of(network), eager=transport_of(comm).sent_at_once or 0)
     gamma = fit(comm, found.topology, FITTED).gamma
@@ -81,7 +84,10 @@ def work(
 
 
 def _sampled(cases: dict[str, Any], calibrate: Callable[[], object], numbers: Iterable[int]) -> dict[str, list]:
-    """Sample the cases and the calibration in rounds, dropping each case once its median is precise enough."""
+    """Call each timing function in `cases` once per round until its median is precise, and return the samples.
+
+    `calibrate` also runs in every round, because CPU speed drifts.
+    """
     samples: dict[str, list] = defaultdict(list)
     for number in numbers:
         for name, one in rounds({**cases, PRICES: calibrate}, [number]).items():
@@ -98,7 +104,10 @@ def _is_precise(seconds: list[float]) -> bool:
 
 
 def _calibrate(comm: MPI.Intracomm, beta: float) -> tuple[float, float, float]:
-    """Fit and return the current (alpha, gap, burst_beta) of the cost model. Collective over `comm`."""
+    """Measure the cost model's current latency (alpha), gap between messages and copy time per byte (burst_beta).
+
+    `beta` is the link's seconds per byte. Collective over `comm`.
+    """
     small = fit_latencies(comm)
     return small.alpha, small.gap or 0.0, fit_burst(comm, small.alpha, beta, FITTED)[1]
 
@@ -113,7 +122,7 @@ def _measured(comm: MPI.Intracomm, called: Plan, calls: int, lull: float) -> flo
 
 
 def _simulated(called: Plan, nbytes: int, topology: Topology, calls: int) -> list[float]:
-    """Return the simulated seconds per call with the packet-level model and with the flow-level model."""
+    """Return the simulated seconds per all-reduce of the plan `called`, at packet level and at flow level."""
     networks = Network(topology), Network(replace(topology, window=0))
     with collector_paused():
         return [simulate_plan(called.schedule, nbytes, network, calls).seconds / calls for network in networks]

@@ -1,4 +1,4 @@
-"""Command, reference cases and tables of `hpcdist bench simulator`."""
+"""The `hpcdist bench simulator` command, which compares simulated times with measurements and known results."""
 
 from __future__ import annotations
 
@@ -41,10 +41,10 @@ fitted in every round, using messages of 8 B and of 12 to 192 KiB. In both measu
 
 
 class SimulatorResult(saved.Row):
-    """One simulated case and its reference time.
+    """A simulated time and the reference time (measured, computed or published) that it is validated against.
 
     Attributes:
-        case: Description of the case.
+        case: Description of what was simulated.
         simulated: Simulated time in seconds.
         beside: Reference time in seconds, or None if there is no reference.
         took: Wall-clock seconds of the simulation; 0 if not measured.
@@ -108,7 +108,10 @@ KIND = ReportKind("simulator", "simulator", Part, text)
 def _timed(
     case: str, simulate: Callable[..., Any], *given: Any, beside: float = 0.0, note: str = ""
 ) -> SimulatorResult:
-    """Call `simulate(*given)`, time it, and return a result row with the reference time `beside` (0 for none)."""
+    """Run `simulate(*given)`, and return its predicted time together with the wall-clock time of the simulation.
+
+    `case` describes what is simulated. `beside` is the reference time in seconds, or 0 if there is none.
+    """
     began = perf_counter()
     seconds = simulate(*given).seconds
     return SimulatorResult(
@@ -122,7 +125,7 @@ PRICES = Model(alpha=5e-6, beta=1e-10, gamma=1e-11)
 
 
 def _formulas() -> Iterator[SimulatorResult]:
-    """Compare ring, halving-doubling and a 1F1B pipeline with their closed-form times."""
+    """Compare simulated times of ring, halving-doubling and a 1F1B pipeline with their closed-form times."""
     for size in (8, 64, 1024, 16384):
         network = Network(from_cost_model(PRICES, size))
         for nbytes in (1 << 10, 1 << 26):
@@ -145,7 +148,7 @@ SETS, HOSTS, RACKS, APART = 200, 16, 4, 1e4  # flow sets, hosts, racks, and seco
 
 
 def _simgrid(python: Path) -> Iterator[SimulatorResult]:
-    """Compare with SimGrid on random sets of messages between hosts in oversubscribed racks."""
+    """Compare hpcdist's simulator with SimGrid on random sets of messages between hosts in oversubscribed racks."""
     random = np.random.default_rng(0)
     network = Network(uniform_topology(HOSTS, [Switches(HOSTS // RACKS, oversubscription=2)], nic=1e9, latency=0.0))
     sets = []
@@ -174,7 +177,7 @@ def _simgrid(python: Path) -> Iterator[SimulatorResult]:
 
 
 def _published() -> Iterator[SimulatorResult]:
-    """Compare with published measurements whose setups are documented well enough to simulate."""
+    """Compare simulated times with published measurements of a DeepSeek-V3 training step and of SHARP all-reduce."""
     split = ParallelDegrees(2, 16, 64)
     step = TrainingStep(MODELS["deepseek-v3"], split, "dualpipe", 120)
     rate = split.size * 1e12 / (180e3 * 3600)  # tokens/s, from 180,000 GPU hours per 10**12 tokens
@@ -204,9 +207,9 @@ def _in_network(nbytes: int, latency: float) -> collective.Simulated:
 
 
 def _scale() -> Iterator[SimulatorResult]:
-    """Simulate a training step on increasing GPU counts, using one data-parallel replica to represent all.
+    """Measure the simulator's own run time for a training step on increasing numbers of GPUs.
 
-    Up to 256 GPUs, the reference is a full simulation of all replicas.
+    Only one data-parallel replica is simulated. Up to 256 GPUs, the result is compared with that for all replicas.
     """
     for copies, ranks, sharers in (
         (2, 4, 8),
@@ -272,7 +275,7 @@ command = options.subcommand(
         type=Chosen("parts", "part", (*PARTS, ON_HOSTS)),
         default=",".join((*PARTS, ON_HOSTS)),
         show_default=True,
-        help="Comma-separated comparisons to run.",
+        help="Comma-separated references to compare the simulator with.",
     ),
     click.option(
         "--simgrid",
@@ -297,7 +300,7 @@ command = options.subcommand(
         "--lossless/--lossy",
         default=True,
         show_default=True,
-        help="Use lossless links, as with `hpcdist cluster up --lossless`, or default TCP buffers and packet loss.",
+        help="Connect the virtual hosts with links that never drop packets, or with ordinary TCP links that can.",
     ),
     click.option(
         "--rounds",
@@ -305,7 +308,7 @@ command = options.subcommand(
         type=click.IntRange(3),
         default=200,
         show_default=True,
-        help="Maximum number of rounds per buffer size.",
+        help="Maximum number of timing rounds per buffer size.",
     ),
     options.seconds(120, "Time limit per buffer size and host count, in seconds. At least 3 rounds always run."),
     options.NAME,

@@ -13,7 +13,7 @@ OPTIONS = ("network/model:CM02", "network/crosstraffic:0", "network/weight-S:0")
 
 
 def main() -> None:
-    """Build the network, simulate each message set with one actor, and print the completion times."""
+    """Read a network and sets of messages from stdin, simulate them in SimGrid, and print when each set completes."""
     asked = json.load(sys.stdin)
     engine = Engine(["flows", *(f"--cfg={option}" for option in OPTIONS), "--log=root.thresh:critical"])
     zone = NetZone.create_full_zone("network")

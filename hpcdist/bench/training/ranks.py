@@ -1,4 +1,4 @@
-"""Rank program of `hpcdist bench training`: train every case with every seed."""
+"""MPI program of `hpcdist bench training`: train each configuration with several seeds and record its accuracy."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from hpcdist.train.trainer import Trainer
 
 
 def work(found: ResultCollector[Part], data: str, epochs: int, seeds: int, only: str) -> None:
-    """Train every case in the group `only` (or "all") and its baseline, with `seeds` seeds each. Collective."""
+    """Train each configuration in the group `only` (or "all") and its baseline, with `seeds` seeds each. Collective."""
     groups = {title: cases for title, cases in CASES.items() if only in ("all", title.partition(",")[0])}
     cases: dict[str, dict[str, Any]] = {
         name: {"optimizer": name} for name in (BESIDE.get(title, PLAIN) for title in groups)

@@ -1,6 +1,6 @@
-"""Command, cases and tables of `hpcdist bench training`.
+"""The `hpcdist bench training` command, which compares the test accuracy of training configurations.
 
-Each case is compared with a baseline run of the same seed, so that variation between seeds cancels out.
+Each configuration is compared with a baseline run of the same seed, so that variation between seeds cancels out.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ LABELS = {
 
 
 class Trained(saved.Row):
-    """Result of one training run: its case, seed, step count, final test accuracy and training time in seconds."""
+    """Result of one training run: configuration name (`case`), seed, step count, final test accuracy and seconds."""
 
     case: str
     seed: int
@@ -80,12 +80,15 @@ large batches except with LAMB.
 
 
 def head(beside: str) -> tuple[str, ...]:
-    """Return the column titles of a table whose baseline is the case `beside`."""
+    """Return the column titles of a table that compares training configurations with the baseline named `beside`."""
     return "case", "steps", "accuracy", f"difference from {beside}", "lower bound", f"run time relative to {beside}"
 
 
 def lines(rows: Sequence[Trained], cases: Sequence[str], beside: str = PLAIN) -> Iterator[list[str]]:
-    """Yield a table row for each measured case in `cases`, paired by seed with the baseline case `beside`."""
+    """Yield a table row with the accuracy and run time of each training configuration named in `cases`.
+
+    Each training run in `rows` is compared with the run of the baseline configuration `beside` that has the same seed.
+    """
     plain = {row.seed: row for row in rows if row.case == beside}
     for case in cases:
         pairs = [(row, plain[row.seed]) for row in rows if row.case == case and row.seed in plain]
@@ -111,24 +114,24 @@ KIND = ReportKind("training", "training", Part, text)
 command = jobs.job_subcommand(
     KIND,
     "hpcdist.bench.training.ranks",
-    "Compare the test accuracy of optimizers, learning-rate policies, precisions, batch sizes and codecs.",
+    "Compare the test accuracy of optimizers, learning-rate policies, precisions, batch sizes and compression codecs.",
     click.option("--data", default="teacher", show_default=True, help="Data set name or file, as for hpcdist train."),
     click.option(
-        "--epochs", type=click.IntRange(min=1), default=6, show_default=True, help="Number of epochs per run."
+        "--epochs", type=click.IntRange(min=1), default=6, show_default=True, help="Number of epochs per training run."
     ),
     click.option(
         "--seeds",
         type=click.IntRange(min=1),
         default=5,
         show_default=True,
-        help="Number of runs, with different seeds, per case.",
+        help="Number of training runs per configuration, each with a different seed.",
     ),
     click.option(
         "--only",
         type=click.Choice(["all", *(title.partition(",")[0] for title in CASES)]),
         default="all",
         show_default=True,
-        help="Run only this group of cases and its baseline.",
+        help="Train only this group of configurations, and the baseline that it is compared with.",
     ),
     options.numbers("--ranks", "2", "Comma-separated rank counts to run on this machine.", least=1),
 )
