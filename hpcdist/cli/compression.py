@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
 HPCDIST = (sys.executable, "-m", "hpcdist")
-COPIES = 4  # peak memory of a rank, in multiples of --nbytes
+COPIES = 6  # measured peak memory of a rank, in multiples of --nbytes
 PROCESS = 32 << 20  # bytes that a rank needs before it allocates any gradient
 
 

@@ -81,6 +81,11 @@ class Rule(msgspec.Struct, frozen=True):
         for name, value, known in (("dtype", self.dtype, DTYPES), ("path", self.path, PATHS)):
             if value not in known:
                 yield name, f"expected one of {', '.join(known)}; found {value!r}"
+        if self.path == HOST != self.memory:  # no buffer would ever match the rule
+            yield (
+                "memory",
+                f"expected host, or a device kind with the path staged, aware or peer; found {self.memory!r}",
+            )
         if not all(low.bound < high.bound for low, high in pairwise(self.choose)):
             yield "choose", "expected max_bytes in ascending order, with null only in the last entry"
         for number, bracket in enumerate(self.choose):

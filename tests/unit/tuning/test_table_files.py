@@ -89,6 +89,7 @@ def test_a_table_built_in_the_program_needs_no_permission():
     [
         ({"bracket": {"segment_bytes": 8}}, r"choose\[1\]: unknown key 'segment_bytes'; did you mean segment_nbytes\?"),
         ({"rule": {"Memory": "cuda"}}, r"rules\[0\]: unknown key 'Memory'; did you mean memory\?"),
+        ({"rule": {"memory": "Host"}}, "memory: expected host, or a device kind"),
         ({"top": {"modle": {}}}, r"unknown key 'modle'; did you mean model\?"),
         ({"top": {"model": {"alfa": 1}}}, r"model: unknown key 'alfa'; did you mean alpha\?"),
         ({"top": {"model": {"alpha": None}}}, "model: alpha: Expected `float`"),
