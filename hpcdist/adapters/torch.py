@@ -89,7 +89,10 @@ class Distributed:
         return ready
 
     def _before_step(self, optimizer: torch.optim.Optimizer, given: Any, named: dict[str, Any]) -> Any:
-        """Average the gradients before the optimizer uses them: now, or after each call of its closure."""
+        """Average the gradients over all ranks before an optimizer step uses them.
+
+        If the step has a closure, wrap the closure so that the gradients are averaged after each call of it.
+        """
         closure = given[1] if len(given) > 1 else named.get("closure")
         if closure is None:
             self.wait()
@@ -105,7 +108,7 @@ class Distributed:
         return (given[0], averaged), {name: each for name, each in named.items() if name != "closure"}
 
     def wait(self) -> None:
-        """Block until the gradients are averaged over all ranks. Further calls before the step do nothing."""
+        """Block until the gradients are averaged over all ranks. Further calls before `optimizer.step()` do nothing."""
         if not self._averaged:
             for part in self._parts:
                 part.wait()
@@ -124,7 +127,10 @@ class Distributed:
             self._accumulating = False
 
     def close(self) -> None:
-        """Remove the hooks and free the MPI resources. Collective; afterwards each rank trains independently."""
+        """Remove the hooks from the model and optimizer, and free the MPI resources. Collective.
+
+        Afterwards each rank trains independently.
+        """
         for hook in self._hooks:
             hook.remove()
         for part in self._parts:
@@ -132,7 +138,7 @@ class Distributed:
 
 
 class _DtypeGroup:
-    """The parameters of one dtype, with their flat gradient buffer and its reducer."""
+    """The model parameters of one dtype, their flat gradient buffer, and the `Reducer` that all-reduces that buffer."""
 
     def __init__(self, comm: MPI.Intracomm, parameters: Parameters, bucket_bytes: int, algorithm: str) -> None:
         self.parameters = parameters
@@ -154,7 +160,10 @@ class _DtypeGroup:
         self.reducer.ready(name)
 
     def wait(self) -> None:
-        """Block until all gradients are averaged, including accumulated ones and those that only other ranks have."""
+        """Block until all gradients are averaged over the ranks.
+
+        This includes gradients accumulated without communication, and those of parameters that only other ranks used.
+        """
         for name, parameter in self.parameters.items():
             if name not in self._sent and parameter.grad is not None:
                 self.send(name)

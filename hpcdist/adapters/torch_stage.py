@@ -36,7 +36,7 @@ class TorchStage:
     def by_input(self, number: int, delta: NDArray) -> NDArray:
         """Backpropagate the output gradient `delta` of micro-batch `number` and return the input gradient.
 
-        The weight gradients are computed too, and stored until `by_weights` is called.
+        The weight gradients are computed too. They are stored until `by_weights` adds them to each `.grad`.
         """
         given, y = self._passed.pop(number)
         wanted = [*self._trained, *([given] if given.requires_grad else [])]
@@ -48,7 +48,7 @@ class TorchStage:
         return back
 
     def by_weights(self, number: int) -> None:
-        """Add the stored weight gradients of micro-batch `number` to each parameter's `.grad`."""
+        """Add the weight gradients from the backward pass of micro-batch `number` to each parameter's `.grad`."""
         for parameter, gradient in zip(self._trained, self._gradients.pop(number), strict=True):
             if gradient is not None:
                 parameter.grad = gradient if parameter.grad is None else parameter.grad + gradient

@@ -8,7 +8,7 @@ Paths are relative to `hpcdist`. There are four kinds of entry:
     "module:__call__": "new.module:function"      a module has taken the name of a function in its package
 
 A name in a module that has moved is listed under the module's new path. Renamed methods, flags and flag values are not
-listed here: their aliases stand next to the new ones.
+listed here: their aliases are defined in the code, next to the new names.
 """
 
 ALIASES = {

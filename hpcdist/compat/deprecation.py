@@ -22,13 +22,13 @@ class HpcdistDeprecationWarning(DeprecationWarning):
 def warn_deprecated(old: str, new: str, *, callers: int = 0) -> None:
     """Warn that `old` is deprecated and that `new` replaces it.
 
-    The warning points at the first frame outside this package, because Python shows a `DeprecationWarning` only if it
-    points at the user's script.
+    The warning is attributed to the first stack frame outside `hpcdist.compat`. By default, Python shows a
+    `DeprecationWarning` only if it is attributed to the user's script.
 
     Args:
         old: The deprecated name, as the user wrote it.
         new: The replacement.
-        callers: Number of further frames to skip, 1 when the calling function is itself the deprecated alias.
+        callers: Number of further stack frames to skip. Pass 1 if the calling function is itself the deprecated alias.
     """
     level, frame = 1, sys._getframe()
     while frame.f_back and (frame.f_code.co_filename.startswith(_FOLDER) or _is_import_frame(frame.f_code.co_filename)):
@@ -40,7 +40,8 @@ def warn_deprecated(old: str, new: str, *, callers: int = 0) -> None:
 def show_deprecations() -> None:
     """Print hpcdist's deprecation warnings once, on rank 0 only, unless the user has set warning options.
 
-    Commands call this: their warnings point into the library, where Python would hide them.
+    The command-line tools call this. Their warnings are attributed to hpcdist's own code, so Python would otherwise
+    hide them.
     """
     first_rank = all(os.environ.get(name, "0") == "0" for name in ("PMIX_RANK", "PMI_RANK"))
     if first_rank and not sys.warnoptions:
@@ -52,7 +53,7 @@ def _is_import_frame(filename: str) -> bool:
 
 
 def renamed_arguments(**new_names: str) -> Callable[[F], F]:
-    """Return a decorator that lets a function accept old keywords, given as `old="new"`."""
+    """Return a decorator that lets a function accept deprecated argument names, given as `old_name="new_name"`."""
 
     def decorate(function: F) -> F:
         @wraps(function)

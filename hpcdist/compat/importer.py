@@ -18,7 +18,7 @@ MAIN = "__main__"
 
 
 def install() -> None:
-    """Add the hook to the import system. `import hpcdist` calls this."""
+    """Install the import hook that keeps deprecated module paths and names working. `import hpcdist` calls this."""
     if not any(isinstance(finder, AliasFinder) for finder in sys.meta_path):
         sys.meta_path.insert(0, AliasFinder(ALIASES))
 
@@ -48,7 +48,7 @@ class AliasFinder:
                 self._attributes.setdefault(module, {})
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        """Return a spec for `name` if the table mentions it; otherwise leave it to the normal finders."""
+        """Return a module spec if the module `name` has moved or has renamed attributes, and otherwise None."""
         loader: Any
         if name in self._programs:
             loader = _ProgramLoader(self._programs[name])
@@ -73,7 +73,7 @@ def resolve(target: str) -> Any:
 
 
 class _MovedLoader:
-    """Makes the old module path refer to the new module object, so that both share their state."""
+    """A loader that makes a module's old import path refer to the same module object as its new path."""
 
     def __init__(self, new: str) -> None:
         self._new = new
@@ -86,14 +86,14 @@ class _MovedLoader:
         sys.modules[module.__name__] = import_module(self._new)
 
     def get_code(self, name: str) -> CodeType:
-        """Return the new module's code, for `python -m`."""
+        """Return the code of the module at its new path, so that `python -m OLD_PATH` still works."""
         warn_deprecated(f"python -m {name}", f"python -m {self._new}")
         spec: Any = find_spec(self._new)
         return spec.loader.get_code(self._new)
 
 
 class _ProgramLoader:
-    """Lets `python -m` run the command that replaces a removed program."""
+    """A loader that keeps `python -m` working for a removed `__main__` module by running its replacement command."""
 
     def __init__(self, command: str) -> None:
         self._command = command
@@ -103,7 +103,10 @@ class _ProgramLoader:
 
 
 class _AttributeLoader:
-    """Loads a module as usual, then adds a `__getattr__` for its old names. A removed module gets only those names."""
+    """A loader that imports a module as usual, then adds a `__getattr__` that resolves its deprecated names.
+
+    If the module no longer exists, an empty one is created that has only the deprecated names.
+    """
 
     def __init__(self, loader: Any, attributes: dict[str, str]) -> None:
         self._loader, self._attributes = loader, attributes
@@ -138,7 +141,7 @@ class _AttributeLoader:
 
 
 class _CallableModule(ModuleType):
-    """A module that also stands for the function that used to have its name."""
+    """A module that can be called like a function, for old code in which the module's name referred to a function."""
 
     def __call__(self, *arguments: Any, **keywords: Any) -> Any:
         return vars(self)["__getattr__"]("__call__")(*arguments, **keywords)

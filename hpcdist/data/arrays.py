@@ -41,7 +41,7 @@ def is_array_file(start: bytes) -> bool:
 
 
 def read_npz(path: Path) -> Source:
-    """Read an .npz file. Only the arrays that are needed are loaded."""
+    """Read the samples and labels in an .npz file. Other arrays in the file are not loaded."""
     with _readable(path), zipfile.ZipFile(path) as archive:
         members = {name.removesuffix(".npy"): name for name in archive.namelist() if name.endswith(".npy")}
         if not members and "[Content_Types].xml" in archive.namelist():
@@ -68,13 +68,16 @@ def read_folder(folder: Path) -> Source:
 
 
 def files_in(folder: Path) -> list[Path]:
-    """Return the IDX and .npy files of a folder. Of a file and its gzip copy, only the plain one is listed."""
+    """Return the IDX and .npy files of a folder. If both NAME and NAME.gz exist, only NAME is listed."""
     found = [path for path in sorted(folder.iterdir()) if path.is_file() and re.search(r"idx\d|\.npy", path.name, re.I)]
     return [path for path in found if not (path.suffix.lower() == ".gz" and path.with_suffix("") in found)]
 
 
 def _choose(path: Path, names: list[str]) -> tuple[dict[Key, str], list[str]]:
-    """Find the samples and labels among arrays by their names. Return them, and notes on the choice."""
+    """Choose the arrays that hold samples and labels, by names such as x_train.
+
+    Return the chosen names, keyed by (split, "x" or "y"), and a note that tells the user which were chosen.
+    """
     found: dict[Key, list[str]] = {}
     for name in names:
         words = re.findall(r"[a-z0-9]+", re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower())
@@ -128,7 +131,10 @@ def _read_file(path: Path) -> NDArray:
 
 
 def _check_npy(what: str, file: IO[bytes], nbytes: int | None, loaded: bool = True) -> None:
-    """Check an .npy header before anything is allocated. `nbytes` is the size of the file, if known."""
+    """Read an .npy header and raise `DataError` if the array holds objects, is truncated or does not fit in memory.
+
+    `nbytes` is the size of the file, if known. The memory check is skipped unless the array will be `loaded`.
+    """
     major, _ = np.lib.format.read_magic(file)
     read_header = np.lib.format.read_array_header_1_0 if major == 1 else np.lib.format.read_array_header_2_0
     shape, _, dtype = read_header(file)
@@ -160,12 +166,12 @@ def _read_idx(path: Path, file: IO[bytes]) -> NDArray:
     _check_memory(str(path), needed)
     content = file.read(needed + 1)
     if len(shape) != axes or len(content) != needed:
-        raise DataError(f"{path} is damaged: its IDX header announces {dtype.name} {shape}, which is not what follows")
+        raise DataError(f"{path} is damaged: its IDX header announces {dtype.name} {shape}, but the data size differs")
     return np.frombuffer(content, dtype).reshape(shape).astype(dtype.newbyteorder("="), copy=False)
 
 
 def _source(path: Path, arrays: Mapping[Key, NDArray], notes: list[str]) -> Source:
-    """Check the arrays, and number the classes over all parts together."""
+    """Validate the sample and label arrays, and convert the labels to class numbers common to all splits."""
     parts = list(dict.fromkeys(part for part, _ in arrays))
     what = {part: str(path) if part == ALL else f"{path}: {part}" for part in parts}
     samples = {part: _samples(what[part], arrays[part, "x"]) for part in parts}

@@ -1,4 +1,4 @@
-"""Interpret the cells of a table: numbers as spreadsheets write them, booleans, and markers of missing values."""
+"""Parse the fields (cells) of a CSV-like table: numbers in local formats, booleans, and missing-value markers."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ _GROUPED = {
 
 @dataclass(frozen=True)
 class NumberFormat:
-    """How a table writes its numbers.
+    """The notation of numbers in a CSV-like table: decimal point or decimal comma.
 
     Attributes:
         decimal: The decimal mark, "." or ",".
-        certain: Whether the user or the file has established the mark. Only then is the other mark read as a thousands
-            separator, because 1,234 could mean either.
+        certain: Whether the decimal mark was given by the user or is evident from the file. Only then is the other of
+            "." and "," read as a thousands separator. Otherwise 1,234 could mean 1.234 or 1234.
     """
 
     decimal: str = "."
     certain: bool = False
 
     def parse(self, cell: str) -> float | None:
-        """Return the value of a number or a boolean, or None if the cell is neither."""
+        """Return the number in a table cell (1 or 0 for true or false), or None if it holds anything else."""
         text, other = (
             unicodedata.normalize("NFKC", cell).strip().replace("\u2212", "-"),
             "," if self.decimal == "." else ".",
@@ -50,7 +50,7 @@ class NumberFormat:
             return BOOLEANS.get(text.lower())
 
     def parse_all(self, cells: Sequence[str]) -> NDArray[np.float64]:
-        """Return the values of many cells, with NaN for those that are not numbers."""
+        """Return the numbers in a sequence of table cells, with NaN for each cell that is not a number."""
         plain = self.decimal == "." or "." not in "".join(cells)
         try:
             if plain:
@@ -67,22 +67,25 @@ POINT, COMMA = NumberFormat(".", certain=True), NumberFormat(",", certain=True)
 
 
 def is_missing(cell: str) -> bool:
-    """Return whether a cell is empty or marks a missing value, such as NA."""
+    """Return whether a table cell is empty or marks a missing value, such as NA."""
     return cell.strip().lower() in MISSING
 
 
 def is_number(cell: str) -> bool:
-    """Return whether a cell is a number or a boolean under either decimal mark."""
+    """Return whether a table cell holds a boolean or a number, written with a decimal point or a decimal comma."""
     return not is_missing(cell) and (POINT.parse(cell) is not None or COMMA.parse(cell) is not None)
 
 
 def has_fraction(cell: str) -> bool:
-    """Return whether a cell is a number with a fractional part under either decimal mark."""
+    """Return whether a table cell holds a non-integer number, written with a decimal point or a decimal comma."""
     return any((each.parse(cell) or 0) % 1 > 0 for each in (POINT, COMMA))
 
 
 def detect_format(cells: Iterable[str]) -> NumberFormat:
-    """Return the format that the cells establish, by majority. Without evidence, the mark is an uncertain point."""
+    """Detect whether most table cells use a decimal point or a decimal comma.
+
+    If no cell shows which is used, return the decimal point, marked as not `certain`.
+    """
     votes = {POINT: 0, COMMA: 0}
     for cell in cells:
         if "." in cell or "," in cell:

@@ -56,15 +56,32 @@ _output = options(
         help="Fraction of the samples that are drawn at random as the test set.",
     ),
     click.option(
-        "--seed", type=click.IntRange(min=0), default=importing.SEED, show_default=True, help="Seed of random choices."
+        "--seed",
+        type=click.IntRange(min=0),
+        default=importing.SEED,
+        show_default=True,
+        help="Seed for drawing the test set and any synthetic samples.",
     ),
 )
 _table = options(
     click.option("--label", metavar="COLUMN", help="Name or number (from 0) of a table's label column."),
-    click.option("--drop", type=COLUMNS, default=(), help="Comma-separated columns to leave out."),
-    click.option("--keep", type=COLUMNS, default=(), help="Columns to use even if they look like an index or an id."),
-    click.option("--header/--no-header", default=None, help="Whether the table has a row of column names."),
-    click.option("--separator", type=Parsed("character", _separator), help="Cell separator, such as ';' or tab."),
+    click.option(
+        "--drop", type=COLUMNS, default=(), help="Comma-separated names or numbers of table columns to leave out."
+    ),
+    click.option(
+        "--keep",
+        type=COLUMNS,
+        default=(),
+        help="Comma-separated table columns to use as features even if they look like a row index or an ID.",
+    ),
+    click.option(
+        "--header/--no-header", default=None, help="Whether the table has a row of column names. Default: detected."
+    ),
+    click.option(
+        "--separator",
+        type=Parsed("character", _separator),
+        help="Character between the table's columns, such as ';' or tab. Default: detected.",
+    ),
     click.option("--decimal", type=click.Choice([".", ","]), help="The decimal mark of the table's numbers."),
     click.option("--encoding", type=Parsed("name", _encoding), help="Text encoding of the table, such as cp1252."),
     click.option(
@@ -72,7 +89,7 @@ _table = options(
         type=click.Choice(MISSING_LABELS),
         default=REFUSE,
         show_default=True,
-        help="For a row whose label is empty or NA: skip the row, read NA as a class, or refuse the table.",
+        help="What to do if a row's label is empty or NA: skip the row, treat NA as a class, or refuse the table.",
     ),
 )
 
@@ -107,10 +124,11 @@ def check(file: Path) -> None:
 def import_(
     source: Path, labels: Path | None, out: Path, force: bool, test: float, seed: int, standardise: bool, **table: Any
 ) -> None:
-    """Convert SOURCE into a data set.
+    """Convert SOURCE into an HDF5 data set for `hpcdist train`.
 
     SOURCE is a text table (CSV, TSV, also gzipped) with one sample per row; an .npz file with x and y, or with x_train,
-    y_train, x_test and y_test; a folder of IDX files, as MNIST has; or an .npy or IDX file, with LABELS in another.
+    y_train, x_test and y_test; a folder of IDX files, as MNIST has; or an .npy or IDX file, with the labels in the
+    separate file LABELS.
 
     A table's format, header, label column and index columns are detected. The command prints what it decided, with the
     flag that overrides each decision.
@@ -137,7 +155,7 @@ def import_(
     type=click.FloatRange(0, 1e30),
     default=1.0,
     show_default=True,
-    help="Standard deviation of each feature around the centre of its class.",
+    help="Standard deviation of each generated feature around the mean of its class.",
 )
 @_reported
 def make(
@@ -178,7 +196,7 @@ def _refuse_if_there(path: Path, force: bool) -> None:
 
 
 def _summarise(path: Path) -> None:
-    """Check all of a data set, and print its size, its classes and its notes."""
+    """Validate every sample of a data set file, and print its size, its class counts and any notes from its import."""
     with Dataset(path) as found:
         found.look_at_all()
         size = format_bytes(path.stat().st_size)

@@ -1,7 +1,8 @@
 """Classification data sets in HDF5: validation, and random access to samples.
 
-The file has `train/x`, `train/y`, `test/x` and `test/y`. In each part, x [n, ...] holds one sample per row, and y [n]
-their labels, integers from 0. The attribute `classes` gives the number of classes; by default, the largest label does.
+The file has `train/x`, `train/y`, `test/x` and `test/y`. In each split (train or test), x [n, ...] holds one sample per
+row, and y [n] their labels, integers from 0. The attribute `classes` gives the number of classes; the default is the
+largest label plus 1.
 """
 
 from __future__ import annotations
@@ -35,16 +36,19 @@ RUNS = 16  # they come from this many places, evenly spread over the training se
 
 
 class DataError(ValueError):
-    """A file is not a usable data set. The message names the file, and the place and value that are wrong."""
+    """A file is not a usable data set. The message names the file, the invalid value and its position in the file."""
 
 
 def as_note(text: str) -> str:
-    """Return a note as it is printed: with the prefix "note:", unless it is a warning."""
+    """Prefix a message for the user with "note:", unless it already starts with "warning:"."""
     return text if text.startswith("warning:") else f"note: {text}"
 
 
 def check_size(what: str, shape: tuple[int, ...]) -> None:
-    """Raise `DataError` if an array of samples, called `what`, exceeds the limits of a data set."""
+    """Raise `DataError` if an array of this `shape` has too many samples, or too many numbers per sample.
+
+    `what` names the array in the error message.
+    """
     if shape[0] > MAX_SAMPLES:
         raise DataError(f"{what} has {shape[0]:,} samples; the limit is {MAX_SAMPLES:,}")
     if math.prod(shape[1:]) > MAX_SAMPLE_SIZE:
@@ -67,7 +71,10 @@ def write(file: h5py.File, *, train: Samples, test: Samples, classes: int) -> No
 
 
 def store(path: Path, *, train: Samples, test: Samples, classes: int, **attributes: str | list[str]) -> None:
-    """Write a small data set with further attributes; see `write`. The file is complete or absent."""
+    """Write a data set that fits in memory to the HDF5 file `path`, atomically.
+
+    `attributes` become HDF5 attributes of the file. See `write` for the other arguments.
+    """
     memory = io.BytesIO()  # HDF5 crashes the process if the disk fills up while it has a file open
     with h5py.File(memory, "w", libver=("earliest", "v110")) as file:
         write(file, train=train, test=test, classes=classes)
@@ -77,7 +84,9 @@ def store(path: Path, *, train: Samples, test: Samples, classes: int, **attribut
 
 
 def open_file(path: Path, cache: int = 0) -> h5py.File:
-    """Open an HDF5 file read-only and without a lock, which some file systems refuse and a constant file does not need.
+    """Open an HDF5 file read-only, without file locking.
+
+    Some file systems refuse locks, and a file that never changes needs none.
 
     Args:
         path: The file.
@@ -101,21 +110,23 @@ class BlockSummary:
 
 
 class Dataset:
-    """A data set, opened read-only. Samples are read only when they are requested.
+    """A classification data set in an HDF5 file, opened read-only. Samples are read only when they are requested.
 
     Attributes:
         path: The file.
-        identity: Inode, size and modification time, by which ranks tell one shared file from copies.
+        identity: The file's inode, size and modification time. Ranks compare these to detect whether they opened the
+            same file or separate copies.
         form: The dtypes and shapes of the arrays and the attribute `classes`, as text.
-        sizes: Number of samples in each part.
+        sizes: Number of samples in each split, "train" and "test".
         sample_shape: Shape of one sample.
-        classes: Number of classes. Unless the file states it, it is 0 until `know` is called.
-        found: The validation result of each of `blocks`; empty until `know` is called.
-        digest: Digest of the contents, dtypes and shapes; empty until `know` is called.
-        notes: What the user should know about the file and how it was imported.
-        block: Training samples per compressed chunk, if the chunks do not all fit into the cache; otherwise 1.
-        window: Number of such chunks that fit.
-        scaling: What `read` applies to the samples; None for nothing.
+        classes: Number of classes. Unless the file states it, it is 0 until the samples have been validated.
+        found: The validation result of each block of samples; empty until `know` records the results.
+        digest: Digest of the contents, dtypes and shapes; empty until the samples have been validated.
+        notes: Messages for the user about the file and how it was imported.
+        block: Training samples per compressed HDF5 chunk. It is 1 unless the decompressed samples exceed the chunk
+            cache.
+        window: Number of HDF5 chunks whose samples are shuffled together, chosen to fit into the chunk cache.
+        scaling: The feature scaling that is applied to samples when they are read, or None.
 
     Args:
         path: The file.
@@ -165,7 +176,7 @@ class Dataset:
         return found
 
     def _check(self, split: str) -> int:
-        """Check the dtypes and shapes of one part's arrays, and return its number of samples."""
+        """Check the array dtypes and shapes of `split` ("train" or "test"), and return its number of samples."""
         x, y = self._arrays[split]
         if y.ndim != 1 or y.dtype.kind not in "iu":
             raise self._wrong(f"{split}/y is {y.dtype} {y.shape}; labels must be integers in one row, [n]")
@@ -188,7 +199,10 @@ class Dataset:
         return int(stated)
 
     def _keep_chunks(self) -> None:
-        """Size the cache of decompressed chunks, and shuffle in windows of chunks if they do not all fit."""
+        """Size HDF5's cache of decompressed chunks.
+
+        If the training set does not fit into the cache, restrict shuffling to a few chunks at a time.
+        """
         packed = [x for x, _ in self._arrays.values() if x.chunks and x.compression]
         if not packed:
             return
@@ -211,7 +225,10 @@ class Dataset:
     # --- contents ---
 
     def blocks(self) -> list[tuple[str, slice]]:
-        """Divide all samples into (part, rows) blocks. The division depends only on the shapes and dtypes."""
+        """Divide the samples into blocks that can be validated separately, each given as (split name, slice of rows).
+
+        The division depends only on the shapes and dtypes, so it is the same on all ranks.
+        """
         rows = max(1, BLOCK // max(1, self._arrays["train"][0].dtype.itemsize * int(np.prod(self.sample_shape))))
         return [
             (split, slice(first, min(first + rows, size)))
@@ -220,7 +237,7 @@ class Dataset:
         ]
 
     def look(self, split: str, part: slice) -> BlockSummary:
-        """Validate one block of samples and compute its digest.
+        """Validate the rows `part` of `split` ("train" or "test"), and return their digest and their largest label.
 
         Raises:
             DataError: A label is out of range, or a sample is not finite.
@@ -242,7 +259,10 @@ class Dataset:
         return BlockSummary(digest.hexdigest(), int(y.max()))
 
     def know(self, found: Sequence[BlockSummary]) -> None:
-        """Set `classes` and `digest` from the validation results of all `blocks`, in order."""
+        """Finish validation: derive the data set's digest and, unless the file states it, the number of classes.
+
+        `found` holds the validation result of every block of samples, in the order of `blocks()`.
+        """
         self.found = tuple(found)
         self.classes = self.classes or 1 + max(each.largest for each in found)
         if self.classes < 2:
@@ -251,9 +271,9 @@ class Dataset:
         self.digest = xxhash.xxh64_hexdigest(text.encode())
 
     def has_legacy_digest(self, digest: str) -> bool:
-        """Return whether release ccea8a9 would have recorded `digest` for this data set.
+        """Return whether `digest` identifies this data set in a checkpoint of hpcdist's first release (ccea8a9).
 
-        That release took the file's attribute `digest`, which its writer computed over all four arrays in turn.
+        That release recorded the HDF5 attribute `digest`: a hash of train/x, train/y, test/x and test/y, in that order.
         """
         if str(self._file.attrs.get("digest")) == digest:
             return True
@@ -268,12 +288,15 @@ class Dataset:
         """Validate the whole data set in this process.
 
         Raises:
-            DataError: As for `look`.
+            DataError: A label is out of range, a sample is not finite, or there is only one class.
         """
         self.know([self.look(*block) for block in self.blocks()])
 
     def read(self, split: str, indices: np.ndarray) -> Samples:
-        """Read the samples `indices` [n], in any order and without repeats, from the part "train" or "test"."""
+        """Return the samples at `indices` and their labels, from `split` ("train" or "test").
+
+        The indices may be in any order, but must not repeat.
+        """
         order = np.argsort(indices)  # HDF5 needs increasing indices
         rows = indices[order]
         x, y = (np.empty((len(rows), *array.shape[1:]), array.dtype) for array in self._arrays[split])
@@ -282,7 +305,7 @@ class Dataset:
         return self.scaling.apply(x) if self.scaling else x, y
 
     def representative(self) -> np.ndarray:
-        """Return unscaled training samples from all over the file, the same ones each time, to estimate their scale."""
+        """Return a fixed, evenly spread subset of the unscaled training samples, for estimating the features' scale."""
         x, count = self._arrays["train"][0], self.sizes["train"]
         rows = max(1, REPRESENTATIVE // math.prod(self.sample_shape))
         if count <= rows:
@@ -297,11 +320,11 @@ class Dataset:
         return int(self._arrays["train"][0].nbytes)
 
     def labels(self, split: str) -> np.ndarray:
-        """Return all labels of a part, shape [n]."""
+        """Return all labels of `split` ("train" or "test"), shape [n]."""
         return self._arrays[split][1][()]
 
     def counts(self, split: str) -> np.ndarray:
-        """Return the number of samples per class in a part. Call `know` first."""
+        """Return the number of samples per class in `split` ("train" or "test"). Validate the data set first."""
         return np.bincount(self.labels(split), minlength=self.classes)
 
     def close(self) -> None:

@@ -23,7 +23,10 @@ Row = tuple[int, list[str]]  # the line number and the cells
 
 @dataclass(frozen=True)
 class Dialect:
-    """How a table's text is split into cells. A space as the separator stands for any run of spaces and tabs."""
+    """The encoding, separator and quote character of a CSV-like table.
+
+    A space as the separator matches any sequence of spaces and tabs.
+    """
 
     encoding: str
     separator: str = ","
@@ -34,7 +37,7 @@ class Dialect:
         return f"{encoding} text, separated by {NAMES.get(self.separator, repr(self.separator))}"
 
     def split(self, path: Path, lines: Iterable[str]) -> Iterator[Row]:
-        """Yield the rows that have any content."""
+        """Split text lines into fields, and yield (line number, fields) for each non-empty row."""
         if self.separator == " ":
             lines = (line.replace("\t", " ").strip(" \n") + "\n" for line in lines)
         reader = csv.reader(lines, delimiter=self.separator, quotechar=self.quote, skipinitialspace=True)
@@ -46,12 +49,15 @@ class Dialect:
             raise DataError(f"{path}, line {reader.line_num}: {error}; is a quote not closed?") from None
 
     def rows(self, path: Path) -> Iterator[Row]:
-        """Yield all rows of the file that have any content."""
+        """Read the table file `path`, and yield (line number, fields) for each non-empty row."""
         return self.split(path, _lines(path, self.encoding))
 
 
 def detect(path: Path, encoding: str | None, separator: str | None) -> tuple[Dialect, list[Row]]:
-    """Return the dialect of a table, and its first rows. The encoding and the separator are detected if None."""
+    """Return the CSV dialect (encoding, separator and quote character) of a table file, and its first rows.
+
+    The encoding and the separator are detected if they are None.
+    """
     if encoding is None:
         with text_files.open_bytes(path) as file:
             encoding = text_files.detect_encoding(file.read(text_files.SNIFFED), WINDOWS)
@@ -74,7 +80,7 @@ def _lines(path: Path, encoding: str) -> Iterator[str]:
 
 
 def _sniff(text: str, encoding: str, separator: str | None) -> Dialect | None:
-    """Return the dialect that CleverCSV finds, which may have any separator and single quotes."""
+    """Guess the separator and the quote character of `text` with the CleverCSV library. Return None if that fails."""
     import clevercsv  # slow to import, and only tables need it
 
     found = clevercsv.Detector().detect(text, delimiters=[separator] if separator else None) if text else None
@@ -84,9 +90,11 @@ def _sniff(text: str, encoding: str, separator: str | None) -> Dialect | None:
 
 
 def _score(dialect: Dialect, path: Path, lines: list[str]) -> tuple[float, ...]:
-    """Rate a dialect by how well it yields a rectangular table of numbers, then by their length and the quotes left.
+    """Rate how well a CSV dialect splits `lines` into a rectangular table of numbers; higher is better.
 
-    A general detector cannot know that most cells are numbers, and `5,1;3,5;0` is rectangular under two separators.
+    Ties go to the dialect that yields more digits, and then fewer leftover quote characters.
+
+    A rectangular result alone is not enough: lines like `5,1;3,5;0` split evenly at commas and at semicolons.
     """
     try:
         rows = [cells for _, cells in dialect.split(path, lines)]
@@ -103,6 +111,6 @@ def _score(dialect: Dialect, path: Path, lines: list[str]) -> tuple[float, ...]:
 
 
 def usual_width(rows: list[list[str]]) -> int:
-    """Return the most common number of cells per row; in a tie, the larger one."""
+    """Return the most common number of fields per table row; in a tie, the larger number."""
     counts = Counter(map(len, rows))
     return max(counts, key=lambda width: (counts[width], width), default=0)

@@ -20,7 +20,7 @@ VERSION = 1
 
 
 def cached() -> Path:
-    """Return the path of the digits in the user's cache, and convert them first if they are not there.
+    """Return the path of the handwritten-digits data set in the user's cache directory, creating it on first use.
 
     Raises:
         ModuleNotFoundError: scikit-learn is needed for the conversion and is not installed.
@@ -32,15 +32,15 @@ def cached() -> Path:
     try:
         convert(path)
     except OSError as error:
-        advice = (
-            f"the digits cannot be kept there ({error.strerror}); set XDG_CACHE_HOME to a folder that can be written"
-        )
+        advice = f"cannot cache the digits data set ({error.strerror}); set XDG_CACHE_HOME to a writable folder"
         raise OSError(error.errno, advice, str(path)) from error
     return path
 
 
 def convert(path: Path) -> None:
-    """Write the digits to `path`: x float32 [n, 8, 8] in 0..1, y int64 [n], split into train and test.
+    """Write scikit-learn's handwritten digits to the HDF5 file `path`, split into a training and a test set.
+
+    The images x are float32 [n, 8, 8] in 0..1, and the labels y are int64 [n].
 
     Raises:
         ModuleNotFoundError: scikit-learn is not installed.

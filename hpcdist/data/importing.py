@@ -39,14 +39,16 @@ def read(
     options: TableOptions = DETECTED,
     scratch: Path | None = None,
 ) -> Source:
-    """Read a text table, an .npz file, an .npy or IDX file, or a folder of those. The content decides, not the name.
+    """Read samples and labels from a text table, an .npz, .npy or IDX file, or a folder of .npy or IDX files.
+
+    The file format is detected from the content.
 
     Args:
         path: The file or folder.
         labels: The file with the labels, if `path` is an .npy or IDX file of samples.
         column: Name or number of a table's label column; overrides `options.label`.
-        options: What the user has settled about a table.
-        scratch: Folder for a table's temporary file; None for the system's.
+        options: The user's options for reading a text table. Options that are not set are detected.
+        scratch: Folder for the temporary file that holds a table's samples. Default: the system's temporary folder.
 
     Raises:
         OSError: A file cannot be read.
@@ -70,7 +72,9 @@ def read(
 
 
 def store(path: Path, source: Source) -> None:
-    """Write a source with a training and a test set as a data set, block by block. The file is complete or absent.
+    """Write imported samples and labels to the HDF5 data set `path`, atomically and in bounded memory.
+
+    `source` must already be split into a training and a test set.
 
     Raises:
         OSError: The file cannot be written.
@@ -109,15 +113,17 @@ def needs_import(path: Path) -> bool:
 
 
 def cached(path: Path, literal: bool = False) -> Path:
-    """Return the imported form of a file or folder in the user's cache, and import it first if it is not there.
+    """Import a data file or folder into the user's cache directory, and return the path of the HDF5 data set.
+
+    An earlier import of the same content is reused.
 
     Args:
-        path: What `read` accepts without further arguments.
-        literal: Whether a table is read literally; see `TableOptions`.
+        path: A text table, an .npz file, or a folder of .npy or IDX files.
+        literal: Whether to use all columns of a table, with the last as the label, instead of detecting their roles.
 
     Raises:
         OSError: The source cannot be read, or the cache cannot be written.
-        ValueError: As for `read`.
+        ValueError: The source holds no usable samples and labels.
     """
     digest = xxhash.xxh64()
     for each in arrays.files_in(path) if path.is_dir() else [path]:

@@ -21,13 +21,14 @@ def is_class_number(values: NDArray) -> NDArray[np.bool_]:
 
 
 def classes_of(labels: NDArray) -> tuple[NDArray[np.int64], list[str]]:
-    """Number the distinct labels in sorted order.
+    """Convert labels to class numbers 0, 1, 2, ..., assigned in the sorted order of the distinct labels.
 
     Args:
         labels: Integers, booleans or text.
 
     Returns:
-        The class of each label, and the name of each class. There are no names if the labels are the classes already.
+        The class of each label, and the name of each class. The list of names is empty if the labels already are 0, 1,
+            2, ...
     """
     found, classes = np.unique(labels, return_inverse=True)
     if found.dtype.kind in "biu" and np.array_equal(found, np.arange(len(found))):
@@ -42,8 +43,8 @@ def warnings(what: str, classes: NDArray, names: list[str], fix: str) -> Iterato
     Args:
         what: Where the labels come from, such as "column 'price'".
         classes: The class of every sample.
-        names: As returned by `classes_of`.
-        fix: How the user chooses other labels.
+        names: The original label of each class; empty if the labels already were 0, 1, 2, ...
+        fix: Advice on how to choose other labels, which is appended to a warning.
     """
     count, samples = int(classes.max()) + 1, len(classes)
     numbers = [name for name in names if name.lstrip("-").isdecimal()]

@@ -25,7 +25,7 @@ class Prefetcher:
         self._next: tuple[bytes, Future[Samples]] | None = None
 
     def read(self, indices: np.ndarray) -> Samples:
-        """Return the samples `indices`, without reading them again if they were announced."""
+        """Return the training samples at `indices` and their labels, using the prefetched batch if it matches."""
         waiting, self._next = self._next, None
         if waiting:
             found = waiting[1].result()  # wait even for the wrong batch: the file allows one reader at a time

@@ -17,7 +17,10 @@ from hpcdist.schedule.layout import part as part
 
 @lru_cache(maxsize=4)
 def permutation(count: int, seed: int, epoch: int, *window: int) -> np.ndarray:
-    """Return a read-only permutation of `count` items for an epoch, or for one `window` of an epoch."""
+    """Return a read-only random permutation of `count` items, determined by the seed and the epoch.
+
+    If an epoch is shuffled in separate windows (groups of samples), `window` is the window's index.
+    """
     order = np.random.default_rng([seed, epoch, *window]).permutation(count)
     order.flags.writeable = False
     return order
@@ -30,8 +33,8 @@ class Sampler:
     Attributes:
         count: Samples per epoch.
         seed: Seed of the shuffle.
-        block: Number of adjacent samples that are stored in one compressed chunk; 1 for a full shuffle.
-        window: Number of blocks whose samples are shuffled together.
+        block: Number of adjacent samples that are stored in one compressed HDF5 chunk; 1 for a full shuffle.
+        window: Number of such chunks whose samples are shuffled together. A group of these chunks is called a window.
     """
 
     count: int
@@ -44,7 +47,10 @@ class Sampler:
         return divmod(seen, self.count)
 
     def indices(self, seen: int, batch: int) -> np.ndarray:
-        """Return the indices of up to `batch` samples that follow the first `seen`."""
+        """Return the sample indices of the next batch, after `seen` samples have been processed.
+
+        The result has `batch` indices, or fewer at the end of an epoch.
+        """
         epoch, place = self.position(seen)
         if self.block == 1:
             return permutation(self.count, self.seed, epoch)[place : place + batch]
@@ -58,13 +64,13 @@ class Sampler:
         return np.concatenate(found)
 
     def _ends(self, epoch: int) -> np.ndarray:
-        """Return the cumulative number of samples at the end of each window."""
+        """Return the position in the epoch at which each window (a group of chunks that are shuffled together) ends."""
         blocks = permutation(-(-self.count // self.block), self.seed, epoch)
         sizes = np.minimum(self.block, self.count - blocks * self.block)
         return np.cumsum(np.add.reduceat(sizes, np.arange(0, len(blocks), self.window)))
 
     def _mixed(self, epoch: int, number: int) -> np.ndarray:
-        """Return the shuffled sample indices of one window."""
+        """Return the shuffled sample indices of window `number`, a group of HDF5 chunks that are shuffled together."""
         blocks = permutation(-(-self.count // self.block), self.seed, epoch)
         mine = blocks[number * self.window : (number + 1) * self.window, np.newaxis]
         samples = (mine * self.block + np.arange(self.block)).reshape(-1)
@@ -74,7 +80,8 @@ class Sampler:
     def random_state(self, seen: int) -> dict[str, int | str]:
         """Return the seed, the epoch and a digest of the epoch's order after `seen` samples.
 
-        A resumed run compares the digest, because NumPy may change its random streams between releases.
+        Checkpoints store this digest. A resumed training run compares it, to detect that another NumPy release shuffles
+        differently.
         """
         epoch, _ = self.position(seen)
         order = permutation(-(-self.count // self.block), self.seed, epoch)

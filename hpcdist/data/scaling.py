@@ -17,11 +17,11 @@ LEAST_PIXELS = 64  # features from which integers of 0 to 255 are taken for pixe
 
 @dataclass(frozen=True)
 class Scaling:
-    """The map `(x - offset) * factor`, with one entry for all features or one for each.
+    """A feature scaling `(x - offset) * factor`. Both tuples have one value for all features, or one per feature.
 
     Attributes:
-        offset: What is subtracted.
-        factor: What the difference is multiplied by.
+        offset: The value subtracted from each feature, such as its mean.
+        factor: The multiplier applied afterwards, such as 1 / standard deviation.
     """
 
     offset: tuple[float, ...]
@@ -29,7 +29,7 @@ class Scaling:
 
     @classmethod
     def from_json(cls, stored: dict[str, Any] | None) -> Scaling | None:
-        """Return the scaling that `dataclasses.asdict` has stored, or None for None."""
+        """Rebuild a scaling from the dictionary that a checkpoint stores. Return None if `stored` is None."""
         return cls(tuple(stored["offset"]), tuple(stored["factor"])) if stored else None
 
     def __str__(self) -> str:
@@ -49,10 +49,10 @@ class Scaling:
 
 
 def fit(x: NDArray) -> Scaling | None:
-    """Return the scaling that samples like `x` [n, ...] need, or None if they can be learned from as they are.
+    """Choose a feature scaling from the example samples `x` [n, ...]. Return None if they need no scaling.
 
-    Pixels are divided by 255. The columns of a table are standardised one by one, because they have different units.
-    Other arrays are standardised as a whole.
+    8-bit pixels are centred and divided by 255. The columns of a table are standardised one by one, because they have
+    different units. Other arrays are standardised with one mean and one variance for all features.
     """
     flat = x.reshape(len(x), -1).astype(np.float64)
     largest = math.sqrt(np.square(flat).mean(0).max())

@@ -1,4 +1,4 @@
-"""A data set on its way from a user's file to HDF5: samples in blocks, labels, and what the import decided."""
+"""The intermediate form of a data set during import to HDF5: samples read in blocks, labels, and notes for the user."""
 
 from __future__ import annotations
 
@@ -28,10 +28,11 @@ class Stream:
 
 @dataclass(frozen=True)
 class Source:
-    """The content of a user's file.
+    """The samples and labels that were read from a user's file, before they are written to HDF5.
 
     Attributes:
-        parts: Samples [n, ...] and labels [n] (integers from 0), under "train" and "test" or under `ALL`.
+        parts: Samples [n, ...] and labels [n] (integers from 0), keyed by "train" and "test". The only key is "all" if
+            no test set has been split off yet.
         names: The original label of each class; empty if the labels were 0, 1, 2, ... already.
         notes: What the import decided and what the user should check, one sentence each.
     """
@@ -42,12 +43,12 @@ class Source:
 
 
 def rows_per_block(shape: tuple[int, ...], dtype: Any) -> int:
-    """Return how many rows of an array fit into one block; at least 1."""
+    """Return how many rows of an array fit into `BLOCK` bytes, the amount that is imported at a time; at least 1."""
     return max(1, BLOCK // max(1, math.prod(shape[1:]) * np.dtype(dtype).itemsize))
 
 
 def blocks_of(x: NDArray | Stream) -> Iterator[NDArray]:
-    """Yield the rows of an array or a stream in blocks."""
+    """Yield the rows of an array or a `Stream` a few at a time, to bound memory use."""
     if isinstance(x, Stream):
         return x.blocks()
     rows = rows_per_block(x.shape, x.dtype)
@@ -55,16 +56,16 @@ def blocks_of(x: NDArray | Stream) -> Iterator[NDArray]:
 
 
 def split(source: Source, path: Path, test: float, seed: int) -> Source:
-    """Draw a test set from a source with a single part. A source that has both parts is returned unchanged.
+    """Split imported samples at random into a training and a test set. Return `source` unchanged if it has both.
 
     Args:
-        source: The content of the file.
-        path: The file, for messages.
+        source: The samples and labels that were read from a file.
+        path: That file, for error messages.
         test: Fraction of the samples that form the test set.
         seed: Seed of the random choice.
 
     Raises:
-        DataError: One of the two parts would be empty.
+        DataError: The training or the test set would be empty.
     """
     if ALL not in source.parts:
         return source

@@ -22,7 +22,7 @@ DETECTED_CELLS = 100_000  # cells from which the number format is detected
 
 @dataclass(frozen=True)
 class TableOptions:
-    """The user's choices for reading a table; None means that it is detected.
+    """The user's options for reading a CSV-like table. An option that is None is detected from the file.
 
     Attributes:
         label: Name or number of the label column.
@@ -32,7 +32,8 @@ class TableOptions:
         separator: The character between cells.
         decimal: The decimal mark, "." or ",".
         encoding: The text encoding.
-        missing_labels: What to do with a row without a label: `REFUSE`, `SKIP`, or read NA as a `CLASS`.
+        missing_labels: What to do with a row without a label: "refuse" the table, "skip" the row, or treat a marker
+            such as NA as a "class".
         literal: Use every column, the last as the label, and read label text exactly as it is written.
     """
 
@@ -49,17 +50,17 @@ class TableOptions:
 
 @dataclass
 class TableLayout:
-    """The layout of a table. Columns are numbered from 0.
+    """The structure of a CSV-like table: where its samples start, and the role of each column (numbered from 0).
 
     Attributes:
         path: The file, for messages.
         first_line: Line number of the first sample.
         width: Cells per row.
         header: The name of each column, or None if there is no header.
-        numbers: How numbers are written.
+        numbers: The number format: decimal point or decimal comma.
         label: The label column.
         features: The feature columns.
-        notes: The decisions, each with the flag that overrides it.
+        notes: Messages that tell the user what was detected, each with the command-line flag that overrides it.
     """
 
     path: Path
@@ -72,11 +73,14 @@ class TableLayout:
     notes: list[str] = field(default_factory=list)
 
     def describe(self, column: int) -> str:
-        """Return "column 'name'", or "column 3" if it has no name."""
+        """Return how messages refer to a column: by its name, as in "column 'price'", or else as in "column 3"."""
         return f"column {self.header[column]!r}" if self.header and self.header[column] else f"column {column}"
 
     def find(self, column: str, flag: str) -> int:
-        """Return the number of the column that the user gave by name or number for `flag`."""
+        """Return the index of the column that the user specified by name or number.
+
+        `flag` is the command-line option that was used, for error messages.
+        """
         names = self.header or []
         for spelled in (str.strip, str.casefold):
             found = [number for number, name in enumerate(names) if spelled(name) == spelled(column.strip())]
@@ -91,7 +95,7 @@ class TableLayout:
 
 
 def detect(path: Path, rows: list[Row], options: TableOptions) -> TableLayout:
-    """Return the layout of the table that starts with `rows`.
+    """Detect the header, the label and feature columns and the number format of a table from its first `rows`.
 
     Raises:
         DataError: The file is not a table of features and labels, or is ambiguous.
@@ -122,7 +126,7 @@ def _is_word_then_numbers(cells: list[str]) -> bool:
 
 
 def _find_header(path: Path, rows: list[Row], options: TableOptions) -> TableLayout:
-    """Find the first sample, the header above it, and the title lines above that."""
+    """Return a table layout with the line of the first sample and the column names, skipping any title lines."""
     if not rows:
         raise DataError(f"{path} is empty")
     content = [row for row in rows if not is_comment(row[1])]
@@ -169,7 +173,10 @@ def _find_header(path: Path, rows: list[Row], options: TableOptions) -> TableLay
 
 
 def _is_broken_sample(cells: list[str]) -> bool:
-    """Return whether a row above the table has only numbers and missing values, or mostly numbers."""
+    """Return whether a row above the first valid sample looks like a malformed sample rather than a title or header.
+
+    That is so if it has several numbers, or nothing but numbers and missing values.
+    """
     filled = [cell for cell in cells if cell.strip()]
     numbers = sum(map(is_number, filled))
     return numbers > 1 + len(filled) // 3 or (
@@ -178,7 +185,10 @@ def _is_broken_sample(cells: list[str]) -> bool:
 
 
 def _header_among(rows: list[Row], width: int) -> Row | None:
-    """Return the header among the rows above the first sample. It may be a comment, as `numpy.savetxt` writes it."""
+    """Return the header row among the rows above the first sample, or None.
+
+    The header may be a `#` comment, as `numpy.savetxt` writes it.
+    """
     for commented in (False, True):
         for line, cells in rows:
             names = _names(cells, width)
@@ -191,7 +201,10 @@ def _header_among(rows: list[Row], width: int) -> Row | None:
 
 
 def _names(cells: list[str], width: int) -> list[str]:
-    """Return the column names in a header row, which may lack the index column's name or a trailing separator."""
+    """Return the column names in the header row of a table that has `width` columns.
+
+    The header may have trailing separators, and may omit the name of a leading index column.
+    """
     names = [cell.strip() for cell in cells]
     while len(names) > width and not names[-1]:
         names.pop()
@@ -203,12 +216,12 @@ def _names(cells: list[str], width: int) -> list[str]:
 
 
 def _counts_up(cells: list[str]) -> bool:
-    """Return whether the cells are 0, 1, 2, ... or 1, 2, 3, ..."""
+    """Return whether the table cells hold consecutive integers that start at 0 or 1."""
     return any(cells == [str(start + each) for each in range(len(cells))] for start in (0, 1))
 
 
 def _is_numbered_header(first: list[str], later: list[list[str]], numeric: list[int], notes: list[str]) -> bool:
-    """Return whether a first row with numbers names the columns, as `0,1,label` or `2024,2025,class` do."""
+    """Return whether a table's first row is a header although it has numbers, like `0,1,label` or `2024,2025,class`."""
     cells = [cell.strip() for cell in first]
     words = [column for column, cell in enumerate(cells) if not is_number(cell) and not is_missing(cell)]
     numbers = [cell for cell in cells if is_number(cell)]
@@ -238,7 +251,7 @@ def _is_numbered_header(first: list[str], later: list[list[str]], numeric: list[
 
 
 def _choose_columns(layout: TableLayout, columns: list[list[str]], options: TableOptions) -> None:
-    """Set the label column and the feature columns."""
+    """Choose a table's label and feature columns and store them in `layout`. Identifier columns are left out."""
     names = layout.header or [""] * layout.width
     dropped = {layout.find(each, "--drop") for each in options.drop}
     kept = {layout.find(each, "--keep") for each in options.keep}
@@ -264,7 +277,7 @@ def _choose_columns(layout: TableLayout, columns: list[list[str]], options: Tabl
 
 
 def _why_identifier(cells: list[str], name: str | None, first: bool) -> str:
-    """Return why a column identifies rows instead of describing them, or "" if it does not."""
+    """Return the reason for treating a table column as a row ID rather than a feature, or "" if it is a feature."""
     if first and len(cells) >= LEAST_COUNTED and _counts_up([re.sub(r"[.,]0+$", "", cell) for cell in cells]):
         return "counts the rows"
     if name is None or LABEL_NAME.fullmatch(name):
@@ -277,7 +290,11 @@ def _why_identifier(cells: list[str], name: str | None, first: bool) -> str:
 
 
 def _find_label(layout: TableLayout, columns: list[list[str]], used: list[int], literal: bool) -> int:
-    """Return the label column: the one with a label's name, or else the only one with text, or else the last."""
+    """Return the index of the table column that most likely holds the labels.
+
+    That is the column with a name such as "label", "class" or "target", or else the only text column, or else the last
+    column.
+    """
     names, last = layout.header or [""] * layout.width, used[-1]
     coordinates = any(name.lower() == "x" for name in names)
     named = [each for each in used if LABEL_NAME.fullmatch(names[each]) and not (coordinates and names[each] in "yY")]
@@ -300,7 +317,7 @@ def _find_label(layout: TableLayout, columns: list[list[str]], used: list[int], 
 
 
 def _looks_like_classes(cells: list[str]) -> bool:
-    """Return whether a column has a few whole numbers, none of which dominates."""
+    """Return whether a table column looks like class labels: few distinct integers, each in under 95 % of the rows."""
     values = set(cells)
     few = 1 < len(values) <= min(100, len(cells) / 2) and all(cell.isdecimal() for cell in values)
     return few and max(map(cells.count, values)) < 0.95 * len(cells)

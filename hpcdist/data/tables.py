@@ -26,12 +26,12 @@ MAX_LABELS = 1_000_000  # different labels in a table
 
 
 def read(path: Path, options: TableOptions, scratch: Path | None = None) -> Source:
-    """Read a table. Its samples are kept as float32 in a temporary file, and only its labels in memory.
+    """Read a CSV-like table. Its samples are kept as float32 in a temporary file, and only its labels in memory.
 
     Args:
         path: The table.
-        options: What the user has settled; the rest is detected.
-        scratch: Folder for the temporary file; None for the system's.
+        options: The user's options for reading the table. Options that are not set are detected.
+        scratch: Folder for the temporary file. Default: the system's temporary folder.
 
     Raises:
         OSError: The table cannot be read, or the temporary file cannot be written.
@@ -54,7 +54,10 @@ def read(path: Path, options: TableOptions, scratch: Path | None = None) -> Sour
 
 
 def _samples(rows: Iterator[Row], layout: TableLayout) -> Iterator[Row]:
-    """Yield the rows that are samples, without comments and repeated headers, each with the table's width."""
+    """Yield the table rows that are samples, skipping comments and repeated headers.
+
+    Raise `DataError` if a row has the wrong number of columns.
+    """
     width, header, last_used = layout.width, layout.header, max(layout.label, *layout.features)
     for line, cells in rows:
         if line < layout.first_line or ("#" in cells[0] and is_comment(cells)):
@@ -71,7 +74,7 @@ def _only_padding(cells: list[str], width: int) -> bool:
 
 
 def _features(block: list[Row], layout: TableLayout) -> NDArray[np.float32]:
-    """Return the features of some rows, shape [rows, features]."""
+    """Parse the feature columns of the table rows in `block`, and return them as an array [rows, features]."""
     x = np.empty((len(block), len(layout.features)), np.float32)
     rows = [cells for _, cells in block]
     with np.errstate(over="ignore"):
@@ -120,7 +123,10 @@ class _Spool:
 
 
 class _Labels:
-    """The labels of a table: each different text once, with the line of its first use, and a code for each row."""
+    """A compact store of a table's label column: each distinct label once, and an integer code for each row.
+
+    The line on which each label first appears is kept for error messages.
+    """
 
     def __init__(self, layout: TableLayout, options: TableOptions) -> None:
         self._layout, self._options = layout, options
@@ -148,7 +154,7 @@ class _Labels:
         return True
 
     def classes(self) -> tuple[NDArray[np.int64], list[str]]:
-        """Return the class of each row, and the names of the classes."""
+        """Return the class number of each recorded table row, and the original label of each class."""
         texts = list(self._codes)
         numbers = [None if text.lower() in BOOLEANS else self._layout.numbers.parse(text) for text in texts]
         if all(number is not None and number == number for number in numbers):
@@ -175,5 +181,5 @@ class _Labels:
 
 
 def _normalised(text: str) -> str:
-    """Return one spelling for labels that look the same: composed accents, and `True` for TRUE and true."""
+    """Normalize a label, so that look-alike spellings form one class: Unicode NFC, and `True` for TRUE or true."""
     return text.capitalize() if text.lower() in BOOLEANS else unicodedata.normalize("NFC", text)

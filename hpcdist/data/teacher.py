@@ -20,7 +20,7 @@ VERSION = 1
 
 
 def cached() -> Path:
-    """Return the path of the data set (60 MB) in the user's cache, and generate it first if it is not there."""
+    """Return the path of the synthetic image data set (60 MB) in the user's cache, creating it on first use."""
     path = user_cache() / f"teacher-v{VERSION}.h5"
     if not path.exists():
         make(path)
@@ -28,7 +28,10 @@ def cached() -> Path:
 
 
 def make(path: Path, train: int = TRAIN, test: int = TEST, seed: int = 0) -> None:
-    """Write x float16 [n, 32, 32] and y int64 [n] for both parts."""
+    """Generate the synthetic image data set with `train` training and `test` test samples, and write it to `path`.
+
+    The images x are float16 [n, 32, 32], and the labels y are int64 [n].
+    """
     generator = np.random.default_rng(seed)
     waves = np.cos(np.pi * np.outer(np.arange(5), (np.arange(SIDE) + 0.5) / SIDE))  # [5, side]
     mixed = generator.normal(size=(PATTERNS, 5, 5))

@@ -21,9 +21,9 @@ VERSION = 1
 
 
 def cached() -> Path:
-    """Return the path of the data set (10 MB) in the user's cache, and generate it first if it is not there.
+    """Return the path of the text data set (10 MB) in the user's cache directory, creating it on first use.
 
-    The text differs between Python versions.
+    The text is Python's built-in documentation, so it differs between Python versions.
     """
     path = user_cache() / f"text-v{VERSION}-python{sys.version_info.major}.{sys.version_info.minor}.h5"
     if not path.exists():
@@ -34,7 +34,11 @@ def cached() -> Path:
 
 
 def make(path: Path, text: str) -> None:
-    """Write a text as x [n, 16] and y int64 [n] for both parts. Characters are numbered in sorted order."""
+    """Build a next-character prediction data set from `text`, and write it to the HDF5 file `path`.
+
+    Each sample x holds the codes of 16 characters, and its label y is the code of the next one. The codes number the
+    distinct characters in sorted order.
+    """
     letters = sorted(set(text))
     codes = np.searchsorted(letters, [*text]).astype(np.min_scalar_type(len(letters)))
 

@@ -67,17 +67,17 @@ class Convolution(Layer):
         return x.reshape(*x.shape[:3], self.channels)
 
     def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, SavedActivations]:
-        """Map [n, h, w, channels] to [n, h, w, features], and save the input."""
+        """Convolve images [n, h, w, channels] to [n, h, w, features]. Also return the input, for the backward pass."""
         return convolve(self._images(x), weights[self.kernel]) + weights[self.bias], x
 
     def by_input(
         self, weights: Arrays, kept: SavedActivations, delta: np.ndarray, wanted: bool = True
     ) -> tuple[np.ndarray, Intermediates]:
-        """Return the input gradient in the input's shape, and `delta` for `by_weights`."""
+        """Return the input gradient, and the output gradient `delta`, from which the weight gradients are computed."""
         return image_gradient(delta, weights[self.kernel]).reshape(kept.shape) if wanted else delta, delta
 
     def by_weights(self, kept: SavedActivations, owed: Intermediates, gradients: Arrays, ready: NameCallback) -> None:
-        """Write the bias and kernel gradients, summed over samples and pixels."""
+        """Write the bias and kernel gradients to `gradients`, summed over samples and pixels."""
         total(owed, out=gradients[self.bias])
         ready(self.bias)
         kernel_gradient(self._images(kept), owed, out=gradients[self.kernel])
@@ -88,7 +88,7 @@ class Pool(Layer):
     """2 x 2 average pooling."""
 
     def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, SavedActivations]:
-        """Map [n, h, w, c] to [n, h / 2, w / 2, c]."""
+        """Average each 2 x 2 block of pixels: [n, h, w, c] becomes [n, h / 2, w / 2, c]. No activations are saved."""
         n, height, width, channels = x.shape
         return x.reshape(n, height // 2, 2, width // 2, 2, channels).mean(axis=(2, 4)), None
 

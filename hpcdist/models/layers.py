@@ -82,7 +82,7 @@ class Chain(Layer):
         self.layers = layers
 
     def accept(self, x: np.ndarray, dtype: np.dtype) -> np.ndarray:
-        """Convert the samples `x` as the first layer requires."""
+        """Convert the samples `x` to the dtype that the chain's first layer needs."""
         return self.layers[0].accept(x, dtype)
 
     def check(self, x: np.ndarray) -> None:
@@ -100,7 +100,10 @@ class Chain(Layer):
     def by_input(
         self, weights: Arrays, kept: SavedActivations, delta: np.ndarray, wanted: bool = True
     ) -> tuple[np.ndarray, Intermediates]:
-        """Backpropagate `delta` through all layers; return the input gradient and each layer's intermediates."""
+        """Backpropagate the output gradient `delta` through all layers.
+
+        Return the input gradient, and for each layer the intermediate values that its weight gradients need.
+        """
         owed = []
         for place in range(len(self.layers) - 1, -1, -1):
             delta, intermediates = self.layers[place].by_input(weights, kept[place], delta, wanted or place > 0)
@@ -120,14 +123,17 @@ class Residual(Chain):
     """
 
     def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, SavedActivations]:
-        """Return x + f(x) and the saved activations of f."""
+        """Return x + f(x), where f is the block's chain of layers, and f's activations for the backward pass."""
         y, kept = super().forward(weights, x)
         return x + y, kept
 
     def by_input(
         self, weights: Arrays, kept: SavedActivations, delta: np.ndarray, wanted: bool = True
     ) -> tuple[np.ndarray, Intermediates]:
-        """Return the input gradient, summed over the skip connection and f, and the intermediates of f."""
+        """Return the input gradient: the sum of the gradients through the skip connection and through the inner layers.
+
+        Also return the intermediate values that the inner layers' weight gradients need.
+        """
         inner, owed = super().by_input(weights, kept, delta, wanted)
         return delta + inner if wanted else delta, owed
 
@@ -147,17 +153,17 @@ class Linear(Layer):
         self.weight, self.bias, self.inputs = weight, bias, inputs
 
     def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, SavedActivations]:
-        """Map [n, ...] to [rows, outputs], and save the input."""
+        """Return x W + b with shape [rows, outputs], and the input `x`, which the backward pass needs."""
         return product(x.reshape(-1, self.inputs), weights[self.weight]) + weights[self.bias], x
 
     def by_input(
         self, weights: Arrays, kept: SavedActivations, delta: np.ndarray, wanted: bool = True
     ) -> tuple[np.ndarray, Intermediates]:
-        """Return the input gradient in the input's shape, and `delta` for `by_weights`."""
+        """Return the input gradient, and the output gradient `delta`, from which the weight gradients are computed."""
         return product(delta, weights[self.weight].T).reshape(kept.shape) if wanted else delta, delta
 
     def by_weights(self, kept: SavedActivations, owed: Intermediates, gradients: Arrays, ready: NameCallback) -> None:
-        """Write the bias and weight gradients, summed over rows."""
+        """Write the bias and weight gradients to `gradients`, summed over the batch."""
         total(owed, out=gradients[self.bias])
         ready(self.bias)
         product(kept.reshape(-1, self.inputs).T, owed, out=gradients[self.weight])
@@ -168,7 +174,7 @@ class ReLU(Layer):
     """The ReLU activation: y = max(x, 0)."""
 
     def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, SavedActivations]:
-        """Return max(x, 0), which is also the saved activation."""
+        """Return max(x, 0) twice: as the output, and as the activation to save for the backward pass."""
         y = np.maximum(x, 0)
         return y, y
 
@@ -209,18 +215,21 @@ class Embedding(Layer):
         return np.equal(x.reshape(-1, 1), np.arange(self.codes, like=x)).astype(dtype)
 
     def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, SavedActivations]:
-        """Map token IDs [n, ...] to embeddings [n, ..., features], and save the IDs."""
+        """Map token IDs [n, ...] to embeddings [n, ..., features]. Also return the IDs, for the backward pass."""
         table = weights[self.table]
         return product(self._ones(x, table.dtype), table).reshape(*x.shape, self.features), x
 
     def by_input(
         self, weights: Arrays, kept: SavedActivations, delta: np.ndarray, wanted: bool = True
     ) -> tuple[np.ndarray, Intermediates]:
-        """Return zeros, because token IDs have no gradient, and `delta` for `by_weights`."""
+        """Return zeros as the input gradient, because token IDs have none.
+
+        Also return the output gradient `delta`, from which the embedding table's gradient is computed.
+        """
         return np.zeros_like(kept), delta
 
     def by_weights(self, kept: SavedActivations, owed: Intermediates, gradients: Arrays, ready: NameCallback) -> None:
-        """Write the table's gradient: for each token ID, the sum of the output gradients at its positions."""
+        """Write the embedding table's gradient: for each token ID, the sum of the output gradients where it occurs."""
         product(self._ones(kept, owed.dtype).T, owed.reshape(-1, self.features), out=gradients[self.table])
         ready(self.table)
 

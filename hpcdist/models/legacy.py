@@ -1,7 +1,7 @@
-"""Adapter for `Model` subclasses that follow the protocol of release ccea8a9.
+"""Adapter for `Model` subclasses that were written for the interface of hpcdist's first release (ccea8a9).
 
 Such a subclass has no layers. It sets `shapes`, its `forward` returns a list of activations that ends with the logits,
-and its `backward` takes no `ready` callback.
+and its `backward` takes no `ready` callback for reporting finished gradients.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ from hpcdist.models.layers import Arrays, Layer, NameCallback, SavedActivations
 
 
 def adapt(cls: Any) -> None:
-    """Give the methods that `cls` defines with their old signatures the current ones. Other classes stay unchanged."""
+    """Wrap the methods of a `Model` subclass that have deprecated signatures, so that they accept today's arguments.
+
+    A class without such methods is left unchanged.
+    """
     if _overrides(cls, "initialize", without_parameter=2):
         initialize = cls.initialize
         cls.initialize = wraps(initialize)(lambda self, seed, elsewhere=(): initialize(self, seed))
@@ -35,7 +38,10 @@ def adapt(cls: Any) -> None:
 
 
 def _overrides(cls: type, name: str, without_parameter: int) -> bool:
-    """Return whether `cls` itself defines the method, with too few parameters to have one at that index."""
+    """Return whether `cls` itself defines the method `name` with an old, shorter signature.
+
+    An old signature has at most `without_parameter` parameters, including `self`.
+    """
     method = vars(cls).get(name)
     if not inspect.isfunction(method):
         return False

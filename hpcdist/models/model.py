@@ -28,11 +28,14 @@ def views(flat: np.ndarray, shapes: dict[str, Shape]) -> Arrays:
 
 
 def ignore_name(name: str) -> None:
-    """Do nothing. This is the default for the `need` and `ready` callbacks."""
+    """Do nothing. This is the default for the callbacks that a model calls with a parameter's name."""
 
 
 class AwaitedArrays(dict[str, np.ndarray]):
-    """A dictionary of arrays that calls `need(name)` before each lookup, so that the caller can wait for the data."""
+    """A dictionary of parameter arrays that calls `need(name)` before each lookup.
+
+    The callback can block until that parameter's updated values have arrived from other ranks.
+    """
 
     def __init__(self, arrays: Arrays, need: NameCallback) -> None:
         super().__init__(arrays)
@@ -78,7 +81,8 @@ class Model(Chain):
     Attributes:
         layers: The layers, in order from the input to the logits.
         shapes: Shape of each parameter by name, in the order of the flat vector.
-        experts: Names of the expert parameters, which can be sharded because their owner processes all ranks' tokens.
+        experts: Names of the parameters of mixture-of-experts experts. Each can be stored on a single rank of an
+            expert-parallel group, which then processes the whole group's tokens for that expert.
         elsewhere: Names of the parameters that are stored only on other ranks.
         tied: Names of the parameters that several layers share. Their gradients are summed over those layers.
     """
@@ -127,8 +131,8 @@ class Model(Chain):
     def adjust(self, parameters: np.ndarray, gradient: np.ndarray) -> None:
         """Update parameters that are not trained by gradient descent, such as a router's load-balancing bias.
 
-        Such a parameter's slot in `gradient` holds counts instead. An override applies the counts and zeroes the slot.
-        The default does nothing.
+        For such a parameter, `gradient` holds statistics instead of a gradient, such as the token count of each expert.
+        A subclass updates the parameter from these entries and then zeroes them. The default does nothing.
 
         Args:
             parameters: Flat parameter vector [size], updated in place.
@@ -186,7 +190,10 @@ class Model(Chain):
         return total, correct
 
     def _logits(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, SavedActivations]:
-        """Run `forward`; `legacy.adapt` replaces this method for subclasses whose `forward` returns a list."""
+        """Return the logits and the saved activations of a forward pass.
+
+        `legacy.adapt` replaces this method in old-style subclasses, whose `forward` returns a list of activations.
+        """
         return self.forward(weights, x)
 
     @renamed_arguments(activations="kept")

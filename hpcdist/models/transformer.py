@@ -43,14 +43,17 @@ class Positions(Layer):
         self.table, self.sample, self.width = table, tokens * width, width
 
     def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, SavedActivations]:
-        """Add the positional embeddings to `x`, and return it as [samples * tokens, width] with its old shape."""
+        """Add the positional embeddings to `x`, giving [samples * tokens, width].
+
+        Also return the shape of `x`, which the backward pass needs.
+        """
         placed = x.reshape(-1, self.sample) + weights[self.table].reshape(-1)
         return placed.reshape(-1, self.width), x.shape
 
     def by_input(
         self, weights: Arrays, kept: SavedActivations, delta: np.ndarray, wanted: bool = True
     ) -> tuple[np.ndarray, Intermediates]:
-        """Return `delta` in the input's shape as the input gradient, and `delta` for `by_weights`."""
+        """Return the output gradient `delta` twice: reshaped as the input gradient, and as is for `by_weights`."""
         return delta.reshape(kept), delta
 
     def by_weights(self, kept: SavedActivations, owed: Intermediates, gradients: Arrays, ready: NameCallback) -> None:
@@ -74,7 +77,7 @@ class Norm(Layer):
         self.scale = scale
 
     def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, SavedActivations]:
-        """Normalize and scale each row of `x`, and save the normalized rows and their inverse RMS."""
+        """Apply RMSNorm to each row of `x`. Also return the normalized rows and 1 / RMS, for the backward pass."""
         wide = x.astype(np.result_type(x, np.float32), copy=False)
         inverse_rms = 1 / np.sqrt(np.square(wide).mean(axis=1, keepdims=True) + EPSILON)
         normalized = wide * inverse_rms
@@ -83,14 +86,14 @@ class Norm(Layer):
     def by_input(
         self, weights: Arrays, kept: SavedActivations, delta: np.ndarray, wanted: bool = True
     ) -> tuple[np.ndarray, Intermediates]:
-        """Return the input gradient, which excludes the component along each row, and `delta` for `by_weights`."""
+        """Return RMSNorm's input gradient, and the output gradient `delta`, which the weight gradient needs."""
         normalized, inverse_rms = kept
         grad = delta * (1 + weights[self.scale])
         found = inverse_rms * (grad - normalized * (grad * normalized).mean(axis=1, keepdims=True))
         return found.astype(delta.dtype, copy=False), delta
 
     def by_weights(self, kept: SavedActivations, owed: Intermediates, gradients: Arrays, ready: NameCallback) -> None:
-        """Write the gradient of the scale, summed over rows."""
+        """Write the gradient of RMSNorm's scale parameter to `gradients`, summed over all tokens."""
         total(owed * kept[0], out=gradients[self.scale])
         ready(self.scale)
 
@@ -112,11 +115,14 @@ class Attention(Layer):
         self.tokens, self.heads, self.part = tokens, heads, width // heads
 
     def _heads(self, rows: np.ndarray, kinds: int) -> np.ndarray:
-        """Reshape [samples * tokens, kinds * width] to [kinds, samples, heads, tokens, head dimension]."""
+        """Split projected tokens into attention heads. `kinds` is 3 for concatenated queries, keys and values, else 1.
+
+        The shape changes from [samples * tokens, kinds * width] to [kinds, samples, heads, tokens, head dimension].
+        """
         return rows.reshape(-1, self.tokens, kinds, self.heads, self.part).transpose(2, 0, 3, 1, 4)
 
     def _rows(self, heads: np.ndarray) -> np.ndarray:
-        """Invert `_heads`, returning [samples * tokens, kinds * width]."""
+        """Merge the attention heads back into one row per token. This is the inverse of `_heads`."""
         return heads.transpose(1, 3, 0, 2, 4).reshape(-1, len(heads) * self.heads * self.part)
 
     def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, SavedActivations]:
@@ -131,7 +137,11 @@ class Attention(Layer):
     def by_input(
         self, weights: Arrays, kept: SavedActivations, delta: np.ndarray, wanted: bool = True
     ) -> tuple[np.ndarray, Intermediates]:
-        """Return the input gradient via queries, keys and values, and the output gradients of both projections."""
+        """Backpropagate the output gradient `delta` through self-attention and return the input gradient.
+
+        Also return the gradients at the outputs of the output projection and of the query-key-value projection. The
+        weight gradients are computed from them.
+        """
         _, query, key, value, probs, _ = kept
         (d_context,) = self._heads(product(delta, weights[self.outputs].T), 1)
         d_probs = product(d_context, value.swapaxes(2, 3))
@@ -141,7 +151,7 @@ class Attention(Layer):
         return product(owed, weights[self.inputs].T), (delta, owed)
 
     def by_weights(self, kept: SavedActivations, owed: Intermediates, gradients: Arrays, ready: NameCallback) -> None:
-        """Write the gradients of both projections, summed over tokens."""
+        """Write the weight gradients of the output and query-key-value projections, summed over tokens."""
         product(kept[-1].T, owed[0], out=gradients[self.outputs])
         ready(self.outputs)
         product(kept[0].T, owed[1], out=gradients[self.inputs])
@@ -165,20 +175,26 @@ class NextTokenHead(Layer):
         self.table, self.tokens, self.width = table, tokens, width
 
     def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, SavedActivations]:
-        """Map [samples * tokens, width] to logits [samples, codes], and save each sample's last token."""
+        """Return next-token logits [samples, vocabulary size], computed from each sample's last token.
+
+        Also return the activations of those last tokens, for the backward pass.
+        """
         last = x.reshape(-1, self.tokens, self.width)[:, -1]
         return product(last, weights[self.table].T), last
 
     def by_input(
         self, weights: Arrays, kept: SavedActivations, delta: np.ndarray, wanted: bool = True
     ) -> tuple[np.ndarray, Intermediates]:
-        """Return the input gradient, which is zero except at each sample's last token, and `delta`."""
+        """Return the input gradient, which is zero except at each sample's last token.
+
+        Also return the output gradient `delta`, from which the weight gradient is computed.
+        """
         found = np.zeros_like(delta, shape=(len(delta), self.tokens, self.width))
         found[:, -1] = product(delta, weights[self.table])
         return found.reshape(-1, self.width), delta
 
     def by_weights(self, kept: SavedActivations, owed: Intermediates, gradients: Arrays, ready: NameCallback) -> None:
-        """Write this layer's gradient of the embedding, summed over samples."""
+        """Write the output head's contribution to the gradient of the tied embedding table, summed over samples."""
         product(owed.T, kept, out=gradients[self.table])
         ready(self.table)
 

@@ -71,7 +71,7 @@ class LAMB(Adam):
         self._steps = np.empty_like(self.kept["mean"])
 
     def step(self, gradient: Array, rate: float, momentum: float | None = None) -> None:
-        """Apply one LAMB update; see `Optimizer.step`. `momentum` overrides the first beta."""
+        """Apply one LAMB update with learning rate `rate`. If given, `momentum` replaces beta1 for this step."""
         self.steps += 1
         for layer in self.layers:
             decay = 0.0 if layer.plain else self.weight_decay

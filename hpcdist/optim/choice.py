@@ -12,7 +12,7 @@ from hpcdist.optim.sgd import LARS, Momentum, Nesterov
 
 
 class OptimizerEntry(NamedTuple):
-    """A registry entry: an optimizer's constructor and its default learning rate."""
+    """An optimizer that can be chosen by name: its constructor and its default learning rate."""
 
     make: Callable[..., Optimizer]
     rate: float

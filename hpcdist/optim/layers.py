@@ -16,7 +16,7 @@ class Layer:
         number: The index of the layer in the model.
         start: The offset of the first element.
         stop: The offset after the last element.
-        at: The offset of this range in the optimizer's state arrays, which cover only the owned ranges.
+        at: The offset of this range in the optimizer's state arrays, which hold state only for this rank's shards.
         shape: The shape of the whole layer.
     """
 
@@ -29,12 +29,15 @@ class Layer:
 
     @property
     def plain(self) -> bool:
-        """Whether the layer has fewer than two axes (a bias or scale), and so gets no weight decay or trust ratio."""
+        """Whether the tensor has fewer than two axes, like a bias or a normalization scale.
+
+        Such tensors get no weight decay, and no layer-wise learning rate in LARS and LAMB.
+        """
         return len(self.shape) < 2
 
 
 def layers_of(shapes: Mapping[str, tuple[int, ...]]) -> tuple[Layer, ...]:
-    """Return the layers of a flat buffer that stores arrays of the given shapes consecutively."""
+    """Return the position of each parameter tensor in a flat buffer that stores tensors of these shapes in order."""
     found, start = [], 0
     for number, (name, shape) in enumerate(shapes.items()):
         stop = start + math.prod(shape)
@@ -44,7 +47,7 @@ def layers_of(shapes: Mapping[str, tuple[int, ...]]) -> tuple[Layer, ...]:
 
 
 def owned(layers: Sequence[Layer], ranges: Iterable[tuple[int, int]]) -> tuple[Layer, ...]:
-    """Return the parts of `layers` that fall within the given (start, stop) ranges of the flat buffer."""
+    """Return the shards of `layers` that a rank owns, given its (start, stop) `ranges` of the flat parameter buffer."""
     found, at = [], 0
     for begin, end in ranges:
         for layer in layers:

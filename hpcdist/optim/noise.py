@@ -26,12 +26,12 @@ class NoiseScale:
         self.state = np.zeros(3)
 
     def add(self, apart: float, whole: float, parts: Sequence[int]) -> None:
-        """Update the estimate with the gradients of one step.
+        """Update the estimate of the gradient noise scale with the gradient norms of one training step.
 
         Args:
-            apart: The sum, over the shards of the batch, of the squared norm of each shard's summed gradient.
+            apart: The squared norm of each rank's local gradient (summed over its samples), added up over all ranks.
             whole: The squared norm of the gradient summed over the whole batch.
-            parts: The number of samples in each shard.
+            parts: The number of samples in each rank's local batch.
         """
         batch, squares = sum(parts), sum(part * part for part in parts)
         if batch * batch == squares or not math.isfinite(whole):
@@ -41,7 +41,10 @@ class NoiseScale:
 
     @property
     def samples(self) -> float:
-        """The noise scale in samples: NaN before the first estimate, and inf if noise hides the gradient."""
+        """The gradient noise scale in samples, which is roughly the largest useful batch size.
+
+        It is NaN before the first estimate, and inf if the true gradient cannot be distinguished from noise.
+        """
         true, scatter, weight = self.state.tolist()
         if not weight:
             return math.nan

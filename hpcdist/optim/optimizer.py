@@ -1,4 +1,4 @@
-"""The optimizer base class: flat buffers, sharding, cache-sized blocks and checkpoint state.
+"""The base class of optimizers, which update a flat parameter buffer, or one rank's shard of it, in cache-sized blocks.
 
 The same code handles NumPy arrays and device arrays that implement NumPy's dispatch protocols.
 """
@@ -69,7 +69,7 @@ class Optimizer(ABC):
         """Update the parameter block `w` and its optimizer state `kept` in place, using gradient `g`."""
 
     def state(self) -> dict[str, Array]:
-        """Return the state arrays by name. They are not copies, so a checkpoint can be loaded into them."""
+        """Return the optimizer's state arrays by name. They are not copies, so a checkpoint can be loaded into them."""
         return {**self.kept, "steps": self.steps}
 
     def _blocks(self, layer: Layer) -> Iterator[tuple[slice, slice]]:
@@ -81,8 +81,8 @@ class Optimizer(ABC):
     def norms(self, array: Array, kept: bool = False) -> Array:
         """Return the L2 norm of each layer, [layers]. Collective if the optimizer is sharded.
 
-        Squares are summed in float64 and the norms are rounded to float32, which hides differences in how a layer is
-        sharded.
+        Squares are summed in float64 and the norms are rounded to float32. This keeps the sharding of a layer from
+        affecting the result through the summation order.
 
         Args:
             array: An array laid out like the parameters, or like the optimizer state if `kept` is true.

@@ -18,27 +18,36 @@ def constant(progress: float) -> float:
 
 
 def cosine(progress: float) -> float:
-    """Return the cosine decay factor, from 1 to 0 without restarts (I. Loshchilov and F. Hutter, "SGDR", ICLR 2017)."""
+    """Return the learning-rate factor of cosine decay, which falls from 1 to 0 as `progress` goes from 0 to 1.
+
+    I. Loshchilov and F. Hutter, "SGDR", ICLR 2017, without restarts.
+    """
     return 0.5 * (1 + math.cos(math.pi * progress))
 
 
 def steps(progress: float) -> float:
-    """Return the step decay factor: 1, then 0.1 from 50% and 0.01 from 75% (similar to K. He et al., CVPR 2016)."""
+    """Return the learning-rate factor of step decay: 1 at first, 0.1 from 50% of training, and 0.01 from 75%.
+
+    Similar to K. He et al., CVPR 2016.
+    """
     return 0.1 ** ((progress >= 0.5) + (progress >= 0.75))
 
 
 def polynomial(progress: float) -> float:
-    """Return the quadratic decay factor, from 1 to 0, as used with LARS (Y. You et al., 2017)."""
+    """Return the learning-rate factor of quadratic decay, from 1 to 0, as used with LARS (Y. You et al., 2017)."""
     return (1 - progress) ** 2
 
 
 def triangular(progress: float) -> float:
-    """Return a factor that cycles four times between 0.1 and 1 (L. Smith, "Cyclical Learning Rates", WACV 2017)."""
+    """Return a learning-rate factor that cycles four times between 0.1 and 1 during training.
+
+    L. Smith, "Cyclical Learning Rates", WACV 2017.
+    """
     return 0.1 + 0.9 * (1 - abs(2 * (4 * progress % 1) - 1))
 
 
 def one_cycle(progress: float) -> float:
-    """Return the one-cycle factor, which rises from 0.1 to 1, returns to 0.1, and then decays to 0.001.
+    """Return the one-cycle learning-rate factor, which rises from 0.1 to 1, returns to 0.1, and then decays to 0.001.
 
     L. Smith and N. Topin, "Super-Convergence", 2018.
     """
@@ -76,7 +85,7 @@ class Policy:
     """The schedule of the learning rate, batch size and momentum for a training run.
 
     Attributes:
-        name: One of `POLICIES`.
+        name: The schedule's name, such as "cosine" or "grow-batch"; `POLICIES` lists all names.
         rate: The peak learning rate.
         batch: The initial global batch size.
         samples: The total number of samples in the run.
@@ -111,7 +120,9 @@ class Policy:
         return self._momentum(progress, StepParams(self.rate * DECAYS[self.name](progress), self.batch, None))
 
     def _grown(self, factor: float) -> StepParams:
-        """Grow the batch instead of decaying the learning rate by `factor`, up to the maximum batch size.
+        """Return step settings that grow the batch size in place of multiplying the learning rate by `factor`.
+
+        Once the batch size reaches its maximum, the learning rate decays instead.
 
         grow-batch: S. Smith et al., "Don't Decay the Learning Rate, Increase the Batch Size", ICLR 2018. seesaw doubles
         the batch and divides the rate by sqrt(2) wherever the rate would have been halved ("Seesaw", 2025).
@@ -126,16 +137,19 @@ class Policy:
         return StepParams(self.rate * factor * growth, self.batch * growth, None)
 
     def _from_noise_scale(self, noise: float) -> StepParams:
-        """Grow the batch in powers of 2 to a fraction of the noise scale; past the maximum, lower the rate instead.
+        """Return step settings whose batch size follows the gradient noise scale `noise`, in samples.
 
-        A batch equal to the noise scale has a sample efficiency of 1/2. A batch n times smaller has n / (n + 1).
+        The batch size is doubled until it nears a third of the noise scale. Once it reaches its maximum, the learning
+        rate is lowered instead.
+
+        With a batch of 1 / n of the noise scale, each sample brings n / (n + 1) of the best possible progress.
         """
         growth = min(max(1.0, noise / (NOISE_SCALE_DIVISOR * self.batch)), MAX_BATCH_GROWTH) if noise == noise else 1.0
         doublings = int(math.log2(min(growth, self.most / self.batch)))
         return StepParams(self.rate * min(1.0, (2 << doublings) / growth), self.batch << doublings, None)
 
     def _momentum(self, progress: float, params: StepParams) -> StepParams:
-        """Add the momentum of the one-cycle schedule, which falls as the learning rate rises."""
+        """Set the momentum in `params` for the one-cycle schedule, where it falls as the learning rate rises."""
         if self.name != "one-cycle":
             return params
         light, heavy = ONE_CYCLE_MOMENTUM

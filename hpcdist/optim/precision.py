@@ -17,7 +17,9 @@ MAX_SKIPPED_STEPS = 20  # consecutive skipped steps after which training fails, 
 
 
 class LossScale:
-    """A static or dynamic loss scale. All ranks see the same reduced gradients and so keep the same scale.
+    """The factor by which mixed-precision training multiplies the loss to avoid gradient underflow; static or dynamic.
+
+    All ranks see the same reduced gradients and so keep the same scale.
 
     Attributes:
         state: The checkpoint state, [3]: the scale, the number of finite steps since the last overflow or change of
@@ -35,13 +37,16 @@ class LossScale:
         return float(self.state[0])
 
     def go_on(self) -> None:
-        """Adapt a restored `state` to this run: apply the static scale if there is one, or else cap the scale."""
+        """Adjust a loss scale that was loaded from a checkpoint to the current settings.
+
+        A static scale replaces the loaded one. A dynamic scale is capped at `MAX_SCALE`.
+        """
         scale = self._constant or min(self.scale, MAX_SCALE)
         if scale != self.scale:
             self.state[:] = scale, 0.0, 0.0
 
     def take(self, finite: bool) -> bool:
-        """Update the scale after a step whose gradient was finite or not, and return whether to apply the step.
+        """Update the loss scale, given whether a step's gradient was `finite`. Return whether to apply that step.
 
         Raises:
             OverflowError: If at least `MAX_SKIPPED_STEPS` consecutive steps overflowed and the scale cannot be lowered.

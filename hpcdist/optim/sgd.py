@@ -46,7 +46,7 @@ class Momentum(Optimizer):
             self._rates = self._on.zeros(len(decays), np.float32)
 
     def step(self, gradient: Array, rate: float, momentum: float | None = None) -> None:
-        """Apply one update; see `Optimizer.step`.
+        """Apply one update of SGD with momentum, at learning rate `rate`. `momentum`, if given, applies to this step.
 
         If a fused kernel is available, one launch updates all layers, with 20 bytes of memory traffic per parameter.
         """
@@ -103,8 +103,8 @@ class LARS(Momentum):
 
     Attributes:
         ratios: The value of `local` for each layer in the last step, for logging.
-        slopes: Per-layer gradient norms to use if `step` receives a surrogate for the gradient. If None, the norms are
-            computed from the argument of `step`.
+        slopes: Per-layer gradient norms, estimated before compression, for when gradient compression passes a modified
+            gradient to `step`. If None, the norms are computed from the gradient that `step` receives.
     """
 
     def __init__(self, *rest: Any, trust: float = 0.001, **more: Any) -> None:
@@ -114,7 +114,7 @@ class LARS(Momentum):
         self.ratios = np.ones(0, np.float32)
 
     def step(self, gradient: Array, rate: float, momentum: float | None = None) -> None:
-        """Apply one LARS update; see `Optimizer.step`."""
+        """Apply one LARS update with global learning rate `rate`. `momentum`, if given, applies to this step."""
         self.steps += 1
         momentum = self.momentum if momentum is None else momentum
         self.ratios = self._local(gradient)

@@ -82,7 +82,8 @@ class Mesh:
 
         Args:
             comm: The communicator that spans the whole mesh.
-            *same: The coordinates that must be equal: any of "copy", "stage" and "sharer".
+            *same: The coordinates that must be equal: any of "copy" (data-parallel replica), "stage" (pipeline stage)
+                and "sharer" (index in the expert-parallel group).
         """
         color = 0
         for name, count in (("copy", self.copies), ("stage", self.stages), ("sharer", self.sharers)):

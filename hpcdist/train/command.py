@@ -91,7 +91,10 @@ def _train(
 
 
 def _read_config(file: Path | None) -> dict[str, Any] | ConfigError:
-    """Return the settings in `file`, or the error, so that all ranks can raise it and exit with its code."""
+    """Return the settings in the TOML file `file`.
+
+    A `ConfigError` is returned rather than raised, so that the caller can raise it on all ranks.
+    """
     try:
         return config_file.read(file) if file else {}
     except ConfigError as error:
@@ -119,7 +122,9 @@ def run_on_all_ranks(work: Callable[[MPI.Intracomm], Ending]) -> None:
 
 
 def choose_device(file: Path | None, flags: dict[str, Any]) -> None:
-    """Select this rank's device before MPI is initialized, when CUDA-aware MPI libraries read the current device.
+    """Select this rank's compute device. Call this before MPI is initialized.
+
+    CUDA-aware MPI libraries read the current device during initialization.
 
     Errors are ignored here. They are reported later, on all ranks together.
     """
@@ -129,7 +134,7 @@ def choose_device(file: Path | None, flags: dict[str, Any]) -> None:
 
 
 def final_message(outcome: Outcome) -> str:
-    """Return the final output line of a run that completed or was stopped."""
+    """Return the last line that `hpcdist train` prints: the test accuracy, or how to resume if training was stopped."""
     if outcome.test_accuracy is None:
         return f"stopped on request after {outcome.steps} steps, with a checkpoint; continue with --resume auto"
     return f"complete after {outcome.steps} steps: test accuracy {100 * outcome.test_accuracy:.2f} %"

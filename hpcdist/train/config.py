@@ -73,8 +73,8 @@ class Config:
 
     data: str = setting(
         "digits",
-        "Data set to train on: digits, teacher, text, an HDF5 file, or a table, .npz file or IDX folder, which is "
-        "imported first (see hpcdist data).",
+        "Data set to train on: a built-in one (digits, teacher, text) or the path of an HDF5 file. A CSV table, .npz "
+        "file or folder of IDX files is imported first; see hpcdist data.",
     )
     preprocess: str = setting(
         AUTO,
@@ -84,7 +84,10 @@ class Config:
     model: str = setting("mlp", f"Model to train: {', '.join(NAMES)} (a mixture-of-experts transformer).")
     experts: int = setting(8, f"Number of experts in each transformer block of --model {MOE}.")
     top_k: int = setting(2, f"Number of experts that each token is routed to in --model {MOE}.")
-    dp: int = setting(0, "Data-parallel degree, used with --pp or --ep. 0 means world size / (pp x ep).")
+    dp: int = setting(
+        0,
+        "Data-parallel degree: the number of model replicas when --pp or --ep is used. 0 means world size / (pp x ep).",
+    )
     pp: int = setting(1, "Pipeline-parallel degree: the number of ranks that the model's layers are split across.")
     ep: int = setting(
         1, f"Expert-parallel degree: the number of ranks that the experts of --model {MOE} are sharded over."
@@ -96,7 +99,9 @@ class Config:
     optimizer: str = setting("momentum", f"Optimizer that updates the parameters: {', '.join(OPTIMIZERS)}.")
     learning_rate: float = setting(0.0, "Peak learning rate. 0 uses the optimizer's default.")
     reference_batch: int = setting(
-        0, "Scale the learning rate linearly, by --batch divided by this batch size. 0 disables scaling."
+        0,
+        "Batch size that --learning-rate was tuned for. The learning rate is multiplied by --batch divided by this "
+        "value. 0 disables this scaling.",
     )
     policy: str = setting(
         "cosine", f"Schedule of the learning rate and batch size after the warm-up: {', '.join(POLICIES)}."
@@ -117,7 +122,9 @@ class Config:
     )
     loss_scale: float = setting(0.0, "Static loss scale for float16 and bfloat16. 0 uses dynamic loss scaling.")
     accumulate: int = setting(
-        0, "Number of micro-batches per step, for gradient accumulation and pipelines. 0 means 1, or 4 x pp with --pp."
+        0,
+        "Number of micro-batches per step, for gradient accumulation and pipelines. The default, 0, uses one "
+        "micro-batch, or 4 per pipeline rank with --pp.",
     )
     bucket_bytes: int = setting(
         DEFAULT,
@@ -133,10 +140,22 @@ class Config:
         "Shard the optimizer state across ranks (ZeRO stage 1). Updated parameters are all-gathered during the next "
         "forward pass.",
     )
-    preset: str = setting("", f"Train asynchronously, using this synchronization preset: {', '.join(PRESETS)}.")
-    rules: str = setting("", "Comma-separated overrides for the rules of --preset, such as steps=50,quorum=0.5.")
+    preset: str = setting(
+        "",
+        "Train asynchronously with parameter servers. The preset decides when workers synchronize: "
+        f"{', '.join(PRESETS)}.",
+    )
+    rules: str = setting(
+        "",
+        "Comma-separated overrides for the synchronization settings of --preset, such as steps=50,quorum=0.5. See "
+        "docs/asynchronous-training.md for all settings.",
+    )
     servers: int = setting(1, "Number of ranks that act as parameter servers with --preset. Servers do not train.")
-    replay: str = setting("", "Reproduce an earlier --preset run bit for bit from this decisions.jsonl file.")
+    replay: str = setting(
+        "",
+        "Reproduce an earlier asynchronous (--preset) training run bit for bit. Give the path of the decisions.jsonl "
+        "file that it wrote.",
+    )
     algorithm: str = setting(
         AUTO, f"All-reduce algorithm for gradients: {AUTO}, {', '.join(ALLREDUCE)}, or a custom FILE.py:FUNCTION."
     )
@@ -145,12 +164,16 @@ class Config:
         f"Split all-reduce messages into pipelined segments of this size, such as 64KiB. 0 disables segmentation, and "
         f"{AUTO} chooses a size.",
     )
-    selection: str = setting("", "Selection table from hpcdist sweep --tune, which --algorithm auto chooses from.")
+    selection: str = setting(
+        "",
+        "JSON file from hpcdist sweep --tune that lists the fastest all-reduce algorithm for each message size. "
+        "--algorithm auto follows it.",
+    )
     device: str = setting(CPU, f"Device to train on: {', '.join(KINDS)}.")
     path: str = setting(
         AUTO,
-        "Data path for gradients in GPU memory: auto, staged (through host memory), aware (CUDA-aware MPI) or peer "
-        "(CUDA IPC).",
+        "How gradients in GPU memory are sent between ranks: auto, staged (through host memory), aware (CUDA-aware "
+        "MPI) or peer (CUDA IPC).",
     )
     shadow: bool = setting(
         False,
@@ -170,24 +193,29 @@ class Config:
     )
     checkpoint_dir: str = setting("", "Directory for checkpoints. If not set, checkpoints/ in --out is used.")
     checkpoint_every: int = setting(
-        0, "Write a checkpoint every this many steps, and at the end. 0 sets no fixed interval."
+        0,
+        "Write a checkpoint every this many steps, and after the last step. 0 disables checkpoints at a fixed "
+        "interval.",
     )
     checkpoint_budget: float = setting(
         0.0,
-        "Write checkpoints as often as this fraction of the run time allows, such as 0.01. An alternative to "
-        "--checkpoint-every; 0 disables it.",
+        "Fraction of the training time to spend on writing checkpoints, such as 0.01. The checkpoint interval adapts "
+        "to it. An alternative to --checkpoint-every; 0 sets no budget.",
     )
     checkpoint_mtbf: float = setting(
         0.0,
-        "Write checkpoints at the optimal interval for this mean time between failures, in hours. An alternative to "
-        "--checkpoint-every; 0 disables it.",
+        "Expected mean time between failures, in hours, from which the optimal checkpoint interval is computed. An "
+        "alternative to --checkpoint-every; 0 leaves it unused.",
     )
     checkpoint_layout: str = setting(
         "shards",
         "File layout of checkpoints: shards (one file per writer), single (one file) or collective (one file, written "
         "by all ranks with parallel HDF5).",
     )
-    checkpoint_writers: int = setting(0, "Number of ranks that write checkpoint shards. 0 uses up to 4 per node.")
+    checkpoint_writers: int = setting(
+        0,
+        "Number of ranks that write checkpoint files, with --checkpoint-layout shards. 0 uses up to 4 ranks per node.",
+    )
     checkpoint_mode: str = setting(
         BACKGROUND,
         f"Whether training continues while a checkpoint is written ({BACKGROUND}) or blocks until it is done ({WAIT}).",
@@ -197,7 +225,9 @@ class Config:
         0, "Maximum bytes per second that each checkpoint writer writes, such as 200MiB. 0 means no limit."
     )
     partner_every: int = setting(
-        0, "Write an in-memory checkpoint, replicated on two nodes, every this many steps. 0 disables it."
+        0,
+        "Write an in-memory checkpoint, replicated on two nodes, every this many steps. 0 disables in-memory "
+        "checkpoints.",
     )
     partner_dir: str = setting(
         SHARED_MEMORY, "Node-local, memory-backed directory for the in-memory checkpoints of --partner-every."
@@ -232,7 +262,7 @@ class Config:
 
     @property
     def waits(self) -> Rules:
-        """The synchronization rules of `preset`, with the overrides in `rules` applied."""
+        """The synchronization rules of asynchronous training: those of `--preset`, modified by `--rules`."""
         return rules_of(self.preset, self.rules)
 
     @property
@@ -253,25 +283,31 @@ class Config:
         return Policy(self.policy, rate, self.batch, self.epochs * samples, self.warmup, most)
 
     def momentum_of_optimizer(self) -> dict[str, Any]:
-        """Return the optimizer's keyword arguments for `momentum`. They are empty for SGD and for the default."""
+        """Return the keyword arguments that pass `--momentum` to the optimizer's constructor.
+
+        The result is empty for plain SGD, and if the optimizer's default momentum applies.
+        """
         if self.momentum < 0 or self.optimizer == "sgd":
             return {}
         adaptive = self.optimizer in ("adam", "adamw", "lamb")
         return {"betas": (self.momentum, 0.999)} if adaptive else {"momentum": self.momentum}
 
     def lasting(self) -> dict[str, Any]:
-        """Return the settings that are stored in a checkpoint: all except those in `LAUNCH_SETTINGS`."""
+        """Return the settings that a checkpoint stores. Job-specific ones, such as `out` and `device`, are left out."""
         return {name: value for name, value in asdict(self).items() if name not in LAUNCH_SETTINGS}
 
     @classmethod
     def after(cls, stored: dict[str, Any], settings: dict[str, Any]) -> Config:
-        """Return the configuration of a resumed run: `settings` override `stored`, which overrides the defaults.
+        """Return the configuration of a resumed training run.
+
+        The user's `settings` override the checkpoint's `stored` settings, which override the defaults.
 
         If `settings` has any of the checkpoint frequency options, all stored frequency options are dropped, because
         they are alternatives to each other.
 
         Raises:
-            ConfigError: The settings are invalid, or `stored` names a Python file that `settings` do not.
+            ConfigError: The settings are invalid, or the stored all-reduce algorithm is a Python file and `settings`
+                has no `algorithm`. Code is never run only because a checkpoint names it.
         """
         algorithm = str(stored.get("algorithm", AUTO))
         if names_code(algorithm) and "algorithm" not in settings:
@@ -290,7 +326,7 @@ class Config:
 
 
 def launch_config(settings: dict[str, Any]) -> Config:
-    """Return a `Config` with only the per-launch settings (`LAUNCH_SETTINGS`) of `settings`.
+    """Return a `Config` with only those `settings` that checkpoints do not store, such as `out` and `resume`.
 
     The other settings are left out because they may be valid only together with those stored in a checkpoint.
     """

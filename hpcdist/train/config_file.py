@@ -21,7 +21,8 @@ def read(path: Path) -> dict[str, Any]:
 
     Raises:
         OSError: The file cannot be read.
-        ConfigError: It is not text, or `parse` rejects it. The message names the file.
+        ConfigError: The file is not valid TOML, or a setting is unknown, duplicated or of the wrong type. The message
+            names the file.
     """
     try:
         return parse(text_files.read_text(path), path)
@@ -30,7 +31,7 @@ def read(path: Path) -> dict[str, Any]:
 
 
 def load(path: Path, raw: bytes) -> dict[str, Any]:
-    """Return the settings in `raw`, the UTF-8 contents of the file `path`, which were read elsewhere; see `parse`."""
+    """Parse training settings from `raw`, the bytes of a UTF-8 TOML file. `path` is used only in error messages."""
     try:
         return parse(raw.decode(text_files.UTF_8), path)
     except UnicodeDecodeError as error:
@@ -40,8 +41,9 @@ def load(path: Path, raw: bytes) -> dict[str, Any]:
 def parse(text: str, where: object = "the configuration") -> dict[str, Any]:
     """Parse settings from TOML text. Keys may use hyphens or underscores: `checkpoint-every`, `checkpoint_every`.
 
-    Settings may be grouped in tables of any name. In a table, `name` sets the setting that the table is named after,
-    and a key may leave out the table's name as a prefix: `every` in `[checkpoint]` is `checkpoint_every`.
+    Settings may be grouped in tables of any name. The key `name` sets the setting that the table is named after: `name`
+    in `[model]` is `model`. A key may also leave out the table's name as a prefix: `every` in `[checkpoint]` is
+    `checkpoint_every`.
 
     Raises:
         ConfigError: The text is not valid TOML, or a setting is unknown, duplicated or of the wrong type. The message
@@ -64,14 +66,17 @@ def parse(text: str, where: object = "the configuration") -> dict[str, Any]:
 
 
 def _entries(document: dict[str, Any]) -> Iterator[tuple[str, str, Any]]:
-    """Yield the table ("" at the top level), the key and the value of every entry, with underscores for hyphens."""
+    """Yield (table name, key, value) for every entry of a TOML document. The table name is "" at the top level.
+
+    Hyphens in table names and keys become underscores.
+    """
     for name, value in document.items():
         table, entries = (name, value) if isinstance(value, dict) else ("", {name: value})
         yield from ((table.replace("-", "_"), key.replace("-", "_"), each) for key, each in entries.items())
 
 
 def _setting(table: str, key: str) -> str:
-    """Return the setting that a key in a table stands for."""
+    """Return the name of the `Config` field that `key` in the TOML table `table` refers to, or raise `ConfigError`."""
     if table == "data" and key in ("path", "file"):  # `path` is a setting too, but that of device buffers
         raise ConfigError(f'[data] has no key {key}; write name = "FILE" in it, or data = "FILE" at the top level')
     for candidate in (table,) if table and key == "name" else (key, f"{table}_{key}"):
@@ -84,7 +89,10 @@ def _setting(table: str, key: str) -> str:
 
 
 def _typed(name: str, value: Any) -> Any:
-    """Return `value` as the setting's type. An integer may stand for a float or a size, and a size for an integer."""
+    """Convert a TOML value to the type of the setting `name`, or raise `ConfigError`.
+
+    Integers are accepted for floats, and sizes in bytes may be integers or strings such as "1MiB".
+    """
     if type(value) is int and (TYPES[name] is float or name == "segment") and abs(value) < 2**63:
         return TYPES[name](value)
     if name.endswith(SIZE) and type(value) is str:

@@ -1,4 +1,4 @@
-"""Warnings about settings that have no effect or a surprising one. Also, warnings about a run that did not learn."""
+"""Warnings about training settings that have no effect or a surprising one, and about a model that did not learn."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ from hpcdist.train.trainer import Trainer
 
 
 def report_dry_run(comm: MPI.Intracomm, settings: dict[str, Any], given: Mapping[str, str], console: Console) -> None:
-    """Set up a run, print its description on rank 0, and discard it without training. Collective over `comm`.
+    """Set up a training run, print its description on rank 0, and discard it without training. Collective.
 
     Args:
         comm: All ranks of the run.

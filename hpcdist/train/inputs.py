@@ -1,4 +1,4 @@
-"""Open the data set of a run on all ranks: import it if necessary, validate it, and choose its scaling."""
+"""Open the training data set on all ranks: import it if necessary, validate it, and choose its feature scaling."""
 
 from __future__ import annotations
 
@@ -33,7 +33,8 @@ def open_data(
         comm: All ranks. Rank 0 first generates or imports the HDF5 file if necessary.
         config: The run's settings.
         before: A data set that was validated earlier. If it is the same file, it is not validated again.
-        stored: The facts of the checkpoint that the run continues. Its scaling, or lack of one, then applies.
+        stored: The metadata of the checkpoint being resumed or evaluated, if any. Features are then scaled exactly as
+            they were when that checkpoint was written.
     """
     path = on_root(comm, lambda: _file_of(config))
     if config.back_end:
@@ -52,7 +53,7 @@ def open_data(
 
 
 def data_facts(data: Dataset) -> dict[str, Any]:
-    """Return what a checkpoint records about its data set."""
+    """Return the checkpoint metadata that describes the data set: its path, its digest and any feature scaling."""
     facts = {"data": {"path": str(data.path), "digest": data.digest}}
     return facts | ({INPUT_SCALING: asdict(data.scaling)} if data.scaling else {})
 
@@ -65,7 +66,11 @@ def _file_of(config: Config) -> Path:
     try:
         return importing.cached(path, literal=config.preprocess != AUTO) if importing.needs_import(path) else path
     except ValueError as error:
-        hint = " (options of hpcdist data import, whose output --data takes)" if " --" in str(error) else ""
+        hint = (
+            " (these flags belong to hpcdist data import; run it first, and pass its output to --data)"
+            if " --" in str(error)
+            else ""
+        )
         raise ValueError(f"{error}{hint}") from None
 
 

@@ -28,8 +28,9 @@ class Row:
         seconds: Wall time of the step, excluding evaluation and checkpointing.
         test_loss: Mean loss on the test set. Set only for the last step of an epoch.
         test_accuracy: Accuracy on the test set. Set only for the last step of an epoch.
-        samples_per_second: Mean throughput since the latest launch, including evaluation and checkpointing.
-        elapsed: Wall time of the run so far in seconds, excluding the time between launches.
+        samples_per_second: Mean throughput since training last started or resumed, including evaluation and
+            checkpointing.
+        elapsed: Wall time of the run so far in seconds, excluding the time between a stop and a resume.
         left: Estimated remaining time in seconds, at the current throughput.
     """
 
@@ -67,7 +68,7 @@ def read(path: Path, last: int | None = None) -> list[Row]:
 
 
 def _row(cells: dict[str, str]) -> Row:
-    """Parse a row. Logs of release ccea8a9 lack some columns; their batch is read as 0."""
+    """Parse one row of `log.csv`. A missing batch size, as in logs of hpcdist's first release, is read as 0."""
     cells = {"batch": "0", **cells}
     numbers = {name: (int if name in COUNTS else float)(cells[name]) if cells.get(name) else None for name in COLUMNS}
     return Row(**numbers)  # type: ignore[arg-type]
@@ -82,11 +83,11 @@ def fixed_batch(batch: int, epoch_samples: int, step: int) -> int:
 
 
 class Stopwatch:
-    """Measures the throughput since this launch and estimates the remaining time.
+    """Measures the throughput since training started or resumed, and estimates the remaining time.
 
     Args:
         left: Number of samples still to be processed.
-        elapsed: Seconds that earlier launches of the run took.
+        elapsed: Seconds of training before the run was resumed; 0 for a new run.
     """
 
     def __init__(self, left: int, elapsed: float) -> None:
@@ -94,7 +95,7 @@ class Stopwatch:
         self._began = time.perf_counter()
 
     def timed(self, row: Row) -> Row:
-        """Return the row of a step that just finished, with throughput, elapsed and remaining time filled in."""
+        """Return the log row of a step that just finished, with throughput, elapsed and remaining time filled in."""
         passed = time.perf_counter() - self._began
         self._seen += row.batch
         return replace(
@@ -114,7 +115,7 @@ class Log:
     Args:
         path: The CSV file.
         done: Number of steps whose rows are kept.
-        batch_of: Returns the batch size of a step, for rows of an old log that lack it.
+        batch_of: Returns the batch size of a step, for logs of earlier releases, which have no batch column.
 
     Attributes:
         elapsed: Seconds of run time recorded in the kept rows.
@@ -132,11 +133,14 @@ class Log:
 
     @property
     def failed(self) -> bool:
-        """Whether writing a row has failed. `sync` raises the error."""
+        """Whether appending a row to the log file has failed. The error is raised by the next call of `sync`."""
         return self._trouble is not None
 
     def append(self, row: Row) -> None:
-        """Append a row. After a write error, later rows are dropped so that the log has no gaps."""
+        """Append a step's row to the log file.
+
+        After a write error, later rows are dropped so that the log has no gaps.
+        """
         if self.failed:
             return
         try:
@@ -145,7 +149,10 @@ class Log:
             self._trouble = OSError(error.errno, error.strerror, self._file.name)
 
     def sync(self) -> None:
-        """Flush all rows to disk. Call this before saving a checkpoint, which must not be ahead of the log.
+        """Flush the training log to disk.
+
+        Call this before saving a checkpoint. Otherwise a crash could leave a checkpoint whose steps are missing from
+        the log.
 
         Raises:
             OSError: The flush or an earlier `append` failed.
@@ -156,7 +163,7 @@ class Log:
         os.fsync(self._file.fileno())
 
     def close(self) -> None:
-        """Close the file, ignoring errors: `sync` has already persisted the rows that matter."""
+        """Close the log file, ignoring errors. The rows of all checkpointed steps have already been flushed to disk."""
         with suppress(OSError):
             self._file.close()
 

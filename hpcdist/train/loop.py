@@ -73,7 +73,10 @@ def _train(
     stop: StopRequest,
     memory: RecoveryState,
 ) -> Outcome:
-    """Run one training attempt: from scratch, from a checkpoint, or from a surviving rank's state. Collective."""
+    """Set up and run training on `comm`: from scratch, from a checkpoint, or from a surviving rank's state.
+
+    Collective. In a fault-tolerant job, this is called again after each rank failure.
+    """
     examined = None if memory.lost else preflight(comm, settings)
     fence = on_root(comm, lambda: claim(launch_config(settings).checkpoints))
     with started(comm, settings, fence, console, explain, examined, memory) as run:
@@ -89,7 +92,8 @@ def _train(
 def steps(run: Run, results: Results | None, stop: StopRequest) -> Outcome:
     """Run training steps until the last epoch ends or any rank is asked to stop. Collective.
 
-    Checkpoints are written at the configured frequency, at the end if a frequency is set, and before stopping.
+    If a checkpoint frequency is set, checkpoints are written at that frequency and after the last step. A checkpoint is
+    always written before an early stop.
     """
     trainer, saver, before = run.trainer, Saver(run, results), interfaces.traffic()
     tested = None

@@ -1,8 +1,8 @@
 """The trainer for pipeline and expert parallelism, combined with data parallelism.
 
-Parameters and gradients keep their offsets in the full model. Untouched pages are never allocated, so a training step
-needs memory only for the rank's own layers. Checkpoints store the full model, independent of the parallel layout, so
-saving or loading one needs memory for the full model on every rank.
+Every rank has parameter and gradient buffers of the full model's size, but writes only to its own layers. The operating
+system does not allocate untouched pages, so a training step needs memory only for those layers. Checkpoints store the
+full model, independent of the parallel layout, so saving or loading one needs memory for the full model on every rank.
 """
 
 from __future__ import annotations
@@ -165,7 +165,10 @@ class MeshTrainer(Trainer):
         )
 
     def _added(self, name: str) -> None:
-        """Record one micro-batch's contribution to a layer's gradient, and mark the layer ready after the last."""
+        """Count one micro-batch's contribution to the gradient of parameter `name`.
+
+        After the last contribution, hand the gradient over to be all-reduced.
+        """
         self._pending[name] -= 1
         if not self._pending[name]:
             layer = self._layer[name]

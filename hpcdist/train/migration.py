@@ -1,7 +1,8 @@
-"""Migration of training checkpoints with flat parameters, as release ccea8a9 wrote them.
+"""Loading of training checkpoints from hpcdist's first release (ccea8a9), which stored all parameters in one array.
 
-Both releases call their checkpoints format 2. The first stored `parameters` and `optimizer/velocity` as one flat array
-each; later ones store an array per layer. The migration happens in memory, and the checkpoint's files stay as they are.
+Old and new checkpoints both have format number 2. The first release stored `parameters` and `optimizer/velocity` as one
+flat array each; later ones store an array per layer. The migration happens in memory, and the checkpoint's files stay
+as they are.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ NOTE = (
 
 
 def is_flat(checkpoint: object) -> bool:
-    """Return whether `checkpoint` is a training checkpoint with flat parameters."""
+    """Return whether `checkpoint` is an old training checkpoint, with one flat parameter array for all layers."""
     return (
         isinstance(checkpoint, Checkpoint)
         and PARAMETERS in checkpoint.manifest.arrays
@@ -44,7 +45,11 @@ def is_flat(checkpoint: object) -> bool:
 
 
 def with_current_facts(checkpoint: T) -> T:
-    """Return the checkpoint with its facts in today's form. Other than flat checkpoints are returned as they are."""
+    """Return the checkpoint with its metadata converted to the current format.
+
+    Only checkpoints of the first release, which have one flat parameter array, need this. Others are returned
+    unchanged.
+    """
     if not (isinstance(checkpoint, Checkpoint) and is_flat(checkpoint)):
         return checkpoint
     facts = dict(checkpoint.facts)
@@ -58,13 +63,19 @@ def with_current_facts(checkpoint: T) -> T:
 
 
 def was_trained_on(checkpoint: Checkpoint, data: Dataset) -> bool:
-    """Return whether `data` has the digest that the checkpoint recorded, by the rule of the release that wrote it."""
+    """Return whether the checkpoint was trained on the data set `data`, by comparing digests.
+
+    For a checkpoint of hpcdist's first release, the digest is computed as that release did.
+    """
     digest = checkpoint.facts["data"]["digest"]
     return data.has_legacy_digest(digest) if is_flat(checkpoint) else digest == data.digest
 
 
 def current_shapes(checkpoint: Checkpoint, layers: Mapping[str, Shape]) -> Shapes:
-    """Return the shapes and dtypes of the checkpoint's arrays, with flat arrays that fit `layers` split per layer."""
+    """Return the shapes and dtypes of the checkpoint's arrays, as the current release would store them.
+
+    An old checkpoint's flat, whole-model arrays are reported as one array per layer if their size matches `layers`.
+    """
     stored = {name: ArraySpec(entry.shape, entry.dtype) for name, entry in checkpoint.manifest.arrays.items()}
     size = sum(math.prod(shape) for shape in layers.values())
     if not is_flat(checkpoint) or any(kind.shape != (size,) for kind in stored.values()):
@@ -78,7 +89,9 @@ def current_shapes(checkpoint: Checkpoint, layers: Mapping[str, Shape]) -> Shape
 def read_state(
     checkpoint: Checkpoint, trainer: Trainer, state: Mapping[str, Any], read: Callable[[Any, Any], None]
 ) -> None:
-    """Fill the trainer's per-layer `state` from a checkpoint of either layout. Collective.
+    """Read a checkpoint into the trainer's per-layer `state` arrays. Collective.
+
+    An old checkpoint's flat, whole-model arrays are split into layers.
 
     Args:
         checkpoint: The checkpoint, whose shapes have been checked.

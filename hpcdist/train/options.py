@@ -34,10 +34,10 @@ OLD = "old_"  # prefix of the parameters that receive the deprecated flags
 
 
 class GroupedCommand(click.Command):
-    """A command whose help lists the options under the headings of `TOPICS`."""
+    """A click command whose `--help` groups the options by topic, as `TOPICS` defines."""
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write one section per topic, after a section with the options that belong to none."""
+        """Write the options section of `--help`: first the options without a topic, then one section per topic."""
         rows = {each.name: row for each in self.get_params(ctx) if (row := each.get_help_record(ctx))}
         sections = {topic: [rows.pop(name) for name in names.split()] for topic, names in TOPICS.items()}
         for title, section in {"Options": list(rows.values()), **sections}.items():

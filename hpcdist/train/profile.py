@@ -35,12 +35,15 @@ class Profile:
         self._started: dict[Plan, float] = {}
 
     def begin(self) -> None:
-        """Start recording a new step."""
+        """Start recording the timeline of a new training step."""
         self._steps.append([])
 
     @contextmanager
     def span(self, name: str, lane: str = COMPUTES) -> Iterator[None]:
-        """Record the duration of the `with` block as an event in the timeline lane `lane`."""
+        """Record the duration of the `with` block as a timeline event.
+
+        `lane` is the event's track in the timeline, such as computing or waiting.
+        """
         began = time.perf_counter()
         try:
             yield
@@ -48,7 +51,7 @@ class Profile:
             self.note(name, lane, began)
 
     def watch(self, plan: Plan, ends: bool) -> None:
-        """Record the start of a bucket's all-reduce or, if `ends` is true, its observed completion."""
+        """Record in the timeline that a gradient bucket's all-reduce has started or, if `ends` is true, has ended."""
         if ends:
             self.note(plan.schedule.name, MESSAGES, self._started.pop(plan))
         else:

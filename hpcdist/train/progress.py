@@ -14,7 +14,10 @@ from hpcdist.util.text_files import printable
 
 
 def watched(console: Console) -> bool:
-    """Return whether `console` is interactive. Without a real terminal, mpirun gives rank 0 one of zero width."""
+    """Return whether `console` is an interactive terminal.
+
+    When its output is redirected, mpirun still gives rank 0 a pseudo-terminal. That case is recognized by a width of 0.
+    """
     return console.is_terminal and os.get_terminal_size(console.file.fileno()).columns > 0
 
 
@@ -24,7 +27,7 @@ def clock(seconds: float | None) -> str:
 
 
 def say(console: Console, line: str) -> None:
-    """Print one line as plain text. It may contain users' file names, so nothing in it is interpreted."""
+    """Print one line as plain text. Markup and control characters, which file names may contain, have no effect."""
     console.print(printable(line), highlight=False, soft_wrap=True, markup=False, emoji=False)
 
 

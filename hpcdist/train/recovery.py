@@ -2,8 +2,8 @@
 
 All ranks hold the same parameters after each step, so no progress is lost: the survivor with the most completed steps
 broadcasts its state, and each rank then processes a larger share of the global batch. Spare ranks replace failed ones.
-Sharded state, such as a sharded optimizer, is lost with its rank. Such runs resume from the last checkpoint or from the
-in-memory partner copies.
+Sharded state, such as a sharded optimizer, is lost with its rank. Such runs resume from the last checkpoint or from
+partner copies (in-memory checkpoints replicated on a second node).
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 @dataclass
 class RecoveryState:
-    """The state that a rank keeps across recovery attempts.
+    """The state that a surviving rank keeps when training restarts after another rank's failure.
 
     Attributes:
         rank: This rank's number in the original communicator.
@@ -69,11 +69,11 @@ class SurvivorState:
 
     @property
     def path(self) -> str:
-        """A description of where the state is, used in messages in place of a checkpoint path."""
+        """A text such as "the memory of rank 3", which messages show in place of a checkpoint path."""
         return f"the memory of rank {self.name}"
 
     def give(self, comm: MPI.Intracomm, memory: RecoveryState, arrays: Mapping[str, np.ndarray]) -> None:
-        """Broadcast the holder's state into `arrays` on all ranks. Collective over `comm`."""
+        """Broadcast the training state from the surviving rank that holds it into `arrays` on all ranks. Collective."""
         if comm.rank == self.holder:
             assert memory.trainer
             own = memory.trainer.state_dict()
@@ -84,7 +84,10 @@ class SurvivorState:
 
 
 def newest(comm: MPI.Intracomm, memory: RecoveryState) -> SurvivorState | None:
-    """Return the most advanced complete state that any rank holds in memory, or None. Collective over `comm`."""
+    """Find the surviving rank whose in-memory training state has the most completed steps. Collective over `comm`.
+
+    Return a description of that state, or None if no rank holds a complete state to resume from.
+    """
     trainer = memory.trainer
     whole = trainer and not (trainer.config.split or trainer.config.codec or trainer.config.meshed)
     done = comm.allgather(trainer.done if trainer and whole else -1)

@@ -29,16 +29,18 @@ LOG, SETTINGS, FIGURE, SUMMARY, STOPPED = "log.csv", "config.toml", "training.pn
 
 
 class Results:
-    """Writes the output files of a run and displays its progress. Used on rank 0 only.
+    """Writes the output files of a training run and displays its progress. Used on rank 0 only.
 
     Args:
         config: The effective settings.
-        fence: The run's ownership of the checkpoint directory. A run that was taken over writes no summary.
+        fence: This job's exclusive ownership of the checkpoint directory. If another job takes the directory over, this
+            one writes no summary.
         console: The console that shows progress.
-        done: Number of steps completed before this launch.
+        done: Number of steps completed before the run was resumed; 0 for a new run.
         total: Upper bound on the number of steps in the whole run.
         samples: Number of samples still to be processed.
-        epoch_samples: Size of the training set, from which the batch sizes that an old log lacks are computed.
+        epoch_samples: Size of the training set. It is used to fill in the batch sizes that logs of earlier releases
+            lack.
 
     Attributes:
         log: The CSV log, with one row per step.
@@ -76,7 +78,7 @@ class Results:
         self._display.show(row)
 
     def note(self, text: str) -> None:
-        """Print a note and keep it for `summary.json`, which stores the last 100 notes."""
+        """Print a message for the user and keep it for `summary.json`, which stores the last 100 messages."""
         self._notes.append(text)
         self._display.note(text)
 
@@ -91,7 +93,7 @@ class Results:
             write_text(self.directory / STOPPED, typed_json.text(outcome, None))
 
     def finish(self, outcome: dict[str, Any], facts: dict[str, Any], samples: int) -> None:
-        """Write `summary.json`, then draw the plot. A plotting failure only adds a note to the summary.
+        """Write `summary.json`, then plot loss and accuracy. A plotting failure only adds a note to the summary.
 
         Args:
             outcome: The final metrics.

@@ -24,7 +24,7 @@ IMMUTABLE_SETTINGS = ("model", "experts", "top_k", "batch", "seed", "preset", "p
 
 
 class ResumeError(ValueError):
-    """The run cannot resume from the checkpoint, or would mix checkpoints of two runs in one directory."""
+    """Training cannot resume from a checkpoint, or would mix checkpoints of two training runs in one directory."""
 
 
 @dataclass(frozen=True)
@@ -43,7 +43,7 @@ class Start:
 
     @property
     def stored(self) -> dict[str, Any] | None:
-        """The facts of the checkpoint, or None if the run starts from the beginning."""
+        """The metadata of the checkpoint to resume from, or None if training starts from scratch."""
         return self.checkpoint.facts if self.checkpoint else None
 
 
@@ -52,12 +52,13 @@ def begin(settings: dict[str, Any], fence: Fence | None = None) -> Start:
 
     Args:
         settings: The `Config` fields that the user set.
-        fence: Ownership of the checkpoint directory, needed to set damaged checkpoints aside. If None, nothing on disk
-            is modified.
+        fence: This job's exclusive ownership of the checkpoint directory, which is needed to rename damaged
+            checkpoints. If None, nothing on disk is modified.
 
     Raises:
-        ResumeError: The checkpoint cannot be resumed, or the directory holds newer checkpoints of another run.
-        DamagedCheckpoint: The checkpoint that `resume` names by path is damaged.
+        ResumeError: The checkpoint cannot be resumed, or the checkpoint directory holds newer checkpoints of another
+            run.
+        DamagedCheckpoint: The checkpoint given as `--resume PATH` is damaged.
         ConfigError: A setting is invalid.
     """
     config = launch_config(settings)
@@ -73,10 +74,11 @@ def begin(settings: dict[str, Any], fence: Fence | None = None) -> Start:
 
 
 def continue_from(settings: dict[str, Any], checkpoint: Saved, notes: list[str]) -> Start:
-    """Return a `Start` that resumes from `checkpoint`, using its stored settings for those not in `settings`.
+    """Return the starting point for resuming from `checkpoint`. Its stored settings apply unless `settings` has them.
 
     Raises:
-        ResumeError: A setting that defines the run has changed, or the device differs and was not set explicitly.
+        ResumeError: A setting that must stay fixed, such as the model or the seed, has changed, or the device differs
+            and was not set explicitly.
     """
     if migration.is_flat(checkpoint):
         checkpoint, notes = migration.with_current_facts(checkpoint), [*notes, migration.NOTE]
@@ -89,7 +91,7 @@ def check_same_device(settings: dict[str, Any], checkpoint: Saved, config: Confi
     """Raise `ResumeError` if the run would resume on another device type without an explicit `--device`.
 
     The device must be selected before MPI is initialized, so it cannot be taken from the checkpoint. A forgotten flag
-    could otherwise make a GPU run a hundred times slower.
+    would otherwise silently move GPU training to the CPU, where it can be a hundred times slower.
     """
     before = stored_execution(checkpoint).device
     if "device" not in settings and before != config.device:
@@ -100,7 +102,10 @@ def check_same_device(settings: dict[str, Any], checkpoint: Saved, config: Confi
 
 
 def check_not_all_damaged(config: Config, checkpoint: Checkpoint | None, damaged: list[DamagedCheckpoint]) -> None:
-    """Raise `ResumeError` if `--resume auto` finds only damaged checkpoints, instead of restarting from scratch."""
+    """Raise `ResumeError` if `--resume auto` finds only damaged checkpoints.
+
+    Training would otherwise silently restart from scratch.
+    """
     lost = [error.path.name for error in damaged] + sorted(
         path.name for path in config.checkpoints.glob("step-*.damaged-*")
     )
@@ -145,7 +150,7 @@ def changes(checkpoint: Saved, config: Config) -> list[str]:
     """Return a note that lists the settings that differ from the checkpoint's, or an empty list.
 
     Raises:
-        ResumeError: One of the settings in `IMMUTABLE_SETTINGS` has changed.
+        ResumeError: A setting that must stay fixed, such as the model or the seed, has changed.
     """
     before, now = stored_settings(checkpoint), config.lasting()
     changed = {name: f"{name} {before[name]!r} -> {now[name]!r}" for name in now if before[name] != now[name]}
@@ -159,7 +164,7 @@ def changes(checkpoint: Saved, config: Config) -> list[str]:
 
 
 def execution(config: Config, ranks: int, threads: int, checkpoint: Saved | None) -> Execution:
-    """Return the all-reduce configuration for a run.
+    """Return the all-reduce algorithm, segment sizes and thread count with which a training run starts or resumes.
 
     The checkpoint's configuration is reused if the rank count, device and communication settings are unchanged. This
     keeps the reduction order, so that the run resumes bit for bit.
@@ -193,9 +198,10 @@ def stored_execution(checkpoint: Saved) -> Execution:
 
 
 def keep_sample_order(data: Dataset, checkpoint: Saved) -> None:
-    """Shuffle over the whole data set if the run did so before, even where the file is better read in blocks.
+    """Make a resumed training run shuffle the whole data set if it did so before the checkpoint.
 
-    Release ccea8a9 never shuffled in blocks, and a run keeps its order however often it is resumed.
+    Large compressed files are normally shuffled a few HDF5 chunks at a time, which hpcdist's first release (ccea8a9)
+    did not do. Switching to that method on resume would change the sample order.
     """
     stored, count = checkpoint.facts["random"], data.sizes["train"]
     if data.block > 1 and stored == Sampler(count, stored["seed"]).random_state(stored["epoch"] * count):
@@ -225,7 +231,7 @@ def check(trainer: Trainer, checkpoint: Checkpoint | Recovery) -> None:
                     f"{checkpoint.path} was trained with {flag(name)} {before[name]}, not {now[name]}: keep the "
                     "original value, or start a new run in another --checkpoint-dir"
                 )
-        raise ResumeError(f"{checkpoint.path} holds {stored}, the model needs {shapes}")
+        raise ResumeError(f"{checkpoint.path} holds {stored}, but these settings need the arrays {shapes}")
     seen = trainer.seen_at(facts)
     if seen > trainer.samples:
         raise ResumeError(
@@ -241,12 +247,14 @@ def check(trainer: Trainer, checkpoint: Checkpoint | Recovery) -> None:
 
 
 def placement_notes(checkpoint: Saved, used: Execution, found: tuple[int, ...]) -> list[str]:
-    """Return a note if the ranks, device or all-reduce differ from the checkpoint's, which affects reproducibility.
+    """Return a note for the user if the rank count, device, all-reduce or topology differs from the checkpoint's.
+
+    Such a change can keep the resumed training run from being reproducible bit for bit.
 
     Args:
         checkpoint: The state that the run resumes from.
-        used: The all-reduce configuration of this launch.
-        found: The node of each rank in this launch.
+        used: The all-reduce configuration of the current job.
+        found: The node of each rank in the current job.
     """
     before = stored_execution(checkpoint)
     inexact = "results match up to rounding, not bit for bit"

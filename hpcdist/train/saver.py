@@ -1,4 +1,4 @@
-"""Checkpoint scheduling during training, ordered so that a checkpoint is never ahead of the log."""
+"""Periodic checkpoints during training. The training log is flushed first, so that it covers every saved step."""
 
 from __future__ import annotations
 
@@ -47,11 +47,14 @@ class Saver:
         return self._store.failed or self._trouble is not None or bool(self._results and self._results.log.failed)
 
     def due(self, finished: bool) -> bool:
-        """Return whether a checkpoint is due. The final step is saved if any checkpoint frequency is set."""
+        """Return whether a checkpoint should be written after the current step.
+
+        If any checkpoint frequency is set, one is also due when training has `finished`.
+        """
         return self._frequency.on and (finished or self._frequency.due(self._trainer.done))
 
     def save(self, last: bool = False) -> None:
-        """Flush the log, then save a checkpoint.
+        """Flush the training log to disk, then save a checkpoint.
 
         Args:
             last: Whether the run is about to stop. A failure of the previous background save is then ignored.
@@ -72,7 +75,10 @@ class Saver:
         self._measure(began)
 
     def _save_by_shadow(self) -> None:
-        """Save on the shadow rank without synchronizing. A failure sets `failed`, which stops the run."""
+        """Write a checkpoint on the shadow rank (the last rank, which `--shadow` reserves for this) while others train.
+
+        An error is stored rather than raised. It makes `failed` true, which stops training.
+        """
         trainer = self._trainer
         self._frequency.saved(trainer.done)
         if self._writes and trainer.last and not self._trouble:
@@ -102,7 +108,9 @@ class Saver:
         on_all(self._trainer.comm, end)
 
     def copy(self, stopping: bool) -> None:
-        """Write in-memory partner copies if they are enabled, and either due or the run is `stopping`.
+        """Write an in-memory checkpoint, replicated on a partner node, if `--partner-every` is set.
+
+        It is written when the interval has passed, or when training is `stopping` early.
 
         A failed copy (for example, out of memory) only produces a note. The previous copies are kept, and the next copy
         is attempted as scheduled.
@@ -121,13 +129,16 @@ class Saver:
                     self._results.note(f"partner copies of step {trainer.done} failed: {error}")
 
     def _prepare(self) -> None:
-        """Check that the parameters are finite and flush the log, so that the saved state is not ahead of it."""
+        """Check that the parameters are finite, and flush the training log so that it covers the step to be saved."""
         results = self._results
         self._trainer.check_parameters()  # a diverged state is useless for resuming
         on_all(self._trainer.comm, lambda: results.log.sync() if results else None)
 
     def _measure(self, began: float) -> None:
-        """Update the checkpoint interval from rank 0's timings, so that all ranks choose the same interval."""
+        """Record a checkpoint save that started at time `began`, and adapt the checkpoint interval to its cost.
+
+        Rank 0's timings are used, so that all ranks choose the same interval.
+        """
         now, (step, since) = time.perf_counter(), self._since
         done = self._trainer.done
         self._frequency.saved(done)

@@ -47,7 +47,7 @@ from hpcdist.util.sizes import format_bytes
 
 @dataclass(frozen=True)
 class Run:
-    """The components of a training run: the trainer, the checkpoint store and the optional partner copies."""
+    """The components of a training run: the trainer, the on-disk checkpoint store and any in-memory checkpoints."""
 
     trainer: Trainer
     store: Store
@@ -55,7 +55,7 @@ class Run:
     unlogged: Row | None = None  # the last step's row, which a failed rank 0 may not have logged
 
     def close(self) -> None:
-        """Release the MPI resources of all components. Collective."""
+        """Release the MPI resources of the trainer and of the on-disk and in-memory checkpoint stores. Collective."""
         self.trainer.close()
         self.store.close()
         if self.copies:
@@ -72,10 +72,10 @@ def started(
     examined: Dataset | None = None,
     memory: RecoveryState | None = None,
 ) -> Iterator[Run]:
-    """Set up a run, restore its newest saved state if it is resuming, and yield it. Collective over `comm`.
+    """Set up a training run, restore its newest saved state if it is resuming, and yield it. Collective over `comm`.
 
-    Some corruption is detected only while a checkpoint is read. Such a checkpoint is set aside, and start-up is
-    repeated with the previous one.
+    Some corruption is detected only while a checkpoint is read. Such a checkpoint is renamed as damaged, and start-up
+    is repeated with the previous one.
     """
     memory = memory or RecoveryState()
     notes = memory.notes
@@ -107,12 +107,19 @@ def started(
 
 
 def unlogged_in(checkpoint: resume.Saved | None) -> Row | None:
-    """Return the log row stored in a shadow rank's checkpoint, if any. Rank 0 may have died before logging it."""
+    """Return the training log row of the checkpoint's last step, if the checkpoint stores it.
+
+    With `--shadow`, a dedicated rank writes checkpoints without waiting for rank 0. It stores this row because rank 0
+    may die before logging it.
+    """
     return Row(**checkpoint.facts[LAST]) if checkpoint and LAST in checkpoint.facts else None
 
 
 def open_copies(comm: MPI.Intracomm, config: Config, fence: Fence) -> PartnerCopies | None:
-    """Open the in-memory partner copies, or return None if `--partner-every` is 0. Collective."""
+    """Open the store of partner copies: in-memory checkpoints that are replicated on a second node. Collective.
+
+    Return None if `--partner-every` is 0.
+    """
     if not config.partner_every:
         return None
     folder, directory = Path(config.partner_dir), config.checkpoints
@@ -127,7 +134,10 @@ def open_copies(comm: MPI.Intracomm, config: Config, fence: Fence) -> PartnerCop
 def newest_start(
     comm: MPI.Intracomm, settings: dict[str, Any], start: resume.Start, fence: Fence, copies: PartnerCopies | None
 ) -> resume.Start:
-    """Return `start`, or a start from the partner copies if they are newer than its checkpoint. Collective."""
+    """Choose the newer of the on-disk checkpoint in `start` and the in-memory checkpoint in `copies`. Collective.
+
+    Return the starting point that resumes from the chosen one.
+    """
     if copies is None:
         return start
     if copies.note:
@@ -143,7 +153,10 @@ def newest_start(
 
 
 def restore(run: Run, start: resume.Start, memory: RecoveryState) -> str | None:
-    """Load the starting state into `run`. Return None, or an error message if the state is damaged. Collective."""
+    """Load the checkpoint or surviving rank's state that `start` names, if any, into the trainer. Collective.
+
+    Return None on success, or an error message if the saved state is damaged.
+    """
     if isinstance(start.checkpoint, Recovery):
         return restore_from_copies(run, start.checkpoint)
     if start.checkpoint:
@@ -164,7 +177,7 @@ def restore(run: Run, start: resume.Start, memory: RecoveryState) -> str | None:
 
 
 def restore_from_copies(run: Run, recovery: Recovery) -> str | None:
-    """Load the starting state from in-memory partner copies. Return None, or an error message. Collective."""
+    """Load an in-memory checkpoint into the trainer. Return None on success, or an error message. Collective."""
     assert run.copies
     arrays = run.trainer.state_dict()
     try:
@@ -178,9 +191,10 @@ def restore_from_copies(run: Run, recovery: Recovery) -> str | None:
 
 
 def copy_again(run: Run, start: resume.Start) -> list[str]:
-    """Rewrite the partner copies after restoring from them, and return a note if that fails. Collective.
+    """Replicate the in-memory checkpoint again if training has just resumed from it. Collective.
 
-    After a node failure, some shards have only one copy left.
+    After a node failure, some of its shards have only one copy left. The result is a list with a message for the user
+    if replication failed, and empty otherwise.
     """
     if not (run.copies and isinstance(start.checkpoint, Recovery)):
         return []
@@ -230,7 +244,7 @@ def prepare(comm: MPI.Intracomm, start: resume.Start, data: Dataset) -> Trainer:
 
 
 def check_model_fits(model: Model, data: Dataset) -> None:
-    """Raise `ValueError` if even the parameters and one gradient of the model exceed the available memory."""
+    """Raise `ValueError` if the model's parameters and gradients alone exceed the available host memory."""
     if (needed := 8 * model.size) > (free := available_memory()):
         raise ValueError(
             f"a model for samples of shape {list(data.sample_shape)} in {data.classes:,} classes has {model.size:,} "
@@ -242,7 +256,7 @@ def order_of(config: Config) -> Order:
     """Return the pipeline schedule for the configured numbers of stages and micro-batches.
 
     Raises:
-        ValueError: The schedule does not support these numbers, or needs two replicas of each stage.
+        ValueError: The schedule does not support these numbers, or needs each pipeline stage to be stored on two ranks.
     """
     order = make(config.schedule, config.pp, config.parts)
     if len(order.rank_of) > order.depth:
@@ -256,11 +270,11 @@ def order_of(config: Config) -> Order:
 def preflight(
     comm: MPI.Intracomm, settings: dict[str, Any], show: Callable[[Trainer, resume.Start], object] | None = None
 ) -> Dataset:
-    """Validate a launch by setting it up without touching the output or checkpoint directory. Collective.
+    """Check that training can start, by setting it up without writing to the output or checkpoint directory.
 
-    This runs before the checkpoint directory is taken over, so that a mistyped command cannot end a healthy run. The
-    trainer is then discarded, because that run may still write a newer checkpoint. If `show` is given, it is called
-    with the trainer on all ranks.
+    Collective. Taking ownership of the checkpoint directory ends any other job that uses it. This check comes first, so
+    that a mistyped command cannot end a healthy job. The trainer built here is discarded, because the other job may
+    still write a newer checkpoint. If `show` is given, it is called with the trainer on all ranks.
 
     Returns:
         The closed data set, whose validation results can be reused.
@@ -278,7 +292,10 @@ def preflight(
 
 
 def settings_of_all(comm: MPI.Intracomm, settings: dict[str, Any]) -> dict[str, Any]:
-    """Return this rank's value of every setting that any rank was given, keyed by flag. Collective."""
+    """Return this rank's settings in a form that can be compared across ranks. Collective.
+
+    The result is keyed by command-line flag. A setting that only other ranks have gets the value "not given".
+    """
     names = sorted(set().union(*comm.allgather(set(settings))))
     return {flag(name): settings.get(name, "not given") for name in names}
 
@@ -296,10 +313,10 @@ def check_folders(config: Config) -> None:
 
 
 def check_places(config: Config, size: int) -> None:
-    """Check the checkpoint and partner-copy settings for a run on `size` ranks.
+    """Check the settings of on-disk and in-memory checkpoints for training on `size` ranks.
 
     Raises:
-        ValueError: The checkpoint options are invalid, or the partner directory does not exist.
+        ValueError: The checkpoint options are invalid, or `--partner-dir` does not exist.
     """
     writers = min(config.checkpoint_writers, size)
     check_arguments(config.keep, config.checkpoint_layout, writers, size, config.checkpoint_compression)

@@ -24,9 +24,9 @@ class StragglerDetector:
         self._waited, self._seconds = self._waited + waited, self._seconds + seconds
 
     def remark(self) -> str:
-        """Return a message that names the stragglers. Collective.
+        """Return a message that names the stragglers: slow ranks that keep the others waiting. Collective.
 
-        The message is empty if there are none, they were just reported, or the measurement window is too short.
+        The message is empty if there are none, they were just reported, or too little training time has been measured.
         """
         timings = self._comm.allgather((self._waited, self._seconds, MPI.Get_processor_name()))
         if min(seconds for _, seconds, _ in timings) < MIN_WINDOW_SECONDS:
@@ -41,7 +41,7 @@ class StragglerDetector:
 
 
 def stragglers(shares: Sequence[float]) -> list[int]:
-    """Return the ranks that barely wait although the median rank waits a lot.
+    """Return the stragglers: ranks that barely wait for the all-reduce, while the median rank waits a lot.
 
     Args:
         shares: The fraction of its time that each rank spends waiting.

@@ -153,7 +153,10 @@ class Trainer:
         self.test = self._read("test", tested[part(len(tested), *self.place)])
 
     def _place(self) -> tuple[int, int]:
-        """Return this rank's batch shard as (index, count). A shadow rank has index == count: an empty shard."""
+        """Return which shard of the global batch this rank processes, as (shard index, number of shards).
+
+        The rank that `--shadow` reserves for checkpoints gets an index equal to the number of shards, so no samples.
+        """
         return self.comm.rank, self.comm.size - (self.config.shadow and self.comm.size > 1)
 
     def _allocate_buffers(self, algorithm: str, wanted: Sequence[tuple[int, DTypeLike]]) -> list[Any]:
@@ -164,7 +167,10 @@ class Trainer:
         return found
 
     def _reducer(self, execution: Execution) -> Reducer:
-        """Create the gradient reducer, choosing a new algorithm if shared memory is no longer usable. Collective."""
+        """Create the `Reducer` that all-reduces the gradient buckets. Collective.
+
+        If `execution` names a shared-memory algorithm that cannot run on these ranks, `--algorithm` is used instead.
+        """
         config = self.config
         # A stored segment size was tuned for the old rank placement, so it is discarded if the placement changed.
         moved = execution.topology not in (None, transport_of(self.comm).topology)
@@ -202,7 +208,10 @@ class Trainer:
             return self._reducer(fresh)
 
     def _score_plan(self) -> calls.Plan:
-        """Create the all-reduce plan for `scores`: loss, correct count, stop flag and squared norm. Collective."""
+        """Create the plan that all-reduces each step's scalars. Collective.
+
+        They are the loss, the number of correct predictions, the stop request and the squared gradient norm.
+        """
         first = self.plan
         return calls.plan(
             self.comm, self.scores, algorithm=first.algorithm, topology=first.topology, path=self.config.path
@@ -236,7 +245,10 @@ class Trainer:
 
     @cached_property
     def total(self) -> int:
-        """The number of steps in the whole run. With the noise-scale schedule, this is an upper bound."""
+        """The number of steps in the whole training run.
+
+        With `--lr-schedule noise-scale` the batch size grows unpredictably, so this is an upper bound.
+        """
         done, seen = self.done, self.seen
         if self.config.policy not in GROWTHS:
             epoch, place = self.sampler.position(seen)
@@ -321,7 +333,11 @@ class Trainer:
         return row, stops > 0
 
     def _prepare(self, momentum: float | None) -> float | None:
-        """Prepare the codecs for a step, and return the optimizer's momentum (None for its own, 0 under DGC)."""
+        """Prepare gradient compression for the next step, and return the momentum that the optimizer should use.
+
+        None means the optimizer's own value. The result is 0 if the compression method applies the momentum itself, as
+        Deep Gradient Compression does.
+        """
         own = self.optimizer.momentum if isinstance(self.optimizer, Momentum) else None
         taken = own if momentum is None else momentum
         for each in self.reducer.sums:
@@ -333,7 +349,10 @@ class Trainer:
         return self.profile.span(name, lane) if self.profile else nullcontext()
 
     def _backward(self, mine: np.ndarray, scale: float) -> tuple[float, float]:
-        """Compute the gradient of the samples `mine` in micro-batches. Return the loss sum and correct count."""
+        """Compute the gradient of the samples with indices `mine`, in micro-batches.
+
+        Return the sum of their losses and the number of correct predictions.
+        """
         self._fresh.clear()
         self._squares = 0.0
         loss, correct, parts = 0.0, 0.0, self.config.parts
@@ -352,7 +371,10 @@ class Trainer:
         return loss, correct
 
     def _announce(self, mine: np.ndarray, number: int) -> None:
-        """Prefetch micro-batch `number` of this step, or the next step's first micro-batch after the last one."""
+        """Start prefetching the samples of micro-batch `number` of the current step.
+
+        If the step has no more micro-batches, prefetch the first one of the next step.
+        """
         parts = self.config.parts
         if number == parts:
             number, seen = 0, self.seen + self._taken
@@ -369,7 +391,7 @@ class Trainer:
             self.low[layer.start : layer.stop] = self.parameters[layer.start : layer.stop]
 
     def _ready(self, name: str) -> None:
-        """Finish accumulating a layer's gradient and hand it to the reducer."""
+        """Finish accumulating a layer's gradient over the micro-batches, and mark it ready for the all-reduce."""
         layer = self._layer[name]
         gradient = self.gradient[layer.start : layer.stop]
         if self._so_far is not None:
@@ -381,7 +403,11 @@ class Trainer:
         self.reducer.ready(name)
 
     def _average(self) -> float:
-        """Convert the summed gradient to a clipped float32 mean. Return its norm, or NaN if it is not needed."""
+        """Convert the all-reduced gradient sum to a float32 mean, and clip it if `--clip` is set.
+
+        Return the norm before clipping. It is NaN unless clipping, loss scaling or the gradient noise estimate needs
+        it.
+        """
         for start, stop in [] if self.config.codec else self.reducer.owned(self.comm.rank):
             if self.loss_scale:
                 self.mean[start:stop] = self.gradient[start:stop]
@@ -395,7 +421,10 @@ class Trainer:
         return norm
 
     def _counts(self, norm: float) -> bool:
-        """Update the loss scale and return whether to apply the step. All ranks agree, since `norm` is equal."""
+        """Update the loss scale, and return whether to apply the step: False if the gradient norm `norm` overflowed.
+
+        The norm is the same on all ranks, so they all decide alike.
+        """
         assert self.loss_scale
         try:
             return self.loss_scale.take(math.isfinite(norm))
@@ -431,7 +460,10 @@ class Trainer:
             raise self._diverged(f"all {self.done} steps were skipped because their gradients overflowed")
 
     def _diverged(self, what: str) -> AgreedError:
-        """Build the divergence error. All ranks raise it together, because they check the same values."""
+        """Return an error that reports that training has diverged.
+
+        All ranks check the same values, so they raise it together without communicating.
+        """
         return AgreedError(
             f"{what}: training diverged; lower --learning-rate ({self.policy.rate:g}), raise "
             f"--warmup ({self.config.warmup} steps), or normalize the data"
@@ -501,7 +533,7 @@ class Trainer:
         return Layout(self.model.size, pieces)
 
     def metadata(self) -> dict[str, Any]:
-        """Return the checkpoint metadata: data position, random state, data digest, settings and `Execution`."""
+        """Return the checkpoint metadata: data position and digest, random state, settings and all-reduce set-up."""
         epoch, place = self.sampler.position(self.seen)
         return {
             "position": {"epoch": epoch, "samples_in_epoch": place},
@@ -544,7 +576,7 @@ class Trainer:
         return np.concatenate([whole[start:stop] for start, stop in self.reducer.owned(self.comm.rank)])
 
     def close(self) -> None:
-        """Close the prefetcher, the plans and the model, and release shared memory. Collective."""
+        """Stop prefetching, and free the all-reduce plans, the model's resources and shared memory. Collective."""
         self.ahead.close()
         shared = self.plan.in_shared_memory
         self.score_plan.close()

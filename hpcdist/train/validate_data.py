@@ -32,7 +32,10 @@ def validate_dataset(comm: MPI.Intracomm, data: Dataset, before: Dataset | None 
 
 
 def _share(comm: MPI.Intracomm, data: Dataset) -> Sequence[BlockSummary]:
-    """Scan the data set's blocks, split among the ranks that opened the same file, and return all results."""
+    """Validate the data set block by block, dividing the blocks among the ranks that opened the same file.
+
+    Return the validation results of all blocks, in order. Collective.
+    """
     owners = comm.allgather(data.identity)
     together = [rank for rank, identity in enumerate(owners) if identity == data.identity]
     blocks = data.blocks()

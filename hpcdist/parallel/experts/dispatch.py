@@ -3,8 +3,8 @@
 Dispatch sends a token once to each node that has any of its experts. The receiving rank (the holder) stores it in
 shared memory, where the ranks that own those experts read it. Combine reduces in three levels: each rank sums the
 outputs of its own experts, the holder sums the partial sums of its node, and the token's source rank sums over nodes.
-The order of these sums is fixed (the holder's experts, the node's other ranks, then nodes), so results do not depend on
-the order in which messages arrive.
+The order of these sums is fixed: the holder's own experts, then the node's other ranks, then the nodes. Results
+therefore do not depend on the order in which messages arrive.
 
 If the expert inputs are themselves in shared memory (`Batch.shared`), the holder writes each token directly into them
 and reads the outputs in place. This gives the same sums without intermediate copies.
@@ -92,7 +92,7 @@ class Dispatcher:
         self.tag = self.transport.take_tag()
 
     def _problem(self, nodes: list[int]) -> str | None:
-        """Return an error message if the arguments, which all ranks have agreed on, are invalid."""
+        """Return an error message if the dispatcher's dtype, sizes or topology `nodes` are invalid, or else None."""
         if self.dtype not in DTYPES.values() or self.dtype.kind == "i":
             return f"dtype must be float64, float32, float16 or bfloat16, got {self.dtype}"
         if self.experts < 1 or self.width < 1:
@@ -128,14 +128,16 @@ class Dispatcher:
         return Batch(self, choices_of(chosen, weights))
 
     def agree(self, wrong: str | None, top_k: int = 0, shared: bool = False) -> bool:
-        """Check that no rank reports an error and that all ranks use the same `top_k`. Collective.
+        """Check that no rank has invalid arguments and that all use the same `top_k` (experts per token). Collective.
 
-        The call also acts as a barrier: when it returns, no rank is still using the workspace.
+        The call also acts as a barrier: when it returns, no rank is still using the dispatcher's shared-memory
+        workspace.
 
         Args:
             wrong: This rank's error message, or None.
             top_k: The value that must match on all ranks.
-            shared: Whether this rank's expert buffer is the one from `Batch.shared`.
+            shared: Whether this rank keeps its experts' inputs and outputs in the shared-memory buffer from
+                `Batch.shared`.
 
         Returns:
             Whether `shared` is true on all ranks.
@@ -156,7 +158,7 @@ class Dispatcher:
         return not most[3]
 
     def close(self) -> None:
-        """Free the workspaces, the node communicator and the message tag. Collective."""
+        """Free the dispatcher's shared memory, its intra-node communicator and its MPI tag. Collective."""
         self.agree(None)
         self.room.free()
         self.inputs.free()
@@ -165,7 +167,9 @@ class Dispatcher:
 
 
 class Batch:
-    """The routing of one micro-batch, created by `Dispatcher.route`.
+    """The token-to-expert routing of one micro-batch, which dispatches and combines its tokens.
+
+    `Dispatcher.route` creates it.
 
     All methods except `by_expert` are collective over the dispatcher's communicator. In shapes, `tokens` is the number
     of this rank's own tokens, and `inputs` is the number of (token, expert) pairs that this rank's experts receive.
@@ -200,7 +204,9 @@ class Batch:
         return self._plan.weights
 
     def shared(self) -> NDArray:
-        """Return an [inputs, width] buffer in node-shared memory, for `dispatch(out=...)` and `combine`. Collective.
+        """Return a shared-memory buffer for the inputs and outputs of this rank's experts, [inputs, width]. Collective.
+
+        Pass it as `out` to `dispatch`, overwrite it with the experts' outputs, and pass it to `combine`.
 
         If all ranks pass this buffer, each token is copied only once. All batches of a dispatcher reuse the same
         memory, so it cannot hold activations for a later backward pass.
@@ -213,7 +219,10 @@ class Batch:
         return self._memories(room)[room.me][: len(self.experts)]
 
     def by_expert(self) -> Iterator[tuple[int, slice]]:
-        """Yield (expert index, slice of the inputs) for each local expert. A slice may be empty."""
+        """Yield (expert index, slice of the rows that `dispatch` returns) for each local expert.
+
+        A slice may be empty.
+        """
         mine = self._dispatcher.mine
         ends = np.searchsorted(self.experts, [*mine, mine.stop]).tolist()
         yield from zip(mine, (slice(*both) for both in pairwise(ends)), strict=True)
@@ -246,7 +255,10 @@ class Batch:
         return _like(x, inputs)
 
     def _send_to_nodes(self, rows: NDArray) -> NDArray:
-        """Send tokens to the nodes of their experts, and return the tokens held in this rank's workspace."""
+        """Send this rank's tokens to the nodes that own their experts.
+
+        Return the tokens that this rank received for its node, which are stored in shared memory.
+        """
         room = self._dispatcher.room
         memory = self._memories(room)[room.me][: self._count]
         held = {source: memory[part] for source, part in self._held.items()}
@@ -283,7 +295,10 @@ class Batch:
         return _like(outputs, found)
 
     def _sum_in_place(self, totals: NDArray, weighted: bool) -> None:
-        """Sum the node's expert outputs for the tokens that this rank holds, reading them from shared memory."""
+        """Write to `totals` the sum of this node's expert outputs for each token that this rank received for the node.
+
+        The outputs are read directly from the shared memory of the node's ranks.
+        """
         room = self._dispatcher.inputs
         memories = self._memories(room)
         room.meet()
@@ -291,9 +306,10 @@ class Batch:
         room.meet()  # no rank may overwrite its buffer until all have read it
 
     def _sum_partials(self, totals: NDArray, rows: NDArray, weighted: bool) -> None:
-        """Sum the node's expert outputs when they are in private memory.
+        """Write to `totals` the per-token sums of this node's expert outputs, if the outputs are not in shared memory.
 
-        Each rank writes partial sums of its own outputs to the holders' workspaces, and each holder then sums those.
+        Each rank sums its own outputs per token, into the shared memory of the rank that received the token for this
+        node. That rank then adds up these partial sums.
         """
         room, plan = self._dispatcher.room, self._plan
         memories = self._memories(room)
@@ -304,7 +320,10 @@ class Batch:
         sum_rows(totals, own, *((memories[room.me], its) for its in plan.taken))
 
     def _return_to_sources(self, totals: NDArray, found: NDArray) -> None:
-        """Send the per-node sums to the tokens' source ranks, and sum them over nodes into `found`."""
+        """Send this node's sums of expert outputs to the ranks that the tokens came from.
+
+        Add up the sums that arrive from all nodes for this rank's own tokens, into `found`.
+        """
         copies = self._dispatched()
         leaving = {source: totals[part] for source, part in self._held.items()}
         coming = {peer: copies[part] for peer, part in self._back.items()}
@@ -344,10 +363,13 @@ class Batch:
     def _checked(
         self, name: str, array: Array, count: int, out: NDArray | None, most: int, of_experts: Array
     ) -> tuple[NDArray, bool]:
-        """Check on all ranks that `array` has `count` rows and that `out` has at least `most`. Collective.
+        """Validate the arguments of `dispatch` or `combine`, and reserve their shared memory. Collective.
+
+        `array` must have exactly `count` rows, and `out` at least `most` rows.
 
         Returns:
-            The array in host memory, and whether `of_experts` is the buffer from `shared` on all ranks.
+            `array` in host memory, and whether all ranks keep their experts' data (`of_experts`) in the shared-memory
+                buffer from `Batch.shared`.
         """
         width, dtype = self._dispatcher.width, self._dispatcher.dtype
         # Reserve on every call: the workspace is released if growing it for another batch failed.
@@ -363,7 +385,7 @@ class Batch:
         return rows, self._dispatcher.agree(wrong, shared=self._dispatcher.inputs.begins(of_experts))
 
     def _memories(self, room: Workspace) -> list[NDArray]:
-        """Return each local rank's part of a workspace as a [rows, width] array."""
+        """Return each node-local rank's region of the shared-memory workspace `room`, as a [rows, width] array."""
         width, dtype = self._dispatcher.width, self._dispatcher.dtype
         return [np.ndarray((part.size // (width * dtype.itemsize), width), dtype, part) for part in room.parts]
 
@@ -377,7 +399,7 @@ class Batch:
 
 
 def _weighted(sums: Sums, weighted: bool) -> Sums:
-    """Return `sums` unchanged if `weighted` is true, and otherwise with all weights set to 1."""
+    """Return the weighted-sum specification `sums` as is if `weighted` is true, and otherwise with all weights 1."""
     return sums if weighted else sums._replace(weight=np.ones_like(sums.weight))
 
 

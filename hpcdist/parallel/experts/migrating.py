@@ -1,7 +1,7 @@
 """Migration of experts' weights and optimizer state to a new placement.
 
 A placement assigns experts to GPUs, so it defines a layout for any array with one row per expert. A migration reshards
-such arrays between two layouts. It takes as many rounds as the busiest GPU has messages.
+such arrays between two layouts. The number of communication rounds equals the number of messages of the busiest GPU.
 """
 
 from __future__ import annotations
@@ -14,7 +14,9 @@ from hpcdist.schedule.layout import Layout, Piece
 
 
 def layout_of(phy2log: Sequence[int], experts: int, gpus: int) -> Layout:
-    """Convert an expert placement to a `Layout` with one row per expert. Each GPU stores its rows in slot order.
+    """Convert an expert placement to a `Layout`, which says which GPU stores each row of a per-expert array.
+
+    A slot is a place for one expert replica on a GPU. Each GPU stores its rows in the order of its slots.
 
     Args:
         phy2log: The expert in each slot, [slots]. All GPUs have the same number of slots.
@@ -34,7 +36,9 @@ def layout_of(phy2log: Sequence[int], experts: int, gpus: int) -> Layout:
 def migration(
     before: Sequence[int], after: Sequence[int], gpus: int, arrays: Mapping[str, tuple[tuple[int, ...], Any]]
 ) -> Graph:
-    """Build a graph that moves per-slot arrays from one expert placement to another.
+    """Build a communication graph that moves experts' arrays, such as weights, from one placement to another.
+
+    A slot is a place for one expert replica on a GPU. Each array has one row per slot.
 
     Args:
         before: The expert in each slot of the current placement, [slots].

@@ -22,8 +22,8 @@ TOKEN_COUNT_SCALE = 1 / 1024  # added per token to the bias's gradient slot; sma
 class Experts(Layer):
     """An MoE layer: for each token x, y is the sum of weight * relu(x W1) W2 over the selected experts.
 
-    `forward` and `by_input` are collective over the expert-parallel group. Each rank uses the parameters and computes
-    the gradients of its local experts only.
+    The forward pass and the input-gradient pass (`by_input`) are collective over the expert-parallel group. Each rank
+    uses the parameters and computes the gradients of its local experts only.
 
     Args:
         name: Prefix of all parameter names.
@@ -32,7 +32,8 @@ class Experts(Layer):
         hidden: Hidden size of each expert.
 
     Attributes:
-        bias: Name of the load-balancing bias. It is not trained; its gradient slot holds scaled token counts instead.
+        bias: Name of the load-balancing bias. It is not trained; its entries in the gradient hold the scaled token
+            count of each expert instead.
         elsewhere: Names of the expert parameters that belong to other ranks.
     """
 
@@ -67,7 +68,7 @@ class Experts(Layer):
     ) -> tuple[np.ndarray, Intermediates]:
         """Backpropagate through the experts and the routing weights.
 
-        Returns the input gradient and the intermediate gradients that `by_weights` needs.
+        Returns the input gradient and the intermediate gradients from which `by_weights` computes the weight gradients.
         """
         _, logits, chosen, batch, inputs, inner, outputs = kept
         slopes = batch.dispatch(delta)
@@ -139,14 +140,17 @@ class MixtureOfExperts(Transformer):
         super().__init__(sample_shape, classes, width, heads, blocks)
 
     def network(self, block: int, name: str, width: int) -> list[Layer]:
-        """Return the feed-forward part of block `block`, which is a single MoE layer."""
+        """Return the feed-forward layers of transformer block number `block`: a single mixture-of-experts layer."""
         layer = Experts(name, self._dispatchers[block], self.router, 2 * width)
         self.experts |= {each for both in layer.names for each in both}
         self.elsewhere |= layer.elsewhere
         return [layer]
 
     def adjust(self, parameters: np.ndarray, gradient: np.ndarray) -> None:
-        """Update the load-balancing biases from the token counts in `gradient`, then zero those counts."""
+        """Update the routers' load-balancing biases from the number of tokens that each expert received.
+
+        These counts are stored in `gradient` in place of the biases' gradients, and are zeroed afterwards.
+        """
         weights, counted = views(parameters, self.shapes), views(gradient, self.shapes)
         for name in self.shapes:
             if name.endswith(BALANCE):
@@ -154,7 +158,7 @@ class MixtureOfExperts(Transformer):
                 counted[name][...] = 0
 
     def close(self) -> None:
-        """Free the dispatchers and their communicators. Collective over the expert-parallel group."""
+        """Free each MoE layer's token dispatcher and communicator. Collective over the expert-parallel group."""
         for dispatcher, comm in zip(self._dispatchers, self._comms, strict=True):
             dispatcher.close()
             comm.Free()

@@ -21,7 +21,7 @@ def balance(
 
     Args:
         weight: The load of each expert, [layers, experts].
-        replicas: Total number of replica slots, divided equally among the GPUs.
+        replicas: Total number of slots, divided equally among the GPUs. A slot holds one replica of one expert.
         groups: Number of contiguous expert groups. Each group stays on one node. If `groups` is not a multiple of
             `nodes`, groups and nodes are ignored.
         nodes: Number of nodes, all with the same number of GPUs.
@@ -77,7 +77,10 @@ def _check_divisibility(experts: int, replicas: int, groups: int, nodes: int, gp
 
 
 def _replicate(load: NDArray, slots: int, most: int) -> tuple[Ints, Ints, Ints]:
-    """Give each expert one slot, then give each remaining slot to the expert with the highest load per replica.
+    """Decide how many replicas each expert gets, out of `slots` replicas in total.
+
+    Each expert gets one slot (a place for a replica). Each remaining slot goes to the expert with the highest load per
+    replica. Each row of `load` is a separate problem: one layer on one node.
 
     Args:
         load: The load of each expert, [rows, experts].
@@ -100,7 +103,10 @@ def _replicate(load: NDArray, slots: int, most: int) -> tuple[Ints, Ints, Ints]:
 
 
 def _pack(load: NDArray, packs: int) -> Ints:
-    """Distribute items over equally sized packs, heaviest first, each into the lightest pack that is not full.
+    """Pack items into bins (packs) that hold equally many items and have about the same load.
+
+    The heaviest item goes first, each into the lightest pack that is not full. Each row of `load` is a separate
+    problem.
 
     Args:
         load: The load of each item, [rows, items].
@@ -125,10 +131,10 @@ def _pack(load: NDArray, packs: int) -> Ints:
 
 
 def _separate_replicas(order: Ints, kinds: Ints, load: NDArray, packs: int) -> None:
-    """Swap items between packs until no pack has two items of the same kind, preferring items of similar load.
+    """Swap expert replicas (items) between GPUs (packs) until no GPU has two replicas of the same expert.
 
-    Each swap removes a duplicate. A pack without that kind always exists, because no kind has more items than there are
-    packs.
+    Replicas of similar load are swapped where possible, and each swap removes a duplicate. No expert has more replicas
+    than there are GPUs, so a GPU without the duplicated expert always exists.
 
     Args:
         order: The item indices sorted by pack, [rows, items]. Modified in place.

@@ -1,4 +1,4 @@
-"""Index computations for dispatch and combine within a node: which tokens each rank reads, and which sums it forms."""
+"""Index computations for MoE token dispatch and combine within a node: which rows each rank reads and sums."""
 
 from __future__ import annotations
 
@@ -22,18 +22,21 @@ def choices_of(experts: NDArray, weights: NDArray) -> Choices:
 
 
 def destination_mask(parts: Ints, count: int) -> NDArray[np.bool_]:
-    """Return a [tokens, count] mask of each token's destinations, given their indices `parts`, [tokens, top_k]."""
+    """Return a boolean mask [tokens, count] that marks which of `count` destinations each token is sent to.
+
+    `parts` [tokens, top_k] holds the destination of each of a token's selected experts.
+    """
     found = np.zeros((len(parts), count), bool)
     found.reshape(-1)[np.arange(len(parts))[:, None] * count + parts] = True
     return found
 
 
 class TokenCopies(NamedTuple):
-    """The layout of a buffer with one copy of each token per destination, sorted by destination and then by token.
+    """The layout of a send buffer with one copy of each token per destination node, sorted by node and then by token.
 
     Attributes:
         first: The first row of each destination, followed by the total number of rows.
-        sums: The indices that sum the copies of each token.
+        sums: For each token, the rows of its copies. They are summed when the expert outputs come back.
     """
 
     first: Ints
@@ -41,7 +44,7 @@ class TokenCopies(NamedTuple):
 
     @classmethod
     def of(cls, goes: NDArray[np.bool_]) -> TokenCopies:
-        """Build the layout from a [tokens, destinations] mask, as returned by `destination_mask`."""
+        """Build the send buffer's layout from `goes`, a [tokens, destinations] mask of where each token is sent."""
         part, token = np.nonzero(goes.T)
         first = np.searchsorted(part, np.arange(goes.shape[1] + 1))
         terms = np.bincount(token, minlength=len(goes))
@@ -49,7 +52,10 @@ class TokenCopies(NamedTuple):
 
 
 class PartialSums(NamedTuple):
-    """Partial sums that this rank writes for local rank `holder`, starting at row `first` of that rank's workspace."""
+    """Per-token sums of this rank's expert outputs, for the tokens that the node-local rank `holder` received.
+
+    They are written to that rank's shared-memory workspace, starting at row `first`.
+    """
 
     holder: int
     first: int
@@ -57,7 +63,7 @@ class PartialSums(NamedTuple):
 
 
 class NodePlan:
-    """The mapping from the tokens on a node to the inputs of its experts. Its parts are computed lazily.
+    """The mapping from the tokens that a node has received to the input rows of its experts, computed lazily.
 
     Ranks are identified by their node-local index. A holder is a rank that stores received tokens, and a member is a
     rank that owns experts. A member's inputs are sorted by expert, then by holder, then by token.
@@ -89,7 +95,10 @@ class NodePlan:
         self.rows = int(max(held.max(), slots.sum(axis=1).max()))
 
     def _between(self, holder: int, member: int) -> tuple[Ints, Sums]:
-        """Return the indices of `holder`'s choices of `member`'s experts, and each token's input rows there."""
+        """Map the tokens that rank `holder` received to the experts that rank `member` owns; both ranks are node-local.
+
+        Return the indices of the matching (token, expert) pairs, and each token's rows among `member`'s expert inputs.
+        """
         tokens, counts = self._tokens[holder], self._counts * self._has[member]
         choice = np.flatnonzero(self._has[member].take(self._chosen[holder]))
         expert = self._chosen[holder][choice].astype(np.min_scalar_type(len(self._member)))  # narrow dtypes sort faster
@@ -102,7 +111,10 @@ class NodePlan:
 
     @cached_property
     def by_member(self) -> dict[int, Sums]:
-        """For each member, the input rows of the tokens that this rank holds, in summation order (own rank first)."""
+        """For each rank on the node, the rows of its expert inputs that hold the tokens received by this rank.
+
+        The entries are in the order in which outputs are summed, with this rank first.
+        """
         members = sorted(range(len(self._tokens)), key=lambda member: member != self._me)
         return {member: self._between(self._me, member)[1] for member in members}
 
@@ -112,12 +124,12 @@ class NodePlan:
 
     @property
     def by_holder(self) -> list[Sums]:
-        """For each holder, the rows of this rank's inputs that belong to the holder's tokens."""
+        """For each rank on the node, the rows of this rank's expert inputs that hold tokens received by that rank."""
         return [sums for _, sums in self._mine]
 
     @cached_property
     def choices(self) -> Ints:
-        """The index of each of this rank's inputs among all (token, expert) choices of the node, [inputs]."""
+        """For each row of this rank's expert inputs, its index among the (token, expert) pairs of the node's tokens."""
         found = np.empty_like(self.experts)
         for start, (choice, sums) in zip(self.ends[:-1], self._mine, strict=True):
             found[sums.where] = start * self._tokens[0].shape[2] + choice
@@ -125,12 +137,15 @@ class NodePlan:
 
     @cached_property
     def weights(self) -> NDArray[np.float32]:
-        """The routing weight of each of this rank's inputs, [inputs]."""
+        """The routing weight of each row of this rank's expert inputs, [inputs]."""
         return np.concatenate(self._tokens)[:, 1].reshape(-1)[self.choices].view(np.float32)
 
     @cached_property
     def given(self) -> list[PartialSums]:
-        """The partial sums that this rank writes for other holders: one row per token that uses a local expert."""
+        """The partial sums of expert outputs that this rank writes for each other rank on the node.
+
+        There is one row for each token that the other rank received and that uses one of this rank's experts.
+        """
         return [
             PartialSums(holder, int(self._first[holder, self._me]), sums._replace(terms=sums.terms[sums.terms > 0]))
             for holder, sums in enumerate(self.by_holder)
@@ -139,7 +154,7 @@ class NodePlan:
 
     @cached_property
     def taken(self) -> list[Sums]:
-        """For each other member, the rows of this rank's workspace that hold the member's partial sums."""
+        """For each other rank on the node, the rows of this rank's workspace that hold its sums of expert outputs."""
         goes = destination_mask(self._member[self._tokens[self._me][:, 0]], len(self._tokens) + 1).T.astype(
             np.int64, order="C"
         )

@@ -1,7 +1,8 @@
 """Incremental rebalancing of an expert placement after the load has shifted.
 
 Computing a new placement from scratch moves nearly all experts for a small gain. This module instead changes one or two
-slots at a time to relieve the busiest GPU, until the budget is spent.
+slots (places for an expert replica on a GPU) at a time to relieve the busiest GPU, up to a limit on the number of
+changed slots.
 """
 
 from __future__ import annotations
@@ -17,7 +18,9 @@ Ints = NDArray[np.int64]
 def repair(
     phy2log: Ints, weight: ArrayLike, gpus: int, *, budget: float = 0.05, goal: float = 1.04, nodes: int = 1
 ) -> Ints:
-    """Rebalance a placement with few slot changes, so that no GPU's load is far above the mean.
+    """Rebalance an expert placement by moving few replicas, so that no GPU's load is far above the mean.
+
+    A slot is a place for one expert replica on a GPU.
 
     Args:
         phy2log: The expert in each slot, [layers, slots], as returned by `balance`.
@@ -42,7 +45,10 @@ def repair(
 
 
 class _Change(NamedTuple):
-    """A candidate change: `slots` receive `experts`, and `gain` is the excess load removed per changed slot."""
+    """A candidate change to an expert placement: the replica positions `slots` receive the experts `experts`.
+
+    `gain` is the reduction of the GPU load above the target, per changed position.
+    """
 
     gain: float
     slots: list[int]
@@ -50,7 +56,7 @@ class _Change(NamedTuple):
 
 
 class _Layer:
-    """The placement and GPU loads of one layer, used to evaluate candidate changes."""
+    """The expert placement and GPU loads of one MoE layer, used to evaluate candidate changes to the placement."""
 
     def __init__(self, slots: Ints, load: NDArray, gpus: int, nodes: int, goal: float) -> None:
         self.slots, self.load = slots, load
@@ -66,7 +72,10 @@ class _Layer:
         self.near = self.gpu // (gpus // nodes) == busiest // (gpus // nodes)  # slots on the busiest GPU's node
 
     def best(self, most: int) -> _Change | None:
-        """Return the change of at most `most` slots with the highest gain, or None if no change helps."""
+        """Return the placement change that best relieves overloaded GPUs, or None if no change helps.
+
+        The change replaces at most `most` expert replicas.
+        """
         changes = [self._copy(), self._exchange()][:most]
         best = max(changes, key=lambda change: change.gain)
         return best if best.gain > 1e-9 * self.goal else None
@@ -86,7 +95,10 @@ class _Layer:
         return _Change(float(gain[one, other]) / 2, slots, self.slots[slots[::-1]].tolist())
 
     def _copy(self) -> _Change:
-        """Return the best way to add a replica of an expert on the busiest GPU, replacing a redundant replica."""
+        """Return the best placement change that adds a replica of one of the busiest GPU's experts to another GPU.
+
+        The new replica replaces that of an expert which has more than one.
+        """
         slots = np.flatnonzero((self.count[self.slots] > 1) & self.near)
         if not len(slots):
             return _Change(0.0, [], [])

@@ -103,7 +103,7 @@ def _sigmoid(logits: Array) -> Array:
 def rebias(bias: Array, counts: Array, rate: float = RATE) -> Array:
     """Update the load-balancing bias: raise it for experts with below-average load and lower it for those above.
 
-    Once the load is balanced, it keeps oscillating by the effect of one update.
+    Every update has the same size, so even a balanced load keeps oscillating slightly.
 
     Args:
         bias: The current bias, [experts].

@@ -15,7 +15,10 @@ Ints = NDArray[np.int64]
 
 
 def to_slots(experts: Ints, counts: Ints, rank: int, phy2log: Ints, gpus: int) -> Ints:
-    """Map this rank's expert choices to replica slots, consistently with `split` over the tokens of all ranks.
+    """Choose which replica of each selected expert processes each of this rank's tokens.
+
+    All ranks' choices together give the balanced division that `split` computes. Replicas are identified by their slot:
+    their position in the placement `phy2log`.
 
     Args:
         experts: The experts selected for this rank's tokens, [tokens, top_k].
@@ -44,7 +47,7 @@ def split(tokens: Ints, phy2log: Ints, gpus: int) -> Ints:
 
     Args:
         tokens: The number of tokens routed to each expert, [experts].
-        phy2log: The expert in each slot, [slots].
+        phy2log: The expert in each slot (a place for one replica on a GPU), [slots].
         gpus: Number of GPUs, all with the same number of slots.
 
     Returns:
@@ -60,7 +63,10 @@ def split(tokens: Ints, phy2log: Ints, gpus: int) -> Ints:
 
 
 class _Flow:
-    """The state of the maximum flow: token counts per slot, on GPUs with a capacity of `room` tokens each."""
+    """The state of the maximum-flow algorithm that assigns tokens to expert replicas.
+
+    It holds the token count of each replica. Each GPU has a capacity of `room` tokens.
+    """
 
     def __init__(self, copies: list[list[int]], gpus: int, room: int) -> None:
         self.copies, self.room = copies, room  # copies[slot]: all slots of the same expert
@@ -72,7 +78,9 @@ class _Flow:
                 self.here[self.gpu[slot]].append(slot)
 
     def place(self, count: int, slots: list[int]) -> None:
-        """Place `count` tokens in `slots`, moving earlier tokens between replicas along augmenting paths.
+        """Assign `count` tokens of one expert to its replicas `slots`.
+
+        To make space, tokens that were assigned earlier move between replicas along augmenting paths.
 
         If no path reaches a GPU with spare capacity, all reached GPUs are full of tokens that cannot move elsewhere.
         The capacity then rises to the mean load of those GPUs, which is a lower bound for any split.

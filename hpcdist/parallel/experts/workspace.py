@@ -14,7 +14,7 @@ from hpcdist.util.backoff import wait_until
 
 
 class RowBuffer:
-    """A growable private buffer of rows, reused because the first access to fresh memory is slow."""
+    """A growable buffer of token rows, private to one rank. Reusing it avoids the page faults of fresh memory."""
 
     def __init__(self, width: int, dtype: np.dtype) -> None:
         self._rows = np.empty((0, width), dtype)
@@ -27,12 +27,12 @@ class RowBuffer:
 
 
 class Workspace:
-    """A growable shared-memory buffer with one equally sized part per rank of a node.
+    """A growable shared-memory buffer for token dispatch, with one equally sized region per rank of a node.
 
     Attributes:
         node: The transport of the node's ranks.
         me: This rank's node-local index.
-        parts: Each rank's part, as a byte array.
+        parts: Each rank's region, as a byte array.
     """
 
     def __init__(self, node: MpiTransport) -> None:
@@ -42,7 +42,7 @@ class Workspace:
         self._barrier = MessageBarrier(node, range(node.size), node.take_tag(), [self._sync], "processed its tokens")
 
     def reserve(self, nbytes: int) -> str | None:
-        """Ensure that each rank's part has at least `nbytes` bytes. Collective over the node.
+        """Ensure that each rank's region of the shared workspace has at least `nbytes` bytes. Collective over the node.
 
         Growing the workspace discards its contents.
 
@@ -66,7 +66,7 @@ class Workspace:
         return None
 
     def begins(self, array: object) -> bool:
-        """Return whether `array` starts at the address of this rank's part."""
+        """Return whether `array` is a view that starts at the beginning of this rank's region of the workspace."""
         return isinstance(array, np.ndarray) and array.ctypes.data == self._own.ctypes.data
 
     def meet(self) -> None:

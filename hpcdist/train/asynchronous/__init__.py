@@ -1,1 +1,1 @@
-"""Asynchronous training (`hpcdist train --preset`): start-up, rank roles, the driver and the recorder."""
+"""Asynchronous training (`hpcdist train --preset`): start-up, server and worker roles, and logging of results."""

@@ -47,7 +47,10 @@ T = TypeVar("T")
 
 
 class RemoteRecorder:
-    """The recorder of every server except rank 0. It forwards messages to the `RunRecorder` on rank 0."""
+    """Forwards a parameter server's log lines and state snapshots to rank 0, which writes all output files.
+
+    Every parameter server except rank 0 uses one.
+    """
 
     complete = True
 
@@ -55,11 +58,11 @@ class RemoteRecorder:
         self._send = send
 
     def take(self, message: Line | Snapshot) -> None:
-        """Forward a decision-log line or a parameter snapshot to rank 0."""
+        """Send rank 0 a snapshot of a server's parameters, or a log line about which updates the server merged."""
         self._send(0, message)
 
     def learnt(self, part: int, updates: object) -> None:
-        """Do nothing: training metrics come only from partition 0, which rank 0 owns."""
+        """Ignore the loss and accuracy of merged updates. Rank 0 sees the same updates and logs these metrics."""
 
 
 class RetryGroup:
@@ -83,7 +86,7 @@ class RetryGroup:
 
 @dataclass
 class RankContext:
-    """One rank's state in an asynchronous run. Only rank 0 has a recorder (`keeper`)."""
+    """One rank's state in asynchronous training. `keeper` writes the logs and checkpoints, on rank 0 only."""
 
     config: Config
     data: Dataset
@@ -165,7 +168,10 @@ def train(
 
 
 def prepare(comm: MPI.Intracomm, settings: dict[str, Any], console: Console, delays: Delays) -> RankContext:
-    """Open the data, restore any checkpoint, and create this rank's server or workers. Collective over `comm`."""
+    """Set up asynchronous training: open the data, load any checkpoint, and create this rank's server or workers.
+
+    Collective over `comm`.
+    """
     begun = on_root(comm, lambda: begin(settings))
     on_all(comm, lambda: RoleAssignment.of(begun.config, comm.size))  # validate before modifying any files
     if begun.config.spares and not survives():
@@ -201,7 +207,7 @@ def prepare(comm: MPI.Intracomm, settings: dict[str, Any], console: Console, del
 
 
 def report_dry_run(comm: MPI.Intracomm, settings: dict[str, Any], console: Console) -> None:
-    """Print the roles and settings of an asynchronous run without training. Collective over `comm`."""
+    """Print the settings and the server and worker ranks of asynchronous training, without training. Collective."""
     start = on_root(comm, lambda: begin(settings))
     with open_data(comm, start.config) as data:
         threads = start.config.threads or threads_per_rank(comm)
@@ -227,7 +233,7 @@ def _make_recorder(
     merges: Sequence[Sequence[int]],
     log: str,
 ) -> RunRecorder:
-    """Print the run's description and create the recorder for rank 0."""
+    """Print a description of the training run, and create the object that writes its logs and checkpoints on rank 0."""
     config, cast, count = factory.config, factory.cast, factory.data.sizes["train"]
     _describe(factory, start, console, threads)
     seen = min((each[1] for each in merges), default=0)
@@ -247,7 +253,7 @@ def _make_recorder(
 
 
 def _describe(factory: RoleFactory, start: Start, console: Console, threads: int) -> None:
-    """Print the run's size, its synchronization rules and which rank failures it tolerates."""
+    """Print the model size, worker count, synchronization rules and fault tolerance of asynchronous training."""
     config, cast, count = factory.config, factory.cast, factory.data.sizes["train"]
     steps = -(-config.epochs * count // config.batch)
     servers = format_ranks(range(cast.servers))

@@ -1,4 +1,8 @@
-"""The output of an asynchronous run, written by rank 0: training log, decision log, evaluation and checkpoints."""
+"""The output of asynchronous training, written by rank 0: logs, test results and checkpoints.
+
+Besides the training log there is a decision log, `decisions.jsonl`. It records which worker updates the parameter
+servers merged, and in which order, so that `--replay` can reproduce the run.
+"""
 
 from __future__ import annotations
 
@@ -37,18 +41,20 @@ LINES, MERGES = "decisions", "merges"  # checkpoint keys: decision log; (version
 class RunRecorder:
     """Logs, evaluates and checkpoints an asynchronous run on rank 0. Implements `asynchrony.server.Recorder`.
 
-    The server callbacks do not raise. They store errors in `trouble` instead.
+    Each parameter server owns partitions (contiguous slices) of the parameters and sends snapshots of them here. The
+    methods that servers call do not raise. They store errors in `trouble` instead.
 
     Args:
         config: The run's settings.
         model: The model being trained.
         data: The open data set.
         execution: The rank and thread counts, which are stored in checkpoints and the summary.
-        results: The output directory.
+        results: The writer of the output directory's files.
         store: A checkpoint store that only this rank writes to.
         parts: Number of parameter partitions.
-        seen: Number of samples merged before this launch.
-        text: The decision log of earlier launches, followed by this launch's header line.
+        seen: Number of samples that had been trained on before the run was resumed; 0 for a new run.
+        text: The initial text of the decision log, which records the updates that servers merge: the lines restored
+            from a checkpoint, followed by a new header line.
 
     Attributes:
         parts: The latest snapshot of each partition.
@@ -83,7 +89,11 @@ class RunRecorder:
     # --- server callbacks ---
 
     def take(self, message: Line | Snapshot) -> None:
-        """Append a line to the decision log, or store a snapshot and evaluate or checkpoint if due."""
+        """Handle a message from a parameter server.
+
+        A `Line` is appended to `decisions.jsonl`, the log for `--replay`. A `Snapshot` of the server's parameters is
+        stored, and the model is then evaluated or checkpointed if that is due.
+        """
         try:
             if isinstance(message, Line):
                 self._write(message.text)
@@ -99,7 +109,10 @@ class RunRecorder:
         self._file.write(text + "\n")
 
     def learnt(self, part: int, updates: Sequence[Update]) -> None:
-        """Accumulate the training metrics of merged updates. Only partition 0 counts, to avoid double counting."""
+        """Add the loss and accuracy of the worker updates that a server has just merged to the training log.
+
+        Every partition of the parameters receives the same statistics, so they are counted only if `part` is 0.
+        """
         if part:
             return
         self._sums += np.sum([(update.samples, update.loss, update.correct) for update in updates], axis=0)
@@ -122,25 +135,25 @@ class RunRecorder:
         return Row(self.step, epoch, loss / samples, correct / samples, rate, int(samples), seconds)
 
     def _log(self) -> None:
-        """Write the pending row, which was held back in case test results had to be added to it."""
+        """Write the pending row of the training log. Each row is held back so that test results can be added to it."""
         if self._row:
             self._results.add(self._row)
         self._row = None
 
     @property
     def step(self) -> int:
-        """The number of full global batches merged so far."""
+        """The current training step: the number of samples in all merged worker updates, divided by the batch size."""
         return self._seen // self._config.batch
 
     # --- full model state ---
 
     @property
     def complete(self) -> bool:
-        """Whether the final snapshot of every partition has arrived."""
+        """Whether all parameter servers have sent the final snapshots of their parameters."""
         return len(self.parts) == self._count and all(part.last for part in self.parts.values())
 
     def _evaluate_and_save(self) -> None:
-        """Evaluate and checkpoint the current snapshots if either is due."""
+        """Evaluate the servers' latest parameters if an epoch has ended, and write a checkpoint if one is due."""
         seen, epoch = min(part.seen for part in self.parts.values()), self._data.sizes["train"]
         if self.complete or seen // epoch > self._tested // epoch:
             self._tested = seen
@@ -156,7 +169,7 @@ class RunRecorder:
             self.save()
 
     def save(self) -> None:
-        """Write a checkpoint of the current snapshots.
+        """Write a checkpoint of the latest state that the parameter servers have sent.
 
         Raises:
             AgreedError: The checkpoint cannot be written.
@@ -167,11 +180,11 @@ class RunRecorder:
         self._store.save(seen // self._config.batch, self.state_dict(), self.metadata())
 
     def whole(self, name: str) -> NDArray[Any]:
-        """Return the state array `name`, concatenated over all partitions."""
+        """Return the state array `name` for the full model, by concatenating the slices that the servers have sent."""
         return np.concatenate([self.parts[part].arrays[name] for part in range(self._count)])
 
     def state_dict(self) -> dict[str, NDArray[Any]]:
-        """Return the arrays to checkpoint: the per-layer parameters and server state, and the decision log."""
+        """Return the arrays to checkpoint: per-layer parameters and server state, and the text of `decisions.jsonl`."""
         found: dict[str, NDArray[Any]] = {LINES: np.frombuffer("".join(self._lines).encode(), np.uint8)}
         for name in self.parts[0].arrays:
             values, full = self.whole(name), stored_name(name)
@@ -184,7 +197,10 @@ class RunRecorder:
         return found
 
     def metadata(self) -> dict[str, Any]:
-        """Return the checkpoint metadata: data position and digest, settings, and each partition's version."""
+        """Return the checkpoint metadata: the position in the data, the data set's digest and the settings.
+
+        It also has the version and the sample count of each server-owned slice of the parameters.
+        """
         parts = [self.parts[number] for number in range(self._count)]
         epoch, place = divmod(min(part.seen for part in parts), self._data.sizes["train"])
         return {
@@ -225,7 +241,10 @@ class RunRecorder:
         return outcome
 
     def close(self) -> None:
-        """Close the output files. If all final snapshots arrived, append their digest to the decision log first."""
+        """Close the output files.
+
+        If the final parameters have arrived, first append their digest to `decisions.jsonl`.
+        """
         if self.complete:
             self._write(f'{{"digest": "{self.digest}"}}')
         self._file.close()

@@ -31,14 +31,14 @@ from hpcdist.train.config import Config
 
 @dataclass(frozen=True)
 class RoleAssignment:
-    """The role of each rank. Servers have the lowest ranks, followed by worker ranks and then spares.
+    """The role of each rank in asynchronous training. Parameter servers come first, then worker ranks, then spares.
 
     Attributes:
         size: Total number of ranks.
         servers: Number of parameter-server ranks.
         spares: Number of spare ranks.
         workers: Total number of workers. One rank may host several.
-        first: ID of the first worker. Lower IDs were used by earlier launches of the run.
+        first: ID of the first worker. Lower IDs were used before the training run was resumed.
     """
 
     size: int
@@ -49,10 +49,11 @@ class RoleAssignment:
 
     @classmethod
     def of(cls, config: Config, size: int, first: int = 0) -> RoleAssignment:
-        """Assign roles to `size` ranks.
+        """Divide `size` ranks into parameter servers, worker ranks and spares, as `config` specifies.
 
         Raises:
-            ValueError: No rank is left for workers, or there are more workers than samples per batch or clients.
+            ValueError: No rank is left for workers, or there are more workers than samples per batch or than
+                federated-learning clients.
         """
         busy, rules = size - config.servers - config.spares, config.waits
         if busy < 1:
@@ -65,7 +66,7 @@ class RoleAssignment:
             raise ValueError(f"--batch must be at least the number of workers ({workers}), got {config.batch}")
         if rules.clients and workers > rules.clients:
             raise ValueError(
-                f"clients in --rules must be at least the number of workers ({workers}), got {rules.clients}"
+                f"clients=N in --rules must be at least the number of workers ({workers}), got {rules.clients}"
             )
         return cls(size, config.servers, config.spares, workers, first)
 
@@ -95,7 +96,7 @@ class RoleFactory:
         model: The model to train.
         data: The open data set.
         send: Sends a message to a rank.
-        record: The decision log to replay, if any.
+        record: For `--replay`, the log of which updates an earlier run merged, and in which order. Otherwise None.
         delays: Artificial worker delays, used by benchmarks and tests.
     """
 
@@ -109,13 +110,13 @@ class RoleFactory:
 
     @property
     def parts(self) -> list[slice]:
-        """The slice of the flat parameters in each partition. Partitions are assigned to servers round-robin."""
+        """The slices (partitions) into which the flat parameter vector is divided. Servers own them round-robin."""
         count = self.config.waits.fragments * self.cast.servers
         return [part(self.model.size, number, count) for number in range(count)]
 
     @property
     def marks(self) -> list[int]:
-        """The merged-sample counts at which servers take a snapshot: epoch ends and checkpoints."""
+        """The numbers of processed samples at which servers send their state to rank 0: epoch ends and checkpoints."""
         epoch, end = self.data.sizes["train"], self.config.epochs * self.data.sizes["train"]
         every = self.config.checkpoint_every * self.config.batch
         return sorted({*range(epoch, end + 1, epoch), *(range(every, end, every) if every else ())})
@@ -127,9 +128,10 @@ class RoleFactory:
 
         Args:
             rank: The server's rank.
-            keeper: Receives the server's decisions and snapshots.
+            keeper: Receives the server's log of merged updates and the snapshots of its state.
             arrays: The checkpoint arrays to resume from. Empty for a new run.
-            merges: The checkpointed (version, merged samples) of each partition. Empty for a new run.
+            merges: The checkpointed (version, merged samples) of each partition (slice) of the parameters. Empty for a
+                new run.
         """
         values, shards = self.model.initialize(self.config.seed), []
         for number in range(rank, len(self.parts), self.cast.servers):
@@ -150,7 +152,7 @@ class RoleFactory:
         return Server(shards, known, self.cast.others, spares, self.send, keeper, self._pace, self.marks)
 
     def _server_optimizer(self, values: NDArray[np.float32], ends: slice) -> Optimizer:
-        """Create the server-side optimizer that applies merged updates to the partition `ends`."""
+        """Create a server's optimizer, which applies merged worker updates to the slice `ends` of the parameters."""
         config, rules = self.config, self.config.waits
         if rules.sends != GRADIENTS:
             return self._optimizer(rules.outer, values, ranges=[(ends.start, ends.stop)], momentum=rules.momentum)
@@ -161,7 +163,7 @@ class RoleFactory:
         return OPTIMIZERS[name].make(values, layers_of(self.model.shapes), **how)
 
     def _pace(self, seen: int) -> tuple[float, float | None]:
-        """Return the learning rate and momentum of the server optimizer after `seen` merged samples."""
+        """Return the learning rate and momentum of a parameter server's optimizer after training on `seen` samples."""
         rules = self.config.waits
         if rules.sends != GRADIENTS:
             return rules.rate, None
@@ -169,7 +171,10 @@ class RoleFactory:
         return pace.rate, pace.momentum
 
     def _restore(self, shard: Shard, arrays: Mapping[str, NDArray[Any]], merges: list[list[int]]) -> None:
-        """Restore a partition from a checkpoint, which may have a different number of partitions."""
+        """Load a server's slice of the parameters, and its optimizer state, from checkpoint `arrays` into `shard`.
+
+        The checkpoint may have divided the parameters into a different number of slices.
+        """
         same = len(merges) == len(self.parts)
         for name, values in shard.state().items():
             found = whole(arrays, PARAMETERS if name == KNOWN and not same else name, [*self.model.shapes])
@@ -206,7 +211,7 @@ class RoleFactory:
         return WorkerPool(join, mine, [server for _, server in owners], self.send, bool(self.record))
 
     def _local_rank(self, rank: int) -> int:
-        """Map a worker rank of the replayed run to a rank of this run, which may have a different size."""
+        """Map a worker's rank in a recorded run to a rank of the job that replays it, which may have another size."""
         others = self.cast.others
         return others[(rank - self.cast.servers) % len(others)]
 
@@ -221,7 +226,7 @@ class RoleFactory:
 
 
 def whole(arrays: Mapping[str, NDArray[Any]], name: str, layers: list[str]) -> NDArray[Any]:
-    """Return the server array `name` from checkpoint `arrays`, concatenating it if it is stored per layer.
+    """Return a parameter server's state array `name` from checkpoint `arrays`, concatenated over all layers.
 
     Raises:
         ValueError: The checkpoint does not contain the array.
@@ -235,5 +240,5 @@ def whole(arrays: Mapping[str, NDArray[Any]], name: str, layers: list[str]) -> N
 
 
 def stored_name(name: str) -> str:
-    """Return the checkpoint name of a server state array."""
+    """Return the name under which a checkpoint stores a parameter server's state array `name`."""
     return name if name == PARAMETERS else f"server/{name}"

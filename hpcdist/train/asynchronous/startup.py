@@ -1,4 +1,4 @@
-"""Start-up of an asynchronous run: from scratch, from a checkpoint, or as a replay of a decision log."""
+"""Start-up of asynchronous training: from scratch, from a checkpoint, or as a replay of a recorded run."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Start:
     Attributes:
         config: The effective settings.
         checkpoint: The checkpoint to resume from, if any.
-        record: The decision log to replay, if any.
+        record: For `--replay`, the log of which updates an earlier run merged, and in which order. Otherwise None.
         notes: Messages for the user.
     """
 
@@ -33,17 +33,19 @@ class Start:
 
 
 def begin(settings: dict[str, Any], fence: Fence | None = None) -> Start:
-    """Determine whether the run starts from scratch, resumes or replays a log. Call on one rank only.
+    """Determine whether asynchronous training starts from scratch, resumes, or replays a recorded run.
+
+    Call this on one rank only.
 
     Args:
         settings: The `Config` fields that the user set.
-        fence: Ownership of the checkpoint directory, needed to set damaged checkpoints aside. If None, nothing on disk
-            is modified.
+        fence: This job's exclusive ownership of the checkpoint directory, which is needed to rename damaged
+            checkpoints. If None, nothing on disk is modified.
 
     Raises:
-        ValueError: The settings are invalid or do not match the checkpoint or decision log.
-        OSError: The decision log cannot be read.
-        DamagedCheckpoint: The checkpoint that `resume` names by path is damaged.
+        ValueError: The settings are invalid or do not match the checkpoint or the recorded run.
+        OSError: The `--replay` file cannot be read.
+        DamagedCheckpoint: The checkpoint given as `--resume PATH` is damaged.
     """
     places = launch_config(settings)
     if places.replay:
@@ -67,12 +69,15 @@ def begin(settings: dict[str, Any], fence: Fence | None = None) -> Start:
 
 
 def preset_of(settings: dict[str, Any]) -> str:
-    """Return the run's preset (possibly from its checkpoint), a placeholder for a replay, or "" if synchronous."""
+    """Return a non-empty string if training is asynchronous, and "" if it is synchronous.
+
+    The string is the `--preset` name from `settings` or from the checkpoint to resume, or "a log" with `--replay`.
+    """
     return "a log" if launch_config(settings).replay else resume.begin(settings).config.preset
 
 
 def _start_replay(places: Config, settings: dict[str, Any]) -> Start:
-    """Return the `Start` for `--replay`, after checking that the recorded run can be reproduced."""
+    """Return the starting point for `--replay`, after checking that the recorded training run can be reproduced."""
     record = read(Path(places.replay))
     if (Path(places.out) / DECISIONS).resolve() == Path(places.replay).resolve():
         raise ValueError(f"--out {places.out} contains the run being replayed: choose another directory")
@@ -87,6 +92,9 @@ def _start_replay(places: Config, settings: dict[str, Any]) -> Start:
 
 
 def differing(settings: dict[str, Any], others: dict[str, Any]) -> list[str]:
-    """Return the flags of the settings that differ, ignoring checkpoint settings, which do not affect results."""
+    """Return the command-line flags of the settings whose values differ between `settings` and `others`.
+
+    Checkpoint settings are ignored, because they do not affect the results of training.
+    """
     names = [name for name in settings if not name.startswith("checkpoint_") and name != "keep"]
     return [flag(name) for name in names if settings[name] != others.get(name)]
