@@ -32,7 +32,7 @@ class Mortals(ThreadWorld):
     def alive(self):
         return [rank for rank in self.ranks if rank not in self.dead]
 
-    def look(self):
+    def poll(self):
         if self.revoked or len(self.alive) < self.size:
             raise Lost
 

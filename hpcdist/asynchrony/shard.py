@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from hpcdist.asynchrony.messages import Answer, Snapshot, Update
 from hpcdist.asynchrony.wire import Floats, Wire
+from hpcdist.compat.deprecation import Renamed
 from hpcdist.optim.optimizer import Optimizer
 
 PARAMETERS, KNOWN = "parameters", "known"
@@ -92,9 +93,11 @@ class Shard:
         known = {KNOWN: self._known} if self._messages is not None else {}
         return {PARAMETERS: self.values, **self.optimizer.state(), **known}
 
-    def go_on(self, version: int, seen: int) -> None:
+    def restore_version(self, version: int, seen: int) -> None:
         """Resume from a checkpoint: restore the number of merges (`version`) and of merged samples (`seen`).
 
         The caller loads the parameters and optimizer state separately, into the arrays that `state` returns.
         """
         self.version, self.seen, self._fresh = version, seen, False
+
+    go_on = Renamed("restore_version")

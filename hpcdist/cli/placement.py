@@ -200,7 +200,7 @@ def _seconds(messages: _Messages, network: Network, slots: Ints) -> float:
     work = Workload(network)
     exchange = network.exchange(slots[messages.src], slots[messages.dst], messages.nbytes)
     work.exchange("all", 0, exchange, np.array([NONE]))
-    return work.play().seconds
+    return work.simulate().seconds
 
 
 def _ratio(block: float, optimized: float) -> str:

@@ -348,7 +348,7 @@ def _step(
     topology = place.of(split.size)
     if not topology.flops:
         raise ValueError("a training step needs a --topology that sets flops (the FLOP/s of one rank), such as h100")
-    outcome = step.play(place.network(topology.of(pp * ep)))
+    outcome = step.simulate(place.network(topology.of(pp * ep)))
     more = {"ranks": split.size, "tokens_per_s": step.tokens / outcome.seconds}
     return SimulationResult(f"{name}, {schedule}, {dp} x {pp} x {ep} GPUs", outcome.seconds, outcome, more)
 

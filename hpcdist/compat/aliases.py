@@ -169,6 +169,7 @@ ALIASES = {
     "checkpoint.saving:Saving": "checkpoint.saving:BackgroundSave",
     "checkpoint.saving:announcement": "checkpoint.saving:marker_path",
     "checkpoint.shares": "checkpoint.partition",
+    "checkpoint.tool.find:incomplete": "checkpoint.reader:incomplete",
     "checkpoint.tool.find:meant": "checkpoint.tool.find:resolve_checkpoint",
     "checkpoint.tool.listing:Line": "checkpoint.tool.listing:ListingRow",
     "checkpoint.tool.owner:Owned": "checkpoint.tool.owner:DirectoryInUse",

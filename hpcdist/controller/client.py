@@ -369,7 +369,7 @@ class Client:
             lost, pieces, asked = len(members.lost), self._fetch(array), {*self._sources(array)}
 
         def have_come() -> bool:
-            mail.look()
+            mail.poll()
             return all(map(mail.has, pieces))
 
         dispatcher.wait(lambda: have_come() or len(members.lost) > lost or not asked <= members.hosts)

@@ -102,7 +102,7 @@ class Host:
         moved = False
         for part in [*self._busy]:
             try:
-                moved |= part.go_on()
+                moved |= part.advance()
             except MPI.Exception as error:
                 if not is_failure(error):
                     raise
@@ -203,7 +203,7 @@ class Host:
             self._carried.add(name)
 
     def _receive_arrays(self) -> None:
-        self.links.mail.look()
+        self.links.mail.poll()
         for number in [number for number in self._expected if self.links.mail.has(number)]:
             array = self.links.mail.take(number)
             array.flags.writeable = False

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from hpcdist.compat.deprecation import Renamed
 from hpcdist.controller.messages import MessageKind
 from hpcdist.controller.trace import Kernel, Program
 from hpcdist.executor.bound_graph import BoundGraph
@@ -137,7 +138,7 @@ class HostProgram:
 
     # --- execution ---
 
-    def go_on(self) -> bool:
+    def advance(self) -> bool:
         """Advance the program's current execution without blocking. Return whether it called a function or finished."""
         before = self.called
         if self.bound.failed:
@@ -152,6 +153,8 @@ class HostProgram:
             return self.called > before
         self._end()
         return True
+
+    go_on = Renamed("advance")
 
     def _begin(self) -> None:
         for name, shard in self.runs[0].arguments.items():

@@ -147,7 +147,7 @@ class Links:
         return None if self.job.start or self._closed else self._from_own()
 
     def _from_others(self, others: TcpTransport) -> tuple[int, int, bytes] | None:
-        others.look()
+        others.poll()
         while others.came:
             rank, kind, content = others.came.popleft()
             if kind != MessageKind.MAIL:

@@ -198,7 +198,7 @@ def _refuse_if_there(path: Path, force: bool) -> None:
 def _summarise(path: Path) -> None:
     """Validate every sample of a data set file, and print its size, its class counts and any notes from its import."""
     with Dataset(path) as found:
-        found.look_at_all()
+        found.validate_all()
         size = format_bytes(path.stat().st_size)
         click.echo(printable(f"{path}: {size}, {found.classes} classes, digest {found.digest}"))
         for part in SPLITS:

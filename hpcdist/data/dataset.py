@@ -18,9 +18,11 @@ import h5py
 import numpy as np
 import xxhash
 
+from hpcdist.compat.deprecation import Renamed
 from hpcdist.compat.formats import refuse_newer
 from hpcdist.data.scaling import Scaling
 from hpcdist.util.atomic_files import replacing
+from hpcdist.util.text_files import suggestion
 
 Samples = tuple[np.ndarray, np.ndarray]
 FORMAT = 1  # files without the attribute hpcdist_format have this format
@@ -120,7 +122,7 @@ class Dataset:
         sizes: Number of samples in each split, "train" and "test".
         sample_shape: Shape of one sample.
         classes: Number of classes. Unless the file states it, it is 0 until the samples have been validated.
-        found: The validation result of each block of samples; empty until `know` records the results.
+        found: The validation result of each block of samples; empty until `apply_summaries` records the results.
         digest: Digest of the contents, dtypes and shapes; empty until the samples have been validated.
         notes: Messages for the user about the file and how it was imported.
         block: Training samples per compressed HDF5 chunk. It is 1 unless the decompressed samples exceed the chunk
@@ -141,6 +143,7 @@ class Dataset:
         self.found: tuple[BlockSummary, ...] = ()
         self.block = self.window = 1
         self.scaling: Scaling | None = None
+        self._class_of: np.ndarray | None = None
         self._file = open_file(path)
         try:
             self._open()
@@ -236,7 +239,7 @@ class Dataset:
             for first in range(0, size, rows)
         ]
 
-    def look(self, split: str, part: slice) -> BlockSummary:
+    def validate_block(self, split: str, part: slice) -> BlockSummary:
         """Validate the rows `part` of `split` ("train" or "test"), and return their digest and their largest label.
 
         Raises:
@@ -258,7 +261,9 @@ class Dataset:
             digest.update(np.ascontiguousarray(values).data)
         return BlockSummary(digest.hexdigest(), int(y.max()))
 
-    def know(self, found: Sequence[BlockSummary]) -> None:
+    look = Renamed("validate_block")
+
+    def apply_summaries(self, found: Sequence[BlockSummary]) -> None:
         """Finish validation: derive the data set's digest and, unless the file states it, the number of classes.
 
         `found` holds the validation result of every block of samples, in the order of `blocks()`.
@@ -269,6 +274,8 @@ class Dataset:
             raise self._wrong("all labels are 0; there is nothing to learn from one class")
         text = "\n".join([self.form, *(each.digest for each in found)])
         self.digest = xxhash.xxh64_hexdigest(text.encode())
+
+    know = Renamed("apply_summaries")
 
     def has_legacy_digest(self, digest: str) -> bool:
         """Return whether `digest` identifies this data set in a checkpoint of hpcdist's first release (ccea8a9).
@@ -284,13 +291,15 @@ class Dataset:
                     computed.update(np.ascontiguousarray(array[block]).data)
         return computed.hexdigest() == digest
 
-    def look_at_all(self) -> None:
+    def validate_all(self) -> None:
         """Validate the whole data set in this process.
 
         Raises:
             DataError: A label is out of range, a sample is not finite, or there is only one class.
         """
-        self.know([self.look(*block) for block in self.blocks()])
+        self.apply_summaries([self.validate_block(*block) for block in self.blocks()])
+
+    look_at_all = Renamed("validate_all")
 
     def read(self, split: str, indices: np.ndarray) -> Samples:
         """Return the samples at `indices` and their labels, from `split` ("train" or "test").
@@ -302,7 +311,25 @@ class Dataset:
         x, y = (np.empty((len(rows), *array.shape[1:]), array.dtype) for array in self._arrays[split])
         if len(rows):
             x[order], y[order] = (array[rows] for array in self._arrays[split])
-        return self.scaling.apply(x) if self.scaling else x, y
+        return self.scaling.apply(x) if self.scaling else x, y if self._class_of is None else self._class_of[y]
+
+    @property
+    def names(self) -> list[str]:
+        """The original label of each class, as the import stored it; empty if the labels were 0, 1, 2, ... already."""
+        return [str(name) for name in np.ravel(self._file.attrs.get("names", ()))]
+
+    def use_classes(self, names: Sequence[str]) -> None:
+        """Number the labels that `read` returns as in another data set, whose classes have these `names`.
+
+        Raises:
+            DataError: The test set has a label that is not among `names`.
+        """
+        number, own = {name: place for place, name in enumerate(names)}, self.names or [*map(str, range(self.classes))]
+        if unknown := [own[each] for each in np.unique(self.labels("test")) if own[each] not in number]:
+            raise self._wrong(
+                f"the label {unknown[0]!r} is not one of the model's classes; {suggestion(unknown[0], names)}"
+            )
+        self._class_of, self.classes = np.array([number.get(name, 0) for name in own]), len(names)
 
     def representative(self) -> np.ndarray:
         """Return a fixed, evenly spread subset of the unscaled training samples, for estimating the features' scale."""

@@ -16,6 +16,7 @@ from typing import Protocol
 
 from mpi4py import MPI
 
+from hpcdist.compat.deprecation import Renamed
 from hpcdist.device import Accelerator
 from hpcdist.transport.mpi import give_mpi_a_turn
 
@@ -38,7 +39,7 @@ class PendingRun:
         self.error: BaseException | None = None
         self._poll = look
 
-    def go_on(self) -> None:
+    def advance(self) -> None:
         """Poll the non-blocking operation once from the progress thread, unless another thread is polling it."""
         if not self.lock.acquire(blocking=False):
             return
@@ -48,6 +49,8 @@ class PendingRun:
             self.over, self.error = True, error  # re-raised in the caller's thread
         finally:
             self.lock.release()
+
+    go_on = Renamed("advance")
 
 
 class ProgressThread:
@@ -80,7 +83,7 @@ class ProgressThread:
     def _loop(self) -> None:
         while runs := self._next():
             for run in runs:
-                run.go_on()
+                run.advance()
             del runs, run  # hold no references while sleeping
             time.sleep(INTERVAL)
 

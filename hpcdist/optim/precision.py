@@ -9,6 +9,8 @@ from __future__ import annotations
 import ml_dtypes
 import numpy as np
 
+from hpcdist.compat.deprecation import Renamed
+
 TYPES = {"float32": np.dtype(np.float32), "float16": np.dtype(np.float16), "bfloat16": np.dtype(ml_dtypes.bfloat16)}
 INITIAL_SCALE = 2.0**15  # initial dynamic loss scale
 GROWTH_INTERVAL = 500  # consecutive finite steps after which the scale is doubled
@@ -36,7 +38,7 @@ class LossScale:
         """The factor by which the loss is multiplied."""
         return float(self.state[0])
 
-    def go_on(self) -> None:
+    def restore(self) -> None:
         """Adjust a loss scale that was loaded from a checkpoint to the current settings.
 
         A static scale replaces the loaded one. A dynamic scale is capped at `MAX_SCALE`.
@@ -44,6 +46,8 @@ class LossScale:
         scale = self._constant or min(self.scale, MAX_SCALE)
         if scale != self.scale:
             self.state[:] = scale, 0.0, 0.0
+
+    go_on = Renamed("restore")
 
     def take(self, finite: bool) -> bool:
         """Update the loss scale, given whether a step's gradient was `finite`. Return whether to apply that step.

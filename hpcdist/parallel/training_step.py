@@ -19,6 +19,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from hpcdist.compat.deprecation import Renamed
 from hpcdist.parallel.language_model import LanguageModel
 from hpcdist.parallel.pipeline.order import BACKWARD, FORWARD, INPUT, WEIGHT, Action, Order
 from hpcdist.parallel.pipeline.schedules import make
@@ -116,7 +117,7 @@ class TrainingStep:
                 "--micro-batches or --ep"
             )
 
-    def play(self, network: Network, whole: bool = False) -> Outcome:
+    def simulate(self, network: Network, whole: bool = False) -> Outcome:
         """Simulate the training step on a network.
 
         Args:
@@ -128,6 +129,8 @@ class TrainingStep:
         """
         self.check()
         return _WorkloadBuilder(self, network, self.split.copies if whole else 1).run()
+
+    play = Renamed("simulate")
 
 
 class _Routing(NamedTuple):
@@ -270,4 +273,4 @@ class _WorkloadBuilder:
             first = copy * split.ranks * split.sharers
             for stage, last in enumerate(self._pipeline(first)):
                 self._gradients(stage, first + stage * split.sharers + self.group, last)
-        return self.work.play()
+        return self.work.simulate()

@@ -112,7 +112,7 @@ def together(groups: Sequence[tuple[Schedule, Ints]], nbytes: float, network: Ne
         work = Workload(network)
         for schedule, each in zip(schedules, ranks, strict=True):
             add(work, schedule, nbytes, each)
-        return work.play()
+        return work.simulate()
 
     if 2 * sum(each.messages() for each in cut) <= MAX_TASKS:
         outcome = play([schedule for schedule, _ in groups])

@@ -192,7 +192,7 @@ class _Scripts:
         numbers[sends] = work.add("programs", ranks, amounts, ways, latency * late)
         return sends
 
-    def play(self) -> Timeline:
+    def simulate(self) -> Timeline:
         """Run the simulation and return its timeline.
 
         Raises:
@@ -296,7 +296,9 @@ def simulate(
     """
     if isinstance(where, Model):  # messages cost no processor time unless the model has a gap
         where = Network(from_cost_model(replace(where, gap=where.gap or 0.0), len(programs)))
-    return _scripts_for(where)(programs, where, itemsize, range(len(programs)) if roles is None else roles, runs).play()
+    return _scripts_for(where)(
+        programs, where, itemsize, range(len(programs)) if roles is None else roles, runs
+    ).simulate()
 
 
 def programs_of(schedule: Schedule, nbytes: int, segment_nbytes: int) -> Iterator[Program]:
@@ -339,4 +341,4 @@ def simulate_plan(schedule: Schedule, nbytes: int, network: Network, calls: int 
     work, numbers, _ = _scripts_for(network)(programs, network, 4, range(schedule.size), calls).workload()
     ranks, late = np.arange(schedule.size), np.linspace(0, SKEW * nbytes / network.topology.nic, schedule.size)
     work.order(work.add("start", ranks, 0.0, np.full((len(ranks), 1), NONE), late), numbers[ranks])
-    return work.play()
+    return work.simulate()

@@ -13,6 +13,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from hpcdist.compat.deprecation import Renamed
 from hpcdist.errors import ScheduleError
 from hpcdist.simulate.flows import SHARES, TaskResults, Tasks
 from hpcdist.simulate.network import NANOSECONDS, Exchange, Network
@@ -154,7 +155,7 @@ class Workload:
             lock[numbers] = locks
         return Tasks(latency, amount, first, uses, weights, first_after, after, missing, sort, lock)
 
-    def play(self) -> Outcome:
+    def simulate(self) -> Outcome:
         """Run the simulation and return its outcome.
 
         Raises:
@@ -174,6 +175,8 @@ class Workload:
             why = f"{self.network.name_of(limit)} has a rate of zero" if limit >= 0 else "its dependencies form a cycle"
             raise ScheduleError(f"{outcome.name(task)} never ends: {why}.")
         return outcome
+
+    play = Renamed("simulate")
 
 
 class CriticalPathShare(NamedTuple):

@@ -94,7 +94,7 @@ def _typed(name: str, value: Any) -> Any:
     Integers are accepted for floats, and sizes in bytes may be integers or strings such as "1MiB".
     """
     if type(value) is int and (TYPES[name] is float or name == "segment") and abs(value) < 2**63:
-        return TYPES[name](value)
+        return str(value) if name == "segment" else float(value)
     if name.endswith(SIZE) and type(value) is str:
         try:
             return parse_bytes(value)

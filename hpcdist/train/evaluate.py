@@ -57,6 +57,9 @@ def _evaluate(path: Path, data: str | None, comm: MPI.Intracomm) -> Ending:
                 f"{config.data} has changed since {found.path} was trained on it; to evaluate on the current data, "
                 f"pass --data {config.data}"
             )
+        if data is not None and (classes := found.facts["data"].get("classes")):
+            names = [*map(str, range(classes))] if isinstance(classes, int) else classes
+            on_all(comm, lambda: opened.use_classes(names))
         model = on_all(comm, lambda: _model(config, opened, weights))
         loss, accuracy = evaluate_test_set(
             comm, model, np.concatenate([each.reshape(-1) for each in weights.values()]), opened

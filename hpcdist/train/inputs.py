@@ -21,6 +21,7 @@ from hpcdist.train.validate_data import validate_dataset
 from hpcdist.util import interfaces
 
 BUILTIN_DATASETS = {"digits": digits, "teacher": teacher, "text": text}
+MAX_STORED_NAMES = 50_000  # class names that a checkpoint records, so that `evaluate` can match other files to them
 TOKEN_MODELS = ("characters", "transformer", MOE)  # these read a flat sample as token ids, which must not be scaled
 
 
@@ -54,7 +55,8 @@ def open_data(
 
 def data_facts(data: Dataset) -> dict[str, Any]:
     """Return the checkpoint metadata that describes the data set: its path, its digest and any feature scaling."""
-    facts = {"data": {"path": str(data.path), "digest": data.digest}}
+    classes = {"classes": data.names or data.classes} if len(data.names) <= MAX_STORED_NAMES else {}
+    facts = {"data": {"path": str(data.path), "digest": data.digest, **classes}}
     return facts | ({INPUT_SCALING: asdict(data.scaling)} if data.scaling else {})
 
 

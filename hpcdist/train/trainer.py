@@ -561,7 +561,7 @@ class Trainer:
         self.done, self.seen = step, self.seen_at(facts)
         self.__dict__.pop("total", None)
         if self.loss_scale:
-            self.loss_scale.go_on()
+            self.loss_scale.restore()
         if self._sharded:
             for name, values in self.optimizer.kept.items():
                 values[...] = self._mine(arrays, f"optimizer/{name}")

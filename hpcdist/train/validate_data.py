@@ -27,7 +27,7 @@ def validate_dataset(comm: MPI.Intracomm, data: Dataset, before: Dataset | None 
     agree_on(comm, {"the data set": data.form})
     known = before.found if before and before.identity == data.identity else ()
     everywhere = comm.allreduce(bool(known), MPI.LAND)
-    data.know(known if everywhere else _share(comm, data))
+    data.apply_summaries(known if everywhere else _share(comm, data))
     agree_on(comm, {"the digest of the data set": data.digest})
 
 
@@ -40,5 +40,5 @@ def _share(comm: MPI.Intracomm, data: Dataset) -> Sequence[BlockSummary]:
     together = [rank for rank, identity in enumerate(owners) if identity == data.identity]
     blocks = data.blocks()
     mine = blocks[together.index(comm.rank) :: len(together)]
-    found = comm.allgather(on_all(comm, lambda: [data.look(*block) for block in mine]))
+    found = comm.allgather(on_all(comm, lambda: [data.validate_block(*block) for block in mine]))
     return [found[together[number % len(together)]][number // len(together)] for number in range(len(blocks))]

@@ -8,6 +8,7 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
+from hpcdist.compat.deprecation import Renamed
 from hpcdist.kernels.reduce import DTYPES
 from hpcdist.mpi.failures import has_ended, is_failure, unless_lost
 from hpcdist.util.backoff import wait_until
@@ -19,7 +20,7 @@ _TYPES = [*DTYPES.values(), *map(np.dtype, "?bBhHILFD")]
 class Mailbox:
     """Sends and receives numbered arrays over a dedicated communicator.
 
-    Several threads may send, but only one may poll for incoming arrays with `look`.
+    Several threads may send, but only one may poll for incoming arrays with `poll`.
     """
 
     def __init__(self, comm: MPI.Intracomm) -> None:
@@ -46,7 +47,7 @@ class Mailbox:
             self._sent = [(request, message) for request, message in self._sent if not has_ended(request)]
             self._sent.append((self.comm.Isend([message, MPI.BYTE], rank), message))
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Poll for incoming arrays without blocking. An array whose sender dies during the transfer is dropped."""
         status = MPI.Status()
         while found := self._next(status):
@@ -59,6 +60,8 @@ class Mailbox:
                 self.put(message)
             elif done is not None:
                 self._incoming.append((request, message))
+
+    look = Renamed("poll")
 
     def put(self, message: NDArray[np.uint8]) -> None:
         """Deliver a serialized array (see `packed`) that did not arrive through this communicator."""

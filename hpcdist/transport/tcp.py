@@ -17,6 +17,7 @@ from typing import Any
 
 from numpy.typing import NDArray
 
+from hpcdist.compat.deprecation import Renamed
 from hpcdist.transport import TransferError
 from hpcdist.transport.frames import CONTENT, MESSAGE, WANTED, Peer
 from hpcdist.util.backoff import wait_until
@@ -171,7 +172,7 @@ class TcpTransport:
         """Create a persistent receive of an identifying header into `key` and of the payload into `memory`."""
         return _Receive(self, self._peer(peer), tag, (key, memory))
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Make progress on all connections without blocking. Do nothing if the transport has been shut down."""
         if self._ended:
             return
@@ -182,6 +183,8 @@ class TcpTransport:
         for number, _ in self._reading.poll(0):
             if number in self._handlers:  # an earlier handler may have closed it
                 self._handlers[number]()
+
+    look = Renamed("poll")
 
     def _on_readable(self, peer: Peer) -> None:
         self._read(peer)
@@ -220,7 +223,7 @@ class TcpTransport:
         self._reading.close()
 
     def _has_written(self) -> bool:
-        self.look()
+        self.poll()
         return not any(peer.out for peer in self._peers.values() if peer.connection)
 
 
@@ -241,7 +244,7 @@ class _Message:
     def test(self) -> bool:
         """Make progress and return whether the transfer has completed."""
         if not self.complete:
-            self.transport.look()
+            self.transport.poll()
         return self.complete
 
     def wait(self) -> None:

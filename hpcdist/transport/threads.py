@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from hpcdist.compat.deprecation import Renamed
 from hpcdist.transport import TransferError
 
 
@@ -32,8 +33,10 @@ class ThreadWorld:
         with ThreadPoolExecutor(self.size) as pool:
             return list(pool.map(rank_main, [ThreadTransport(self, rank) for rank in range(self.size)]))
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Do nothing. Waiting ranks call this hook, and a subclass can raise from it to abort the wait."""
+
+    look = Renamed("poll")
 
     def match(self, key: tuple[int, int, int]) -> None:
         """Pair up the pending sends and receives for `key`, a (source, destination, tag) triple, and copy their data.
@@ -90,7 +93,7 @@ class _Message:
 
     def _seen(self) -> bool:
         if not self.complete:
-            self.world.look()
+            self.world.poll()
         return self.complete
 
     def free(self) -> None:

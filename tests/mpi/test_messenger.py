@@ -32,7 +32,7 @@ def test_mailbox_frees_the_buffers_of_completed_sends(comm):
     tracemalloc.start()
     for number in range(20):
         mailbox.send(array, (comm.rank + 1) % comm.size, number)
-        wait_until(lambda number=number: mailbox.look() or mailbox.has(number))
+        wait_until(lambda number=number: mailbox.poll() or mailbox.has(number))
         mailbox.take(number)
         comm.Barrier()
     _, most = tracemalloc.get_traced_memory()
@@ -59,7 +59,7 @@ def test_partial_message_from_a_failed_sender_is_never_delivered(comm):
     messenger._incoming[0].extend([(Torn(), pack("earlier")), (MPI.REQUEST_NULL, pack("its second half"))])
     mailbox._incoming.append((Torn(), packed(np.zeros(1), 7)))
     for _ in range(3):
-        mailbox.look()
+        mailbox.poll()
         assert messenger.receive() == []
         assert not mailbox.has(7)
     comm.Barrier()

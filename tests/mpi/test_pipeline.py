@@ -130,6 +130,6 @@ def test_mailbox_accepts_large_ids_and_copies_sent_arrays(comm):
     array = np.arange(6.0).reshape(2, 3) + comm.rank
     mailbox.send(array.T, (comm.rank + 1) % comm.size, number)
     array[:] = np.nan
-    wait_until(lambda: mailbox.look() or mailbox.has(number))
+    wait_until(lambda: mailbox.poll() or mailbox.has(number))
     np.testing.assert_array_equal(mailbox.take(number), np.arange(6.0).reshape(2, 3).T + (comm.rank - 1) % comm.size)
     mailbox.settle()

@@ -787,7 +787,7 @@ def test_custom_hdf5_dataset_trains_and_its_digest_is_stored(shared: Path) -> No
     path = for_all(lambda: data_set(shared / "data.h5"))
     train(shared / "run", data=path, epochs=1, checkpoint_every=2)
     with Dataset(Path(path)) as alone:
-        alone.look_at_all()
+        alone.validate_all()
         kept = inspect(committed(shared / "run" / "checkpoints")[-1]).facts["data"]
     assert kept == {"path": path, "digest": alone.digest}
 

@@ -139,7 +139,7 @@ def _formulas() -> Iterator[SimulatorResult]:
         topology = replace(uniform_topology(stages), nic=1e30, latency=0.0, flops=1e14)
         wanted = 6 * plain.parameters * plain.sequence / topology.flops * (32 + stages - 1) / stages
         step = TrainingStep(plain, ParallelDegrees(1, stages, 1), "1f1b", 32)
-        yield _timed(f"1f1b, {stages} stages, 32 micro-batches", step.play, Network(topology), beside=wanted)
+        yield _timed(f"1f1b, {stages} stages, 32 micro-batches", step.simulate, Network(topology), beside=wanted)
 
 
 # --- SimGrid ---
@@ -170,7 +170,7 @@ def _simgrid(python: Path) -> Iterator[SimulatorResult]:
         work = Workload(network)
         uses, _ = network.way(src, sets[number][1])
         work.add("messages", src, nbytes, uses, begin)
-        yield _timed(f"set {number}, {len(src)} messages", work.play, beside=end - number * APART)
+        yield _timed(f"set {number}, {len(src)} messages", work.simulate, beside=end - number * APART)
 
 
 # --- published figures ---
@@ -183,7 +183,7 @@ def _published() -> Iterator[SimulatorResult]:
     rate = split.size * 1e12 / (180e3 * 3600)  # tokens/s, from 180,000 GPU hours per 10**12 tokens
     yield _timed(
         "a step of DeepSeek-V3 on 256 hosts",
-        step.play,
+        step.simulate,
         Network(named("h800", split.size).of(1024)),
         beside=step.tokens / rate,
         note="DeepSeek-V3 Technical Report, 2024; GPUs compute at 60 % of their BF16 peak, a guess",
@@ -222,9 +222,9 @@ def _scale() -> Iterator[SimulatorResult]:
     ):
         split = ParallelDegrees(copies, ranks, sharers)
         step, topology = TrainingStep(MODELS["deepseek-v3"], split, "dualpipe", 32), named("h800", split.size)
-        whole = step.play(Network(topology), whole=True).seconds if split.size <= 256 else 0.0
+        whole = step.simulate(Network(topology), whole=True).seconds if split.size <= 256 else 0.0
         case, one = f"{split.size} GPUs, {copies} x {ranks} x {sharers}", Network(topology.of(ranks * sharers))
-        yield _timed(case, step.play, one, beside=whole, note="all GPUs" * bool(whole))
+        yield _timed(case, step.simulate, one, beside=whole, note="all GPUs" * bool(whole))
 
 
 # --- the command ---

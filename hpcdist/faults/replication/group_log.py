@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from hpcdist.compat.deprecation import Renamed
 from hpcdist.faults.raft.core import Group, Role, State, step
 from hpcdist.faults.raft.messages import Campaign, Compact, Event, Message, Propose, Tick
 from hpcdist.transport import Messenger
@@ -64,7 +65,7 @@ class GroupLog:
         self.present = {entry.command[0] for entry in self.raft.log.entries if entry.command}
         return True
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Check whether the replica group's Raft leader has failed, and if so work towards electing a new one.
 
         The first surviving member starts an election at once. The others do so only after an election timeout.
@@ -79,6 +80,8 @@ class GroupLog:
         else:
             self._vacant += passed
             self._step(Tick(self._vacant))
+
+    look = Renamed("poll")
 
     def forget(self, run: int) -> None:
         """Discard the log entries of all all-reduce calls numbered up to and including `run`, to free memory.

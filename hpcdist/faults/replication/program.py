@@ -149,7 +149,7 @@ class ReplicatedProgram(Bound):
         self._rest, self._waits_for = self._phases(), ""
 
     def _attempt(self) -> bool:
-        if self.replica.look() or not self._waits_for:
+        if self.replica.poll() or not self._waits_for:
             self._waits_for = next(self._rest, "")
         return not self._waits_for
 

@@ -24,6 +24,7 @@ import numpy as np
 import xxhash
 from numpy.typing import NDArray
 
+from hpcdist.compat.deprecation import Renamed
 from hpcdist.errors import AgreedError
 from hpcdist.faults.raft.messages import Message
 from hpcdist.faults.replication.group_log import GroupLog
@@ -197,7 +198,7 @@ class Replica:
 
     # --- incoming messages ---
 
-    def look(self) -> bool:
+    def poll(self) -> bool:
         """Process incoming messages without blocking, and fail over if the Raft leader or a sending rank has died.
 
         Returns:
@@ -211,12 +212,14 @@ class Replica:
             self._handle(src, message)
         if new_failures:
             self._count_losses()
-        self.log.look()
+        self.log.poll()
         if self.log.is_led_here or not self.by_data:
             for group in self._source_groups:
                 if self._sources.get(group, -1) in self.messenger.lost or group not in self._sources:
                     self._subscribe(group)
         return bool(incoming) or new_failures
+
+    look = Renamed("poll")
 
     def _count_losses(self) -> None:
         """Raise AgreedError if half or more of the ranks of any replica group have failed."""

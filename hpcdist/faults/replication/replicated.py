@@ -96,7 +96,7 @@ class Replicated:
         replica = self._replica
         replica.leave()
         with suppress(AgreedError):  # the error has already been reported to all ranks
-            wait_until(lambda: (replica.look(), replica.is_free())[1])
+            wait_until(lambda: (replica.poll(), replica.is_free())[1])
 
     def _problem(self, buffer: NDArray, op: str, algorithm: str) -> str | None:
         if accelerator_of(buffer):

@@ -185,7 +185,7 @@ class RoleFactory:
         version, seen = (
             merges[shard.number] if same else (max(each[0] for each in merges), min(each[1] for each in merges))
         )
-        shard.go_on(version, seen)
+        shard.restore_version(version, seen)
 
     def crew(self, rank: int) -> WorkerPool:
         """Create the pool of workers that `rank` hosts."""

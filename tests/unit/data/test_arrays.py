@@ -130,7 +130,7 @@ def test_data_sets_beyond_the_limits_are_refused(tmp_path, shape, attributes, la
             file.create_dataset(f"{part}/y", shape[:1], "i8", chunks=(1,))[0] = label
         file.attrs.update(attributes)
     with pytest.raises(DataError, match=message), Dataset(tmp_path / "d.h5") as found:
-        found.look_at_all()
+        found.validate_all()
 
 
 def test_generated_data_does_not_depend_on_the_block_size(monkeypatch):

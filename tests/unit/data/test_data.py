@@ -116,13 +116,13 @@ def test_invalid_values_are_reported_with_split_index_and_value(
     monkeypatch.setattr(dataset, "BLOCK", block)
     path = changed(tmp_path, **arrays)
     with Dataset(path) as data, pytest.raises(DataError, match=said) as raised:
-        data.look_at_all()
+        data.validate_all()
     assert str(raised.value).startswith(f"{path}: ")
 
 
 def digest_of(path: Path) -> str:
     with Dataset(path) as data:
-        data.look_at_all()
+        data.validate_all()
         return data.digest
 
 
@@ -146,7 +146,7 @@ def test_any_real_dtype_is_accepted_and_classes_are_inferred_from_labels(tmp_pat
         path = changed(tmp_path, train_x=X.astype(kind), test_x=X[:80].astype(kind), train_y=Y.astype(np.uint8))
         with Dataset(path) as data:
             assert data.classes == 0
-            data.look_at_all()
+            data.validate_all()
             assert data.classes == 4
             assert data.read("train", np.array([5, 1]))[1].tolist() == [1, 1]
 

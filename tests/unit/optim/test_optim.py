@@ -216,5 +216,5 @@ def test_loss_scale_raises_after_too_many_consecutive_overflows(constant: float,
 def test_constant_loss_scale_overrides_the_checkpointed_scale(constant: float, wanted: float) -> None:
     loss_scale = LossScale(constant)
     loss_scale.state[:] = 1e30, 7, 0
-    loss_scale.go_on()
+    loss_scale.restore()
     assert loss_scale.state.tolist() == [wanted, 7 * (wanted == 1e30), 0]

@@ -38,7 +38,7 @@ def times(network, *messages, expected=0.0, busy=(), within=1e-6):
     for seconds in busy:
         done = work.compute("work", dst[0], seconds, [done])
     sent = packets.send(work, src, dst, count * PACKET, clock, received)
-    ends = work.play().played.end
+    ends = work.simulate().played.end
     return pytest.approx(ends[sent.buffered].tolist(), within), pytest.approx(ends[sent.arrived].tolist(), within)
 
 

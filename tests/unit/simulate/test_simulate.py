@@ -67,16 +67,16 @@ def test_rates_are_fair(seed):
     rates = fair(network, src, dst)
     _, first = min((1 / rate, number) for number, rate in enumerate(rates))
     work, messages = sent(network, src, dst, rates)  # one second's worth of bytes each
-    assert work.play().played.end[messages] == pytest.approx(np.ones(len(src)))
+    assert work.simulate().played.end[messages] == pytest.approx(np.ones(len(src)))
     nbytes = np.full(len(src), 1e9)
     work, messages = sent(network, src, dst, nbytes)  # the first message to end keeps its initial rate
-    assert work.play().played.end[messages].min() == pytest.approx(1e9 / rates[first])
+    assert work.simulate().played.end[messages].min() == pytest.approx(1e9 / rates[first])
 
 
 @pytest.mark.parametrize("count", [1, 2, 7, 30])
 def test_messages_into_one_link_share_its_bandwidth(count):
     work, _ = sent(Network(uniform_topology(count + 1, **PLAIN)), np.arange(1, count + 1), 0, 1e9)
-    assert work.play().seconds == pytest.approx(count)
+    assert work.simulate().seconds == pytest.approx(count)
 
 
 def test_a_link_that_was_idle_lets_a_burst_through():
@@ -86,7 +86,7 @@ def test_a_link_that_was_idle_lets_a_burst_through():
     (early,) = work.send("messages", 0, 1, 1e9)
     pause = work.compute("pause", 0, 2.0, after=[early])
     (late,) = work.send("messages", 0, 1, 2e9, after=[pause])
-    ends = work.play().played.end
+    ends = work.simulate().played.end
     assert ends[early] == pytest.approx(0.1)
     assert ends[late] - ends[pause[0]] == pytest.approx(1 / 9 + (2e9 - 1e10 / 9) / 1e9)
 
@@ -167,7 +167,7 @@ def test_ecmp_routes_collide_and_spread_routes_do_not():
     ends = {}
     for routing in ("spread", ECMP):
         work, _ = sent(Network(topology, routing), np.arange(16), np.arange(16, 32), 1e9)
-        ends[routing] = work.play().seconds
+        ends[routing] = work.simulate().seconds
     assert ends["spread"] == pytest.approx(1)
     assert ends[ECMP] >= 2
 
@@ -191,15 +191,15 @@ SMALL = LanguageModel(
 def test_one_replica_predicts_the_time_of_all(schedule):
     step = TrainingStep(SMALL, ParallelDegrees(4, 4, 16), schedule, 8)
     topology = named("h100", step.split.size)
-    one = step.play(Network(topology.of(64)))
-    assert one.seconds == pytest.approx(step.play(Network(topology), whole=True).seconds, rel=0.005)
+    one = step.simulate(Network(topology.of(64)))
+    assert one.seconds == pytest.approx(step.simulate(Network(topology), whole=True).seconds, rel=0.005)
 
 
 @pytest.mark.parametrize(("stages", "micro_batches"), [(1, 3), (2, 4), (4, 16), (8, 8)])
 def test_a_pipeline_without_messages_has_the_textbook_bubble(stages, micro_batches):
     plain = LanguageModel(layers=8, hidden=1024, attention=1e7, scores=0, mlp=3e7, vocabulary=0, sequence=1024)
     topology = Topology(("n0",) * stages, nic=1e30, latency=0.0, flops=1e12)
-    result = TrainingStep(plain, ParallelDegrees(1, stages, 1), "1f1b", micro_batches).play(Network(topology))
+    result = TrainingStep(plain, ParallelDegrees(1, stages, 1), "1f1b", micro_batches).simulate(Network(topology))
     whole = 6 * plain.own(0) * plain.layers * plain.sequence / topology.flops
     assert result.seconds == pytest.approx(whole * (micro_batches + stages - 1) / stages, rel=1e-9)
 
@@ -208,10 +208,10 @@ def test_unequal_experts_and_slow_ranks_take_longer():
     topology = named("h100", 64)
     equal, unequal = (TrainingStep(SMALL, ParallelDegrees(1, 4, 16), "1f1b", 8, skew) for skew in (0.0, 1.0))
     network = Network(topology)
-    seconds = equal.play(network).seconds
-    assert unequal.play(network).seconds > 1.1 * seconds
+    seconds = equal.simulate(network).seconds
+    assert unequal.simulate(network).seconds > 1.1 * seconds
     network.slow([network.processors], 20, 0.5)
-    slower = equal.play(network)
+    slower = equal.simulate(network)
     assert slower.seconds > 1.1 * seconds
     assert any(part.most == "processor of rank 20" for part in slower.parts())
 
@@ -325,7 +325,7 @@ def test_a_burst_ends_however_late_it_comes(lull):
     """The rest of the burst may be shorter than the resolution of the clock."""
     work = Workload(Network(uniform_topology(2, nic=25e6, latency=0.0, burst=250e3)))
     work.send("messages", 0, 1, 1e6, after=[work.compute("pause", 0, lull)])
-    assert work.play().seconds - lull == pytest.approx(0.03, rel=1e-3)
+    assert work.simulate().seconds - lull == pytest.approx(0.03, rel=1e-3)
 
 
 def test_hosts_that_share_cores_match_their_fitted_model():

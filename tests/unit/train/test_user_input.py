@@ -109,6 +109,19 @@ def test_a_run_of_an_earlier_release_keeps_its_columns_and_stays_unscaled():
     assert checkpoint.newest(Path("run/checkpoints"))[0].manifest.arrays["parameters/weight"].shape == (2, 2)
 
 
+def test_evaluate_matches_the_labels_of_another_file_by_name():
+    def write(name, kinds):
+        rows = [f"{['ant', 'bee', 'cat'].index(kind) - 1}.5,0.5,{kind}" for kind in kinds * 100]
+        Path(name).write_text("\n".join(["a,b,label", *rows]))
+
+    write("all.csv", ["ant", "bee", "cat"])
+    write("some.csv", ["bee", "cat"])  # their classes are 0 and 1 here, but 1 and 2 for the model
+    hpcdist("train --data all.csv --epochs 20 --warmup 2 --checkpoint-every 999")
+    assert "test accuracy 100.00 %" in hpcdist("evaluate run/checkpoints --data some.csv")
+    Path("other.csv").write_text(Path("all.csv").read_text().replace("cat", "cats"))
+    assert "the label 'cats' is not one of the model's" in hpcdist("evaluate run/checkpoints --data other.csv", code=1)
+
+
 def test_token_ids_are_not_scaled():
     x = np.random.default_rng(0).integers(50, size=(200, 4))
     np.savez("tokens.npz", x=x, y=np.arange(200) % 50)

@@ -33,7 +33,7 @@ def ranks():
 
 def until(test, ranks):
     """Poll all ranks until `test()` is true."""
-    wait_until(lambda: [rank.look() for rank in ranks] and test())
+    wait_until(lambda: [rank.poll() for rank in ranks] and test())
 
 
 # --- authentication ---
