@@ -1,14 +1,14 @@
 """Distributed checkpoints in HDF5. Each checkpoint is a directory that is committed by an atomic rename.
 
     checkpoints/
-      OWNER                    fencing token of the only run that may commit here
-      LOCK                     locked while a run checks its token and renames a directory
-      HISTORY                  with partner copies: the step from which each restart resumed
+      OWNER                    random ID (fencing token) of the only job that may commit here
+      LOCK                     locked while a job checks its token and renames a directory
+      HISTORY                  with in-memory checkpoints: the step from which each restart resumed
       step-00000120/           committed checkpoint; immutable
-        state.h5               all arrays, or an index of the shards if there are several writers
-        shard-0000-of-0004.h5  the rows written by one writer
-        manifest.json          step, user metadata (facts), and the location and checksum of every piece of an array
-      step-00000140.tmp-TOKEN/     draft directory: being written, or left over from a killed run
+        state.h5               all arrays, or an index of the shards if several ranks write
+        shard-0000-of-0004.h5  the array rows written by one rank
+        manifest.json          step, user metadata, and the location and checksum of each range of array rows
+      step-00000140.tmp-TOKEN/     unfinished checkpoint: being written, or left by a killed job
       step-00000100.damaged-TOKEN/ damaged checkpoint, set aside for inspection
 
 A checkpoint can be restored on any number of ranks. See docs/checkpoints.md and docs/checkpoint-format.md.

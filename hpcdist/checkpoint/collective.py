@@ -59,7 +59,7 @@ def unavailable() -> str | None:
 
 
 def shares_of(arrays: Mapping[str, NDArray], count: int) -> list[Share]:
-    """Return the row ranges that each of `count` ranks writes in the collective layout.
+    """Return the row range of each array that each of `count` ranks writes when all ranks share one HDF5 file.
 
     Each array is partitioned separately, because all ranks write one array at a time. An array is split over at most as
     many ranks as it has 1 MiB stripes.
@@ -87,11 +87,11 @@ def write_collective(
         path: The file to create. It must be visible to all ranks.
         comm: The ranks that write.
         arrays: Arrays by name, equal on all ranks.
-        share: The rows that this rank writes. The shares of all ranks must cover every row exactly once.
+        share: The row range of each array that this rank writes. Together, the ranks must write every row exactly once.
         hints: MPI-IO hints, such as striping_factor and striping_unit (bytes), which apply when the file is created.
 
     Returns:
-        The pieces that this rank wrote. Rank 0's result also holds the file size.
+        The row ranges that this rank wrote, with their checksums. Rank 0's result also holds the file size.
 
     Raises:
         AgreedError: On all ranks, if the disk is full or a rank cannot open the file or read its rows back. With a
@@ -110,7 +110,10 @@ def write_collective(
 
 
 def _prepare(path: Path, placed: Layout, info: MPI.Info) -> Layout:
-    """Create the file, preallocate it and write the HDF5 metadata. Return the layout without the metadata bytes."""
+    """Create and preallocate the shared checkpoint file, and write its HDF5 metadata.
+
+    Return the array offsets and the file size.
+    """
     MPI.File.Open(MPI.COMM_SELF, str(path), MPI.MODE_CREATE | MPI.MODE_EXCL | MPI.MODE_WRONLY, info).Close()
     with open(path, "r+b") as file:
         _reserve(file.fileno(), path, placed.nbytes)
@@ -122,7 +125,10 @@ def _prepare(path: Path, placed: Layout, info: MPI.Info) -> Layout:
 
 
 def _reserve(descriptor: int, path: Path, nbytes: int) -> None:
-    """Preallocate disk space. Avoids `os.posix_fallocate`, which writes to every block where fallocate is missing."""
+    """Preallocate `nbytes` bytes for a file, so that a full disk is detected before the collective write.
+
+    `os.posix_fallocate` is avoided, because it writes to every block on file systems without fallocate.
+    """
     fallocate = ctypes.CDLL(None, use_errno=True).fallocate
     fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
     code = ctypes.get_errno() if fallocate(descriptor, 0, 0, nbytes) else 0
@@ -150,7 +156,7 @@ def _abort_on_error(comm: MPI.Intracomm, path: Path, file: h5py.File) -> Iterato
 
 
 def _write_rows(comm: MPI.Intracomm, file: h5py.File, arrays: Mapping[str, NDArray], share: Share) -> None:
-    """Write this rank's rows and close the file."""
+    """Write this rank's rows of all arrays to the shared HDF5 file, and close the file. Collective."""
     how = h5py.h5p.create(h5py.h5p.DATASET_XFER)
     how.set_dxpl_mpio(h5py.h5fd.MPIO_COLLECTIVE)
     who = f"rank {comm.rank} of {comm.size} waits for all ranks to"
@@ -162,7 +168,10 @@ def _write_rows(comm: MPI.Intracomm, file: h5py.File, arrays: Mapping[str, NDArr
 
 
 def _transfers(comm: MPI.Intracomm, arrays: Mapping[str, NDArray], share: Share) -> Iterator[tuple[str, int, int]]:
-    """Yield (array name, start row, stop row) per transfer, padded so that all ranks make equally many. Collective."""
+    """Yield (array name, start row, stop row) for each collective write that this rank makes. Collective.
+
+    Empty ranges are added so that all ranks make the same number of writes.
+    """
     most = {name: max(1, layout.PIECE // max(1, row_nbytes(values))) for name, values in arrays.items()}
     own = {name: share.get(name, (0, 0)) if values.size else (0, 0) for name, values in arrays.items()}
     counts = np.array([math.ceil((end - first) / most[name]) for name, (first, end) in own.items()], np.int64)
@@ -186,7 +195,10 @@ def _write(data: h5py.h5d.DatasetID, values: NDArray, start: int, stop: int, how
 
 
 def _make_durable(path: Path, nbytes: int) -> None:
-    """Fsync the file and check its size. All ranks must call this, since MPI-IO may route rows through any rank."""
+    """Flush the shared checkpoint file to disk, and check that it has `nbytes` bytes.
+
+    All ranks must call this, because MPI-IO may have written the data through any rank.
+    """
     fsync(path)
     if (found := path.stat().st_size) != nbytes:
         raise OSError(errno.EIO, f"the file has {found} bytes, but {nbytes} were written", str(path))
@@ -195,7 +207,10 @@ def _make_durable(path: Path, nbytes: int) -> None:
 def _read_back(
     path: Path, placed: Layout, name: str, values: NDArray, first: int, end: int
 ) -> tuple[layout.Piece, ...]:
-    """Verify this rank's rows in the file and return their pieces. Open MPI's ompio layer can lose write errors."""
+    """Read back the rows that this rank wrote, verify them, and return their manifest entries.
+
+    The check is needed because Open MPI's ompio layer can lose write errors.
+    """
     own = np.asarray(rows_of(values, first, end), order="C")
     pieces = tuple(part.pieces_of(path.name, own, first, end))
     if name in placed.offsets:

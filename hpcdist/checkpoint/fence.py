@@ -1,6 +1,6 @@
-"""Fencing: only the run that most recently claimed a checkpoint directory may modify it.
+"""Fencing: only the job that most recently took ownership of a checkpoint directory may modify it.
 
-A rank can survive its killed launcher and still be writing after the next job has started. Each run therefore writes
+A rank can survive its killed launcher and still be writing after the next job has started. Each job therefore writes
 a token into the directory at start-up, and checks under a lock that the token is still its own before it commits.
 This is the fencing token of M. Kleppmann, "How to do distributed locking", 2016.
 """
@@ -24,17 +24,17 @@ PATIENCE = 60.0  # lock timeout in seconds; the lock is normally held only for a
 
 
 class FencedOut(RuntimeError):
-    """Raised when another run has claimed the checkpoint directory, so this run may no longer modify it."""
+    """Raised when another job has taken over the checkpoint directory, so this job may no longer modify it."""
 
 
 class Fence:
-    """A run's exclusive claim on a checkpoint directory. Creating a fence revokes the previous owner's claim.
+    """A job's exclusive right to write to a checkpoint directory. Creating a `Fence` locks out the previous owner.
 
     Args:
         directory: The checkpoint directory. It is created if missing, and its file system must support flock.
 
     Attributes:
-        token: The random fencing token that this run wrote to the OWNER file.
+        token: The random ID (fencing token) that this job wrote to the directory's OWNER file.
 
     Raises:
         TimeoutError: Another process held the directory's lock for 60 s.
@@ -51,10 +51,10 @@ class Fence:
 
     @contextmanager
     def held(self) -> Iterator[None]:
-        """Lock the directory and check that this run still owns it. No other run can claim it inside the block.
+        """Lock the checkpoint directory and check that this job still owns it. No job can take over inside the block.
 
         Raises:
-            FencedOut: Another run has claimed the directory.
+            FencedOut: Another job has taken over the checkpoint directory.
         """
         with lock(self.directory):
             owner = json.loads((self.directory / OWNER).read_text(encoding="utf-8"))
@@ -75,7 +75,7 @@ def job_of(environment: Mapping[str, str]) -> str:
 
 
 def identity() -> dict[str, str | int]:
-    """Return this process's host, PID, Slurm job ID and the current time, for the OWNER file."""
+    """Return the host, PID, Slurm job ID and current time, which identify the owner of a checkpoint directory."""
     return {
         "host": socket.gethostname(),
         "process": os.getpid(),
@@ -86,7 +86,7 @@ def identity() -> dict[str, str | int]:
 
 @contextmanager
 def lock(directory: Path, patience: float = PATIENCE) -> Iterator[None]:
-    """Hold the flock on the directory's LOCK file. The kernel releases it if the process dies.
+    """Hold an exclusive flock on the LOCK file of a checkpoint directory. The kernel releases it if the process dies.
 
     Raises:
         TimeoutError: The lock was not acquired within `patience` seconds.
@@ -105,7 +105,7 @@ def lock(directory: Path, patience: float = PATIENCE) -> Iterator[None]:
 
 
 def acquired(descriptor: int, directory: Path) -> bool:
-    """Try to take the lock without blocking, and return whether that succeeded."""
+    """Try to flock a checkpoint directory's open LOCK file without blocking, and return whether that succeeded."""
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:

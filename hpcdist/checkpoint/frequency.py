@@ -13,7 +13,7 @@ FIRST = 10  # steps until the first checkpoint of an adaptive interval, before a
 
 
 class Frequency:
-    """Decides at which steps a run saves a checkpoint. All ranks must call it with the same values.
+    """Decides at which training steps to save a checkpoint. All ranks must call it with the same values.
 
     Args:
         every: Steps between checkpoints, or 0 to derive the interval from `budget` and `mtbf`.
@@ -33,7 +33,7 @@ class Frequency:
         self._saved = 0
 
     def begin(self, step: int) -> None:
-        """Set the step at which the run starts or resumes."""
+        """Set the step at which training starts or resumes, so that the next checkpoint is scheduled from there."""
         self._saved = step - step % self._every if not self.adapts else step
 
     def due(self, step: int) -> bool:
@@ -55,7 +55,11 @@ class Frequency:
         self._every = max(1, math.ceil(max(self.interval(cost), least) / seconds_per_step))
 
     def interval(self, cost: float) -> float:
-        """Return the interval in seconds for saves that cost `cost` seconds: Young's, or longer to meet the budget."""
+        """Return the seconds between checkpoints, given that one save blocks training for `cost` seconds.
+
+        This is Young's optimum, sqrt(2 * cost * mtbf), or longer if saving would exceed the allowed fraction of run
+        time.
+        """
         within_budget = cost / self.budget if self.budget else 0.0
         young = math.sqrt(2 * cost * self.mtbf)
         return max(within_budget, young)

@@ -93,10 +93,10 @@ class Layout:
 def lay_out(
     arrays: Mapping[str, Any], compression: str = "none", attributes: Mapping[str, Any] | None = None
 ) -> Layout:
-    """Compute the layout of an HDF5 file that holds `arrays`.
+    """Compute the metadata and array offsets of an HDF5 file that holds `arrays`, without writing to disk.
 
-    Uncompressed arrays are contiguous and aligned. Compressed arrays are included in `Layout.structures`, and so
-    are the file's `attributes`. Of uncompressed arrays, only `shape` and `dtype` are used.
+    Uncompressed arrays only get a contiguous, aligned byte range, so only their `shape` and `dtype` are used.
+    Compressed arrays and the file's `attributes` are returned as bytes, together with the HDF5 metadata.
     """
     memory = SparseMemoryFile()
     offsets = {}
@@ -124,7 +124,10 @@ def _reserve(file: h5py.File, name: str, values: NDArray) -> int | None:
 
 
 def _compress(file: h5py.File, name: str, values: NDArray) -> None:
-    """Create a chunked gzip dataset. Chunks are shuffled and deflated here, because zlib releases the GIL."""
+    """Store `values` as a chunked gzip dataset.
+
+    The chunks are compressed with zlib directly, because zlib releases the GIL and the HDF5 library does not.
+    """
     row = values[:1].nbytes
     shape = (max(1, min(len(values), CHUNK // row)), *values.shape[1:])
     data = file.create_dataset(name, values.shape, values.dtype, chunks=shape, shuffle=True, compression=1)
@@ -156,7 +159,7 @@ def blocks_of(values: NDArray, offset: int) -> Iterator[Block]:
 
 
 def _paced(blocks: Iterable[Block], rate: int) -> Iterator[Block]:
-    """Yield the blocks in small slices, throttled to `rate` bytes per second. A rate of 0 means no limit."""
+    """Split (file offset, bytes) blocks into small slices, and yield at most `rate` bytes per second (0: no limit)."""
     if not rate:
         yield from blocks
         return
@@ -170,7 +173,7 @@ def _paced(blocks: Iterable[Block], rate: int) -> Iterator[Block]:
 
 
 def write_blocks(path: Path, layout: Layout, blocks: Iterable[Block], rate: int = 0) -> None:
-    """Write and fsync a new HDF5 file from its layout and the `blocks` of its array data.
+    """Write and fsync a new HDF5 file from its precomputed layout and (file offset, bytes) blocks of array data.
 
     `rate` limits the write rate in bytes per second; 0 means no limit.
 
@@ -191,7 +194,7 @@ Range = tuple[int, int]  # byte range [start, end) of a file
 
 
 class _Window:
-    """A sliding writeback window: recent blocks are being flushed, and older blocks are dropped from the page cache.
+    """Flushes a file to disk while it is being written, and drops the flushed data from the page cache.
 
     Early writeback keeps the disk busy, which would otherwise idle until the fsync. Dropping pages matters because
     allocating page cache for a whole file can take longer than writing it.
@@ -203,7 +206,7 @@ class _Window:
         self._in_flight: deque[Range] = deque()
 
     def add(self, offset: int, nbytes: int) -> None:
-        """Start writeback of a written range, and wait for the oldest range if the window is full."""
+        """Start flushing a newly written byte range to disk. If too many flushes are pending, wait for the oldest."""
         first, end = self._collected or (offset, offset)
         part = min(first, offset), max(end, offset + nbytes)
         self._collected = part if part[1] - part[0] < BLOCK else None
@@ -244,7 +247,7 @@ _sync_file_range.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctype
 
 @contextmanager
 def _named(path: Path, nbytes: int) -> Iterator[None]:
-    """Add the path to an `OSError`. Python omits it from errors on an open file, such as a full disk."""
+    """Add the file's path to an `OSError` raised in the block. Python omits it from write errors."""
     try:
         yield
     except OSError as error:

@@ -1,7 +1,8 @@
-"""The HISTORY file: a log of a run's restarts, used to recognize stale partner copies.
+"""The HISTORY file: a log of a training run's restarts, used to recognize stale in-memory checkpoints.
 
-Partner copies live on nodes that a later restart may not have included. A copy is stale if a later restart resumed
-from an earlier step, because the run has diverged from it. A run that starts from scratch gets a new history ID.
+In-memory checkpoints (partner copies) can remain on nodes that a later restart did not use. Such a checkpoint is stale
+if that restart resumed from an earlier step, because training has since diverged from it. Training that starts from
+scratch gets a new history ID.
 """
 
 from __future__ import annotations
@@ -18,14 +19,16 @@ HISTORY = "HISTORY"
 
 
 def history_of(fence: Fence, anew: bool) -> tuple[str, str]:
-    """Return the directory's previous history ID (empty if it had none) and the ID to use from now on.
+    """Return the previous history ID of a checkpoint directory ("" if none) and the ID to use from now on.
+
+    A history ID identifies one training run across its restarts.
 
     Args:
-        fence: The claim on the checkpoint directory.
+        fence: This job's ownership of the checkpoint directory.
         anew: Whether to start a new history instead of continuing the existing one.
 
     Raises:
-        FencedOut: Another run has claimed the directory.
+        FencedOut: Another job has taken over the checkpoint directory.
     """
     with fence.held():
         before = _read(fence.directory / HISTORY)
@@ -37,10 +40,10 @@ def history_of(fence: Fence, anew: bool) -> tuple[str, str]:
 
 
 def note_start(fence: Fence, step: int) -> None:
-    """Record in the HISTORY file, if it exists, that this launch of the run resumes from `step`.
+    """Record that this job resumes training from `step` in the restart log (the HISTORY file), if that exists.
 
     Raises:
-        FencedOut: Another run has claimed the directory.
+        FencedOut: Another job has taken over the checkpoint directory.
     """
     with fence.held():
         history = _read(fence.directory / HISTORY)
@@ -50,9 +53,9 @@ def note_start(fence: Fence, step: int) -> None:
 
 
 def is_stale(fence: Fence, token: str, step: int) -> bool:
-    """Return whether the state that launch `token` saved at `step` is stale.
+    """Return whether the in-memory checkpoint that the job with ID `token` saved at `step` is out of date.
 
-    It is stale if a later launch resumed from an earlier step, or if the HISTORY file does not list the token.
+    It is if a later job resumed from an earlier step, or if the restart log (the HISTORY file) does not list the job.
     """
     history = _read(fence.directory / HISTORY) or {"starts": []}
     tokens = [start[0] for start in history["starts"]]

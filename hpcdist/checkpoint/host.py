@@ -24,7 +24,9 @@ def in_host(values: Any) -> NDArray:
 
 
 class Snapshot:
-    """Host copies of the arrays to save. The buffers are reused, because copying to fresh memory takes twice as long.
+    """Host copies of the arrays that a checkpoint saves, so that training can modify the originals meanwhile.
+
+    The buffers are reused between saves, because copying to fresh memory takes twice as long.
 
     Attributes:
         memory: The most recent copies, by array name.
@@ -35,7 +37,7 @@ class Snapshot:
         self.memory: dict[str, NDArray] = {}
 
     def take(self, rows: Mapping[str, Any]) -> Mapping[str, NDArray]:
-        """Copy `rows` to host memory and wait for the copies. They stay valid until the next call."""
+        """Copy the arrays in `rows` to host memory and return the finished copies. The next call overwrites them."""
         kinds = [(name, values.shape, values.dtype, accelerator_of(values)) for name, values in rows.items()]
         if kinds != self._kinds:
             self.memory = {name: _memory_for(values) for name, values in rows.items()}
@@ -69,25 +71,34 @@ def _copy(name: str, memory: NDArray, values: Any) -> Event | None:
 
 
 class RestoreBuffers:
-    """Destination buffers for restored pieces: the target array itself, or a host staging buffer for a device array."""
+    """Host buffers that receive checkpoint data during a restore, one per piece (a range of an array's rows).
+
+    A host array is filled in place. A device array is filled through a temporary host buffer.
+    """
 
     def __init__(self, into: Mapping[str, Any]) -> None:
         self._into = into
         self._held: dict[tuple[str, int], NDArray] = {}
 
     def memory(self, name: str, piece: Piece) -> NDArray:
-        """Return the host buffer for a piece's rows. The buffer stays the same until `deliver` is called."""
+        """Return the host buffer that receives the row range `piece` of the array `name`.
+
+        Repeated calls return the same buffer until `deliver` is called.
+        """
         rows = rows_of(self._into[name], piece.start, piece.stop)
         if accelerator_of(rows) is None:
             return rows
         return self._held.setdefault((name, piece.start), np.empty(rows.shape, rows.dtype))
 
     def nbytes(self, name: str, piece: Piece) -> int:
-        """Return the size of a piece in bytes."""
+        """Return the size in bytes of the row range `piece` of the array `name`."""
         return int(rows_of(self._into[name], piece.start, piece.stop).nbytes)
 
     def deliver(self, name: str, piece: Piece) -> None:
-        """Copy a staged piece to its device array and release the buffer. Does nothing for a host array."""
+        """Copy the restored row range `piece` from its host buffer to the device array `name`, and free the buffer.
+
+        Does nothing for a host array, which is restored in place.
+        """
         held = self._held.pop((name, piece.start), None)
         rows = rows_of(self._into[name], piece.start, piece.stop)
         device = accelerator_of(rows)

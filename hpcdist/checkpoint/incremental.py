@@ -1,6 +1,6 @@
-"""Incremental checkpoints: pieces that are unchanged since the previous checkpoint are hard-linked, not rewritten.
+"""Incremental checkpoints: data that is unchanged since the previous checkpoint is hard-linked, not rewritten.
 
-The file that holds them is linked into the new checkpoint. Every checkpoint thus has all its files in its own
+The file that holds the data is linked into the new checkpoint. Every checkpoint thus has all its files in its own
 directory, and older ones can be removed at any time. Damage to a linked file affects all checkpoints that share it.
 """
 
@@ -30,7 +30,7 @@ Kept = dict[tuple[str, int], Piece]  # (array, first row) -> existing piece that
 
 @dataclass(frozen=True)
 class PreviousCheckpoint:
-    """The previous checkpoint's path, and the pieces and files that this writer has in it."""
+    """The files and checksums that this rank wrote for the previous checkpoint, kept to detect unchanged data."""
 
     path: Path
     pieces: Pieces
@@ -39,12 +39,15 @@ class PreviousCheckpoint:
 
 
 def head(values: NDArray) -> str:
-    """Return the digest of the first `HEAD` bytes of a piece."""
+    """Return a checksum of the first 64 KiB of `values`, as a cheap test for changes since the previous checkpoint."""
     return digest(np.ascontiguousarray(values).reshape(-1).view(np.uint8)[:HEAD])
 
 
 def maybe_unchanged(pieces: Pieces, heads: Heads, previous: PreviousCheckpoint) -> set[tuple[str, int]]:
-    """Return (array name, first row) of each piece whose leading bytes match the previous checkpoint."""
+    """Return (array name, first row) of each row range that may be unchanged since the previous checkpoint.
+
+    Only the checksums of the leading bytes (`heads`) are compared.
+    """
     same = _beginnings(pieces, heads) & _beginnings(previous.pieces, previous.heads)
     return {(name, start) for name, start, _ in same}
 
@@ -54,13 +57,13 @@ def _beginnings(pieces: Pieces, heads: Heads) -> set[tuple[str, int, str]]:
 
 
 def keep_unchanged(folder: Path, pieces: Pieces, row_nbytes: Mapping[str, int], previous: PreviousCheckpoint) -> Kept:
-    """Hard-link the files that hold unchanged pieces into a new checkpoint.
+    """Hard-link the previous checkpoint's files into a new checkpoint, so that unchanged data is not rewritten.
 
     Args:
-        folder: The draft directory of the new checkpoint.
-        pieces: The pieces that this writer would write.
+        folder: The temporary directory in which the new checkpoint is being written.
+        pieces: The checksummed row ranges (pieces) of each array that this rank has to save.
         row_nbytes: Bytes per row of each array.
-        previous: This writer's part of the previous checkpoint.
+        previous: The files and pieces that this rank wrote for the previous checkpoint.
 
     Returns:
         The reused pieces by (array name, first row). Empty if too little is unchanged or linking fails.
@@ -79,7 +82,7 @@ def keep_unchanged(folder: Path, pieces: Pieces, row_nbytes: Mapping[str, int], 
 
 
 def _same(pieces: Pieces, previous: PreviousCheckpoint) -> Iterator[tuple[str, Piece, Piece]]:
-    """Yield (array name, new piece, old piece) for each piece whose rows and digest match the previous checkpoint."""
+    """Yield (array name, new entry, old entry) for each row range whose checksum matches the previous checkpoint."""
     for name, new in pieces.items():
         before = {(old.start, old.stop, old.digest): old for old in previous.pieces.get(name, ())}
         for piece in new:
@@ -93,7 +96,10 @@ def _nbytes(piece: Piece, row_nbytes: int) -> int:
 
 
 def _link(previous: PreviousCheckpoint, folder: Path, names: Mapping[str, str]) -> bool:
-    """Hard-link all files or none, and return whether they were linked. A file of the wrong size is a failure."""
+    """Hard-link files of the previous checkpoint into `folder`, and return whether that succeeded.
+
+    `names` maps old file names to new ones. If a link fails or a file has the wrong size, all new links are removed.
+    """
     try:
         for file, name in names.items():
             os.link(previous.path / file, folder / name)

@@ -46,7 +46,7 @@ def step_of(name: str) -> int:
 
 
 def draft_suffix(token: str) -> str:
-    """Return the suffix that marks a directory as being written or deleted by the run with this fencing token."""
+    """Return the name suffix of a checkpoint directory that the job with ID `token` is writing or deleting."""
     return f".tmp-{token}"
 
 
@@ -97,7 +97,7 @@ class Piece(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ArrayEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The manifest entry of one array: shape, dtype, and the pieces that cover its rows in order."""
+    """One array's entry in a checkpoint manifest: its shape, its dtype, and its stored row ranges (pieces) in order."""
 
     shape: tuple[int, ...]
     dtype: str
@@ -105,7 +105,7 @@ class ArrayEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def complete(self) -> bool:
-        """Whether the pieces are in order and cover every row exactly once."""
+        """Whether the stored row ranges are in order and cover every row of the array exactly once."""
         ends = [0, *(piece.stop for piece in self.pieces)]
         starts = [piece.start for piece in self.pieces]
         return bool(starts) and starts == ends[:-1] and ends[-1] == rows(self) and ends == sorted(ends)
@@ -127,7 +127,7 @@ def row_nbytes(like: ArraySpec | ArrayEntry | NDArray) -> int:
 
 
 def piece_nbytes(entry: ArrayEntry, piece: Piece) -> int:
-    """Return the size in bytes of one piece of an array."""
+    """Return the size in bytes of the row range `piece` of the array that `entry` describes."""
     return (piece.stop - piece.start) * row_nbytes(entry)
 
 
@@ -136,10 +136,10 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     Attributes:
         step: Number of completed steps.
-        token: Fencing token of the run that wrote the checkpoint.
+        token: Random ID (fencing token) of the job that wrote the checkpoint.
         facts: JSON-serializable user metadata.
         files: Size in bytes of each file, by name.
-        arrays: Shape, dtype and pieces of each array, by name.
+        arrays: Shape, dtype and stored row ranges of each array, by name.
     """
 
     step: int
@@ -186,7 +186,7 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return cls.from_json((directory / MANIFEST).read_text(encoding="utf-8-sig"))
 
     def _problems(self) -> Iterator[str]:
-        """Yield a message for each entry that would make a reader leave the directory or allocate absurd arrays."""
+        """Yield a message for each unsafe manifest entry: a file outside the checkpoint, or an impossible array."""
         for file in (*self.files, *(piece.file for entry in self.arrays.values() for piece in entry.pieces)):
             if not _FILE_NAME.fullmatch(file):
                 yield f"{file!r:.80} is not the name of a file inside the checkpoint's directory"
@@ -197,7 +197,10 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def _array_problem(entry: ArrayEntry, stored: int) -> str | None:
-    """Return why an array cannot be part of a checkpoint whose files have `stored` bytes, or None if it can."""
+    """Return why an array's manifest entry is invalid, or None if it is valid.
+
+    `stored` is the total size in bytes of the checkpoint's files, which limits how large the array can be.
+    """
     try:
         itemsize = np.dtype(entry.dtype if _DTYPE.fullmatch(entry.dtype) else "invalid").itemsize
     except TypeError:
@@ -214,7 +217,7 @@ def _array_problem(entry: ArrayEntry, stored: int) -> str | None:
 
 
 def stored_facts(facts: Mapping[str, Any]) -> dict[str, Any]:
-    """Return `facts` as they will be read back from a manifest. Infinities and NaN are kept.
+    """Return the user metadata `facts` after a JSON round trip, as a checkpoint stores it. Infinities and NaN are kept.
 
     Raises:
         ValueError: JSON cannot hold a value, such as an array or a set.
@@ -222,9 +225,9 @@ def stored_facts(facts: Mapping[str, Any]) -> dict[str, Any]:
     try:
         return json.loads(json.dumps(facts))
     except (TypeError, ValueError) as error:
-        raise ValueError(f"the facts must be JSON-serializable: {error}") from None
+        raise ValueError(f"invalid checkpoint metadata: the facts must be JSON-serializable: {error}") from None
 
 
 def canonical(body: dict[str, Any]) -> bytes:
-    """Return the canonical JSON encoding of `body`, over which the manifest's checksum is computed."""
+    """Encode a checkpoint manifest as JSON with sorted keys, so that its checksum does not depend on the key order."""
     return json.dumps(body, sort_keys=True).encode()

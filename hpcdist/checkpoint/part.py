@@ -1,4 +1,4 @@
-"""Write one writer's shard file, and combine the writers' results into the manifest and the state.h5 index."""
+"""Write one rank's shard file of a checkpoint, and build the manifest and the state.h5 index from all shards."""
 
 from __future__ import annotations
 
@@ -46,7 +46,10 @@ READ_BACK = 4 << 20  # bytes per read call when verifying a file
 
 
 class WriterResult(msgspec.Struct, frozen=True):
-    """One writer's result: file sizes in bytes, the pieces of each array, and digests of the pieces' leading bytes."""
+    """What one rank wrote for a checkpoint: its file sizes in bytes, and each array's checksummed row ranges.
+
+    `heads` holds a checksum of the first bytes of each range, with which the next save detects changes cheaply.
+    """
 
     files: Mapping[str, int]
     pieces: Pieces
@@ -62,15 +65,15 @@ def write_part(
     previous: PreviousCheckpoint | None = None,
     rate: int = 0,
 ) -> WriterResult:
-    """Write one writer's rows to a new HDF5 file, fsync it, and return its pieces.
+    """Write one rank's checkpoint shard to a new HDF5 file, fsync it, and return the file sizes and checksums.
 
     Args:
-        folder: The draft directory.
+        folder: The temporary directory in which the checkpoint is being written.
         file: The file name.
-        arrays: The writer's rows of each array, contiguous.
+        arrays: This rank's rows of each array, contiguous.
         share: The range that these rows occupy in each full array.
         compression: One of `layout.COMPRESSIONS`.
-        previous: The previous checkpoint, if unchanged pieces may be hard-linked from it.
+        previous: The previous checkpoint, if unchanged data may be hard-linked from it.
         rate: Maximum write rate in bytes per second, or 0 for no limit.
 
     Raises:
@@ -87,28 +90,34 @@ def write_part(
 
 
 def pieces_of(file: str, values: NDArray, first: int, end: int) -> Iterator[Piece]:
-    """Split `values`, which are rows [first, end) of an array, into pieces with digests. Zero rows give one piece."""
+    """Split `values`, rows [first, end) of an array, into checksummed row ranges for the checkpoint manifest.
+
+    An array without rows gives one empty range.
+    """
     pieces = list(_cut(file, values, first, end))
     for piece, own in zip(pieces, _rows_of(pieces, values), strict=True):
         yield replace(piece, digest=digest(own))
 
 
 def _cut(file: str, values: NDArray, first: int, end: int) -> Iterator[Piece]:
-    """Split rows [first, end) into pieces of at most `layout.PIECE` bytes, leaving their digests empty."""
+    """Split rows [first, end) of an array into ranges of at most 64 MiB (or one row), without checksums yet."""
     most = max(1, layout.PIECE // max(1, row_nbytes(values)))
     for start in range(first, end, most) or [first]:
         yield Piece(file, start - first, start, min(end, start + most), digest="")
 
 
 def _rows_of(pieces: Sequence[Piece], values: NDArray) -> Iterator[NDArray]:
-    """Yield a view of `values` for each piece."""
+    """Yield a view of `values` for each row range in `pieces`."""
     return (rows_of(values, piece.at, piece.at + piece.stop - piece.start) for piece in pieces)
 
 
 def _keep_unchanged(
     folder: Path, arrays: Mapping[str, NDArray], pieces: Pieces, heads: Heads, previous: PreviousCheckpoint
 ) -> Kept:
-    """Hard-link unchanged pieces. Only pieces whose leading bytes match the previous checkpoint are fully hashed."""
+    """Hard-link data that is unchanged since the previous checkpoint, and return the reused row ranges.
+
+    To save time, a range is fully hashed only if its first bytes are unchanged.
+    """
     same = maybe_unchanged(pieces, heads, previous)
     known = {
         name: tuple(
@@ -123,7 +132,10 @@ def _keep_unchanged(
 def _write(
     folder: Path, file: str, arrays: Mapping[str, NDArray], pieces: Pieces, compression: str, rate: int
 ) -> WriterResult:
-    """Write all rows, hashing each block just before it is written so that memory is read only once."""
+    """Write `arrays` to a new shard file, and return its size and the checksums of its row ranges.
+
+    Each block is hashed just before it is written, so that memory is read only once.
+    """
     placed = hdf5.lay_out(arrays, compression)
     digests: dict[str, list[str]] = {name: [] for name in arrays}
     blocks = (
@@ -141,7 +153,7 @@ def _write(
 
 
 def _digested(blocks: Iterable[Block], digests: list[str]) -> Iterator[Block]:
-    """Yield a piece's blocks unchanged, then append the piece's digest to `digests`."""
+    """Pass (file offset, bytes) blocks through unchanged, then append the checksum of all their bytes to `digests`."""
     state = xxhash.xxh3_64()
     for offset, raw in blocks:
         state.update(raw)
@@ -152,7 +164,10 @@ def _digested(blocks: Iterable[Block], digests: list[str]) -> Iterator[Block]:
 def _write_changed(
     folder: Path, file: str, arrays: Mapping[str, NDArray], pieces: Pieces, kept: Kept, compression: str, rate: int
 ) -> WriterResult:
-    """Write only the changed pieces, packed together. The result refers to both the new file and the linked files."""
+    """Write a shard file with only the row ranges that changed since the previous checkpoint.
+
+    The result also lists the unchanged ranges, `kept`, which are in hard-linked files.
+    """
     file = shard_name(0, 1) if file == STATE else file  # with several files, state.h5 is needed for the index
     changed: dict[str, NDArray] = {}
     written: dict[str, tuple[Piece, ...]] = {}
@@ -183,7 +198,9 @@ def _packed(file: str, pieces: Sequence[Piece]) -> Iterator[Piece]:
 
 
 def read_back(path: Path, offset: int, name: str, pieces: Sequence[Piece], values: NDArray) -> None:
-    """Verify that a file written by another library holds `pieces`, stored contiguously from byte `offset`.
+    """Read back rows of the array `name` from a newly written file, to detect write errors that MPI-IO did not report.
+
+    `pieces` gives the row ranges and their checksums. They are stored contiguously from byte `offset`.
 
     Raises:
         OSError: A piece does not match its digest.
@@ -213,7 +230,7 @@ def assemble(step: int, token: str, facts: dict[str, Any], shapes: Shapes, parts
     """Build a checkpoint's manifest from the results of all writers.
 
     Raises:
-        ValueError: The pieces do not cover every row of an array exactly once.
+        ValueError: The written row ranges do not cover every row of an array exactly once.
     """
     arrays = {}
     for name, kind in shapes.items():
@@ -226,7 +243,7 @@ def assemble(step: int, token: str, facts: dict[str, Any], shapes: Shapes, parts
 
 
 def write_index(folder: Path, arrays: Mapping[str, ArrayEntry]) -> int:
-    """Write state.h5 as an index of the shard files in `folder`, and return its size in bytes.
+    """Write state.h5, an HDF5 file that presents the shards in `folder` as whole arrays. Return its size in bytes.
 
     Raises:
         OSError: The file cannot be written. The error includes the path.
@@ -240,7 +257,10 @@ def write_index(folder: Path, arrays: Mapping[str, ArrayEntry]) -> int:
 
 
 def _add(file: h5py.File, name: str, entry: ArrayEntry) -> None:
-    """Add an array to the index: an external link if it is stored contiguously in one file, else a virtual dataset."""
+    """Add an array to the HDF5 file that indexes a checkpoint's shards.
+
+    The entry is an external link if the array is stored contiguously in one shard, and a virtual dataset otherwise.
+    """
     # The key is equal for pieces that are consecutive both in the array and in a file.
     runs = groupby(entry.pieces, key=lambda piece: (piece.file, piece.at - piece.start))
     spans = [_merged(list(pieces)) for _, pieces in runs]
@@ -257,6 +277,6 @@ def _add(file: h5py.File, name: str, entry: ArrayEntry) -> None:
 
 
 def _merged(pieces: list[Piece]) -> Piece:
-    """Merge consecutive pieces of one file into a single piece without a digest."""
+    """Merge consecutive row ranges of one file into a single range without a checksum."""
     first, last = pieces[0], pieces[-1]
     return Piece(first.file, first.at, first.start, last.stop, digest="")

@@ -1,4 +1,4 @@
-"""Partition the rows of the arrays among the writer ranks, so that each writes about the same number of bytes."""
+"""Partition a checkpoint's array rows among the ranks that write it, so that each writes about as many bytes."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ class Writer:
 
 
 def writers_of(arrays: Mapping[str, NDArray], ranks: Sequence[int], count: int) -> list[Writer]:
-    """Choose the writer ranks and assign each a file and row ranges.
+    """Choose the ranks that write a checkpoint, and assign each a file and a row range of each array.
 
     Args:
         arrays: Arrays by name.
         ranks: Candidate ranks, in order of preference.
-        count: Number of writers, or 0 for as many as get at least `LEAST` bytes each.
+        count: Number of writers, or 0 to use as many as possible while each still writes about 4 MiB or more.
     """
     nbytes = sum(values.nbytes for values in arrays.values())
     number = min(len(ranks), count or max(1, nbytes // LEAST))
@@ -41,7 +41,10 @@ def writers_of(arrays: Mapping[str, NDArray], ranks: Sequence[int], count: int) 
 
 
 def spread(topology: Sequence[int], per_node: int) -> list[int]:
-    """Return up to `per_node` ranks of each node, in round-robin order over the nodes."""
+    """Return candidate ranks for writing a checkpoint: up to `per_node` per node, in round-robin order over the nodes.
+
+    `topology` holds the node number of each rank.
+    """
     seen: dict[int, int] = {}
     places = []
     for rank, node in enumerate(topology):
@@ -51,11 +54,11 @@ def spread(topology: Sequence[int], per_node: int) -> list[int]:
 
 
 def shares(shapes: Shapes, count: int) -> list[Share]:
-    """Split the concatenated arrays at row boundaries into `count` parts of about equal size in bytes.
+    """Split arrays of the given shapes into `count` shards of about equal size in bytes, cutting only between rows.
 
     Returns:
-        One mapping from array name to row range per part. A part omits the arrays of which it has no rows. An array
-        with zero rows goes to the first part.
+        One mapping from array name to row range per shard. A shard omits the arrays of which it has no rows. An array
+        with zero rows goes to the first shard.
     """
     total = sum(rows(kind) * row_nbytes(kind) for kind in shapes.values())
     cuts = [total * i / count for i in range(count + 1)]
@@ -80,5 +83,5 @@ def _row(offset: float, nbytes: int, most: int) -> int:
 
 
 def own_rows(arrays: Mapping[str, NDArray], share: Share) -> dict[str, NDArray]:
-    """Return views of the rows that `share` selects from each array."""
+    """Return a view of the rows that one rank writes of each array. `share` maps array names to row ranges."""
     return {name: rows_of(arrays[name], first, end) for name, (first, end) in share.items()}

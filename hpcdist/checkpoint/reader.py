@@ -1,4 +1,4 @@
-"""Find and read checkpoints in a single process, without MPI. Every piece that is read is verified by its checksum."""
+"""Find and read checkpoints in a single process, without MPI. All data that is read is verified against checksums."""
 
 from __future__ import annotations
 
@@ -124,7 +124,7 @@ def inspect(path: Path) -> Checkpoint:
 
 
 def incomplete(checkpoint: Checkpoint) -> list[str]:
-    """Return a message for each array whose pieces miss or repeat rows, or refer to a file that is not listed."""
+    """Return a message for each array whose manifest entry omits or repeats rows, or refers to an unlisted file."""
     manifest, found = checkpoint.manifest, []
     for name, entry in manifest.arrays.items():
         if not entry.complete:
@@ -177,12 +177,15 @@ def read_into(rows: NDArray, data: h5py.Dataset, start: int) -> None:
 
 
 def named(name: str, entry: ArrayEntry, piece: Piece) -> str:
-    """Describe a piece for an error message, such as "rows 0 to 99 of weights"."""
+    """Describe a row range of the array `name` for an error message, such as "rows 0 to 99 of weights"."""
     return f"rows {piece.start} to {piece.stop - 1} of {name}" if entry.shape else name
 
 
 class PieceReader(ExitStack):
-    """A context manager that reads a checkpoint piece by piece and keeps its files open until exit."""
+    """Reads a checkpoint one piece (a checksummed range of an array's rows) at a time.
+
+    Use it as a context manager: the checkpoint's files stay open until exit.
+    """
 
     def __init__(self, checkpoint: Checkpoint) -> None:
         super().__init__()
@@ -191,7 +194,7 @@ class PieceReader(ExitStack):
         self._files: dict[str, h5py.File] = {}
 
     def read(self, name: str, piece: Piece, rows: NDArray) -> None:
-        """Read one piece of the array `name` into the contiguous buffer `rows`, and verify its checksum.
+        """Read the row range `piece` of the array `name` into the contiguous buffer `rows`, and verify its checksum.
 
         Raises:
             DamagedCheckpoint: The piece cannot be read or does not match its checksum.
@@ -205,14 +208,16 @@ class PieceReader(ExitStack):
             raise DamagedCheckpoint(self.path, f"{piece.file}: checksum mismatch in {which}, expected {piece.digest}")
 
     def check(self, name: str, piece: Piece) -> None:
-        """Read one piece into a temporary buffer to verify it. Raises `DamagedCheckpoint` if it is damaged."""
+        """Verify the checksum of the row range `piece` of the array `name`. Raises `DamagedCheckpoint` on failure."""
         entry = self.entries[name]
         self.dataset(name, piece)
         shape = (piece.stop - piece.start, *entry.shape[1:]) if entry.shape else ()
         self.read(name, piece, np.empty(shape, entry.dtype))
 
     def dataset(self, name: str, piece: Piece) -> h5py.Dataset:
-        """Return the dataset that holds a piece. Call this before allocating memory for the piece.
+        """Return the HDF5 dataset that holds the row range `piece` of the array `name`, after checking its shape.
+
+        Call this before allocating memory for the rows, because a damaged manifest may state a huge size.
 
         Raises:
             DamagedCheckpoint: The dataset is unreadable, or lacks the dtype or shape that the manifest states.
@@ -250,7 +255,7 @@ def read(checkpoint: Checkpoint) -> dict[str, NDArray]:
         New NumPy arrays, by name.
 
     Raises:
-        DamagedCheckpoint: A piece cannot be read or does not match its checksum.
+        DamagedCheckpoint: Array data cannot be read or does not match its checksum.
     """
     entries = checkpoint.manifest.arrays
     arrays = {}
@@ -265,10 +270,10 @@ def read(checkpoint: Checkpoint) -> dict[str, NDArray]:
 
 
 def check(checkpoint: Checkpoint) -> None:
-    """Verify all checksums of a checkpoint, holding one piece in memory at a time.
+    """Verify all checksums of a checkpoint, holding only one checksummed range of rows in memory at a time.
 
     Raises:
-        DamagedCheckpoint: A piece is damaged. Only the first is reported.
+        DamagedCheckpoint: Array data is damaged. Only the first problem is reported.
     """
     with PieceReader(checkpoint) as contents:
         for name in contents.entries:

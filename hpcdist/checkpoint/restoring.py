@@ -1,4 +1,4 @@
-"""Restore a checkpoint on any number of ranks. Each rank reads and verifies some pieces and sends them to all ranks."""
+"""Restore a checkpoint on any number of ranks. Each rank reads and verifies some of the data and sends it to all."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def restore(comm: MPI.Intracomm, checkpoint: Checkpoint, into: Mapping[str, NDAr
 
     Raises:
         ArgumentError: On all ranks, if an array in `into` does not match the checkpoint.
-        DamagedCheckpoint: On all ranks, if a piece cannot be read or does not match its checksum. The contents of
+        DamagedCheckpoint: On all ranks, if array data cannot be read or does not match its checksum. The contents of
             `into` are then undefined.
     """
     entries = checkpoint.manifest.arrays
@@ -49,7 +49,9 @@ def restore(comm: MPI.Intracomm, checkpoint: Checkpoint, into: Mapping[str, NDAr
 
 
 def broadcast_pieces(comm: MPI.Intracomm, landing: RestoreBuffers, read: Sequence[tuple[int, str, Piece]]) -> None:
-    """Send each piece from the rank that read it to all other ranks. Collective over `comm`.
+    """Send each piece (a range of an array's rows) of a checkpoint from the rank that read it to all other ranks.
+
+    Collective over `comm`.
 
     Args:
         comm: The ranks that restore.
@@ -66,7 +68,10 @@ def broadcast_pieces(comm: MPI.Intracomm, landing: RestoreBuffers, read: Sequenc
 
 
 def _give(comm: MPI.Intracomm, landing: RestoreBuffers, read: Sequence[tuple[int, str, Piece]]) -> None:
-    """Exchange one batch: broadcast large pieces in place, and pack small pieces into one all-gather."""
+    """Send one batch of checkpoint data from the ranks that read it to all ranks.
+
+    Large row ranges are broadcast in place, and small ones are packed into one all-gather.
+    """
     everyone, rank = range(comm.size), comm.rank
     graph, arrays = Graph("restored pieces"), {}
     pieces = sorted(((reader, raw(landing.memory(name, piece))) for reader, name, piece in read), key=itemgetter(0))
@@ -100,7 +105,9 @@ def _give(comm: MPI.Intracomm, landing: RestoreBuffers, read: Sequence[tuple[int
 def agree_on_arrays(
     comm: MPI.Intracomm, entries: Mapping[str, ArrayEntry], into: Mapping[str, NDArray], where: str
 ) -> None:
-    """Check that all ranks request the same arrays and that these match the stored entries. Collective over `comm`.
+    """Check that all ranks restore the same arrays, and that these match the checkpoint's shapes and dtypes.
+
+    Collective over `comm`.
 
     Raises:
         ArgumentError: On all ranks, if the check fails. `where` names the checkpoint in the message.
@@ -124,7 +131,7 @@ def _misfit(entries: Mapping[str, ArrayEntry], into: Mapping[str, NDArray], wher
 
 
 def _read(checkpoint: Checkpoint, pieces: list[tuple[str, Piece]], landing: RestoreBuffers) -> DamagedCheckpoint | None:
-    """Read and verify `pieces`. Return the first `DamagedCheckpoint` error, or None."""
+    """Read and verify the row ranges `pieces` of a checkpoint. Return the first `DamagedCheckpoint` error, or None."""
     try:
         with PieceReader(checkpoint) as contents:
             for name, piece in pieces:

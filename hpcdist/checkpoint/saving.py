@@ -1,7 +1,8 @@
-"""One rank's side of a save in progress, which runs in a background thread so that training can continue.
+"""Save a checkpoint in a background thread on each rank, so that training can continue.
 
-Each writer signals completion with a small marker file in the draft directory. Rank 0 commits once it has seen the
-markers of all writers. The thread makes no MPI calls, because not every MPI library allows them from a second thread.
+Each rank that writes a shard signals completion with a small marker file in the checkpoint's temporary directory. Rank
+0 commits once it has seen all markers. The thread makes no MPI calls, because not every MPI library allows them from a
+second thread.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ FENCE_EVERY = 50  # polls between checks that this run still owns the directory
 
 @dataclass(frozen=True)
 class SaveSpec:
-    """The description of one save, known to all ranks: step, metadata, array shapes, writers and settings."""
+    """Describes one checkpoint save, equal on all ranks: step, metadata, shapes, writing ranks and settings."""
 
     fence: Fence
     draft: Path
@@ -49,7 +50,7 @@ class SaveSpec:
     began: float = field(default_factory=time.perf_counter)
 
     def writer(self, rank: int) -> Writer | None:
-        """Return the writer assignment of `rank`, or None if the rank does not write."""
+        """Return the file and the row ranges that `rank` writes, or None if the rank does not write."""
         return next((each for each in self.writers if each.rank == rank), None)
 
     def share(self, rank: int) -> Share:
@@ -64,7 +65,10 @@ class SaveSpec:
 
 
 def conclude(order: SaveSpec, parts: Sequence[WriterResult]) -> Path:
-    """Commit the checkpoint made of `parts`, prune old checkpoints, and return the new path. Call on rank 0 only."""
+    """Commit a checkpoint, prune old checkpoints, and return the new path. Call on rank 0 only.
+
+    `parts` holds the file sizes and checksums from every rank that wrote a shard.
+    """
     manifest = assemble(order.step, order.fence.token, order.facts, order.shapes, parts)
     if STATE not in manifest.files:
         manifest.files[STATE] = write_index(order.draft, manifest.arrays)
@@ -74,7 +78,7 @@ def conclude(order: SaveSpec, parts: Sequence[WriterResult]) -> Path:
 
 
 class BackgroundSave:
-    """The background thread of one save on one rank. A writer rank writes its shard, and rank 0 also commits.
+    """One rank's background thread for saving a checkpoint. It writes the rank's shard, if any; rank 0 also commits.
 
     Attributes:
         part: The result of this rank's write, or None until it has finished.
@@ -112,7 +116,7 @@ class BackgroundSave:
             self._written.set()
 
     def _write(self) -> list[WriterResult]:
-        """Write this rank's shard, if it has one, and create the marker file for rank 0."""
+        """Write this rank's checkpoint shard, if it has one, and report completion to rank 0 with a marker file."""
         order, writer = self.order, self.order.writer(self.rank)
         if writer is None:
             return []
@@ -125,7 +129,7 @@ class BackgroundSave:
         return [self.part]
 
     def _others(self) -> Iterator[WriterResult]:
-        """Wait for the marker file of each other writer and yield its result."""
+        """Wait until each other writing rank has finished its shard, and yield its file sizes and checksums."""
         for writer in self.order.writers:
             if writer.rank != 0:
                 path = marker_path(self.order.draft, writer.rank)
@@ -141,7 +145,10 @@ class BackgroundSave:
                 path.unlink()
 
     def _reason(self, error: Exception) -> Exception:
-        """Return the root cause of `error`: `FencedOut` if another run has claimed the directory, else `error`."""
+        """Return `FencedOut` if another job has taken over the checkpoint directory, and `error` otherwise.
+
+        A takeover deletes unfinished checkpoints, so it is the root cause of the write errors that follow.
+        """
         try:
             with self.order.fence.held():
                 return error
@@ -173,11 +180,14 @@ class BackgroundSave:
         return self._path, self._ended - self.order.began
 
     def cancel(self) -> None:
-        """Stop the save from being committed, because the rows are about to change or another writer has failed."""
+        """Prevent this checkpoint from being committed.
+
+        Call it if its source arrays will change or another rank failed.
+        """
         self._cancelled.set()
 
     def abandon(self) -> None:
-        """Cancel the save, join the thread and remove the draft directory. Call on rank 0 only."""
+        """Cancel the save, join its thread and delete the unfinished checkpoint. Call on rank 0 only."""
         self.cancel()
         if self._thread.ident is not None:  # it was started
             self._thread.join()

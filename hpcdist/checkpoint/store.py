@@ -53,8 +53,9 @@ class Timing:
 class Store:
     """Saves and restores checkpoints of arrays that are replicated on all ranks.
 
-    Creating a store claims the directory, so that earlier runs can no longer commit to it. The constructor and all
-    methods are collective over `comm`. Use the store as a context manager, or call `close`, to wait for the last save.
+    Creating a store takes ownership of the checkpoint directory, so that earlier jobs can no longer commit to it. The
+    constructor and all methods are collective over `comm`. Use the store as a context manager, or call `close`, to wait
+    for the last save.
 
     Args:
         comm: The ranks of the run. The communicator is duplicated.
@@ -62,14 +63,14 @@ class Store:
         keep: Number of committed checkpoints to keep, at least 1.
         layout: "shards" writes one file per writer rank and an index. "single" writes one file from one rank.
             "collective" writes one file from all ranks through parallel HDF5, and always blocks until the commit.
-        writers: Number of ranks that write shards. With 0, up to 4 ranks per node write at least 4 MiB each.
+        writers: Number of ranks that write shards. 0 picks up to 4 per node, with at least 4 MiB of data each.
         background: Whether `save` returns as soon as the arrays are copied, instead of waiting for the commit.
         compression: "none" or "gzip". The collective layout cannot compress.
         incremental: Whether a writer hard-links its unchanged data from the previous checkpoint, if at least half of
             its bytes are unchanged.
         rate: Maximum write rate per writer in bytes per second, or 0 for no limit. A limit leaves bandwidth for other
             traffic on a shared network.
-        fence: An existing claim on `directory`, to use instead of making a new one.
+        fence: The proof of ownership of `directory`, if this job has already taken it.
 
     Raises:
         AgreedError: On all ranks, if an argument is invalid or differs between ranks, or the directory is unusable.
@@ -150,8 +151,8 @@ class Store:
 
         Raises:
             ArgumentError: On all ranks, if an array in `into` does not match the checkpoint.
-            DamagedCheckpoint: On all ranks, if a piece cannot be read or does not match its checksum. The contents of
-                `into` are then undefined. Call `put_aside` and `newest` to fall back to an older checkpoint.
+            DamagedCheckpoint: On all ranks, if array data cannot be read or does not match its checksum. The contents
+                of `into` are then undefined. Call `put_aside` and `newest` to fall back to an older checkpoint.
         """
         restore(self.comm, checkpoint, into)
 
@@ -196,7 +197,7 @@ class Store:
 
         Raises:
             AgreedError: On all ranks, if this save or the previous one failed on any rank. Causes include a write
-                error, another run claiming the directory, and a step, name, shape or dtype that differs between ranks.
+                error, a takeover of the directory, and a step, name, shape or dtype that differs between ranks.
         """
         self.wait()
         began = time.perf_counter()
@@ -234,7 +235,10 @@ class Store:
         self._saving = None
 
     def _start_writing(self, order: SaveSpec, arrays: Mapping[str, NDArray]) -> None:
-        """Start the thread that writes this rank's rows. They are copied first in background mode or from a device."""
+        """Start the thread that writes this rank's checkpoint shard.
+
+        The data is first copied to host buffers if the save runs in the background or the arrays are on a device.
+        """
         own = own_rows(arrays, order.share(self.comm.rank))
         copied = self.background or any(map(accelerator_of, own.values()))
         rows = on_all(self.comm, lambda: (self._snapshot.take if copied else _contiguous)(own))
@@ -243,7 +247,10 @@ class Store:
         on_all(self.comm, lambda: saving.start(rows))
 
     def _write_together(self, order: SaveSpec, arrays: Mapping[str, NDArray]) -> None:
-        """Write and commit in the foreground, because parallel HDF5 needs all ranks at once."""
+        """Write one shared checkpoint file from all ranks and commit it.
+
+        This blocks, because parallel HDF5 is collective.
+        """
         arrays = on_all(self.comm, lambda: {name: in_host(values) for name, values in arrays.items()})
         part = write_collective(order.draft / STATE, self.comm, arrays, order.share(self.comm.rank))
         parts = self.comm.gather(part)
@@ -253,7 +260,7 @@ class Store:
 
     @property
     def failed(self) -> bool:
-        """Whether the save in progress has failed on this rank. The next `save` or `wait` then raises everywhere."""
+        """Whether the save in progress has failed on this rank. The next `save` or `wait` then raises on all ranks."""
         return bool(self._saving and self._saving.trouble)
 
     def wait(self) -> Path | None:

@@ -18,18 +18,21 @@ from hpcdist.util.atomic_files import drafts_of, fsync, write_text
 
 
 def claim(directory: Path) -> Fence:
-    """Claim a checkpoint directory, fencing out its previous owner, and remove the unfinished saves of earlier runs."""
+    """Take ownership of a checkpoint directory, so that earlier jobs cannot commit to it.
+
+    Also remove their unfinished saves.
+    """
     fence = Fence(directory)
     remove_leftovers(fence)
     return fence
 
 
 def begin(fence: Fence, step: int) -> Path:
-    """Create and return the draft directory in which the checkpoint for `step` is written before its commit.
+    """Create and return the temporary directory in which the checkpoint for `step` is written before its commit.
 
     Raises:
         ValueError: `step` is negative.
-        FencedOut: Another run has claimed the directory.
+        FencedOut: Another job has taken over the checkpoint directory.
         FileExistsError: A checkpoint of this step or a later one exists.
     """
     final = fence.directory / directory_name(step)
@@ -44,19 +47,22 @@ def begin(fence: Fence, step: int) -> Path:
 
 
 def _unused(fence: Fence, name: str) -> Path:
-    """Return an unused draft path. An interrupted save of the same step may still be writing to its own draft."""
+    """Return an unused path for the temporary directory of the checkpoint `name`.
+
+    The usual path may be taken, because an interrupted save of the same step may still be writing to it.
+    """
     suffix = draft_suffix(fence.token)
     drafts = (fence.directory / f"{name}{again}{suffix}" for again in chain([""], (f".{n}" for n in count(2))))
     return next(draft for draft in drafts if not draft.exists())
 
 
 def commit(fence: Fence, draft: Path, manifest: Manifest) -> Path:
-    """Write the manifest and atomically rename the draft directory to its final path, which is returned.
+    """Commit a checkpoint: write its manifest, and atomically rename its temporary directory `draft` to step-N.
 
-    The data files in `draft` must already be fsynced.
+    The data files in `draft` must already be fsynced. Returns the new path.
 
     Raises:
-        FencedOut: Another run has claimed the directory. Nothing was committed.
+        FencedOut: Another job has taken over the checkpoint directory. Nothing was committed.
         OSError: The manifest cannot be written, or the rename fails.
     """
     final = fence.directory / directory_name(manifest.step)
@@ -75,7 +81,10 @@ def _refuse_to_replace(final: Path) -> None:
 
 
 def _refuse_to_go_back(fence: Fence, step: int) -> None:
-    """Raise if a later checkpoint exists. An older one would be pruned first and never found as the newest."""
+    """Raise `FileExistsError` if the checkpoint directory holds a checkpoint later than `step`.
+
+    A checkpoint saved out of order would be pruned first, and a restart would never resume from it.
+    """
     newest = max((step_of(path.name) for path in committed(fence.directory)), default=-1)
     if newest > step:
         raise FileExistsError(
@@ -103,13 +112,16 @@ def prune(fence: Fence, keep: int) -> list[Path]:
 
 
 def leftovers(directory: Path, token: str = "") -> list[Path]:
-    """Return the draft directories of all runs except the one with `token`, and any temporary OWNER files."""
+    """Return the unfinished checkpoints and temporary files in a checkpoint directory.
+
+    Unfinished checkpoints of the job with ID `token` are excluded.
+    """
     drafts = [path for path in directory.glob("step-*.tmp-*") if not path.name.endswith(draft_suffix(token))]
     return [*drafts, *drafts_of(directory / OWNER)]
 
 
 def remove_leftovers(fence: Fence) -> list[Path]:
-    """Remove the draft directories of runs that were killed or fenced out, and return their paths."""
+    """Remove the unfinished checkpoints that earlier jobs left in the checkpoint directory, and return their paths."""
     found = leftovers(fence.directory, fence.token)
     for path in found:
         if path.is_dir():

@@ -1,4 +1,4 @@
-"""Text and graphical views of a schedule. Figures have one line per rank and one arrow per transfer."""
+"""Show a collective's communication schedule as a text table, or as a figure with one arrow per transfer."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ FAN = 0.3  # label position if the sender has several messages, as a fraction of
 
 
 def grid(schedule: Schedule) -> str:
-    """Format a rank-by-step table of received chunks: `+c2<0` reduces chunk 2 from rank 0, `=c2<0` overwrites it."""
+    """Format a schedule as a text table of the chunks that each rank (row) receives in each step (column).
+
+    `+c2<0` means that data from rank 0 is reduced into chunk 2, and `=c2<0` that it overwrites chunk 2.
+    """
     cells: dict[tuple[int, int], list[str]] = {}
     for number, step in enumerate(schedule.steps):
         for row in step.rows():
@@ -50,7 +53,7 @@ def draw(schedule: Schedule, path: Path, nodes: Sequence[int] | None = None) -> 
     Args:
         schedule: The schedule to draw.
         path: Output file (.png, .svg or .pdf). Missing directories are created.
-        nodes: The node of each rank. If there are several nodes, alternate nodes are shaded.
+        nodes: The compute node number of each rank. If there are several nodes, every second one is shaded.
 
     Raises:
         ValueError: If the schedule has more than `MOST_ARROWS` transfers.
@@ -91,7 +94,7 @@ def draw(schedule: Schedule, path: Path, nodes: Sequence[int] | None = None) -> 
 
 
 def _shade(axes: Axes, nodes: Sequence[int]) -> None:
-    """Shade the ranks of alternate nodes, and label each node."""
+    """Show which ranks share a compute node: label each node, and shade the background of every second one."""
     names = dict.fromkeys(nodes)
     if len(names) < 2:
         return
@@ -118,7 +121,7 @@ def _arrows(axes: Axes, step: int, row: Transfer, colours: ScalarMappable | None
 
 
 def _label(axes: Axes, step: int, row: Transfer, alone: bool) -> None:
-    """Label an arrow with its chunk indices, close to the sender so that crossing arrows do not hide the label."""
+    """Label a transfer's arrow with its chunk indices, close to the sender so that crossing arrows do not hide it."""
     last = f"..{row.dst_chunk + row.count - 1}" if row.count > 1 else ""
     way = min(FAN, NEAR / abs(row.dst - row.src)) if alone else FAN
     place = step + 0.15 + 0.7 * way, row.src + way * (row.dst - row.src)

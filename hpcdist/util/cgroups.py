@@ -38,7 +38,7 @@ def available_memory(root: Path = CONTROL_GROUPS, groups: str | None = None) -> 
 
 
 def allocatable_memory() -> int:
-    """Return the bytes that this one process can still allocate: `available_memory`, within `ulimit -v`."""
+    """Return the bytes that this process can still allocate, within free memory, cgroup limits and `ulimit -v`."""
     limit = resource.getrlimit(resource.RLIMIT_AS)[0]
     if limit == resource.RLIM_INFINITY:
         return available_memory()
@@ -46,7 +46,10 @@ def allocatable_memory() -> int:
 
 
 def require_memory(nbytes: float, what: str, advice: str) -> None:
-    """Raise `ValueError`, ending in `advice`, if this process cannot allocate the `nbytes` that `what` needs."""
+    """Raise `ValueError` if this process cannot allocate `nbytes` bytes.
+
+    The message names the consumer of the memory, `what`, and ends with the remedy `advice`.
+    """
     if nbytes > (free := allocatable_memory()):
         raise ValueError(
             f"{what} needs about {format_bytes(nbytes)} of memory, but only {format_bytes(free)} is available; {advice}"
@@ -54,7 +57,7 @@ def require_memory(nbytes: float, what: str, advice: str) -> None:
 
 
 def _folders(controller: str, root: Path, groups: str | None) -> Iterator[Path]:
-    """Yield the directories of this process's cgroups for `controller`, and those of their ancestors."""
+    """Yield the directories of this process's cgroups and their ancestors, for the "cpu" or "memory" `controller`."""
     text = Path("/proc/self/cgroup").read_text(encoding="utf-8") if groups is None else groups
     for line in text.splitlines():
         number, controllers, path = line.split(":", 2)

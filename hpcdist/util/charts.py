@@ -46,7 +46,7 @@ def save(figure: Figure, files: list[Path], **options: Any) -> list[Path]:
 
 
 def keep_text_literal(figure: Figure) -> None:
-    """Make the titles, axis labels and legends show their text as it is: `$` starts no formula.
+    """Turn off Matplotlib's math parsing in a figure's titles, axis labels and legends, so that `$` is shown as is.
 
     Tick labels are left alone, because those of logarithmic axes are formulas.
     """
@@ -95,16 +95,19 @@ def over_sizes(axes: Axes, sizes: Sequence[int]) -> None:
 
 
 def style(number: int) -> dict[str, Any]:
-    """Return the line style of curve `number`. The first 24 styles are distinct, and the first 8 in greyscale too."""
+    """Return Matplotlib line options (colour, marker, dashes) for the curve with index `number`.
+
+    The first 24 styles are distinct, and the first 8 are also distinct in greyscale.
+    """
     colour, marker = COLOURS[number % len(COLOURS)], MARKERS[(number + number // len(COLOURS)) % len(MARKERS)]
     dashes = DASHES[number % len(DASHES)]
     return {"color": colour, "marker": marker, "markersize": 4.5, "linewidth": 1.3, "linestyle": dashes}
 
 
 def draw(axes: Axes, curves: Mapping[str, Curve], limit: str = "") -> None:
-    """Plot each curve's medians as a line and its spread as a band. The curve named `limit` is dashed and black.
+    """Plot measurements against buffer size: for each curve, a line for the medians and a band for the variation.
 
-    Points without a spread (the run gave a wrong result) are skipped.
+    The curve named `limit` is the baseline, drawn dashed and black. Points without a measurement (None) are skipped.
     """
     for number, (label, points) in enumerate(curves.items()):
         line_style = LIMIT if label == limit else style(number)
@@ -125,7 +128,7 @@ def ratios(axes: Axes) -> None:
 
 
 def finish(figure: Figure, title: str, order: Callable[[Line2D], Any] | None = None) -> Figure:
-    """Add the title and a legend with one entry per curve, sorted by the key `order` or in drawing order."""
+    """Add a title and a legend with one entry per curve to `figure`. `order` is a sort key for the legend entries."""
     lines: dict[str, Any] = {}
     for axes in figure.axes:
         for line, name in zip(*axes.get_legend_handles_labels(), strict=True):

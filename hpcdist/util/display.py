@@ -1,4 +1,4 @@
-"""Progress display for a sweep, with an estimate of the remaining time, written to rank 0's stderr."""
+"""Show a benchmark's progress and estimated remaining time on rank 0's stderr."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ EVERY = 30.0  # seconds between progress lines when stderr is not a terminal
 
 
 class Progress:
-    """Progress line for a sequence of measurement points.
+    """Progress line for a benchmark that measures a sequence of points, such as one per buffer size.
 
     On a terminal the line is overwritten in place. Behind an MPI launcher, which forwards only whole lines, each point
     gets its own line. If stderr is redirected to a file, a line is written at most every `EVERY` seconds.
@@ -38,7 +38,7 @@ class Progress:
             self._write("")
 
     def show(self, number: int, what: str) -> None:
-        """Report that point `number` (counted from 0), described by `what`, is being measured."""
+        """Show that the benchmark is starting measurement `number` (counted from 0), described by `what`."""
         now = monotonic()
         if now - self.said >= self.every:
             self.said = now

@@ -27,7 +27,10 @@ def traffic() -> dict[str, tuple[int, int]]:
 
 
 def since(before: dict[str, tuple[int, int]]) -> dict[str, dict[str, int]]:
-    """Return the bytes sent and received since the `traffic` snapshot `before`, omitting idle interfaces."""
+    """Return the bytes (sent, received) per network interface since `before`, an earlier result of `traffic()`.
+
+    Idle interfaces are omitted.
+    """
     found = {}
     for name, now in traffic().items():
         sent, received = (new - old for new, old in zip(now, before.get(name, (0, 0)), strict=True))

@@ -91,7 +91,7 @@ def connect(contact: Contact, secret: bytes, question: JsonRequest, limit: float
     """Connect to a `Listener`, authenticate, send the request `question`, and return the open socket.
 
     Raises:
-        Silent: If the listener does not reply within `limit` seconds or fails authentication.
+        PeerUnresponsive: If the listener does not reply within `limit` seconds or fails authentication.
         ConnectionRefusedError: If the host is reachable but no process listens on the port.
         OSError: If the host is unreachable.
     """
@@ -126,7 +126,7 @@ def ask(
         answers: Timeout in seconds for the reply, or None to wait indefinitely.
 
     Raises:
-        Silent: If no reply arrives.
+        PeerUnresponsive: If no reply arrives.
         OSError: If the connection fails; see `connect`.
     """
     with connect(contact, secret, question, limit) as connection:
@@ -153,7 +153,10 @@ def authenticate(connection: socket.socket, secret: bytes, listens: bool) -> Non
 
 
 def _proof(secret: bytes, listens: bool, nonces: bytes) -> bytes:
-    """Return the HMAC of the nonces and the sender's role. The role prevents a peer from reflecting a response."""
+    """Return the HMAC that answers an authentication challenge and proves knowledge of `secret`.
+
+    It covers the sender's role (server or client), so that a peer cannot send the same answer back as its own.
+    """
     return hmac.digest(secret, bytes([listens]) + nonces, "sha256")
 
 

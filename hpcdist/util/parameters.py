@@ -12,7 +12,7 @@ from hpcdist.util.text_files import printable
 
 
 class Parsed(click.ParamType):
-    """Click parameter type that parses a string with `read`. Other values, such as defaults, pass through."""
+    """Click parameter type that converts a string with the function `read`. Non-string values pass through."""
 
     def __init__(self, name: str, read: Callable[[str], Any]) -> None:
         self.name, self.read = name, read
@@ -35,7 +35,10 @@ class Listed(Parsed):
 
 
 class Chosen(Listed):
-    """Click parameter type for a comma-separated subset of the names in `there`. Errors call an item a `kind`."""
+    """Click parameter type for a comma-separated list of names, each of which must be one of the choices `there`.
+
+    `kind` is the noun for one item in error messages, such as "algorithm".
+    """
 
     def __init__(self, name: str, kind: str, there: Collection[str]) -> None:
         def read(text: str) -> str:
@@ -47,10 +50,10 @@ class Chosen(Listed):
 
 
 class _OneLineUsageError(click.UsageError):
-    """A usage error without the usage summary, which does not help when a value is well formed but unusable."""
+    """A click usage error that prints only its message, for errors where the command's usage line would not help."""
 
     def show(self, file: IO[Any] | None = None) -> None:
-        """Print the message alone."""
+        """Print the error message without the command's usage line."""
         click.ClickException.show(self, file)
 
 

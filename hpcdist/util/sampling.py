@@ -1,4 +1,4 @@
-"""Helpers for benchmarks: the order of cases in each round, summary statistics, and timestamps."""
+"""Helpers for benchmarks: the order in which to repeat measurements, summary statistics, and timestamps."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ STUDENT = {1: 6.314, 2: 2.920, 3: 2.353, 4: 2.132, 5: 2.015, 6: 1.943, 7: 1.895,
 
 
 def order(items: Sequence[T], number: int) -> list[T]:
-    """Return the order in which to measure `items` in round `number`.
+    """Return the order in which to measure `items` in repetition (round) `number` of a benchmark, to avoid order bias.
 
     The first item rotates every two rounds. Odd rounds reverse the preceding round, so that an item does not always
     run after the same neighbour.
@@ -45,7 +45,10 @@ class Spread:
 
     @classmethod
     def paired(cls, limit: Sequence[float], ours: Sequence[float]) -> Spread:
-        """Summarize the per-round time ratios `limit / ours`: 1 matches the baseline, 0.5 is twice as slow."""
+        """Summarize the speed relative to a baseline, from pairs of times: baseline `limit[i]` and measured `ours[i]`.
+
+        Each ratio is baseline time / measured time, so 1 matches the baseline and 0.5 is twice as slow.
+        """
         return cls.of([a / b for a, b in zip(limit, ours, strict=True)])
 
     @classmethod

@@ -1,4 +1,4 @@
-"""The one way to read users' text files: data tables, configs, topologies, pipeline schedules and JSON.
+"""Read users' text files: data tables, configs, topologies, pipeline schedules and JSON.
 
 A file may be gzip-compressed, and encoded as UTF-8, UTF-16 or UTF-32, with or without a byte-order mark, and with any
 line ending. Every error is a `TextFileError` of one line that names the file, and the line where that is known.
@@ -136,7 +136,7 @@ def _parsed(parse: Callable[[str], Any], text: str, where: object, language: str
 
 
 def suggestion(word: str, known: Iterable[str]) -> str:
-    """Return the end of an error about an unknown key: the closest known key, or else all of them."""
+    """Return a hint for an error about the unknown key `word`: "did you mean X?", or else a list of the valid keys."""
     names = list(known)
     close = difflib.get_close_matches(word.lower().replace("-", "_"), names, n=1)
     if close:

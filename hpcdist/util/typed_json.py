@@ -24,7 +24,7 @@ def text(document: Any, indent: int | None = 1) -> str:
 
 
 def lines(document: Any, depth: int) -> str:
-    """Serialize `document` like `text`, but write each value nested `depth` levels deep on a single line."""
+    """Serialize `document` as JSON, indenting only the outer `depth` levels. Each deeper value stays on one line."""
     return _lines(document, depth, "\n") + "\n"
 
 
@@ -77,7 +77,7 @@ def convert(document: Any, kind: type[T], where: str) -> T:
 
 
 def convert_exactly(document: Any, kind: type[T], where: str) -> T:
-    """Convert like `convert`, but refuse a key that `kind` does not declare and suggest the closest one."""
+    """Convert parsed JSON to the type `kind`, rejecting unknown keys with an error that suggests the closest one."""
     _refuse_unknown_keys(document, inspect.type_info(kind), where, "")
     return convert(document, kind, where)
 
@@ -95,7 +95,10 @@ def _refuse_unknown_keys(document: Any, kind: inspect.Type, where: str, place: s
 
 
 def _at(document: Any, place: str) -> Any:
-    """Return the value at a path such as `rules[0].size`. Stops at `[...]`, msgspec's placeholder for a dict key."""
+    """Return the value in a JSON document at a path from a msgspec error, such as `rules[0].size`.
+
+    The lookup stops at `[...]`, which msgspec writes in place of a dict key.
+    """
     for name, index in re.findall(r"(\w+)|\[(\d+)\]", place.partition("[...]")[0]):
         document = document[int(index)] if index else document[name]
     return document

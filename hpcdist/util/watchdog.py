@@ -2,8 +2,8 @@
 
 Environment variables:
     HPCDIST_TIMEOUT: Seconds without progress before a report (default 60). 0 or "off" disables the watchdog.
-    HPCDIST_TIMEOUT_ACTION: "warn" (default) only reports, "abort" also aborts the job, and "evict" kills stopped
-        ranks if the job tolerates rank failures.
+    HPCDIST_TIMEOUT_ACTION: "warn" (default) only reports, "abort" also aborts the job, and "evict" kills suspended
+        ranks (SIGSTOP) if the job tolerates rank failures.
 
 Reports go to the logger "hpcdist.util.watchdog" at level WARNING, and the notice before an abort at level ERROR.
 They appear on stderr unless the program configures logging.
@@ -69,7 +69,7 @@ def action() -> str:
 
 
 class _Observation(NamedTuple):
-    """The last progress value of an operation, when it first appeared, and when to warn (monotonic seconds)."""
+    """A watched operation's last progress value, when it was first seen, and when to warn (monotonic seconds)."""
 
     progress: Hashable | None
     since: float
@@ -77,7 +77,7 @@ class _Observation(NamedTuple):
 
 
 def _try_query(query: Callable[[], Hashable]) -> Hashable:
-    """Return the result of `query`, or the repr of its exception.
+    """Call `query`, a status method of a watched operation, and return its result or the repr of its exception.
 
     The watched operation runs concurrently and may free the state that the query reads.
     """
@@ -88,21 +88,24 @@ def _try_query(query: Callable[[], Hashable]) -> Hashable:
 
 
 def _report(text: str, level: int = logging.WARNING) -> None:
-    """Log a report. A closed stderr or a failing handler must not stop the watchdog or prevent the abort."""
+    """Log a watchdog message, ignoring logging errors so that they cannot stop the watchdog or prevent an abort."""
     with contextlib.suppress(Exception):
         logger.log(level, text)
 
 
 class _MainThread:
-    """Detects that the main thread is blocked in hpcdist code outside a registered wait, such as an MPI call."""
+    """Lets the watchdog detect that the main thread is stuck on one line of hpcdist code, for example in an MPI call.
+
+    This covers blocking calls that were not registered with the watchdog.
+    """
 
     def __init__(self) -> None:
         self._where = ""
 
     def progress(self) -> Hashable | None:
-        """Return the main thread's current instruction, or None if it is outside hpcdist or sleeping.
+        """Return the main thread's position in the bytecode, which stays the same while the thread is blocked.
 
-        Polling loops, which sleep, handle their own timeouts.
+        Return None if the thread is outside hpcdist, or is sleeping in a polling loop, which has its own timeout.
         """
         frame = sys._current_frames().get(threading.main_thread().ident or 0)
         if frame is None or not frame.f_code.co_filename.startswith(PACKAGE):
@@ -155,7 +158,10 @@ class Watchdog:
             self._poll_once()
 
     def _poll_once(self) -> None:
-        """Report stalled operations. A separate method, so that the sleeping thread holds no references."""
+        """Check all watched operations once, report those that have stalled, and abort the job if so configured.
+
+        This is a separate method so that the thread holds no references to the operations while it sleeps.
+        """
         warnings: list[str] = []
         with self._lock:
             for thing, seen in list(self._watched.items()):
@@ -173,9 +179,9 @@ class Watchdog:
             self.abort()
 
     def _check(self, thing: Watched, seen: _Observation | None, now: float, warnings: list[str]) -> _Observation:
-        """Append a warning if `thing` has stalled past its deadline, and return its updated state.
+        """Add a message to `warnings` if the operation `thing` has made no progress for too long.
 
-        The next warning is due when the total waiting time has doubled.
+        Return the observation to pass as `seen` next time. The next warning is due when the waiting time has doubled.
         """
         progress = _try_query(thing.progress)
         if progress is None or seen is None or seen.progress != progress:
@@ -219,7 +225,7 @@ _waits = threading.local()
 
 @contextlib.contextmanager
 def waiting(what: str | Callable[[], str]) -> Iterator[None]:
-    """Register a wait with the watchdog for the duration of the block.
+    """Mark a `with` block as a blocking wait, so that the watchdog reports `what` if the block hangs.
 
     Args:
         what: Description of the wait, or a function that returns one. The function is called from the watchdog

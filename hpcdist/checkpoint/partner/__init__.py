@@ -1,8 +1,8 @@
 """Partner copies: in-memory checkpoints of the newest state, with each shard stored on two nodes.
 
     /dev/shm/hpcdist-1000/                   one directory per user ID, mode 0700
-      checkpoints-3fa9c1d2e0b4a687/          the key: identifies one run across its restarts
-        step-00000120.9f0c2a7be514/          a committed generation: step, and token of the launch that wrote it
+      checkpoints-3fa9c1d2e0b4a687/          identifies one training run across its restarts
+        step-00000120.9f0c2a7be514/          one committed checkpoint: its step and the ID of the job that wrote it
           share-0001-of-0004                 a local rank's shard: its rows of the arrays, concatenated
           share-0003-of-0004.copy            a copy of the shard of a rank on another node
           manifest.json                      describes the full state; identical on all nodes

@@ -1,4 +1,4 @@
-"""The format of a partner-copy shard file: its rows of all arrays, concatenated and split into checksummed pieces."""
+"""The format of one shard file of an in-memory checkpoint: raw array rows, concatenated and checksummed in ranges."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Bytes = NDArray[np.uint8]
 
 
 class ShardPiece(NamedTuple):
-    """One piece of a shard: rows [start, stop) of the array `name`, stored at the byte range `where` of the file."""
+    """Rows [start, stop) of the array `name`, and the byte range `where` that they occupy in a shard file."""
 
     name: str
     start: int
@@ -36,12 +36,15 @@ def share_name(number: int, count: int) -> str:
 
 
 def nbytes_of(share: Share, shapes: Shapes) -> int:
-    """Return the total size in bytes of the rows that `share` selects."""
+    """Return the size in bytes of a checkpoint shard. `share` maps array names to the shard's row ranges."""
     return sum((end - first) * row_nbytes(shapes[name]) for name, (first, end) in share.items())
 
 
 def cut(share: Share, shapes: Shapes) -> Iterator[ShardPiece]:
-    """Split a shard into pieces of at most `layout.PIECE` bytes. An array with zero rows gives one empty piece."""
+    """Split a checkpoint shard into the row ranges that get one checksum each: at most 64 MiB, or one row.
+
+    An array with zero rows gives one empty range.
+    """
     at = 0
     for name, (first, end) in share.items():
         nbytes = row_nbytes(shapes[name])
@@ -54,13 +57,13 @@ def cut(share: Share, shapes: Shapes) -> Iterator[ShardPiece]:
 
 
 def fill(memory: Bytes, arrays: Mapping[str, NDArray], share: Share, shapes: Shapes) -> None:
-    """Pack the rows that `share` selects from `arrays` into the shard buffer `memory`."""
+    """Pack one checkpoint shard into the byte buffer `memory`. `share` gives the row range to take from each array."""
     for name, start, stop, where in cut(share, shapes):
         memory[where] = raw(np.ascontiguousarray(in_host(rows_of(arrays[name], start, stop))))
 
 
 def describe(memory: Bytes, file: str, share: Share, shapes: Shapes) -> WriterResult:
-    """Checksum the shard buffer `memory` and return its pieces, for the manifest."""
+    """Checksum the shard in the buffer `memory`, and return its size and row ranges for the checkpoint manifest."""
     pieces: dict[str, tuple[Piece, ...]] = dict.fromkeys(share, ())
     for name, start, stop, where in cut(share, shapes):
         pieces[name] += (Piece(file, start - share[name][0], start, stop, digest(memory[where])),)
@@ -68,13 +71,13 @@ def describe(memory: Bytes, file: str, share: Share, shapes: Shapes) -> WriterRe
 
 
 def read(path: Path, manifest: Manifest, share: str, memory_of: Callable[[str, Piece], Bytes | None]) -> None:
-    """Read a shard file and verify its size and checksums.
+    """Read one shard file of an in-memory checkpoint, and verify its size and checksums.
 
     Args:
-        path: The shard file or its partner copy.
+        path: The shard file, or its replica.
         manifest: The manifest of the saved state.
         share: The shard's name in the manifest.
-        memory_of: Maps an array name and a piece to its destination buffer, or to None to skip the piece.
+        memory_of: Maps an array name and a row range to its destination buffer, or to None to skip those rows.
 
     Raises:
         DamagedCheckpoint: The file is unreadable, has the wrong size or fails a checksum.
@@ -94,7 +97,7 @@ def read(path: Path, manifest: Manifest, share: str, memory_of: Callable[[str, P
 
 
 def _places(manifest: Manifest, share: str) -> Iterator[tuple[str, Piece, int]]:
-    """Yield (array name, piece, byte offset in the file) for each piece of a shard."""
+    """Yield (array name, row range, byte offset in the file) for each row range in the shard file named `share`."""
     at = 0
     for name, entry in manifest.arrays.items():
         for piece in entry.pieces:

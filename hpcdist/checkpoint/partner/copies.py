@@ -36,7 +36,7 @@ ONE_NODE = (
 
 @dataclass(frozen=True)
 class PartnerSaveSpec:
-    """The description of one in-memory save, the same on all ranks: generation name, step, metadata and sharding."""
+    """The description of one in-memory save, equal on all ranks: directory name, step, metadata and sharding."""
 
     name: str
     step: int
@@ -62,7 +62,7 @@ class PartnerCopies:
 
     Args:
         comm: The ranks of the run. The communicator is duplicated.
-        key: Identifies the run across restarts. Only copies with the same key are found. See `key_of`.
+        key: Identifies the training run across restarts. Only copies with the same key are found. See `key_of`.
         folder: A directory in node-local memory (tmpfs) that persists after the job ends.
         topology: The node number of each rank. Detected by default.
         token: Identifies this launch of the run, such as `Fence.token`. Rank 0's value is used. Random by default.
@@ -110,7 +110,7 @@ class PartnerCopies:
     # --- save ---
 
     def save(self, step: int, arrays: Mapping[str, NDArray], facts: dict[str, Any]) -> None:
-        """Save the state to node memory, then delete the previous state. Blocks until all nodes have committed.
+        """Save an in-memory checkpoint, then delete the previous one. Blocks until all nodes have committed it.
 
         Args:
             step: Number of completed steps. It must be greater than at the previous save.
@@ -175,7 +175,10 @@ class PartnerCopies:
         return None
 
     def _begin(self, order: PartnerSaveSpec) -> None:
-        """Remove unusable generations and create the draft directory, on the first rank of each node."""
+        """Remove this node's unusable in-memory checkpoints, and create a temporary directory for the new one.
+
+        Only the lowest rank of each node does this.
+        """
         if not self._place.leads:
             return
         if self._old is None:
@@ -190,19 +193,19 @@ class PartnerCopies:
         return sum(-(-order.nbytes(share) // mmap.PAGESIZE) * mmap.PAGESIZE for share in shares)
 
     def _reserve(self, order: PartnerSaveSpec, files: dict[int, Bytes]) -> None:
-        """Create and map the files for this rank's shard and for the partner shards that it will receive."""
+        """Create and memory-map the files for this rank's shard and for the replicas that it stores for other ranks."""
         rank, draft = self._place.rank, self._node.draft(order.name)
         files[rank] = reserve(draft / order.file(rank), order.nbytes(rank))
         for other in self._place.kept(rank):
             files[other] = reserve(draft / (order.file(other) + COPY), order.nbytes(other))
 
     def _fill(self, order: PartnerSaveSpec, files: Mapping[int, Bytes], arrays: Mapping[str, NDArray]) -> None:
-        """Copy this rank's rows into its mapped shard file."""
+        """Copy this rank's rows of `arrays` into its memory-mapped shard file."""
         rank = self._place.rank
         fill(files[rank], arrays, order.shares[rank], order.shapes)
 
     def _exchange(self, order: PartnerSaveSpec, files: Mapping[int, Bytes]) -> Manifest:
-        """Exchange shards with the partners, check that both copies of each match, and return the manifest."""
+        """Send each rank's shard to the rank that stores its replica, compare checksums, and return the manifest."""
         rank = self._place.rank
         partner = self._place.partners[rank]
         outgoing = {partner: files[rank]} if partner != rank else {}
@@ -229,7 +232,7 @@ class PartnerCopies:
             self._node.commit(order.name, manifest)
 
     def _remove_old(self, order: PartnerSaveSpec) -> None:
-        """Remove the generations that preceded this save, but none that another launch has written since."""
+        """Remove this node's older in-memory checkpoints. Any that another job has written meanwhile are kept."""
         if self._place.leads:
             self._node.remove((self._old or set()) - {order.name})
             self._old = {order.name}
@@ -237,14 +240,14 @@ class PartnerCopies:
     # --- restore ---
 
     def newest(self) -> Recovery | None:
-        """Find the newest state for which this job's nodes hold an intact copy of every shard.
+        """Find the newest in-memory checkpoint for which this job's nodes hold an intact copy of every shard.
 
         The number and placement of the ranks may differ from the job that saved. Damaged or missing copies are
         reported in `notes`. Nothing is modified; unusable copies are removed by the first `save`.
 
         Returns:
-            The state, or None if there is none. Compare its `step` with that of the newest checkpoint on disk to choose
-            between them.
+            The checkpoint, or None if there is none. Compare its `step` with that of the newest checkpoint on disk to
+            choose between them.
 
         Raises:
             AgreedError: On all ranks, if a newer hpcdist wrote copies with this key. They are left in place.
@@ -257,7 +260,7 @@ class PartnerCopies:
         return found
 
     def restore(self, recovery: Recovery, into: Mapping[str, NDArray]) -> None:
-        """Load a saved state into existing arrays on all ranks.
+        """Load an in-memory checkpoint into existing arrays on all ranks.
 
         After the loss of a node, call `save` again, because some shards have only one copy left.
 
@@ -275,10 +278,13 @@ class PartnerCopies:
     # --- cleanup ---
 
     def forget(self) -> None:
-        """Delete all copies with this key from this job's nodes. Call it when the run completes or starts over."""
+        """Delete this training run's in-memory checkpoints from this job's nodes.
+
+        Call it when training ends or starts over.
+        """
         on_all(self._comm, lambda: self._node.forget() if self._place.leads else None)
         self._old, self._useless, self._step = None, set(), None
 
     def close(self) -> None:
-        """Free the duplicated communicator. The copies stay in node memory."""
+        """Free this object's MPI communicator. The in-memory checkpoints stay on the nodes."""
         self._comm.Free()

@@ -1,4 +1,4 @@
-"""One node's partner-copy files in tmpfs. Each saved state (a generation) is a directory, committed by a rename."""
+"""Store one node's files of in-memory checkpoints in tmpfs. Each checkpoint is a directory, committed by a rename."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ COPY = ".copy"  # file name suffix of a shard that is stored for another rank
 
 
 def key_of(directory: Path, history: str = "") -> str:
-    """Return the `PartnerCopies` key for the run that stores its checkpoints in `directory`.
+    """Return the name under which a training run's in-memory checkpoints are stored and found after a restart.
 
     Args:
         directory: The run's checkpoint directory. It need not exist.
@@ -44,38 +44,41 @@ def key_of(directory: Path, history: str = "") -> str:
 
 
 def generation(step: int, token: str) -> str:
-    """Return the directory name for the partner copies that the launch with `token` saved at `step`."""
+    """Return the directory name of the in-memory checkpoint that the job with ID `token` saved at `step`."""
     return f"{directory_name(step)}.{token}"
 
 
 class NodeMemory:
-    """The directory with one run's partner copies on one node. Only one rank per node may modify it with this class."""
+    """The tmpfs directory that holds one training run's in-memory checkpoints on one node.
+
+    Only one rank per node may modify the directory through this class.
+    """
 
     def __init__(self, folder: Path, key: str) -> None:
         self.user = folder / f"hpcdist-{os.getuid()}"
         self.path = self.user / key
 
     def draft(self, name: str) -> Path:
-        """Return the directory in which the generation `name` is written before its commit."""
+        """Return the temporary directory in which the in-memory checkpoint `name` is written before its commit."""
         return self.path / f"{name}.tmp"
 
     def names(self) -> set[str]:
-        """Return the directory names of all committed and uncommitted generations on this node."""
+        """Return the directory names of this training run's in-memory checkpoints on this node, finished or not."""
         self._check_owner()
         with suppress(FileNotFoundError):
             return {path.name for path in self.path.iterdir() if GENERATION.fullmatch(path.name)}
         return set()
 
     def begin(self, name: str, needed: int) -> None:
-        """Create an empty draft directory, after checking that the node has enough free memory.
+        """Create the temporary directory for a new in-memory checkpoint, if the node has enough free memory.
 
         Args:
-            name: The generation's name.
-            needed: Bytes that the generation will occupy on this node.
+            name: The checkpoint's directory name.
+            needed: Bytes that the checkpoint will occupy on this node.
 
         Raises:
             OSError: Memory or tmpfs space is insufficient. Existing copies are unchanged.
-            FileExistsError: Another node created the draft, so the directory is not node-local.
+            FileExistsError: Another node created the same directory, so the file system is not node-local.
             PermissionError: The per-user directory belongs to another user.
         """
         self._open()
@@ -89,7 +92,7 @@ class NodeMemory:
             ) from None
 
     def _open(self) -> None:
-        """Create the per-user and per-run directories if they are missing."""
+        """Create the tmpfs directories for this user's and this training run's in-memory checkpoints, if missing."""
         if not self.user.parent.is_dir():
             raise FileNotFoundError(
                 errno.ENOENT, "the directory for partner copies does not exist", str(self.user.parent)
@@ -100,7 +103,10 @@ class NodeMemory:
         self.path.mkdir(mode=0o700, exist_ok=True)
 
     def _check_owner(self) -> None:
-        """Check that this user owns the per-user directory, since any user can create that name in /dev/shm."""
+        """Raise `PermissionError` if this user's directory for in-memory checkpoints belongs to another user.
+
+        The check is needed because any user can create a directory of that name in /dev/shm.
+        """
         with suppress(FileNotFoundError):
             found = self.user.lstat()
             if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid():
@@ -127,16 +133,19 @@ class NodeMemory:
                 )
 
     def commit(self, name: str, manifest: Manifest) -> None:
-        """Write the manifest and rename the draft to its final name. No fsync is needed, as the files are in memory."""
+        """Commit the in-memory checkpoint `name`: write its manifest and rename its temporary directory.
+
+        No fsync is needed, because the files are in memory.
+        """
         (self.draft(name) / MANIFEST).write_text(manifest.to_json(), encoding="utf-8")
         os.rename(self.draft(name), self.path / name)
 
     def look(self, name: str) -> Manifest:
-        """Read and return the manifest of the committed generation `name`.
+        """Read and return the manifest of the committed in-memory checkpoint `name`.
 
         Raises:
-            DamagedCheckpoint: The manifest is unreadable or belongs to a different generation.
-            NewerFormatError: A newer hpcdist wrote the generation.
+            DamagedCheckpoint: The manifest is unreadable or belongs to a different checkpoint.
+            NewerFormatError: A newer hpcdist wrote the checkpoint.
         """
         path = self.path / name
         try:
@@ -150,19 +159,19 @@ class NodeMemory:
         return manifest
 
     def files(self, name: str) -> list[str]:
-        """Return the names of a generation's shard files on this node, without checking their contents."""
+        """Return the names of this node's shard files of the in-memory checkpoint `name`, without reading them."""
         with suppress(FileNotFoundError, NotADirectoryError):
             return sorted(path.name for path in (self.path / name).iterdir() if path.name != MANIFEST)
         return []
 
     def remove(self, names: Iterable[str]) -> None:
-        """Remove the named generations and drafts, ignoring any that no longer exist."""
+        """Remove the named in-memory checkpoints from this node, ignoring any that no longer exist."""
         for name in names:
             with suppress(FileNotFoundError):
                 shutil.rmtree(self.path / name)
 
     def forget(self) -> None:
-        """Remove all of this run's partner copies from this node."""
+        """Remove all of this training run's in-memory checkpoints from this node."""
         self._check_owner()
         with suppress(FileNotFoundError):
             shutil.rmtree(self.path)

@@ -1,4 +1,4 @@
-"""Assign each rank a partner that stores the second copy of its shard, and transfer the shards to the partners.
+"""Assign each rank a partner rank that stores a replica of its in-memory checkpoint shard, and transfer the shards.
 
 Transfers use hpcdist's point-to-point transport. Shards are sent in segments, receives are posted first, and message
 lengths are checked.
@@ -19,7 +19,10 @@ from hpcdist.util import watchdog
 
 @dataclass(frozen=True)
 class RankPlacement:
-    """A rank's position in the job, and the partner assignment. `topology` holds the node number of every rank."""
+    """Tells a rank which ranks share its node, and which rank stores the replica of each checkpoint shard.
+
+    `topology` holds the node number of every rank.
+    """
 
     rank: int
     topology: tuple[int, ...]
@@ -31,7 +34,10 @@ class RankPlacement:
 
     @property
     def leads(self) -> bool:
-        """Whether this is the lowest rank on its node, which manages the node's directories."""
+        """Whether this is the lowest rank on its node.
+
+        That rank manages the node's in-memory checkpoint directories.
+        """
         return self.rank == self.neighbours[0]
 
     @cached_property
@@ -40,7 +46,7 @@ class RankPlacement:
         return partners(self.topology)
 
     def kept(self, rank: int) -> list[int]:
-        """Return the other ranks whose shards `rank` stores as their partner."""
+        """Return the other ranks for which `rank` stores a replica of their checkpoint shard."""
         return [other for other, partner in enumerate(self.partners) if partner == rank != other]
 
 
@@ -53,10 +59,11 @@ def members(topology: Sequence[int]) -> list[list[int]]:
 
 
 def partners(topology: Sequence[int]) -> list[int]:
-    """Return each rank's partner, which stores a copy of its shard: on another node if possible, else the next rank.
+    """Return each rank's partner: the rank that stores a replica of its checkpoint shard.
 
-    The partner node is half the node count away, because nodes that fail together, such as a rack, usually have
-    adjacent numbers. An even number of nodes forms mutual pairs, so that the fewest two-node failures lose a shard.
+    With N nodes, the partner is on the node N/2 further on, because nodes that fail together (a rack, for example)
+    usually have adjacent numbers. If N is even, the nodes form mutual pairs, which minimizes the two-node failures that
+    lose a shard. On a single node, the partner is the next rank.
     """
     nodes = members(topology)
     found = list(range(len(topology)))

@@ -1,4 +1,4 @@
-"""Find the newest complete state among the partner copies on this job's nodes, and restore it on all ranks."""
+"""Find the newest complete in-memory checkpoint on this job's nodes, and restore it on all ranks."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ NAMED = 4  # maximum number of missing shards listed in a message
 
 
 class Reader(NamedTuple):
-    """A rank that has verified a copy of a shard, and the name of that file."""
+    """A rank that can read an intact copy of one shard of an in-memory checkpoint, and the name of that file."""
 
     rank: int
     file: str
@@ -65,7 +65,7 @@ class Recovery(Checkpoint):
 
 @dataclass(frozen=True)
 class NodeGeneration:
-    """One saved generation as found on one node: its manifest or the error from reading it, and its shard files."""
+    """What one node holds of an in-memory checkpoint: the manifest (or the error reading it) and the shard files."""
 
     manifest: Manifest | None
     trouble: str | None
@@ -76,7 +76,7 @@ Listed = tuple[str | None, list[str]]  # a node's manifest error, if any, and it
 
 
 class Search:
-    """A collective search for the newest complete partner copies. `notes` collects the damage found along the way."""
+    """A collective search for the newest complete in-memory checkpoint. `notes` lists damaged or missing shards."""
 
     def __init__(self, transport: MpiTransport, place: RankPlacement, node: NodeMemory) -> None:
         self.transport, self.place, self.node = transport, place, node
@@ -84,7 +84,7 @@ class Search:
         self._seen: dict[str, NodeGeneration] = {}
 
     def newest(self) -> Recovery | None:
-        """Return the newest state with an intact copy of every shard, or None. Collective."""
+        """Return the newest in-memory checkpoint with an intact copy of every shard, or None. Collective."""
         self._seen = on_all(self.transport.comm, self._scan_node)
         mine = {name: (seen.trouble, seen.files) for name, seen in self._seen.items()}
         listed: list[dict[str, Listed]] = self.transport.exchange(mine, "list their partner copies")
@@ -96,7 +96,7 @@ class Search:
         return None
 
     def _scan_node(self) -> dict[str, NodeGeneration]:
-        """Return the committed generations on this node. Empty on all but the node's first rank."""
+        """Return this node's committed in-memory checkpoints by name. Empty except on the node's lowest rank."""
         names = self.node.names() if self.place.leads else set()
         return {name: self._read_generation(name) for name in names if not name.endswith(".tmp")}
 
@@ -107,7 +107,10 @@ class Search:
             return NodeGeneration(None, str(error), self.node.files(name))
 
     def _examine(self, name: str, listed: Mapping[int, Listed]) -> Recovery | None:
-        """Return generation `name` if it has a manifest and an intact copy of every shard, else None. Collective."""
+        """Return the in-memory checkpoint `name` if its manifest and every shard are intact on some node, else None.
+
+        Collective.
+        """
         self.notes += [trouble for trouble, _ in listed.values() if trouble]
         good = [rank for rank, (trouble, _) in listed.items() if trouble is None]
         if not good:
@@ -122,14 +125,17 @@ class Search:
         return None
 
     def _all_among(self, manifest: Manifest, found: Container[str]) -> bool:
-        """Return whether `found` contains every shard, and add a note that lists the missing shards if not."""
+        """Return whether `found` contains every shard in `manifest`. If not, record a warning about missing shards."""
         missing = [share for share in manifest.files if share not in found]
         if missing:
             self.notes.append(_missing_message(manifest, missing))
         return not missing
 
     def _check(self, name: str, manifest: Manifest, listed: Mapping[int, Listed]) -> dict[str, Reader]:
-        """Verify each shard file on one rank of its node, and assign a reader to every intact shard. Collective."""
+        """Verify the shard files of the in-memory checkpoint `name`, and choose a rank to read each intact shard.
+
+        Collective. The ranks of a node divide that node's files among them.
+        """
         ranks = self.place.neighbours
         files = listed[ranks[0]][1] if ranks[0] in listed else []
         part = files[ranks.index(self.place.rank) :: len(ranks)]
@@ -157,7 +163,9 @@ class Search:
 
 
 def assign_readers(manifest: Manifest, everywhere: Sequence[Mapping[str, str | None]]) -> dict[str, Reader]:
-    """Assign each shard to a reader: the rank with the fewest bytes so far among those that verified a copy.
+    """Choose the rank that reads each shard of an in-memory checkpoint, balancing the bytes read per rank.
+
+    Only ranks that have verified an intact copy of the shard are considered.
 
     Args:
         manifest: The manifest of the saved state.
@@ -195,7 +203,10 @@ def _pieces(manifest: Manifest) -> list[tuple[str, Piece]]:
 
 
 def restore(transport: MpiTransport, recovery: Recovery, into: Mapping[str, NDArray]) -> None:
-    """Read every shard on one rank and send it to all ranks. Collective. Implements `PartnerCopies.restore`."""
+    """Load an in-memory checkpoint into the arrays `into` on all ranks. Collective.
+
+    Each shard is read by one rank, which sends it to the others.
+    """
     agree_on_arrays(transport.comm, recovery.manifest.arrays, into, "the partner copies")
     landing = RestoreBuffers(into)
     on_all(transport.comm, lambda: _read_own(transport.rank, recovery, into, landing))

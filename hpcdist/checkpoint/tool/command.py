@@ -29,7 +29,7 @@ DIRECTORY = click.Path(exists=True, file_okay=False, path_type=Path)
 FORCE = click.option(
     "--force",
     is_flag=True,
-    help="Claim the directory even if a run may still be using it. That run stops at its next checkpoint.",
+    help="Proceed even if a job may still be saving to the checkpoint directory. That job stops at its next save.",
 )
 
 
@@ -59,8 +59,8 @@ def checkpoint() -> None:
 
         hpcdist checkpoint verify out/checkpoints
 
-    These commands run in one process, without MPI. Where a command expects one checkpoint, a directory of checkpoints
-    selects the newest in it.
+    These commands run in one process, without MPI. If a command expects one checkpoint and is given a directory of
+    checkpoints, it uses the newest.
     """
 
 
@@ -69,7 +69,7 @@ def checkpoint() -> None:
 @click.option("--json", "as_json", is_flag=True, help="Print the listing as JSON.")
 @_reported
 def list_(directory: Path, as_json: bool) -> None:
-    """List the checkpoints in DIRECTORY and the run that owns it.
+    """List the checkpoints in DIRECTORY and the job that owns it.
 
     Only manifests and file sizes are checked. Use `hpcdist checkpoint verify` to check the array data.
     """
@@ -88,8 +88,8 @@ def list_(directory: Path, as_json: bool) -> None:
 def show(path: Path) -> None:
     """Print the manifest of the checkpoint PATH.
 
-    The output has the step, metadata (facts), files and arrays. Array data is not read. The exit code is 1 if a file is
-    missing or has the wrong size.
+    The output has the step, the user metadata (under "facts"), the files and the arrays. Array data is not read. The
+    exit code is 1 if a file is missing or has the wrong size.
     """
     taken = _resolve(path)
     for line in listing.manifest_text(taken, read_manifest(taken)):
@@ -104,7 +104,7 @@ def show(path: Path) -> None:
 def verify(path: Path, every: bool) -> None:
     """Verify the checkpoint PATH and report all damage.
 
-    Every piece of every array is compared with its checksum, and the state.h5 index is compared with the pieces. The
+    All array data is compared with its checksums, and the index file state.h5 is checked against the shard files. The
     exit code is 1 if anything is damaged.
     """
     wrong = False
@@ -146,7 +146,7 @@ def _verify(path: Path) -> bool:
 @checkpoint.command()
 @click.argument("one", metavar="A", type=DIRECTORY)
 @click.argument("other", metavar="B", type=DIRECTORY)
-@click.option("--facts", is_flag=True, help="Also exit with status 1 if the metadata (facts) differs.")
+@click.option("--facts", is_flag=True, help="Also exit with status 1 if the checkpoints' user metadata differs.")
 @_reported
 def compare(one: Path, other: Path, facts: bool) -> None:
     """Check whether checkpoints A and B are bitwise equal.
@@ -177,25 +177,25 @@ def compare(one: Path, other: Path, facts: bool) -> None:
     type=click.Choice(("shards", "single")),
     default="shards",
     show_default=True,
-    help="File layout of the copy: several shard files with an index, or a single state.h5.",
+    help="File layout of the new checkpoint: several shard files with an index, or a single state.h5.",
 )
 @click.option(
-    "--writers", type=click.IntRange(min=1), help="Number of shard files.  [default: one per 4 MiB, at most 4]"
+    "--writers", type=click.IntRange(min=1), help="Number of shard files.  [default: one per 4 MiB of data, at most 4]"
 )
 @click.option(
     "--compression",
     type=click.Choice(COMPRESSIONS),
     default="none",
     show_default=True,
-    help="Compression of the arrays in the copy.",
+    help="Compression of the arrays in the new checkpoint.",
 )
 @FORCE
 @_reported
 def convert(source: Path, directory: Path, layout: str, writers: int | None, compression: str, force: bool) -> None:
     """Copy the checkpoint SRC into DST_DIR with another layout or compression.
 
-    DST_DIR is a directory of checkpoints. It is claimed in the same way as by `prune`, and existing checkpoints are
-    never overwritten. One output file is held in memory at a time, so more --writers need less memory.
+    DST_DIR is a directory of checkpoints. If a job may still be saving to it, --force is required. Existing checkpoints
+    are never overwritten. One output file is held in memory at a time, so more --writers need less memory.
     """
     if layout == "single" and (writers or 1) > 1:
         raise ValueError(f"--layout single writes one file, so --writers must be 1, got {writers}")
@@ -209,7 +209,7 @@ def convert(source: Path, directory: Path, layout: str, writers: int | None, com
 @checkpoint.command()
 @click.argument("directory", type=DIRECTORY)
 @click.option("--keep", type=click.IntRange(min=1), required=True, help="Number of newest checkpoints to keep.")
-@click.option("--damaged", is_flag=True, help="Also remove checkpoints that were set aside as damaged.")
+@click.option("--damaged", is_flag=True, help="Also remove checkpoints set aside as damaged (step-N.damaged-*).")
 @FORCE
 @_reported
 def prune(directory: Path, keep: int, damaged: bool, force: bool) -> None:
@@ -218,9 +218,9 @@ def prune(directory: Path, keep: int, damaged: bool, force: bool) -> None:
     The checkpoints to keep are verified first, newest first, until an intact one is found. If none is intact, nothing
     is removed. Unfinished saves of killed runs are removed as well, regardless of --keep.
 
-    The directory is in use if the process that claimed it is alive on this host, or if Slurm lists its job. If the run
-    was on another host without Slurm, its state is unknown and --force is required. A run that loses its directory
-    stops at its next checkpoint, without damaging any checkpoint.
+    The directory is in use if the process that last opened it for saving is alive on this host, or if Slurm lists its
+    job. If that process was on another host without Slurm, its state is unknown and --force is required. With --force,
+    a run that is still active stops at its next save, without damaging any checkpoint.
     """
     if is_checkpoint(directory):
         raise click.UsageError(f"{directory} is a checkpoint; pass its parent directory")
@@ -241,7 +241,7 @@ def prune(directory: Path, keep: int, damaged: bool, force: bool) -> None:
     metavar="PATTERN",
     default="parameters*",
     show_default=True,
-    help="Arrays to export: a name, a group such as optimizer, or a shell pattern. Use '*' for all arrays.",
+    help="Arrays to export: an array name, an HDF5 group such as optimizer, or a shell pattern ('*' for all).",
 )
 @_reported
 def export(path: Path, file: Path, only: str) -> None:

@@ -19,21 +19,21 @@ from hpcdist.checkpoint.writer import begin, commit
 
 
 def convert(source: Checkpoint, directory: Path, writers: int, compression: str, force: bool, advance: Advance) -> Path:
-    """Copy `source` into `directory`, verify the copy, commit it, and return its path.
+    """Copy the checkpoint `source` into `directory` with new sharding or compression, and return the copy's path.
 
-    One output file is held in memory at a time.
+    The copy is verified before it is committed. One output file is held in memory at a time.
 
     Args:
         source: The checkpoint to copy. Its checksums are verified as it is read.
-        directory: The destination directory. It is created if missing, and claimed from its owner.
+        directory: The destination directory. It is created if missing. Its previous owner can no longer save to it.
         writers: Number of shard files. 1 writes only state.h5, and 0 chooses by size.
         compression: One of `layout.COMPRESSIONS`.
-        force: Whether to claim the directory even if its owner may still be running.
+        force: Whether to proceed even if the job that owns the directory may still be running.
         advance: Progress callback, called with the bytes read from `source` and the bytes read back.
 
     Raises:
         FileExistsError: The directory holds a checkpoint of this step or a later one.
-        Owned: The directory's owner may still be running.
+        DirectoryInUse: The directory's owner may still be running.
         DamagedCheckpoint: The source is damaged.
         OSError: The copy cannot be written or fails verification.
     """
@@ -62,7 +62,7 @@ def _shapes(source: Checkpoint) -> Shapes:
 def _write(
     source: Checkpoint, draft: Path, token: str, parts: list[Share], compression: str, advance: Advance
 ) -> Manifest:
-    """Write all data files into the draft directory, and return the manifest without writing it."""
+    """Copy the arrays of `source` into the temporary directory `draft`. Return the new manifest, unsaved."""
     names = [STATE] if len(parts) == 1 else [shard_name(k, len(parts)) for k in range(len(parts))]
     with PieceReader(source) as contents:
         written = [

@@ -39,14 +39,14 @@ class Arrays(Mapping[str, NDArray]):
         return len(self._names)
 
     def stand_ins(self) -> dict[str, NDArray]:
-        """Return placeholder arrays with the same shapes and dtypes that take no memory."""
+        """Return a placeholder for each selected array, with its shape and dtype but no data."""
         return {name: placeholder_array(self._contents.entries[name]) for name in self._names}
 
 
 def matching(checkpoint: Checkpoint, pattern: str) -> list[str]:
-    """Return the names of the arrays that match a shell pattern, or else of those in the groups that match it.
+    """Return the names of the checkpoint's arrays that match a shell pattern, in which `*` also matches slashes.
 
-    `*` matches slashes too.
+    If none matches, the pattern is tried as a group name: "optimizer" selects "optimizer/*".
 
     Raises:
         ValueError: No array matches.
@@ -85,7 +85,10 @@ def _write_hdf5(draft: Path, arrays: Arrays) -> None:
 
 
 def _write_npz(draft: Path, arrays: Arrays) -> None:
-    """Write an .npz file one array at a time. `numpy.savez` needs all arrays at once and rejects the name "file"."""
+    """Write an .npz file, holding one array in memory at a time.
+
+    `numpy.savez` is not used, because it needs all arrays at once and rejects an array named "file".
+    """
     with zipfile.ZipFile(draft, "x") as archive:
         for name, values in arrays.items():
             with archive.open(f"{name}.npy", "w", force_zip64=True) as member:

@@ -44,7 +44,9 @@ def is_checkpoint(path: Path) -> bool:
 
 
 def whole(path: Path) -> Checkpoint:
-    """Open the checkpoint at `path`, checking its file sizes, name and row coverage. Array data is not read.
+    """Open the checkpoint at `path` and check it against its manifest, without reading array data.
+
+    The file sizes and the step in the directory name must match, and the manifest must list every row of every array.
 
     Raises:
         DamagedCheckpoint: A check failed. The first problem is reported.
@@ -56,7 +58,7 @@ def whole(path: Path) -> Checkpoint:
 
 
 def misnamed(checkpoint: Checkpoint) -> list[str]:
-    """Return one message if the directory name and the manifest disagree on the step, else an empty list."""
+    """Return one message if a checkpoint's directory name and manifest disagree on the step, else an empty list."""
     match = COMMITTED.fullmatch(checkpoint.path.absolute().name)
     if match is None or int(match[1]) == checkpoint.step:
         return []

@@ -42,7 +42,7 @@ class ListingRow:
 
 @dataclass(frozen=True)
 class Listing:
-    """The contents of a checkpoint directory: its owner, and its committed, set-aside and unfinished checkpoints."""
+    """The contents of a checkpoint directory: the job that owns it, and its committed, damaged and unfinished saves."""
 
     directory: Path
     owner: Owner | None
@@ -81,7 +81,7 @@ def _line(path: Path) -> ListingRow | None:
 def committed_at(path: Path) -> str:
     """Return a checkpoint's commit time in ISO 8601, from the modification time of its manifest.
 
-    The manifest is written just before the commit, and a copy that preserves times keeps the value.
+    The manifest is written just before the commit. Its time also survives copying the checkpoint with `cp -p`.
     """
     manifest = path / MANIFEST
     moment = (manifest if manifest.exists() else path).stat().st_mtime
@@ -89,13 +89,13 @@ def committed_at(path: Path) -> str:
 
 
 def writers(checkpoint: Checkpoint | None) -> int:
-    """Return the number of files that hold the checkpoint's array data, or 0 for None."""
+    """Return the number of files that hold a checkpoint's array data, or 0 if `checkpoint` is None."""
     entries = checkpoint.manifest.arrays.values() if checkpoint else ()
     return len({piece.file for entry in entries for piece in entry.pieces})
 
 
 def text(found: Listing) -> list[str]:
-    """Format a listing as lines of human-readable text."""
+    """Format the listing of a checkpoint directory as lines of human-readable text."""
     owner = f"owned by {found.owner.who}: {found.owner.why}" if found.owner else "no owner"
     lines = [f"{found.directory}: {owner}"]
     if found.checkpoints:

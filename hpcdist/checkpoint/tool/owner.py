@@ -1,7 +1,7 @@
-"""Find the run that owns a checkpoint directory, and determine whether it is still running.
+"""Find the job that owns a checkpoint directory, and determine whether it is still running.
 
-Claiming the directory of an active run damages no checkpoint, but that run stops at its next commit. The commands
-therefore claim a directory only if its owner is known to have ended, or if --force is given.
+Taking over the directory of an active job damages no checkpoint, but that job stops at its next save. `hpcdist
+checkpoint prune` and `convert` therefore take over only if the owner is known to have ended, or if --force is given.
 """
 
 from __future__ import annotations
@@ -24,17 +24,17 @@ TIME = "%Y-%m-%d %H:%M:%S %z"
 
 
 class DirectoryInUse(RuntimeError):
-    """Raised when the checkpoint directory belongs to a run that may still be active."""
+    """Raised when a checkpoint directory belongs to a job that may still be running."""
 
 
 @dataclass(frozen=True)
 class Owner:
-    """The run that most recently claimed a checkpoint directory.
+    """The job that most recently took ownership of a checkpoint directory, and is the only one allowed to save to it.
 
     Attributes:
-        who: A description with its process ID, host, job and claim time.
-        token: Its fencing token, or "" if the OWNER file is unreadable.
-        running: Whether the run is still active, or None if this host cannot tell.
+        who: A description with its process ID, host, Slurm job ID and the time at which it took ownership.
+        token: Its random ID (fencing token), or "" if the directory's OWNER file is unreadable.
+        running: Whether the job is still running, or None if this host cannot tell.
         why: The evidence for `running`.
     """
 
@@ -45,7 +45,7 @@ class Owner:
 
 
 def owner_of(directory: Path) -> Owner | None:
-    """Return the run that owns `directory`, or None if the directory has never been claimed."""
+    """Return the job that owns the checkpoint directory `directory`, or None if no owner is recorded."""
     try:
         record = json.loads((directory / OWNER).read_text(encoding="utf-8"))
         running, why = _running(record)
@@ -58,22 +58,22 @@ def owner_of(directory: Path) -> Owner | None:
 
 
 def refuse_if_owned(directory: Path) -> None:
-    """Check that `directory` can be claimed without stopping an active run.
+    """Raise if the job that owns a checkpoint directory may still be running, because a takeover would stop it.
 
     Raises:
-        Owned: The owner is still running, or this host cannot tell.
+        DirectoryInUse: The owner is still running, or this host cannot tell.
     """
     owner = owner_of(directory)
     if owner is not None and owner.running is not False:
         state = "is in use by" if owner.running else "may be in use by"
         raise DirectoryInUse(
-            f"{directory} {state} {owner.who}: {owner.why}. Claiming it would stop that run at its next checkpoint; "
+            f"{directory} {state} {owner.who}: {owner.why}. Continuing would stop that run at its next checkpoint; "
             "wait for the run to finish, or pass --force if it has ended or should be stopped"
         )
 
 
 def _running(record: dict[str, Any]) -> tuple[bool | None, str]:
-    """Return whether the run in an OWNER record is active (None if unknown), and the evidence."""
+    """Return whether the job in a checkpoint directory's OWNER file is still running (None if unknown), and why."""
     here, job = record["host"] == socket.gethostname(), str(record["job"])
     if here and _alive(int(record["process"]), datetime.strptime(record["time"], TIME).timestamp()):
         return True, "that process is alive on this host"
@@ -85,7 +85,10 @@ def _running(record: dict[str, Any]) -> tuple[bool | None, str]:
 
 
 def _alive(process: int, taken: float) -> bool:
-    """Return whether `process` is alive and started before the claim time `taken`, which guards against PID reuse."""
+    """Return whether the process with PID `process` is alive and started before the Unix time `taken`.
+
+    A process that started later has merely reused the PID.
+    """
     try:
         found = psutil.Process(process)
         return found.status() != psutil.STATUS_ZOMBIE and found.create_time() <= taken + SLACK

@@ -27,7 +27,7 @@ class Pruned:
         removed: The removed paths.
         kept: The remaining checkpoints, oldest first.
         read: The kept checkpoint that was verified to be intact, or None if no verification was needed.
-        damaged: The errors of kept checkpoints that are newer than `read`.
+        damaged: One error for each kept checkpoint that was found damaged before an intact one was reached.
     """
 
     removed: list[Path]
@@ -42,13 +42,13 @@ def prune(directory: Path, keep: int, force: bool, damaged: bool = False) -> Pru
     Args:
         directory: The checkpoint directory.
         keep: Number of checkpoints to keep. At least one of them must be intact.
-        force: Whether to claim the directory even if its owner may still be running.
+        force: Whether to proceed even if the job that owns the directory may still be running.
         damaged: Whether to also remove checkpoints that were set aside as damaged.
 
     Raises:
-        Owned: The directory's owner may still be running, and `force` is false.
-        NoneWhole: Every checkpoint to keep is damaged. Nothing was removed.
-        FencedOut: A run claimed the directory during pruning.
+        DirectoryInUse: The directory's owner may still be running, and `force` is false.
+        NoIntactCheckpoint: Every checkpoint to keep is damaged. Nothing was removed.
+        FencedOut: Another job took over the directory during pruning.
     """
     too_many = len(committed(directory)) > keep
     aside = [*directory.glob("step-*.damaged-*")] if damaged else []
@@ -72,7 +72,7 @@ def prune(directory: Path, keep: int, force: bool, damaged: bool = False) -> Pru
 
 
 def _newest_intact(paths: list[Path]) -> tuple[Path | None, list[DamagedCheckpoint]]:
-    """Verify checkpoints from newest to oldest. Return the first intact one, or None, and the errors before it."""
+    """Return the newest intact checkpoint in `paths` (or None), and one error for each newer, damaged checkpoint."""
     damaged = []
     for path in reversed(paths):
         try:

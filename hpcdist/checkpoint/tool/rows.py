@@ -1,4 +1,4 @@
-"""Read row ranges of a checkpoint's arrays, using at most one piece of memory in addition to the result."""
+"""Read arbitrary row ranges of a checkpoint's arrays, without loading whole arrays into memory."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from hpcdist.checkpoint.reader import Checkpoint, PieceReader
 
 
 def placeholder_array(entry: ArrayEntry) -> NDArray:
-    """Return a read-only placeholder array with the entry's shape and dtype that takes no memory."""
+    """Return a read-only array that takes no memory and has the shape and dtype of a checkpoint manifest entry."""
     return np.broadcast_to(np.empty((), entry.dtype), entry.shape)
 
 
@@ -33,10 +33,10 @@ def empty_rows(entry: ArrayEntry, count: int) -> NDArray:
 
 
 def read_rows(contents: PieceReader, name: str, first: int, end: int) -> NDArray:
-    """Read and verify rows [first, end) of the array `name`. The range may span several pieces.
+    """Read rows [first, end) of the array `name` from a checkpoint, and verify their checksums.
 
     Raises:
-        DamagedCheckpoint: One of the pieces is damaged.
+        DamagedCheckpoint: The stored data is damaged.
     """
     entry = contents.entries[name]
     values = empty_rows(entry, end - first)
@@ -51,10 +51,12 @@ def read_rows(contents: PieceReader, name: str, first: int, end: int) -> NDArray
 
 
 def in_step(one: PieceReader, other: PieceReader, name: str) -> Iterator[tuple[int, NDArray, NDArray]]:
-    """Iterate over one array in two checkpoints in lockstep. Shape and dtype must match; piece boundaries may differ.
+    """Read the array `name` from two checkpoints in matching row ranges, so that they can be compared.
+
+    Shape and dtype must match, but the checkpoints may be sharded differently.
 
     Yields:
-        (first row, rows of `one`, rows of `other`) for each range that lies within one piece in both checkpoints.
+        (first row, rows of `one`, rows of `other`) for each range.
     """
     mine, theirs = Cursor(one, name), Cursor(other, name)
     start = 0
@@ -64,7 +66,7 @@ def in_step(one: PieceReader, other: PieceReader, name: str) -> Iterator[tuple[i
 
 
 class Cursor:
-    """A sequential reader over one array that loads each piece once."""
+    """Reads one array of a checkpoint from start to end, loading each checksummed range of rows only once."""
 
     def __init__(self, contents: PieceReader, name: str) -> None:
         self._contents, self._name = contents, name
@@ -73,7 +75,10 @@ class Cursor:
         self._start = self._stop = -1
 
     def rows(self, start: int, stop: int) -> NDArray:
-        """Return rows [start, stop). They must lie within one piece and must not precede earlier requests."""
+        """Return rows [start, stop) of the array.
+
+        The rows must lie within one of the checkpoint's checksummed ranges, and must not precede an earlier request.
+        """
         while self._stop < stop:
             piece = next(self._left)
             self._start, self._stop = piece.start, piece.stop

@@ -1,6 +1,6 @@
 """Verify a checkpoint and report all damage, or compare two checkpoints and report their differences.
 
-Only one piece of each checkpoint is in memory at a time, whatever its layout.
+Only one piece (a checksummed range of an array's rows) of each checkpoint is in memory at a time.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def damages(checkpoint: Checkpoint, advance: Advance = lambda nbytes: None) -> I
 
     Args:
         checkpoint: The checkpoint. Its file sizes need not have been checked.
-        advance: Progress callback, called with the size in bytes of each piece.
+        advance: Progress callback, called with the number of bytes just checked.
     """
     yield from misnamed(checkpoint)
     yield from incomplete(checkpoint)
@@ -59,7 +59,10 @@ def _affected_arrays(checkpoint: Checkpoint, file: str) -> str:
 
 
 def _array(contents: PieceReader, view: IndexChecker, name: str, entry: ArrayEntry, advance: Advance) -> Iterator[str]:
-    """Yield a message for each damaged piece of an array, and for each intact piece that state.h5 maps incorrectly."""
+    """Verify one array of a checkpoint, and yield a message for each damaged row range.
+
+    Intact ranges are also read through the index file state.h5, to check that it points to the right data.
+    """
     reported = set()
     for piece in entry.pieces:
         if (contents.path / piece.file).exists():  # a missing file has already been reported
@@ -83,7 +86,7 @@ def _piece(contents: PieceReader, view: IndexChecker, name: str, entry: ArrayEnt
 
 
 class IndexChecker(ExitStack):
-    """Reads arrays through state.h5 as a plain HDF5 reader would, to check the index against the manifest."""
+    """Checks that a checkpoint's index file, state.h5, gives plain HDF5 readers the correct data."""
 
     def __init__(self, checkpoint: Checkpoint) -> None:
         super().__init__()
@@ -91,7 +94,10 @@ class IndexChecker(ExitStack):
         self._file: h5py.File | None = None
 
     def problem(self, name: str, entry: ArrayEntry, piece: Piece, rows: NDArray) -> str | None:
-        """Return a message if state.h5 does not give the piece's data, else None. Overwrites the buffer `rows`."""
+        """Read the row range `piece` through the index file state.h5. Return a message if the data is wrong, else None.
+
+        `rows` is used as a scratch buffer.
+        """
         if not self._path.exists():
             return None  # already reported as missing
         try:
@@ -117,10 +123,12 @@ class IndexChecker(ExitStack):
 
 
 def state_differences(one: Checkpoint, other: Checkpoint, advance: Advance) -> Iterator[str]:
-    """Yield a message for every difference in step, array names, shapes, dtypes or bytes. All data is verified.
+    """Yield a message for every difference between two checkpoints in step, array names, shapes, dtypes or bytes.
+
+    All checksums are verified along the way.
 
     Raises:
-        DamagedCheckpoint: A piece of either checkpoint is damaged.
+        DamagedCheckpoint: Array data of either checkpoint is damaged.
     """
     if one.step != other.step:
         yield f"step: {one.step} and {other.step}"
@@ -146,7 +154,7 @@ def _difference(mine: PieceReader, theirs: PieceReader, name: str, advance: Adva
 
 
 def _values(mine: PieceReader, theirs: PieceReader, name: str, entry: ArrayEntry, advance: Advance) -> Iterator[str]:
-    """Yield a message with the count and the first position of unequal elements, if the two arrays differ."""
+    """Compare the array `name` in two checkpoints. If it differs, yield a message with the count and first index."""
     count, first = 0, ""
     for start, here, there in in_step(mine, theirs, name):
         unequal = unequal_elements(here, there)
@@ -168,7 +176,7 @@ def unequal_elements(one: NDArray, other: NDArray) -> NDArray[np.bool_]:
 
 
 def _first(entry: ArrayEntry, start: int, unequal: NDArray[np.bool_], here: NDArray, there: NDArray) -> str:
-    """Format the index of the first unequal element and its two values."""
+    """Format the index of the first element at which two arrays differ, and its value in each."""
     at = int(np.argmax(unequal))
     values = f"{here.reshape(-1)[at]} and {there.reshape(-1)[at]}"
     if not entry.shape:
