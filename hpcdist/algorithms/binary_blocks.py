@@ -17,14 +17,14 @@ def blocks(size: int) -> list[range]:
 
 
 def _halving(block: range, size: int, chunks: int) -> tuple[Step, ...]:
-    """Return the recursive-halving steps within one block, expressed in the chunks of the largest block."""
+    """Return the recursive-halving steps within `block`, a power-of-two group of ranks, on `chunks` chunks."""
     n = len(block)
     alone = Schedule("halving", n, n, halving_steps(n))
     return on_groups(place(alone, range(0, chunks + 1, chunks // n), chunks), [block], size)
 
 
 def _hand_up(small: range, large: range, chunks: int) -> Step:
-    """Return the step in which a block sends its partial sums to their owners in the next larger block.
+    """Return the step in which the block of ranks `small` sends its partial sums to the next larger block, `large`.
 
     In both blocks, halving leaves rank i with chunk bit_reversed(i). Each chunk of the smaller block therefore consists
     of whole chunks of the larger one, and every rank of the larger block receives from exactly one sender.
@@ -37,9 +37,10 @@ def _hand_up(small: range, large: range, chunks: int) -> Step:
 
 
 def scatter_reduce(size: int) -> Schedule:
-    """Build the reduce-scatter phase: recursive halving in all blocks, then reduction into the largest block.
+    """Build the reduce-scatter phase of the binary-blocks all-reduce.
 
-    Starting with the smallest, each block sends its partial sums to the next larger block.
+    The ranks are split into blocks whose sizes are powers of two, and each block runs recursive halving. Then, starting
+    with the smallest, each block sends its partial sums to the next larger block.
 
     Steps: t(largest), where t(b) = max(log2(b), t(next smaller)) + 1 and t(smallest) = log2(smallest). When a block of
     b ranks sends to a block of c ranks, each sender sends c / b messages.
@@ -62,7 +63,10 @@ def scatter_reduce(size: int) -> Schedule:
 
 
 def all_gather(size: int) -> Schedule:
-    """Build the all-gather phase: each block receives from the next larger one, then runs recursive doubling.
+    """Build the all-gather phase of the binary-blocks all-reduce.
+
+    Each block (a power-of-two group of ranks) receives the result from the next larger one, then runs recursive
+    doubling.
 
     Steps: the same as `scatter_reduce`.
     Bytes sent per rank: (b - 1) / b * nbytes in the smallest block, nbytes in the others.
@@ -71,7 +75,7 @@ def all_gather(size: int) -> Schedule:
 
 
 def binary_blocks(size: int) -> Schedule:
-    """Build an all-reduce that runs halving-doubling within power-of-two blocks and combines the blocks' sums.
+    """Build an all-reduce that splits the ranks into power-of-two blocks and runs halving-doubling in each block.
 
     It works best when `size` is a sum of a few adjacent powers of two (12 = 8 + 4). Many small blocks add bytes (31 =
     16+8+4+2+1). A small block next to a large one adds messages (33 = 32 + 1: one rank sends to 32).

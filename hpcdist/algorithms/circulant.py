@@ -11,7 +11,10 @@ from hpcdist.schedule.ir import Rows, Schedule, Step, reduce_scatter_to
 
 
 def _reaches(size: int) -> Iterator[tuple[int, int]]:
-    """Yield (peer distance, chunks to send) for each step. Each step halves a rank's active chunks, down to one."""
+    """Yield (distance to the peer, number of chunks to send) for each step of the circulant reduce-scatter.
+
+    In each step, a rank sends half of the chunks that it still holds, until one is left.
+    """
     left = size
     while left > 1:
         reach = (left + 1) // 2
@@ -36,7 +39,9 @@ def _hand_on(size: int, reach: int, chunks: int) -> Step:
 
 
 def scatter_reduce(size: int) -> Schedule:
-    """Build the reduce-scatter phase: in each step, rank i sends the half of its active chunks farthest from chunk i.
+    """Build the reduce-scatter phase of the circulant all-reduce, after which rank i holds the sum of chunk i.
+
+    In each step, a rank sends half of the chunks that it still holds: those farthest from its own chunk.
 
     Steps: ceil(log2(size)), of at most 2 messages per rank. Bytes sent per rank: (size - 1) / size * nbytes.
     """

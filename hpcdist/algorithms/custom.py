@@ -50,14 +50,14 @@ def is_custom(name: str) -> bool:
 
 
 def without_digest(name: str) -> str:
-    """Return `name` without its final "@digest". An "@" in the path of a file is kept."""
+    """Return an algorithm name without its "@digest" suffix, the hash of its schedule. An "@" in a path is kept."""
     return re.sub(r"@\w*\Z", "", name)
 
 
 def names_code(name: str) -> bool:
-    """Return whether `name`, with or without "@digest", has the form FILE.py:FUNCTION. No file is opened.
+    """Return whether the algorithm name refers to Python code, that is, has the form FILE.py:FUNCTION.
 
-    No other name makes hpcdist execute a file.
+    No other name makes hpcdist execute a file. An "@digest" suffix is accepted, and no file is opened.
     """
     return name.rpartition(":")[0].endswith(".py")
 
@@ -77,16 +77,17 @@ def allow(name: str) -> None:
 
 
 def is_allowed(name: str) -> bool:
-    """Return whether a name from a data file may be used: it runs no code, or the user has given the same name.
+    """Return whether an algorithm name that was read from a data file, such as a selection table, may be used.
 
-    The user gives a name by using it as an algorithm, by passing it to `allow`, or in HPCDIST_ALLOW_CODE.
+    A name of the form FILE.py:FUNCTION executes code, so the user must have approved it: by using it as an algorithm,
+    by passing it to `allow`, or by listing it in HPCDIST_ALLOW_CODE. All other names are allowed.
     """
     listed = (without_digest(each.strip()) for each in os.environ.get(ALLOW_CODE, "").split(","))
     return not names_code(name) or without_digest(name) in {*_given, *listed}
 
 
 def function_of(name: str) -> ScheduleFactory:
-    """Return the function for a registered name or for "FILE.py:FUNCTION".
+    """Return the user's function that builds the schedules of algorithm `name`, registered or "FILE.py:FUNCTION".
 
     This executes the file, so a name from a data file must pass `is_allowed` first.
 
@@ -126,10 +127,13 @@ def _module(path: Path, _changed: int) -> Any:
 
 
 def make(name: str, size: int, topology: Sequence[int] | None) -> Schedule:
-    """Build the schedule of a user-defined algorithm. Its size and contract are checked, but it is not verified.
+    """Build the schedule of the user-defined algorithm `name` for `size` ranks.
+
+    The schedule must be declared as an all-reduce on `size` ranks. Its transfers are not verified here.
 
     Raises:
-        ValueError: If the function fails, returns an unsuitable schedule, or does not match the digest in `name`.
+        ValueError: If the function fails, returns an unsuitable schedule, or the hash of the schedule differs from
+            an "@digest" suffix of `name`.
     """
     base = without_digest(name)
     digest = name[len(base) + 1 :]
@@ -149,7 +153,8 @@ def make(name: str, size: int, topology: Sequence[int] | None) -> Schedule:
     schedule = replace(_checked(schedule, base, size), name=base)
     if digest and digest != digest_of(schedule):
         raise ValueError(
-            f"{base} does not match the expected schedule: its digest is {digest_of(schedule)}, not {digest}"
+            f"{base} does not match the expected schedule: its digest is {digest_of(schedule)}, not {digest}; "
+            "the definition of the algorithm has changed"
         )
     return schedule
 
@@ -158,7 +163,7 @@ def settled(algorithm: Any, size: int, topology: Sequence[int] | None) -> str:
     """Return the name that ranks compare to confirm that they use the same algorithm.
 
     A built-in name is returned unchanged. A user-defined algorithm is verified and cached, and its name gets the suffix
-    "@digest". If it is invalid, the error is cached instead, and `make` raises it later.
+    "@digest", a hash of its schedule. If it is invalid, the error is cached instead, and `make` raises it later.
 
     Args:
         algorithm: An algorithm name or a `Schedule`.

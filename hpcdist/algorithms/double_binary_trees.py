@@ -13,12 +13,14 @@ MOST_BLOCKS = 1 << 12  # more blocks give messages too small for any network, an
 
 
 def height(size: int) -> int:
-    """Return the height in edges of a balanced binary tree with `size` nodes."""
+    """Return the height in edges of a balanced binary tree with `size` tree nodes."""
     return size.bit_length() - 1
 
 
 def best_blocks(size: int) -> int:
-    """Return the default number of pipeline blocks per half of the buffer, without knowing the buffer size.
+    """Return the default number of blocks into which each of the two trees splits its data for pipelining.
+
+    The number depends only on the rank count `size`, because the buffer size is not known.
 
     With b blocks and tree height h, the all-reduce takes 4 (b + h) alpha + 2 (1 + h / b) nbytes beta, which is minimal
     at b**2 = h nbytes beta / (2 alpha). The trees are useful where a ring sends too many messages and halving-doubling
@@ -42,7 +44,7 @@ def _parents(size: int) -> Ints:
 
 
 def _depths(parents: Ints) -> Ints:
-    """Return the distance of each node from the root, in edges."""
+    """Return each tree node's distance from the root, in edges, given the parent of each tree node."""
     depth, above = np.zeros_like(parents), parents
     while above.any():
         depth += above > 0
@@ -51,9 +53,9 @@ def _depths(parents: Ints) -> Ints:
 
 
 def _reduce(size: int, blocks: int) -> Schedule:
-    """Build a pipelined reduce along one tree. A rank receives one block while it forwards the previous one.
+    """Build a reduce along one binary tree, with the data split into `blocks` blocks for pipelining.
 
-    Rank i is node i + 1 of the tree.
+    A rank receives one block while it forwards the previous one. Rank i is tree node i + 1.
     """
     parents = _parents(size)
     delay = height(size) - _depths(parents)  # step in which each node sends its first block
@@ -74,7 +76,7 @@ def _reduce(size: int, blocks: int) -> Schedule:
 
 
 def _twin(size: int) -> list[int]:
-    """Return the rank permutation for the second tree, which turns the inner nodes (the odd ranks) into leaves.
+    """Return the rank permutation that turns the first tree into the second, so that inner ranks become leaves.
 
     The ranks are mirrored if `size` is even, and shifted by one if it is odd.
     """
@@ -83,7 +85,9 @@ def _twin(size: int) -> list[int]:
 
 
 def scatter_reduce(size: int, blocks: int | None = None) -> Schedule:
-    """Build the reduce phase: each half of the buffer is reduced to the root of its own tree, in `blocks` blocks.
+    """Build the reduce phase of the double-binary-tree all-reduce.
+
+    Each half of the buffer is reduced to the root of its own tree, pipelined in `blocks` blocks.
 
     Steps: h + blocks - 1 with h = floor(log2(size)); none for a single rank.
     Bytes sent per rank: nbytes in 2 * blocks messages; the roots send half of that.

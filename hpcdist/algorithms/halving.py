@@ -1,4 +1,4 @@
-"""Building blocks of the power-of-two algorithms: exchanges with partner i XOR d, and folding in surplus ranks."""
+"""Building blocks of recursive halving and doubling, including a step that handles non-power-of-two rank counts."""
 
 from __future__ import annotations
 
@@ -21,7 +21,9 @@ def bit_reversed(bits: int) -> Ints:
 
 
 def halving_step(power: int, distance: int) -> Step:
-    """Return one recursive-halving step, in which ranks i and i XOR `distance` exchange half of their active range.
+    """Return one step of recursive halving among `power` ranks, a power of two.
+
+    Ranks i and i XOR `distance` each send the other half of the chunks that they still hold.
 
     The rank with the `distance` bit set keeps the upper half. Distances increase from step to step, so the largest
     messages go to the nearest ranks, and rank i ends with chunk bit_reversed(i).
@@ -41,7 +43,7 @@ def halving_steps(power: int) -> tuple[Step, ...]:
 
 
 def fold(size: int, chunks: int) -> Step:
-    """Return the step that reduces the number of active ranks to p, the largest power of two <= `size`.
+    """Return the step that shrinks the participating ranks to p, the largest power of two <= `size`.
 
     The first 2 (size - p) ranks form pairs, and each even rank reduces its whole buffer into its odd neighbour.
     """
@@ -50,6 +52,9 @@ def fold(size: int, chunks: int) -> Step:
 
 
 def kept_by_fold(size: int) -> list[int]:
-    """Return the ranks that remain active after `fold`, in ascending order."""
+    """Return the p ranks that take part in recursive halving or doubling, for the largest power of two p <= `size`.
+
+    The other ranks pass their data to a neighbour beforehand; see `fold`.
+    """
     extra = size - largest_power(size)
     return [*range(1, 2 * extra, 2), *range(2 * extra, size)]

@@ -28,7 +28,9 @@ def scatter_reduce(size: int) -> Schedule:
 
 
 def all_gather(size: int) -> Schedule:
-    """Build the all-gather phase: recursive doubling, after which the idle ranks receive the whole result.
+    """Build the all-gather phase by recursive doubling.
+
+    If `size` is not a power of two, the ranks that do not take part receive the whole result in a last step.
 
     Steps and bytes: the same as `scatter_reduce`, with senders and receivers swapped.
     """

@@ -34,18 +34,25 @@ def layered(topology: Sequence[int]) -> bool:
 
 
 def _grid(chunks: Sequence[int]) -> int:
-    """Return the number of parts to split the buffer into, so that every node's chunks consist of whole parts."""
+    """Return a number of equal slices of the buffer that suits all nodes, given each node's number of chunks.
+
+    It is the least common multiple, so that every chunk consists of whole slices, unless that exceeds `FINEST`.
+    """
     common = math.lcm(*chunks)
     return common if common <= FINEST else max(FINEST, 4 * max(chunks))
 
 
 def _stretched(schedule: Schedule, chunks: int) -> Schedule:
-    """Map `schedule` onto `chunks` finer chunks, distributed near-equally over its own chunks."""
+    """Return `schedule` for a buffer split into `chunks` finer chunks; each original chunk covers several."""
     return place(schedule, near_equal(chunks, schedule.chunks), chunks)
 
 
 def _runs(owners: Ints) -> list[tuple[int, int, list[int]]]:
-    """Return (first part, end part, owner on each node) for each run of parts with equal `owners` [nodes, parts]."""
+    """Group consecutive slices of the buffer that have the same owning ranks, so that they can be reduced together.
+
+    `owners[node, i]` is the rank on `node` that owns slice i. Returns (first slice, end slice, owning rank on each
+    node) for each group.
+    """
     changes = np.flatnonzero((owners[:, 1:] != owners[:, :-1]).any(axis=0)) + 1
     bounds = [0, *changes.tolist(), owners.shape[1]]
     return [(a, b, owners[:, a].tolist()) for a, b in pairwise(bounds)]

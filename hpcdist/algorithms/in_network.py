@@ -23,7 +23,7 @@ PIECES = 32  # number of pipeline pieces that model streaming aggregation
 
 
 def pieces_of(nbytes: int, packet: int = PACKET) -> int:
-    """Return the number of pipeline pieces in which switches reduce a buffer of `nbytes`."""
+    """Return the number of chunks into which a buffer of `nbytes` is split for pipelined reduction in switches."""
     return PIECES if nbytes > STREAMED else max(1, -(-nbytes // packet))
 
 

@@ -36,7 +36,7 @@ def estimate_transfers(schedule: Schedule) -> float:
 
 
 def check_show(build: Builder, size: int) -> None:
-    """Raise `ValueError` if the schedule for `size` ranks is too long to print."""
+    """Raise `ValueError` if the schedule that `build` returns for `size` ranks is too long for `hpcdist show`."""
     for schedule, transfers in _estimates(build, size):
         what = f"{schedule.name} on {size} ranks"
         if transfers > MAX_PRINTED:
@@ -73,7 +73,8 @@ def check_verify(build: Builder, sizes: Sequence[int], max_transfers: int) -> No
         if seconds > 60 * MAX_VERIFY_MINUTES:
             raise ValueError(
                 f"verifying {schedule.name} on up to {max(sizes)} ranks would take more than the limit of "
-                f"{MAX_VERIFY_MINUTES} minutes: give -n fewer or smaller rank counts, or use fewer blocks or pieces"
+                f"{MAX_VERIFY_MINUTES} minutes: give -n fewer or smaller rank counts, or use fewer blocks or pieces "
+                "(the N in double_binary_trees:N or two_shot:N)"
             )
 
 
@@ -86,7 +87,11 @@ def check_predict(build: Builder, size: int) -> None:
 
 
 def _estimates(build: Builder, size: int) -> Iterator[tuple[Schedule, float]]:
-    """Yield (schedule, transfers on `size` ranks): lower bounds from the probes, and last the real schedule."""
+    """Yield (schedule, estimated number of transfers on `size` ranks), ending with the schedule for `size` ranks.
+
+    For a large `size`, lower bounds from smaller schedules come first, so that the caller can refuse before the slow
+    build.
+    """
     for probe in _probes(build, size):
         yield probe, estimate_transfers(probe) * size / probe.size
     schedule = build(size)
@@ -94,7 +99,10 @@ def _estimates(build: Builder, size: int) -> Iterator[tuple[Schedule, float]]:
 
 
 def _probes(build: Builder, size: int) -> list[Schedule]:
-    """Return two smaller schedules, if the one for `size` ranks could be slow even to build."""
+    """Return the algorithm's schedules for two smaller rank counts, from which to extrapolate to `size` ranks.
+
+    The list is empty if `size` is small enough to build quickly, or if the algorithm does not support those counts.
+    """
     if size > QUICK_RANKS:
         with suppress(ValueError):  # some algorithms exist only for certain sizes
             return [build(PROBE_RANKS // 2), build(PROBE_RANKS)]
@@ -102,7 +110,10 @@ def _probes(build: Builder, size: int) -> list[Schedule]:
 
 
 def _representatives(sizes: Sequence[int]) -> Iterator[tuple[int, int]]:
-    """Yield (rank count, number of `sizes` that it stands for): the largest one, then the middles of equal groups."""
+    """Sample the rank counts in `sizes`, to estimate their total verification time from a few of them.
+
+    Yields (rank count, number of entries that it stands for): first the largest, then the middle of each equal group.
+    """
     *others, largest = sorted(sizes)
     yield largest, 1
     length = max(1, -(-len(others) // SAMPLED_SIZES))

@@ -15,7 +15,9 @@ from hpcdist.schedule.ir import Contract, Rows, Schedule, Step
 
 
 def shadowed(scatter_reduce: Schedule, all_gather: Schedule) -> Schedule:
-    """Combine the two phases of an all-reduce over p ranks, and also send the result to an extra rank p.
+    """Build an all-reduce over p ranks that also sends the result to an extra rank p, which contributes nothing.
+
+    `scatter_reduce` and `all_gather` are the schedules of the two phases on p ranks.
 
     The transfers to rank p are spread evenly over the all-gather steps.
 

@@ -20,7 +20,7 @@ from hpcdist.schedule.ir import Rows, Schedule, Step
 def shared(
     size: int, topology: Sequence[int] | None = None, outer: Callable[[int], Schedule] = halving_doubling
 ) -> Schedule:
-    """Build the shared-memory all-reduce: `direct` within each node, and `outer` among a chunk's owners across nodes.
+    """Build an all-reduce that uses shared memory within each node and the algorithm `outer` between nodes.
 
     Steps: 2 on one node, otherwise 2 + steps(outer). Bytes sent per rank: as for `direct` or `hierarchical`, but
     intra-node transfers are memory accesses, not messages.
@@ -51,9 +51,10 @@ def one_shot(size: int) -> Schedule:
 
 @cache
 def two_shot(size: int, pieces: int = 1) -> Schedule:
-    """Build the two-shot all-reduce: a pipelined `direct` that gathers one piece while it reduces the next.
+    """Build the two-shot all-reduce: a reduce-scatter and an all-gather in which all ranks exchange data directly.
 
-    Chunk p * size + r is rank r's part of piece p.
+    The buffer is split into `pieces` for pipelining: one piece is gathered while the next is reduced. Chunk p * size +
+    r is rank r's share of piece p.
 
     Steps: pieces + 1. Bytes sent per rank: the same as `direct`.
 

@@ -1,4 +1,7 @@
-"""`hpcdist cluster`, with its deprecated subcommand `report`, which needs the benchmarks of a higher layer."""
+"""The `hpcdist cluster` command group, plus its deprecated subcommand `report`.
+
+`report` is added here because it imports the benchmarks, which the `hpcdist.cluster` package must not import.
+"""
 
 from hpcdist.cli.old_programs import report
 from hpcdist.cluster.command import cluster

@@ -73,7 +73,7 @@ def _check_memory(nbytes: int, ranks: int) -> None:
 
 
 def _measure(comm: MPI.Intracomm, nbytes: int, link: int) -> int:
-    """Measure every codec and print the table on rank 0. Collective over `comm`."""
+    """Measure every gradient compression codec, and print a comparison table on rank 0. Collective over `comm`."""
     from mpi4py import MPI
     from rich.console import Console
     from rich.table import Table

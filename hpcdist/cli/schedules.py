@@ -69,7 +69,7 @@ def _make(name: str, size: int, topology: tuple[int, ...] | None) -> Schedule:
 
 
 def _builder(name: str, nodes: tuple[int, ...] | None) -> limits.Builder:
-    """Return a function that builds the algorithm `name` for any number of the first ranks in `nodes`."""
+    """Return a function from a rank count n to the schedule of algorithm `name`, with the topology `nodes[:n]`."""
     return lambda size: _make(name, size, nodes and nodes[:size])
 
 
@@ -198,10 +198,21 @@ def _sizes(text: str) -> list[int]:
     "--lone-alpha", type=float, help="Latency in seconds of a message while no other is in flight.  [default: --alpha]"
 )
 @click.option(
-    "--gap", type=float, help="Seconds for each further message of a rank in the same step.  [default: --alpha]"
+    "--gap",
+    type=float,
+    help="Seconds added by each message after the first that a rank sends or receives in one schedule step (the g of "
+    "LogP).  [default: --alpha]",
 )
-@click.option("--burst", type=float, help="Token-bucket size: bytes that an idle link can send at once.  [default: 0]")
-@click.option("--burst-beta", type=float, help="Transfer time during a burst, in seconds per byte.  [default: 0]")
+@click.option(
+    "--burst",
+    type=float,
+    help="Bytes that an idle link can send faster than its sustained rate (its token-bucket size).  [default: 0]",
+)
+@click.option(
+    "--burst-beta",
+    type=float,
+    help="Transfer time, in seconds per byte, for the first --burst bytes on an idle link.  [default: 0]",
+)
 @click.option("--gamma", type=float, help="Reduction time in seconds per byte.  [default: 5e-12]")
 @click.option("--node-alpha", type=float, help="Intra-node latency in seconds per message.  [default: --alpha]")
 @click.option("--node-beta", type=float, help="Intra-node transfer time in seconds per byte.  [default: --beta]")

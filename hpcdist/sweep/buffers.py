@@ -19,18 +19,18 @@ PIECE = 1 << 20  # bytes
 
 
 class Buffers:
-    """Synchronous buffer operations on NumPy arrays in host memory. `DeviceBuffers` overrides them for devices."""
+    """Allocates, fills and reads a sweep's benchmark buffers in host memory. `DeviceBuffers` does so on a GPU."""
 
     def empty(self, count: int, dtype: np.dtype) -> Any:
         """Allocate a 1-D buffer of `count` elements. Raises MemoryError if the allocation fails."""
         return np.zeros(count, dtype)
 
     def put(self, values: NDArray) -> Any:
-        """Return `values` in a form that `copy` accepts as its source."""
+        """Prepare the host array `values` as a source for `copy`. In host memory, it is returned unchanged."""
         return values
 
     def copy(self, target: Any, source: Any) -> None:
-        """Copy `source`, a result of `put`, into the buffer `target`."""
+        """Copy `source`, test data prepared by `put`, into the buffer `target`."""
         target[:] = source
 
     def fill(self, target: Any, byte: int) -> None:
@@ -43,7 +43,7 @@ class Buffers:
 
 
 class DeviceBuffers(Buffers):
-    """Synchronous buffer operations on arrays in device memory."""
+    """Allocates, fills and reads a sweep's benchmark buffers in device memory. Every operation blocks."""
 
     def __init__(self, accelerator: Accelerator) -> None:
         self.accelerator = accelerator

@@ -38,11 +38,11 @@ class Collective:
     parted: bool = True
 
     def carried(self, ranks: int) -> float:
-        """Return busbw / algbw: the traffic per link as a multiple of the buffer size."""
+        """Return the factor from algbw to busbw on `ranks` ranks, such as 2(p-1)/p for an all-reduce."""
         return self.passes * (ranks - 1) / ranks if self.passes else 1.0
 
     def formula(self, ranks: int) -> str:
-        """Return the busbw formula as text for the output header."""
+        """Return this collective's busbw formula as text, for the header of a sweep's output."""
         return f"algbw * {'2' * (self.passes == 2)}(p-1)/p for p = {ranks} ranks" if self.passes else "algbw"
 
 

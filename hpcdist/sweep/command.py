@@ -25,7 +25,10 @@ FILE = click.Path(dir_okay=False, path_type=Path)
 
 
 def _one_of(what: str, names: Collection[str], renamed: Callable[[str], str] = str) -> Listed:
-    """Return a parameter type for a comma-separated subset of `names`; `renamed` maps deprecated names to them."""
+    """Return a click parameter type that accepts a comma-separated list of values from `names`.
+
+    `what` describes a value in error messages. `renamed` converts a deprecated value to its current name.
+    """
 
     def known(given: str) -> str:
         name = renamed(given)
@@ -70,7 +73,8 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
     default=AUTO,
     show_default=True,
     metavar="LIST",
-    help="Comma-separated data paths to measure for device buffers: staged, aware, peer, or auto for a plan's default.",
+    help="Comma-separated ways of sending GPU buffers to measure: staged (through host memory), aware (CUDA-aware "
+    "MPI), peer (CUDA IPC), or auto (hpcdist's default).",
 )
 @click.option(
     "--library/--no-library",
@@ -81,7 +85,8 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
 @click.option(
     "--library-algorithms",
     is_flag=True,
-    help="Also measure each all-reduce algorithm of Open MPI or MPICH separately. `hpcdist export` needs this.",
+    help="Also measure each all-reduce algorithm of Open MPI or MPICH separately. `hpcdist export` needs these "
+    "results to write a tuning file for the library.",
 )
 @click.option(
     "--min-bytes", type=BYTES, default=8, show_default=True, help="Smallest buffer size, such as 8, 4K or 1MiB."
@@ -118,14 +123,16 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
     type=Listed("sizes", parse_bytes),
     default=(),
     metavar="LIST",
-    help="Segment sizes to measure, such as 64KiB,1MiB,0; 0 disables segmentation.  [default: chosen by the executor]",
+    help="Comma-separated sizes of the segments into which large messages are split, such as 64KiB,1MiB,0. Each size "
+    "is measured; 0 sends messages whole.  [default: chosen automatically]",
 )
 @click.option(
     "--timing",
     type=click.Choice(["pipelined", "barrier"]),
     default="pipelined",
     show_default=True,
-    help="Time back-to-back operations (pipelined, as in nccl-tests) or single ones after a barrier (as in OSU).",
+    help="pipelined times batches of back-to-back calls, as nccl-tests does. barrier times single calls after a "
+    "barrier, as the OSU benchmarks do.",
 )
 @click.option(
     "--time-limit",
@@ -134,8 +141,8 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
     show_default=True,
     metavar="SECONDS",
     callback=_finite,
-    help="Time budget per algorithm, size, dtype and placement. An algorithm is skipped at a size if its minimum "
-    "number of calls would exceed the budget by more than 10 s.",
+    help="Seconds to spend timing each variant of an algorithm at each size. A few calls are always needed; if they "
+    "would exceed this limit by more than 10 s, the algorithm is skipped at that size.",
 )
 @click.option(
     "--samples",
@@ -149,7 +156,8 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
     type=click.IntRange(min=1),
     default=20,
     show_default=True,
-    help="Maximum number of operations per sample. Links that allow bursts get longer samples.",
+    help="Maximum number of back-to-back calls per timing sample. On rate-limited links that allow bursts, more calls "
+    "are made, so that the sustained rate is measured.",
 )
 @click.option(
     "--warmup",
@@ -172,20 +180,29 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
     type=click.Choice(["nccl", "wide"]),
     default="nccl",
     show_default=True,
-    help="Output format: one nccl-tests table per algorithm, or one wide table with p99, predictions and bytes sent.",
+    help="Output format. nccl prints one nccl-tests table per algorithm. wide prints a single table that adds p99 "
+    "times, predicted times and bytes sent.",
 )
-@click.option("--json", type=FILE, help="Write all results to this JSON file, for merge, compare and export.")
+@click.option(
+    "--json", type=FILE, help="Write all results to this JSON file, the input of hpcdist merge, compare and export."
+)
 @click.option("--csv", type=FILE, help="Write all results to this CSV file.")
-@click.option("--figure", type=FILE, help="Plot busbw against size to this .png or .svg file (both if no such suffix).")
+@click.option(
+    "--figure",
+    type=FILE,
+    help="Plot bus bandwidth against size to this .png or .svg file. Without either suffix, both are written.",
+)
 @click.option(
     "--ratios",
     type=FILE,
-    help="Plot the speed-up of hpcdist over the MPI library to this .png or .svg file (both if no such suffix).",
+    help="Plot the speed-up of hpcdist over the MPI library to this .png or .svg file. Without either suffix, "
+    "both are written.",
 )
 @click.option(
     "--tune",
     type=FILE,
-    help='Write a selection table for algorithm="auto" to this file. The fastest candidates get extra samples.',
+    help='Write the fastest algorithm for each size to this JSON file, as a selection table for algorithm="auto". '
+    "Algorithms that are close to the fastest get extra timing samples.",
 )
 @click.option("--explain", is_flag=True, help='Print the algorithm that "auto" selects at each size, and the reason.')
 def sweep(**options: Any) -> None:
@@ -231,7 +248,7 @@ def sweep(**options: Any) -> None:
 
 @reported()
 def _validate(options: dict[str, Any]) -> None:
-    """Validate the combination of options, and fill in the default algorithms and the size range in place."""
+    """Reject invalid combinations of `hpcdist sweep` options, and fill in default values in `options`."""
     if options["sizes"]:
         options["min_bytes"], options["max_bytes"] = min(options["sizes"]), max(options["sizes"])
     if options["min_bytes"] > options["max_bytes"] or options["min_bytes"] < 1:
@@ -258,9 +275,9 @@ def _validate(options: dict[str, Any]) -> None:
 
 
 def device_or_error(name: str) -> tuple[Accelerator | None, str | None]:
-    """Return (device, error message) for this rank's device of kind `name`.
+    """Select this rank's device of kind `name`, such as "cuda", without raising if it is unavailable.
 
-    The device is None for host memory or if the device is unavailable. The message is set only in the latter case.
+    Returns (device, None) on success, (None, error message) on failure, and (None, None) for host memory.
     """
     try:
         device = kinds.by_name(name)

@@ -35,7 +35,10 @@ class Point:
 
 @dataclass(frozen=True)
 class ReferenceData:
-    """Inputs and expected results for all `size` ranks at one point of a sweep, generated from `seed`."""
+    """Generates every rank's test input and expected result for one collective, buffer size, dtype and operation.
+
+    `size` is the number of ranks, and `seed` is the random seed.
+    """
 
     point: Point
     size: int
@@ -46,7 +49,7 @@ class ReferenceData:
         return part(self.point.count, rank, self.size)
 
     def before(self, rank: int) -> NDArray:
-        """Return the input buffer of `rank`. Elements that the rank does not contribute are filled with `POISON`."""
+        """Return the input buffer of `rank`. Elements that the rank does not contribute hold a filler byte pattern."""
         match self.point.collective:
             case "allgather":
                 contributed = self.part(rank)
@@ -59,10 +62,10 @@ class ReferenceData:
         return buffer
 
     def after(self, rank: int) -> NDArray:
-        """Return the expected result on `rank`.
+        """Return the expected result of the collective on `rank`.
 
-        This is the rank's shard for a reduce-scatter, and otherwise the whole buffer. For a ping-pong it is the
-        unwritten buffer of a rank outside the pair.
+        This is the rank's shard for a reduce-scatter, and otherwise the whole buffer. For a ping-pong it is the filler
+        pattern, which is what a rank that does not take part must still hold.
         """
         part, every = self.part(rank), range(self.size)
         match self.point.collective:

@@ -17,12 +17,12 @@ def ratio(record: Record) -> float | None:
 
 
 def slow(record: Record) -> bool:
-    """Return whether the median time exceeds `SLOW` times the predicted time."""
+    """Return whether a result is much slower than the cost model predicts: by more than the factor `SLOW`."""
     return (ratio(record) or 0.0) > SLOW
 
 
 def cause(record: Record, machine: dict[str, Any], model: dict[str, float | None]) -> str:
-    """Return the likely cause of a slow result: the first known cause that is consistent with its measurements."""
+    """Return a short text with the likely reason why `record` is slower than the cost model predicts."""
     predicted, excess = record.predicted_us or 0.0, record.time_us_p50 - (record.predicted_us or 0.0)
     if machine["oversubscribed"]:
         most, cores = max(machine["ranks_per_node"]), machine["cores_per_host"]
@@ -40,7 +40,7 @@ def cause(record: Record, machine: dict[str, Any], model: dict[str, float | None
 
 
 def flags(records: Iterable[Record], machine: dict[str, Any], model: dict[str, float | None]) -> Iterator[str]:
-    """Yield comment lines that report the slow results, grouped by algorithm, dtype, operation and likely cause."""
+    """Yield "#" lines for a sweep's output that list the results that are slower than predicted, with likely causes."""
     records = list(records)
     names = labels(records)
     groups = grouped(

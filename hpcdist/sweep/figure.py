@@ -25,7 +25,7 @@ Panel = Callable[[Axes, Sequence[Record]], None]
 
 
 def write(records: Sequence[Record], over_links: Path | None, over_library: Path | None) -> list[str]:
-    """Write the requested plots atomically, using the in-place results if there are any.
+    """Plot a sweep's bus bandwidth and speed-up to files. Only in-place results are plotted, if there are any.
 
     Args:
         records: Results of one or more sweeps.
@@ -59,7 +59,7 @@ def ratios(records: Sequence[Record]) -> Figure:
 
 
 def leading(records: Sequence[Record]) -> list[Record]:
-    """Return the records of the MPI call and of each hpcdist algorithm that is the fastest at some size.
+    """Select the results for the speed-up plot: the MPI library's, and each hpcdist algorithm that wins at some size.
 
     Only configurations in which both hpcdist and the MPI library were measured are included.
     """
@@ -76,7 +76,7 @@ def leading(records: Sequence[Record]) -> list[Record]:
 
 
 def _panels(records: Sequence[Record], draw: Panel, unit: str) -> Figure:
-    """Return a figure with one panel per combination of rank count, node count, dtype, operation and path."""
+    """Return a figure with one panel per combination of rank count, node count, dtype, operation and data path."""
     cases = list(dict.fromkeys(map(_case, records)))
     grid = charts.panels(len(cases), (5.2, 4.0), (2.2, 0.4), sharey=True)
     one_place = len({(record.ranks, record.nodes) for record in records}) == 1

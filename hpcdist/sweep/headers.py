@@ -12,13 +12,13 @@ from hpcdist.util import typed_json
 
 
 class _Machine(msgspec.Struct):
-    """The part of a sweep's free-form machine description that `merge` relies on."""
+    """Schema of the "machine" entry in a sweep's JSON file, limited to the keys that `hpcdist merge` needs."""
 
     ranks: int
 
 
 class _Sweep(msgspec.Struct):
-    """The header of one sweep. `file` is present inside a merged file."""
+    """Schema of the header of one sweep's JSON results. The key `file` is present only after `hpcdist merge`."""
 
     start_time: str
     command: list[str]
@@ -32,7 +32,10 @@ class _Sweep(msgspec.Struct):
 
 
 class _Merged(msgspec.Struct):
-    """The header of a merged file. Release ccea8a9 wrote no `owners`."""
+    """Schema of the header of a JSON file written by `hpcdist merge`.
+
+    `owners` holds, for each result, the index of the sweep that measured it. Release ccea8a9 did not write this key.
+    """
 
     version: int
     sweeps: Annotated[list[_Sweep], msgspec.Meta(min_length=1)]
@@ -42,7 +45,9 @@ class _Merged(msgspec.Struct):
 
 
 def check_header(head: dict[str, Any], results: int, where: str) -> None:
-    """Check the header of a sweep or of a merged file that has `results` records.
+    """Validate `head`, the header of a JSON file written by `hpcdist sweep` or `hpcdist merge`.
+
+    `results` is the number of results in the file.
 
     Raises:
         ValueError: If a key is missing, unknown or invalid. The message starts with `where`.

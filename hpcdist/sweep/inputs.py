@@ -35,7 +35,7 @@ BLOCK = 1 << 16  # elements per block, so that temporary arrays fit in the cache
 
 
 def inputs(rank: int, size: int, count: int, dtype: np.dtype, op: str, seed: int = 0, start: int = 0) -> NDArray:
-    """Return the input of `rank` at indices `start` to `start + count - 1`.
+    """Generate `count` pseudo-random test values for the input buffer of `rank`, beginning at index `start`.
 
     Args:
         rank: The contributing rank.
@@ -55,7 +55,7 @@ def inputs(rank: int, size: int, count: int, dtype: np.dtype, op: str, seed: int
 
 
 def expected(size: int, count: int, dtype: np.dtype, op: str, seed: int = 0, start: int = 0) -> NDArray:
-    """Return the exact reduction of `inputs` over all `size` ranks, at indices `start` to `start + count - 1`."""
+    """Return the exact result of reducing the test inputs of all `size` ranks, for `count` elements from `start`."""
     result = np.empty(count, dtype)
     for low, high in blocks(count):
         result[low:high] = _reduced(size, high - low, dtype, op, seed, start + low)
@@ -68,7 +68,7 @@ def blocks(count: int) -> Iterator[tuple[int, int]]:
 
 
 def _reduced(size: int, count: int, dtype: np.dtype, op: str, seed: int, start: int) -> NDArray:
-    """Reduce one block in a 64-bit type, which is exact whenever the reduction in `dtype` is exact."""
+    """Return the expected reduction of `count` test elements from index `start`, computed in a 64-bit type."""
     combine = {"sum": np.add, "avg": np.add, "prod": np.multiply, "max": np.maximum, "min": np.minimum}[op]
     wide = np.int64 if dtype.kind == "i" else np.float64
     total = inputs(0, size, count, dtype, op, seed, start).astype(wide)
@@ -86,7 +86,7 @@ def _divided(total: NDArray, size: int) -> NDArray:
 
 
 def _integers(rank: int, size: int, index: NDArray, dtype: np.dtype, draw: NDArray) -> NDArray:
-    """Map the hashes `draw` to nonzero integers in [-m, m], where m * (contributing ranks) <= 2**bits."""
+    """Turn the random hashes `draw` into test integers small enough that their sum over ranks is exact in `dtype`."""
     limit = 1 << SUM_BITS[dtype.name]
     window = min(size, limit)
     largest = limit // window
@@ -96,7 +96,7 @@ def _integers(rank: int, size: int, index: NDArray, dtype: np.dtype, draw: NDArr
 
 
 def _powers_of_two(rank: int, size: int, index: NDArray, dtype: np.dtype, draw: NDArray) -> NDArray:
-    """Map the hashes `draw` to +-2**e, where 1 <= |e| <= bits / (contributing ranks). Integer types use e > 0."""
+    """Turn the random hashes `draw` into signed powers of two whose product over all ranks is exact in `dtype`."""
     limit = PROD_BITS[dtype.name]
     window = min(size, limit)
     exponent = (1 + (draw >> np.uint64(2)) % np.uint64(limit // window)).astype(np.int64)
@@ -109,7 +109,11 @@ def _powers_of_two(rank: int, size: int, index: NDArray, dtype: np.dtype, draw: 
 
 
 def _windowed(value: NDArray, neutral: int, rank: int, size: int, index: NDArray, window: int) -> NDArray:
-    """Keep `value` where `rank` is among the `window` ranks starting at `index % size`; use `neutral` elsewhere."""
+    """Limit the contributors of each element to `window` ranks, so that its reduction stays exact on many ranks.
+
+    The contributors are consecutive ranks, starting at `index % size`. They keep `value`, and all other ranks get the
+    identity element `neutral`.
+    """
     if window == size:
         return value
     distance = (np.uint64(rank + size) - index % np.uint64(size)) % np.uint64(size)

@@ -1,4 +1,7 @@
-"""Stop a sweep on SIGINT or SIGTERM without losing results: the handler sets a flag that all ranks then agree on."""
+"""Stop a sweep on SIGINT or SIGTERM without losing results.
+
+The signal handler sets a flag. The ranks poll it collectively, so that they all stop at the same place.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,9 @@ SIGNALS = (signal.SIGINT, signal.SIGTERM)  # launchers forward Ctrl-C to the ran
 
 
 class Interrupt(ExitStack):
-    """Context manager that records the first SIGINT or SIGTERM. A second signal goes to the previous handler.
+    """Context manager that catches the first SIGINT or SIGTERM, so that a sweep can stop cleanly on all ranks.
+
+    A second signal goes to the previous handler.
 
     The callback `seen` runs immediately on the rank that receives the signal, because the launcher may kill the ranks
     before they have agreed to stop.

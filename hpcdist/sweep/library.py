@@ -58,10 +58,13 @@ class Library(ABC):
 
     @abstractmethod
     def forced(self, name: str, segment_nbytes: int | None = None) -> ForcedAlgorithm:
-        """Return a handle that forces algorithm `name`, with `segment_nbytes` if the algorithm is segmented."""
+        """Return a handle through which `MPI_Allreduce` uses the MPI library's algorithm `name`.
+
+        `segment_nbytes` applies only to algorithms that split messages into segments.
+        """
 
     def close(self) -> None:  # noqa: B027, optional for subclasses
-        """Free the resources that `forced` has created."""
+        """Free the resources, such as duplicate communicators, that were created to force algorithms."""
 
 
 class OpenMpi(Library):
@@ -88,7 +91,11 @@ class OpenMpi(Library):
         self.made: dict[tuple[str, int], MPI.Intracomm] = {}
 
     def segments(self, name: str, asked: Sequence[int | None]) -> Sequence[int | None]:
-        """Return the nonzero sizes in `asked` (default: `SEGMENT`) for the segmented ring, and (None,) otherwise."""
+        """Return the segment sizes, in bytes, at which to measure Open MPI's algorithm `name`.
+
+        Only the segmented ring has any: the nonzero sizes in `asked`, or 1 MiB by default. Other algorithms get
+        (None,).
+        """
         if name != FIXED + self.SEGMENTED:
             return (None,)
         return [segment for segment in asked if segment] or [SEGMENT]
@@ -103,7 +110,7 @@ class OpenMpi(Library):
         return ForcedAlgorithm(self.made[short, segment], segment_nbytes=segment or None)
 
     def close(self) -> None:
-        """Free the duplicate communicators."""
+        """Free the duplicate communicators that were created to force individual algorithms."""
         for comm in self.made.values():
             comm.Free()
         self.made.clear()
@@ -129,13 +136,16 @@ class Mpich(Library):
         _refuse(os.environ.get(self.FILE, ""), self.FILE)  # the control variable reads as empty even if set
 
     def forced(self, name: str, segment_nbytes: int | None = None) -> ForcedAlgorithm:
-        """Return a handle whose context manager sets the control variables for algorithm `name`."""
+        """Return a handle whose context manager makes MPICH use the all-reduce algorithm `name`."""
         value = self.values[name.removeprefix(FIXED)]
         return ForcedAlgorithm(self.comm, partial(setting, {self.device: 0, self.algorithm: value}))
 
 
 def _refuse(file: str, variable: str) -> None:
-    """Raise ValueError if a tuning file is active, because it could override the forced algorithm."""
+    """Raise ValueError if the environment variable `variable` names an MPI tuning `file`.
+
+    A tuning file could override the algorithm that the sweep forces.
+    """
     if file:
         raise ValueError(
             f"the tuning file {file} is active and could override the algorithms being measured; unset {variable}"
@@ -151,7 +161,7 @@ def _in_order(description: str) -> list[tuple[str, int]]:
 
 
 def find(comm: MPI.Intracomm) -> Library:
-    """Return the `Library` for the MPI implementation in use. Collective over `comm`.
+    """Return an object that can force each all-reduce algorithm of the MPI library in use. Collective over `comm`.
 
     Raises:
         AgreedError: On all ranks, if the library's algorithms cannot be forced individually.
@@ -178,7 +188,10 @@ def _try(comm: MPI.Intracomm) -> tuple[Library | None, str]:
 
 
 def _result(forced: ForcedAlgorithm) -> bytes:
-    """Return the raw bytes of a floating-point all-reduce, which reveal the algorithm's reduction order."""
+    """All-reduce random floats with a forced algorithm, and return the result's bytes as a fingerprint.
+
+    Rounding depends on the reduction order, so different algorithms usually give different bytes.
+    """
     comm = forced.comm
     numbers = np.random.default_rng(comm.rank).standard_normal(64 * comm.size)
     with forced.chosen():

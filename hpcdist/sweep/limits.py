@@ -27,7 +27,7 @@ SAMPLE = 16  # elements per chunk; enough to determine the ratio of inbox size t
 
 
 def check(comm: MPI.Intracomm, topology: Sequence[int], options: Options) -> None:
-    """Check that every node has enough memory for the largest buffer size. Collective over `comm`.
+    """Check that every node has enough memory for the largest buffer size of a sweep. Collective over `comm`.
 
     Raises:
         AgreedError: On all ranks, naming the first rank of each node that has too little memory.
@@ -41,9 +41,10 @@ def check(comm: MPI.Intracomm, topology: Sequence[int], options: Options) -> Non
 
 
 def needed(rank: int, topology: Sequence[int], options: Options) -> tuple[int, int]:
-    """Return lower bounds on the host memory of `rank` at the largest size: (buffer bytes, inbox bytes of all plans).
+    """Estimate the minimum host memory, in bytes, that `rank` needs at the largest buffer size of a sweep.
 
-    A sweep of device buffers also needs host memory, for checking results and for the inboxes of staged plans.
+    Returns (bytes of the data buffers, bytes of the plans' scratch buffers for incoming messages). A sweep on GPUs also
+    needs host memory, to check results and to stage messages.
     """
     buffers, staged = BUFFERS, 1
     if options.device != CPU:
@@ -57,7 +58,7 @@ def needed(rank: int, topology: Sequence[int], options: Options) -> tuple[int, i
 
 
 def _inbox(schedule: Schedule, rank: int) -> float:
-    """Return the inbox size of `rank` as a fraction of the buffer, which is independent of buffer and segment size."""
+    """Return the scratch space that `rank` needs for incoming messages, as a fraction of the buffer size."""
     count = SAMPLE * schedule.chunks
     return lower(schedule, rank, ChunkMap.near_equal(schedule, count), count).inbox / count
 
@@ -67,7 +68,7 @@ def _problem(ranks: int, need: int, options: Options, available: int) -> str | N
         return None
     return (
         f"--max-bytes {format_bytes(options.max_bytes)} needs at least {format_bytes(need)} on this node, for buffers "
-        f"and inboxes of {ranks} rank{'s' if ranks > 1 else ''}, but only {format_bytes(available)} is "
+        f"and scratch space of {ranks} rank{'s' if ranks > 1 else ''}, but only {format_bytes(available)} is "
         "available; use a smaller --max-bytes, fewer --algorithms or fewer ranks per node"
     )
 
@@ -91,7 +92,10 @@ def extrapolate_seconds(records: Iterable[Record], nbytes: int) -> float:
 
 
 def problem(seconds: float, effort: SamplingBudget) -> str | None:
-    """Return the reason for skipping an algorithm that takes `seconds` per call, or None if it fits the time limit."""
+    """Return the reason to skip an algorithm as too slow for the sweep's time limit, or None to measure it.
+
+    `seconds` is the estimated time of one call.
+    """
     needed = effort.fewest * seconds
     if needed <= effort.seconds + GRACE:
         return None

@@ -1,7 +1,8 @@
 """Check and time all algorithms of a collective at one size, dtype and operation.
 
-All cases of a point use the same two buffers. Each case is first warmed up and checked on fresh inputs. The cases are
-then timed in rounds, with one sample per case and round, so that drift in machine speed affects all of them equally.
+A benchmark case is one algorithm with one segment size and data path, either in place or out of place. All cases use
+the same two buffers. Each case is first warmed up and checked on fresh inputs. The cases are then timed in rounds, with
+one sample per case and round, so that drift in machine speed affects all of them equally.
 
 With device buffers, each algorithm is measured on each data path, and the MPI library's time includes the staging
 copies that it needs. All times are host wall-clock times from the call until the result is ready.
@@ -51,10 +52,10 @@ BURSTS = 8  # minimum sample length in burst sizes; at most one of them can be s
 
 @dataclass(frozen=True)
 class SamplingBudget:
-    """The measurement budget of one case: at most `samples` samples of `iterations` operations, in about `seconds`.
+    """Limits for timing one benchmark case: at most `samples` samples of `iterations` calls, in about `seconds`.
 
-    A pipelined sample lasts at least `least` seconds, with more operations and fewer samples if necessary. Otherwise a
-    link that allows bursts would make short samples look too fast.
+    A sample of back-to-back calls lasts at least `least` seconds, with more calls and fewer samples if necessary.
+    Otherwise a link that allows bursts would make short samples look too fast.
     """
 
     timing: str = "pipelined"
@@ -66,11 +67,11 @@ class SamplingBudget:
 
     @property
     def fewest(self) -> int:
-        """The minimum number of calls regardless of the time budget: warm-up, check and samples."""
+        """The number of calls that are made even if they exceed the time budget: warm-up, result check and samples."""
         return self.warmup + 1 + min(self.samples, LEAST_SAMPLES)
 
     def divide(self, operation: float) -> tuple[int, int]:
-        """Return (samples, iterations per sample) for an operation that takes `operation` seconds."""
+        """Split the time budget into (number of samples, calls per sample), if one call takes `operation` seconds."""
         most = self.samples * self.iterations
         number = min(most, max(LEAST_SAMPLES, int(self.seconds / operation)))
         if self.timing == "barrier":
@@ -80,7 +81,9 @@ class SamplingBudget:
         return max(1, min(samples, max(LEAST_SAMPLES, number // iterations))), iterations
 
     def beyond_bursts(self, nbytes: int, model: Model) -> SamplingBudget:
-        """Return a copy whose samples outlast the link's burst, if transfer time is more than twice the latency.
+        """Return a copy of the budget with samples long enough to measure a rate-limited link's sustained speed.
+
+        This applies only if sending `nbytes` takes more than twice the latency.
 
         Smaller buffers keep short samples, because the link's token bucket refills between their messages. Long samples
         would also favour algorithms with many messages: ranks that share cores need hundreds of calls to synchronize.
@@ -109,10 +112,11 @@ class Mismatch:
 
 @dataclass
 class Case:
-    """A callable benchmark case: one algorithm, placement, segment size and data path at one point of a sweep.
+    """One benchmark case of a sweep: an algorithm with one segment size and data path, in place or out of place.
 
-    `plan` is None for the MPI library, whose algorithm is forced inside the context manager `chosen()`. `result` is the
-    slice of the buffer that receives the result. `pair` is the two ranks of a ping-pong.
+    `call` runs the collective once, and must be used inside `with chosen():`, which forces the MPI library's algorithm
+    if there is one to force. `plan` is the hpcdist plan, or None for the MPI library. `result` is the slice of the
+    buffer that receives the result. `pair` is the two ranks of a ping-pong.
     """
 
     algorithm: str
@@ -140,12 +144,14 @@ class Case:
 
     @property
     def kind(self) -> tuple[str, int | None, str]:
-        """The key (algorithm, segment size, path), which identifies the case regardless of its placement."""
+        """The key (algorithm, segment size, data path), shared by a benchmark's in-place and out-of-place variants."""
         return self.algorithm, self.segment_nbytes, self.path
 
 
 class Bench:
-    """The buffers and benchmark cases of one point of a sweep. As a context manager, it closes their plans on exit.
+    """Checks and times several algorithms on the same buffers, at one buffer size, dtype and operation.
+
+    Each variant of an algorithm is a benchmark case (`Case`). Use the object as a context manager, to close its plans.
 
     The constructor and all methods are collective over `comm`.
 
@@ -153,10 +159,10 @@ class Bench:
         comm: The communicator.
         point: Size, dtype and operation.
         algorithms: Names of hpcdist algorithms, of the MPI call, or of algorithms in `library`.
-        segments: Segment sizes in bytes. Each size that makes a difference at this point gets its own case.
+        segments: Segment sizes in bytes. Sizes that leave the buffer unsplit share one case.
         seed: Random seed for the test data.
-        placements: Placements to measure. Default: all that the collective supports.
-        library: The MPI library's individual algorithms.
+        placements: "in_place", "out_of_place" or both. Default: all that the collective supports.
+        library: Forces the MPI library's individual algorithms, or None if they are not measured.
         accelerator: Device that holds the buffers, or None for host memory.
         paths: Available data paths. Each path that a plan actually uses gets its own case.
         topology: Node number of each rank, as passed to the algorithms. Default: the real topology.
@@ -202,7 +208,7 @@ class Bench:
         self.close()
 
     def close(self) -> None:
-        """Close the plans."""
+        """Close the hpcdist plans of all benchmark cases."""
         for case in self.cases:
             if case.plan:
                 case.plan.close()
@@ -213,7 +219,7 @@ class Bench:
         return (None,) if of_library(algorithm) else asked
 
     def _add(self, case: Case) -> None:
-        """Add `case` unless it is a duplicate, which happens if "auto" resolves to a path that was also requested."""
+        """Add a benchmark case unless it is a duplicate, as when the data path "auto" equals another requested path."""
         keys = [(each.algorithm, each.segment_nbytes, each.path, each.placement) for each in (*self.cases, case)]
         if case.plan and keys.count(keys[-1]) > 1:
             case.plan.close()
@@ -221,7 +227,10 @@ class Bench:
             self.cases.append(case)
 
     def case(self, algorithm: str, placement: str, segment_nbytes: int | None, path: str = AUTO) -> Case:
-        """Create a case on this benchmark's buffers. Append it to `cases` to have it checked, timed and closed."""
+        """Create a benchmark case that runs `algorithm` on this object's buffers.
+
+        `placement` is "in_place" or "out_of_place". Append the case to `cases` to have it checked, timed and closed.
+        """
         in_place, reduces = placement == IN_PLACE, COLLECTIVES[self.point.collective].reduces
         if of_library(algorithm):
             return self._library_case(algorithm, placement, segment_nbytes, path)
@@ -255,7 +264,7 @@ class Bench:
         return case
 
     def _library_call(self, comm: MPI.Intracomm, placement: str, path: str) -> Callable[[], object]:
-        """Return a function that runs the MPI library's collective. Non-reducing collectives send raw bits."""
+        """Return a function that runs the MPI library's own version of the collective on the benchmark buffers."""
         in_place, contents, target = placement == IN_PLACE, self.contents, self.target
         match self.point.collective:
             case "allreduce":
@@ -288,7 +297,7 @@ class Bench:
     # --- correctness ---
 
     def check(self) -> None:
-        """Run every case once on fresh inputs, and record any wrong elements in `case.bad`."""
+        """Run every benchmark case once on fresh test inputs, and record any wrong elements in its `bad` attribute."""
         own, want = self.contents.before(self.comm.rank), self.contents.after(self.comm.rank)
         kept = self.buffers.put(own)
         for case in self.cases:
@@ -316,14 +325,14 @@ class Bench:
     # --- timing ---
 
     def warm_up(self, effort: SamplingBudget) -> None:
-        """Warm up every case on zeros, and set its sample and iteration counts from the fastest warm-up call."""
+        """Warm up every benchmark case, and choose how many samples and calls per sample fit the budget `effort`."""
         self._clear()
         for case in self.cases:
             seconds = [self.sample(case, 1) for _ in range(effort.warmup)]
             case.samples, case.iterations = effort.divide(self.comm.allreduce(min(seconds), MPI.MAX))
 
     def rounds(self, cases: Sequence[Case] | None = None, times: int = 1) -> Iterator[int]:
-        """Time the cases in interleaved rounds, and yield the round number after each round.
+        """Time the benchmark cases in rounds of one sample per case, and yield the round number after each round.
 
         The buffers hold zeros, so repeated reductions cannot overflow.
 
@@ -341,10 +350,10 @@ class Bench:
             yield number
 
     def leaders(self, within: float) -> list[Case]:
-        """Return the hpcdist cases that take at most `within` times as long as the fastest one. Collective.
+        """Return the hpcdist benchmark cases that take at most `within` times as long as the fastest. Collective.
 
-        An algorithm that qualifies in one placement is returned in all placements. Algorithms that failed a check are
-        excluded.
+        If an algorithm qualifies either in place or out of place, both variants are returned. Algorithms that produced
+        a wrong result are excluded.
         """
         wrong = {case.algorithm for case in self.cases if case.bad}
         ours = [case for case in self.cases if not of_library(case.algorithm) and case.algorithm not in wrong]
@@ -365,7 +374,10 @@ class Bench:
         self.buffers.fill(self.target, 0)
 
     def sample(self, case: Case, iterations: int) -> float:
-        """Take one sample of `case`, and return the seconds per operation on this rank (one way for a ping-pong)."""
+        """Time `iterations` calls of a benchmark case, and return the seconds per call on this rank.
+
+        For a ping-pong, return the one-way time.
+        """
         with case.chosen():
             seconds = sample(self.comm, case.call, iterations)
         if case.pair:
@@ -373,7 +385,7 @@ class Bench:
         return seconds / 2 if case.pair else seconds
 
     def seconds(self, case: Case) -> NDArray[np.float64]:
-        """Return the samples of `case` in seconds per operation, each as the maximum over ranks. Collective."""
+        """Return the timing samples of a benchmark case, in seconds per call on the slowest rank. Collective."""
         times = np.array(case.times)
         self.comm.Allreduce(MPI.IN_PLACE, times, MPI.MAX)
         return times
@@ -384,7 +396,10 @@ def _bits(array: NDArray) -> NDArray:
 
 
 def distinct(segments: Sequence[int | None], nbytes: int) -> list[int | None]:
-    """Return `segments` without duplicates, treating 0 and all sizes of at least `nbytes` as equivalent."""
+    """Return the segment sizes in `segments` that behave differently on a buffer of `nbytes` bytes.
+
+    0 and all sizes of at least `nbytes` leave the buffer unsplit, so only the first of them is kept.
+    """
     found: dict[int | None, int | None] = {}
     for segment in segments:
         found.setdefault(0 if segment is not None and segment >= nbytes else segment, segment)
@@ -413,13 +428,16 @@ def collector_paused() -> Iterator[None]:
 
 
 def gather_mismatches(comm: MPI.Intracomm, bad: Mismatch | None) -> Mismatch | None:
-    """Combine all ranks' check failures, with the lowest failing rank's as the example. Collective over `comm`."""
+    """Combine the failed result checks of all ranks, or return None if all passed. Collective over `comm`.
+
+    The result has the total number of wrong elements, and the first wrong element of the lowest failing rank.
+    """
     found = [each for each in comm.allgather(bad) if each]
     return replace(found[0], wrong=sum(each.wrong for each in found)) if found else None
 
 
 def skip_reason(algorithm: str, point: Point) -> str | None:
-    """Return the reason why `algorithm` cannot be measured at `point`, or None if it can."""
+    """Return why `algorithm` cannot be measured with the dtype and operation of `point`, or None if it can."""
     if not (of_library(algorithm) and COLLECTIVES[point.collective].reduces):
         return None
     if point.op not in MPI_OPS:

@@ -39,12 +39,14 @@ ROW = "{:<30}  {:>9}  {:>12}  {:>12}  {:>7}  {}"
     "--figure",
     "figure_",
     type=FILE,
-    help="Plot busbw against size, one panel per rank count, to this .png or .svg file (both if no such suffix).",
+    help="Plot bus bandwidth against size, one panel per rank count, to this .png or .svg file. Without either "
+    "suffix, both are written.",
 )
 @click.option(
     "--ratios",
     type=FILE,
-    help="Plot the speed-up of hpcdist over the MPI library to this .png or .svg file (both if no such suffix).",
+    help="Plot the speed-up of hpcdist over the MPI library to this .png or .svg file. Without either suffix, "
+    "both are written.",
 )
 @click.option("--tune", "table", type=FILE, help='Write a selection table for algorithm="auto" to this file.')
 @reported(OSError, ValueError)
@@ -60,7 +62,8 @@ def merge(
 
         hpcdist merge sweep-*-nodes.json --figure busbw --tune selection.json
 
-    If several sweeps measured the same case, the latest result is used. The exit code is 1 if any element was wrong.
+    If several sweeps contain the same measurement, the latest is used. The exit code is 1 if any sweep recorded a wrong
+    result.
     """
     heads, records, owners = collect(sweeps)
     for head in heads:
@@ -83,7 +86,9 @@ def merge(
 
 
 def collect(paths: tuple[Path, ...]) -> tuple[list[dict[str, Any]], list[Record], list[int]]:
-    """Read sweep files and return (headers, records, index of each record's header).
+    """Read the JSON result files of sweeps, and return (headers, records, index of each record's header).
+
+    A header describes one sweep, and a record is one measurement.
 
     The headers are sorted by rank count and then by start time. Of duplicate measurements, only the latest is kept.
 
@@ -118,9 +123,10 @@ def _reports(path: Path) -> list[tuple[dict[str, Any], list[Record]]]:
 
 
 def _guess_owners(heads: list[dict[str, Any]], records: list[Record]) -> list[int]:
-    """Return the index of each record's sweep, which merged files of release ccea8a9 do not store.
+    """Guess which sweep measured each record, for merged files of release ccea8a9, which do not store this.
 
-    It is the latest sweep with the record's number of ranks, preferably one with the record's command.
+    Returns an index into the sweep headers `heads` for each record. The guess is the latest sweep with the record's
+    number of ranks, preferably one with the record's command line.
     """
 
     def owner(record: Record) -> int:
@@ -151,7 +157,10 @@ def _write_table(path: Path, heads: list[dict[str, Any]], rules: Sequence[Rule])
 
 
 def _model(heads: list[dict[str, Any]]) -> dict[str, Any]:
-    """Return the cost model of the sweep with the most ranks, because unmeasured rank counts are usually larger."""
+    """Choose the cost model for merged results: the one fitted by the sweep with the most ranks.
+
+    The model is used for rank counts that were not measured, and those are usually larger.
+    """
     return heads[-1]["model"]
 
 
@@ -163,17 +172,20 @@ def _model(heads: list[dict[str, Any]]) -> dict[str, Any]:
 @click.argument("after", type=REPORT)
 @reported(OSError, ValueError)
 def compare(before: Path, after: Path) -> None:
-    """Compare the sweep results in AFTER with those in BEFORE, case by case.
+    """Compare the times in two files written by `hpcdist sweep --json`, BEFORE and AFTER.
 
-    A case counts as faster or slower if the medians differ by more than 5 % and by more than the noise of both sweeps.
-    The noise is the ratio of the median to the fastest sample, or the run-to-run spread of a sweep with --repeat. The
-    exit code is 1 if any case is slower.
+    A measurement counts as faster or slower if the medians differ by more than 5 % and by more than the noise of both
+    sweeps. The noise is the ratio of the median to the fastest sample, or the run-to-run spread of a sweep with
+    --repeat. The exit code is 1 if any measurement is slower.
     """
     (_, old, _), (_, new, _) = collect((before,)), collect((after,))
     known = {point(each): each for each in old}
     pairs = [(known[point(each)], each) for each in new if point(each) in known]
     if not pairs:
-        raise click.ClickException(f"{before} and {after} have no case in common")
+        raise click.ClickException(
+            f"{before} and {after} have no case in common; compare sweeps with the same ranks, algorithms, sizes "
+            "and dtypes"
+        )
     for line in text(pairs):
         click.echo(printable(line))
     alone = len(old) + len(new) - 2 * len(pairs)
@@ -183,7 +195,7 @@ def compare(before: Path, after: Path) -> None:
 
 
 def text(pairs: Sequence[tuple[Record, Record]]) -> Iterator[str]:
-    """Yield a line for each (before, after) pair that differs, followed by a summary line per algorithm."""
+    """Yield the output of `hpcdist compare`: a line per (before, after) pair that differs, then one per algorithm."""
     yield ROW.format("algorithm, segment", "size", "before (us)", "after (us)", "ratio", "")
     for old, new in pairs:
         if (change := verdict(old, new)) != "even":
@@ -209,7 +221,7 @@ def ratio(old: Record, new: Record) -> float:
 
 
 def verdict(old: Record, new: Record) -> str:
-    """Return "faster", "even" or "slower", allowing for the measurement noise of both records."""
+    """Return whether `new` is "faster" or "slower" than `old`, or "even" if they differ only by measurement noise."""
     noise = max(old.scatter, new.scatter)
     change = ratio(old, new)
     if 1 / max(noise, 1 + LEAST) <= change <= max(noise, 1 + LEAST):

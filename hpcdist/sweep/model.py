@@ -66,7 +66,7 @@ def fit(comm: MPI.Intracomm, topology: Sequence[int], large: int = LARGE) -> Mod
 
 
 def _between(heads: MPI.Intracomm, large: int) -> Model:
-    """Fit the inter-node parameters on `heads`, which has one rank per node. `pair_beta` is None for two nodes."""
+    """Fit the cost model's inter-node parameters. Collective over `heads`, a communicator with one rank per node."""
     size, around = heads.size, _neighbours(heads.size)
     _warm_up(heads, STEPS * [[around]])
     small = fit_latencies(heads)
@@ -78,7 +78,11 @@ def _between(heads: MPI.Intracomm, large: int) -> Model:
 
 
 def fit_latencies(heads: MPI.Intracomm) -> Model:
-    """Fit only `alpha`, `lone_alpha` and `gap`. Collective over `heads`, which has one rank per node."""
+    """Measure inter-node latencies with small messages, and return a cost model with only these parameters set.
+
+    They are `alpha` (all nodes send at once), `lone_alpha` (a single message) and `gap` (each further message of a rank
+    in one step). Collective over `heads`, a communicator with one rank per node.
+    """
     size, several = heads.size, min(SEVERAL, heads.size - 1)
     together = [_neighbours(size, 1 + number % PEERS) for number in range(several)]
     steps = [STEPS * [[_neighbours(size)]], [[to] for to in STEPS // 2 * _ping_pong(size)], STEPS * [together]]
@@ -95,10 +99,11 @@ def _warm_up(comm: MPI.Intracomm, steps: Steps) -> None:
 
 
 def fit_burst(heads: MPI.Intracomm, alpha: float, beta: float, large: int) -> tuple[float, float]:
-    """Return (burst, burst_beta): the bytes that a nearly idle link can send as a burst, and the seconds per such byte.
+    """Measure how far a link exceeds its sustained rate after being idle, as links with a token bucket do.
 
-    Both are 0 unless some size up to `large` is at least twice as fast after an idle period as in steady state.
-    Collective over `heads`, which has one rank per node.
+    Returns (burst size in bytes, seconds per byte during a burst). Both are 0 unless some message of up to `large`
+    bytes is at least twice as fast after an idle period. `alpha` and `beta` are the link's latency and sustained
+    seconds per byte. Collective over `heads`, a communicator with one rank per node.
     """
     around = [[_neighbours(heads.size)]]
     small, seconds = _forwarding_program(heads, around, SMALL), {}
@@ -134,7 +139,7 @@ def _ping_pong(size: int) -> list[Ints]:
 
 
 def _exchange(comm: MPI.Intracomm, receivers: Ints) -> tuple[float, float]:
-    """Measure (alpha, beta) while every rank sends to one rank and receives from one rank."""
+    """Measure (latency in seconds, seconds per byte) while every rank sends to its entry in `receivers`."""
     small = _seconds_of(comm, [STEPS * [[receivers]]], SMALL)[0] / STEPS
     large = _seconds_of(comm, [[[receivers]]], LARGE)[0]
     return small, max(0.0, large - small) / (LARGE - SMALL)
@@ -150,7 +155,10 @@ def _seconds_of(comm: MPI.Intracomm, ways: Sequence[Steps], nbytes: int) -> list
 
 
 def _forwarding_program(comm: MPI.Intracomm, steps: Steps, nbytes: int) -> BoundProgram:
-    """Build a program in which each step forwards the messages received in the previous step, without reducing."""
+    """Build a callable that sends messages of `nbytes` in the pattern `steps`, for timing the network.
+
+    Each step forwards the data received in the previous step, and nothing is reduced.
+    """
     transport = transport_of(comm)
     chunks = 2 * max(map(len, steps))
     schedule = Schedule("passing on", comm.size, chunks, [_step(to, number % 2) for number, to in enumerate(steps)])
@@ -161,7 +169,10 @@ def _forwarding_program(comm: MPI.Intracomm, steps: Steps, nbytes: int) -> Bound
 
 
 def _step(receivers: Sequence[Ints], old: int) -> Step:
-    """Build a step in which each message sends one of its two chunks (number `old`) and receives into the other."""
+    """Build one schedule step of a timing pattern. In message m, rank r sends to rank `receivers[m][r]`.
+
+    Each message has two chunks of the buffer. It is sent from chunk `old` (0 or 1) and received into the other.
+    """
     rows = []
     for first, to in zip(range(0, 2 * len(receivers), 2), receivers, strict=True):
         senders = np.flatnonzero(to >= 0)

@@ -68,7 +68,7 @@ class Options:
         return set(self.algorithms) == set(self.what.algorithms)
 
     def sensible(self, topology: Sequence[int], slow: Sequence[int] = ()) -> Options:
-        """Return a copy of the options that is adapted to the ranks in `topology`.
+        """Return a copy of the options that is adapted to the job's ranks. `topology` is the node of each rank.
 
         If all algorithms were requested, drop those that do not apply, and add the straggler-aware algorithm if `slow`
         lists ranks with slow links.
@@ -81,7 +81,10 @@ class Options:
         return replace(found, algorithms=(*names, *spares))
 
     def _fits(self, name: str, topology: Sequence[int]) -> bool:
-        """Return whether algorithm `name` applies to `topology`. Without a hierarchy, "hierarchical" is redundant."""
+        """Return whether algorithm `name` is worth measuring on the ranks in `topology`.
+
+        It must support this number of ranks. "hierarchical" also needs several nodes, one of them with several ranks.
+        """
         if name == "hierarchical":
             return layered(topology)
         try:
@@ -96,7 +99,7 @@ class Options:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The names to measure: the hpcdist algorithms, followed by the MPI call if enabled."""
+        """The algorithms to measure: hpcdist's, then the MPI library's call (such as MPI_Allreduce) if enabled."""
         ours = tuple(name for name in self.algorithms if not of_library(name))
         return (*ours, self.what.library) if self.library else ours
 
@@ -107,7 +110,7 @@ class Options:
 
     @property
     def effort(self) -> SamplingBudget:
-        """The measurement budget per case."""
+        """The limits on time, samples and calls for measuring one algorithm at one size."""
         return SamplingBudget(self.timing, self.samples, self.iterations, self.time_limit, self.warmup)
 
     def points(self) -> list[Point]:
@@ -119,7 +122,10 @@ class Options:
         ]
 
     def _counts(self, dtype: np.dtype) -> Iterable[int]:
-        """Return the element count for each size, rounded down to equal shards of at least one element."""
+        """Return the number of `dtype` elements for each buffer size of the sweep.
+
+        If the collective shards its buffer, a count is rounded down to equal shards of at least one element each.
+        """
         nbytes, sizes = self.min_bytes, sorted(self.sizes)
         while not self.sizes and nbytes <= self.max_bytes:
             sizes.append(nbytes)
@@ -128,7 +134,7 @@ class Options:
 
     @property
     def nothing_to_measure(self) -> bool:
-        """Whether none of the requested algorithms can be measured at any point."""
+        """Whether no requested algorithm supports any of the requested dtypes and operations."""
         points = self.points()
         names = (*self.names, self.what.library) if self.library_algorithms else self.names
         return all(skip_reason(name, point) for name in names for point in points)

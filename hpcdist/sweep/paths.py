@@ -1,4 +1,8 @@
-"""Determine the data paths (host, staged, aware, peer) on which a sweep can measure each algorithm."""
+"""Determine the data paths on which a sweep can measure each algorithm.
+
+A data path is the way a buffer's data reaches other ranks: from host memory (host), or from a GPU through pinned host
+memory (staged), CUDA-aware MPI (aware) or CUDA IPC (peer).
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ from hpcdist.sweep.record import of_library
 
 @dataclass(frozen=True)
 class Paths:
-    """The data paths that are available to a sweep.
+    """The data paths that a sweep can use. A data path is how a buffer is sent, such as through CUDA-aware MPI.
 
     Attributes:
         taken: Maps each usable requested path to the path that a plan uses. The two differ for "auto".
@@ -32,7 +36,7 @@ class Paths:
     not_shared: str = ""
 
     def of(self, algorithm: str) -> tuple[str, ...]:
-        """Return the paths on which to measure `algorithm`.
+        """Return the data paths, such as "staged" or "aware" (CUDA-aware MPI), on which to measure `algorithm`.
 
         With device buffers, the MPI library is always measured with staging through host memory, and also on the device
         buffer directly if the `aware` path is in use.
@@ -50,7 +54,10 @@ ON_HOST = Paths({AUTO: HOST}, not_shared="shared memory support was not checked"
 
 
 def on_host(comm: MPI.Intracomm) -> Paths:
-    """Return the paths for host buffers, trying a plan to see whether `shared` works. Collective over `comm`."""
+    """Return the data paths for a sweep of host buffers. Collective over `comm`.
+
+    A trial plan shows whether the shared-memory algorithm, "shared", is available.
+    """
     try:
         calls.plan(comm, np.empty(1, np.float32), algorithm=SHARED).close()
     except ArgumentError as error:
@@ -59,7 +66,7 @@ def on_host(comm: MPI.Intracomm) -> Paths:
 
 
 def find(comm: MPI.Intracomm, accelerator: Accelerator, asked: Sequence[str]) -> Paths:
-    """Try a plan on each path in `asked` to see which ones work for device buffers. Collective over `comm`.
+    """Find which of the data paths in `asked` work for GPU buffers, by trying a plan on each. Collective over `comm`.
 
     Raises:
         AgreedError: On all ranks, if none of the paths is available.

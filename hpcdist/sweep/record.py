@@ -39,7 +39,10 @@ _LEAST = dict.fromkeys(TIMES, 1e-9) | dict.fromkeys(("nbytes", "ranks", "nodes",
 
 
 def statistics(seconds: NDArray[np.float64]) -> dict[str, Any]:
-    """Return the `TIMES` fields of a record [us] from samples in seconds. Percentiles are not interpolated."""
+    """Return the minimum, mean, percentiles and maximum of timing samples, as the `time_us_*` fields of a `Record`.
+
+    The samples are in seconds and the results in microseconds. Percentiles are not interpolated.
+    """
     us = seconds * 1e6
     p50, p95, p99 = np.percentile(us, (50, 95, 99), method="inverted_cdf").tolist()
     return dict(zip(TIMES, (us.min().item(), p50, us.mean().item(), p95, p99, us.max().item()), strict=True))
@@ -47,7 +50,7 @@ def statistics(seconds: NDArray[np.float64]) -> dict[str, Any]:
 
 @dataclass(frozen=True)
 class Record:
-    """The result of one case: an algorithm at one size, dtype, operation, placement and data path.
+    """One measurement of a sweep: an algorithm at one size, dtype, operation and data path, in place or out of place.
 
     Attributes:
         segment_nbytes: Segment size. None for the MPI library, unless a segmented algorithm was forced.
@@ -63,7 +66,7 @@ class Record:
         memory: "host", or the kind of device that holds the buffers.
         path: Data path; "host" for host memory.
         executor: The executor that ran the plan, such as "compiled" or "bounce_buffers". None for the MPI library.
-        runs: Number of runs (--repeat). Each time statistic is the median over the runs.
+        runs: Number of runs of the whole sweep (--repeat). Each time statistic is the median over the runs.
         run_us_min: Lowest median of a single run [us], or None if there was one run.
         run_us_max: Highest median of a single run [us], or None if there was one run.
     """
@@ -105,7 +108,7 @@ class Record:
 
     @classmethod
     def of_runs(cls, runs: Sequence[Record]) -> Record:
-        """Combine the records of repeated runs of one case: take median times, and sum the wrong elements."""
+        """Combine repetitions of one measurement (--repeat) into one record: median times, total wrong elements."""
         if len(runs) == 1:
             return runs[0]
         times: dict[str, Any] = {name: float(np.median([getattr(run, name) for run in runs])) for name in TIMES}
@@ -124,7 +127,7 @@ class Record:
         )
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (field, error message) for each value that no sweep can have measured."""
+        """Yield (field name, error message) for each invalid value, to validate a record that was read from a file."""
         for name, known in (("collective", COLLECTIVES), ("dtype", DTYPES), ("path", PATHS)):
             if (value := getattr(self, name)) not in known:
                 yield name, f"unknown value {value!r:.60}; {suggestion(value, known)}"
@@ -135,23 +138,26 @@ class Record:
 
     @property
     def scatter(self) -> float:
-        """The noise of the median as a factor: the run-to-run spread, or for one run median / fastest sample."""
+        """The measurement noise of the median time, as a factor of at least 1.
+
+        With --repeat, it is the largest deviation of a repetition's median. Otherwise it is median / fastest sample.
+        """
         p50, (low, high) = self.time_us_p50, self.range
         return max(p50 / low, high / p50) if self.runs > 1 else p50 / self.time_us_min
 
     @property
     def range(self) -> tuple[float, float]:
-        """The lowest and the highest median of a run [us]."""
+        """The lowest and the highest median time [us] over the repetitions of the sweep (--repeat)."""
         return self.run_us_min or self.time_us_p50, self.run_us_max or self.time_us_p50
 
 
 def of_library(algorithm: str) -> bool:
-    """Return whether `algorithm` names an MPI call or a forced algorithm of the MPI library."""
+    """Return whether `algorithm` belongs to the MPI library, such as "MPI_Allreduce" or "library:ring"."""
     return algorithm.startswith((CALL, FIXED))
 
 
 def point(record: Record) -> tuple:
-    """Return the key that identifies the measured case. Repeated measurements of a case have equal keys."""
+    """Return a key for what `record` measured (algorithm, size, dtype, ranks and so on), to match repetitions."""
     return (
         record.ranks, record.nodes, record.dtype, record.op, record.nbytes,
         record.algorithm, record.segment_nbytes, record.placement, record.timing, record.memory, record.path,
@@ -168,7 +174,10 @@ def grouped(records: Iterable[T], key: Callable[[T], Any]) -> dict[Any, list[T]]
 
 
 def labels(records: Iterable[Record]) -> dict[tuple[str, int | None], str]:
-    """Return a label for each (algorithm, segment size), with a suffix like "/64KiB" if there are several sizes."""
+    """Return a display label for each (algorithm, segment size) in `records`.
+
+    The label is the algorithm's name, plus a suffix like "/64KiB" if it was measured with several segment sizes.
+    """
     cases = dict.fromkeys((record.algorithm, record.segment_nbytes) for record in records)
     several = Counter(algorithm for algorithm, _ in cases)
     return {
@@ -196,7 +205,7 @@ def bandwidths(nbytes: int, seconds: float, ranks: int, collective: str = ALLRED
 
 @dataclass
 class Report:
-    """The contents of a sweep's JSON file: machine, options, fitted cost model, skipped cases and results so far."""
+    """The contents of a sweep's JSON file: machine, options, fitted cost model, skipped measurements and results."""
 
     start_time: str
     command: list[str]

@@ -35,7 +35,7 @@ def comment(text: str) -> list[str]:
 
 
 def head(report: Report) -> Iterator[str]:
-    """Yield the header comment lines: the machine, definitions of the columns, the cost model and any warnings."""
+    """Yield the "#" lines that open a sweep's output: machine, column definitions, cost model and any warnings."""
     machine, config = report.machine, report.config
     yield f"# Collective test starting: {PROGRAM}"
     hosts = ", ".join(machine["hosts"])
@@ -85,7 +85,10 @@ def format_cost_model(model: dict[str, float | None]) -> str:
 
 
 def foot(records: Sequence[Record]) -> Iterator[str]:
-    """Yield the nccl-tests footer. "Out of bounds values" counts failed cases, not elements."""
+    """Yield the footer of a sweep's output in the nccl-tests format.
+
+    Its "Out of bounds values" line counts the measurements that had a wrong result, not the wrong elements.
+    """
     failed, unchecked = (sum(map(of, records)) for of in (lambda r: bool(r.wrong), lambda r: r.wrong is None))
     verdict = "FAILED" if failed else f"in what was checked; {unchecked} NOT CHECKED" if unchecked else "OK"
     mean = sum(record.busbw for record in records) / len(records) if records else 0.0
@@ -98,9 +101,10 @@ def foot(records: Sequence[Record]) -> Iterator[str]:
 
 
 def fastest_summary(records: Sequence[Record]) -> Iterator[str]:
-    """Yield the closing summary: the fastest hpcdist algorithm at each size, compared with the MPI library.
+    """Yield the summary that ends a sweep's output: the fastest hpcdist algorithm per size, and the MPI time.
 
-    Each time is a geometric mean over the operations and placements that the algorithms have in common.
+    Each time is a geometric mean over the reduction operations and the in-place and out-of-place variants that the
+    algorithms have in common.
     """
     groups = grouped(
         tune.correct_records(records), lambda r: (r.collective, r.ranks, r.nodes, r.dtype, r.memory, r.path)
@@ -118,7 +122,7 @@ ANSWER = "# {:>10}  {:<28}  {:>9}  {:>12}  {:>12}  {:>13}"
 
 
 def _best(nbytes: int, records: Sequence[Record]) -> str:
-    """Return the summary line for one size, or "" if no hpcdist algorithm was measured at that size."""
+    """Format the fastest hpcdist algorithm at size `nbytes` and the MPI time as one line, or "" if there is none."""
     times = tune.times_of(records)
     ours = {case: us for case, us in times.items() if not of_library(case[0])}
     if not ours:
@@ -153,7 +157,7 @@ def nccl(records: Sequence[Record]) -> Iterator[str]:
 
 
 def _how(record: Record) -> Iterator[str]:
-    """Yield the details for a table's title: ping-pong placement, segment size, data path and executor."""
+    """Yield details for the title of a result table: ping-pong locality, segment size, data path and executor."""
     if record.collective == PINGPONG:
         yield "inside a node" if record.nodes == 1 else "between two nodes"
     if segment_name(record.segment_nbytes) == "whole":
@@ -177,7 +181,7 @@ def model(records: Sequence[Record]) -> Iterator[str]:
 
 
 def runs(records: Sequence[Record]) -> Iterator[str]:
-    """Yield a comment table with the range of the median times over repeated runs."""
+    """Yield a table, as "#" lines, of each measurement's lowest and highest median time under --repeat."""
     several = [record for record in records if record.runs > 1]
     title = "Repeated runs: range of the median time over the runs (us)"
     yield from _placement_table(several, title, "runs", lambda r: str(r.runs), _range)
@@ -186,7 +190,11 @@ def runs(records: Sequence[Record]) -> Iterator[str]:
 def _placement_table(
     records: Sequence[Record], title: str, column: str, first: Callable[[Record], str], cell: Callable[[Record], str]
 ) -> Iterator[str]:
-    """Yield a comment table with one `cell` per placement, for values that the nccl-tests table has no column for."""
+    """Yield a table, as "#" lines, for values that the nccl-tests format has no column for.
+
+    Each line has `first(record)` under the heading `column`, then `cell(record)` for the out-of-place and the in-place
+    record.
+    """
     names = labels(records)
     rows = grouped(records, lambda r: (names[r.algorithm, r.segment_nbytes], r.nbytes, r.dtype, r.op))
     if rows:
@@ -199,7 +207,7 @@ def _placement_table(
 
 
 def _range(record: Record) -> str:
-    """Format the lowest and highest median of a run, or "-" for a single run."""
+    """Format the lowest and highest median time over the repetitions of --repeat, or "-" without repetitions."""
     return "-".join(map(digits, record.range)) if record.runs > 1 else "-"
 
 
@@ -242,7 +250,10 @@ def _nccl_half(record: Record) -> str:
 
 
 def fit(value: float, width: int) -> str:
-    """Format `value` in `width` characters: as nccl-tests does from 1 up, and with three significant digits below 1."""
+    """Format `value` for a table column of `width` characters.
+
+    Values of at least 1 get up to two decimals, as in nccl-tests. Smaller values get three significant digits.
+    """
     decimals = (2 - math.floor(math.log10(value)),) if 0 < value < 1 else (2, 1, 0)
     texts = (f"{value:{width}.{each}f}" for each in decimals)
     return next((text for text in texts if len(text) <= width), f"{value:{width}.{width - 6}e}")
@@ -273,12 +284,12 @@ WIDE: tuple[tuple[str, int, Callable[[Record], str]], ...] = (
 
 
 def wide_row(record: Record) -> str:
-    """Format `record` as a row of the wide table, which adds the p99 time, the prediction and the bytes sent."""
+    """Format `record` as one line of `--format wide`, which includes the p99 time, predicted time and bytes sent."""
     return _columns([show(record) for _, _, show in WIDE])
 
 
 def _columns(cells: Sequence[str]) -> str:
-    """Join the cells of a wide row, with the first left-aligned and the others right-aligned."""
+    """Join column texts into one line of `--format wide`: the first left-aligned, the others right-aligned."""
     widths = [width for _, width, _ in WIDE]
     first, *others = zip(cells, widths, strict=True)
     return "  ".join([f"{first[0]:<{first[1]}}", *(f"{cell:>{width}}" for cell, width in others)])

@@ -1,4 +1,4 @@
-"""The main loop of a sweep: fit the cost model, check and time every point, and write the outputs."""
+"""The main loop of a sweep: fit the cost model, check and time the algorithms at each size, and write the outputs."""
 
 from __future__ import annotations
 
@@ -73,10 +73,10 @@ class Sweep:
         )
 
     def run(self) -> int:
-        """Measure all points, write the requested outputs and return the exit code.
+        """Measure every size, dtype and operation, write the requested outputs and return the process exit code.
 
         Raises:
-            AgreedError: On all ranks, before any point is measured, if an output file cannot be written or a node has
+            AgreedError: On all ranks, before anything is measured, if an output file cannot be written or a node has
                 too little memory for the largest size.
         """
         problem = self.options.problem_with_files() if self.comm.rank == 0 else None
@@ -102,7 +102,7 @@ class Sweep:
     # --- measure ---
 
     def _measure(self, interrupt: Interrupt) -> None:
-        """Measure all points. On a signal, drop the current point and keep the completed ones."""
+        """Measure every size, dtype and operation. On SIGINT or SIGTERM, stop and keep the completed measurements."""
         points = self.options.points() * self.options.repeat
         with Progress(self.comm.rank, [self._seconds(point) for point in points]) as progress:
             for number, point in enumerate(points):
@@ -118,7 +118,7 @@ class Sweep:
                 self._stream(results, first=number == 0)
 
     def _point(self, point: Point, interrupt: Interrupt) -> list[record.Record]:
-        """Check and time all algorithms that can be measured at `point`."""
+        """Check and time all applicable algorithms at the size, dtype and operation given by `point`."""
         names = [name for name in self._names if not skip_reason(name, point) and self._in_time(name, point)]
         with Bench(
             self.comm,
@@ -141,15 +141,18 @@ class Sweep:
             return [self._record(point, case, bench.seconds(case)) for case in bench.cases]
 
     def _least(self, point: Point) -> float:
-        """Return the bandwidth lower bound on the seconds per call, according to the fitted model."""
+        """Return a lower bound on the seconds per call at the size of `point`, from the fitted link bandwidth alone."""
         return self.options.what.carried(self.comm.size) * self.model.beta * point.nbytes
 
     def _seconds(self, point: Point) -> float:
-        """Estimate the seconds needed to measure one algorithm at `point`."""
+        """Estimate the seconds needed to measure one algorithm at the buffer size of `point`."""
         return max(self.options.time_limit, self.options.effort.fewest * self._least(point))
 
     def _in_time(self, name: str, point: Point) -> bool:
-        """Return whether algorithm `name` should fit the time limit, and log a note if not. All ranks agree."""
+        """Return whether algorithm `name` is expected to fit the time limit at the buffer size of `point`.
+
+        If it is not, log that it is skipped. The result is the same on all ranks.
+        """
         what = name, point.dtype.name, point.op
         known = (row for row in self.report.results if (row.algorithm, row.dtype, row.op) == what)
         problem = limits.problem(
@@ -162,7 +165,7 @@ class Sweep:
         return problem is None
 
     def _run_off(self, bench: Bench) -> Iterator[int]:
-        """With --tune, take more samples of the fastest candidates, because the best of many may be just lucky."""
+        """With --tune, take extra samples of the fastest algorithms, so that noise does not decide the winner."""
         if self.options.tune:
             yield from bench.rounds(bench.leaders(CONTENDER_FACTOR), EXTRA_SAMPLES_FACTOR)
 
@@ -225,7 +228,7 @@ class Sweep:
                 self._echo([f"{case.algorithm}, {bench.point}, {case.placement}{path}: {case.bad}"], err=True)
 
     def _stream(self, results: list[record.Record], first: bool) -> None:
-        """Print rows of the wide table as they complete. The nccl format and --repeat need all results first."""
+        """Print new results at once if --format is wide. With the nccl format or --repeat, they print at the end."""
         if self.options.format == "wide" and self.options.repeat == 1:
             self._echo(report.WIDE_HEADER if first else ())
             self._echo(map(report.wide_row, results))
@@ -246,7 +249,10 @@ class Sweep:
             self._echo(["# interrupted: only the sizes above were measured"])
 
     def _print_summary(self) -> None:
-        """Print the fastest algorithms and the tuned rules. Nothing may follow, so that scripts can cut them out."""
+        """Print the fastest algorithm at each size and, with --tune, the rules of the selection table.
+
+        This must be the sweep's last output, so that scripts can extract it.
+        """
         self._echo(report.fastest_summary(self.report.results))
         if self.options.tune:
             self._echo(report.format_rules(tune.rules(self.report.results)))
@@ -293,7 +299,7 @@ class Sweep:
     # --- write ---
 
     def _save(self) -> None:
-        """Write the output files. This runs after every point, so results survive even if the job is killed."""
+        """Write the JSON, CSV and selection table files. Called after every size, so that results survive a kill."""
         if self.comm.rank != 0:
             return
         options = self.options
@@ -305,14 +311,14 @@ class Sweep:
             self._selection().write(options.tune)
 
     def _write_json(self, path: Path) -> None:
-        """Write the JSON file, and rewrite it if a signal arrived during the write so that it is marked as such."""
+        """Write the JSON results. If a signal arrives meanwhile, write them again to mark them as interrupted."""
         interrupted = self.report.interrupted
         record.write_json(path, self.report)
         if interrupted != self.report.interrupted:
             record.write_json(path, self.report)
 
     def _mark_interrupted(self) -> None:
-        """Mark the JSON file as interrupted from the signal handler, because a kill may follow immediately."""
+        """Mark the JSON results as interrupted. Runs in the signal handler, because a kill may follow at once."""
         self.report.interrupted = True
         if self.comm.rank == 0 and self.options.json:
             with suppress(OSError):  # the next regular write raises the error, outside the signal handler
@@ -335,7 +341,7 @@ class Sweep:
 
 
 def executor_of(comm: MPI.Intracomm, accelerator: Accelerator | None) -> str:
-    """Return the name of the executor that runs message-based plans on `comm`. Collective over `comm`."""
+    """Return which executor (compiled, Python or GPU) sends a plan's messages. Collective over `comm`."""
     if accelerator:
         return DeviceRunner.name
     return "compiled" if compiled_on_all(transport_of(comm)) else PythonRunner.name

@@ -17,7 +17,8 @@ MIN_NODES = 4  # minimum number of nodes for identifying a slow one
 def slow_ranks(comm: MPI.Intracomm, topology: Sequence[int]) -> list[int]:
     """Return the ranks on nodes whose links are slower than the other nodes' links. Collective over `comm`.
 
-    One rank per node exchanges messages with both of its ring neighbours. A node is slow only if both exchanges are.
+    One rank per node exchanges messages with the previous and the next node. A node counts as slow only if both
+    exchanges are slow.
     """
     nodes = len(set(topology))
     if nodes < MIN_NODES:
@@ -30,7 +31,10 @@ def slow_ranks(comm: MPI.Intracomm, topology: Sequence[int]) -> list[int]:
 
 
 def _rates(comm: MPI.Intracomm, heads: Sequence[int]) -> list[float]:
-    """Return the round-trip rate to each ring neighbour [bytes/s]. Only disjoint pairs measure at the same time."""
+    """Measure this rank's round-trip rate [bytes/s] to its two neighbours in `heads`, a list of one rank per node.
+
+    Pairs take turns, so that no rank is in two exchanges at once.
+    """
     place, count, found = heads.index(comm.rank), len(heads), []
     pairs = {place: (place + 1) % count, (place - 1) % count: (place - 1) % count}  # pair's first node -> partner
     for turn in range(2 + count % 2):

@@ -22,7 +22,11 @@ Case = tuple[str, int | None]  # (algorithm, segment size in bytes)
 
 
 def rules(records: Sequence[Record]) -> tuple[Rule, ...]:
-    """Return one rule per rank count, node count, dtype, memory and path, from the correct hpcdist all-reduces."""
+    """Build the rules of a selection table, which name the fastest hpcdist all-reduce for each range of sizes.
+
+    There is one rule per rank count, node count, dtype, memory kind and data path. Algorithms that produced a wrong
+    result are excluded.
+    """
     ours = [r for r in correct_records(records) if not of_library(r.algorithm) and r.collective == ALLREDUCE]
     groups = grouped(ours, lambda r: (r.ranks, r.nodes, r.dtype, r.memory, r.path))
     keys = sorted(groups, key=lambda key: (key[3] != HOST, key))  # host memory first
@@ -39,10 +43,10 @@ def correct_records(records: Sequence[Record]) -> list[Record]:
 
 
 def brackets(records: Sequence[Record], before: Case = ("", None)) -> tuple[Bracket, ...]:
-    """Return the size ranges and their fastest cases, merging adjacent sizes that have the same winner.
+    """Split the buffer sizes into ranges, and return the fastest algorithm and segment size for each range.
 
-    Each boundary is the crossover of two winners, and the last range is unbounded. The case `before` is preferred at
-    the smallest size unless another is faster by more than `MARGIN`.
+    A range ends where the next range's algorithm becomes faster, and the last range is unbounded. `before` is an
+    (algorithm, segment size) that is preferred at the smallest size unless another is faster by the factor `MARGIN`.
     """
     times = {n: times_of([r for r in records if r.nbytes == n]) for n in sorted({r.nbytes for r in records})}
     best = _winners(times, before)
@@ -56,7 +60,10 @@ def brackets(records: Sequence[Record], before: Case = ("", None)) -> tuple[Brac
 
 
 def _winners(times: Mapping[int, Mapping[Case, float]], before: Case) -> dict[int, Case]:
-    """Return the winner at each size, keeping the previous size's winner unless another beats it by `MARGIN`."""
+    """Choose the (algorithm, segment size) to use at each buffer size.
+
+    To ignore noise, the previous size's choice is kept unless another is faster by more than the factor `MARGIN`.
+    """
     winners: dict[int, Case] = {}
     for nbytes, found in times.items():
         fastest = min(found, key=found.__getitem__)
@@ -66,10 +73,10 @@ def _winners(times: Mapping[int, Mapping[Case, float]], before: Case) -> dict[in
 
 
 def crossover(times: Mapping[int, Mapping[Case, float]], size: int, larger: int, first: Case, second: Case) -> int:
-    """Return the size in bytes, between `size` and `larger`, at which `first` and `second` are equally fast.
+    """Return the size in bytes, between `size` and `larger`, at which the algorithm `second` overtakes `first`.
 
-    Times are interpolated linearly on a log-log scale, because sizes grow geometrically. If either case was measured at
-    only one of the two sizes, return their geometric mean.
+    Times are interpolated linearly on a log-log scale, because sizes grow geometrically. If either algorithm was
+    measured at only one of the two sizes, return the geometric mean of the sizes.
     """
     small, large = times[size], times[larger]
     if not {first, second} <= small.keys() & large.keys():
@@ -80,10 +87,10 @@ def crossover(times: Mapping[int, Mapping[Case, float]], size: int, larger: int,
 
 
 def times_of(records: Sequence[Record]) -> dict[Case, float]:
-    """Return the geometric mean of each case's median times [us], given the records of one size.
+    """Return one comparable time [us] per (algorithm, segment size), given the records of one buffer size.
 
-    All means cover the same conditions (operation, placement and timing mode), namely those in which most cases were
-    measured. A case that lacks one of these conditions is omitted, because its mean would not be comparable.
+    Each time is a geometric mean of medians over the same conditions (operation, in place or not, and timing mode),
+    namely those in which most algorithms were measured. An algorithm that lacks one of these conditions is omitted.
     """
     found: dict[Case, dict[tuple, float]] = defaultdict(dict)
     for record in records:

@@ -1,4 +1,8 @@
-"""Resolve `algorithm="auto"` from a selection table, or else to `shared` or the lowest predicted time."""
+"""Choose the algorithm for `algorithm="auto"`.
+
+A matching rule of a selection table comes first. Otherwise the choice is the shared-memory algorithm if it is
+available, or else the algorithm with the lowest predicted time.
+"""
 
 from __future__ import annotations
 
@@ -64,14 +68,14 @@ def resolve(
         dtype: Name of the element type.
         nbytes: Buffer size in bytes.
         memory: "host", or the kind of device that holds the buffer.
-        path: Data path, one of `table.PATHS`.
+        path: Data path: "host", or for GPU buffers "staged", "aware" or "peer".
         bounced: Whether shared-memory bounce buffers (algorithm "shared") are available for the buffer.
 
     Returns:
         The algorithm, the segment size and the reason for the choice.
 
     Raises:
-        ArgumentError: If the table selects a FILE.py:FUNCTION that the user has not given.
+        ArgumentError: If the table selects a FILE.py:FUNCTION algorithm that the user has not allowed.
     """
     if selection is None:
         return _without_rule(size, topology, nbytes, cost.DEFAULT, bounced)

@@ -15,7 +15,7 @@ means no limit. The optional keys "memory" ("host" or a device kind such as "cud
 "aware" or "peer") both default to "host". If no rule applies, `auto.resolve` falls back to shared memory or to the
 lowest predicted time, using the table's cost model if it has one.
 
-A table is data: an algorithm FILE.py:FUNCTION in it is executed only if the user has given the same name.
+A table is data: an algorithm FILE.py:FUNCTION in it is executed only if the user has allowed that name.
 """
 
 from __future__ import annotations
@@ -54,7 +54,10 @@ class Choice:
 
 
 class Bracket(msgspec.Struct, frozen=True):
-    """The algorithm and segment size for buffers of up to `max_bytes` bytes; None means no limit."""
+    """One size range of a selection table: the algorithm and segment size for buffers of up to `max_bytes` bytes.
+
+    A `max_bytes` of None means no upper limit.
+    """
 
     max_bytes: Natural | None
     algorithm: str
@@ -62,12 +65,15 @@ class Bracket(msgspec.Struct, frozen=True):
 
     @property
     def bound(self) -> float:
-        """The largest size in bytes that the bracket covers, or infinity."""
+        """The largest buffer size in bytes that this size range covers, or infinity."""
         return math.inf if self.max_bytes is None else self.max_bytes
 
 
 class Rule(msgspec.Struct, frozen=True):
-    """The size brackets, in ascending order, for one rank count, node count, dtype, memory kind and data path."""
+    """One rule of a selection table: the algorithm to use for each range of buffer sizes, in ascending order.
+
+    A rule applies to one rank count (`size`), node count, dtype, memory kind and data path.
+    """
 
     size: Natural
     nodes: Natural
@@ -77,7 +83,7 @@ class Rule(msgspec.Struct, frozen=True):
     path: str = HOST
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (field, error message) for each invalid value that the type annotations cannot catch."""
+        """Yield (field name, error message) for each invalid value of this rule that type validation misses."""
         for name, value, known in (("dtype", self.dtype, DTYPES), ("path", self.path, PATHS)):
             if value not in known:
                 yield name, f"expected one of {', '.join(known)}; found {value!r}"
@@ -105,7 +111,7 @@ class Selection:
         model: Cost model for the cases that no rule covers, or None for the default model.
         provenance: Free-form description of the sweeps that produced the table.
         path: The table's file name, for use in messages.
-        blocked: The FILE.py:FUNCTION names in the table's file that the user has not given. "auto" refuses them.
+        blocked: The FILE.py:FUNCTION algorithms in the table that the user has not allowed. "auto" refuses them.
     """
 
     rules: tuple[Rule, ...]
@@ -156,10 +162,10 @@ class Selection:
             dtype: Name of the element type.
             nbytes: Buffer size in bytes.
             memory: "host", or the kind of device that holds the buffer.
-            path: Data path, one of `PATHS`.
+            path: Data path: "host", or for GPU buffers "staged", "aware" or "peer".
 
         Returns:
-            The choice from the first bracket that covers `nbytes`, or None if no rule applies.
+            The choice from the first size range that covers `nbytes`, or None if no rule applies.
         """
         for rule in self._rules_for(size, nodes, dtype, memory, path):
             for bracket in rule.choose:
@@ -196,7 +202,7 @@ def format_memory(memory: str, path: str) -> str:
 
 
 class _Header(msgspec.Struct):
-    """The format number alone, which is read first because a newer table may have other fields."""
+    """Schema of just the format version of a selection table. It is read first, because newer formats may differ."""
 
     hpcdist_selection: Any = None
 
@@ -211,7 +217,9 @@ class _Document(msgspec.Struct):
 
 
 def parse_model(fields: Any, where: str) -> cost.Model:
-    """Validate the value of the key "model" in the table or sweep result `where`, and return the cost model.
+    """Validate `fields`, the "model" entry of a selection table or sweep result, and return it as a cost model.
+
+    `where` names the file in error messages.
 
     Raises:
         ValueError: If a parameter is unknown or invalid.

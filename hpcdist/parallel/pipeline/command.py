@@ -37,15 +37,15 @@ _micro_batches = click.option(
 
 
 def _cost(name: str, words: str, default: float | None) -> Callable:
-    """Return a click option for one field of `Costs`."""
+    """Return the click option `--name` for one of the simulated times, with the help text `words`."""
     allowed = click.FloatRange(min=0, max=1e9)
     return click.option(f"--{name}", type=allowed, default=default, show_default=default is not None, help=words)
 
 
 _costs = options(
     _cost("forward", "Time of one rank's forward pass per micro-batch. Use the same unit for all times.", 1.0),
-    _cost("input", "Time of one rank's input gradient per micro-batch.", 1.0),
-    _cost("weight", "Time of one rank's weight gradient per micro-batch.", 1.0),
+    _cost("input", "Time that one rank takes to compute the input gradient of a micro-batch.", 1.0),
+    _cost("weight", "Time that one rank takes to compute the weight gradients of a micro-batch.", 1.0),
     _cost("transfer", "Time to send an activation or its gradient to a neighbouring rank.", 0.0),
     _cost("both", "Time of an overlapped forward and backward pass (DualPipe). Default: the sum of their times.", None),
 )
@@ -82,9 +82,9 @@ def pipeline() -> None:
 def show(schedule: str, stages: int, micro_batches: int, form: str, out: Path | None, **costs: Any) -> None:
     """Print or plot a pipeline schedule.
 
-    Each row is a rank and each cell an action. 2F5 is the forward pass of micro-batch 5 on stage 2. B is a full
-    backward pass, I the input gradient and W the weight gradient. Empty cells are pipeline bubbles. The text and CSV
-    formats assume that all actions take the same time; the timing options affect only the picture.
+    The output has one line per rank, listing its actions in order. 2F5 is the forward pass of micro-batch 5 on stage 2.
+    B is a full backward pass, I the input gradient and W the weight gradient. Gaps are pipeline bubbles. The text and
+    CSV formats assume that all actions take the same time; the timing options affect only the picture.
     """
     order = _load(schedule, stages, micro_batches, form == "picture")
     if form == "picture":
@@ -124,7 +124,7 @@ def _check_output(name: str, passes: int, drawn: bool) -> None:
 
 
 def _check_slots(name: str, ranks: int, depth: int, drawn: bool) -> None:
-    """Refuse a table that is too wide: a micro-batch takes at least two time slots per stage."""
+    """Raise `ValueError` if a pipeline schedule with `depth` stages on `ranks` ranks is too large to print as text."""
     if not drawn and 2 * depth * ranks > limits.MAX_SLOTS:
         raise ValueError(
             f"{name}: {depth} stages on {ranks} ranks need more than the {limits.MAX_SLOTS} cells that can be "
@@ -143,15 +143,18 @@ def _text(order: Order, form: str) -> str:
 
 
 class _Slots(Costs):
-    """Costs under which every cell takes exactly one time slot."""
+    """Simulated costs that give every schedule entry the same duration, to align the printed schedule in columns."""
 
     def of(self, cell: Cell) -> float:
-        """Return the same time for every cell."""
+        """Return the same duration for every schedule entry, whatever its actions."""
         return self.forward
 
 
 def _in_slots(order: Order) -> list[list[str]]:
-    """Return each rank's cells by time slot, with empty strings for idle slots and no trailing idle slots."""
+    """Lay out a pipeline schedule as a table: one list of strings per rank, with one string per time step.
+
+    A string is an action such as "2F5", or empty while the rank is idle. Trailing idle time is omitted.
+    """
     rows: list[list[str]] = [[] for _ in order.rows]
     for rank, cell, start, _ in simulate(order, _Slots(order.depth / len(order.rows))).spans:
         rows[rank] += [""] * (round(start) - len(rows[rank])) + [format_cell(cell)]
@@ -164,10 +167,10 @@ def _in_slots(order: Order) -> list[list[str]]:
 @_costs
 @reported(ValueError)
 def predict(stages: int, micro_batches: int, **costs: Any) -> None:
-    """Predict the step time, idle time and memory use of every schedule.
+    """Predict the step time, idle time and memory use of every built-in pipeline schedule.
 
-    "waiting" is the bubble fraction. "activations" is the peak activation memory of any rank, in micro-batches.
-    "parameters" is the number of model replicas in the pipeline: 2 for dualpipe, otherwise 1.
+    In the output, "waiting" is the bubble fraction. "activations" is the peak activation memory of any rank, in
+    micro-batches. "parameters" is the number of model replicas in the pipeline: 2 for dualpipe, otherwise 1.
     """
     if stages * micro_batches > limits.MAX_COMPARED:
         raise ValueError(

@@ -1,4 +1,4 @@
-"""Size limits of pipeline schedules. A pass is one micro-batch on one stage, and has two or three actions."""
+"""Size limits of pipeline schedules, mostly counted in passes. A pass is one micro-batch on one stage."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ PASS_NBYTES = 1400  # memory per pass in a simulation
 
 
 def check_passes(name: str, ranks: int, passes: int) -> None:
-    """Raise `ValueError` if the schedule `name` has too many passes, in total or per rank."""
+    """Raise `ValueError` if the pipeline schedule `name` is too large. `passes` is stages x micro-batches."""
     limit = min(MAX_PASSES, MAX_PASSES_PER_RANK * ranks)
     if passes > limit:
         raise ValueError(

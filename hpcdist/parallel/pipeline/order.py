@@ -106,7 +106,7 @@ class Order:
 
 
 def format_cell(cell: Cell) -> str:
-    """Format a cell in the notation of torch.distributed.pipelining. An empty cell gives an empty string."""
+    """Format one schedule entry (an action or an overlapped pair) as torch.distributed.pipelining does, e.g. "2F5"."""
     return f"({cell[0]};{cell[1]})OVERLAP_F_B" if len(cell) == 2 else "".join(map(str, cell))
 
 
@@ -139,12 +139,15 @@ def read(text: str, name: str) -> Order:
 
 
 def count_passes(text: str) -> int:
-    """Estimate the number of forward passes in CSV text, without parsing it."""
+    """Estimate the number of forward passes in the CSV text of a pipeline schedule, without parsing it."""
     return text.count(FORWARD) - text.count(f"_{FORWARD}")
 
 
 def parse_cells(texts: Iterable[str], where: str) -> Iterator[Cell]:
-    """Parse cell strings, skipping empty cells and communication cells. `where` prefixes error messages."""
+    """Parse the CSV fields of one rank's pipeline schedule, such as "2F5", and yield a tuple of actions for each.
+
+    Empty fields and communication fields, such as "0SEND_F1", are skipped. `where` prefixes error messages.
+    """
     for number, text in enumerate(map(str.strip, texts)):
         pair = _PAIR.fullmatch(text)
         found = [_ACTION.fullmatch(each) for each in (pair.groups() if pair else [text])]
@@ -195,13 +198,16 @@ def checked(order: Order) -> Order:
 
 
 def _check_stage(name: str, placed: dict[Action, int], stage: int, number: int) -> None:
-    """Check that micro-batch `number` has the actions F and B, or F, I and W, on `stage`."""
+    """Check that micro-batch `number` has one forward and one backward pass, whole or split, on `stage`."""
     there = {kind for kind in KINDS if Action(stage, kind, number) in placed}
     if there not in ({FORWARD, BACKWARD}, {FORWARD, INPUT, WEIGHT}):
         have = ", ".join(str(Action(stage, kind, number)) for kind in KINDS if kind in there) or "nothing"
-        raise ScheduleError(f"{name}: micro-batch {number} needs F and B, or F, I and W, on stage {stage}; got {have}.")
+        raise ScheduleError(
+            f"{name}: micro-batch {number} needs F and B, or F, I and W, on stage {stage}; got {have}. "
+            "F is the forward pass, B the backward pass, I the input gradient and W the weight gradient."
+        )
 
 
 def row_of(actions: Sequence[Action]) -> tuple[Cell, ...]:
-    """Return a schedule row with one cell per action, so that no actions overlap."""
+    """Return one rank's part of a pipeline schedule that runs `actions` one after another, without overlap."""
     return tuple((action,) for action in actions)

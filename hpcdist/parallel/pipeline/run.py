@@ -33,14 +33,14 @@ class Pipeline:
     Construction and all methods are collective over `comm`.
 
     Shapes are sent with the arrays, so micro-batches may differ in length or be empty. Weight gradients are accumulated
-    in schedule order, even with dynamic reordering. For all schedules of `make` this is micro-batch order, so the
+    in schedule order, even with dynamic reordering. For all built-in schedules this is micro-batch order, so the
     gradients are bitwise reproducible.
 
     A forward and a backward pass that the schedule overlaps (DualPipe) run concurrently in two threads, so that one can
     compute while the other waits for communication. Stages must therefore not share state that is not thread-safe.
 
     Args:
-        comm: Communicator with one rank per row of the schedule.
+        comm: Communicator with as many ranks as the schedule has.
         order: The pipeline schedule. Must be the same on all ranks.
         stages: This rank's stages, keyed by stage index.
         room: None to follow the schedule strictly. An integer enables dynamic reordering, and is the number of extra
@@ -49,7 +49,8 @@ class Pipeline:
     Attributes:
         order: The pipeline schedule.
         stages: This rank's stages.
-        watch: Callback invoked after each cell, with the cell and its start time (`time.perf_counter()`).
+        watch: Callback invoked after each action or overlapped pair, with the tuple of actions and its start time
+            (`time.perf_counter()`).
 
     Raises:
         AgreedError: On all ranks, if the schedule does not match `comm` or `stages`, would deadlock, or differs between
@@ -134,13 +135,13 @@ class Pipeline:
         return f"rank {self.comm.rank} of {self.comm.size} in {self.order.name}"
 
     def _next(self, agenda: ActionQueue, done: set[Action]) -> tuple[Action, ...]:
-        """Block until a cell is ready to run, and return it."""
+        """Block until this rank's next action (or overlapped pair of actions) has its inputs, and return it."""
 
         def available(need: Action) -> bool:
             return need in done or self._mailbox.has(self._number[need])
 
         def poll() -> bool:
-            self._mailbox.look()
+            self._mailbox.poll()
             if cell := agenda.take(lambda action: all(map(available, self._needs[action]))):
                 cells.append(cell)
             return bool(cells)
@@ -152,12 +153,12 @@ class Pipeline:
         return cells[0]
 
     def _describe_wait(self, cell: tuple[Action, ...], available: Callable[[Action], bool]) -> str:
-        """Return the watchdog message that lists the actions that `cell` is still waiting for."""
+        """Return a message for hang reports that names the blocked actions in `cell` and their missing dependencies."""
         missing = [str(need) for action in cell for need in self._needs[action] if not available(need)]
         return f"{self._where} cannot start {format_cell(cell)} and is waiting for {', '.join(missing)}"
 
     def _execute(self, action: Action, feed: Feed, loss: Loss, losses: dict[int, float]) -> None:
-        """Run one action and send its result to the stage that needs it."""
+        """Run one forward or backward action, and send its result to the stage that needs it."""
         stage, kind, number = action
         if kind == FORWARD:
             first, last = stage % self.order.depth == 0, (stage + 1) % self.order.depth == 0

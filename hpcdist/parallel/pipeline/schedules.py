@@ -21,7 +21,7 @@ Pass = tuple[int, int]  # (stage, micro-batch)
 
 
 def _alternating(forwards: Sequence[Pass], backwards: Sequence[Pass], ahead: int, late: int | None) -> tuple[Cell, ...]:
-    """Build a rank's row from `ahead` warm-up forward passes followed by alternating backward and forward passes.
+    """Return one rank's actions in 1F1B style: `ahead` forward passes, then backward and forward passes in turn.
 
     Args:
         forwards: The forward passes, in execution order.
@@ -41,11 +41,11 @@ def _alternating(forwards: Sequence[Pass], backwards: Sequence[Pass], ahead: int
 
 
 def _single(ahead: Callable[[int, int], int], late: Callable[[int], int] | None = None) -> Rule:
-    """Return the rule for a schedule with one stage per rank.
+    """Return a function that generates a rank's actions, for a pipeline schedule with one stage per rank.
 
     Args:
         ahead: Maps (distance to the last rank, number of micro-batches) to the number of warm-up forward passes.
-        late: Maps the rank to the lag of its weight gradients; see `_alternating`.
+        late: Maps the rank to the number of backward passes by which it defers its weight gradients.
     """
 
     def rule(ranks: int, micro_batches: int, rank: int) -> tuple[Cell, ...]:
@@ -56,9 +56,9 @@ def _single(ahead: Callable[[int, int], int], late: Callable[[int], int] | None 
 
 
 def _interleaved(chunks: int, hops: int, split: bool) -> Rule:
-    """Return the rule for an interleaved schedule, in which rank r holds stages r, r + ranks, and so on.
+    """Return a function that generates a rank's actions, for an interleaved pipeline schedule.
 
-    Micro-batches pass through the stages in rounds of equal size.
+    Rank r holds stages r, r + ranks, and so on. Micro-batches pass through the stages in groups of equal size.
 
     Args:
         chunks: Number of stages per rank.
@@ -92,7 +92,9 @@ def _interleaved(chunks: int, hops: int, split: bool) -> Rule:
 
 
 class _RowBuilder:
-    """Builder for the row of a rank with two local stages, 0 and 1, that each process micro-batches in order.
+    """Builds the action sequence of a rank that holds two pipeline stages, numbered 0 and 1 locally.
+
+    Each stage processes its micro-batches in order.
 
     Args:
         stages: The global indices of the two stages.
@@ -129,9 +131,9 @@ class _RowBuilder:
 
 
 def _zbv(ranks: int, micro_batches: int, rank: int) -> tuple[Cell, ...]:
-    """Return a rank's row of the ZBV schedule, which places the stages on the ranks in a V shape.
+    """Return a rank's actions in ZBV, the zero-bubble schedule that places two stages per rank in a V shape.
 
-    The row is built for at least `2 * ranks - 1` micro-batches, and the surplus ones are then dropped.
+    The actions are generated for at least `2 * ranks - 1` micro-batches, and the surplus ones are then dropped.
     """
     most, left = max(2 * ranks - 1, micro_batches), ranks - rank
     row = _RowBuilder((rank, 2 * ranks - 1 - rank))
@@ -148,7 +150,7 @@ def _zbv(ranks: int, micro_batches: int, rank: int) -> tuple[Cell, ...]:
 
 
 def _crossing(row: _RowBuilder, depth: int, micro_batches: int, place: int) -> tuple[Cell, ...]:
-    """Build the eight phases of DualPipe for a rank at distance `place` from the nearer end of the pipeline."""
+    """Return a rank's actions in DualPipe or DualPipeV. `place` is its distance from the nearer end of the pipeline."""
     inner = depth - 1 - place
     row.add("F0", 2 * inner)
     row.add("F0 F1", place + 1)
@@ -165,13 +167,13 @@ def _crossing(row: _RowBuilder, depth: int, micro_batches: int, place: int) -> t
 
 
 def _dualpipe_v(ranks: int, micro_batches: int, rank: int) -> tuple[Cell, ...]:
-    """Return a rank's row of DualPipeV, which places one model replica on the ranks in a V shape."""
+    """Return a rank's actions in DualPipeV, where a micro-batch passes through all ranks and back in a V shape."""
     _check_micro_batches(ranks, micro_batches)
     return _crossing(_RowBuilder((rank, 2 * ranks - 1 - rank)), ranks, micro_batches, rank)
 
 
 def _dualpipe(ranks: int, micro_batches: int, rank: int) -> tuple[Cell, ...]:
-    """Return a rank's row of DualPipe: two model replicas in opposite directions, with half the micro-batches each."""
+    """Return a rank's actions in DualPipe: two model replicas in opposite directions, each with half the batch."""
     _check_micro_batches(ranks, micro_batches)
     if ranks % 2 or micro_batches % 2:
         raise ValueError(f"the numbers of ranks and micro-batches must both be even, got {ranks} and {micro_batches}")
@@ -238,7 +240,7 @@ def passes_of(name: str, ranks: int, micro_batches: int) -> int:
 
 
 def _rule_of(name: str) -> tuple[Rule, int]:
-    """Return the rule of a built-in schedule, and the number of stages that a micro-batch passes per rank."""
+    """Look up a built-in pipeline schedule: (function generating a rank's actions, stages per rank and replica)."""
     family, _, stages = name.partition(":")
     if family not in NAMES or (stages and (family in RULES or not stages.isdecimal() or int(stages) < 1)):
         raise ValueError(f"there is no pipeline schedule {name!r}; choose from {', '.join(NAMES)}, interleaved:4")

@@ -20,7 +20,9 @@ from hpcdist.parallel.pipeline.order import BACKWARD, FORWARD, INPUT, WEIGHT, Ac
 
 
 class Costs(NamedTuple):
-    """The time that one rank's share of the model takes per micro-batch, in any consistent unit.
+    """The times of one rank's passes and transfers per micro-batch, for simulating a pipeline. Any unit works.
+
+    The compute times cover all stages that a micro-batch passes through on the rank.
 
     Attributes:
         forward: Time of the forward pass.
@@ -42,7 +44,7 @@ class Costs(NamedTuple):
         return self.forward + self.input + self.weight
 
     def of(self, cell: Cell) -> float:
-        """Return the time of `cell`, assuming that its stage is the rank's entire share of the model."""
+        """Return the compute time of `cell`, one action or an overlapped pair, assuming one stage per rank."""
         if len(cell) == 2 and self.both is not None:
             return self.both
         backward = self.input + self.weight
@@ -54,7 +56,7 @@ UNIT = Costs()
 
 
 class Span(NamedTuple):
-    """The time interval from `start` to `end` in which `rank` runs `cell`."""
+    """One interval of a simulated timeline: from `start` to `end`, `rank` runs the one or two actions in `cell`."""
 
     rank: int
     cell: Cell
@@ -67,7 +69,7 @@ class PipelineSimulation:
     """The result of simulating a pipeline schedule.
 
     Attributes:
-        spans: The executed cells, sorted by start time.
+        spans: The time interval of each executed action or overlapped pair, sorted by start time.
         seconds: The time at which the last rank finishes, in the unit of the costs.
         bubble: The fraction of that time in which a rank is idle, averaged over ranks.
         peaks: Peak activation memory of each rank. The unit is one micro-batch on the rank's entire share of the model.
@@ -80,7 +82,10 @@ class PipelineSimulation:
 
 
 class ActivationDelta(NamedTuple):
-    """A cell and its effect on the number of stored activations: `more` while it runs, `change` after it ends."""
+    """The effect of `cell`, one action or an overlapped pair, on the number of activations that a rank stores.
+
+    `more` is the increase while the actions run, and `change` is the net change after they end.
+    """
 
     cell: Cell
     more: int
@@ -88,14 +93,20 @@ class ActivationDelta(NamedTuple):
 
     @classmethod
     def of(cls, cell: Cell) -> ActivationDelta:
-        """Compute the effect of `cell`. A forward pass stores an activation, and the weight gradient frees it."""
+        """Count the activations that the actions in `cell` store and free.
+
+        A forward pass stores one. A full backward pass or a weight gradient frees one.
+        """
         kinds = [action.kind for action in cell]
         more = kinds.count(FORWARD)
         return cls(cell, more, more - kinds.count(BACKWARD) - kinds.count(WEIGHT))
 
 
 def peak_activations(cells: Iterable[Cell]) -> int:
-    """Return the peak number of activations (one per micro-batch and stage) stored while running `cells` in order."""
+    """Return the peak number of activations that a rank stores while running its schedule entries `cells` in order.
+
+    One activation is the saved state of one micro-batch on one stage.
+    """
     now = most = 0
     for _, more, change in map(ActivationDelta.of, cells):
         most, now = max(most, now + more), now + change
@@ -103,7 +114,9 @@ def peak_activations(cells: Iterable[Cell]) -> int:
 
 
 class ActionQueue:
-    """The queue of a rank's remaining cells, which selects the next one to run within the rank's memory limit.
+    """A rank's remaining pipeline actions, from which it picks the next to run within its activation memory limit.
+
+    The queue holds cells. A cell is one action, or an overlapped forward and backward pass.
 
     Args:
         order: The pipeline schedule.
@@ -124,7 +137,10 @@ class ActionQueue:
         self.now = self.peak = 0
 
     def take(self, ready: Callable[[Action], bool]) -> Cell | None:
-        """Remove and return the next cell that can run, or return None if there is none yet."""
+        """Remove and return the next action (or overlapped pair) that can run, or return None if there is none yet.
+
+        `ready` tells whether an action's dependencies are complete.
+        """
         place = self._next(ready)
         if place is None:
             return None
@@ -133,7 +149,7 @@ class ActionQueue:
         return cell
 
     def _next(self, ready: Callable[[Action], bool]) -> int | None:
-        """Return the index of the next cell that can run, or None.
+        """Return the queue index of the next action that is ready and fits in activation memory, or None.
 
         With reordering, weight gradients have the lowest priority, because no other rank waits for them.
         """
@@ -211,7 +227,7 @@ def simulate(
 
 
 def _describe_deadlock(order: Order, ranks: Sequence[ActionQueue], ends: dict[Action, float]) -> str:
-    """Describe each blocked rank's next cell and its missing dependencies, for the deadlock error."""
+    """Describe each blocked rank's next action and its missing dependencies, for the deadlock error."""
     waits = []
     for number, rank in enumerate(ranks):
         if rank.left:

@@ -30,7 +30,8 @@ FORMATS = {
 @click.option(
     "--base",
     type=REPORT,
-    help="MPICH selection file to modify (mpich-json only).  [default: the table built into the library]",
+    help="With --format mpich-json: an existing MPICH selection file, whose rules are kept wherever nothing was "
+    "measured.  [default: the table built into the library]",
 )
 @reported(OSError, ValueError)
 def export(sweeps: tuple[Path, ...], name: str, out: Path, nodes: int | None, base: Path | None) -> None:

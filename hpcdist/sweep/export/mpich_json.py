@@ -61,13 +61,19 @@ def write(table: Table, base: Path | None = None) -> str:
         own = kinds["comm_type=intra"]
     except (KeyError, TypeError):
         where = base or "the table inside of the MPI library"
-        raise ValueError(f'{where} has no "collective=allreduce" with a "comm_type=intra"') from None
+        raise ValueError(
+            f'{where} has no "collective=allreduce" with a "comm_type=intra"; pass a complete MPICH selection file '
+            "with --base"
+        ) from None
     kinds["comm_type=intra"] = _by_ranks(table, own)
     return json.dumps(document, indent=1) + "\n"
 
 
 def _by_ranks(table: Table, own: Tree) -> Tree:
-    """Return the subtree that branches on communicator size. The first match wins, so sizes are in ascending order."""
+    """Return the part of MPICH's decision tree that branches on communicator size.
+
+    Sizes that are not in `table` keep `own`, MPICH's default subtree. Sizes ascend, because the first match wins.
+    """
     tree: Tree = {}
     for ranks, brackets in sorted(table.items()):
         tree[f"comm_size<{ranks}"] = own
@@ -115,7 +121,10 @@ def _builtin() -> Tree:
 
 
 def use(path: Path) -> list[str]:
-    """Return the shell lines that enable the file. The second disables device collectives, which would bypass it."""
+    """Return the shell lines that make MPICH use the selection file at `path`.
+
+    They also disable MPICH's device-level collectives, which would bypass the file.
+    """
     return [
         f"export MPIR_CVAR_COLL_SELECTION_TUNING_JSON_FILE={shell_path(path)}",
         "export MPIR_CVAR_ALLREDUCE_DEVICE_COLLECTIVE=0",

@@ -36,7 +36,7 @@ VERSION = 3  # version of the JSON rules format
 
 
 def write(table: Table, base: Path | None = None) -> str:
-    """Return the text of the rules file in the classic format. `base` is ignored."""
+    """Return the text of an Open MPI dynamic rules file for `table`, in the classic format. `base` is ignored."""
     rules = _fenced(table)
     lines = ["1  # collective", f"{ALLREDUCE}  # MPI_Allreduce", f"{len(rules)}  # communicator sizes"]
     for ranks, brackets in rules.items():
@@ -45,7 +45,10 @@ def write(table: Table, base: Path | None = None) -> str:
 
 
 def _fenced(table: Table) -> Table:
-    """Return `table` with the library's own choice added below, between and above the measured rank counts."""
+    """Return `table` with extra entries that restore Open MPI's default choice for unmeasured rank counts.
+
+    Without them, Open MPI would apply the rules of a rank count to larger communicators too.
+    """
     rules: Table = {0: OWN_CHOICE}
     for ranks, brackets in sorted(table.items()):
         rules[ranks] = brackets
@@ -60,7 +63,10 @@ def _lines(brackets: Sequence[Bracket]) -> Iterator[str]:
 
 
 def use(path: Path) -> list[str]:
-    """Return the shell lines that enable the file. The priority stops "han" from taking over on several nodes."""
+    """Return the shell lines that make Open MPI use the rules file at `path`.
+
+    They also raise the priority of the "tuned" component. Otherwise the "han" component takes over on several nodes.
+    """
     return [
         "export OMPI_MCA_coll_tuned_use_dynamic_rules=1",
         f"export OMPI_MCA_coll_tuned_dynamic_rules_filename={shell_path(path)}",
@@ -69,7 +75,7 @@ def use(path: Path) -> list[str]:
 
 
 def write_json(table: Table, base: Path | None = None) -> str:
-    """Return the text of the rules file in the JSON format. `base` is ignored."""
+    """Return the text of an Open MPI dynamic rules file for `table`, in the JSON format. `base` is ignored."""
     rules = [
         {"comm_size_min": ranks, "comm_size_max": ranks, "rules": list(_rules(brackets))}
         for ranks, brackets in sorted(table.items())

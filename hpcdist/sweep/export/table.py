@@ -40,9 +40,9 @@ class Format:
 
 
 def table(records: Sequence[Record], form: Format, nodes: int | None = None) -> Table:
-    """Return the fastest algorithm that `form` supports, per rank count and size range.
+    """Return the MPI library's fastest algorithm per rank count and size range, for writing a tuning file.
 
-    A rule applies to all dtypes and operations.
+    Only algorithms that the file format supports are considered. Each choice applies to all dtypes and operations.
 
     Args:
         records: Results of one or more sweeps.
@@ -68,7 +68,7 @@ def table(records: Sequence[Record], form: Format, nodes: int | None = None) -> 
 
 
 def named(records: Sequence[Record], form: Format, nodes: int | None) -> list[Record]:
-    """Return the records of forced library algorithms that passed all checks and that `form` supports.
+    """Return the correct results of those individual MPI library algorithms that the file format `form` supports.
 
     Raises:
         ValueError: If there are no such records. The message gives the reason.
@@ -94,12 +94,12 @@ def named(records: Sequence[Record], form: Format, nodes: int | None) -> list[Re
 
 
 def shell_path(path: Path) -> str:
-    """Return the absolute path as one word of a shell line."""
+    """Return `path` as an absolute path, quoted for the shell."""
     return shlex.quote(str(path.resolve()))
 
 
 def spans(brackets: Sequence[Bracket]) -> Iterator[tuple[int, Bracket]]:
-    """Yield (smallest size in bytes, bracket) for each bracket."""
+    """Yield (lower bound in bytes, bracket) for each bracket, a size range that stores only its upper bound."""
     start = 0
     for bracket in brackets:
         yield start, bracket
@@ -107,7 +107,10 @@ def spans(brackets: Sequence[Bracket]) -> Iterator[tuple[int, Bracket]]:
 
 
 def translated(brackets: Sequence[Bracket], names: Mapping[str, str | int]) -> list[tuple[int, int | None, str | int]]:
-    """Return (first byte, last byte or None, name in the file) per range, merging neighbours with the same name."""
+    """Return (smallest size, largest size or None, algorithm) for each range of message sizes in `brackets`.
+
+    `names` maps each algorithm to its name in the tuning file. Adjacent ranges that get the same name are merged.
+    """
     found: list[tuple[int, int | None, str | int]] = []
     for start, bracket in spans(brackets):
         name = names[bracket.algorithm]
@@ -119,7 +122,10 @@ def translated(brackets: Sequence[Bracket], names: Mapping[str, str | int]) -> l
 
 
 def summary(chosen: Table, records: Sequence[Record], nodes: int | None = None) -> list[str]:
-    """Return one line per rule, with its speed-up over the library's default all-reduce if that was measured."""
+    """Describe the algorithm chosen for each rank count and size range, one line each, for `hpcdist export`.
+
+    A line includes the speed-up over the MPI library's default all-reduce, if that was measured.
+    """
     lines = []
     for ranks, brackets in chosen.items():
         here = [record for record in records if record.ranks == ranks and nodes in (None, record.nodes)]
@@ -132,7 +138,7 @@ def summary(chosen: Table, records: Sequence[Record], nodes: int | None = None) 
 
 
 def _gain(records: Sequence[Record], bracket: Bracket) -> str:
-    """Format the bracket's speed-up over the library's default: the geometric mean and the range over sizes."""
+    """Format the speed-up of a size range's algorithm over the MPI library's default: geometric mean, min and max."""
     gains = []
     for nbytes in sorted({record.nbytes for record in records}):
         times = tune.times_of([record for record in records if record.nbytes == nbytes])

@@ -31,7 +31,7 @@ def write(table: Table, base: Path | None = None) -> str:
 
 
 def use(path: Path) -> list[str]:
-    """Return the shell lines that enable the tuning string in an Open MPI built with UCC."""
+    """Return the shell lines that make an Open MPI built with UCC use the tuning string in the file `path`."""
     return [
         "# UCC itself was not measured: compare before you rely on it",
         f'export "$(cat {shell_path(path)})"',
