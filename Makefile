@@ -112,6 +112,7 @@ clean:
 
 DEMO_TRAIN := $(HPCDIST) run -n 4 -- hpcdist train --data digits --model mlp --seed 5 --lr-schedule constant \
     --algorithm binary_blocks --out $(DEMO)/train --checkpoint-every 45
+EPOCH_LINES := sed -nE 's/ +[0-9:]+ elapsed.*//; /^(epoch|complete)|resumed from/p'
 # $(call logged,NAME,FILTER,COMMAND): keep the command's output in the demo folder and show a part of it.
 logged = @$(3) > $(DEMO)/$(1).log && $(2) $(DEMO)/$(1).log | fold -s -w 100
 
@@ -121,9 +122,9 @@ demo: $(STAMP)
 	@echo "== The ring all-reduce on 4 ranks (0->1 c3+: rank 0 sends chunk 3, rank 1 adds it)"
 	$(call logged,show,head -n 7,$(HPCDIST) show ring -n 4 --figure $(DEMO)/ring.png)
 	@echo "== Training an MLP on handwritten digits: 4 ranks, 3 epochs"
-	$(call logged,train,grep -E '^(epoch|complete)',$(DEMO_TRAIN) --epochs 3)
+	$(call logged,train,$(EPOCH_LINES),$(DEMO_TRAIN) --epochs 3)
 	@echo "== Resuming from the checkpoint, up to 6 epochs"
-	$(call logged,resume,grep -E '^(epoch|complete)|resumed from',$(DEMO_TRAIN) --epochs 6 --resume auto)
+	$(call logged,resume,$(EPOCH_LINES),$(DEMO_TRAIN) --epochs 6 --resume auto)
 	@echo "== Measuring every all-reduce algorithm against the MPI library's"
 	$(call logged,sweep,sed -n '/Fastest hpcdist algorithm/$(comma)$$p',$(HPCDIST) run -n 4 -- hpcdist sweep \
 	    --min-bytes 64 --max-bytes 1MiB --step-factor 4 --format wide --json $(DEMO)/sweep.json \

@@ -36,7 +36,8 @@ RowSumPart = tuple[NDArray, Sums]  # a contiguous matrix [rows, width] and the s
 def spread_rows(source: NDArray, *parts: RowSumPart) -> None:
     """Scatter the rows of `source` into one or more matrices, as in mixture-of-experts dispatch.
 
-    Each of `parts` is a (matrix, `Sums`) pair. Row i of `source` is copied to every matrix row that sum i lists.
+    Each of `parts` is a (matrix, `Sums`) pair. The `Sums` hold a list of row indices for each row of `source`, and that
+    row is copied to those rows of the matrix.
 
     This is the unweighted transpose of `sum_rows`. The compiled loop reads each source row once and uses non-temporal
     stores for large outputs, so the destination memory is not read first.

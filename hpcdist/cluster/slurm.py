@@ -205,7 +205,8 @@ def _await_nodes(cluster: Cluster, hosts: Collection[str]) -> None:
         logs = [*(f"slurmd-{host}" for host in late), "slurmctld"]
         ended = [log for log in logs if "fatal:" in _log(cluster, log)]
         if ended or time.monotonic() > give_up:
-            raise NamespaceError(f"Slurm cannot use {', '.join(late)}\n{_tail(cluster, (ended or logs)[0])}")
+            tail = _tail(cluster, (ended or logs)[0])
+            raise NamespaceError(f"the Slurm nodes {', '.join(late)} did not become available\n{tail}")
         time.sleep(0.1)
 
 

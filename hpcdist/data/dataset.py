@@ -30,6 +30,8 @@ SPLITS = ("train", "test")
 BLOCK = 16 << 20  # bytes of samples that are validated at a time
 CACHE = 256 << 20  # most bytes of decompressed chunks that a rank caches
 NOTES = "import_notes"  # attribute that holds what the import decided
+COLUMNS = "columns"  # attribute that holds the names of a table's feature columns
+STANDARDISED = "standardised"  # attribute that is 1 if the import has scaled the features
 MAX_SAMPLES = 2**32  # per part; every rank holds a permutation of them, at 8 bytes each
 MAX_SAMPLE_SIZE = 2**31  # numbers per sample
 MAX_CLASSES = 10**8
@@ -144,6 +146,7 @@ class Dataset:
         self.block = self.window = 1
         self.scaling: Scaling | None = None
         self._class_of: np.ndarray | None = None
+        self._column_order: list[int] | None = None
         self._file = open_file(path)
         try:
             self._open()
@@ -311,12 +314,39 @@ class Dataset:
         x, y = (np.empty((len(rows), *array.shape[1:]), array.dtype) for array in self._arrays[split])
         if len(rows):
             x[order], y[order] = (array[rows] for array in self._arrays[split])
+        if self._column_order is not None:
+            x = x[:, self._column_order]
         return self.scaling.apply(x) if self.scaling else x, y if self._class_of is None else self._class_of[y]
 
     @property
     def names(self) -> list[str]:
         """The original label of each class, as the import stored it; empty if the labels were 0, 1, 2, ... already."""
         return [str(name) for name in np.ravel(self._file.attrs.get("names", ()))]
+
+    @property
+    def columns(self) -> list[str]:
+        """The name of each feature, if the data set was imported from a table with a header; otherwise empty."""
+        names = [str(name) for name in np.ravel(self._file.attrs.get(COLUMNS, ()))]
+        return names if self.sample_shape == (len(names),) else []
+
+    @property
+    def standardised(self) -> bool:
+        """Whether the import scaled the features with this file's own statistics (`--standardise`)."""
+        return np.array_equal(self._file.attrs.get(STANDARDISED, 0), 1)
+
+    def use_columns(self, names: Sequence[str]) -> bool:
+        """Make `read` return the features in the order of the column `names`, ignoring case.
+
+        Return False, and keep the file's order, if the names do not identify the file's columns.
+        """
+        own, wanted = ([name.casefold() for name in each] for each in (self.columns, names))
+        if own == wanted:
+            return True
+        place = {name: column for column, name in enumerate(own)}
+        if len(place) < len(own) or sorted(own) != sorted(wanted):
+            return False
+        self._column_order = [place[name] for name in wanted]
+        return True
 
     def use_classes(self, names: Sequence[str]) -> None:
         """Number the labels that `read` returns as in another data set, whose classes have these `names`.
@@ -326,7 +356,7 @@ class Dataset:
         """
         number, own = {name: place for place, name in enumerate(names)}, self.names or [*map(str, range(self.classes))]
         if unknown := [own[each] for each in np.unique(self.labels("test")) if own[each] not in number]:
-            raise self._wrong(
+            raise DataError(
                 f"the label {unknown[0]!r} is not one of the model's classes; {suggestion(unknown[0], names)}"
             )
         self._class_of, self.classes = np.array([number.get(name, 0) for name in own]), len(names)

@@ -11,7 +11,7 @@ import xxhash
 
 from hpcdist.checkpoint import hdf5
 from hpcdist.data import arrays, tables
-from hpcdist.data.dataset import NOTES, SPLITS, DataError, check_size
+from hpcdist.data.dataset import COLUMNS, NOTES, SPLITS, STANDARDISED, DataError, check_size
 from hpcdist.data.source import Source, blocks_of, split
 from hpcdist.data.table_layout import TableOptions
 from hpcdist.util import text_files
@@ -82,10 +82,19 @@ def store(path: Path, source: Source) -> None:
     """
     classes = 1 + max(int(y.max()) for _, y in source.parts.values())
     if classes < 2:
-        raise DataError("all samples have the same label, so there is nothing to learn; is --label the right column?")
+        raise DataError(
+            "all samples have the same label, but a data set needs two classes; is --label the right column?"
+        )
     content = {f"{part}/{name}": each for part in SPLITS for name, each in zip("xy", source.parts[part], strict=True)}
-    lists = {"names": source.names, NOTES: source.notes}
-    layout = hdf5.lay_out(content, attributes={"classes": classes} | {key: each for key, each in lists.items() if each})
+    extras = {
+        "names": source.names,
+        NOTES: source.notes,
+        COLUMNS: source.columns,
+        STANDARDISED: int(source.standardised),
+    }
+    layout = hdf5.lay_out(
+        content, attributes={"classes": classes} | {key: each for key, each in extras.items() if each}
+    )
     with replacing(path) as draft:
         check_space(path, layout.nbytes)
         with open(draft, "wb") as file:

@@ -35,11 +35,15 @@ class Source:
             no test set has been split off yet.
         names: The original label of each class; empty if the labels were 0, 1, 2, ... already.
         notes: What the import decided and what the user should check, one sentence each.
+        columns: The name of each feature, if the file is a table with a header.
+        standardised: Whether the import has scaled the features with the statistics of this file.
     """
 
     parts: dict[str, tuple[NDArray | Stream, NDArray]]
     names: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
+    columns: list[str] = field(default_factory=list)
+    standardised: bool = False
 
 
 def rows_per_block(shape: tuple[int, ...], dtype: Any) -> int:
@@ -104,4 +108,4 @@ def standardised(source: Source) -> Source:
             x.shape, np.dtype(np.float32), lambda: (((each - mean) * scale).astype(np.float32) for each in blocks_of(x))
         )
 
-    return replace(source, parts={name: (scaled(x), y) for name, (x, y) in source.parts.items()})
+    return replace(source, parts={name: (scaled(x), y) for name, (x, y) in source.parts.items()}, standardised=True)

@@ -76,6 +76,12 @@ class TableLayout:
         """Return how messages refer to a column: by its name, as in "column 'price'", or else as in "column 3"."""
         return f"column {self.header[column]!r}" if self.header and self.header[column] else f"column {column}"
 
+    def argument(self, column: int) -> str:
+        """Return how to give a column on the command line: by name if that is a unique word, else by number."""
+        names = self.header or []
+        is_word = bool(names) and names[column].isidentifier() and names.count(names[column]) == 1
+        return names[column] if is_word else str(column)
+
     def find(self, column: str, flag: str) -> int:
         """Return the index of the column that the user specified by name or number.
 

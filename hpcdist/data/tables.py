@@ -23,6 +23,7 @@ from hpcdist.data.table_layout import CLASS, SKIP, TableLayout, TableOptions, is
 
 CELLS = 1 << 18  # cells that are converted at a time
 MAX_LABELS = 1_000_000  # different labels in a table
+MAX_NAMED = 4096  # the column names of a wider table are not stored, which keeps checkpoints small
 
 
 def read(path: Path, options: TableOptions, scratch: Path | None = None) -> Source:
@@ -50,7 +51,9 @@ def read(path: Path, options: TableOptions, scratch: Path | None = None) -> Sour
     if found.skipped:
         notes.append(f"skipped {found.skipped} rows without a label")
     notes += labels.warnings(layout.describe(layout.label), classes, names, "choose another column with --label")
-    return Source({ALL: (spool.stream(), classes)}, names, notes)
+    header = layout.header if len(layout.features) <= MAX_NAMED else None
+    columns = [header[column] for column in layout.features] if header else []
+    return Source({ALL: (spool.stream(), classes)}, names, notes, columns)
 
 
 def _samples(rows: Iterator[Row], layout: TableLayout) -> Iterator[Row]:
@@ -88,7 +91,7 @@ def _features(block: list[Row], layout: TableLayout) -> NDArray[np.float32]:
         return x
     row, place = np.argwhere(~np.isfinite(x))[0]
     (line, cells), column = block[row], layout.features[place]
-    cell, drop = cells[column].strip(), f"or leave the column out with --drop {column}"
+    cell, drop = cells[column].strip(), f"or leave the column out with --drop {layout.argument(column)}"
     if is_missing(cell):
         problem = f"the value is missing; fill it in, remove the row, {drop}"
     elif layout.numbers.parse(cell) is not None:

@@ -129,7 +129,7 @@ def _expand_racks(racks: list[list[str]]) -> list[list[str]]:
                 if _INNER_SPACE.search(names) or not (hosts := expand(names, listed)):
                     raise ValueError(f"{shortened(names)} is not a host name; use names without spaces or line breaks")
             except ValueError as error:
-                raise ValueError(f"rack {number} of racks: {error}") from None
+                raise ValueError(f"entry {number} of the list 'racks': {error}") from None
             expanded[-1] += hosts
             listed += len(hosts)
     return expanded

@@ -156,8 +156,8 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
     type=click.IntRange(min=1),
     default=20,
     show_default=True,
-    help="Maximum number of back-to-back calls per timing sample. On rate-limited links that allow bursts, more calls "
-    "are made, so that the sustained rate is measured.",
+    help="Usual limit on the back-to-back calls in one timing sample. It is raised on rate-limited links that allow "
+    "bursts, until a sample is long enough to measure the sustained rate.",
 )
 @click.option(
     "--warmup",

@@ -28,6 +28,7 @@ from hpcdist.parallel.pipeline.schedules import NAMES as SCHEDULES
 from hpcdist.util.sizes import parse_bytes
 
 AUTO, NONE = "auto", "none"
+CHECKPOINTS = "checkpoints"  # default checkpoint directory, inside the output directory
 MOE = "moe"  # the mixture-of-experts model, the only one that supports expert parallelism
 NAMES = (*MODELS, MOE)
 PHASED = ("ring", "direct", "halving_doubling")  # all-reduces with separable reduce-scatter and all-gather phases
@@ -268,7 +269,7 @@ class Config:
     @property
     def checkpoints(self) -> Path:
         """The checkpoint directory: `checkpoint_dir`, or `checkpoints` inside `out` by default."""
-        return Path(self.checkpoint_dir) if self.checkpoint_dir else Path(self.out) / "checkpoints"
+        return Path(self.checkpoint_dir) if self.checkpoint_dir else Path(self.out) / CHECKPOINTS
 
     @property
     def segment_nbytes(self) -> int | None:

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 import numpy as np
 
 from hpcdist.errors import AgreedError
 from hpcdist.train.command import Ending, run_on_all_ranks
-from hpcdist.train.config import AUTO, Config
+from hpcdist.train.config import AUTO, CHECKPOINTS, Config
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -32,7 +33,8 @@ LAYERS = f"{PARAMETERS}/"  # prefix of the per-layer arrays
 def evaluate(path: Path, data: str | None) -> None:
     """Compute the test loss and accuracy of the model in the checkpoint PATH.
 
-    If PATH is a directory of checkpoints, the newest one is used. The test set is sharded across any number of ranks.
+    If PATH is a directory of checkpoints or a run's --out directory, the newest checkpoint is used. The test set is
+    sharded across any number of ranks.
     """
     run_on_all_ranks(partial(_evaluate, path, data))
 
@@ -57,16 +59,42 @@ def _evaluate(path: Path, data: str | None, comm: MPI.Intracomm) -> Ending:
                 f"{config.data} has changed since {found.path} was trained on it; to evaluate on the current data, "
                 f"pass --data {config.data}"
             )
-        if data is not None and (classes := found.facts["data"].get("classes")):
-            names = [*map(str, range(classes))] if isinstance(classes, int) else classes
-            on_all(comm, lambda: opened.use_classes(names))
+        warnings = [] if data is None else on_all(comm, lambda: _match(opened, found.facts["data"], data))
         model = on_all(comm, lambda: _model(config, opened, weights))
         loss, accuracy = evaluate_test_set(
             comm, model, np.concatenate([each.reshape(-1) for each in weights.values()]), opened
         )
         count = opened.sizes["test"]
     where = f"{config.model} of step {found.step} on {count} samples of {config.data}"
-    return 0, f"{where}: test loss {loss:.4f}, test accuracy {100 * accuracy:.2f} %"
+    return 0, "\n".join([*warnings, f"{where}: test loss {loss:.4f}, test accuracy {100 * accuracy:.2f} %"])
+
+
+def _match(data: Dataset, trained: Mapping[str, Any], name: str) -> list[str]:
+    """Match the classes and feature columns of `data` to those of the training data, and return any warnings.
+
+    Args:
+        data: The data set to evaluate on.
+        trained: The checkpoint's description of the training data.
+        name: What the user called `data`, for messages.
+    """
+    from hpcdist.data.dataset import COLUMNS, STANDARDISED
+
+    if classes := trained.get("classes"):
+        data.use_classes([*map(str, range(classes))] if isinstance(classes, int) else classes)
+    warnings = []
+    columns = trained.get(COLUMNS, [])
+    if len(columns) == len(data.columns) and not data.use_columns(columns):
+        expected, found = next(pair for pair in zip(columns, data.columns, strict=True) if pair[0] != pair[1])
+        warnings.append(
+            f"warning: {name} has the column {found!r} where the training data had {expected!r}; "
+            "the columns are used in the file's order"
+        )
+    if (trained.get(STANDARDISED) or data.standardised) and trained["digest"] != data.digest:
+        warnings.append(
+            f"warning: {name} and the training data are scaled differently, because `data import --standardise` uses "
+            "each file's own statistics; import both without it, and let `train` scale the features"
+        )
+    return warnings
 
 
 def _require_data(data: str) -> None:
@@ -74,6 +102,19 @@ def _require_data(data: str) -> None:
 
     if data not in BUILTIN_DATASETS and not Path(data).exists():
         raise FileNotFoundError(f"the model was trained on {data}, which was not found; pass its location with --data")
+
+
+def _checkpoints_at(path: Path) -> Path:
+    """Return the checkpoint directory inside `path` if that is a run's output directory, and otherwise `path`."""
+    from hpcdist.checkpoint.reader import committed
+    from hpcdist.train.results import SETTINGS
+
+    run = path.parent if path.name == CHECKPOINTS else path
+    if committed(path) or not (run / SETTINGS).is_file():
+        return path
+    if not committed(run / CHECKPOINTS):
+        raise ValueError(f"{run} has no checkpoint; train with --checkpoint-every, or give the run's --checkpoint-dir")
+    return run / CHECKPOINTS
 
 
 def _read(path: Path) -> tuple[Checkpoint, dict[str, np.ndarray]]:
@@ -88,7 +129,7 @@ def _read(path: Path) -> tuple[Checkpoint, dict[str, np.ndarray]]:
     from hpcdist.checkpoint.tool.find import resolve_checkpoint, whole
     from hpcdist.train.migration import is_flat
 
-    found = whole(resolve_checkpoint(path))
+    found = whole(resolve_checkpoint(_checkpoints_at(path)))
     layers = [PARAMETERS] if is_flat(found) else [name for name in found.manifest.arrays if name.startswith(LAYERS)]
     if not layers or "configuration" not in found.facts:
         raise ValueError(f"{found.path} does not contain a model saved by hpcdist train")

@@ -11,7 +11,7 @@ from mpi4py import MPI
 
 from hpcdist.checkpoint.layout import INPUT_SCALING
 from hpcdist.data import digits, importing, scaling, teacher, text
-from hpcdist.data.dataset import Dataset
+from hpcdist.data.dataset import COLUMNS, STANDARDISED, Dataset
 from hpcdist.data.scaling import Scaling
 from hpcdist.doctor.mounts import mount_of
 from hpcdist.errors import AgreedError
@@ -54,9 +54,10 @@ def open_data(
 
 
 def data_facts(data: Dataset) -> dict[str, Any]:
-    """Return the checkpoint metadata that describes the data set: its path, its digest and any feature scaling."""
+    """Return the checkpoint metadata that describes the data set: its path, digest, classes, columns and scaling."""
     classes = {"classes": data.names or data.classes} if len(data.names) <= MAX_STORED_NAMES else {}
-    facts = {"data": {"path": str(data.path), "digest": data.digest, **classes}}
+    features = {key: each for key, each in {COLUMNS: data.columns, STANDARDISED: data.standardised}.items() if each}
+    facts = {"data": {"path": str(data.path), "digest": data.digest, **classes, **features}}
     return facts | ({INPUT_SCALING: asdict(data.scaling)} if data.scaling else {})
 
 

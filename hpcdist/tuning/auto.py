@@ -6,6 +6,7 @@ available, or else the algorithm with the lowest predicted time.
 
 from __future__ import annotations
 
+import errno
 import os
 import shlex
 from collections.abc import Sequence
@@ -46,6 +47,8 @@ def load_selection(table: Selection | str | os.PathLike[str] | None) -> Selectio
     if isinstance(table, Selection):  # the user may have allowed a name since the table was loaded
         return replace(table, blocked=frozenset(filterfalse(is_allowed, table.blocked))) if table.blocked else table
     path = table or os.environ.get(ENVIRONMENT)
+    if path and not table and not os.path.exists(path):
+        raise FileNotFoundError(errno.ENOENT, f"the selection table that {ENVIRONMENT} names does not exist", path)
     return Selection.load(path) if path else None
 
 

@@ -29,7 +29,7 @@ class Backoff:
         self._since = perf_counter()
 
     def rest(self) -> None:
-        """Spin, yield or sleep after an unsuccessful poll, depending on the time since the last `renew`."""
+        """Spin, yield or sleep after an unsuccessful poll, depending on the time since the last successful one."""
         waited = perf_counter() - self._since
         if waited > self._awake:
             sleep(max(NAP, min(self._longest, GROWTH * waited)))

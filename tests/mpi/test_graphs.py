@@ -84,7 +84,9 @@ def test_planning_error_on_one_rank_raises_on_all(comm):
         with pytest.raises(AgreedError, match=r"rank 1: GraphError: built needs .* on rank 1, which may use 1 B"):
             hpcdist.plan_graph(comm, built(64 * comm.size), most_nbytes=1 if comm.rank == 1 else 1e9)
         given = {("x", comm.rank): np.zeros(8 + (comm.rank == 0), np.float32)}
-        with pytest.raises(AgreedError, match=r"rank 0: GraphError: x on device 0 must be a C-contiguous float32\[8\] array"):
+        with pytest.raises(
+            AgreedError, match=r"rank 0: GraphError: x on device 0 must be a C-contiguous float32\[8\] array"
+        ):
             hpcdist.plan_graph(comm, built(8 * comm.size), arrays=given)
     with pytest.raises(AgreedError, match=f"built needs rank {comm.size}, but the communicator has {comm.size} ranks"):
         hpcdist.plan_graph(comm, built(8), range(1, comm.size + 1))

@@ -69,7 +69,8 @@ command = options.subcommand(
         type=click.IntRange(min=0),
         default=0,
         show_default=True,
-        help="Number of extra kills per optimizer, learning-rate policy, precision and gradient compression codec.",
+        help="Kills in addition to --trials, made for each single optimizer, learning-rate policy, precision and "
+        "gradient compression codec.",
     ),
     click.option(
         "--only",

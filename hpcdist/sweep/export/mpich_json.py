@@ -5,8 +5,8 @@ case that is missing from the file aborts the program. The output is therefore M
 all-reduces at the measured rank counts replaced. The default table is extracted from the library binary, because it
 may not be installed as a file.
 
-An algorithm that is forced through a control variable falls back to another where it does not apply, but one named in
-the file does not. Such algorithms are therefore guarded by a condition, with the default table as the alternative.
+Some MPICH algorithms support only certain calls, and MPICH does not check this for algorithms named in the file. The
+file therefore selects them under a condition, and uses the default table for all other calls.
 """
 
 from __future__ import annotations

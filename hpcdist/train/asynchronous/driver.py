@@ -62,7 +62,7 @@ class RemoteRecorder:
         self._send(0, message)
 
     def learnt(self, part: int, updates: object) -> None:
-        """Ignore the loss and accuracy of merged updates. Rank 0 sees the same updates and logs these metrics."""
+        """Do nothing: only the server on rank 0 logs the loss and accuracy that workers send with their updates."""
 
 
 class RetryGroup:

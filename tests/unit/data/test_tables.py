@@ -130,7 +130,7 @@ def test_the_first_sample(read, text, options, first):
         (table("about 5,3.5,0"), r"line 1: 'about 5' in column 0"),
         (table("1,2"), r"line 1: 2 columns, but the table has 3"),
         (table("1,,0"), r"line 1: '' in column 1: the value is missing"),
-        (table("a,sex,b,label", "{a},{word},{b},{y}"), r"line 2: 'no' in column 'sex': .*--drop 1"),
+        (table("a,sex,b,label", "{a},{word},{b},{y}"), r"line 2: 'no' in column 'sex': .*--drop sex"),
         (table("class,target,a", "{y},{y},{a}"), r"column 'class' and column 'target' are all named like labels"),
         (table(tail="Total,35,3"), r"line 8: 'Total' in column 'a'"),
         (table(tail='1,"2,0\n3,4,1'), r"line 9: 2 columns"),

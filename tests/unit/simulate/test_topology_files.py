@@ -70,7 +70,7 @@ def test_every_format_gives_the_same_racks(tmp_path, text, encoding):
         ("racks = 3", "racks must be lists of host names"),
         ("racks = [[]]", "at least one host"),
         ('racks = [["a", "b"], ["b"]]', "host b more than once"),
-        ('racks = [["a"], ["b\\nrank 1=c"]]', r"rack 2 of racks: 'b\nrank 1=c' is not a host name"),
+        ('racks = [["a"], ["b\\nrank 1=c"]]', r"entry 2 of the list 'racks': 'b\nrank 1=c' is not a host name"),
         ('racks = [["node 1"]]', "is not a host name"),
         ('racks = [[""]]', "is not a host name"),
         ('hosts = 2\nracks = [["a"]]', "hosts is 2, but racks lists 1"),

@@ -122,6 +122,37 @@ def test_evaluate_matches_the_labels_of_another_file_by_name():
     assert "the label 'cats' is not one of the model's" in hpcdist("evaluate run/checkpoints --data other.csv", code=1)
 
 
+def write_two_columns(name, header, swapped=False):
+    rows = [["0.5", "900.5", "0"], ["9.5", "100.5", "1"]] * 50
+    Path(name).write_text("\n".join([header, *(f"{b},{a},{y}" if swapped else f"{a},{b},{y}" for a, b, y in rows)]))
+
+
+def test_evaluate_matches_the_columns_of_another_file_by_name():
+    write_two_columns("train.csv", "u,v,label")
+    write_two_columns("swapped.csv", "V,u,label", swapped=True)
+    write_two_columns("renamed.csv", "u,w,label")
+    hpcdist("train --data train.csv --epochs 20 --warmup 2 --checkpoint-every 999")
+    swapped = hpcdist("evaluate run --data swapped.csv")
+    assert "test accuracy 100.00 %" in swapped
+    assert "warning" not in swapped
+    assert "column 'w' where the training data had 'v'" in hpcdist("evaluate run --data renamed.csv")
+
+
+def test_evaluate_warns_if_the_import_has_scaled_the_files_differently():
+    write_two_columns("raw.csv", "u,v,label")
+    hpcdist("data import raw.csv -o scaled.h5 --standardise")
+    hpcdist("train --data scaled.h5 --epochs 2 --warmup 2 --checkpoint-every 999")
+    assert "warning" not in hpcdist("evaluate run --data scaled.h5")
+    assert "are scaled differently" in hpcdist("evaluate run --data raw.csv")
+
+
+@pytest.mark.parametrize("path", ["run", "run/checkpoints"])
+def test_evaluate_says_how_to_get_a_checkpoint(path):
+    write_two_columns("train.csv", "u,v,label")
+    hpcdist("train --data train.csv --epochs 2 --warmup 2")
+    assert "train with --checkpoint-every" in hpcdist("evaluate", path, code=1)
+
+
 def test_token_ids_are_not_scaled():
     x = np.random.default_rng(0).integers(50, size=(200, 4))
     np.savez("tokens.npz", x=x, y=np.arange(200) % 50)
