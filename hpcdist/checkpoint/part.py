@@ -46,7 +46,7 @@ READ_BACK = 4 << 20  # bytes per read call when verifying a file
 
 
 class WriterResult(msgspec.Struct, frozen=True):
-    """What one rank wrote for a checkpoint: its file sizes in bytes, and each array's checksummed row ranges.
+    """One rank's part of a checkpoint: its file sizes in bytes, and each array's checksummed row ranges.
 
     `heads` holds a checksum of the first bytes of each range, with which the next save detects changes cheaply.
     """

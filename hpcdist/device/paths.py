@@ -24,7 +24,7 @@ IN_HOST_MEMORY = "the buffers are in host memory"
 
 @dataclass(frozen=True)
 class PathFacts:
-    """What the ranks found out about their hosts, buffers and MPI library, used to choose how GPU data is sent.
+    """Properties of the ranks' hosts, buffers and MPI library that decide how GPU data is sent.
 
     Attributes:
         nodes: Number of nodes that the ranks run on.

@@ -9,7 +9,7 @@ from hpcdist.schedule.program import Operation, OpKind
 
 
 class ExecutorAction(Enum):
-    """What the executor does with an operation: START or WAIT for a message or barrier, or DO local work."""
+    """The executor's action on an operation: START or WAIT for a message or barrier, or DO local work."""
 
     START = "start"
     WAIT = "wait"

@@ -76,7 +76,7 @@ class Task(NamedTuple):
 
 
 class Counter(NamedTuple):
-    """Where a variable-size message finds its length at run time.
+    """The location of a variable-size message's length, which is read at run time.
 
     The length in elements is `each` times the integer stored at offset `start` of the rank's memory.
     """

@@ -44,7 +44,7 @@ POLL_INTERVAL = 0.0005  # polling interval in seconds
 
 @dataclass(frozen=True)
 class Choice:
-    """Which process one crash trial kills, and when.
+    """The process that one crash trial kills, and the time of the kill.
 
     The trial waits for `steps` training steps, then for the `trigger` event (such as a checkpoint commit), and then for
     `delay` seconds. A kill during start-up waits only for the delay.

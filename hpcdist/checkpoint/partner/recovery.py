@@ -65,7 +65,7 @@ class Recovery(Checkpoint):
 
 @dataclass(frozen=True)
 class NodeGeneration:
-    """What one node holds of an in-memory checkpoint: the manifest (or the error reading it) and the shard files."""
+    """One node's part of an in-memory checkpoint: the manifest (or the error reading it) and the shard files."""
 
     manifest: Manifest | None
     trouble: str | None
