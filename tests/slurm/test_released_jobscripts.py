@@ -24,8 +24,8 @@ pytestmark = [pytest.mark.soak, pytest.mark.limit(400)]
         ("train-gpu", HERE, TRAIN, "summary.json"),
     ],
 )
-def test_the_script_completes(slurm, tmp_path, name, flags, arguments, result):
-    script = check_out(FIRST, tmp_path) / "jobscripts" / f"{name}.sbatch"
+def test_the_script_completes(slurm, tmp_path_factory, name, flags, arguments, result):
+    script = check_out(FIRST, tmp_path_factory.mktemp("release")) / "jobscripts" / f"{name}.sbatch"
     env = {}
     if name.endswith("gpu"):
         (slurm.folder / "sitecustomize.py").write_text(SIMULATED)
