@@ -134,7 +134,7 @@ def import_(
     flag that overrides each decision.
     """
     _refuse_if_there(out, force)
-    scratch = next(each for each in out.absolute().parents if each.exists())
+    scratch = importing.nearest_folder(out)
     found = split(importing.read(source, labels, options=TableOptions(**table), scratch=scratch), source, test, seed)
     importing.store(out, standardised(found) if standardise else found)
     _summarise(out)

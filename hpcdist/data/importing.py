@@ -109,9 +109,14 @@ def store(path: Path, source: Source) -> None:
             file.truncate(layout.nbytes)
 
 
+def nearest_folder(path: Path) -> Path:
+    """Return the closest parent directory of `path` that already exists."""
+    return next(each for each in path.absolute().parents if each.exists())
+
+
 def check_space(path: Path, nbytes: int) -> None:
     """Raise `DataError` unless the file system has space for `nbytes` at `path`."""
-    free = shutil.disk_usage(next(each for each in path.absolute().parents if each.exists())).free
+    free = shutil.disk_usage(nearest_folder(path)).free
     if nbytes > free:
         raise DataError(f"{path} would need {format_bytes(nbytes)}, but only {format_bytes(free)} is free there")
 
@@ -142,6 +147,6 @@ def cached(path: Path, literal: bool = False) -> Path:
     # Earlier releases read tables literally, and their runs find their files under the name without a suffix.
     made = user_cache() / f"{path.absolute().stem[:100]}-{digest.hexdigest()}{'' if literal else '-v2'}.h5"
     if not made.exists():
-        made.parent.mkdir(parents=True, exist_ok=True)
-        store(made, split(read(path, options=TableOptions(literal=literal), scratch=made.parent), path, TEST, SEED))
+        source = read(path, options=TableOptions(literal=literal), scratch=nearest_folder(made))
+        store(made, split(source, path, TEST, SEED))
     return made

@@ -153,6 +153,12 @@ def test_evaluate_says_how_to_get_a_checkpoint(path):
     assert "train with --checkpoint-every" in hpcdist("evaluate", path, code=1)
 
 
+def test_a_refused_table_leaves_nothing_behind():
+    Path("broken.csv").write_text("a,b,label\n1,2,0\n3,4\n5,6,1\n")
+    assert "line 3" in hpcdist("train --data broken.csv", code=1)
+    assert [path.name for path in Path().iterdir()] == ["broken.csv"]
+
+
 def test_token_ids_are_not_scaled():
     x = np.random.default_rng(0).integers(50, size=(200, 4))
     np.savez("tokens.npz", x=x, y=np.arange(200) % 50)
