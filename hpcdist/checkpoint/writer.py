@@ -40,7 +40,7 @@ def begin(fence: Fence, step: int) -> Path:
         raise ValueError(f"step must be non-negative, got {step}")
     with fence.held():
         _refuse_to_replace(final)
-        _refuse_to_go_back(fence, step)
+        refuse_to_go_back(fence.directory, step)
         draft = _unused(fence, final.name)
         draft.mkdir()
     return draft
@@ -80,15 +80,15 @@ def _refuse_to_replace(final: Path) -> None:
         raise FileExistsError(f"{final} already exists; a committed checkpoint is never overwritten")
 
 
-def _refuse_to_go_back(fence: Fence, step: int) -> None:
+def refuse_to_go_back(directory: Path, step: int) -> None:
     """Raise `FileExistsError` if the checkpoint directory holds a checkpoint later than `step`.
 
     A checkpoint saved out of order would be pruned first, and a restart would never resume from it.
     """
-    newest = max((step_of(path.name) for path in committed(fence.directory)), default=-1)
+    newest = max((step_of(path.name) for path in committed(directory)), default=-1)
     if newest > step:
         raise FileExistsError(
-            f"{fence.directory} holds a checkpoint of step {newest}, which is later than {step}; "
+            f"{directory} holds a checkpoint of step {newest}, which is later than {step}; "
             "resume from it, or save to another directory"
         )
 

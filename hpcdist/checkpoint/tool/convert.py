@@ -15,7 +15,7 @@ from hpcdist.checkpoint.tool.owner import refuse_if_owned
 from hpcdist.checkpoint.tool.progress import Advance
 from hpcdist.checkpoint.tool.rows import read_rows, state_nbytes
 from hpcdist.checkpoint.tool.verify import damages
-from hpcdist.checkpoint.writer import begin, commit
+from hpcdist.checkpoint.writer import begin, commit, refuse_to_go_back
 
 
 def convert(source: Checkpoint, directory: Path, writers: int, compression: str, force: bool, advance: Advance) -> Path:
@@ -40,6 +40,7 @@ def convert(source: Checkpoint, directory: Path, writers: int, compression: str,
     final = directory / directory_name(source.step)
     if final.exists():
         raise FileExistsError(f"{final} already exists; a committed checkpoint is never overwritten")
+    refuse_to_go_back(directory, source.step)  # before the fence takes the directory from its owner
     if not force:
         refuse_if_owned(directory)
     parts = shares(_shapes(source), writers or max(1, min(PER_NODE, state_nbytes(source) // LEAST)))

@@ -535,6 +535,14 @@ def test_convert_never_overwrites_a_checkpoint(tmp_path: Path) -> None:
     assert (tmp_path / "b" / OWNER).read_text() == token  # the failed conversion did not fence out the owner
 
 
+def test_convert_behind_a_later_checkpoint_leaves_the_owner_in_place(tmp_path: Path) -> None:
+    source = save(tmp_path / "a", step=1)
+    save(tmp_path / "b", step=2)
+    token = (tmp_path / "b" / OWNER).read_text()
+    assert "which is later than 1" in failed("convert", source, tmp_path / "b", "--force")
+    assert (tmp_path / "b" / OWNER).read_text() == token
+
+
 def test_a_damaged_checkpoint_is_not_converted(tmp_path: Path) -> None:
     source = save(tmp_path / "a", writers=2)
     flip_row(source, "layers/0/weight", 11)
