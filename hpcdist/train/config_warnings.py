@@ -30,6 +30,8 @@ def setting_warnings(config: Config, total: int, samples: int, messages: bool = 
             f"--lr-schedule {NOISE_SCALE_POLICY} has no effect on one rank: measuring gradient noise needs at least "
             "two ranks"
         )
+    if config.dp not in (0, ranks) and not config.meshed:
+        yield f"--dp {config.dp} has no effect without --pp or --ep: each rank holds one replica of the model"
     if config.segment != AUTO and not messages:
         yield f"--segment {config.segment} has no effect: gradients are reduced in shared memory, without messages"
     if config.warmup >= total:
