@@ -134,7 +134,7 @@ def test_the_first_sample(read, text, options, first):
         (table("class,target,a", "{y},{y},{a}"), r"column 'class' and column 'target' are all named like labels"),
         (table(tail="Total,35,3"), r"line 8: 'Total' in column 'a'"),
         (table(tail='1,"2,0\n3,4,1'), r"line 9: 2 columns"),
-        (gzip.compress(table().encode())[:-12], r"t\.csv: the gzip data is damaged"),
+        (gzip.compress(table().encode(), mtime=0)[:-12], r"t\.csv: the gzip data is damaged"),
         (b"PAR1\0\0", r"is a Parquet file"),
     ],
 )
