@@ -124,6 +124,9 @@ class Dataset:
         sizes: Number of samples in each split, "train" and "test".
         sample_shape: Shape of one sample.
         classes: Number of classes. Unless the file states it, it is 0 until the samples have been validated.
+        names: The original label of each class, as the import stored it; empty if the labels were 0, 1, 2, ... already.
+        columns: The name of each feature, if the data set was imported from a table with a header; otherwise empty.
+        standardised: Whether the import scaled the features with this file's own statistics (`--standardise`).
         found: The validation result of each block of samples; empty until `apply_summaries` records the results.
         digest: Digest of the contents, dtypes and shapes; empty until the samples have been validated.
         notes: Messages for the user about the file and how it was imported.
@@ -164,7 +167,11 @@ class Dataset:
         if shapes["test"] != self.sample_shape:
             raise self._wrong(f"a sample of train/x has shape {self.sample_shape}, one of test/x {shapes['test']}")
         self.classes = self._stated_classes()
-        self.notes += map(str, np.ravel(self._file.attrs.get(NOTES, ())))
+        self.notes += self._texts(NOTES)
+        self.names = self._texts("names")
+        columns = self._texts(COLUMNS)
+        self.columns = columns if self.sample_shape == (len(columns),) else []
+        self.standardised = np.array_equal(self._file.attrs.get(STANDARDISED, 0), 1)
         self._keep_chunks()
         stat = self.path.stat()
         self.identity = stat.st_ino, stat.st_size, stat.st_mtime_ns
@@ -174,6 +181,9 @@ class Dataset:
             for name, array in zip("xy", both, strict=True)
         )
         self.form = ", ".join([*arrays, f"{self.classes or 'no'} classes"])
+
+    def _texts(self, attribute: str) -> list[str]:
+        return [str(each) for each in np.ravel(self._file.attrs.get(attribute, ()))]
 
     def _array(self, split: str, name: str) -> h5py.Dataset:
         found = self._file.get(f"{split}/{name}")
@@ -317,22 +327,6 @@ class Dataset:
         if self._column_order is not None:
             x = x[:, self._column_order]
         return self.scaling.apply(x) if self.scaling else x, y if self._class_of is None else self._class_of[y]
-
-    @property
-    def names(self) -> list[str]:
-        """The original label of each class, as the import stored it; empty if the labels were 0, 1, 2, ... already."""
-        return [str(name) for name in np.ravel(self._file.attrs.get("names", ()))]
-
-    @property
-    def columns(self) -> list[str]:
-        """The name of each feature, if the data set was imported from a table with a header; otherwise empty."""
-        names = [str(name) for name in np.ravel(self._file.attrs.get(COLUMNS, ()))]
-        return names if self.sample_shape == (len(names),) else []
-
-    @property
-    def standardised(self) -> bool:
-        """Whether the import scaled the features with this file's own statistics (`--standardise`)."""
-        return np.array_equal(self._file.attrs.get(STANDARDISED, 0), 1)
 
     def use_columns(self, names: Sequence[str]) -> bool:
         """Make `read` return the features in the order of the column `names`, ignoring case.
