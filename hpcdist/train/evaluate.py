@@ -150,7 +150,7 @@ def _model(config: Config, data: Dataset, weights: dict[str, np.ndarray]) -> Mod
     stored = {name: values.shape for name, values in weights.items()}
     if stored not in (model.shapes, {PARAMETERS: (model.size,)}):
         raise ValueError(
-            f"the {config.model} of the checkpoint has layers {stored}; samples {list(data.sample_shape)} in "
-            f"{data.classes} classes, as in {config.data}, need {model.shapes}"
+            f"the {config.model} of the checkpoint has layers {stored}; the samples of {config.data} have shape "
+            f"{list(data.sample_shape)}, which with {data.classes} classes needs {model.shapes}"
         )
     return model

@@ -38,7 +38,7 @@ from hpcdist.errors import AgreedError
 from hpcdist.models import MODELS
 from hpcdist.mpi import machine
 from hpcdist.mpi.collective_errors import on_root
-from hpcdist.train import dry_run, evaluate, loop, setup
+from hpcdist.train import dry_run, evaluate, inputs, loop, setup
 from hpcdist.train.config import Config
 from hpcdist.train.log import Log, Row
 from hpcdist.train.signals import StopRequest
@@ -164,7 +164,7 @@ def test_evaluate_rejects_mismatched_data_and_non_checkpoints_on_all_ranks(share
             part = np.zeros((6, 5), np.float32), np.arange(6) % 3
             dataset.write(file, train=part, test=part, classes=3)
     COMM.Barrier()
-    with pytest.raises(AgreedError, match=r"the checkpoint has layers .*; samples \[5\] in 3 classes, as in"):
+    with pytest.raises(AgreedError, match=r"the checkpoint has layers .*other\.h5 have shape \[5\], which with"):
         evaluate._evaluate(shared / "checkpoints", str(other), COMM)
     with pytest.raises(AgreedError, match="is not a checkpoint"):
         evaluate._evaluate(shared / "nothing", None, COMM)
@@ -789,7 +789,7 @@ def test_custom_hdf5_dataset_trains_and_its_digest_is_stored(shared: Path) -> No
     with Dataset(Path(path)) as alone:
         alone.validate_all()
         kept = inspect(committed(shared / "run" / "checkpoints")[-1]).facts["data"]
-    assert kept == {"path": path, "digest": alone.digest}
+    assert kept == {"path": path, "digest": alone.digest, "classes": 4}
 
 
 @pytest.mark.every_size
@@ -847,9 +847,9 @@ def test_identical_per_rank_dataset_copies_are_accepted(shared: Path) -> None:
 @contextmanager
 def monkeypatched_copy(path: Path) -> Iterator[dict[str, str]]:
     """Yield settings with one data set name for all ranks, which each rank resolves to its own copy."""
-    open_here = setup.Dataset
+    open_here = inputs.Dataset
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(setup, "Dataset", lambda name: open_here(path))
+        patch.setattr(inputs, "Dataset", lambda name: open_here(path))
         yield {"data": "copy.h5"}
 
 
@@ -883,7 +883,7 @@ def test_summary_notes_when_the_model_did_not_learn(shared: Path) -> None:
     train(shared / "run", data=path, warmup=0, policy="constant", learning_rate=30.0, console=Console(file=said))
     if COMM.rank == 0:
         (note,) = json.loads((shared / "run" / "summary.json").read_text())["notes"]
-        assert "guessing gives 1.39: the model did not learn; lower --learning-rate (30)" in note
+        assert "gives 1.39: the model did not learn. The likely cause is too high a --learning-rate (30)" in note
 
 
 def test_plotting_failure_does_not_lose_the_results(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -900,5 +900,6 @@ def test_plotting_failure_does_not_lose_the_results(shared: Path, monkeypatch: p
 def test_dollar_signs_in_a_path_do_not_break_the_figure(shared: Path) -> None:
     path = for_all(lambda: data_set(shared / "a$b_$^{.h5"))
     train(shared / "run", data=path, figure=True, epochs=1)
-    assert json.loads((shared / "run" / "summary.json").read_text())["notes"] == []
+    (note,) = json.loads((shared / "run" / "summary.json").read_text())["notes"]
+    assert "is at chance level" in note  # the labels are random
     assert (shared / "run" / "training.png").exists()
