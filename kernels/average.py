@@ -90,7 +90,7 @@ def joined(parts: NDArray, size: int) -> NDArray:
     `parts` holds the upper and lower bits of each integer, interleaved and already summed over the ranks.
     """
     half = 4 * parts.itemsize
-    upper, lower = parts.reshape(-1, 2).T.astype(np.int64)
+    upper, lower = parts.reshape(-1, 2).T.astype(np.uint64 if parts.dtype.kind == "u" else np.int64)
     above, over = np.divmod(upper, size)
     rest = (over << half) + lower
     mean = (above << half) + rest // size

@@ -18,6 +18,7 @@ LINE = 64  # bytes copied per loop iteration: one cache line
 LARGE = 1 << 22  # bytes; from this size memcpy is as fast, or faster if it uses non-temporal stores
 
 _memcpy: Any = types.ExternalFunction("memcpy", types.int64(types.int64, types.int64, types.int64))
+_memset: Any = types.ExternalFunction("memset", types.int64(types.int64, types.int32, types.int64))
 
 
 def _line(nontemporal: bool, _context: Any, target: Any, source: Any) -> Any:
@@ -59,6 +60,12 @@ def copy(target: int, source: int, nbytes: int) -> None:
     for at in range(head, end, LINE):
         _copy_line(target + at, source + at)
     _memcpy(target + end, source + end, nbytes - end)
+
+
+@inner
+def zero(target: int, nbytes: int) -> None:
+    """Set `nbytes` bytes to zero, starting at the address `target`."""
+    _memset(target, 0, nbytes)
 
 
 @inner

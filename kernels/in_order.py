@@ -10,8 +10,9 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from hpcdist.kernels.loops import loop
 from hpcdist.kernels.machine_code import code_of
-from hpcdist.kernels.reduce import split_divisor
+from hpcdist.kernels.reduce import BITWISE, DTYPES, split_divisor
 
 # Field indices in a descriptor row
 ASIDE = 0  # address of a scratch buffer of PIECE elements
@@ -21,7 +22,10 @@ COUNT = 3  # elements per array
 OP = 4  # index into OPS
 FACTOR = 5  # float64 by which each source is multiplied; 1 for no scaling
 REST = 6  # float64 by which the result is divided; 1 for no division
-ADDRESSES = 7  # index of the first source address
+LOOP, DATA = 7, 8  # for other dtypes and operators: a NumPy inner loop and its `data` argument
+STEPS = 9  # that loop's three strides, all equal to the item size
+ARRAYS, LENGTH = 12, 15  # space for its three array addresses and its element count
+ADDRESSES = 16  # index of the first source address
 
 OPS = ("sum", "max", "min", "prod")
 MAX, MIN, PROD = 1, 2, 3
@@ -49,13 +53,16 @@ class Reduction:
 
         The operation "avg" is a sum divided by `divisor`, and requires a floating-point dtype.
         """
-        self._scratch = np.empty(PIECE)
-        place = OPS.index("sum" if op in ("avg", "") else op)
+        self._scratch = np.empty(PIECE, np.complex128)  # the widest dtype
+        op = "sum" if op in ("avg", "") else op
+        specialized = dtype.name in DTYPES and op not in BITWISE
+        place, inner_loop = (OPS.index(op), (0, 0)) if specialized else (0, loop(op, dtype))
         parts = np.array(split_divisor(divisor)).view(np.int64)
         fields = [self._scratch.ctypes.data, len(sources), len(destinations), count, place, *parts]
+        fields += [*inner_loop, *[dtype.itemsize] * 3, *[0] * (ADDRESSES - ARRAYS)]
         self._row = np.array([*fields, *sources, *destinations], np.int64)
         self.row = self._row.ctypes.data
-        self.code, self._do = code_of("kernels.in_order_loops", dtype.name)
+        self.code, self._do = code_of("kernels.in_order_loops", dtype.name if specialized else "with_numpy_loop")
 
     def __call__(self) -> None:
         """Reduce the current contents of the source arrays into the destination arrays."""

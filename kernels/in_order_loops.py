@@ -14,9 +14,27 @@ from numba import carray, types
 from numba.extending import overload
 from numpy.typing import NDArray
 
+from hpcdist.kernels.copy_loops import copy
 from hpcdist.kernels.half_loops import narrow, widen
-from hpcdist.kernels.in_order import ADDRESSES, ASIDE, COUNT, DESTINATIONS, FACTOR, MAX, MIN, OP, PIECE, PROD, SOURCES
-from hpcdist.kernels.native import elements_at, inner, words_at
+from hpcdist.kernels.in_order import (
+    ADDRESSES,
+    ARRAYS,
+    ASIDE,
+    COUNT,
+    DATA,
+    DESTINATIONS,
+    FACTOR,
+    LENGTH,
+    LOOP,
+    MAX,
+    MIN,
+    OP,
+    PIECE,
+    PROD,
+    SOURCES,
+    STEPS,
+)
+from hpcdist.kernels.native import call, elements_at, inner, words_at
 
 
 def _wide(element: Any) -> Any:
@@ -137,6 +155,22 @@ def _in_order(address: int, like: Any, itemsize: int) -> None:
             out = carray(elements_at(places[sources + destinations - 1] + skip, like), length)
             for i in range(length):
                 out[i] = _stored(total[i], like)
+
+
+def with_numpy_loop(row: int) -> int:
+    """Reduce two or more arrays with the NumPy inner loop that the descriptor at `row` names, and return 0."""
+    fields = words_at(row)
+    sources, total, itemsize = fields[SOURCES], fields[ASIDE], fields[STEPS]
+    for first in range(0, fields[COUNT], PIECE):
+        skip = first * itemsize
+        fields[LENGTH], fields[ARRAYS + 2] = min(PIECE, fields[COUNT] - first), total
+        for source in range(1, sources):
+            fields[ARRAYS] = fields[ADDRESSES] + skip if source == 1 else total
+            fields[ARRAYS + 1] = fields[ADDRESSES + source] + skip
+            call(fields[LOOP], (row + 8 * ARRAYS, row + 8 * LENGTH, row + 8 * STEPS, fields[DATA]))
+        for destination in range(sources, sources + fields[DESTINATIONS]):
+            copy(fields[ADDRESSES + destination] + skip, total, fields[LENGTH] * itemsize)
+    return 0
 
 
 def float64(row: int) -> int:

@@ -13,7 +13,7 @@ from functools import cache
 import numpy as np
 
 from hpcdist.kernels.machine_code import code_of
-from hpcdist.kernels.reduce import binary
+from hpcdist.kernels.reduce import HALF_FLOATS, binary
 
 SUM, PROD, MAX, MIN = range(4)  # operation codes, passed as `data` to the loops in `half_loops`
 
@@ -44,7 +44,7 @@ def loop(op: str, dtype: np.dtype) -> tuple[int, int]:
     Raises:
         ImportError: If the installed NumPy has an unexpected ufunc memory layout.
     """
-    if dtype.itemsize == 2:
+    if dtype in HALF_FLOATS:
         operation = {"sum": SUM, "avg": SUM, "prod": PROD, "max": MAX, "min": MIN}[op]
         return code_of("kernels.half_loops", dtype.name).address, operation
     return _numpy_loop(binary(op), dtype)

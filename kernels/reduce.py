@@ -23,15 +23,27 @@ DTYPES: dict[str, np.dtype] = {
     "int64": np.dtype(np.int64),
 }
 
+HALF_FLOATS = (DTYPES["float16"], DTYPES["bfloat16"])
+
+# Collectives on host memory also reduce these dtypes, using NumPy's loops. There are no device kernels for them.
+_HOST_ONLY = ("bool", "int8", "int16", "uint8", "uint16", "uint32", "uint64", "complex64", "complex128")
+HOST_DTYPES: dict[str, np.dtype] = DTYPES | {name: np.dtype(name) for name in _HOST_ONLY}
+
 _UFUNCS: dict[str, np.ufunc] = {
     "sum": np.add,
     "avg": np.add,
     "max": np.maximum,
     "min": np.minimum,
     "prod": np.multiply,
+    "band": np.bitwise_and,
+    "bor": np.bitwise_or,
+    "bxor": np.bitwise_xor,
 }
 
-OPS = tuple(_UFUNCS)
+OPS = ("sum", "avg", "max", "min", "prod")  # supported in every kind of memory
+BITWISE = ("band", "bor", "bxor")
+LOGICAL = {"land": "band", "lor": "bor", "lxor": "bxor"}  # each is the bitwise operator applied to truth values
+HOST_OPS = (*OPS, *BITWISE, *LOGICAL)
 PAGE, LINE = 4096, 64  # bytes
 SLOW = range(1 << 11, 1 << 19)  # copy sizes in bytes at which memcpy's speed depends on the page offsets
 PIECE = 1 << 15  # bytes reduced at a time, few enough to stay in cache
@@ -44,8 +56,17 @@ def binary(op: str) -> np.ufunc:
         ValueError: If `op` is unknown.
     """
     if op not in _UFUNCS:
-        raise ValueError(f"there is no operation {op!r}; choose from {', '.join(OPS)}.")
+        raise ValueError(f"there is no operation {op!r}; choose from {', '.join(_UFUNCS)}.")
     return _UFUNCS[op]
+
+
+def ops_for(dtype: np.dtype) -> tuple[str, ...]:
+    """Return the operators that are defined for host arrays of `dtype`, which must be one of `HOST_DTYPES`."""
+    if dtype.kind == "b":
+        return tuple(op for op in HOST_OPS if op != "avg")
+    if dtype.kind == "c":
+        return "sum", "avg", "prod"
+    return HOST_OPS if dtype.kind in "iu" else OPS
 
 
 def combination(op: str, left: NDArray, right: NDArray, out: NDArray) -> Callable[[], object]:
@@ -71,7 +92,7 @@ def combination(op: str, left: NDArray, right: NDArray, out: NDArray) -> Callabl
 def copy(target: NDArray, source: NDArray) -> None:
     """Copy between non-overlapping arrays of equal size and dtype, avoiding slow memcpy cases (see `copy_loops`)."""
     further = (target.ctypes.data - source.ctypes.data) % PAGE
-    if 0 < further < LINE and SLOW.start <= source.nbytes < SLOW.stop:
+    if 0 < further < LINE and SLOW.start <= source.nbytes < SLOW.stop and source.itemsize <= 8:
         number = f"u{source.itemsize}"
         np.positive(source.view(number), out=target.view(number))  # a vectorized loop instead of memcpy
     else:
@@ -103,7 +124,7 @@ def combine_in_order(op: str, sources: Sequence[NDArray], targets: Sequence[NDAr
     """
     factor, rest = split_divisor(divisor)
     dtype, count = sources[0].dtype, sources[0].size
-    wide = np.dtype(np.float32) if dtype.itemsize == 2 else dtype
+    wide = np.dtype(np.float32) if dtype in HALF_FLOATS else dtype
     length = PIECE // wide.itemsize
     with np.errstate(all="ignore"):
         for first in range(0, count, length):

@@ -19,7 +19,6 @@ from hpcdist.collectives.plan_cache import CACHED_PLANS
 from hpcdist.device.paths import HOST
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.kernels.reduce import DTYPES, OPS
-from hpcdist.transport.mpi import transport_of
 
 COMM = MPI.COMM_WORLD
 RANK, SIZE = COMM.rank, COMM.size
@@ -358,24 +357,6 @@ def test_a_communicator_can_be_freed_after_its_plans_were_used(memory):
 # --- cached calls ---
 
 
-@pytest.mark.parametrize("failed", [False, True])
-def test_tag_of_an_interrupted_plan_is_not_reused(comm, memory, monkeypatch, failed):
-    def interrupted():
-        raise KeyboardInterrupt
-
-    transport = transport_of(comm)
-    hpcdist.allreduce(comm, memory.zeros(4), algorithm="ring")
-    (collective,) = transport.cache.values()
-    (plan,) = collective.plans.values()
-    if failed and RANK == LAST:
-        monkeypatch.setattr(plan.bound._runner, "run", interrupted, raising=False)
-        with pytest.raises(KeyboardInterrupt):
-            plan()
-    collective.free()
-    transport.cache.clear()
-    assert (transport.take_tag() == collective.tag) is not failed
-
-
 @pytest.mark.every_size
 def test_cached_calls_rebind_when_addresses_change_on_some_ranks_only(comm, memory):
     values = distinct(SIZE, 2000, "int64")
@@ -389,7 +370,6 @@ def test_cached_calls_rebind_when_addresses_change_on_some_ranks_only(comm, memo
 
 
 def test_cached_calls_are_correct_when_freed_memory_is_reused(comm, memory):
-    """A cached plan keeps its buffers alive, so their addresses can be reused only after eviction."""
     values = distinct(SIZE, 500, "int64")
     for run in range(1, 4 * CACHED_BUFFERS):
         buffer, out = memory.put(values[RANK] * run), memory.zeros(500, "int64")

@@ -8,7 +8,10 @@ from hpcdist.kernels.machine_code import code_of
 from hpcdist.kernels.reduce import DTYPES
 
 FUNCTIONS = {
-    "kernels.in_order_loops": tuple(DTYPES),
+    "kernels.in_order_loops": (*DTYPES, "with_numpy_loop"),
+    "executor.unbound.shared_loops": ("direct", "single_copy", "two_shot"),
+    "executor.unbound.message_loops": ("run",),
+    "executor.unbound.entry_loops": ("enter", "resume"),
     "executor.intranode.bounce_loops": ("run", "begin", "advance"),
     "executor.table_loops": ("advance",),
     "kernels.half_loops": ("float16", "bfloat16"),

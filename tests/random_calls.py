@@ -1,10 +1,11 @@
-"""Fuzz all-reduce on 1 to 9 ranks with random counts, dtypes, operators, algorithms, alignments and topologies.
+"""Fuzz the collectives on 1 to 9 ranks with random counts, dtypes, operators, algorithms, layouts and topologies.
 
     python tests/random_calls.py --seconds 30 --seed 1 --out results/random-calls
 
-Each call runs twice, as a plan or as a blocking call, on the kinds of arrays that users pass. Every element on every
-rank is compared with a NumPy reference, and an out-of-place call must not modify its input. A failure is reported with
-all the parameters needed to reproduce it. The exit code is 1 if any result was incorrect.
+One call in four is an all-reduce with rounding errors, as a plan or a blocking call, also on shared arrays. The others
+are the blocking calls of `blocking_cases`, through shared memory or as if on two nodes. Every element on every rank is
+compared with a NumPy reference, and an out-of-place call must not modify its input. A failure is reported with all the
+parameters needed to reproduce it. The exit code is 1 if any result was incorrect.
 """
 
 from __future__ import annotations
@@ -105,17 +106,38 @@ def run(comm, call: dict) -> str:
     return ""
 
 
+def run_blocking(comm, case) -> str:
+    """Run a case of `blocking_cases` twice, the second time on plain arrays. Return "" or this rank's error message."""
+    import blocking_cases
+
+    try:
+        blocking_cases.run(comm, case)
+        blocking_cases.run(comm, case.again(layouts=("plain",)))
+    except AssertionError as error:
+        return f"{str(error)[:300]} ..." if str(error) else "wrong"
+    return ""
+
+
 def ranks(seed: int, seconds: float) -> None:
     """Make random calls for `seconds` seconds, then print a JSON summary on rank 0."""
+    import blocking_cases
     from mpi4py import MPI
 
     import hpcdist
+    from hpcdist.transport.mpi import transport_of
 
-    comm, luck = MPI.COMM_WORLD, random.Random(seed)
+    comm, apart, luck = MPI.COMM_WORLD, MPI.COMM_WORLD.Dup(), random.Random(seed)
+    transport_of(apart).topology = tuple(rank % 2 for rank in range(comm.size))
+    transport_of(apart).sent_at_once = 20_000
     end, found = time.monotonic() + seconds, {"ranks": comm.size, "calls": 0, "refused": 0, "wrong": []}
     while comm.bcast(time.monotonic() < end):
-        call = draw(luck, comm.size)
-        said = comm.allgather(run(comm, call))
+        if found["calls"] % 4:
+            case, two_nodes = blocking_cases.draw(luck, comm.size), luck.random() < 0.5
+            call = {"case": repr(case), "two nodes": two_nodes}
+            said = comm.allgather(run_blocking(apart if two_nodes else comm, case))
+        else:
+            call = draw(luck, comm.size)
+            said = comm.allgather(run(comm, call))
         found["calls"] += 1
         found["refused"] += "refused" in said
         if wrong := [f"rank {rank}: {words}" for rank, words in enumerate(said) if words not in ("", "refused")]:
@@ -161,7 +183,7 @@ def main() -> int:
     if asked.out:
         asked.out.mkdir(parents=True, exist_ok=True)
         (asked.out / "random-calls.md").write_text(
-            "\n".join(["# Randomized all-reduce calls", "", *lines]).rstrip() + "\n"
+            "\n".join(["# Randomized calls", "", *lines]).rstrip() + "\n"
         )
     print(*lines[-len(wrong) :] if wrong else ["all results correct"], sep="\n")
     return int(bool(wrong))

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from typing import TypeVar
 
 from hpcdist.algorithms import binary_blocks as _binary_blocks
 from hpcdist.algorithms import circulant as _circulant
@@ -20,12 +21,15 @@ from hpcdist.algorithms import hierarchical as _hierarchical
 from hpcdist.algorithms import pairwise as _pairwise
 from hpcdist.algorithms import recursive_doubling as _recursive_doubling
 from hpcdist.algorithms import ring as _ring
+from hpcdist.algorithms import rooted as _rooted
 from hpcdist.algorithms import shadowed as _shadowed
 from hpcdist.algorithms import shared as _shared
 from hpcdist.algorithms import sparing as _sparing
 from hpcdist.algorithms import tree as _tree
 from hpcdist.schedule.algebra import owned_in_order
 from hpcdist.schedule.ir import Schedule
+
+_Factory = TypeVar("_Factory", bound=Callable[..., Schedule])
 
 _WITH_PHASES = {
     "ring": _ring,
@@ -80,7 +84,7 @@ allow = _custom.allow
 is_allowed = _custom.is_allowed
 
 
-def _choose(table: dict[str, Callable[[int], Schedule]], name: str, what: str) -> Callable[[int], Schedule]:
+def _choose(table: dict[str, _Factory], name: str, what: str) -> _Factory:
     if name not in table:
         raise ValueError(f"there is no {what} called {name!r}; choose from {', '.join(table)}.")
     return table[name]
@@ -210,3 +214,32 @@ def reduce(size: int, root: int) -> Schedule:
 def bcast(size: int, root: int) -> Schedule:
     """Build the schedule of a binomial-tree broadcast from `root` to `size` ranks."""
     return replace(_tree.all_gather(size, root), name="tree bcast")
+
+
+# The algorithms of the remaining collectives, as functions of the number of ranks and the root.
+BY_COLLECTIVE: dict[str, dict[str, Callable[[int, int], Schedule]]] = {
+    "bcast": {"tree": bcast, "direct": _rooted.direct_bcast, "ring": _rooted.ring_bcast},
+    "reduce": {"tree": reduce, "direct": _rooted.direct_reduce, "ring": _rooted.ring_reduce},
+    "gather": {"direct": _rooted.gather},
+    "scatter": {"direct": _rooted.scatter},
+    "alltoall": {"pairwise": lambda size, _: pairwise(size), "direct": lambda size, _: _pairwise.all_at_once(size)},
+}
+
+
+def for_collective(collective: str, name: str, size: int, root: int = 0) -> Schedule:
+    """Build the schedule of the algorithm `name` for any collective except all-reduce.
+
+    Args:
+        collective: "reduce_scatter", "allgather", "bcast", "reduce", "gather", "scatter" or "alltoall".
+        name: Name of the algorithm.
+        size: Number of ranks.
+        root: The root rank, if the collective has one.
+
+    Raises:
+        ValueError: If the collective has no such algorithm for `size` ranks.
+    """
+    if collective == "reduce_scatter":
+        return reduce_scatter(name, size)
+    if collective == "allgather":
+        return allgather(name, size)
+    return _choose(BY_COLLECTIVE[collective], name, f"{collective} algorithm")(size, root)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from hpcdist.schedule.algebra import merge_steps
 from hpcdist.schedule.ir import ALLTOALL, Rows, Schedule, Step
 
 
@@ -27,3 +28,12 @@ def pairwise(size: int) -> Schedule:
     """
     steps = tuple(_round(size, distance) for distance in range(size))
     return Schedule("pairwise", size, size, steps, ALLTOALL, input_chunks=size, alike=True)
+
+
+def all_at_once(size: int) -> Schedule:
+    """Build an all-to-all in which every rank sends to all others in a single step. Best for small blocks.
+
+    Steps: 1, of size - 1 messages per rank. Bytes sent per rank: as for `pairwise`.
+    """
+    steps = merge_steps([[step] for step in pairwise(size).steps])
+    return Schedule("direct alltoall", size, size, steps, ALLTOALL, input_chunks=size, alike=True)

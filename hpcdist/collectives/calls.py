@@ -2,7 +2,7 @@
 
 All ranks of the communicator must make the same calls in the same order. The count, dtype, op, algorithm, memory kind
 and data path are compared across ranks before any data moves, and a mismatch raises the same error on every rank.
-Buffers are NumPy arrays or device arrays. In device arrays, uint16 is interpreted as bfloat16.
+Buffers are host arrays or device arrays. In device arrays, uint16 is interpreted as bfloat16.
 """
 
 from __future__ import annotations
@@ -17,21 +17,26 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import DTypeLike, NDArray
 
-from hpcdist.algorithms import settled
+from hpcdist.algorithms import BY_COLLECTIVE, SHARED, settled
+from hpcdist.collectives import facts as rank_facts
+from hpcdist.collectives.arguments import Arguments
+from hpcdist.collectives.blocking import calls_of, existing_calls_of, run
 from hpcdist.collectives.decide import decide
-from hpcdist.collectives.facts import Table, gather
+from hpcdist.collectives.facts import Table
 from hpcdist.collectives.plan import Collective, Plan, own_bounce_buffer
-from hpcdist.collectives.plan_cache import forget_shared, run
 from hpcdist.collectives.signature import Signature, agree_on, problem_of, signature_of
 from hpcdist.device import accelerator_of
+from hpcdist.device.host_arrays import as_numpy
 from hpcdist.device.paths import AUTO, asked_for
 from hpcdist.executor.intranode.in_place import compiled_on_all
-from hpcdist.kernels.reduce import DTYPES
+from hpcdist.kernels.reduce import HOST_DTYPES
 from hpcdist.schedule.ir import Schedule
-from hpcdist.schedule.layout import part
 from hpcdist.transport.mpi import transport_of
 from hpcdist.transport.shared_memory import pool_of
 from hpcdist.util.sizes import format_bytes
+
+Counts = Sequence[int] | None
+_NO_DATA = np.empty(0, np.uint8)
 
 # --- plans ---
 
@@ -56,8 +61,9 @@ def plan(
 
     Args:
         comm: An mpi4py intracommunicator. hpcdist communicates on a duplicate, so your own messages are unaffected.
-        buffer: C-contiguous array of float64, float32, float16, bfloat16, int32 or int64. All ranks must pass the same
-            count and dtype, and either all in host memory or all in device memory.
+        buffer: C-contiguous array of float64, float32, float16, bfloat16, int32 or int64, or in host memory also of
+            bool, complex or any other integer type. All ranks must pass the same count and dtype, and either all in
+            host memory or all in device memory. See `allreduce` for the kinds of host arrays.
         out: Array for the result, with the shape, dtype and memory kind of `buffer`, which is then left unchanged.
             If None, the collective runs in place.
         algorithm: "auto", a name from `hpcdist.algorithms.ALLREDUCE`, "hierarchical:INNER+OUTER", "shared" or
@@ -66,6 +72,7 @@ def plan(
             registered name, "FILE.py:FUNCTION", or a `Schedule` for this number of ranks, and is verified before use.
         op: "sum", "max", "min", "prod" or "avg". "avg" is correct even if the sum would overflow the dtype. Integer
             averages are rounded toward zero; float16 and bfloat16 averages are summed in float32 and rounded once.
+            Integers and bools in host memory also have "band", "bor", "bxor", "land", "lor" and "lxor".
         segment_nbytes: Pipelining segment size in bytes, applied to inter-node messages if there are several nodes.
             0 sends whole messages. None uses the selection table or the default, which between nodes is Open MPI's
             TCP eager limit for buffers of up to 16 MiB.
@@ -75,8 +82,8 @@ def plan(
         path: Data path for device buffers: "staged" (through host memory), "aware" (CUDA-aware MPI), "peer" (direct
             access to peer memory on one node) or "auto". "auto" uses HPCDIST_PATH if set, and otherwise the first of
             peer, aware and staged that is known to work.
-        collective: "allreduce", "reduce_scatter", "allgather", "bcast", "reduce" or "alltoall". All except
-            "allreduce" need an explicit `algorithm`. The root is rank 0.
+        collective: "allreduce", "reduce_scatter", "allgather", "bcast", "reduce" or "alltoall". The root is rank
+            0. Their algorithms are those of the blocking calls, but only "allreduce" has "shared".
         codec: Compression to apply at every hop, from `hpcdist.codecs.CODECS`, such as "blockwise8" or "topk:0.001".
             Only for float32 sums in host memory. Error feedback carries the compression error into the next run.
 
@@ -90,6 +97,7 @@ def plan(
     """
     transport = transport_of(comm)
     nodes, no_topology = _node_numbers(topology)
+    buffer, out = as_numpy(buffer), as_numpy(out)
     device = accelerator_of(buffer)
     signature = signature_of(
         collective,
@@ -97,7 +105,7 @@ def plan(
         op,
         settled(algorithm, transport.size, nodes or transport.topology)
         if collective == "allreduce"
-        else str(algorithm),
+        else _known_or_first(collective, str(algorithm)),
         segment_nbytes=segment_nbytes,
         topology=nodes,
         path=str(asked_for(path) if device else path),
@@ -105,8 +113,14 @@ def plan(
     )
     problem = no_topology or problem_of(signature, transport, buffer, out)
     wanted = {} if problem or codec else own_bounce_buffer(transport, signature, buffer, out)
-    facts, table, _ = gather(transport, signature, problem, buffer, out, selection, wanted)
+    facts, table, _ = rank_facts.gather(transport, signature, problem, buffer, out, selection, wanted)
     return Collective(transport, decide(facts, table)).bind_together(buffer, out)
+
+
+def _known_or_first(collective: str, algorithm: str) -> str:
+    """Replace an unknown algorithm for bcast, reduce or alltoall with the one that releases ran for any name."""
+    known = BY_COLLECTIVE.get(str(collective))
+    return next(iter(known)) if known and algorithm not in (AUTO, SHARED, *known) else algorithm
 
 
 def _node_numbers(topology: Any) -> tuple[tuple[int, ...] | None, str | None]:
@@ -131,7 +145,7 @@ def empty(shape: int | Sequence[int], dtype: DTypeLike, comm: MPI.Intracomm) -> 
 
     Args:
         shape: Shape of the array. Must be the same on all ranks.
-        dtype: float64, float32, float16, bfloat16, int32 or int64.
+        dtype: One of the dtypes that `plan` supports.
         comm: An mpi4py intracommunicator.
 
     Returns:
@@ -144,7 +158,8 @@ def empty(shape: int | Sequence[int], dtype: DTypeLike, comm: MPI.Intracomm) -> 
     transport = transport_of(comm)
     sizes, element, problem = _shape_and_dtype(shape, dtype)
     agree_on(transport, Signature("empty", math.prod(sizes), element.name, "", ""), problem)
-    forget_shared(transport)
+    if calls := existing_calls_of(comm):
+        calls.plans.forget_shared()
     compiled_on_all(transport)
     nbytes = math.prod(sizes) * element.itemsize
     memory = pool_of(transport).allocate(nbytes, f"an array of {format_bytes(nbytes)}")
@@ -155,16 +170,19 @@ def release(comm: MPI.Intracomm) -> int:
     """Free the shared memory of unreferenced `hpcdist.empty` arrays and the bounce buffers of closed plans.
 
     Collective over `comm`. Delete all references to the arrays first (`del x`). A plan references its arrays until it
-    is closed.
+    is closed. The scratch memory of blocking calls is freed too, and their next all-reduce reads the selection table
+    again.
 
     Args:
         comm: The communicator on which the arrays and plans were created.
 
     Returns:
-        The number of bytes freed on this rank.
+        The number of bytes of shared memory freed on this rank.
     """
     transport = transport_of(comm)
-    forget_shared(transport)
+    if calls := existing_calls_of(comm):
+        calls.plans.forget_shared()
+        calls.release()
     gc.collect()
     transport.take_back(transport.exchange(frozenset(transport.dropped), "release arrays"))
     home = pool_of(transport)
@@ -185,8 +203,8 @@ def _shape_and_dtype(shape: Any, dtype: Any) -> tuple[tuple[int, ...], np.dtype,
         )
     if any(size < 0 for size in sizes):
         return sizes, element, f"the shape {sizes} has a negative size"
-    if element not in DTYPES.values():
-        return sizes, element, f"dtype {element} is not supported; choose from {', '.join(DTYPES)}"
+    if element not in HOST_DTYPES.values():
+        return sizes, element, f"dtype {element} is not supported; choose from {', '.join(HOST_DTYPES)}"
     return sizes, element, None
 
 
@@ -194,24 +212,19 @@ def _shape_and_dtype(shape: Any, dtype: Any) -> tuple[tuple[int, ...], np.dtype,
 
 
 def allreduce(
-    comm: MPI.Intracomm,
-    buffer: NDArray,
-    op: str = "sum",
-    algorithm: str | Schedule = "auto",
-    *,
-    out: NDArray | None = None,
-) -> NDArray:
+    comm: MPI.Intracomm, buffer: Any, op: str = "sum", algorithm: str | Schedule = "auto", *, out: Any = None
+) -> Any:
     """Reduce `buffer` across all ranks and give every rank the bitwise-identical result.
 
-    Blocking and collective over `comm`. The set-up is cached on the communicator: for each combination of
-    arguments, the four most recently used arrays are kept alive and are fast to reuse. Any other array or count needs
-    a new set-up, which for small arrays costs far more than the all-reduce itself. Each call also checks that all
-    ranks make the same call; a `plan` makes this check only once.
+    Blocking and collective over `comm`. New arrays and new counts cost no more than repeated ones, and no reference to
+    them is kept. The exceptions are device arrays and large arrays from `empty`, for which plans are cached.
 
     Args:
         comm: An mpi4py intracommunicator.
-        buffer: C-contiguous input array, with the same count and dtype on all ranks. See `plan` for the dtypes.
-        op: "sum", "max", "min", "prod" or "avg".
+        buffer: Input array, with the same count and dtype on all ranks: a NumPy array of any memory layout, a CPU
+            torch tensor, any host object with the buffer protocol or DLPack, or a C-contiguous CuPy array. See `plan`
+            for the dtypes. Elements are matched in C order.
+        op: "sum", "max", "min", "prod", "avg", or for integers and bools "band", "bor", "bxor", "land", "lor", "lxor".
         algorithm: "auto", an algorithm name or a `Schedule`; see `plan`.
         out: Array for the result, with the shape and dtype of `buffer`. If None, `buffer` is overwritten.
 
@@ -220,9 +233,9 @@ def allreduce(
 
     Raises:
         ArgumentError: On all ranks, if any rank's arguments are invalid or the ranks' arguments differ.
-        AgreedError: On all ranks, if any rank cannot bind its buffers.
+        AgreedError: On all ranks, if any rank cannot set the call up, for example because it is out of memory.
     """
-    run(comm, "allreduce", buffer, out, op, algorithm)
+    run(comm, "allreduce", buffer, out, buffer, op, algorithm, 0)
     return buffer if out is None else out
 
 
@@ -237,106 +250,193 @@ def own_part(buffer: NDArray, rank: int, size: int) -> NDArray:
     Returns:
         A flat view of the elements `count * rank // size` up to, but excluding, `count * (rank + 1) // size`.
     """
-    return buffer.reshape(-1)[part(buffer.size, rank, size)]
+    count = buffer.size
+    return (buffer if buffer.ndim == 1 else buffer.reshape(-1))[count * rank // size : count * (rank + 1) // size]
 
 
-def reduce_scatter(comm: MPI.Intracomm, buffer: NDArray, op: str = "sum", algorithm: str = "ring") -> NDArray:
-    """Reduce `buffer` across all ranks in place, leaving the r-th of `comm.size` slices of the result on rank r.
+def reduce_scatter(
+    comm: MPI.Intracomm,
+    buffer: Any,
+    op: str = "sum",
+    algorithm: str = "auto",
+    *,
+    out: Any = None,
+    counts: Counts = None,
+) -> Any:
+    """Reduce `buffer` across all ranks, and give rank r the r-th of `comm.size` parts of the result.
 
-    Blocking and collective over `comm`. The other slices of `buffer` have undefined contents afterwards.
+    Blocking and collective over `comm`. Errors are raised as in `allreduce`.
 
     Args:
         comm: An mpi4py intracommunicator.
-        buffer: C-contiguous full-size array, with the same count and dtype on all ranks.
-        op: "sum", "max", "min", "prod" or "avg".
-        algorithm: "ring", "direct", or "halving_doubling" if the number of ranks is a power of two.
+        buffer: The whole array, with the same count and dtype on all ranks.
+        op: The operator; see `allreduce`.
+        algorithm: "auto", "shared", "ring", "circulant", "direct", or for a power of two of ranks "halving_doubling".
+        out: Array for this rank's part. If None, the part is written to `buffer`, whose other parts become undefined.
+        counts: Number of elements in each rank's part; the same on all ranks. Default: the parts of `own_part`.
 
     Returns:
-        This rank's slice of `buffer`, as a flat view; see `own_part`.
-
-    Raises:
-        AgreedError: On all ranks, in the same cases as `plan`.
+        `out` if given, otherwise this rank's part of `buffer` as a flat array.
     """
-    run(comm, "reduce_scatter", buffer, None, op, algorithm)
-    return own_part(buffer, comm.rank, comm.size)
+    if counts is None:
+        run(comm, "reduce_scatter", buffer, out, buffer, op, algorithm, 0)
+        return own_part(as_numpy(buffer), comm.rank, comm.size) if out is None else out
+    calls_of(comm).run(Arguments("reduce_scatter", buffer, out, op, algorithm, counts=counts))
+    return as_numpy(buffer).reshape(-1)[sum(counts[: comm.rank]) :][: counts[comm.rank]] if out is None else out
 
 
-def allgather(comm: MPI.Intracomm, buffer: NDArray, algorithm: str = "ring") -> NDArray:
-    """Gather in place: rank r contributes the r-th of `comm.size` slices of `buffer`, and receives all the others.
+def allgather(
+    comm: MPI.Intracomm, buffer: Any, algorithm: str = "auto", *, out: Any = None, counts: Counts = None
+) -> Any:
+    """Concatenate one part from each rank, in rank order, on all ranks.
 
-    Blocking and collective over `comm`.
+    Blocking and collective over `comm`. Errors are raised as in `allreduce`.
 
     Args:
         comm: An mpi4py intracommunicator.
-        buffer: C-contiguous full-size array in which this rank has filled its own slice; see `own_part`.
-        algorithm: "ring", "direct", or "halving_doubling" if the number of ranks is a power of two.
+        buffer: This rank's part if `out` is given. Otherwise the whole array, in which this rank has filled its part.
+        algorithm: As for `reduce_scatter`.
+        out: Array for the parts of all ranks.
+        counts: Number of elements in each rank's part; the same on all ranks. Default: the parts of `own_part`.
 
     Returns:
-        `buffer`.
-
-    Raises:
-        AgreedError: On all ranks, in the same cases as `plan`.
+        `out` if given, otherwise `buffer`.
     """
-    run(comm, "allgather", buffer, None, algorithm=algorithm)
-    return buffer
+    if counts is None:
+        run(comm, "allgather", buffer, out, buffer, "sum", algorithm, 0)
+    else:
+        calls_of(comm).run(Arguments("allgather", buffer, out, algorithm=algorithm, counts=counts))
+    return buffer if out is None else out
 
 
-def bcast(comm: MPI.Intracomm, buffer: NDArray, root: int = 0) -> NDArray:
-    """Broadcast `buffer` from `root` to all ranks, in place.
+def bcast(comm: MPI.Intracomm, buffer: Any, root: int = 0, *, out: Any = None, algorithm: str = "auto") -> Any:
+    """Broadcast `buffer` from `root` to all ranks.
 
-    Blocking and collective over `comm`.
+    Blocking and collective over `comm`. Errors are raised as in `allreduce`.
 
     Args:
         comm: An mpi4py intracommunicator.
-        buffer: C-contiguous array, with the same count and dtype on all ranks.
+        buffer: The data, on the root. On other ranks it receives the data, or is ignored if `out` is given.
         root: Rank that sends the data.
+        out: Array for the result. The count and dtype must be the same on all ranks.
+        algorithm: "auto", "shared", "tree", "ring" or "direct".
 
     Returns:
-        `buffer`.
-
-    Raises:
-        AgreedError: On all ranks, in the same cases as `plan`.
+        `out` if given, otherwise `buffer`.
     """
-    run(comm, "bcast", buffer, None, root=root)
-    return buffer
+    result = buffer if out is None else out
+    run(comm, "bcast", buffer, out, result, "sum", algorithm, root)
+    return result
 
 
-def reduce(comm: MPI.Intracomm, buffer: NDArray, op: str = "sum", root: int = 0) -> NDArray:
-    """Reduce `buffer` across all ranks into the `buffer` of `root`.
+def reduce(
+    comm: MPI.Intracomm, buffer: Any, op: str = "sum", root: int = 0, *, out: Any = None, algorithm: str = "auto"
+) -> Any:
+    """Reduce `buffer` across all ranks, and give the result to `root`.
 
-    Blocking and collective over `comm`. On the other ranks, `buffer` has undefined contents afterwards.
+    Blocking and collective over `comm`. Errors are raised as in `allreduce`. The other ranks' host arrays are left
+    unchanged; their device arrays have undefined contents afterwards.
 
     Args:
         comm: An mpi4py intracommunicator.
-        buffer: C-contiguous array, with the same count and dtype on all ranks.
-        op: "sum", "max", "min", "prod" or "avg".
+        buffer: Input array, with the same count and dtype on all ranks.
+        op: The operator; see `allreduce`.
         root: Rank that receives the result.
+        out: Array for the result; used only on the root. If None, the root's `buffer` is overwritten.
+        algorithm: "auto", "shared", "tree", "ring" or "direct".
 
     Returns:
-        `buffer`.
-
-    Raises:
-        AgreedError: On all ranks, in the same cases as `plan`.
+        `out` if given, otherwise `buffer`.
     """
-    run(comm, "reduce", buffer, None, op, root=root)
-    return buffer
+    run(comm, "reduce", buffer, out, buffer, op, algorithm, root)
+    return buffer if out is None else out
 
 
-def alltoall(comm: MPI.Intracomm, buffer: NDArray, out: NDArray) -> NDArray:
-    """Exchange equal parts between all ranks: part d of rank s's `buffer` becomes part s of rank d's `out`.
+def gather(
+    comm: MPI.Intracomm, buffer: Any, out: Any, root: int = 0, *, counts: Counts = None, algorithm: str = "auto"
+) -> Any:
+    """Concatenate the `buffer` of all ranks, in rank order, in the `out` of `root`.
 
-    Blocking and collective over `comm`.
+    Blocking and collective over `comm`. Errors are raised as in `allreduce`. The arrays must be in host memory.
 
     Args:
         comm: An mpi4py intracommunicator.
-        buffer: C-contiguous input array. Its count must be the same on all ranks and a multiple of `comm.size`.
-        out: Output array with the shape and dtype of `buffer`. It must not overlap `buffer`.
+        buffer: This rank's part.
+        out: On the root, the array for the parts of all ranks. Other ranks may pass None.
+        root: Rank that receives the parts.
+        counts: Number of elements in each rank's part; the same on all ranks. Default: equal parts.
+        algorithm: "auto", "shared" or "direct".
 
     Returns:
         `out`.
+    """
+    if counts is None:
+        run(comm, "gather", buffer, out, buffer, "sum", algorithm, root)
+    else:
+        calls_of(comm).run(Arguments("gather", buffer, out, "sum", algorithm, root, counts))
+    return out
+
+
+def scatter(
+    comm: MPI.Intracomm, buffer: Any, out: Any, root: int = 0, *, counts: Counts = None, algorithm: str = "auto"
+) -> Any:
+    """Send the r-th of `comm.size` parts of the `buffer` of `root` to the `out` of rank r.
+
+    Blocking and collective over `comm`. Errors are raised as in `allreduce`. The arrays must be in host memory.
+
+    Args:
+        comm: An mpi4py intracommunicator.
+        buffer: On the root, the whole array. Other ranks may pass None.
+        out: Array for this rank's part. The root may pass None if it needs no copy of its own part.
+        root: Rank that sends the parts.
+        counts: Number of elements in each rank's part; the same on all ranks. Default: equal parts.
+        algorithm: "auto", "shared" or "direct".
+
+    Returns:
+        `out`.
+    """
+    if counts is None:
+        run(comm, "scatter", buffer, out, buffer if out is None else out, "sum", algorithm, root)
+    else:
+        calls_of(comm).run(Arguments("scatter", buffer, out, "sum", algorithm, root, counts))
+    return out
+
+
+def alltoall(
+    comm: MPI.Intracomm,
+    buffer: Any,
+    out: Any,
+    *,
+    counts: Counts = None,
+    out_counts: Counts = None,
+    algorithm: str = "auto",
+) -> Any:
+    """Exchange parts between all ranks: part d of rank s's `buffer` becomes part s of rank d's `out`.
+
+    Blocking and collective over `comm`. Errors are raised as in `allreduce`.
+
+    Args:
+        comm: An mpi4py intracommunicator.
+        buffer: Input array. Without `counts`, its count must be the same on all ranks and a multiple of `comm.size`.
+        out: Output array, which must not overlap `buffer`. Without `counts`, it must have the shape of `buffer`.
+        counts: Number of elements that this rank sends to each rank. Default: equal parts.
+        out_counts: Number of elements that this rank receives from each rank. Required with `counts`.
+        algorithm: "auto", "shared", "pairwise" or "direct".
+
+    Returns:
+        `out`.
+    """
+    if counts is None and out_counts is None:
+        run(comm, "alltoall", buffer, out, buffer, "sum", algorithm, 0)
+    else:
+        calls_of(comm).run(Arguments("alltoall", buffer, out, "sum", algorithm, 0, counts, out_counts))
+    return out
+
+
+def barrier(comm: MPI.Intracomm) -> None:
+    """Block until all ranks of `comm` have called `barrier`.
 
     Raises:
-        AgreedError: On all ranks, in the same cases as `plan`.
+        ArgumentError: On all ranks, if some ranks are in another blocking call of hpcdist.
     """
-    run(comm, "alltoall", buffer, out)
-    return out
+    run(comm, "barrier", _NO_DATA, None, _NO_DATA, "sum", "auto", 0)

@@ -18,6 +18,7 @@ from hpcdist.executor.intranode.bounce_layout import SMALL
 from hpcdist.schedule.lower import SEGMENT, segment_between_hosts
 from hpcdist.transport.shared_memory import NO_SHARED_BUFFERS
 from hpcdist.tuning.auto import resolve
+from hpcdist.tuning.by_size import choose_messages
 from hpcdist.tuning.table import Choice, Selection
 from hpcdist.util.sizes import format_bytes
 
@@ -126,6 +127,9 @@ def _algorithm(facts: Facts, table: Selection | None, sharing: Sharing, path: st
     signature, topology = facts.signature, facts.topology
     if signature.algorithm != AUTO:
         return signature.algorithm, signature.segment_nbytes, "it was requested explicitly"
+    if signature.call != "allreduce":
+        choice = choose_messages(signature.call, len(topology), facts.nbytes)
+        return choice.algorithm, signature.segment_nbytes, choice.why
     if not sharing.hindrance and (slow := _too_small(facts)):
         sharing = Sharing(slow, remark=f"shared memory is not used: {slow}")
     in_place = not sharing.hindrance and not sharing.bounced

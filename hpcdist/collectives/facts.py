@@ -28,7 +28,7 @@ Places = tuple[Place | None, Place | None]  # locations in `empty` arrays of the
 
 NOT_ONE_NODE = "the ranks are on several nodes, or there is only one rank"
 FAULT_TOLERANT_JOB = "a fault-tolerant job cannot use shared-memory barriers, which would hang on a failed rank"
-NO_FLAGS = "they need compiled code on all ranks: install hpcdist[fast] for Numba, and check HPCDIST_COMPILED"
+NO_FLAGS = "they need compiled code on all ranks: check that Numba is installed, and check HPCDIST_COMPILED"
 
 
 @dataclass(frozen=True)
@@ -186,7 +186,7 @@ def _local_info(
             aware = _awareness(transport)
         except ValueError as error:
             problem = str(error)
-    if transport.rank == 0 and signature.algorithm == AUTO:
+    if transport.rank == 0 and (signature.call, signature.algorithm) == ("allreduce", AUTO):
         try:
             selection = load_selection(table)
         except (OSError, TypeError, ValueError) as error:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Sequence
-from functools import cached_property
-from typing import Any
+from collections.abc import Sequence
+from functools import cached_property, partial
 
 import numpy as np
 from mpi4py import MPI
@@ -15,7 +14,7 @@ from hpcdist.codecs import codec_of
 from hpcdist.collectives.decide import Decision
 from hpcdist.collectives.facts import is_shared, places_of
 from hpcdist.collectives.signature import Signature, schedule_of
-from hpcdist.compat.deprecation import Renamed
+from hpcdist.compat.deprecation import Renamed, warn_deprecated
 from hpcdist.device import Accelerator, accelerator_of
 from hpcdist.device.accelerator import idle
 from hpcdist.device.buffers import address_of
@@ -29,8 +28,8 @@ from hpcdist.executor.intranode.gpu_peer_memory import PeerMemoryProgram
 from hpcdist.executor.intranode.in_place import peers_in_place
 from hpcdist.executor.lifecycle import Bound
 from hpcdist.executor.progress_thread import AUTO, BackgroundRun
-from hpcdist.kernels.reduce import DTYPES
-from hpcdist.mpi.collective_errors import raise_together
+from hpcdist.kernels.reduce import HOST_DTYPES
+from hpcdist.mpi.collective_errors import on_all, raise_together
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.lower import lower
@@ -44,7 +43,6 @@ from hpcdist.transport.shared_memory import memory_of, pool_of
 from hpcdist.util.sizes import format_bytes
 
 CACHED_BUFFERS = 4  # arrays that stay bound for each cached collective
-COMMON, COMMON_SMALL = -1, -2  # IDs of the bounce buffers that blocking calls share; a plan's ID is its tag
 
 
 class Plan:
@@ -70,7 +68,6 @@ class Plan:
     def __init__(self, collective: Collective, buffer: NDArray, out: NDArray | None) -> None:
         """Bind `collective` to this rank's arrays. Use `hpcdist.plan` instead of calling this directly."""
         self.collective, self.key = collective, addresses_of(buffer, out)
-        self.sight: Any = None  # key of this plan in the fast-path cache of blocking calls
         self.last_call = 0  # sequence number of the last blocking call that ran this plan, for LRU eviction
         decision = collective.decision
         self.algorithm = decision.signature.algorithm
@@ -81,20 +78,25 @@ class Plan:
         self.accelerator = next(filter(None, map(accelerator_of, (buffer, out))), None)
         self.in_shared_memory = any(map(memory_of, (buffer, out)))
         self.bound = collective.bound(buffer, out)
-        self.checked: Callable[[], bool] | None = None  # fused same-call check and run, if supported
-        if isinstance(self.bound, BouncedProgram) and self.bound.compares:
-            self.checked = self.bound.checked
         self.executor = self.bound.executor
         self._background = BackgroundRun(self.bound, self.topology, self.accelerator)
-        tag = None if collective.number else collective.tag  # the plans of a blocking call share its tag
+        tag = None if collective.identity else collective.tag  # the plans of a blocking call share its tag
         self._dropping = weakref.finalize(self.bound, drop, collective.transport, tag, self.bound.requests)
         self._dropping.atexit = False
         self._closed = False
-        collective.transport.plans.add(self)
+        open_plans(collective.transport).add(self)
 
     def __call__(self) -> None:
         """Run the collective and block until the result is ready. All ranks must run the plan."""
         self.bound()
+
+    def checked(self) -> bool:
+        """Run the plan and return True. Deprecated: call the plan itself."""
+        warn_deprecated("Plan.checked", "a call of the plan", callers=1)
+        self()
+        return True
+
+    sight = Renamed("key")
 
     def start(self, progress: str = AUTO) -> None:
         """Start the collective without blocking. Complete it with `test` or `wait`.
@@ -163,7 +165,7 @@ class Plan:
     def free(self) -> None:
         """Release this rank's requests and buffers without communicating. The plan cannot run again."""
         self._dropping.detach()
-        self.collective.transport.plans.discard(self)
+        open_plans(self.collective.transport).discard(self)
         self.bound.free()
 
     def close(self) -> None:
@@ -186,6 +188,28 @@ class Plan:
         self.collective.forget_bounce_buffer()
 
 
+_OPEN_PLANS: dict[int, weakref.WeakSet[Plan]] = {}  # by the handle of the transport's communicator
+
+
+def open_plans(transport: MpiTransport) -> weakref.WeakSet[Plan]:
+    """Return this rank's open plans on a communicator. They are freed together with the communicator."""
+    if transport.freed:
+        return weakref.WeakSet()
+    handle = transport.comm.handle
+    if handle not in _OPEN_PLANS:
+        _OPEN_PLANS[handle] = weakref.WeakSet()
+        transport.on_free.append(partial(_free_plans, handle))
+    return _OPEN_PLANS[handle]
+
+
+def _free_plans(handle: int) -> None:
+    for plan in list(_OPEN_PLANS[handle]):
+        plan.free()
+        plan.collective.plans.clear()  # break the reference cycle between plan and collective
+        plan.collective.forget_bounce_buffer()
+    del _OPEN_PLANS[handle]
+
+
 def drop(transport: MpiTransport, tag: int | None, requests: list[Request]) -> None:
     """Free the requests of a garbage-collected plan, and mark its MPI tag as unused on this rank.
 
@@ -205,26 +229,25 @@ class Collective:
     Plans that differ only in their buffers can share one instance.
     """
 
-    def __init__(self, transport: MpiTransport, decision: Decision, call: int = 0) -> None:
+    def __init__(self, transport: MpiTransport, decision: Decision, identity: int = 0) -> None:
         """Build the schedule and reserve a message tag. All ranks must call this in the same order.
 
         Args:
             transport: Transport of the participating ranks.
             decision: Chosen algorithm, data path and segment sizes.
-            call: For a blocking call such as `hpcdist.allreduce`, a checksum of its arguments, which the ranks
-                compare each time. 0 for `hpcdist.plan`, which gets its own bounce buffer instead of a common one.
+            identity: For a blocking call such as `hpcdist.allreduce`, a hash of its arguments, which the ranks compare
+                each time. 0 for `hpcdist.plan`.
         """
         self.transport, self.decision, self.signature = transport, decision, decision.signature
         self.shared = is_shared(self.signature.algorithm)
         self.schedule = self._schedule()
         self.room = accumulator_format(
-            DTYPES[self.signature.dtype], self.signature.op, decision.bounced or self._at_once
+            HOST_DTYPES[self.signature.dtype], self.signature.op, decision.bounced or self._at_once
         )
         self._accumulators: dict[str, NDArray] = {}  # by device
         self._programs: dict[bool, Program] = {}  # by `reads_input`
         self.tag = transport.take_tag()
-        self.number = call
-        self.key: tuple = ()  # key in the communicator's plan cache
+        self.identity = identity
         self.plans: dict[tuple[int, int], Plan] = {}
         self.last_call = 0  # sequence number of the last blocking call that used it, for LRU eviction
         self._inboxes: dict[str, NDArray] = {}  # by device
@@ -293,9 +316,7 @@ class Collective:
     @cached_property
     def bounce_buffer(self) -> NDArray[np.uint8]:
         """The bounce buffer that all plans of this collective share. The first access is a collective call."""
-        nbytes = self.signature.nbytes
-        wanted = bounce_buffers_for(nbytes) if self.number else {self.tag: bounce_layout.nbytes_for(nbytes)}
-        return pool_of(self.transport).bounce_buffers(wanted)[-1]
+        return pool_of(self.transport).bounce_buffers({self.tag: bounce_layout.nbytes_for(self.signature.nbytes)})[0]
 
     def forget_bounce_buffer(self) -> None:
         """Drop the reference to the bounce buffer, so that its memory can be released."""
@@ -303,7 +324,7 @@ class Collective:
 
     def bound(self, buffer: NDArray, out: NDArray | None) -> Bound:
         """Return an executor for `buffer` and `out`, with a wider accumulator array if an average needs one."""
-        if self.room == (1, DTYPES[self.signature.dtype], self.signature.op):
+        if self.room == (1, HOST_DTYPES[self.signature.dtype], self.signature.op):
             return self._reduced(buffer, out)
         device = accelerator_of(buffer)
         room = self._accumulator(device)
@@ -332,9 +353,7 @@ class Collective:
         op, tag, transport = self.room.op, self.tag, self.transport
         result = buffer if out is None else out
         if self.decision.bounced:
-            bounced = BouncedProgram(self.schedule, transport, buffer, result, op, self.bounce_buffer)
-            bounced.number(self.number)
-            return bounced
+            return BouncedProgram(self.schedule, transport, buffer, result, op, self.bounce_buffer)
         device = accelerator_of(buffer)
         if self.shared and device:
             return PeerMemoryProgram(self.program(out is not None), transport, buffer, result, op, tag)
@@ -404,17 +423,15 @@ class Collective:
         self.plans[key] = Plan(self, buffer, out)
         return self.plans[key]
 
+    def bind_cached(self, buffer: NDArray, out: NDArray | None) -> Plan:
+        """Like `plan_for`, but raise AgreedError on all ranks if any rank cannot bind its buffers. Collective."""
+        return on_all(self.transport.comm, partial(self.plan_for, buffer, out))
+
     def drop(self, key: tuple[int, int]) -> None:
         """Free this rank's cached plan for the buffer addresses `key`."""
         plan = self.plans.pop(key)
-        self.transport.seen.pop(plan.sight, None)
         self.spoiled = self.spoiled or plan.running
         plan.free()
-
-    def forget_shared(self) -> None:
-        """Free this rank's cached plans that reference arrays from `hpcdist.empty`."""
-        for key in [key for key, plan in self.plans.items() if plan.in_shared_memory]:
-            self.drop(key)
 
     def free(self) -> None:
         """Free all cached plans of this collective and release its message tag. All ranks must call this.
@@ -434,15 +451,6 @@ def own_bounce_buffer(
     if places_of(signature.call, signature.algorithm, buffer, out) is None:
         return {}
     return {transport.coming_tag: bounce_layout.nbytes_for(signature.nbytes)}
-
-
-def bounce_buffers_for(nbytes: int) -> dict[int, int]:
-    """Return {buffer ID: size in bytes} for the bounce buffers that a blocking all-reduce of `nbytes` needs.
-
-    The small buffer that all blocking calls share is always included. The last entry is the one that holds the data.
-    """
-    small = {COMMON_SMALL: bounce_layout.nbytes_for(0)}
-    return small if nbytes <= bounce_layout.SMALL else {**small, COMMON: bounce_layout.nbytes_for(nbytes)}
 
 
 def addresses_of(buffer: NDArray, out: NDArray | None) -> tuple[int, int]:

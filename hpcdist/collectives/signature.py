@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, fields
 from itertools import chain
@@ -17,14 +16,15 @@ from hpcdist.device.buffers import address_of
 from hpcdist.device.paths import AUTO, HOST
 from hpcdist.errors import ArgumentError
 from hpcdist.executor.averaged import accumulator_format
-from hpcdist.kernels.reduce import DTYPES, OPS
+from hpcdist.kernels.reduce import HOST_DTYPES, HOST_OPS, OPS, ops_for
 from hpcdist.mpi.collective_errors import format_rank_messages, raise_together
 from hpcdist.schedule.ir import Schedule
 from hpcdist.transport.mpi import MpiTransport
 
 MOST_INT32 = 1 << 15  # maximum number of ranks for which the low 16-bit halves of an int32 average sum without overflow
 REDUNDANT = ("recursive_doubling",)  # algorithms in which several ranks send the same partial sums
-CALLS = ("allreduce", "reduce_scatter", "allgather", "bcast", "reduce", "alltoall")
+CALLS = ("allreduce", "reduce_scatter", "allgather", "bcast", "reduce", "alltoall")  # those that have plans
+REDUCING = ("allreduce", "reduce_scatter", "reduce")
 
 
 @dataclass(frozen=True)
@@ -32,6 +32,7 @@ class Signature:
     """The arguments of a collective call that must be equal on all ranks. Buffer addresses are excluded.
 
     `memory` is "host" or the kind of device that holds the buffer. `path` is the requested way to move GPU data.
+    `counts` holds each rank's number of elements if the caller passed unequal counts.
     """
 
     call: str
@@ -45,16 +46,13 @@ class Signature:
     memory: str = HOST
     path: str = AUTO
     codec: str = ""
+    counts: tuple[int, ...] | str | None = None
 
     @property
     def nbytes(self) -> int:
-        """Size in bytes of the data that is reduced. Integer averages take twice the size of the buffer."""
-        dtype = DTYPES[self.dtype]
-        return self.count * accumulator_format(dtype, self.op, at_once=True).each * dtype.itemsize
-
-    def number(self, said: Any = None) -> int:
-        """Return a CRC-32 of these arguments and any extra value `said`, which ranks compare to detect a mismatch."""
-        return zlib.crc32(repr((self, said)).encode())
+        """Size in bytes of the data that is reduced. Integer averages take more space than the buffer."""
+        room = accumulator_format(HOST_DTYPES[self.dtype], self.op, at_once=True)
+        return self.count * room.each * room.dtype.itemsize
 
 
 def signature_of(call: str, buffer: Any, op: str, algorithm: str, **more: Any) -> Signature:
@@ -73,25 +71,39 @@ def signature_of(call: str, buffer: Any, op: str, algorithm: str, **more: Any) -
 
 def schedule_of(signature: Signature, size: int, topology: Sequence[int]) -> Schedule:
     """Return the schedule that implements the call `signature` on `size` ranks."""
-    match signature.call:
-        case "allreduce":
-            return algorithms.allreduce(signature.algorithm, size, topology)
-        case "reduce_scatter":
-            return algorithms.reduce_scatter(signature.algorithm, size)
-        case "allgather":
-            return algorithms.allgather(signature.algorithm, size)
-        case "reduce":
-            return algorithms.reduce(size, signature.root)
-        case "bcast":
-            return algorithms.bcast(size, signature.root)
-        case _:
-            return algorithms.pairwise(size)
+    if signature.call == "allreduce":
+        return algorithms.allreduce(signature.algorithm, size, topology)
+    return algorithms.for_collective(signature.call, signature.algorithm, size, signature.root)
 
 
 def problem_of(signature: Signature, transport: MpiTransport, buffer: Any, out: Any) -> str | None:
     """Return an error message for this rank's first invalid argument, or None if all are valid."""
-    problems = chain(_buffer_problems(signature.call, buffer, out), _argument_problems(signature, transport))
-    return next(problems, None)
+    problems = chain(_buffer_problems(signature.call, buffer, out), _plan_problems(signature, transport))
+    return next(problems, None) or problem_of_options(signature, transport)
+
+
+def problem_of_root(root: Any, size: int) -> str | None:
+    """Return an error message if `root` is not one of `size` ranks, otherwise None."""
+    return None if isinstance(root, int) and 0 <= root < size else f"root must be a rank in 0..{size - 1}, got {root!r}"
+
+
+def problem_of_options(signature: Signature, transport: MpiTransport) -> str | None:
+    """Return an error message if the operator or the algorithm is invalid for this call, otherwise None."""
+    op = signature.op
+    if op not in HOST_OPS:
+        return f"there is no operation {op!r}; choose from {', '.join(HOST_OPS)}"
+    defined = ops_for(HOST_DTYPES[signature.dtype]) if signature.memory == HOST else OPS
+    if op not in defined:
+        where = "" if signature.memory == HOST else " in device memory"
+        return f"op={op!r} is not supported for {signature.dtype}{where}; choose from {', '.join(defined)}"
+    if op == "avg" and signature.dtype == "int32" and transport.size > MOST_INT32:
+        return f"op='avg' on int32 supports at most {MOST_INT32} ranks, got {transport.size}; use int64"
+    if signature.algorithm != AUTO and (signature.call == "allreduce" or signature.algorithm != algorithms.SHARED):
+        try:
+            schedule_of(signature, transport.size, signature.topology or transport.topology)
+        except ValueError as error:
+            return str(error)
+    return None
 
 
 def problem_of_buffers(call: str, buffer: Any, out: Any) -> str | None:
@@ -100,10 +112,10 @@ def problem_of_buffers(call: str, buffer: Any, out: Any) -> str | None:
 
 
 def _buffer_problems(call: str, buffer: Any, out: Any) -> Iterator[str]:
-    if found := problem_with("buffer", buffer, writable=out is None):
+    if found := problem_with("buffer", buffer, out is None, HOST_DTYPES):
         yield found
     if out is not None:
-        if found := problem_with("out", out, writable=True):
+        if found := problem_with("out", out, True, HOST_DTYPES):
             yield found
         usual = type(buffer) is type(out) is np.ndarray
         if not usual and (found := _apart(buffer, out)):
@@ -134,19 +146,15 @@ def _overlap(buffer: Any, out: Any) -> bool:
     return first < second + out.nbytes and second < first + buffer.nbytes
 
 
-def _argument_problems(signature: Signature, transport: MpiTransport) -> Iterator[str]:
+def _plan_problems(signature: Signature, transport: MpiTransport) -> Iterator[str]:
     if signature.call not in CALLS:
-        yield f"there is no collective {signature.call!r}; choose from {', '.join(CALLS)}"
+        yield f"there is no collective {signature.call!r} for plans; choose from {', '.join(CALLS)}"
     if signature.call == "alltoall" and signature.count % transport.size:
         yield f"an all-to-all of {signature.count} elements cannot be split into {transport.size} equal parts"
     if signature.memory == HOST and signature.path != AUTO:
         yield f"path={signature.path!r} is for buffers in device memory, and buffer is in host memory"
-    if signature.op not in OPS:
-        yield f"there is no operation {signature.op!r}; choose from {', '.join(OPS)}"
-    if signature.op == "avg" and signature.dtype == "int32" and transport.size > MOST_INT32:
-        yield f"op='avg' on int32 supports at most {MOST_INT32} ranks, got {transport.size}; use int64"
-    if not isinstance(signature.root, int) or not 0 <= signature.root < transport.size:
-        yield f"root must be a rank in 0..{transport.size - 1}, got {signature.root!r}"
+    if signature.call != "allreduce" and signature.algorithm == algorithms.SHARED:
+        yield f"algorithm='shared' supports {signature.call} only as a blocking call on host arrays; use 'auto'"
     segment = signature.segment_nbytes
     if segment is not None and (not isinstance(segment, int) or segment < 0):
         yield f"segment_nbytes must be a number of bytes (0: whole messages), not {segment!r}"
@@ -155,13 +163,6 @@ def _argument_problems(signature: Signature, transport: MpiTransport) -> Iterato
         yield f"the topology must be {transport.size} node numbers, one per rank, not {nodes!r}"
     if signature.codec:
         yield from _codec_problems(signature)
-    if signature.algorithm != "auto":
-        try:
-            schedule_of(signature, transport.size, transport.topology if nodes is None else nodes)
-        except ValueError as error:
-            yield str(error)
-    elif signature.call != "allreduce":
-        yield f"algorithm='auto' is supported only for allreduce; specify an algorithm for {signature.call}"
 
 
 def _codec_problems(signature: Signature) -> Iterator[str]:

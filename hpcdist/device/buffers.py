@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
@@ -10,20 +11,19 @@ from hpcdist.device.accelerator import accelerator_of
 from hpcdist.kernels.reduce import DTYPES
 
 
-def problem_with(name: str, array: Any, writable: bool) -> str | None:
+def problem_with(name: str, array: Any, writable: bool, dtypes: Mapping[str, np.dtype] = DTYPES) -> str | None:
     """Return the reason why `array` cannot be a communication buffer, or None if it can.
 
     Args:
         name: Argument name to use in the message.
         array: The object to check. It must be a C-contiguous host or device array with a supported dtype.
         writable: Whether the buffer must be writable.
+        dtypes: The dtypes that a host array may have, by name.
     """
-    if not isinstance(array, np.ndarray):
-        return _problem_elsewhere(name, array, writable)
-    if type(array) not in (np.ndarray, np.memmap):
-        return f"{name} is a {type(array).__name__}, which may behave differently; pass numpy.asarray({name})"
-    if array.dtype not in DTYPES.values():
-        return f"{name} has dtype {array.dtype}; supported are {', '.join(DTYPES)}, in native byte order"
+    if not isinstance(array, np.ndarray) and (device := accelerator_of(array)):
+        return device.problem_with(name, array, writable)
+    if problem := problem_with_type(name, array) or problem_with_dtype(name, array, dtypes):
+        return problem
     if not array.flags.c_contiguous:
         return (
             f"{name} of shape {array.shape} is not contiguous (strides {array.strides}); pass "
@@ -34,14 +34,26 @@ def problem_with(name: str, array: Any, writable: bool) -> str | None:
     return None
 
 
-def _problem_elsewhere(name: str, array: Any, writable: bool) -> str | None:
-    if device := accelerator_of(array):
-        return device.problem_with(name, array, writable)
+def problem_with_dtype(name: str, array: np.ndarray, dtypes: Mapping[str, np.dtype]) -> str | None:
+    """Return an error message if the dtype of the argument `name` is not one of `dtypes`, otherwise None."""
+    if array.dtype in dtypes.values():
+        return None
+    return f"{name} has dtype {array.dtype}; supported are {', '.join(dtypes)}, in native byte order"
+
+
+def problem_with_type(name: str, array: Any) -> str | None:
+    """Return an error message if the argument `name` is not a plain NumPy array, otherwise None."""
+    if type(array) in (np.ndarray, np.memmap):
+        return None
+    if isinstance(array, np.ndarray):
+        return f"{name} is a {type(array).__name__}, which may behave differently; pass numpy.asarray({name})"
     if hasattr(array, "__cuda_array_interface__"):
         return (
             f"{name} is in device memory as a {type(array).__name__}; pass a CuPy array of the same memory, "
             f"cupy.asarray({name})"
         )
+    if hasattr(array, "__dlpack__"):
+        return f"{name} is a {type(array).__name__} that NumPy cannot view; pass a plain dense array in host memory"
     return f"{name} must be a NumPy or CuPy array, not {type(array).__name__}"
 
 

@@ -1,7 +1,8 @@
-"""Averages that need a wider accumulator array, because the sum could overflow or lose precision in the input dtype.
+"""Reductions that run in an accumulator array of another format: most averages, and the logical operators.
 
-float16 and bfloat16 are summed in float32 and the mean is rounded once. Integers are split into their high and low
-halves, which are summed separately and exactly; the mean is rounded toward zero.
+A sum could overflow or lose precision in the input dtype. So float16 and bfloat16 are summed in float32 and the mean is
+rounded once. int32, int64 and uint64 are split into their high and low halves, which are summed separately and exactly;
+other integers are summed in int64. An integer mean is rounded toward zero. Logical operators reduce truth values.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from hpcdist.device.buffers import address_of
 from hpcdist.executor.lifecycle import Bound
 from hpcdist.kernels.average import WIDENED_DTYPES, joined, split_up
 from hpcdist.kernels.jit import compiled_function
+from hpcdist.kernels.reduce import HALF_FLOATS, LOGICAL
 
 
 class AccumulatorFormat(NamedTuple):
@@ -34,7 +36,7 @@ class AccumulatorFormat(NamedTuple):
 def accumulator_format(dtype: np.dtype, op: str, at_once: bool) -> AccumulatorFormat:
     """Return the format in which a reduction holds its intermediate results.
 
-    This is the input's format, except for averages whose sum could overflow or lose precision in it.
+    This is the input's format, except for logical operators and for averages that cannot be computed in it.
 
     Args:
         dtype: Element type of the input.
@@ -42,9 +44,14 @@ def accumulator_format(dtype: np.dtype, op: str, at_once: bool) -> AccumulatorFo
         at_once: Whether all ranks' contributions are summed in a single pass. In that case 16-bit types need no
             separate accumulator array.
     """
-    if op == "avg" and dtype.kind == "i":
-        return AccumulatorFormat(2, dtype, "sum")
-    if op == "avg" and dtype.itemsize == 2 and not at_once:
+    if op in LOGICAL:
+        return AccumulatorFormat(1, np.dtype(bool), LOGICAL[op])
+    if op == "avg" and dtype.kind in "iu":
+        split = dtype.name in ("int32", "int64", "uint64")
+        return AccumulatorFormat(2, dtype, "sum") if split else AccumulatorFormat(1, np.dtype(np.int64), "sum")
+    if op == "avg" and dtype.kind == "c":
+        return AccumulatorFormat(2, np.finfo(dtype).dtype, op)
+    if op == "avg" and dtype in HALF_FLOATS and not at_once:
         return AccumulatorFormat(1, np.dtype(np.float32), op)
     return AccumulatorFormat(1, dtype, op)
 
@@ -56,11 +63,13 @@ def _nothing() -> None:
     """Do nothing. Replaces the functions that convert to and from an accumulator array once that array is freed."""
 
 
-def _conversions(room: NDArray, buffer: NDArray, out: NDArray, size: int) -> Conversions:
-    """Return two functions: one converts `buffer` into the wider accumulator `room`, the other `room` into `out`.
+def host_conversions(room: NDArray, buffer: NDArray, out: NDArray, size: int) -> Conversions:
+    """Return two functions: one converts `buffer` into the accumulator `room`, the other `room` into `out`.
 
-    They use compiled code if it is available and the arrays are aligned, and NumPy otherwise.
+    The arrays are flat. The functions use compiled code where it exists and the arrays are aligned, and else NumPy.
     """
+    if buffer.dtype.name not in WIDENED_DTYPES or room.dtype == bool:
+        return _numpy_conversions(room, buffer, out, size)
     enter, leave = (compiled_function("kernels.widen_loops", name) for name in ("enter", "leave"))
     if not (enter and leave and buffer.flags.aligned and out.flags.aligned):
         return _numpy_conversions(room, buffer, out, size)
@@ -69,14 +78,21 @@ def _conversions(room: NDArray, buffer: NDArray, out: NDArray, size: int) -> Con
 
 
 def _numpy_conversions(room: NDArray, buffer: NDArray, out: NDArray, size: int) -> Conversions:
-    integers = buffer.dtype.kind == "i"
+    if buffer.dtype.kind == "c":
+        buffer, out = buffer.view(room.dtype), out.view(room.dtype)
+    split = room.size > buffer.size
 
     def enter() -> None:
-        room[:] = split_up(buffer) if integers else buffer
+        room[:] = split_up(buffer) if split else buffer
 
     def leave() -> None:
         with np.errstate(all="ignore"):
-            out[:] = joined(room, size) if integers else room
+            if split:
+                out[:] = joined(room, size)
+            elif room.dtype.kind == "i":
+                out[:] = np.sign(room) * (np.abs(room) // size)
+            else:
+                out[:] = room
 
     return enter, leave
 
@@ -101,7 +117,7 @@ def _device_conversions(accelerator: Accelerator, room: Any, buffer: Any, out: A
 
 
 class Averaged(Bound):
-    """An average computed in a separate accumulator array: convert the input, all-reduce, and convert back."""
+    """A reduction computed in a separate accumulator array: convert the input, all-reduce, and convert back."""
 
     def __init__(
         self,
@@ -122,7 +138,7 @@ class Averaged(Bound):
             size: Number of ranks.
             accelerator: Device that holds the arrays, or None for host memory.
         """
-        conversions = partial(_device_conversions, accelerator) if accelerator else _conversions
+        conversions = partial(_device_conversions, accelerator) if accelerator else host_conversions
         arrays = room, buffer.reshape(-1), out.reshape(-1)
         self._inner, self._keep = inner, [*arrays]
         self._enter, self._leave = conversions(*arrays, size)

@@ -65,7 +65,7 @@ class CompiledRunner:
         natives = (call.request.native for call in calls if call.request)
         self._library = next((native.library for native in natives if native), None)
         self._status = np.zeros(self._library.status_nbytes if self._library else 0, np.uint8)
-        words = _head(self._library, self._status) + [word for call in calls for word in self._row(call)]
+        words = header_of(self._library, self._status) + [word for call in calls for word in self._row(call)]
         self._table = np.array(words, np.int64)
         self._table[CALLS] = len(calls)
         advance = code_of(*ADVANCE).call
@@ -134,7 +134,7 @@ def _native(call: Call) -> Native:
     return call.request.native
 
 
-def _head(library: Library | None, status: np.ndarray) -> list[int]:
+def header_of(library: Library | None, status: np.ndarray) -> list[int]:
     """Return the header of the table that the compiled loop interprets: MPI function addresses and polling settings."""
     words = [0] * HEAD
     if library is None:

@@ -65,7 +65,7 @@ def _is_late(table: int) -> bool:
 
 
 @inner
-def _wait(table: int, request: int, due: int, block: int) -> int:
+def wait_for(table: int, request: int, due: int, block: int) -> int:
     """Poll a request with MPI_Test until it completes. For a receive, check that `due` bytes arrived."""
     head = carray(words_at(table), HEAD)
     head[FLAG] = head[COUNT] = polls = 0
@@ -101,7 +101,7 @@ def advance(table: int, block: int) -> int:
         elif row[0] == SENDS:
             code = call(head[ISEND], (row[2], row[3], row[4], row[5], row[6], row[7], row[1]))
         elif row[0] == WAITS:
-            code = _wait(table, row[1], row[2], block)
+            code = wait_for(table, row[1], row[2], block)
         elif row[0] == COPIES:
             copy(row[3], row[2], row[1])
         elif row[0] == REDUCES:

@@ -179,16 +179,19 @@ class Contract:
     reduce_scatter  each rank has its own contribution        rank owner[c] has the full sum in chunk c
     allgather       rank owner[c] has chunk c                 each rank has every chunk
     alltoall        input chunk d of rank s is for rank d     chunk s of rank d is input chunk d of rank s
+    relocate        rank owner[c] has chunk c                 rank destination[c] has chunk c
     move            ranks holders[0][:, c] have chunk c       ranks holders[1][:, c] have chunk c
     sum             ranks holders[0][:, c] have a summand     ranks holders[1][:, c] have the sum
     switched        as for sum; other ranks start from zero   as for sum
 
-    If one rank owns all chunks, reduce_scatter is MPI_Reduce and allgather is MPI_Bcast.
+    If one rank owns all chunks, reduce_scatter is MPI_Reduce and allgather is MPI_Bcast. MPI_Gather and MPI_Scatter
+    are relocations.
     """
 
     kind: str
     owner: Any = field(default=None, compare=False)  # the owner rank of each chunk (Ints), or None
     holders: Any = field(default=None, compare=False)  # (before, after): boolean arrays [rank, chunk], or None
+    destination: Any = field(default=None, compare=False)  # the final rank of each chunk (Ints), or None
 
 
 ALLREDUCE = Contract("allreduce")
@@ -234,6 +237,17 @@ class Schedule:
         return self.chunks + self.input_chunks
 
     line = Renamed("all_chunks")
+
+    def supplied_by(self, rank: int) -> NDArray[np.bool_]:
+        """Return a mask of the chunks for which `rank` provides input."""
+        if self.contract.kind in ("allgather", "relocate"):
+            return self.contract.owner == rank
+        return np.ones(self.chunks, bool)
+
+    def delivered_to(self, rank: int) -> NDArray[np.bool_]:
+        """Return a mask of the chunks in which `rank` gets a result."""
+        final = {"reduce_scatter": self.contract.owner, "relocate": self.contract.destination}.get(self.contract.kind)
+        return np.ones(self.chunks, bool) if final is None else final == rank
 
     def rows_of(self, rank: int) -> Iterator[tuple[int, Rows]]:
         """Yield (step index, transfers of `rank`) for each step in which `rank` sends or receives."""

@@ -342,7 +342,8 @@ class _Lowering:
                     written = slice(m.row.dst_chunk, m.row.dst_chunk + m.row.count)
                     last[written], adds[written] = number, m.row.reduce
         owner = self.schedule.contract.owner
-        adds &= True if owner is None else np.asarray(owner) == self.rank
+        if owner is not None:  # the owner divides, even if it receives a sum that another rank completed
+            adds = (last >= 0) & (np.asarray(owner) == self.rank)
         return {number: adds & (last == number) for number in set(last[adds].tolist())}
 
     def _divide_sums(self, step: int) -> None:

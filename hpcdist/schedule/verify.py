@@ -143,7 +143,7 @@ def _before(schedule: Schedule, tokens: _Tokens) -> NDArray:
     held = np.full((size, everything, unit.shape[1]), tokens._undefined, unit.dtype)
     if kind in ("allreduce", "reduce_scatter"):
         held[:, :chunks] = unit[:, None] * mark[:chunks]
-    elif kind == "allgather":
+    elif kind in ("allgather", "relocate"):
         held[owner, np.arange(chunks)] = unit[owner] * mark[:chunks]
     elif kind == "alltoall":
         held[:, chunks:] = unit[:, None] * mark[: schedule.input_chunks]
@@ -169,6 +169,8 @@ def _after(schedule: Schedule, tokens: _Tokens) -> tuple[Any, Any]:
         return total, np.asarray(owner) == np.arange(size)[:, None]
     if kind == "allgather":
         return unit[owner] * mark[:chunks], np.True_
+    if kind == "relocate":
+        return unit[owner] * mark[:chunks], schedule.contract.destination == np.arange(size)[:, None]
     if kind == "alltoall":  # chunk s of rank d is input chunk d of rank s
         return unit * mark[:size, None], np.True_
     if kind in ("move", "sum", "switched"):
@@ -176,7 +178,7 @@ def _after(schedule: Schedule, tokens: _Tokens) -> tuple[Any, Any]:
         return (unit[0] if kind == "move" else before.T.astype(unit.dtype) @ unit) * mark[:chunks], after
     raise ScheduleError(
         f"{schedule.name} has an unknown contract: {kind}. "
-        "The kind of collective must be allreduce, reduce_scatter, allgather, alltoall, move, sum or switched."
+        "The kind must be allreduce, reduce_scatter, allgather, alltoall, relocate, move, sum or switched."
     )
 
 

@@ -13,10 +13,11 @@ from numpy.typing import NDArray
 class Library:
     """Function addresses and constants that compiled code needs in order to call the MPI library directly.
 
-    The functions are MPI_Isend, MPI_Start, MPI_Test and MPI_Get_count.
+    The functions are MPI_Isend, MPI_Irecv, MPI_Start, MPI_Test and MPI_Get_count.
     """
 
     isend: int
+    irecv: int
     start: int
     test: int
     get_count: int

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ctypes
 import os
-import weakref
 from collections.abc import Callable, Collection, Sequence
 from functools import cache
 from typing import Any
@@ -30,13 +29,16 @@ give_mpi_a_turn: Callable[[], object] = MPI.COMM_SELF.Iprobe  # drives MPI progr
 
 
 class MpiTransport:
-    """The transport of one communicator, with its topology, tag allocator and plan caches.
+    """The transport of one communicator, with its topology and tag allocator.
 
     Set-up metadata is exchanged with pickle-based collectives. Payloads are sent as raw bytes.
+
+    Attributes:
+        on_free: Functions that higher layers register to release their state when the communicator is freed.
     """
 
     def __init__(self, comm: MPI.Intracomm) -> None:
-        abort_on_error()
+        comm = getattr(comm, "unwrapped", comm)  # set-up must not run through `hpcdist.wrap`
         self.comm = revoke_with_parent(comm.Dup(), comm)
         self.rank, self.size = comm.rank, comm.size
         self.node = node_of(self.comm)
@@ -49,12 +51,7 @@ class MpiTransport:
         self.sent_at_once = eager_limit(limits) if self.node.size < self.size else None
         here = [core for core, leader in zip(cores, leaders, strict=True) if leader == leaders[self.rank]]
         self.crowded = self.node.size > len(set().union(*here)) or yields_when_idle()  # ranks of this node share cores
-        # State of blocking calls: the per-call consistency check, agreed decisions and a fast plan lookup.
-        self.same_call: Any = None
-        self.cache: dict[Any, Any] = {}
-        self.seen: dict[Any, Any] = {}
-        self.calls = 0  # number of calls so far
-        self.plans: weakref.WeakSet[Any] = weakref.WeakSet()  # this rank's open plans
+        self.on_free: list[Callable[[], object]] = []
         self.home: Any = None  # the SharedMemoryPool, created on first use
         self.free_tags: list[int] = []
         self.dropped: set[int] = set()  # tags of plans that were garbage-collected on this rank
@@ -103,6 +100,19 @@ class MpiTransport:
     def freed(self) -> bool:
         """Whether the user has freed the communicator."""
         return self.comm == MPI.COMM_NULL
+
+    def free(self, collectively: bool = True) -> None:
+        """Release the transport and everything built on it.
+
+        Shared memory is freed only if `collectively` is true, which means that all ranks make this call.
+        """
+        while self.on_free:
+            self.on_free.pop()()
+        if collectively:
+            if self.home is not None:
+                self.home.free()
+            self.node.Free()
+        self.comm.Free()
 
     def take_tag(self) -> int:
         """Allocate a tag that no open plan uses. All ranks must call this in the same order.
@@ -199,31 +209,31 @@ class _Receive:
 
 
 @cache
-def _library() -> Library | None:
+def native_library() -> Library | None:
     """Locate the C functions of mpi4py's MPI library; return None if they are missing or belong to another MPI."""
     loaded = ctypes.CDLL(MPI.__file__)  # symbol lookup includes the libraries that mpi4py links to
     version, length = ctypes.create_string_buffer(MPI.MAX_LIBRARY_VERSION_STRING), ctypes.c_int()
     try:
         loaded.MPI_Get_library_version(version, ctypes.byref(length))
-        functions = (loaded.MPI_Isend, loaded.MPI_Start, loaded.MPI_Test, loaded.MPI_Get_count)
+        functions = (loaded.MPI_Isend, loaded.MPI_Irecv, loaded.MPI_Start, loaded.MPI_Test, loaded.MPI_Get_count)
     except AttributeError:
         return None
     if version.value.decode() != MPI.Get_library_version().rstrip("\0"):
         return None
-    isend, start, test, get_count = (ctypes.cast(function, ctypes.c_void_p).value or 0 for function in functions)
-    numbers = _handle(MPI.BYTE), MPI._sizeof(MPI.Status)
-    return Library(isend, start, test, get_count, *numbers, yields_when_idle(), MPI.Exception)
+    isend, irecv, start, test, get_count = (ctypes.cast(function, ctypes.c_void_p).value or 0 for function in functions)
+    numbers = handle_word(MPI.BYTE), MPI._sizeof(MPI.Status)
+    return Library(isend, irecv, start, test, get_count, *numbers, yields_when_idle(), MPI.Exception)
 
 
 def _native(request: MPI.Request, nbytes: int, message: tuple[Any, ...] = ()) -> Native | None:
-    library = _library()
+    library = native_library()
     if library is None or nbytes > LARGEST_COUNT:
         return None
-    words = tuple(word if isinstance(word, int) else _handle(word) for word in message)
+    words = tuple(word if isinstance(word, int) else handle_word(word) for word in message)
     return Native(library, MPI._addressof(request), -1 if message else nbytes, words, request)
 
 
-def _handle(thing: Any) -> int:
+def handle_word(thing: Any) -> int:
     """Return an MPI object's handle as a signed word. MPICH's handles are C ints and can be negative."""
     return ctypes.c_ssize_t(MPI._handleof(thing)).value
 
@@ -235,26 +245,8 @@ def _bytes_of(memory: NDArray) -> list[Any]:
 def _free_transport(comm: MPI.Comm, keyval: int, transport: MpiTransport) -> None:
     """Release the transport. MPI calls this attribute destructor when the user frees the communicator."""
     _BY_HANDLE.pop(_handleof(comm), None)
-    if MPI.Is_finalized():
-        return
-    if transport.same_call is not None:
-        transport.same_call.free()
-    if comm != MPI.COMM_WORLD:  # MPI_Finalize frees COMM_WORLD, and not collectively
-        _forget_plans(transport)
-        if transport.home is not None:
-            transport.home.free()
-        transport.node.Free()
-    transport.comm.Free()
-
-
-def _forget_plans(transport: MpiTransport) -> None:
-    """Free all plans of a communicator that is being freed, so that they do not keep their arrays alive."""
-    for plan in list(transport.plans):
-        plan.free()
-        plan.collective.plans.clear()  # break the reference cycle between plan and collective
-        plan.collective.forget_bounce_buffer()
-    transport.cache.clear()
-    transport.seen.clear()
+    if not MPI.Is_finalized():
+        transport.free(collectively=comm != MPI.COMM_WORLD)  # MPI_Finalize frees COMM_WORLD, and not collectively
 
 
 _handleof: Callable[[Any], int] = MPI._handleof
@@ -276,6 +268,7 @@ def _create_transport(comm: Any) -> MpiTransport:
         raise ValueError("comm is MPI.COMM_NULL: this rank is not in the group and must not make the call.")
     if not isinstance(comm, MPI.Intracomm):
         raise TypeError(f"comm must be an mpi4py intracommunicator, not {type(comm).__name__}.")
+    abort_on_error()
     with watchdog.waiting(
         f"rank {comm.rank} of {comm.size} waits for all ranks to use a communicator for the first time"
     ):

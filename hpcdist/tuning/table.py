@@ -33,7 +33,7 @@ import msgspec
 from hpcdist.algorithms import check, is_allowed
 from hpcdist.compat.formats import NewerFormatError, refuse_newer
 from hpcdist.device.paths import AWARE, HOST, PEER, STAGED, current_name
-from hpcdist.kernels.reduce import DTYPES
+from hpcdist.kernels.reduce import DTYPES, HOST_DTYPES
 from hpcdist.simulate import cost
 from hpcdist.util import atomic_files, typed_json
 from hpcdist.util.sizes import format_bytes
@@ -173,8 +173,13 @@ class Selection:
                     return Choice(bracket.algorithm, bracket.segment_nbytes, self._why(rule, bracket, dtype))
         return None
 
+    def limits(self, size: int, nodes: int, dtype: str) -> list[int]:
+        """Return the sizes in bytes above which `choose` may give another answer for buffers in host memory."""
+        rules = self._rules_for(size, nodes, dtype, HOST, HOST)
+        return [bracket.max_bytes for rule in rules for bracket in rule.choose if bracket.max_bytes is not None]
+
     def _rules_for(self, size: int, nodes: int, dtype: str, memory: str, path: str) -> list[Rule]:
-        width, wanted = DTYPES[dtype].itemsize, (size, nodes, memory, path)
+        width, wanted = HOST_DTYPES[dtype].itemsize, (size, nodes, memory, path)
         alike = [rule for rule in self.rules if (rule.size, rule.nodes, rule.memory, rule.path) == wanted]
         return sorted(
             (rule for rule in alike if rule.dtype == dtype or DTYPES[rule.dtype].itemsize == width),

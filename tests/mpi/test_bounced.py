@@ -209,34 +209,6 @@ def test_release_frees_the_bounce_buffers_of_closed_plans(comm):
     hpcdist.allreduce(comm, np.zeros(5000))
 
 
-@pytest.mark.parametrize("place", ["elsewhere", "at places that differ"])
-def test_repeating_an_interrupted_call_is_rejected(comm, monkeypatch, place):
-    """Only the last rank is interrupted, at the end of its run; binding another array would desynchronize it."""
-    values = distinct(SIZE, 5000, "int64")
-    whole = hpcdist.empty(6000, "int64", comm)
-    buffer = values[RANK].copy() if place == "elsewhere" else whole[RANK : RANK + 5000]
-    buffer[:] = values[RANK]
-    hpcdist.allreduce(comm, buffer)
-    (plan,) = (plan for collective in transport_of(comm).cache.values() for plan in collective.plans.values())
-    if RANK == LAST:
-
-        def interrupted(*arguments):
-            run(*arguments)
-            raise KeyboardInterrupt
-
-        run = plan.bound._run_kernel
-        monkeypatch.setattr(plan.bound, "_run_kernel", interrupted)
-        with pytest.raises(KeyboardInterrupt):
-            hpcdist.allreduce(comm, buffer)
-    else:
-        hpcdist.allreduce(comm, buffer)
-    with pytest.raises(ArgumentError, match=f"rank {LAST}: an earlier call with these arguments was interrupted"):
-        hpcdist.allreduce(comm, values[RANK].copy() if place == "elsewhere" else buffer)
-    other = np.ones(7)
-    hpcdist.allreduce(comm, other)
-    assert (other == SIZE).all()
-
-
 def test_auto_selects_bounce_buffers_on_one_node_and_reports_why(comm):
     for count in (1, 5000):
         plan = hpcdist.plan(comm, np.zeros(count))

@@ -10,8 +10,6 @@ from mpi4py import MPI
 import hpcdist
 from hpcdist import algorithms
 from hpcdist.collectives.decide import LARGEST_MESSAGE
-from hpcdist.collectives.plan import CACHED_BUFFERS
-from hpcdist.transport.mpi import transport_of
 
 pytestmark = pytest.mark.mpi
 
@@ -159,9 +157,7 @@ def read_only():
 
 
 UNUSABLE = {
-    "every other element": (lambda: np.zeros(24)[::2], "not contiguous (strides (16,))"),
-    "a transposed matrix": (lambda: np.zeros((3, 4)).T, "buffer of shape (4, 3) is not contiguous"),
-    "complex numbers": (lambda: np.zeros(12, complex), "buffer has dtype complex128; supported are float64"),
+    "text": (lambda: np.zeros(12, "S8"), "buffer has dtype |S8; supported are float64"),
     "the other byte order": (lambda: np.zeros(12, ">f8"), "buffer has dtype >f8"),
     "a masked array": (lambda: np.ma.zeros(12), "buffer is a MaskedArray"),
     "a list": (lambda: [0.0] * 12, "buffer must be a NumPy or CuPy array, not list"),
@@ -180,6 +176,12 @@ def test_invalid_buffer_on_one_rank_is_rejected_on_all(what, cached):
     assert_same_error(lambda: hpcdist.plan(COMM, make() if RANK == LAST else np.zeros(12)), f"rank {LAST}: ", said)
 
 
+@pytest.mark.parametrize("name", ["buffer", "out"])
+def test_plan_rejects_a_strided_array_on_all_ranks(name):
+    arrays = {"buffer": np.zeros(12), "out": np.zeros(12)} | ({name: np.zeros(24)[::2]} if RANK == LAST else {})
+    assert_same_error(lambda: hpcdist.plan(COMM, **arrays), f"rank {LAST}: {name} of shape (12,) is not contiguous")
+
+
 def test_read_only_input_is_accepted_out_of_place():
     assert (hpcdist.allreduce(COMM, read_only(), out=np.ones(12)) == 0).all()
 
@@ -190,10 +192,9 @@ def test_read_only_input_is_accepted_out_of_place():
         (lambda buffer: np.zeros(11), "out is float64[11], but buffer is float64[12]"),
         (lambda buffer: np.zeros(12, np.float32), "out is float32[12], but buffer is float64[12]"),
         (lambda buffer: buffer, "out overlaps buffer"),
-        (lambda buffer: np.zeros(24)[::2], "out of shape (12,) is not contiguous"),
         (lambda buffer: read_only(), "out is read-only"),
     ],
-    ids=["count", "dtype", "overlap", "strides", "read-only"],
+    ids=["count", "dtype", "overlap", "read-only"],
 )
 def test_invalid_out_buffer_is_rejected_on_all_ranks(out, said):
     buffer = np.zeros(12)
@@ -239,12 +240,6 @@ def test_alltoall_with_an_indivisible_count_is_rejected_on_all_ranks():
     assert_same_error(lambda: hpcdist.alltoall(COMM, buffer, out), f"{SIZE + 1} elements cannot be split into {SIZE}")
 
 
-def test_auto_is_rejected_for_reduce_scatter():
-    assert_same_error(
-        lambda: hpcdist.reduce_scatter(COMM, np.zeros(4), algorithm="auto"), "specify an algorithm for reduce_scatter"
-    )
-
-
 def test_alltoall_without_out_is_rejected():
     assert_same_error(lambda: hpcdist.alltoall(COMM, np.zeros(SIZE), None), "needs out")
     hpcdist.alltoall(COMM, np.zeros(SIZE), np.empty(SIZE))  # caches the call
@@ -258,28 +253,6 @@ def test_invalid_communicator_is_rejected():
         hpcdist.allreduce(MPI.COMM_NULL, np.zeros(3))
 
 
-def test_fast_path_cache_matches_only_equal_arguments_and_drops_evicted_plans(comm):
-    transport, total = transport_of(comm), SIZE * (SIZE + 1) // 2
-    first = np.full((2, 3), RANK + 1, np.int64)
-    for shape in ((2, 3), (6,), (3, 2)):  # the same memory in other shapes
-        hpcdist.allreduce(comm, first.reshape(shape))
-        assert len(transport.seen) == 1
-        assert first.tolist() == [[total] * 3] * 2
-        first[:] = RANK + 1
-    (plan,) = transport.seen.values()
-    hpcdist.allreduce(comm, first, op="max")
-    assert first.tolist() == [[SIZE] * 3] * 2
-    first[:] = RANK + 1
-    hpcdist.allreduce(comm, first)
-    assert first.tolist() == [[total] * 3] * 2
-    others = [np.ones((2, 3), np.int64) for _ in range(CACHED_BUFFERS)]
-    for other in others:
-        hpcdist.allreduce(comm, other)
-    assert plan not in transport.seen.values()
-    assert {plan.sight is not None for plan in transport.seen.values()} == {True}
-    assert len(transport.seen) == CACHED_BUFFERS + 1  # including the plan for op="max"
-
-
 def test_invalid_arguments_are_detected_after_valid_ones_were_cached(comm):
     buffer, out = np.ones((4, 4), np.float32), np.ones((4, 4), np.float32)
     hpcdist.allreduce(comm, buffer)
@@ -288,7 +261,6 @@ def test_invalid_arguments_are_detected_after_valid_ones_were_cached(comm):
     read_only.flags.writeable = False
     hpcdist.allreduce(comm, read_only, out=out)  # valid out of place
     bad = [
-        ({"buffer": buffer.T}, "contiguous"),
         ({"buffer": read_only}, "read-only"),
         ({"op": ["sum"]}, "there is no operation"),
         ({"out": out.reshape(16)}, "but buffer is"),
@@ -301,27 +273,10 @@ def test_invalid_arguments_are_detected_after_valid_ones_were_cached(comm):
     np.testing.assert_array_equal(hpcdist.allreduce(comm, np.ones(3)), [SIZE] * 3)
 
 
-@pytest.mark.every_size
-def test_repeating_an_interrupted_call_is_rejected_on_all_ranks(comm, monkeypatch):
-    def interrupted():
-        raise KeyboardInterrupt
-
-    buffer = np.zeros(4)
-    hpcdist.allreduce(comm, buffer, algorithm="ring")
-    hpcdist.allreduce(comm, buffer, algorithm="ring")
-    (plan,) = transport_of(comm).seen.values()
-    monkeypatch.setattr(plan.bound._runner, "run", interrupted, raising=False)
-    with pytest.raises(KeyboardInterrupt):
-        hpcdist.allreduce(comm, buffer, algorithm="ring")
-    with pytest.raises(hpcdist.ArgumentError, match="an earlier call with these arguments was interrupted"):
-        hpcdist.allreduce(comm, buffer, algorithm="ring")
-    np.testing.assert_array_equal(hpcdist.allreduce(comm, np.ones(3), algorithm="tree"), [SIZE] * 3)
-
-
 @pytest.mark.mpi(min_size=2)
 def test_fast_path_is_skipped_when_ranks_mix_shared_and_ordinary_arrays(comm):
     """The last rank repeats the same call while the other ranks switch to a shared array."""
-    ordinary, shared = np.empty(100, np.int64), hpcdist.empty(100, "int64", comm)
+    ordinary, shared = np.empty(20_000, np.int64), hpcdist.empty(20_000, "int64", comm)
     mixed = ordinary if RANK == LAST else shared
     for _ in range(3):
         for buffer in (ordinary, mixed, mixed, ordinary):

@@ -139,13 +139,13 @@ def test_without_numba_python_executor_is_used_unless_compiled_code_is_required(
     ("call", "known", "said"),
     [
         (hpcdist.plan, False, "the buffers cannot be bound"),
-        (hpcdist.allreduce, True, "the buffers cannot be bound"),
+        (hpcdist.allreduce, True, "the call cannot be set up"),
         (hpcdist.allreduce, False, f"{SWITCH}=1, but there is no compiled code"),
     ],
 )
 def test_bind_failure_on_one_rank_raises_on_all(comm, monkeypatch, lose_compiled_code, call, known, said):
     buffer = np.full(100, 1)
-    if known:  # bind the consistency check that precedes each blocking call
+    if known:  # agree on compiled code before one rank loses it
         hpcdist.allreduce(comm, np.zeros(1))
     with monkeypatch.context() as patch:
         if RANK == SIZE - 1:

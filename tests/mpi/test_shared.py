@@ -14,6 +14,7 @@ from mpi4py import MPI
 
 import hpcdist
 from hpcdist import algorithms
+from hpcdist.collectives import blocking
 from hpcdist.collectives.decide import LEAST_WITHOUT_FLAGS
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.kernels.jit import SWITCH
@@ -345,16 +346,17 @@ def test_mismatched_shared_arrays_fall_back_and_report_why(comm, waiting, kind):
 
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("kind", WHY)
-def test_blocking_calls_recheck_array_placement_every_time(comm, waiting, kind):
+def test_blocking_calls_recheck_array_placement_every_time(comm, waiting, monkeypatch, kind):
     values = distinct(SIZE, 10_000, "int64")
+    monkeypatch.setattr(blocking, "ZERO_COPY_FROM", 80_000)
     alike, different = hpcdist.empty(10_000, "int64", comm), unequal(kind, comm)
     for _ in range(3):
         for buffer in (alike, different, np.empty(10_000, np.int64), different, alike[:], alike[::-1][::-1]):
             buffer[:] = values[RANK]
             hpcdist.allreduce(comm, buffer)
             np.testing.assert_array_equal(buffer, values.sum(axis=0))
-    bounced = [collective.decision.bounced for collective in transport_of(comm).cache.values()]
-    assert sorted(bounced) == ([False, True, True] if waiting == "flags" else [False, False, False])
+    (zero_copy,) = blocking.calls_of(comm).plans.collectives.values()
+    assert (zero_copy.shared, zero_copy.decision.bounced) == (True, False)
     if waiting == "messages":
         with pytest.raises(ArgumentError) as raised:
             hpcdist.allreduce(comm, different, algorithm="shared")
@@ -374,8 +376,8 @@ def test_shared_algorithm_is_rejected_for_ordinary_arrays(comm, waiting):
             ArgumentError, match=r"no rank's result buffer was allocated with hpcdist\.empty; and .*Allocate"
         ):
             call()
-    with pytest.raises(ArgumentError, match="no reduce-scatter called 'shared'"):
-        hpcdist.reduce_scatter(comm, np.zeros(5), algorithm="shared")
+    with pytest.raises(ArgumentError, match="supports reduce_scatter only as a blocking call"):
+        hpcdist.plan(comm, np.zeros(5), algorithm="shared", collective="reduce_scatter")
 
 
 @pytest.mark.mpi(min_size=2)
@@ -525,7 +527,8 @@ def test_freeing_a_communicator_releases_all_its_resources(waiting, kind):
         home = transport.home
         comm.Free()
         assert transport.freed
-        assert not transport.plans
+        assert not any(plan.bound.requests for plan in kept)
+        assert not transport.on_free
         assert home is None or home.windows == []
 
 
@@ -575,7 +578,7 @@ def test_plans_can_outnumber_the_flags_of_one_page(comm, monkeypatch):
     [
         (-1, "float64", "negative size"),
         ((3, 2.5), "float64", "do not describe a valid array"),
-        (3, "complex128", "dtype complex128 is not supported; choose from float64"),
+        (3, "S3", "dtype |S3 is not supported; choose from float64"),
         (3, "nonsense", "do not describe a valid array"),
     ],
 )

@@ -34,7 +34,6 @@ class BouncedProgram(Bound):
         out: NDArray,
         op: str,
         bounce: NDArray[np.uint8],
-        name: str = "",
     ) -> None:
         """Bind the compiled all-reduce kernel to this rank's arrays. Not a collective call.
 
@@ -46,7 +45,6 @@ class BouncedProgram(Bound):
             op: Reduction operator.
             bounce: This rank's bounce buffer, zero-filled before its first use. All ranks must pass the buffer with
                 the same ID. Programs that share a bounce buffer must run one at a time, in the same order on all ranks.
-            name: Name in watchdog reports. Defaults to the schedule's name.
 
         Raises:
             ValueError: If the kernel does not implement `schedule`.
@@ -55,7 +53,6 @@ class BouncedProgram(Bound):
             raise ValueError(f"bounce buffers support only the built-in one_shot and two_shot, got {schedule.name}.")
         self.op, self.dtype, self.requests = op, out.dtype, []
         self._schedule, self._transport = schedule, transport
-        self._name = name or schedule.name
         self._pair = None if buffer.flags.aligned and out.flags.aligned else (buffer.reshape(-1), out.reshape(-1))
         if self._pair:
             buffer = out = np.empty(out.size, out.dtype)
@@ -69,20 +66,8 @@ class BouncedProgram(Bound):
         self._inner = out
         super().__init__()
 
-    @property
-    def compares(self) -> bool:
-        """Whether this all-reduce can also detect ranks that make different calls. True only for small arrays."""
-        return len(self._schedule.steps) == 1
-
-    def number(self, call: int) -> None:
-        """Set the call ID, a checksum of the arguments that the ranks compare to detect mismatched collectives."""
-        self._job[bounce_job.CALL] = call
-
-    def checked(self) -> bool:
-        """Run the all-reduce if all ranks have the same call ID (a checksum of the arguments); return whether they do.
-
-        On a mismatch the output is unchanged. IDs are compared only for small arrays; see `compares`.
-        """
+    def __call__(self) -> None:
+        """Run the all-reduce and block until the result is ready. Overridden to save a compiled call."""
         if self._state != IDLE:
             self._refuse()
         self._run += 1
@@ -99,9 +84,6 @@ class BouncedProgram(Bound):
             self._fail(error)
             raise
         self._state = IDLE
-        return code == DONE
-
-    __call__ = checked  # for a plan, the call IDs always match
 
     def _begin(self) -> None:
         if self._pair:
@@ -138,6 +120,6 @@ class BouncedProgram(Bound):
 
     def describe(self) -> str:
         """Return one line for hang reports that names this all-reduce and the rank that it is waiting for."""
-        where = f"rank {self._transport.rank} of {self._transport.size} in {self._name} ({self.op}"
+        where = f"rank {self._transport.rank} of {self._transport.size} in {self._schedule.name} ({self.op}"
         where += f", {self.dtype}, run {self._run})"
         return f"{where}: waits for {self._waits_for()}" if self.running else f"{where} is between two runs"

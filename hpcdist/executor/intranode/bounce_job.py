@@ -33,12 +33,11 @@ PASSED, PIECES, LENGTH, NBYTES, ITEMSIZE, SOURCE, TARGET, WHOLE = range(OWN, OWN
 # Pieces in earlier runs; six trial times (see `bounce_loops._record_trial`); a timespec for clock_gettime.
 BEFORE, COST, TIME = OWN + 8, OWN + 9, OWN + 15
 COPY, STREAM = OWN + 17, OWN + 18  # addresses of functions of `kernels.copy_loops`
-CALL = OWN + 19  # the call ID, which all ranks compare before a small reduction
 
 # Pieces between trials: AT_FIRST for a plan's first EVERY pieces, then EVERY. Primes spread the trials over a run.
 EVERY, AT_FIRST = 1021, 127
 BEGIN, ADVANCE, RUN = (("executor.intranode.bounce_loops", name) for name in ("begin", "advance", "run"))  # functions
-PENDING, DONE, DIFFERENT = range(3)  # return codes; DIFFERENT: the call IDs differ and nothing was reduced
+PENDING, DONE = range(2)  # return codes
 
 
 def reduction(dtype: np.dtype, size: int, op: str) -> Reduction:
@@ -54,7 +53,6 @@ def job(
     source: NDArray,
     target: NDArray,
     crowded: bool,
-    number: int = 0,
 ) -> NDArray[np.int64]:
     """Build the int64 array of parameters and state for the compiled bounce-buffer all-reduce on rank `me`.
 
@@ -66,10 +64,8 @@ def job(
         source: Input array.
         target: Output array.
         crowded: Whether ranks share cores. If so, a waiting rank yields its core after every poll.
-        number: Checksum of the call's arguments, which the ranks compare before they reduce a small array.
     """
     fields = barrier_flags.job(me, flags, crowded, slots)
-    fields[CALL] = number
     fields[[REDUCE, ROW]] = work.code, work.row
     fields[[COPY, STREAM]] = [code_of("kernels.copy_loops", name).address for name in ("copy", "stream")]
     fields[[SOURCE, TARGET]] = address_of(source), address_of(target)

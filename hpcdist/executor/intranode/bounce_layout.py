@@ -1,8 +1,7 @@
 """Memory layout of a shared-memory bounce buffer, and how an array is split into pieces to pass through it.
 
 A bounce buffer starts with one page for the rank's barrier flag. Three regions ("slots") follow, which are used in
-rotation and each hold one piece of the array. A small array is preceded in its slot by a checksum of the call's
-arguments, so that the ranks can check that they make the same call.
+rotation and each hold one piece of the array.
 """
 
 from __future__ import annotations
@@ -13,12 +12,11 @@ from hpcdist.algorithms.shared import one_shot, two_shot
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.ir import Schedule
 
-SMALL = 4096  # bytes; up to this size every rank reduces the whole array, and arrays can share a bounce buffer
+SMALL = 4096  # bytes; up to this size every rank reduces the whole array
 PIECE = 1 << 18  # bytes per piece of a larger array, chosen to fit in the L2 cache
 LINE = 128  # slot alignment in bytes: two cache lines, because CPUs prefetch them in pairs
 SLOTS = 3
 HEAD = mmap.PAGESIZE  # bytes before the slots
-NUMBER = 16  # bytes for the call ID before a small array; the first elements share its cache line
 
 
 def length_of(nbytes: int) -> int:
@@ -26,7 +24,7 @@ def length_of(nbytes: int) -> int:
 
     The size is the same for all arrays of up to 4 KiB.
     """
-    length = NUMBER + SMALL if nbytes <= SMALL else min(nbytes, PIECE)
+    length = SMALL if nbytes <= SMALL else min(nbytes, PIECE)
     return -(-length // LINE) * LINE
 
 

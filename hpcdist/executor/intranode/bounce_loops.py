@@ -12,10 +12,8 @@ from numpy.typing import NDArray
 from hpcdist.executor.intranode.bounce_job import (
     AT_FIRST,
     BEFORE,
-    CALL,
     COPY,
     COST,
-    DIFFERENT,
     DONE,
     EVERY,
     ITEMSIZE,
@@ -30,7 +28,7 @@ from hpcdist.executor.intranode.bounce_job import (
     TIME,
     WHOLE,
 )
-from hpcdist.executor.intranode.bounce_layout import NUMBER, SLOTS
+from hpcdist.executor.intranode.bounce_layout import SLOTS
 from hpcdist.kernels.in_order import ADDRESSES, COUNT
 from hpcdist.kernels.native import call, fence, inner, intrinsic, words_at
 from hpcdist.transport.barrier_flags import FLAGS, GOAL, ME, REDUCE, ROW, SIZE, STAGE
@@ -40,7 +38,7 @@ TRIALS = 6  # trials per kind of store; the first half is untimed warm-up, becau
 IN, REDUCE_PART, OUT = range(3)  # timed phases
 WAITING, COMPLETE = range(2)  # stages
 MONOTONIC = 1  # CLOCK_MONOTONIC on Linux
-NEVER = 1 << 40  # nanoseconds
+NEVER = 1 << 50  # nanoseconds per MiB
 
 
 @intrinsic
@@ -90,7 +88,8 @@ def _now(job: NDArray, piece: int) -> int:
 def _record_trial(job: NDArray, piece: int, what: int, began: int) -> None:
     """Record the time taken by phase `what` (copy in, reduce or copy out) for one piece of the array, if it is timed.
 
-    The minimum times of cached and of streaming stores decide which kind the later pieces use.
+    The minimum times of cached and of streaming stores decide which kind the later pieces use. Times are per
+    MiB, because blocking calls run one job on arrays of different sizes.
     """
     turn = _turn(job, piece)
     if turn >= 2 * TRIALS:
@@ -99,7 +98,7 @@ def _record_trial(job: NDArray, piece: int, what: int, began: int) -> None:
     if turn % TRIALS < TRIALS // 2:
         job[at] = NEVER
     elif piece == 0 or piece + 1 < job[PIECES]:  # skip the last piece, which may be shorter
-        job[at] = min(job[at], _now(job, piece) - began)
+        job[at] = min(job[at], ((_now(job, piece) - began) << 20) // _nbytes(job, piece))
 
 
 @inner
@@ -122,27 +121,12 @@ def _nbytes(job: NDArray, piece: int) -> int:
 
 
 @inner
-def _call_at(slot: int) -> NDArray:
-    """Return a one-element view of the checksum of a call's arguments, stored at bounce-buffer address `slot`."""
-    return carray(words_at(slot), 1)
-
-
-@inner
-def _is_same_call(job: NDArray) -> bool:
-    """Return whether all ranks make the same call, by comparing the argument checksums in their bounce buffers."""
-    for rank in range(job[SIZE]):  # noqa: SIM110  # Numba does not support generator expressions
-        if _call_at(_slot(job, rank, 0))[0] != job[CALL]:
-            return False
-    return True
-
-
-@inner
 def _reduce_whole(job: NDArray) -> None:
     """Reduce the whole of a small array from the bounce buffers of all ranks."""
     row, size = carray(words_at(job[ROW]), ADDRESSES + job[SIZE] + 1), job[SIZE]
     row[COUNT] = job[NBYTES] // job[ITEMSIZE]
     for rank in range(size):
-        row[ADDRESSES + rank] = _slot(job, rank, 0) + NUMBER
+        row[ADDRESSES + rank] = _slot(job, rank, 0)
     row[ADDRESSES + size] = job[TARGET]
     call(job[REDUCE], (job[ROW],))
 
@@ -220,9 +204,7 @@ def begin(address: int) -> None:
     job[STAGE], job[PASSED] = WAITING, 0
     set_goal(job)  # the slot index is derived from the goal
     if job[WHOLE]:
-        slot = _slot(job, job[ME], 0)
-        _call_at(slot)[0] = job[CALL]
-        call(job[COPY], (slot + NUMBER, job[SOURCE], job[NBYTES]))
+        call(job[COPY], (_slot(job, job[ME], 0), job[SOURCE], job[NBYTES]))
     else:
         _copy_in(job, 0)
         fence()
@@ -233,7 +215,7 @@ def begin(address: int) -> None:
 def advance(address: int, looks: int) -> int:
     """Advance the all-reduce whose state array is at `address`, polling each barrier at most `looks` times.
 
-    Return DONE, PENDING if a barrier is still incomplete, or DIFFERENT if the ranks are making different calls.
+    Return DONE, or PENDING if a barrier is still incomplete.
     """
     job = _job_at(address)
     while job[STAGE] == WAITING:
@@ -241,11 +223,9 @@ def advance(address: int, looks: int) -> int:
             return PENDING
         passed = job[PASSED]
         if job[WHOLE]:
-            same = _is_same_call(job)
-            if same:
-                _reduce_whole(job)
+            _reduce_whole(job)
             _end(job)
-            return DONE if same else DIFFERENT
+            return DONE
         if passed > 0:
             _copy_out(job, passed - 1)
         if passed == job[PIECES]:

@@ -492,3 +492,19 @@ def test_a_schedule_on_a_finer_buffer_is_verified_and_needs_a_cut_for_each_chunk
     verify(place(algorithms.binary_blocks(12), [0, 1, 3, 4, 6, 7, 9, 10, 12], 12))
     with pytest.raises(ValueError, match="has 4 chunks, so it needs 5 cuts"):
         place(algorithms.ring(4), [0, 1, 2], 2)
+
+
+@pytest.mark.parametrize(
+    ("collective", "name"), [(collective, name) for collective, names in algorithms.BY_COLLECTIVE.items() for name in names]
+)
+def test_schedules_of_the_other_collectives_verify_for_every_root(collective, name):
+    for size in range(1, 10):
+        for root in range(size):
+            verify(algorithms.for_collective(collective, name, size, root))
+
+
+@pytest.mark.parametrize("collective", ["gather", "scatter"])
+def test_verifier_rejects_a_gather_or_scatter_for_another_root(collective):
+    right, other = (algorithms.for_collective(collective, "direct", 4, root) for root in (1, 2))
+    with pytest.raises(ScheduleError, match="ends with incorrect data"):
+        verify(replace(right, steps=other.steps))

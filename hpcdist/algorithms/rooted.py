@@ -1,0 +1,88 @@
+"""Schedules of the collectives that have a root: gather, scatter, and the alternatives to tree bcast and reduce."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+
+from hpcdist.algorithms import ring
+from hpcdist.schedule.algebra import mirror, owned_in_order
+from hpcdist.schedule.ir import Contract, Ints, Rows, Schedule, Step, reduce_scatter_to
+
+
+def _others(size: int, root: int) -> Ints:
+    return np.delete(np.arange(size), root)
+
+
+def _single_step(rows: Rows) -> tuple[Step, ...]:
+    return (Step.of(rows),) if len(rows) else ()
+
+
+def gather(size: int, root: int) -> Schedule:
+    """Build a gather in which every rank r sends chunk r straight to `root`.
+
+    Steps: 1. The root receives (size - 1) / size * nbytes, which is optimal.
+    """
+    others = _others(size, root)
+    contract = Contract("relocate", np.arange(size), destination=np.full(size, root))
+    return Schedule("direct gather", size, size, _single_step(Rows.of(others, root, others, reduce=False)), contract)
+
+
+def scatter(size: int, root: int) -> Schedule:
+    """Build a scatter in which `root` sends chunk r straight to rank r.
+
+    Steps: 1. The root sends (size - 1) / size * nbytes, which is optimal.
+    """
+    others = _others(size, root)
+    contract = Contract("relocate", np.full(size, root), destination=np.arange(size))
+    return Schedule("direct scatter", size, size, _single_step(Rows.of(root, others, others, reduce=False)), contract)
+
+
+def direct_reduce(size: int, root: int) -> Schedule:
+    """Build a reduce in which every rank sends its whole buffer to `root`. It suits shared memory and few ranks.
+
+    Steps: 1. The root receives (size - 1) * nbytes.
+    """
+    steps = _single_step(Rows.of(_others(size, root), root, 0, reduce=True))
+    return Schedule("direct reduce", size, 1, steps, reduce_scatter_to([root]))
+
+
+def direct_bcast(size: int, root: int) -> Schedule:
+    """Build a broadcast in which every rank gets the buffer straight from `root`. It suits shared memory.
+
+    Steps: 1. The root sends (size - 1) * nbytes.
+    """
+    return mirror(direct_reduce(size, root), "direct bcast")
+
+
+def ring_reduce(size: int, root: int) -> Schedule:
+    """Build a reduce for large buffers: a ring reduce-scatter, then a gather to `root`.
+
+    Steps: size. No rank sends or receives more than 2 (size - 1) / size * nbytes.
+    Source: Thakur, Rabenseifner and Gropp, IJHPCA 19(1), 2005.
+    """
+    first = owned_in_order(ring.scatter_reduce(size))
+    steps = (*first.steps, *gather(size, root).steps)
+    return replace(first, name="ring reduce", steps=steps, contract=reduce_scatter_to([root] * size), alike=False)
+
+
+def ring_bcast(size: int, root: int) -> Schedule:
+    """Build a broadcast for large buffers: a scatter from `root`, then a ring all-gather that skips the root.
+
+    Steps and bytes: as for `ring_reduce`.
+    Source: Barnett et al., Interprocessor collective communication library, SHPCC 1994.
+    """
+
+    def without_root(step: Step) -> Step:
+        def make(rank: int | None) -> Rows:
+            rows = step.make(rank)
+            return rows.select(rows.dst != root)
+
+        return Step(make)
+
+    second = owned_in_order(ring.all_gather(size))
+    steps = (*scatter(size, root).steps, *map(without_root, second.steps))
+    return replace(
+        second, name="ring bcast", steps=steps, contract=Contract("allgather", np.full(size, root)), alike=False
+    )

@@ -1,0 +1,242 @@
+"""Validate the arrays of a blocking call, and turn them into contiguous ranges of the collective's whole array."""
+
+from __future__ import annotations
+
+import operator
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from hpcdist.algorithms import settled
+from hpcdist.collectives.signature import REDUCING, Signature, problem_of_buffers, problem_of_root, signature_of
+from hpcdist.device import accelerator_of
+from hpcdist.device.buffers import problem_with_dtype, problem_with_type
+from hpcdist.device.host_arrays import as_numpy
+from hpcdist.device.paths import AUTO, asked_for
+from hpcdist.executor.unbound.entry import Form, Holds
+from hpcdist.kernels.reduce import HOST_DTYPES
+from hpcdist.schedule.layout import part
+from hpcdist.transport.mpi import MpiTransport
+
+NOTHING, WHOLE, PART = Holds
+PER_RANK = "different on each rank"  # stands for the counts of an all-to-all in its signature
+
+
+class Arguments(NamedTuple):
+    """The unvalidated arguments of a blocking call."""
+
+    collective: str
+    buffer: Any
+    out: Any
+    op: Any = "sum"
+    algorithm: Any = AUTO
+    root: Any = 0
+    counts: Any = None
+    out_counts: Any = None
+
+
+@dataclass(slots=True)
+class HostCall:
+    """A blocking call whose host arrays are valid.
+
+    Attributes:
+        collective: Name of the collective.
+        dtype: Element type of the arrays.
+        op: The reduction operator, not yet validated.
+        algorithm: The algorithm's name as the ranks compare it, not yet validated.
+        root: The root rank.
+        form: What the arguments hold on this rank.
+        count: Length of the whole array.
+        source: The flat, contiguous input, or None if this rank has none.
+        source_first: Index in the whole array of the first element of `source`.
+        target: The flat, contiguous output, or None if this rank has none.
+        target_first: Index in the whole array of the first element of `target`.
+        starts: With unequal counts, the chunk offsets of the input and of the output, each followed by the total.
+        staged: (the caller's array, its contiguous stand-in), if the result must be copied back.
+    """
+
+    collective: str
+    dtype: np.dtype
+    op: str
+    algorithm: str
+    root: int
+    form: Form
+    count: int = 0
+    source: NDArray | None = None
+    source_first: int = 0
+    target: NDArray | None = None
+    target_first: int = 0
+    starts: tuple[NDArray[np.int64], NDArray[np.int64]] | None = None
+    staged: tuple[NDArray, NDArray] | None = None
+
+    @property
+    def signature(self) -> Signature:
+        """The arguments that must be equal on all ranks."""
+        count, counts = self.count, None
+        if self.starts:
+            exchanged = self.collective == "alltoall"
+            count, counts = (0, PER_RANK) if exchanged else (count, tuple(np.diff(self.starts[0]).tolist()))
+        return Signature(self.collective, count, str(self.dtype), self.op, self.algorithm, self.root, counts=counts)
+
+    def copy_back(self) -> None:
+        """Copy the result into the caller's array, if it was computed in a stand-in."""
+        if self.staged:
+            np.copyto(*self.staged)
+
+
+class PlannedCall(NamedTuple):
+    """A blocking call whose arrays are valid, and which runs a bound plan. All calls on device arrays are such."""
+
+    signature: Signature
+    buffer: Any
+    out: Any
+
+
+class InvalidCallError(Exception):
+    """This rank's arguments are invalid. The other ranks do not know yet."""
+
+
+def form_of(collective: str, is_root: bool, has_out: bool) -> Form:
+    """Return what a collective expects of this rank's `buffer` and `out`."""
+    match collective:
+        case "barrier":
+            return Form(NOTHING, NOTHING)
+        case "alltoall":
+            return Form(WHOLE, WHOLE, even=True)
+        case "gather":
+            return Form(PART, WHOLE if is_root else NOTHING, even=True)
+        case "scatter":
+            return Form(WHOLE if is_root else NOTHING, NOTHING if is_root and not has_out else PART, even=True)
+        case "reduce" if not is_root:
+            return Form(WHOLE, NOTHING)
+        case "bcast" if is_root and not has_out:
+            return Form(WHOLE, NOTHING)
+        case _ if not has_out:
+            return Form(WHOLE, NOTHING, in_place=True)
+        case "bcast":
+            return Form(WHOLE if is_root else NOTHING, WHOLE)
+        case "reduce_scatter":
+            return Form(WHOLE, PART)
+        case "allgather":
+            return Form(PART, WHOLE)
+        case _:
+            return Form(WHOLE, WHOLE)
+
+
+def validated(given: Arguments, transport: MpiTransport) -> HostCall | PlannedCall:
+    """Check this rank's arrays, root and counts. Arrays that are strided or unaligned are copied.
+
+    Raises:
+        InvalidCallError: If an argument is invalid.
+    """
+    root = operator.index(given.root) if isinstance(given.root, np.integer) else given.root
+    _refuse(problem_of_root(root, transport.size))
+    algorithm = given.algorithm
+    algorithm = settled(algorithm, transport.size, transport.topology) if given.collective == "allreduce" else algorithm
+    form = form_of(given.collective, root == transport.rank, given.out is not None)
+    buffer, out = (as_numpy(array) if holds else None for array, holds in zip(given[1:3], form[:2], strict=True))
+    if any(not isinstance(array, np.ndarray | None) and accelerator_of(array) for array in (buffer, out)):
+        return _on_device(given._replace(root=root, algorithm=algorithm), buffer, out)
+    if form.buffer:
+        _check_array("buffer", buffer, given.collective, form.in_place)
+    if form.out and out is None:
+        raise InvalidCallError(f"{given.collective} needs out, an array for the result")
+    if form.out:
+        _check_array("out", out, given.collective, True)
+    dtype = (buffer if form.buffer else out if form.out else np.empty(0, np.uint8)).dtype
+    call = HostCall(given.collective, dtype, str(given.op), str(algorithm), int(root), form)
+    own = _measure(call, given, buffer, out, transport)
+    _attach(call, buffer, out, own)
+    return call
+
+
+def _refuse(problem: str | None) -> None:
+    if problem:
+        raise InvalidCallError(problem)
+
+
+def _on_device(given: Arguments, buffer: Any, out: Any) -> PlannedCall:
+    collective = given.collective
+    if collective in ("gather", "scatter") or given.counts is not None or given.out_counts is not None:
+        raise InvalidCallError("gather, scatter and unequal counts support only host arrays; copy the data to the host")
+    if given.out is not None and collective not in ("allreduce", "alltoall"):
+        raise InvalidCallError(f"{collective} on device arrays works only in place; omit out")
+    _refuse(problem_of_buffers(collective, buffer, out))
+    signature = signature_of(collective, buffer, given.op, given.algorithm, root=given.root, path=asked_for(AUTO))
+    return PlannedCall(signature, buffer, out)
+
+
+def _check_array(name: str, array: Any, collective: str, written: bool) -> None:
+    if type(array) is not np.ndarray:
+        _refuse(problem_with_type(name, array))
+    if collective in REDUCING:
+        _refuse(problem_with_dtype(name, array, HOST_DTYPES))
+    elif array.dtype.hasobject or not array.itemsize:
+        raise InvalidCallError(f"{name} has dtype {array.dtype}, whose elements cannot be sent as bytes")
+    if written and not array.flags.writeable:
+        raise InvalidCallError(f"{name} is read-only")
+
+
+def _starts(name: str, counts: Any, size: int) -> NDArray[np.int64]:
+    """Return the offset of each chunk, followed by the total, given the user's `counts`."""
+    try:
+        numbers = [*map(operator.index, counts)]
+    except TypeError:
+        numbers = []
+    if len(numbers) != size or min(numbers) < 0 or sum(numbers) >= 1 << 62:
+        raise InvalidCallError(f"{name} must be {size} non-negative integers, one per rank, got {counts!r:.80}")
+    return np.cumsum([0, *numbers], dtype=np.int64)
+
+
+def _measure(call: HostCall, given: Arguments, buffer: Any, out: Any, transport: MpiTransport) -> slice:
+    """Set the count and the chunk offsets of `call`, check the arrays' sizes, and return this rank's chunk."""
+    form, rank, size = call.form, transport.rank, transport.size
+    if given.counts is not None or given.out_counts is not None:
+        starts = _starts("counts", given.counts, size)
+        call.starts = starts, _starts("out_counts", given.out_counts, size) if call.collective == "alltoall" else starts
+        totals = [int(each[-1]) for each in call.starts]
+        own = slice(int(starts[rank]), int(starts[rank + 1]))
+    else:
+        whole = buffer if form.buffer is WHOLE else out if form.out is WHOLE else None
+        mine = buffer if form.buffer else out
+        totals = [0 if mine is None else mine.size * size if whole is None else whole.size] * 2
+        own = part(totals[0], rank, size)
+        if form.even and totals[0] % size:
+            raise InvalidCallError(
+                f"the {totals[0]} elements cannot be split into {size} equal parts; pass counts for unequal parts"
+            )
+    call.count = totals[0]
+    same_shape = form.buffer is form.out is WHOLE and not call.starts
+    if form.buffer and form.out and (out.dtype != buffer.dtype or (same_shape and out.shape != buffer.shape)):
+        raise InvalidCallError(f"out is {out.dtype}{list(out.shape)}, but buffer is {buffer.dtype}{list(buffer.shape)}")
+    for name, array, holds, total in (("buffer", buffer, form.buffer, totals[0]), ("out", out, form.out, totals[1])):
+        if holds is WHOLE and array.size != total:
+            raise InvalidCallError(f"{name} has {array.size} elements, but its counts add up to {total}")
+        if holds is PART and array.size != own.stop - own.start:
+            raise InvalidCallError(
+                f"{name} has {array.size} elements, but this rank's part of the {total} has {own.stop - own.start}"
+            )
+    return own
+
+
+def _attach(call: HostCall, buffer: Any, out: Any, own: slice) -> None:
+    """Set the source and target of `call` to flat, contiguous, aligned versions of the arrays."""
+    form = call.form
+    if form.buffer:
+        usable = buffer if buffer.flags.c_contiguous and buffer.flags.aligned else buffer.copy()
+        call.source, call.source_first = usable.reshape(-1), own.start if form.buffer is PART else 0
+        if form.in_place:
+            scattered = call.collective == "reduce_scatter"
+            call.target, call.target_first = (call.source[own], own.start) if scattered else (call.source, 0)
+            call.staged = None if usable is buffer else (buffer, usable)
+    if form.out:
+        usable = out if out.flags.carray else np.empty(out.shape, out.dtype)
+        call.target, call.target_first = usable.reshape(-1), own.start if form.out is PART else 0
+        call.staged = None if usable is out else (out, usable)
+        if call.source is not None and np.may_share_memory(call.source, call.target):
+            whole, piece = (call.source, call.target) if form.out is PART else (call.target, call.source)
+            if form.buffer is form.out or whole[own].ctypes.data != piece.ctypes.data:
+                in_place = "" if call.collective in ("alltoall", "gather", "scatter") else "; omit out to work in place"
+                raise InvalidCallError(f"out overlaps buffer{in_place}")

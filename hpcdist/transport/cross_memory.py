@@ -1,0 +1,45 @@
+"""Test whether this process may read the memory of other ranks with Linux's cross-memory attach (`process_vm_readv`).
+
+Containers and Yama's ptrace scope can forbid it. hpcdist never changes these permissions.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import secrets
+from typing import NamedTuple
+
+_TOKEN = ctypes.c_uint64(secrets.randbits(64))
+
+
+class Probe(NamedTuple):
+    """A process ID, an address in that process, and the random number that is stored there.
+
+    The number exposes a process ID that belongs to another PID namespace.
+    """
+
+    process: int
+    address: int
+    token: int
+
+
+def own_probe() -> Probe:
+    """Return the probe with which other ranks test their access to this process."""
+    return Probe(os.getpid(), ctypes.addressof(_TOKEN), _TOKEN.value)
+
+
+def reader_address() -> int:
+    """Return the address of `process_vm_readv`, or 0 if the C library has no such function."""
+    return ctypes.cast(getattr(ctypes.CDLL(None), "process_vm_readv", None), ctypes.c_void_p).value or 0
+
+
+def can_read(probe: Probe) -> bool:
+    """Return whether this process can read the memory of the process that made `probe`."""
+    if not (address := reader_address()):
+        return False
+    found, vector = ctypes.c_uint64(), ctypes.c_size_t * 2
+    local, remote = vector(ctypes.addressof(found), 8), vector(probe.address, 8)
+    read = ctypes.CFUNCTYPE(ctypes.c_ssize_t, *[ctypes.c_size_t] * 6)(address)
+    nbytes = read(probe.process, ctypes.addressof(local), 1, ctypes.addressof(remote), 1, 0)
+    return nbytes == 8 and found.value == probe.token
