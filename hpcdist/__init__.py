@@ -14,6 +14,7 @@ Terminology:
 from __future__ import annotations
 
 import importlib
+import sys
 from typing import TYPE_CHECKING, Any
 
 from hpcdist.compat import importer as _importer
@@ -21,17 +22,11 @@ from hpcdist.compat import importer as _importer
 # Install the hook before any other import, because it adds deprecated aliases to each module as it loads.
 _importer.install()
 
-from hpcdist import algorithms
 from hpcdist._version import __version__
-from hpcdist.algorithms import register
-from hpcdist.errors import AgreedError, ArgumentError, GraphError, HostError, LaunchError, ScheduleError
-from hpcdist.graph.graph import Form, Graph
-from hpcdist.schedule.ir import Rows, Schedule, Step
-from hpcdist.schedule.layout import Layout
-from hpcdist.schedule.verify import verify
-from hpcdist.simulate import cost
 
 if TYPE_CHECKING:
+    from hpcdist import algorithms
+    from hpcdist.algorithms import register
     from hpcdist.collectives.calls import (
         Plan,
         allgather,
@@ -49,30 +44,37 @@ if TYPE_CHECKING:
         scatter,
     )
     from hpcdist.collectives.graphs import GraphPlan, plan_graph, reshard
+    from hpcdist.dropin.communicator import wrap
+    from hpcdist.errors import AgreedError, ArgumentError, GraphError, HostError, LaunchError, ScheduleError
     from hpcdist.faults.replication.replicated import Replicated
     from hpcdist.faults.resilient import Resilient
+    from hpcdist.graph.graph import Form, Graph
+    from hpcdist.schedule.ir import Rows, Schedule, Step
+    from hpcdist.schedule.layout import Layout
+    from hpcdist.schedule.verify import verify
+    from hpcdist.simulate import cost
 
-_NEED_MPI = {
-    "Plan": "collectives.calls",
-    "allgather": "collectives.calls",
-    "allreduce": "collectives.calls",
-    "alltoall": "collectives.calls",
-    "barrier": "collectives.calls",
-    "bcast": "collectives.calls",
-    "empty": "collectives.calls",
-    "gather": "collectives.calls",
-    "own_part": "collectives.calls",
-    "plan": "collectives.calls",
-    "reduce": "collectives.calls",
-    "reduce_scatter": "collectives.calls",
-    "release": "collectives.calls",
-    "scatter": "collectives.calls",
-    "Replicated": "faults.replication.replicated",
-    "Resilient": "faults.resilient",
-    "GraphPlan": "collectives.graphs",
-    "plan_graph": "collectives.graphs",
-    "reshard": "collectives.graphs",
+# Names are imported on first use, so that a script under `python -m hpcdist.dropin` can still configure NumPy and MPI.
+_WITHOUT_MPI = {
+    "algorithms": ("register",),
+    "errors": ("AgreedError", "ArgumentError", "GraphError", "HostError", "LaunchError", "ScheduleError"),
+    "graph.graph": ("Form", "Graph"),
+    "schedule.ir": ("Rows", "Schedule", "Step"),
+    "schedule.layout": ("Layout",),
+    "schedule.verify": ("verify",),
+    "simulate.cost": (),
 }
+_WITH_MPI = {
+    "collectives.calls": (
+        *("allgather", "allreduce", "alltoall", "barrier", "bcast", "gather", "reduce", "reduce_scatter", "scatter"),
+        *("Plan", "empty", "own_part", "plan", "release"),
+    ),
+    "collectives.graphs": ("GraphPlan", "plan_graph", "reshard"),
+    "dropin.communicator": ("wrap",),
+    "faults.replication.replicated": ("Replicated",),
+    "faults.resilient": ("Resilient",),
+}
+_MODULE_OF = {name: module for module, names in (_WITHOUT_MPI | _WITH_MPI).items() for name in names}
 
 __all__ = [
     "AgreedError",
@@ -111,6 +113,7 @@ __all__ = [
     "reshard",
     "scatter",
     "verify",
+    "wrap",
 ]
 
 
@@ -119,7 +122,14 @@ def __dir__() -> list[str]:
 
 
 def __getattr__(name: str) -> Any:
-    if name in _NEED_MPI:
-        found = globals()[name] = getattr(importlib.import_module(f"hpcdist.{_NEED_MPI[name]}"), name)
-        return found
-    raise AttributeError(f"module 'hpcdist' has no attribute {name!r}")
+    if name in _MODULE_OF:
+        globals()[name] = getattr(importlib.import_module(f"hpcdist.{_MODULE_OF[name]}"), name)
+    elif name == "cost":
+        globals()[name] = importlib.import_module("hpcdist.simulate.cost")
+    elif modules := [module for module in _WITHOUT_MPI if module.partition(".")[0] == name]:
+        for module in modules:  # these subpackages are usable after a plain `import hpcdist`
+            importlib.import_module(f"hpcdist.{module}")
+        return sys.modules[f"hpcdist.{name}"]
+    else:
+        raise AttributeError(f"module 'hpcdist' has no attribute {name!r}")
+    return globals()[name]

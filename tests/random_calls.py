@@ -182,9 +182,7 @@ def main() -> int:
     lines += ["", *(f"- WRONG: {json.dumps(each)}" for each in wrong)]
     if asked.out:
         asked.out.mkdir(parents=True, exist_ok=True)
-        (asked.out / "random-calls.md").write_text(
-            "\n".join(["# Randomized calls", "", *lines]).rstrip() + "\n"
-        )
+        (asked.out / "random-calls.md").write_text("\n".join(["# Randomized calls", "", *lines]).rstrip() + "\n")
     print(*lines[-len(wrong) :] if wrong else ["all results correct"], sep="\n")
     return int(bool(wrong))
 

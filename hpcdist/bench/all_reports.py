@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from hpcdist.bench import kernels
-from hpcdist.bench.allreduce import addresses, algorithms, half_precision, network, node, peer_report
+from hpcdist.bench.allreduce import addresses, algorithms, half_precision, network, node, patterns, peer_report
 from hpcdist.bench.allreduce.record import AllreducePart
 from hpcdist.bench.asynchrony import report as asynchrony
 from hpcdist.bench.checkpoints import report as checkpoints
@@ -30,7 +30,7 @@ from hpcdist.bench.replicas import report as replicas
 from hpcdist.bench.simulator import report as simulator
 from hpcdist.bench.training import report as training
 
-PARTS = (node, algorithms, half_precision, addresses, network)
+PARTS = (patterns, node, algorithms, half_precision, addresses, network)
 COMMON_OPTIONS = {"out", "json", "environments", "torch", "peers"}
 
 
@@ -50,7 +50,7 @@ def measure(draft: Draft[AllreducePart], asked: peer_report.PeerSelection, secon
 
 all_ = peer_report.peer_subcommand(
     "all",
-    "Run five all-reduce benchmarks with their default options: node, algorithms, halves, addresses and network.",
+    "Run six all-reduce benchmarks with their default options: calls, node, algorithms, halves, addresses and network.",
     measure,
     click.option(
         "--seconds",

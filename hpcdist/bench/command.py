@@ -7,6 +7,10 @@ import click
 from hpcdist.util.lazy_group import LazyGroup
 
 SUBCOMMANDS = {
+    "calls": (
+        "hpcdist.bench.allreduce.patterns:command",
+        "Compare blocking calls in common patterns with MPI and Gloo.",
+    ),
     "node": (
         "hpcdist.bench.allreduce.node:command",
         "Compare single-node all-reduce with MPI libraries and Gloo.",
@@ -71,7 +75,7 @@ SUBCOMMANDS = {
         "Compare the controller runtime with Ray, Dask and Monarch.",
     ),
     "overhead": ("hpcdist.bench.overhead.report:command", "Measure how much checkpointing slows down training."),
-    "all": ("hpcdist.bench.all_reports:all_", "Run the five all-reduce benchmarks with default options."),
+    "all": ("hpcdist.bench.all_reports:all_", "Run the six all-reduce benchmarks with default options."),
     "table": ("hpcdist.bench.all_reports:table", "Regenerate Markdown and figures from stored JSON results."),
 }
 

@@ -74,7 +74,8 @@ class HostCall:
     @property
     def signature(self) -> Signature:
         """The arguments that must be equal on all ranks."""
-        count, counts = self.count, None
+        count = self.count
+        counts: tuple[int, ...] | str | None = None
         if self.starts:
             exchanged = self.collective == "alltoall"
             count, counts = (0, PER_RANK) if exchanged else (count, tuple(np.diff(self.starts[0]).tolist()))
@@ -145,7 +146,7 @@ def validated(given: Arguments, transport: MpiTransport) -> HostCall | PlannedCa
         raise InvalidCallError(f"{given.collective} needs out, an array for the result")
     if form.out:
         _check_array("out", out, given.collective, True)
-    dtype = (buffer if form.buffer else out if form.out else np.empty(0, np.uint8)).dtype
+    dtype = next((array.dtype for array in (buffer, out) if array is not None), np.dtype(np.uint8))
     call = HostCall(given.collective, dtype, str(given.op), str(algorithm), int(root), form)
     own = _measure(call, given, buffer, out, transport)
     _attach(call, buffer, out, own)

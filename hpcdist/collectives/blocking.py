@@ -107,13 +107,15 @@ class BlockingCalls:
         enter: Compiled function of (address of an entry, id of `buffer`, id of `out`); see `entry_loops.enter`.
     """
 
-    def __init__(self, transport: MpiTransport) -> None:
+    def __init__(self, transport: MpiTransport, zero_copy: bool = True) -> None:
         """Agree on compiled code and on shared memory. Collective.
+
+        Without `zero_copy`, arrays from `hpcdist.empty` are treated like all others.
 
         Raises:
             AgreedError: On all ranks, if HPCDIST_COMPILED is invalid or cannot be satisfied on some rank.
         """
-        self.transport = transport
+        self.transport, self._zero_copy = transport, zero_copy
         compiled, not_bounced, probes = _agree_on_means(transport)
         bounce = None if not_bounced else pool_of(transport).bounce_buffers({BOUNCE_BUFFER: shared.NBYTES})[0]
         self.executor = UnboundExecutor(transport, compiled, bounce)
@@ -179,13 +181,18 @@ class BlockingCalls:
         """Return the arguments for a bound plan if the call needs one, or gains from one."""
         if isinstance(call, PlannedCall):
             return call
-        if call.collective != "allreduce" or not (call.algorithm == AUTO or is_shared(call.algorithm)):
+        if not self._may_be_zero_copy(call):
             return None
         assert call.target is not None
         needs_zero_copy = call.algorithm != AUTO and not self.executor.buffers
         if needs_zero_copy or (call.target.nbytes >= ZERO_COPY_FROM and memory_of(call.target)):
             return PlannedCall(call.signature, call.source, None if call.form.in_place else call.target)
         return None
+
+    def _may_be_zero_copy(self, call: HostCall) -> bool:
+        return (
+            self._zero_copy and call.collective == "allreduce" and (call.algorithm == AUTO or is_shared(call.algorithm))
+        )
 
     def _attempt_program(self, call: HostCall, given: Arguments) -> bool:
         kind = CallKind(call.collective, call.dtype, call.op, call.algorithm, call.root)
@@ -256,8 +263,7 @@ class BlockingCalls:
         except TypeError:  # a schedule with a list of steps is not hashable
             return
         if entry is None:
-            may_be_zero_copy = call.collective == "allreduce" and (call.algorithm == AUTO or is_shared(call.algorithm))
-            zero_copy_from = ZERO_COPY_FROM // call.dtype.itemsize if may_be_zero_copy else 1 << 62
+            zero_copy_from = ZERO_COPY_FROM // call.dtype.itemsize if self._may_be_zero_copy(call) else 1 << 62
             where = self.executor.address, self.transport.rank, self.transport.size
             entry = self.entries[key] = Entry(*where, call.dtype.itemsize, call.form, zero_copy_from)
         entry.add(size_class.smallest, size_class.largest, size_class.program.stages[0].address)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import ctypes
 import os
 import secrets
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 _TOKEN = ctypes.c_uint64(secrets.randbits(64))
 
@@ -31,7 +31,8 @@ def own_probe() -> Probe:
 
 def reader_address() -> int:
     """Return the address of `process_vm_readv`, or 0 if the C library has no such function."""
-    return ctypes.cast(getattr(ctypes.CDLL(None), "process_vm_readv", None), ctypes.c_void_p).value or 0
+    function: Any = getattr(ctypes.CDLL(None), "process_vm_readv", None)
+    return ctypes.cast(function, ctypes.c_void_p).value or 0
 
 
 def can_read(probe: Probe) -> bool:

@@ -20,12 +20,14 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Hashable, Iterator
+from contextvars import ContextVar
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
 logger = logging.getLogger(__name__)
 
 PACKAGE = str(Path(__file__).parents[1])
+_DEFAULT_TIMEOUT = ContextVar("default watchdog timeout", default="60")
 
 
 class Watched(Protocol):
@@ -44,7 +46,7 @@ def timeout() -> float:
     Raises:
         ValueError: If HPCDIST_TIMEOUT is neither a non-negative number nor "off".
     """
-    text = os.environ.get("HPCDIST_TIMEOUT", "60")
+    text = os.environ.get("HPCDIST_TIMEOUT", _DEFAULT_TIMEOUT.get())
     if text.lower() == "off":
         return float("inf")
     try:
@@ -54,6 +56,16 @@ def timeout() -> float:
     if not seconds >= 0:
         raise ValueError(f"HPCDIST_TIMEOUT must be a number of seconds, 0 or 'off', not {text!r}.")
     return seconds or float("inf")
+
+
+@contextlib.contextmanager
+def only_on_request() -> Iterator[None]:
+    """Within a `with` block, start neither the watchdog nor its listener unless HPCDIST_TIMEOUT is set."""
+    token = _DEFAULT_TIMEOUT.set("off")
+    try:
+        yield
+    finally:
+        _DEFAULT_TIMEOUT.reset(token)
 
 
 def action() -> str:
@@ -141,16 +153,17 @@ class Watchdog:
         self._action = "warn"
         self._main, self._main_seen = _MainThread(), _Observation(None, 0.0, 0.0)
 
-    def watch(self, thing: Watched) -> None:
-        """Monitor `thing` until it is garbage-collected, starting the watchdog thread if necessary."""
+    def watch(self, thing: Watched) -> bool:
+        """Monitor `thing` until it is garbage-collected, and return True, unless the watchdog is disabled."""
         if self._thread is None:
             self._limit, self._action = timeout(), action()
             if self._limit == float("inf"):
-                return
+                return False
             self._thread = threading.Thread(target=self._poll, name="hpcdist watchdog", daemon=True)
             self._thread.start()
         with self._lock:
             self._watched[thing] = None
+        return True
 
     def _poll(self) -> None:
         while True:
@@ -231,10 +244,9 @@ def waiting(what: str | Callable[[], str]) -> Iterator[None]:
         what: Description of the wait, or a function that returns one. The function is called from the watchdog
             thread, and a change in its result counts as progress.
     """
-    if not hasattr(_waits, "wait"):
-        _waits.wait = _Wait()
-        WATCHDOG.watch(_waits.wait)
-    wait = _waits.wait
+    wait = getattr(_waits, "wait", None) or _Wait()
+    if not hasattr(_waits, "wait") and WATCHDOG.watch(wait):
+        _waits.wait = wait
     outer, wait.what = wait.what, what
     wait.entered += 1
     try:

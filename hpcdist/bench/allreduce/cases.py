@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import cache, cached_property, partial
 from mmap import PAGESIZE
 from pathlib import Path
 from typing import Any, Self
@@ -18,13 +18,34 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
+from hpcdist.bench.allreduce import other_collectives
 from hpcdist.bench.allreduce.links import Neighbours, network
 from hpcdist.bench.allreduce.ratios import link_bytes
 from hpcdist.bench.allreduce.record import AllreducePart
-from hpcdist.bench.allreduce.task import ADDRESSED, AUTO, CALL, COPY, KINDS, LIBRARY, RAW, REGISTERED, Task
+from hpcdist.bench.allreduce.task import (
+    ADDRESSED,
+    AUTO,
+    CALL,
+    COPY,
+    KINDS,
+    LIBRARY,
+    OTHER_COLLECTIVES,
+    RAW,
+    REGISTERED,
+    Task,
+)
 from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.bench.standalone import harness
-from hpcdist.bench.standalone.harness import TILE, Case, InputData, InterleavedCases, MpiRanks, fill, sums_in_place
+from hpcdist.bench.standalone.harness import (
+    TILE,
+    CallPatterns,
+    Case,
+    InputData,
+    InterleavedCases,
+    MpiRanks,
+    fill,
+    sums_in_place,
+)
 from hpcdist.collectives import calls
 from hpcdist.collectives.plan import Plan
 from hpcdist.errors import AgreedError
@@ -119,6 +140,9 @@ class SizeCases(InterleavedCases):
             return self._addressed(name, *ADDRESSED[name])
         if name in (AUTO, REGISTERED):
             return self._plan(name, "float32", name == REGISTERED)
+        side, _, variant = name.partition(", ")
+        if variant:
+            return self._blocking(name, side, variant)
         array, numbers = self._array("float32", False), self._numbers("float32")
         if name == RAW:
             return Case(name, self._raw(), numbers)
@@ -133,6 +157,23 @@ class SizeCases(InterleavedCases):
         return (
             Case(name, ways[name], numbers, array, array) if name in ways else self._plan(name, "float32", False, name)
         )
+
+    def _blocking(self, name: str, side: str, variant: str) -> Case:
+        """Set up a call pattern of all-reduce, or another collective, for hpcdist or the library."""
+        comm, numbers = self.comm, self._numbers("float32")
+        if variant in OTHER_COLLECTIVES:
+            return other_collectives.case_of(name, side, variant, comm, *self._divisible_arrays, numbers)
+        library, ours = partial(comm.Allreduce, MPI.IN_PLACE), partial(calls.allreduce, comm)
+        return self._patterns.case(name, variant, library if side == LIBRARY else ours)
+
+    @cached_property
+    def _patterns(self) -> CallPatterns:
+        return on_all(self.comm, partial(CallPatterns, self.count, self._numbers("float32")))
+
+    @cached_property
+    def _divisible_arrays(self) -> tuple[NDArray, NDArray]:
+        count = max(1, self.count // self.comm.size) * self.comm.size
+        return on_all(self.comm, lambda: (np.ones(count, np.float32), np.ones(count, np.float32)))
 
     def _plan(self, name: str, dtype: str, registered: bool, algorithm: str = "auto") -> Case:
         array = self._array(dtype, registered)

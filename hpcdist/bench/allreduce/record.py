@@ -13,7 +13,7 @@ from hpcdist.bench.harness.launch import HERE
 from hpcdist.util.sampling import Spread
 from hpcdist.util.sizes import format_bytes
 
-NETWORK, ALGORITHMS = "network", "algorithms"  # benchmarks that have one report part per cluster
+NETWORK, ALGORITHMS, CALLS = "network", "algorithms", "calls"  # benchmarks that have one report part per cluster
 COMMITS, AGAIN = "commits", "commits again"
 WRONG = Spread(nan, nan, nan, 0)  # sentinel that replaces a statistic of incorrect results
 
@@ -24,7 +24,7 @@ class Row(saved.Row):
     A "case" is a timed operation, such as an hpcdist algorithm or the library's own all-reduce.
 
     Attributes:
-        part: Benchmark: "node", "algorithms", "halves", "addresses", "commits", "commits again" or "network".
+        part: Benchmark: "calls", "node", "algorithms", "halves", "addresses", "commits", "commits again" or "network".
         place: `HERE` for the local machine, or a cluster name such as "200mbit, 2 racks, 100mbit to each".
         ranks: Number of ranks.
         round: Zero-based round in which the job ran.
@@ -138,6 +138,6 @@ def place_label(place: str) -> str:
 def part_of(name: str, place: str, ranks: int) -> str:
     """Return the name of the report section that holds the results of the benchmark `name`.
 
-    On virtual hosts, the `network` and `algorithms` benchmarks get one section per cluster (`place`) and rank count.
+    On virtual hosts, `network`, `algorithms` and `calls` get one section per cluster (`place`) and rank count.
     """
-    return f"{name}, {place}, {ranks} ranks" if name in (NETWORK, ALGORITHMS) and place != HERE else name
+    return f"{name}, {place}, {ranks} ranks" if name in (NETWORK, ALGORITHMS, CALLS) and place != HERE else name

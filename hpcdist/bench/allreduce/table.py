@@ -8,13 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 
-from hpcdist.bench.allreduce import by_algorithm, cells
+from hpcdist.bench.allreduce import by_algorithm, by_pattern, cells
 from hpcdist.bench.allreduce.cells import Cell, Column
 from hpcdist.bench.allreduce.compare import LIMIT, SLOWER, Group, Point, groups
 from hpcdist.bench.allreduce.ratios import TIE
 from hpcdist.bench.allreduce.record import (
     AGAIN,
     ALGORITHMS,
+    CALLS,
     COMMITS,
     NETWORK,
     WRONG,
@@ -99,6 +100,7 @@ def _groups(rows: Sequence[Row], figures: Mapping[str, str]) -> Iterator[str]:
     tables = TABLES_OF_THE_NETWORK if any(row.tuned for row in rows if row.part == NETWORK) else ""
     algorithms = [*groups(rows, ALGORITHMS)]
     on_hosts = [group for group in algorithms if group.place != HERE]
+    yield from _sections(groups(rows, CALLS), by_pattern.tables, (by_pattern.EXPLANATION,))
     yield from _sections(groups(rows, "node"), _node, figures=figures)
     yield from _sections([group for group in algorithms if group.place == HERE], _algorithms)
     yield from _sections(groups(rows, "halves"), _halves)

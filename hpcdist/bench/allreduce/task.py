@@ -18,6 +18,8 @@ REGISTERED = "registered"  # hpcdist: a plan bound to an array from `hpcdist.emp
 COPY = "memcpy"  # a copy of the buffer, by all ranks at the same time
 RAW = "raw TCP"  # a ring exchange of as many bytes as an all-reduce must send
 
+OTHER_COLLECTIVES = ("bcast", "reduce", "allgather", "reduce_scatter", "alltoall")
+
 ORDINARY = "ordinary"
 HALVES = ("float16", "bfloat16")
 KINDS = {  # case -> (type, kind of array)
@@ -33,9 +35,10 @@ ADDRESSES: dict[str, tuple[int, int | None]] = {  # name -> (input offset, outpu
 
 
 def addressed(case: str, name: str) -> str:
-    """Return the name under which the operation `case` is stored when it is timed at a given buffer alignment.
+    """Return the name under which the operation `case` is stored when it is timed in a given variant.
 
-    `name` gives the offset in bytes within a memory page, such as "16", or "16 to 1056" for input and output.
+    `name` is a call pattern, or an offset in bytes within a memory page, such as "16", or "16 to 1056" for input and
+    output.
     """
     return f"{case}, {name}"
 

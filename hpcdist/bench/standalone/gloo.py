@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import torch
 import torch.distributed as dist
-from harness import Case, InterleavedCases, float32s, task_of, write
+from harness import CallPatterns, Case, InterleavedCases, float32s, task_of, write
 
 TIMEOUT = timedelta(minutes=10)
 
@@ -54,6 +54,10 @@ def measure(nbytes: int, task: Any) -> dict[str, Any]:
         "library": Case("library", partial(dist.all_reduce, of_buffer), numbers, buffer, buffer),
         "memcpy": Case("memcpy", partial(of_target.copy_, of_buffer), numbers, buffer, target, copies=True),
     }
+    if named := [name for name in task.cases if name.startswith("library, ")]:
+        patterns = CallPatterns(buffer.size, numbers)
+        for name in named:
+            cases[name] = patterns.case(name, name.partition(", ")[2], lambda x: dist.all_reduce(torch.from_numpy(x)))
     turns.cases = [cases[name] for name in task.cases if name in cases]
     turns.check()
     return turns.found(turns.measure())

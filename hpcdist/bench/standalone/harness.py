@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from itertools import cycle
 from types import SimpleNamespace
 from typing import Any, NamedTuple, Protocol
 
@@ -19,6 +20,8 @@ from numpy.typing import NDArray
 TILE = 65521  # elements per tile; prime, so that a misplaced chunk fails verification
 SMALL, LARGEST = -100, 127  # base-2 exponents: the scale of the timed values, and the float32 maximum
 SUM_BITS = 24  # float32 represents integers of up to 24 bits exactly
+PATTERNS = SAME, IN_TURN, TEMPORARY, CHANGING = "same array", "arrays in turn", "temporary", "changing count"
+ARRAYS_IN_TURN, COUNTS = 40, 200
 
 
 class InputData(NamedTuple):
@@ -128,11 +131,40 @@ class Case:
     result: NDArray | None = None
     copies: bool = False  # the expected result is a copy of the input, not the sum
     plan: Any = None
+    verify: Callable[[], int] | None = None  # replaces the check of a sum: runs the call, counts incorrect elements
     wrong: int = 0
     seconds: float = 0.0  # duration of the verification call
     times: list[float] = field(default_factory=list)
     idle: list[float] = field(default_factory=list)  # seconds between draining the links and each sample
     cores: Cores = field(default_factory=Cores)
+
+
+class CallPatterns:
+    """Builds the cases that call an in-place all-reduce in the ways that programs do. All cases share their arrays."""
+
+    def __init__(self, count: int, numbers: InputData) -> None:
+        self._count, self._numbers = count, numbers
+        self._long = np.full(count + COUNTS, 0, np.float32)
+        arrays = ARRAYS_IN_TURN if count < 1 << 20 else ARRAYS_IN_TURN // 4
+        self._arrays = [self._long[:count], *(np.full(count, 0, np.float32) for _ in range(arrays - 1))]
+
+    def case(self, name: str, pattern: str, allreduce: Callable[[NDArray], object]) -> Case:
+        """Return a case for one of `PATTERNS`. Its first call, which is the verified one, reduces the case's buffer."""
+        first, long = self._arrays[0], self._long
+        arrays, counts = cycle(self._arrays), cycle(range(self._count, self._count + COUNTS))
+
+        def temporary() -> None:
+            case.result = first * 1
+            allreduce(case.result)
+
+        calls: dict[str, Callable[[], object]] = {
+            SAME: lambda: allreduce(first),
+            IN_TURN: lambda: allreduce(next(arrays)),
+            TEMPORARY: temporary,
+            CHANGING: lambda: allreduce(long[: next(counts)]),
+        }
+        case = Case(name, calls[pattern], self._numbers, first, first)
+        return case
 
 
 class InterleavedCases:
@@ -159,7 +191,7 @@ class InterleavedCases:
             if case.result is not None and case.result is not case.buffer:
                 case.result.fill(0)
             case.seconds = self.sample(case, 1)
-            found = 0
+            found = case.verify() if case.verify else 0
             if case.result is not None:
                 found = wrong(case.result, case.numbers.own if case.copies else case.numbers.sum)
             case.wrong = sum(self.ranks.gather(found))

@@ -2,13 +2,14 @@
 
 import math
 from collections import defaultdict
+from dataclasses import replace
 from itertools import combinations
 
 import numpy as np
 import pytest
 from matrix import WHOLE
 
-from hpcdist import algorithms, verify
+from hpcdist import ScheduleError, algorithms, verify
 from hpcdist.algorithms.binary_blocks import blocks
 from hpcdist.algorithms.double_binary_trees import best_blocks, height
 from hpcdist.schedule.algebra import mirror, owned_in_order, place, relabel, then
@@ -495,7 +496,8 @@ def test_a_schedule_on_a_finer_buffer_is_verified_and_needs_a_cut_for_each_chunk
 
 
 @pytest.mark.parametrize(
-    ("collective", "name"), [(collective, name) for collective, names in algorithms.BY_COLLECTIVE.items() for name in names]
+    ("collective", "name"),
+    [(collective, name) for collective, names in algorithms.BY_COLLECTIVE.items() for name in names],
 )
 def test_schedules_of_the_other_collectives_verify_for_every_root(collective, name):
     for size in range(1, 10):

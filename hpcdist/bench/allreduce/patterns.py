@@ -1,0 +1,89 @@
+"""`hpcdist bench calls`: blocking calls in the patterns that programs use, with default settings."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from hpcdist.bench.allreduce import peer_report
+from hpcdist.bench.allreduce.node import here
+from hpcdist.bench.allreduce.peer_report import PeerSelection
+from hpcdist.bench.allreduce.record import CALLS, AllreducePart, part_of
+from hpcdist.bench.allreduce.rounds import Rounds, RoundSettings
+from hpcdist.bench.allreduce.task import CALL, LIBRARY, OTHER_COLLECTIVES, Link, Samples, Task, addressed
+from hpcdist.bench.harness import options
+from hpcdist.bench.harness.draft import Draft
+from hpcdist.bench.harness.launch import Hosts
+from hpcdist.bench.harness.peers import NAMES, Peer
+from hpcdist.bench.standalone.harness import PATTERNS
+from hpcdist.cluster import plan
+
+PART = CALLS
+SIZES = "64,4KiB,64KiB,1MiB,16MiB"
+SECONDS = 300.0
+PAIRS = tuple((addressed(CALL, name), addressed(LIBRARY, name)) for name in (*PATTERNS, *OTHER_COLLECTIVES))
+SAMPLES = Samples(5, 21, 200, 2)
+ON_HOSTS, CASE_SECONDS, LEAST_ROUNDS = Samples(2, 9, 20, 1), 0.3, 3
+
+
+def cases(patterns: Sequence[str], peer: Peer) -> tuple[str, ...]:
+    """Return the names of the operations to time with the library `peer`. Gloo runs only its own all-reduce."""
+    if peer.mpi:
+        return tuple(addressed(side, name) for name in patterns for side in (LIBRARY, CALL))
+    return tuple(addressed(LIBRARY, name) for name in PATTERNS)
+
+
+def measure(
+    draft: Draft[AllreducePart],
+    asked: PeerSelection,
+    sizes: tuple[int, ...],
+    ranks: tuple[int, ...],
+    hosts: tuple[int, ...],
+    rate: int,
+    rounds: int,
+    seconds: float,
+    name: str,
+) -> None:
+    """Time all patterns on this machine for each count in `ranks`, and all-reduce's on each number of virtual `hosts`."""
+    if any(ranks):
+        part, found = asked.begin(draft, PART, NAMES)
+        for count in filter(None, ranks):
+            settings = RoundSettings(PART, count, rounds, rounds, seconds, PAIRS)
+            here(draft, part, found, settings, sizes, SAMPLES, partial(cases, (*PATTERNS, *OTHER_COLLECTIVES)))
+    for count in filter(None, hosts):
+        part, found = asked.begin(draft, part_of(PART, plan.format_rate(rate), count), NAMES)
+        settings = RoundSettings(PART, count, rounds, min(LEAST_ROUNDS, rounds), seconds, PAIRS)
+        task = Task(sizes, (), "", CASE_SECONDS, *ON_HOSTS, 0, Link(rate))
+        draft.on_hosts(part, plan.network(count, rate), name, partial(_on_hosts, draft, part, found, settings, task))
+
+
+def _on_hosts(
+    draft: Draft[AllreducePart],
+    part: AllreducePart,
+    found: Sequence[Peer],
+    asked: RoundSettings,
+    task: Task,
+    hosts: Hosts,
+) -> None:
+    Rounds(draft, part, hosts, found, asked, task, partial(cases, PATTERNS)).run()
+
+
+command = peer_report.peer_subcommand(
+    PART,
+    "Compare hpcdist's blocking calls with those of MPI libraries and Gloo, with default settings: all-reduce on one "
+    "array, on many arrays, on temporaries and with changing counts, and on this machine also the other collectives.",
+    measure,
+    options.sizes(SIZES),
+    options.numbers(
+        "--ranks", "2", "Comma-separated rank counts to run on this machine; 0 runs no local jobs.", none=True
+    ),
+    options.numbers(
+        "--hosts", "6", "Comma-separated numbers of virtual hosts; 0 runs no jobs on virtual hosts.", none=True
+    ),
+    options.rate("1gbit"),
+    options.rounds(
+        5, "Measurement rounds. On virtual hosts, a size stops after round 3 if it exceeds its time budget."
+    ),
+    options.seconds(SECONDS, "Approximate time budget in seconds per rank or host count."),
+    options.NAME,
+)
