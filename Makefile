@@ -33,11 +33,12 @@ Tests outside CI
   make test-soak       benchmark and report tests, and the cases that CI only samples
   make test-full       every combination of dtype, operator, algorithm and number of ranks
   make test-gpu        kernels and device buffers on real GPUs; needs CuPy
-  make soak            test-soak, then hours of seeded random calls and kills; writes to results/
+  make soak            test-soak, mpi4py's tests under the drop-in, then hours of random calls and kills
   make mutants         mutation testing; writes to results/
 Benchmarks; they write to results/, and those on virtual hosts need root
   make bench           all-reduce against Open MPI, MPICH, Intel MPI and Gloo; 4 hours, or set BENCH_SECONDS
-  make bench-overlap, bench-algorithms, bench-controller, bench-checkpoints, bench-gpu, crash-report, figures
+  make bench-dropin, bench-overlap, bench-algorithms, bench-controller, bench-checkpoints, bench-gpu
+  make crash-report, figures
 Variables: VENV=dir, PYTHON=python3.12, MPI=openmpi|mpich|none (use the cluster's MPI)
 endef
 
@@ -64,7 +65,7 @@ comma := ,
 $(STAMP): setup.cfg pyproject.toml
 	@echo "== Installing into $(VENV)"
 	@$(PYTHON) -m venv $(VENV)
-	@$(BIN)/python $(PIP) --no-compile --editable '.[digits,fast,test$(if $(filter-out none,$(MPI)),$(comma)$(MPI))]'
+	@$(BIN)/python $(PIP) --no-compile --editable '.[digits,test$(if $(filter-out none,$(MPI)),$(comma)$(MPI))]'
 	@touch $@
 
 $(VENV)/.installed-lint: $(STAMP)
@@ -77,7 +78,7 @@ TORCH_OPTIONS ?=
 $(TORCH)/.installed: setup.cfg pyproject.toml
 	$(PYTHON) -m venv $(TORCH)
 	$(TORCH)/bin/python $(PIP) --no-compile $(TORCH_OPTIONS) torch==2.13.0
-	$(TORCH)/bin/python $(PIP) --no-compile --editable '.[fast,openmpi,test]'
+	$(TORCH)/bin/python $(PIP) --no-compile --editable '.[openmpi,test]'
 	touch $@
 
 # MPICH has no ULFM, so it exercises the other way of tolerating rank failures.
@@ -260,11 +261,14 @@ test-torch: $(TORCH)/.installed
 
 # --- Long seeded runs; each writes to results/ ---
 
-.PHONY: soak mutants random-calls crash-report replica-trials fault-report worker-trials island-kills
-soak: test-soak random-calls crash-report replica-trials fault-report worker-trials island-kills
+.PHONY: soak mutants mpi4py-suite random-calls crash-report replica-trials fault-report worker-trials island-kills
+soak: test-soak mpi4py-suite random-calls crash-report replica-trials fault-report worker-trials island-kills
 
 mutants: $(STAMP)
 	$(BIN)/python tests/mutants.py --seed $(SEED) --out results/mutants
+
+mpi4py-suite: $(STAMP)
+	$(BIN)/python tests/mpi4py_suite.py
 
 random-calls: $(STAMP)
 	$(BIN)/python tests/random_calls.py --seconds 60 --seed $(SEED) --out results/random-calls
@@ -301,7 +305,7 @@ $(BENCH_PEERS): $(BENCH)/%/.installed: setup.cfg pyproject.toml
 	mkdir -p $(BENCH)
 	{ $(PYTHON) -m venv $(BENCH)/$* && \
 	  $(BENCH)/$*/bin/python $(PIP) $(PEER_$*) && \
-	  $(BENCH)/$*/bin/python $(PIP) --editable '.[fast]'; } > $(BENCH)/$*.log 2>&1 || \
+	  $(BENCH)/$*/bin/python $(PIP) --editable .; } > $(BENCH)/$*.log 2>&1 || \
 	    { rm -rf $(BENCH)/$*; cat $(BENCH)/$*.log; exit 1; }
 	touch $@
 
@@ -310,7 +314,7 @@ $(CLIENT_PEERS): $(BENCH)/%/.installed:
 	$(BENCH)/$*/bin/python $(PIP) $(PEER_$*)
 	touch $@
 
-.PHONY: bench bench-peers bench-overlap bench-algorithms bench-gpu bench-controller bench-checkpoints
+.PHONY: bench bench-peers bench-dropin bench-overlap bench-algorithms bench-gpu bench-controller bench-checkpoints
 bench-peers: $(BENCH_PEERS) $(TORCH)/.installed
 
 # BENCH_SECONDS is the approximate time for all measurements, on an otherwise idle machine.
@@ -321,6 +325,10 @@ bench: $(STAMP)
 	missed=0; $(HPCDIST) bench all --environments $(BENCH) --torch $(TORCH)/bin/python \
 	    $(if $(BENCH_SECONDS),--seconds $(BENCH_SECONDS)) || missed=1; \
 	    $(MAKE) --keep-going --jobs=1 bench-overlap bench-algorithms || missed=1; exit $$missed
+
+bench-dropin: $(STAMP)
+	set -e; for pair in 1 2 3 4 5; do for with in "" "-m hpcdist.dropin"; do printf '%-26s' "python $$with"; \
+	    $(HPCDIST) run -n 2 -- python $$with hpcdist/bench/standalone/resnet_gradients.py; done; done
 
 bench-overlap: $(STAMP)
 	$(call debian,tc,iproute2)

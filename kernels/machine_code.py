@@ -45,7 +45,7 @@ def code_of(module: str, name: str) -> Code:
     """Load the compiled function `name` of `hpcdist.<module>`, compiling it first if it is not cached.
 
     Raises:
-        ImportError: If the `fast` extra is not installed. A broken installation may raise other exceptions.
+        ImportError: If Numba is not installed. A broken installation may raise other exceptions.
     """
     from llvmlite.binding import JITLibraryBuilder
 

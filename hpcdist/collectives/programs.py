@@ -179,9 +179,8 @@ class Programs:
             return False
         size, nodes = self._transport.size, len(set(self._transport.topology))
         ruled = signature.call == "allreduce" and self.table and self.table.choose(size, nodes, signature.dtype, nbytes)
-        if signature.algorithm == AUTO and not ruled:
-            return nbytes <= by_size.RIDING
-        return decision.signature.algorithm == "recursive_doubling"
+        small = signature.algorithm == AUTO and not ruled and nbytes <= by_size.RIDING
+        return small or decision.signature.algorithm == "recursive_doubling"  # the algorithm of the check
 
     def _messages(self, decision: Decision, count: int, elements: Elements) -> MessageStage:
         transport = self._transport

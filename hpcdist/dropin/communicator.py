@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import atexit
+import ctypes
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from mpi4py import MPI
 
@@ -50,7 +51,7 @@ class _Routers(dict[int, "Router"]):
 class WrappedComm(MPI.Intracomm):
     """An intracommunicator whose blocking buffer collectives run on hpcdist where that is faster. See `wrap`.
 
-    `Dup`, `Split`, `Split_type` and `Create` return communicators of the same class.
+    `Dup`, `Idup`, `Split`, `Split_type`, `Create` and `Create_group` return communicators of the same class.
     """
 
     _routers: ClassVar[_Routers] = _Routers(always=False)
@@ -63,6 +64,22 @@ class WrappedComm(MPI.Intracomm):
     def __reduce__(self) -> Any:
         # mpi4py pickles the world by its name in `mpi4py.MPI`, which the launcher has rebound.
         return (_world, ()) if self is MPI.COMM_WORLD else super().__reduce__()
+
+    def Split(self, color: int = 0, key: int = 0) -> Self:
+        """See `MPI.Comm.Split`."""
+        return type(self)(_LIBRARY.Split(self, color, key))
+
+    def Split_type(self, split_type: int, key: int = 0, info: MPI.Info = MPI.INFO_NULL) -> Self:
+        """See `MPI.Comm.Split_type`."""
+        return type(self)(_LIBRARY.Split_type(self, split_type, key, info))
+
+    def Create(self, group: MPI.Group) -> Self:
+        """See `MPI.Comm.Create`."""
+        return type(self)(_LIBRARY.Create(self, group))
+
+    def Create_group(self, group: MPI.Group, tag: int = 0) -> Self:
+        """See `MPI.Intracomm.Create_group`."""
+        return type(self)(_LIBRARY.Create_group(self, group, tag))
 
     def Barrier(self) -> None:
         """See `MPI.Comm.Barrier`."""
@@ -156,7 +173,10 @@ def wrap(comm: MPI.Intracomm, *, always: bool = False) -> WrappedComm:
     """
     if not isinstance(comm, MPI.Intracomm):
         raise TypeError(f"comm must be an mpi4py intracommunicator, not {type(comm).__name__}.")
-    return AlwaysWrappedComm(comm) if always else WrappedComm(comm)
+    wrapped = AlwaysWrappedComm() if always else WrappedComm()
+    # Copy the handle directly: the copy constructor calls MPI, which the program may not have initialized yet.
+    ctypes.memmove(MPI._addressof(wrapped), MPI._addressof(comm), MPI._sizeof(comm))
+    return wrapped
 
 
 def replace_world(always: bool, report: bool) -> None:
@@ -165,8 +185,8 @@ def replace_world(always: bool, report: bool) -> None:
         counts = Report()
         atexit.register(counts.print_on_rank_0)
         WrappedComm._routers, AlwaysWrappedComm._routers = _Routers(False, counts), _Routers(True, counts)
-        blocking = [*_LIBRARY_ONLY, *(name for name in vars(WrappedComm) if name[0].isupper())]
-        for method in (*_LIBRARY_ONLY, *(f"I{name.lower()}" for name in blocking)):
+        nonblocking = {f"I{name.lower()}" for name in (*_LIBRARY_ONLY, *vars(WrappedComm))} & {*dir(_LIBRARY)}
+        for method in (*_LIBRARY_ONLY, *nonblocking):
             setattr(WrappedComm, method, _counted(method, counts))
     MPI.COMM_WORLD = wrap(MPI.COMM_WORLD, always=always)  # type: ignore[misc]
 

@@ -116,7 +116,9 @@ class Router:
 
     def _set_up(self) -> None:
         """Set hpcdist up on a private communicator, unless some rank serves too many already. Collective."""
-        self._usable = self._comm.allreduce(len(_served) < MAX_SERVED, MPI.LAND)
+        has_room = np.array([len(_served) < MAX_SERVED])
+        self._comm.Allreduce(MPI.IN_PLACE, has_room, MPI.LAND)
+        self._usable = bool(has_room[0])
         if not self._usable:
             return
         private: Any = self._comm.Split()  # unlike Dup, this does not call the program's attribute callbacks

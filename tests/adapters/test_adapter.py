@@ -33,6 +33,10 @@ def test_torch_modules_work_as_pipeline_stages(ranks):
     assert "equal" in run(ranks, Path(__file__).with_name("stage_job.py"))
 
 
+def test_collectives_accept_cpu_tensors():
+    assert "equal" in run(2, Path(__file__).with_name("tensors_job.py"))
+
+
 def test_distributed_example_matches_the_losses_of_the_single_process_example():
     alone, together = (
         re.findall(r"epoch (\d): loss (\S+)", run(ranks, SCRIPTS / name))

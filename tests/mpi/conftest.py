@@ -14,7 +14,7 @@ __all__ = ["comm", "pytest_collection_finish", "pytest_configure", "pytest_runte
 
 @pytest.fixture
 def lose_compiled_code(monkeypatch):
-    """Return a function that simulates an installation without the `fast` extra."""
+    """Return a function that simulates an installation without Numba."""
 
     def lose(patch=monkeypatch):
         patch.setitem(sys.modules, "llvmlite.binding", None)

@@ -339,3 +339,14 @@ def test_incorrect_schedule_gives_a_wrong_result_or_is_rejected(comm, monkeypatc
         return
     hpcdist.plan(comm, buffer, algorithm="shared" if where == "in place" else "direct")()
     assert not all(comm.allgather(bool((buffer == SIZE).all())))
+
+
+@pytest.mark.compiled
+@pytest.mark.parametrize("algorithm", ["shared", "direct"])
+@pytest.mark.parametrize("count", [5, 100_000])
+def test_blocking_call_executes_the_rows_of_its_schedule(comm, monkeypatch, algorithm, count):
+    right = algorithms.for_collective
+    monkeypatch.setattr(algorithms, "for_collective", lambda *arguments: without_a_row(right(*arguments)))
+    buffer = np.full(count, RANK)
+    hpcdist.bcast(comm, buffer, algorithm=algorithm)
+    assert set(buffer) == {1 if RANK == 1 else 0}  # the missing row is the one to rank 1

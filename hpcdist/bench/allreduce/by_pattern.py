@@ -16,9 +16,10 @@ from hpcdist.util.sizes import format_bytes
 EXPLANATION = f"""\
 Cells show the time of hpcdist's blocking call divided by that of the library's, with default settings and no selection
 table. Both sides use the same arrays, which are passed to mpi4py without a datatype. The all-reduce patterns are one
-reused array; {ARRAYS_IN_TURN} arrays in turn (a quarter as many from 4 MiB up); a temporary, whose creation is timed too; and {COUNTS}
-counts in turn, from the size shown upwards. Sizes are those of the whole array. The other collectives work in place,
-except all-to-all. hpcdist runs on the library that it is compared with; for Gloo, it runs on the first MPI library.
+reused array; {ARRAYS_IN_TURN} arrays in turn (a quarter as many from 4 MiB up); a temporary, whose creation is timed
+too; and {COUNTS} counts in turn, from the size shown upwards. Sizes are those of the whole array. The other collectives
+work in place, except all-to-all. hpcdist runs on the library that it is compared with; for Gloo, it runs on the first
+MPI library.
 """
 
 

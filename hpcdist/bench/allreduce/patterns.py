@@ -44,7 +44,7 @@ def measure(
     seconds: float,
     name: str,
 ) -> None:
-    """Time all patterns on this machine for each count in `ranks`, and all-reduce's on each number of virtual `hosts`."""
+    """Time all patterns on this machine for each count in `ranks`, and all-reduce's on each count of `hosts`."""
     if any(ranks):
         part, found = asked.begin(draft, PART, NAMES)
         for count in filter(None, ranks):

@@ -1,6 +1,6 @@
 """Zero-copy access to the shared-memory arrays of the other ranks on a node.
 
-Barriers use compiled flag polling if all ranks have Numba (the `fast` extra), and MPI messages otherwise.
+Barriers use compiled flag polling if all ranks have Numba, and MPI messages otherwise.
 HPCDIST_COMPILED=0 disables compiled code, and HPCDIST_COMPILED=1 requires it.
 """
 
