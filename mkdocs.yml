@@ -38,6 +38,7 @@ nav:
   - Collectives:
       - concepts.md
       - collectives.md
+      - dropin.md
       - algorithms.md
       - tuning.md
       - gpu.md
