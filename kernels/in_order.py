@@ -12,7 +12,7 @@ import numpy as np
 
 from hpcdist.kernels.loops import loop
 from hpcdist.kernels.machine_code import code_of
-from hpcdist.kernels.reduce import BITWISE, DTYPES, split_divisor
+from hpcdist.kernels.reduce import BITWISE, DTYPES, HALF_FLOATS, split_divisor
 
 # Field indices in a descriptor row
 ASIDE = 0  # address of a scratch buffer of PIECE elements
@@ -48,14 +48,18 @@ class Reduction:
         count: int,
         op: str,
         divisor: float = 1,
+        one_pass: bool = False,
     ) -> None:
         """Prepare to reduce the arrays at the addresses `sources` into those at `destinations`, each `count` long.
 
         The operation "avg" is a sum divided by `divisor`, and requires a floating-point dtype.
+
+        `one_pass` allows NumPy's loop for two sources, which is faster but may keep the other one of two NaNs.
         """
         self._scratch = np.empty(PIECE, np.complex128)  # the widest dtype
         op = "sum" if op in ("avg", "") else op
-        specialized = dtype.name in DTYPES and op not in BITWISE
+        one_pass = one_pass and len(sources) == 2 and divisor == 1 and dtype not in HALF_FLOATS
+        specialized = dtype.name in DTYPES and op not in BITWISE and not one_pass
         place, inner_loop = (OPS.index(op), (0, 0)) if specialized else (0, loop(op, dtype))
         parts = np.array(split_divisor(divisor)).view(np.int64)
         fields = [self._scratch.ctypes.data, len(sources), len(destinations), count, place, *parts]

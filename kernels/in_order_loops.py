@@ -161,6 +161,12 @@ def with_numpy_loop(row: int) -> int:
     """Reduce two or more arrays with the NumPy inner loop that the descriptor at `row` names, and return 0."""
     fields = words_at(row)
     sources, total, itemsize = fields[SOURCES], fields[ASIDE], fields[STEPS]
+    if sources == 2 and fields[DESTINATIONS] == 1:  # no intermediate result, so no scratch buffer
+        for array in range(3):
+            fields[ARRAYS + array] = fields[ADDRESSES + array]
+        fields[LENGTH] = fields[COUNT]
+        call(fields[LOOP], (row + 8 * ARRAYS, row + 8 * LENGTH, row + 8 * STEPS, fields[DATA]))
+        return 0
     for first in range(0, fields[COUNT], PIECE):
         skip = first * itemsize
         fields[LENGTH], fields[ARRAYS + 2] = min(PIECE, fields[COUNT] - first), total

@@ -213,6 +213,7 @@ ALIASES = {
     "collectives:release": "collectives.calls:release",
     "collectives.facts:OUTLIVED": "collectives.facts:FAULT_TOLERANT_JOB",
     "collectives.plan:__call__": "collectives.calls:plan",
+    "collectives.plan_cache:NAME": "executor.unbound.stage:CHECK_NAME",
     "controller.admin_server:Desk": "controller.admin_server:AdminServer",
     "controller.attach:look_up": "controller.attach:read_address",
     "controller.desk": "controller.admin_server",

@@ -25,9 +25,9 @@ from hpcdist.util import watchdog
 
 # The size in bytes (see `Request.nbytes`) above which hpcdist is faster, for each method that ever is. The limits are
 # ends of size classes, because the compiled entry of `Allreduce` serves every size of a class that it knows.
-ON_ONE_NODE = {"Allreduce": -1, "Reduce_scatter": 1 << 17, "Reduce_scatter_block": 1 << 15} | dict.fromkeys(
-    ("Allgather", "Alltoall", "Bcast", "Gather", "Reduce", "Scatter"), 1 << 20
-)
+ON_ONE_NODE = {"Allreduce": -1, "Reduce": 1 << 20, "Reduce_scatter": 1 << 17, "Reduce_scatter_block": 1 << 15}
+if MPI.get_vendor()[0] != "Intel MPI":  # which copies large blocks up to twice as fast
+    ON_ONE_NODE |= dict.fromkeys(("Allgather", "Alltoall", "Bcast", "Gather", "Scatter"), 1 << 20)
 BETWEEN_NODES = {"Allreduce": 1 << 16}
 
 MAX_SERVED = 64  # communicators per process; each takes up to three of the library's, of which MPICH has 2048

@@ -20,6 +20,8 @@ NEED_MPI = (
     "bench.asynchrony.ranks",
     "bench.asynchrony.runs",
     "bench.allreduce.cases",
+    "bench.allreduce.other_collectives",
+    "bench.standalone.resnet_gradients",
     "bench.compression.ranks",
     "bench.controller.kills",
     "bench.controller.ranks",
@@ -61,11 +63,13 @@ NEED_MPI = (
     "controller.runs",
     "controller.start",
     "doctor",
+    "dropin",
     "executor.intranode.bounce_buffers",
     "executor.intranode.capability",
     "executor.intranode.gpu_peer_memory",
     "executor.intranode.in_place",
     "executor.progress_thread",
+    "executor.unbound",
     "faults.injection.job",
     "faults.replication.replicated",
     "faults.quorum_group",
@@ -177,7 +181,7 @@ print(len(SUBCOMMANDS))
     [
         (["swep"], "there is no subcommand 'swep'; did you mean 'sweep'?"),
         (["bench", "overhed"], "there is no subcommand 'overhed'; did you mean 'overhead'?"),
-        (["bench", "xyz"], "there is no subcommand 'xyz'; choose from node, network, "),
+        (["bench", "xyz"], "there is no subcommand 'xyz'; choose from calls, node, network, "),
     ],
 )
 def test_misspelled_subcommand_is_rejected_with_a_suggestion(words, said):

@@ -40,9 +40,9 @@ BEGIN, ADVANCE, RUN = (("executor.intranode.bounce_loops", name) for name in ("b
 PENDING, DONE = range(2)  # return codes
 
 
-def reduction(dtype: np.dtype, size: int, op: str) -> Reduction:
+def reduction(dtype: np.dtype, size: int, op: str, one_pass: bool = False) -> Reduction:
     """Create the kernel that reduces one array from each of `size` ranks. The array addresses are filled in later."""
-    return Reduction(dtype, [0] * size, [0], 0, op, size if op == "avg" else 1)
+    return Reduction(dtype, [0] * size, [0], 0, op, size if op == "avg" else 1, one_pass)
 
 
 def job(

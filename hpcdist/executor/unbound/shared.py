@@ -98,7 +98,7 @@ class DirectStage(Stage):
         kept = schedule.supplied_by(rank) & schedule.delivered_to(rank) & bool(schedule.steps)
         kept[reduced + [row.dst_chunk for row in received]] = False
         self._buffers, self.single_copy = buffers, single_copy
-        self._reduction = bounce_job.reduction(elements.dtype, size, elements.op) if reduced else None
+        self._reduction = bounce_job.reduction(elements.dtype, size, elements.op, single_copy) if reduced else None
         lane = min(MAX_LANE, PIECE // lanes // CHECK_HEADER * CHECK_HEADER)
         words = [lanes, lane, len(sent), len(received), int(kept.argmax()) if kept.any() else NO_CHUNK]
         if self._reduction:

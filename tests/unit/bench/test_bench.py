@@ -22,6 +22,7 @@ from hpcdist.bench.allreduce import (
     half_precision,
     network,
     node,
+    patterns,
     table,
     tuning,
 )
@@ -755,7 +756,7 @@ def test_invalid_arguments_are_rejected(tmp_path, words, said):
 
 def test_all_subcommand_divides_its_time_budget_among_parts(tmp_path, monkeypatch):
     given = {}
-    for part in (node, algorithms, half_precision, addresses, network):
+    for part in (patterns, node, algorithms, half_precision, addresses, network):
         monkeypatch.setattr(
             part, "measure", lambda draft, beside, part_name=part.PART, **asked: given.update({part_name: asked})
         )

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-PROGRAM = "from hpcdist.transport.mpi import _library; print(_library().yields)"
+PROGRAM = "from hpcdist.transport.mpi import native_library; print(native_library().yields)"
 
 
 @pytest.mark.sampled

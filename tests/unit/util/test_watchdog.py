@@ -210,7 +210,7 @@ def test_a_watched_object_is_not_kept_alive():
 
 def test_a_changed_description_counts_as_progress(monkeypatch):
     watched, steps = [], [1]
-    monkeypatch.setattr(watch.WATCHDOG, "watch", watched.append)
+    monkeypatch.setattr(watch.WATCHDOG, "watch", lambda wait: not watched.append(wait))
 
     def a_thread_of_its_own():
         with waiting(lambda: f"in step {steps[-1]}"):
@@ -227,7 +227,7 @@ def test_a_changed_description_counts_as_progress(monkeypatch):
 
 def test_a_nested_wait_is_tracked_separately_and_removed_at_its_end(monkeypatch):
     watched = []
-    monkeypatch.setattr(watch.WATCHDOG, "watch", watched.append)
+    monkeypatch.setattr(watch.WATCHDOG, "watch", lambda wait: not watched.append(wait))
 
     def a_thread_of_its_own():
         with waiting("outer"):
