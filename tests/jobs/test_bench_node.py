@@ -146,3 +146,12 @@ def _is_ours(path, folder):
         return folder in path.read_text()
     except OSError:
         return False
+
+
+def test_calls_benchmark_verifies_and_pairs_every_pattern(tmp_path, places):
+    command = [*BENCH, "calls", *places, "--hosts", "0", "--sizes", "64,100KiB", "--rounds", "1", "--seconds", "0"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    report = read(tmp_path / "out" / "bench.json", AllreducePart)
+    assert (len(report.rows), report.wrong) == (2, []), done.stderr
+    assert all(len(row.ratios) == 9 and len(row.wrong) == 18 for row in report.rows)
+    assert "| allreduce, changing count |" in (tmp_path / "out" / "bench.md").read_text()
