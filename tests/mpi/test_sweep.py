@@ -133,7 +133,7 @@ def test_pingpong_is_validated_and_reports_one_way_time(folder, capsys, monkeypa
 
 
 def test_plan_of_an_unknown_collective_is_rejected():
-    with pytest.raises(ArgumentError, match="no collective 'gather'; choose from allreduce, "):
+    with pytest.raises(ArgumentError, match="no collective 'gather' for plans; choose from allreduce, "):
         plan(WORLD, np.zeros(4), collective="gather", algorithm="ring")
 
 
