@@ -87,7 +87,7 @@ def existing_calls_of(comm: MPI.Intracomm) -> BlockingCalls | None:
 
 
 class _Answer(NamedTuple):
-    """What a rank reports after a failed same-call check."""
+    """A rank's report after a failed same-call check."""
 
     signature: Signature | None
     problem: str | None = None

@@ -19,7 +19,7 @@ from hpcdist.transport.shared_memory import Memory
 
 
 class Holds(IntEnum):
-    """Which elements of a collective's whole array an argument holds on this rank."""
+    """The elements of a collective's whole array that an argument holds on this rank."""
 
     NOTHING = 0  # the argument is ignored
     WHOLE = 1
@@ -27,7 +27,7 @@ class Holds(IntEnum):
 
 
 class Form(NamedTuple):
-    """What a blocking call expects of this rank's two array arguments.
+    """The roles of this rank's two array arguments in a blocking call.
 
     Attributes:
         buffer: The elements that `buffer` holds.
