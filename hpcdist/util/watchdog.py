@@ -122,10 +122,12 @@ class _MainThread:
         frame = sys._current_frames().get(threading.main_thread().ident or 0)
         if frame is None or not frame.f_code.co_filename.startswith(PACKAGE):
             return None
+        path, position = frame.f_code.co_filename, (id(frame), frame.f_lasti)
         number = frame.f_lineno or 0  # None for an instruction that has no source line
-        line = linecache.getline(frame.f_code.co_filename, number).strip()
-        self._where = f"{frame.f_code.co_filename[len(PACKAGE) :]}, line {number}: {line}"
-        return None if "sleep(" in line else (id(frame), frame.f_lasti)
+        del frame  # reading the file lets the main thread run, and the frame would keep its arrays alive
+        line = linecache.getline(path, number).strip()
+        self._where = f"{path[len(PACKAGE) :]}, line {number}: {line}"
+        return None if "sleep(" in line else position
 
     def describe(self) -> str:
         """Return the process ID and the source line at which the main thread was last seen."""

@@ -1,6 +1,7 @@
 """Blocking calls on host arrays: results, reuse of programs, and errors, over each way of moving the data."""
 
 import gc
+import linecache
 import random
 import re
 import threading
@@ -195,7 +196,9 @@ def test_calls_keep_no_array_alive_and_memory_stays_flat(comm, medium):
     try:
         calls(300 if medium == "python" else 2000)
         gc.collect()
-        assert tracemalloc.get_traced_memory()[0] < 20_000
+        # The watchdog's thread loads a source file the first time that it happens to find the main thread in it.
+        held = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(False, linecache.__file__)])
+        assert sum(trace.size for trace in held.traces) < 20_000
     finally:
         tracemalloc.stop()
 
