@@ -78,7 +78,7 @@ TORCH_OPTIONS ?=
 $(TORCH)/.installed: setup.cfg pyproject.toml
 	$(PYTHON) -m venv $(TORCH)
 	$(TORCH)/bin/python $(PIP) --no-compile $(TORCH_OPTIONS) torch==2.13.0
-	$(TORCH)/bin/python $(PIP) --no-compile --editable '.[openmpi,test]'
+	$(TORCH)/bin/python $(PIP) --no-compile --editable '.[openmpi,test]' expecttest
 	touch $@
 
 # MPICH has no ULFM, so it exercises the other way of tolerating rank failures.

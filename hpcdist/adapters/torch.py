@@ -1,118 +1,101 @@
-"""Data-parallel training of PyTorch models, with the gradient all-reduce overlapped with the backward pass.
-
-Gradients are stored in one flat buffer per dtype. After the backward pass, each parameter's `.grad` is a view into it.
-"""
+"""Data-parallel training of PyTorch models in mpi4py programs, without `torch.distributed`."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import weakref
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import cache, partial
 from typing import Any
 
-import ml_dtypes
-import numpy as np
 import torch
 from mpi4py import MPI
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from hpcdist.gradients.buckets import DEFAULT, buckets_of
-from hpcdist.gradients.reducer import Reducer
-from hpcdist.mpi.collective_errors import agree_on, on_all
-from hpcdist.optim.layers import layers_of
+from hpcdist.adapters.backend.engine import Engine
+from hpcdist.adapters.gradient_averager import NO_RANK, GradientAverager, Status, in_backward
+from hpcdist.adapters.replication import broadcast_optimizer, broadcast_tensors, check_alike
+from hpcdist.collectives.programs import identity_of
+from hpcdist.errors import AgreedError
+from hpcdist.gradients.buckets import DEFAULT
+from hpcdist.mpi.collective_errors import agree_on
 
 Parameters = dict[str, torch.nn.Parameter]
+Optimizer = torch.optim.Optimizer
+
+_OPEN: list[weakref.ref[Distributed]] = []  # in the order of construction, which is the same on all ranks
 
 
 class Distributed:
-    """Data-parallel training for a PyTorch model: the optimizer uses gradients averaged over all ranks.
+    """Data-parallel training for a PyTorch model: gradients are averaged over all ranks, as by DDP.
 
-    Construction and every optimizer step are collective over `comm`. Construction broadcasts rank 0's parameters and
-    buffers, and installs hooks on the model and the optimizer. Give each rank its own samples. If the local batches
-    have equal size, the averaged gradient is the gradient of the mean loss of the global batch.
+    Construction and every optimizer step are collective over `comm`. Construction broadcasts rank 0's parameters,
+    buffers and optimizer state. Give each rank its own samples. If the local batches have equal size, the averaged
+    gradient is the gradient of the mean loss of the global batch.
 
         model, optimizer = ...
         distributed = Distributed(MPI.COMM_WORLD, model, optimizer)
 
-    Unlike with DistributedDataParallel, gradients are not final when `backward()` returns. Call `wait()` before you
-    read, clip or unscale them. `optimizer.step()` waits automatically, and also after each call of its closure. A rank
-    with an empty batch must still call `optimizer.zero_grad()` and `optimizer.step()`. See docs/pytorch.md for the
-    known limitations.
+    The all-reduce overlaps with the backward pass and may outlast it. The first use of any `.grad` waits for it, so
+    clipping, `GradScaler` and further optimizers see final gradients. A rank with an empty batch must still call
+    `optimizer.step()`. See docs/pytorch-adapters.md.
 
     Args:
         comm: The data-parallel ranks.
         model: The model, on the CPU. Its structure must be the same on all ranks.
-        optimizer: The optimizer of the model's parameters.
+        optimizer: An optimizer of the model's parameters. Its other parameters, if any, are averaged too.
         bucket_bytes: The size in bytes of the gradient buckets that are all-reduced together; 0 for a single bucket.
         algorithm: The all-reduce algorithm; see `hpcdist.plan`.
+        blocking: Whether `backward()` itself waits for the all-reduce, as in DDP. Needed only by programs that keep
+            references to gradient tensors from one step to the next.
+        broadcast_buffers: Whether each step makes the buffers, such as BatchNorm statistics, equal on all ranks.
 
     Raises:
-        AgreedError: On all ranks, if the models differ between ranks or a tensor is not on the CPU.
-        ValueError: If a parameter has a dtype that the all-reduce does not support.
+        AgreedError: On all ranks, if the models differ between ranks, or a tensor is not on the CPU or has a dtype
+            that the all-reduce does not support.
     """
 
     def __init__(
         self,
         comm: MPI.Intracomm,
         model: torch.nn.Module,
-        optimizer: torch.optim.Optimizer,
+        optimizer: Optimizer,
         *,
         bucket_bytes: int = DEFAULT,
         algorithm: str = "auto",
+        blocking: bool = False,
+        broadcast_buffers: bool = True,
     ) -> None:
-        whole = {**dict(model.named_parameters()), **dict(model.named_buffers())}
-        on_all(comm, lambda: _check_on_cpu(whole))
-        forms = {name: (each.dtype, *each.shape, each.requires_grad) for name, each in whole.items()}
-        agree_on(comm, {"the number of parameters and buffers": len(whole), **forms})
-        for values in whole.values():
-            _broadcast_from_rank_0(comm, values)
-        trained = {name: each for name, each in model.named_parameters() if each.requires_grad}
-        self._parts = [
-            _DtypeGroup(
-                comm, {name: each for name, each in trained.items() if each.dtype == dtype}, bucket_bytes, algorithm
-            )
-            for dtype in dict.fromkeys(each.dtype for each in trained.values())
-        ]
-        self._averaged = False  # whether the current gradients have been averaged over all ranks
-        self._accumulating = False
-        self._hooks = [
-            parameter.register_post_accumulate_grad_hook(self._hook(part, name))
-            for part in self._parts
-            for name, parameter in part.parameters.items()
-        ]
-        self._hooks.append(optimizer.register_step_pre_hook(self._before_step))
+        self._model, self._optimizer, self._broadcasts_buffers = model, optimizer, broadcast_buffers
+        self._parameters: Parameters = {}
+        self._forms: dict[int, tuple[object, ...]] = {}  # by the id of each parameter
+        self._ceded: dict[int, torch.Tensor] = {}  # parameters that a later Distributed has taken over, by id
+        self._bucketed: set[int] = set()  # ids
+        self._stepped: set[int] = set()  # ids of the optimizers that have used the current gradients
+        self._anchors: list[Any] = []
+        check_alike(comm, {**dict(model.named_parameters()), **dict(model.named_buffers())})
+        check_alike(comm, parameters := self._find_parameters())
+        for other in _instances():
+            other._cede(comm, model)
+        self._engine = Engine(getattr(comm, "unwrapped", comm).Dup(), algorithm=algorithm)
+        weakref.finalize(self, self._engine.close).atexit = False
+        self._averager = GradientAverager(self._engine, bucket_bytes, blocking)
+        broadcast_tensors(self._engine, [*parameters.values(), *model.buffers()])
+        broadcast_optimizer(self._engine, optimizer)
+        self._attach(parameters)
+        _hook_optimizers()
+        _OPEN.append(weakref.ref(self))
 
-    def _hook(self, part: _DtypeGroup, name: str) -> Any:
-        def ready(parameter: torch.nn.Parameter) -> None:
-            self._averaged = False
-            if not self._accumulating:
-                part.send(name)
-
-        return ready
-
-    def _before_step(self, optimizer: torch.optim.Optimizer, given: Any, named: dict[str, Any]) -> Any:
-        """Average the gradients over all ranks before an optimizer step uses them.
-
-        If the step has a closure, wrap the closure so that the gradients are averaged after each call of it.
-        """
-        closure = given[1] if len(given) > 1 else named.get("closure")
-        if closure is None:
-            self.wait()
-            self._averaged = False  # a rank must join the next all-reduce even if it runs no backward pass
-            return None
-
-        def averaged() -> Any:
-            self._averaged = False
-            loss = closure()
-            self.wait()
-            return loss
-
-        return (given[0], averaged), {name: each for name, each in named.items() if name != "closure"}
+    # --- the public interface ---
 
     def wait(self) -> None:
-        """Block until the gradients are averaged over all ranks. Further calls before `optimizer.step()` do nothing."""
-        if not self._averaged:
-            for part in self._parts:
-                part.wait()
-            self._averaged = True
+        """Block until the gradients are averaged over all ranks. Further calls before `optimizer.step()` do nothing.
+
+        A rank that ran a backward pass need not call this, because any use of a `.grad` waits by itself.
+        """
+        if not self._averager.is_averaged:
+            self._meet(Status(is_waiting=True), None)
+            self._averager.mark_read()
 
     @contextmanager
     def accumulating(self) -> Iterator[None]:
@@ -120,78 +103,166 @@ class Distributed:
 
         Use it for all backward passes of a step except the last, like `DistributedDataParallel.no_sync()`.
         """
-        self._accumulating = True
+        before, self._averager.accumulating = self._averager.accumulating, True
         try:
             yield
         finally:
-            self._accumulating = False
+            self._averager.accumulating = before
 
     def close(self) -> None:
-        """Remove the hooks from the model and optimizer, and free the MPI resources. Collective.
+        """Remove the hooks from the model, and free the MPI resources. Collective.
 
         Afterwards each rank trains independently.
         """
-        for hook in self._hooks:
-            hook.remove()
-        for part in self._parts:
-            part.reducer.close()
+        self._attach({})
+        _OPEN[:] = [each for each in _OPEN if each() not in (None, self)]
+        self._engine.free()
 
+    # --- the set of parameters ---
 
-class _DtypeGroup:
-    """The model parameters of one dtype, their flat gradient buffer, and the `Reducer` that all-reduces that buffer."""
+    def _find_parameters(self) -> Parameters:
+        """Return the model's parameters, and those of the optimizer that belong to no other `Distributed`."""
+        found = {id(each): (name, each) for name, each in self._model.named_parameters()}
+        for number, group in enumerate(self._optimizer.param_groups):
+            for index, each in enumerate(group["params"]):
+                if id(each) not in found and not any(o is not self and id(each) in o._forms for o in _instances()):
+                    found[id(each)] = f"optimizer.param_groups[{number}]['params'][{index}]", each
+        return dict(pair for key, pair in found.items() if key not in self._ceded)
 
-    def __init__(self, comm: MPI.Intracomm, parameters: Parameters, bucket_bytes: int, algorithm: str) -> None:
-        self.parameters = parameters
-        self._sent: set[str] = set()  # parameters whose gradients were handed to the reducer
-        layers = layers_of({name: tuple(each.shape) for name, each in parameters.items()})
-        self.flat = torch.zeros(layers[-1].stop, dtype=next(iter(parameters.values())).dtype)
-        places = {layer.name: self.flat[layer.start : layer.stop] for layer in layers}
-        self._views = {name: places[name].view_as(parameter) for name, parameter in parameters.items()}
-        buckets = buckets_of(layers, self.flat.element_size(), bucket_bytes)
-        self.reducer = Reducer(comm, _as_numpy(self.flat), buckets, [{"algorithm": algorithm, "op": "avg"}])
+    def _attach(self, parameters: Parameters) -> None:
+        self._parameters, self._forms = parameters, _forms_of(parameters)
+        sparse = {id(each.weight) for each in self._model.modules() if _has_sparse_gradient(each)}
+        self._bucketed = {id(p) for p in parameters.values() if p.requires_grad or id(p) in self._bucketed}
+        dense = self._bucketed - sparse
+        self._averager.attach(parameters, [i for i, each in enumerate(parameters.values()) if id(each) in dense])
+        for anchor in self._anchors:
+            anchor.remove()
+        # Programs need not keep a reference to this object, so the parameters do.
+        trained = [each for each in parameters.values() if each.requires_grad]
+        self._anchors = [each.register_post_accumulate_grad_hook(lambda _, owner=self: None) for each in trained]
 
-    def send(self, name: str) -> None:
-        """Mark the local gradient of parameter `name` as final, so that its bucket can be all-reduced."""
-        parameter, view = self.parameters[name], self._views[name]
-        if parameter.grad is not view:  # PyTorch allocates a new `.grad` after `zero_grad()`
-            view.copy_(parameter.grad)
-            parameter.grad = view
-        self._sent.add(name)
-        self.reducer.ready(name)
+    def _cede(self, comm: MPI.Intracomm, model: torch.nn.Module) -> None:
+        """Leave the parameters of `model` to a new `Distributed` over `comm`."""
+        if shared := {id(each): each for each in model.parameters() if id(each) in self._forms}:
+            if comm.Compare(self._engine.comm) == MPI.UNEQUAL:
+                raise ValueError("the model already belongs to a Distributed over other ranks; close() that one first")
+            self._ceded |= shared
+            self._attach({name: each for name, each in self._parameters.items() if id(each) not in shared})
 
-    def wait(self) -> None:
-        """Block until all gradients are averaged over the ranks.
+    def _restructure(self, parameters: Parameters, status: Status) -> None:
+        """Adopt parameters that were added, converted or unfrozen since the last step. Collective."""
+        check_alike(self._engine.comm, parameters)
+        new = {name: each for name, each in parameters.items() if self._forms.get(id(each)) != _form_of(each)}
+        broadcast_tensors(self._engine, list(new.values()))
+        self._attach(parameters)
+        if new and status.lowest_reader != NO_RANK:
+            raise AgreedError(
+                f"{', '.join(new)} appeared after Distributed was created, and the gradients were used before these "
+                "were averaged; call wait() on all ranks right after you add or convert parameters"
+            )
+        if new:
+            self._averager.mark_local()
 
-        This includes gradients accumulated without communication, and those of parameters that only other ranks used.
+    # --- optimizer steps ---
+
+    def _meet(self, own: Status, optimizer: Optimizer | None) -> Status:
+        """Average all gradients. At a step of `optimizer`, also wait until all ranks are at theirs. Collective."""
+        if in_backward():
+            raise RuntimeError("Distributed does not support optimizer steps or wait() inside the backward pass")
+        buffers = dict(self._model.named_buffers()) if optimizer and self._broadcasts_buffers else {}
+        shapes = {name: _form_of(each) for name, each in buffers.items()}
+        rates = [float(group.get("lr") or 0) for group in optimizer.param_groups] if optimizer else []
+        parameters = self._find_parameters()
+        while True:
+            is_thawed = any(each.requires_grad and id(each) not in self._bucketed for each in parameters.values())
+            own = own._replace(restructured=is_thawed or _forms_of(parameters) != self._forms)
+            hashes = float(identity_of(shapes)), float(identity_of(rates))
+            repeats = not optimizer or not self._stepped or id(optimizer) in self._stepped
+            status, (same_shapes, same_rates) = self._averager.meet(own, hashes, repeats=repeats)
+            if status.restructured:
+                self._restructure(parameters, status)
+            elif not optimizer:
+                return status
+            elif not status.is_waiting:
+                break
+        if not same_rates:
+            agree_on(self._engine.comm, {"the optimizer's learning rate (is every scheduler in step?)": rates})
+        if not same_shapes:  # caches whose size depends on a rank's input are not replicas
+            everywhere = self._engine.comm.allgather(shapes)
+            buffers = {name: buffers[name] for name in shapes if all(e.get(name) == shapes[name] for e in everywhere)}
+        root = 0 if status.lowest_busy == NO_RANK else int(-status.lowest_busy)
+        broadcast_tensors(self._engine, list(buffers.values()), root)
+        return status
+
+    def _serves(self, optimizer: Optimizer) -> bool:
+        is_mine = any(id(each) in self._forms for group in optimizer.param_groups for each in group["params"])
+        return is_mine or (optimizer is self._optimizer and bool(self._forms))
+
+    def _evaluate(self, optimizer: Optimizer, closure: Callable[[], Any] | None) -> Any:
+        """Call a step's closure, if any, and average the gradients and the closure's loss. Collective.
+
+        Optimizers such as L-BFGS branch on the loss, so it must be the same on all ranks.
         """
-        for name, parameter in self.parameters.items():
-            if name not in self._sent and parameter.grad is not None:
-                self.send(name)
-        self.reducer.wait()
-        self._sent.clear()
-        for name, parameter in self.parameters.items():
-            if parameter.grad is None:
-                parameter.grad = self._views[name]
+        loss = None
+        if closure:
+            if self._averager.is_averaged:
+                self._averager.begin_step()
+                self._stepped.clear()
+            loss = closure()
+        is_tensor = isinstance(loss, torch.Tensor) and loss.numel() == 1 and loss.is_floating_point()
+        has_loss = is_tensor or isinstance(loss, float)
+        if not self._meet(Status(has_loss=has_loss), optimizer).has_loss:
+            return loss
+        value: Any = loss.detach() if is_tensor else loss  # type: ignore[union-attr]
+        total = torch.tensor([float(value), 1] if has_loss else [0, 0], dtype=torch.float64, device="cpu")
+        self._engine.run(partial(self._engine.collectives.allreduce, total, "sum"))
+        mean = (total[0] / total[1]).item()
+        return torch.full_like(value, mean) if is_tensor else mean if has_loss or loss is None else loss
+
+    def _end_step(self, optimizer: Optimizer) -> None:
+        if self._averager.rounds:
+            self._stepped.clear()
+        self._stepped.add(id(optimizer))
+        self._averager.begin_step()
 
 
-def _as_numpy(flat: torch.Tensor) -> np.ndarray:
-    """Return a NumPy array that shares the tensor's memory."""
-    if flat.dtype == torch.bfloat16:  # NumPy supports bfloat16 only through ml_dtypes
-        return flat.view(torch.int16).numpy().view(ml_dtypes.bfloat16)
-    return flat.numpy()
+def _instances() -> list[Distributed]:
+    return [instance for each in _OPEN if (instance := each())]
 
 
-def _check_on_cpu(tensors: dict[str, torch.Tensor]) -> None:
-    """Raise ValueError if any tensor is not on the CPU."""
-    away = next((name for name, each in tensors.items() if each.device.type != "cpu"), None)
-    if away:
-        raise ValueError(f"{away} is not in host memory; Distributed supports only CPU models, so call model.cpu()")
+@cache
+def _hook_optimizers() -> None:
+    """Hook the steps of all optimizers, because a model can have several, and later ones."""
+
+    @torch._disable_dynamo
+    def before(optimizer: Optimizer, given: tuple[Any, ...], named: dict[str, Any]) -> Any:
+        serving = [each for each in _instances() if each._serves(optimizer)]
+        closure = given[1] if len(given) > 1 else named.get("closure")
+        if not (serving and callable(closure)):
+            for instance in serving:
+                instance._evaluate(optimizer, None)
+            return None
+        for instance in serving:
+            closure = partial(instance._evaluate, optimizer, closure)
+        return ((given[0], closure, *given[2:]), named) if len(given) > 1 else (given, {**named, "closure": closure})
+
+    @torch._disable_dynamo
+    def after(optimizer: Optimizer, *_: object) -> None:
+        for instance in _instances():
+            if instance._serves(optimizer):
+                instance._end_step(optimizer)
+
+    register_optimizer_step_pre_hook(before)
+    register_optimizer_step_post_hook(after)
 
 
-def _broadcast_from_rank_0(comm: MPI.Intracomm, values: torch.Tensor) -> None:
-    """Broadcast a tensor from rank 0 in place. Collective over `comm`."""
-    with torch.no_grad():
-        whole = values.detach().contiguous()
-        raw = whole.reshape(-1).view(torch.uint8).numpy() if whole.numel() else np.empty(0, np.uint8)
-        comm.Bcast([raw, MPI.BYTE])
-        values.copy_(whole)
+def _form_of(tensor: torch.Tensor) -> tuple[object, ...]:
+    return tensor.dtype, tensor.shape
+
+
+def _forms_of(parameters: Parameters) -> dict[int, tuple[object, ...]]:
+    return {id(each): _form_of(each) for each in parameters.values()}
+
+
+def _has_sparse_gradient(module: torch.nn.Module) -> bool:
+    return isinstance(module, torch.nn.Embedding | torch.nn.EmbeddingBag) and bool(module.sparse)

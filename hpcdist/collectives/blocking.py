@@ -21,7 +21,7 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist.collectives.arguments import Arguments, HostCall, InvalidCallError, PlannedCall, validated
-from hpcdist.collectives.facts import FAULT_TOLERANT_JOB, NO_FLAGS, NOT_ONE_NODE, is_shared
+from hpcdist.collectives.facts import FAULT_TOLERANT_JOB, NO_FLAGS, NOT_ONE_NODE, Table, is_shared
 from hpcdist.collectives.plan_cache import PlanCache
 from hpcdist.collectives.programs import CallKind, Programs, SizeClass, identity_of
 from hpcdist.collectives.signature import Signature, compare
@@ -218,8 +218,8 @@ class BlockingCalls:
         call.copy_back()
         return True
 
-    def read_table(self) -> None:
-        """Read the selection table that HPCDIST_SELECTION names on rank 0, if any. Collective.
+    def read_table(self, selection: Table = None) -> None:
+        """Read rank 0's `selection`, or else the table that its HPCDIST_SELECTION names, if any. Collective.
 
         Raises:
             ArgumentError: On all ranks, if the table cannot be used.
@@ -227,8 +227,8 @@ class BlockingCalls:
         table = problem = None
         if self.transport.rank == 0:
             try:
-                table = load_selection(None)
-            except (OSError, ValueError) as error:
+                table = load_selection(selection)
+            except (OSError, TypeError, ValueError) as error:
                 problem = f"the selection table cannot be used: {error}"
         table, problem = self.transport.from_rank_0((table, problem), "receive the selection table")
         if problem:

@@ -1,6 +1,6 @@
-"""`python -m hpcdist.dropin [--always] [--report] script.py ARGS`: run a script with `MPI.COMM_WORLD` wrapped.
+"""`python -m hpcdist.dropin [--always] [--report] script.py ARGS`: run an mpi4py or PyTorch script on hpcdist.
 
-Neither MPI nor NumPy is imported before the script does so, because scripts configure both before importing them.
+MPI, NumPy and PyTorch are not imported before the script does so, because scripts configure them first.
 """
 
 from __future__ import annotations
@@ -12,6 +12,8 @@ from collections.abc import Sequence
 
 from mpi4py.run import run_command_line
 
+from hpcdist.dropin import torch_backend
+from hpcdist.mpi.torch_variables import from_launcher
 from hpcdist.util.import_hooks import after_import
 
 
@@ -19,8 +21,8 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m hpcdist.dropin",
         usage="%(prog)s [--always] [--report] (SCRIPT | -m MODULE | -c CODE) [ARGS ...]",
-        description="Run an unmodified mpi4py program with its blocking buffer collectives on hpcdist. "
-        "Pass the same options on all ranks.",
+        description="Run an unmodified program on hpcdist: the blocking buffer collectives of mpi4py, and the "
+        "torch.distributed groups that would use Gloo or MPI. Pass the same options on all ranks.",
         allow_abbrev=False,
     )
     parser.add_argument(
@@ -51,6 +53,8 @@ def main(arguments: Sequence[str]) -> None:
         replace_world(options.always, options.report)
 
     after_import("mpi4py.MPI", wrap_world)
+    after_import(torch_backend.C10D, torch_backend.redirect)
+    os.environ.update(from_launcher(os.environ) | dict(os.environ))
     run_command_line(program)
 
 

@@ -21,13 +21,15 @@ from hpcdist.transport import Library, Native, TransferError
 from hpcdist.transport.barrier import FlagBarrier
 
 BEFORE_YIELD = 1_000_000  # ns to spin before yielding the CPU; a process that yields may be rescheduled late
+BEFORE_RETURN = 50_000_000  # ns; the default patience, which lets Python handle signals
 LOOKS = 128  # polls of a message between two reads of the clock
 
 # The table consists of 64-bit words: a header, then one row per call. The header holds the current position, the
 # output arguments of C functions, and the addresses of MPI functions.
 POSITION, CALLS, SINCE, FLAG, COUNT, SECONDS, NANOSECONDS, ISEND, START, TEST, GET_COUNT, BYTE, STATUS = range(13)
 LOOKING, SPINNING = 13, 14  # polls between clock reads, and ns to spin before yielding the CPU
-HEAD = 15
+PATIENCE = 15  # ns of waiting for a message before returning to Python
+HEAD = 16
 
 # Opcodes (the first word of a row), with their operands.
 STARTS = 0  # request (a persistent receive)
@@ -145,6 +147,6 @@ def header_of(library: Library | None, status: np.ndarray) -> list[int]:
         library.test,
         library.get_count,
     )
-    words[BYTE], words[STATUS] = library.byte, address_of(status)
+    words[BYTE], words[STATUS], words[PATIENCE] = library.byte, address_of(status), BEFORE_RETURN
     words[LOOKING], words[SPINNING] = (1, 0) if library.yields else (LOOKS, BEFORE_YIELD)
     return words

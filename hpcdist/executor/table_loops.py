@@ -20,6 +20,7 @@ from hpcdist.executor.compiled import (
     ISEND,
     LOOKING,
     NANOSECONDS,
+    PATIENCE,
     PENDING,
     POSITION,
     REDUCES,
@@ -40,7 +41,6 @@ from hpcdist.kernels.native import call, inner, words_at
 from hpcdist.transport.barrier_flags import MAX_POLLS
 from hpcdist.transport.barrier_loops import all_there, job_at, raise_flag
 
-PATIENCE = 50_000_000  # ns of waiting before returning to Python, so that it can handle signals
 MONOTONIC = 1  # CLOCK_MONOTONIC on Linux
 
 _sched_yield: Any = types.ExternalFunction("sched_yield", types.int32())
@@ -61,7 +61,7 @@ def _is_late(table: int) -> bool:
     waited = now - head[SINCE]
     if waited >= head[SPINNING]:
         _sched_yield()
-    return waited > PATIENCE
+    return waited > head[PATIENCE]
 
 
 @inner

@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 import click
 
-from hpcdist.mpi import shm_cleanup, standard_input, supervisor
+from hpcdist.mpi import shm_cleanup, standard_input, supervisor, torch_variables
 from hpcdist.util.display import TERMINAL
 
 # Variables that a launcher sets for its ranks. SLURM_PROCID is left out because a batch script has it too.
@@ -245,17 +245,20 @@ def run(
 
         hpcdist run -n 4 -- python train.py
 
-    Environment variables that you have set are not overridden.
+    Each rank gets the variables that PyTorch scripts expect from torchrun: RANK, WORLD_SIZE, LOCAL_RANK,
+    LOCAL_WORLD_SIZE, MASTER_ADDR and MASTER_PORT. Environment variables that you have set are not overridden.
     """
     _refuse_inside_a_rank()
     launcher = find(mpirun)
     cores = len(os.sched_getaffinity(0))
     root = os.geteuid() == 0
+    command = tuple(torch_variables.with_rank(command))
     if not dry_run and (
         standard_input.is_redirected_here() if stdin is None else stdin and standard_input.can_reopen()
     ):
         command, stdin = tuple(standard_input.reading_on_rank_0(command)), False
     argv, variables = launch(launcher, ranks, command, cores, root=root, stdin=bool(stdin), survive=survive)
+    variables |= torch_variables.for_one_machine(ranks, os.environ)
     if dry_run:
         click.echo(shlex.join([*(f"{key}={value}" for key, value in variables.items()), *argv]))
         return

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import logging
 import os
 import sys
@@ -101,6 +102,8 @@ def abort_on_error() -> None:
 def _abort(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
     rank = MPI.COMM_WORLD.rank
     text = "".join(traceback.format_exception(kind, error, trace))
+    if isinstance(sys.stderr, io.StringIO):  # PyTorch's hook collects this one's output, to print it after it returns
+        sys.stderr = sys.__stderr__
     try:
         logger.error("hpcdist: rank %d ends the job:\n%s", rank, text)
         sys.stdout.flush()

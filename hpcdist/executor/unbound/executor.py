@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from hpcdist.algorithms import recursive_doubling
 from hpcdist.device.buffers import address_of
-from hpcdist.executor.compiled import COUNT, DONE, HEAD, PENDING, POSITION, WRONG_LENGTH, header_of
+from hpcdist.executor.compiled import COUNT, DONE, HEAD, PATIENCE, PENDING, POSITION, WRONG_LENGTH, header_of
 from hpcdist.executor.unbound import messages, shared
 from hpcdist.executor.unbound import state as words
 from hpcdist.executor.unbound.entry import check_array_layout
@@ -117,7 +117,24 @@ class UnboundExecutor:
         self._programs: WeakValueDictionary[int, CallProgram] = WeakValueDictionary()  # by the address of each stage
         self._bare_check = self.program([self.check_stage()], words.INVALID, "a blocking call")
         self.single_copy = False
+        self._rest: Callable[[Hashable], object] | None = None
         WATCHDOG.watch(self)
+
+    @property
+    def runs(self) -> int:
+        """The number of calls so far, including the running one. It is the same on ranks that are in step."""
+        return self._words[words.RUNS]
+
+    def wait_with(self, rest: Callable[[Hashable], object], poll_ns: int) -> None:
+        """Call `rest` whenever a call has polled in vain, which for a message means `poll_ns` nanoseconds.
+
+        `rest` gets a value that changes as the call advances. It may sleep, or raise an exception to abandon the call.
+        """
+        self._rest, self._words[PATIENCE] = rest, poll_ns
+
+    def _rest_once(self) -> None:
+        if self._rest:
+            self._rest((self._words[words.RUNS], self._words[words.STAGE], self._words[POSITION]))
 
     def allow_single_copy(self, probes: Sequence[Probe]) -> None:
         """Enable single-copy stages if every rank can read the memory of all others, given their probes. Collective."""
@@ -215,6 +232,7 @@ class UnboundExecutor:
         try:
             while code == PENDING:
                 self._drive_mpi()  # other ranks may be blocked in MPI until this rank makes progress
+                self._rest_once()
                 code = self._resume()
             if code not in (DONE, words.DIFFERENT):
                 raise self._error(code)
@@ -224,13 +242,13 @@ class UnboundExecutor:
         return code != words.DIFFERENT
 
     def _run_in_python(self, program: CallProgram, count: int, chunks: UnequalChunks | None) -> bool:
-        same = True
+        same, rest = True, self._rest_once if self._rest else None
         for stage in program.stages:
             assert isinstance(stage, MessageStage)
             self._words[words.STAGE] = stage.address
             even = near_equal(count, int(stage.table[words.CHUNKS]))
             starts = (chunks.source.tolist(), chunks.target.tolist()) if chunks else (even, even)
-            if not (same := PythonRun(stage, self.state, self.transport.comm, *starts)()):
+            if not (same := PythonRun(stage, self.state, self.transport.comm, *starts, rest)()):
                 break
         self._words[words.STAGE] = 0
         return same

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import numpy as np
 from mpi4py import MPI
@@ -39,9 +39,13 @@ class PythonRun:
         comm: MPI.Intracomm,
         source_starts: Sequence[int],
         target_starts: Sequence[int],
+        rest: Callable[[], object] | None = None,
     ) -> None:
-        """Prepare to run `stage` with the addresses in `state` and the given chunk offsets of the two buffers."""
-        self._stage, self._state, self._comm = stage, state, comm
+        """Prepare to run `stage` with the addresses in `state` and the given chunk offsets of the two buffers.
+
+        If `rest` is given, messages are polled and `rest` is called between polls.
+        """
+        self._stage, self._state, self._comm, self._rest = stage, state, comm, rest
         self._words: list[int] = state.tolist()
         words = self._words
         self._starts = {region: source_starts if region is Region.SOURCE else target_starts for region in Region}
@@ -95,7 +99,11 @@ class PythonRun:
     def _wait(self, started: int) -> None:
         if started in self._requests:
             (request, due), status = self._requests.pop(started), MPI.Status()
-            request.Wait(status)
+            if self._rest is None:
+                request.Wait(status)
+            else:
+                while not request.Test(status):
+                    self._rest()
             message = self._stage.program.instructions[started]
             if message.action is Action.RECEIVE and status.Get_count() != due:
                 raise TransferError.of(status.Get_count(), due, message.peer)

@@ -1,6 +1,7 @@
 """`hpcdist run`: the command line for each MPI, and errors before anything is started."""
 
 import os
+import shlex
 import sys
 from pathlib import Path
 
@@ -9,6 +10,7 @@ from click.testing import CliRunner
 
 from hpcdist.mpi import launcher
 from hpcdist.mpi.launcher import Launcher
+from hpcdist.mpi.torch_variables import with_rank
 
 INTRODUCTIONS = {
     "mpirun (Open MPI) 5.0.11\n\nReport bugs to https://www.open-mpi.org/community/help/": "Open MPI",
@@ -118,7 +120,9 @@ def test_dry_run_prints_the_command_line(machine, monkeypatch):
     machine({"/a/mpirun": "HYDRA build"}, "MPICH")
     monkeypatch.setattr(os, "execve", None)
     result = CliRunner().invoke(launcher.run, ["-n", "1", "--dry-run", "--", "python", "-c", "print(1)"])
-    assert result.output == "/a/mpirun -n 1 python -c 'print(1)'\n"
+    words = shlex.split(result.output)
+    assert "WORLD_SIZE=1" in words
+    assert words[words.index("/a/mpirun") :] == ["/a/mpirun", "-n", "1", *with_rank(["python", "-c", "print(1)"])]
 
 
 def test_launcher_is_executed_with_the_options_of_the_command(machine, monkeypatch):
@@ -129,7 +133,7 @@ def test_launcher_is_executed_with_the_options_of_the_command(machine, monkeypat
     ((path, argv, environment),) = calls
     assert (path, argv) == (
         "/a/mpirun",
-        ["/a/mpirun", "-n", "1", "hpcdist", "sweep", "-n", "5", "--json", "f"],
+        ["/a/mpirun", "-n", "1", *with_rank(["hpcdist", "sweep", "-n", "5", "--json", "f"])],
     )
     assert environment["PATH"].split(os.pathsep)[0] == str(Path(sys.executable).parent)
 
@@ -139,7 +143,7 @@ def test_options_after_the_command_belong_to_the_command(dashes, machine):
     machine({"/a/mpirun": "HYDRA build"}, "MPICH")
     command = [*dashes, "hpcdist", "show", "ring", "-n", "4", "--dry-run"]
     result = CliRunner().invoke(launcher.run, ["-n", "1", "--dry-run", *command])
-    assert result.output == "/a/mpirun -n 1 hpcdist show ring -n 4 --dry-run\n"
+    assert result.output.endswith(" hpcdist show ring -n 4 --dry-run\n")
 
 
 def test_user_environment_variables_are_not_overridden():

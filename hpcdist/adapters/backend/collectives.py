@@ -1,0 +1,179 @@
+"""Blocking collectives on CPU tensors. Contiguous tensors are used in place, and the others through a copy."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from mpi4py import MPI
+
+from hpcdist.adapters.backend.tensors import numpy_dtype, readable, view, writable, write
+from hpcdist.collectives import calls
+
+Tensor = torch.Tensor
+Counts = Sequence[int] | None
+
+
+class TensorCollectives:
+    """The collectives of one communicator. Data that is only moved is sent as bytes, so it may have any dtype.
+
+    Args:
+        comm: The ranks.
+        algorithm: The all-reduce algorithm; see `hpcdist.plan`.
+    """
+
+    def __init__(self, comm: MPI.Intracomm, algorithm: str = "auto") -> None:
+        self.comm, self.algorithm = comm, algorithm
+        self.rank, self.size = comm.rank, comm.size
+
+    # --- reductions ---
+
+    def allreduce(self, tensor: Tensor, op: str) -> None:
+        """Reduce `tensor` over all ranks, in place. A sparse tensor supports "sum" and "avg"."""
+        if tensor.is_sparse:
+            self._allreduce_sparse(tensor, op)
+            return
+        data = readable(tensor)
+        calls.allreduce(self.comm, view(data, numpy_dtype(data)), op, self.algorithm)
+        write(tensor, data)
+
+    def _allreduce_sparse(self, tensor: Tensor, op: str) -> None:
+        own = tensor.detach().coalesce()
+        shapes = torch.empty((self.size, 1 + own.dim()), dtype=torch.int64, device="cpu")
+        self.allgather(shapes, torch.tensor([own._nnz(), *own.shape], device="cpu"))
+        if (shapes[:, 1:] != shapes[0, 1:]).any():
+            raise RuntimeError(f"the ranks' sparse tensors must have one shape, got {shapes[:, 1:].tolist()}")
+        lengths = shapes[:, 0].tolist()
+        indices, values = (self._concatenate(rows, lengths) for rows in (own.indices().T, own.values()))
+        total = torch.sparse_coo_tensor(indices.T, values, own.shape, device="cpu", check_invariants=False).coalesce()
+        with torch.no_grad():
+            tensor.copy_(total / self.size if op == "avg" else total)
+
+    def _concatenate(self, rows: Tensor, lengths: Sequence[int]) -> Tensor:
+        whole = rows.new_empty((sum(lengths), *rows.shape[1:]))
+        self.allgather(whole, rows, [length * rows.shape[1:].numel() for length in lengths])
+        return whole
+
+    def allreduce_many(self, tensors: Sequence[Tensor], op: str) -> None:
+        """All-reduce several tensors in place, with one call for the dense tensors of each dtype."""
+        for dtype in dict.fromkeys(each.dtype for each in tensors):
+            alike = [each for each in tensors if each.dtype == dtype]
+            if len(alike) == 1 or any(each.is_sparse for each in alike):
+                for each in alike:
+                    self.allreduce(each, op)
+            else:
+                whole = _joined(alike)
+                self.allreduce(whole, op)
+                _distribute(whole, alike)
+
+    def reduce(self, tensor: Tensor, op: str, root: int) -> None:
+        """Reduce `tensor` over all ranks into that of `root`. The other ranks' tensors are left unchanged."""
+        data = readable(tensor)
+        calls.reduce(self.comm, view(data, numpy_dtype(data)), op, root)
+        if self.rank == root:
+            write(tensor, data)
+
+    def reduce_scatter(self, out: Tensor, whole: Tensor, op: str, counts: Counts = None) -> None:
+        """Reduce `whole` over all ranks, and write this rank's part to `out`."""
+        target, dtype = writable(out), numpy_dtype(out)
+        first = sum(counts[: self.rank]) if counts else self.rank * out.numel()
+        source = _apart(readable(whole), target, -first)
+        calls.reduce_scatter(self.comm, view(source, dtype), op, out=view(target, dtype), counts=counts)
+        write(out, target)
+
+    def reduce_scatter_list(self, out: Tensor, parts: Sequence[Tensor], op: str) -> None:
+        """Reduce `parts[r]` over all ranks into the `out` of rank r. The parts may differ in size."""
+        self.reduce_scatter(out, _joined(parts), op, _unequal_counts(parts))
+
+    # --- moving data ---
+
+    def broadcast(self, tensor: Tensor, root: int) -> None:
+        """Overwrite `tensor` with that of `root`."""
+        data = readable(tensor) if self.rank == root else writable(tensor)
+        calls.bcast(self.comm, view(data), root)
+        if self.rank != root:
+            write(tensor, data)
+
+    def broadcast_many(self, tensors: Sequence[Tensor], root: int) -> None:
+        """Broadcast several tensors, with one call for each dtype."""
+        for dtype in dict.fromkeys(each.dtype for each in tensors):
+            alike = [each for each in tensors if each.dtype == dtype]
+            whole = _joined(alike)
+            self.broadcast(whole, root)
+            if self.rank != root:
+                _distribute(whole, alike)
+
+    def allgather(self, whole: Tensor, part: Tensor, counts: Counts = None) -> None:
+        """Concatenate the `part` of all ranks in `whole`. `part` may be a view of its place there."""
+        target = writable(whole)
+        first = sum(counts[: self.rank]) if counts else self.rank * part.numel()
+        source = _apart(readable(part), target, first)
+        calls.allgather(self.comm, view(source), out=view(target), counts=_in_bytes(counts, part))
+        write(whole, target)
+
+    def allgather_list(self, parts: Sequence[Tensor], part: Tensor) -> None:
+        """Copy the `part` of rank r to `parts[r]` on all ranks. The parts may differ in size."""
+        whole = _space_for(parts)
+        self.allgather(whole, part, _unequal_counts(parts))
+        _distribute(whole, parts)
+
+    def gather(self, parts: Sequence[Tensor], part: Tensor, root: int) -> None:
+        """Copy the `part` of rank r to `parts[r]` on `root`. The other ranks pass no `parts`."""
+        source, whole = readable(part), _space_for(parts) if parts else None
+        calls.gather(self.comm, view(source), None if whole is None else view(whole), root)
+        if whole is not None:
+            _distribute(whole, parts)
+
+    def scatter(self, out: Tensor, parts: Sequence[Tensor], root: int) -> None:
+        """Copy `parts[r]` of `root` to the `out` of rank r. The other ranks pass no `parts`."""
+        target, whole = writable(out), _joined(parts) if parts else None
+        calls.scatter(self.comm, None if whole is None else view(whole), view(target), root)
+        write(out, target)
+
+    def alltoall(self, out: Tensor, whole: Tensor, counts: Counts = None, out_counts: Counts = None) -> None:
+        """Send the r-th part of `whole` to rank r, and concatenate the received parts in `out`."""
+        target = writable(out)
+        source = _apart(readable(whole), target)
+        sent, received = _in_bytes(counts, whole), _in_bytes(out_counts, out)
+        calls.alltoall(self.comm, view(source), view(target), counts=sent, out_counts=received)
+        write(out, target)
+
+    def alltoall_list(self, outs: Sequence[Tensor], parts: Sequence[Tensor]) -> None:
+        """Send `parts[r]` to rank r, and receive `outs[r]` from it."""
+        received = _space_for(outs)
+        self.alltoall(received, _joined(parts), [each.numel() for each in parts], [each.numel() for each in outs])
+        _distribute(received, outs)
+
+    def barrier(self) -> None:
+        """Wait for all ranks."""
+        calls.barrier(self.comm)
+
+
+def _apart(source: Tensor, target: Tensor, in_place_at: int | None = None) -> Tensor:
+    """Return `source`, or a copy if it overlaps `target` without starting at that one's element `in_place_at`."""
+    offset = source.data_ptr() - target.data_ptr()
+    if -source.nbytes < offset < target.nbytes and offset / source.element_size() != in_place_at:
+        return source.detach().clone()
+    return source
+
+
+def _joined(parts: Sequence[Tensor]) -> Tensor:
+    return readable(torch.cat([each.detach().reshape(-1) for each in parts]))
+
+
+def _space_for(parts: Sequence[Tensor]) -> Tensor:
+    return torch.empty(sum(each.numel() for each in parts), dtype=parts[0].dtype, device="cpu")
+
+
+def _distribute(whole: Tensor, parts: Sequence[Tensor]) -> None:
+    for part, values in zip(parts, whole.split([each.numel() for each in parts]), strict=True):
+        write(part, values)
+
+
+def _unequal_counts(parts: Sequence[Tensor]) -> Counts:
+    counts = [each.numel() for each in parts]
+    return counts if len(set(counts)) > 1 else None
+
+
+def _in_bytes(counts: Counts, tensor: Tensor) -> Counts:
+    return counts and [count * tensor.element_size() for count in counts]

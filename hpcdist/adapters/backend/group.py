@@ -1,0 +1,341 @@
+"""The process group that PyTorch gets: it validates each call of `torch.distributed` and hands it to the engine."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from datetime import timedelta
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from mpi4py import MPI
+from torch._C._distributed_c10d import Backend
+
+from hpcdist.adapters.backend import checks
+from hpcdist.adapters.backend.engine import Engine
+from hpcdist.adapters.backend.entry import NAME
+from hpcdist.adapters.backend.rendezvous import communicator_of
+from hpcdist.adapters.backend.tensors import check_on_cpu
+from hpcdist.adapters.backend.waiting import FOREGROUND, Wait, seconds_of
+from hpcdist.adapters.backend.work import Work, completed
+from hpcdist.mpi.collective_errors import format_ranks
+
+Tensor = torch.Tensor
+Tensors = list[torch.Tensor]
+
+OPTIONS = ("algorithm", "selection")
+OLDEST_TORCH = (2, 13)
+TORCH = tuple(int(number) for number in torch.__version__.split(".")[:2])
+CPU = torch.device("cpu")
+
+_is_profiling = torch._C._autograd._profiler_enabled
+_untraced = torch._disable_dynamo  # torch.compile would otherwise trace into the methods that DDP calls
+
+
+def create(request: Any, options: Mapping[str, Any] | None) -> ProcessGroup:
+    """Create the process group that PyTorch requests. Collective over its members.
+
+    Args:
+        request: PyTorch's `_DistributedBackendOptions`.
+        options: The `pg_options` argument: a mapping that may have the keys "algorithm" and "selection".
+    """
+    if TORCH < OLDEST_TORCH:
+        raise RuntimeError(f"hpcdist's backend needs PyTorch 2.13 or later, but {torch.__version__} is installed")
+    if options is not None and not (isinstance(options, Mapping) and set(options) <= set(OPTIONS)):
+        raise ValueError(f"pg_options must be a dict with keys from {OPTIONS}, got {options!r:.80}")
+    if MPI.Query_thread() < MPI.THREAD_MULTIPLE:
+        raise RuntimeError("hpcdist's backend needs MPI_THREAD_MULTIPLE; keep the default mpi4py.rc.thread_level")
+    engine = Engine(communicator_of(request), seconds_of(request.timeout, math.inf), **(options or {}))
+    return ProcessGroup(engine, request)
+
+
+class Operations:
+    """The collectives and messages of c10d, under the names that PyTorch calls. Each returns a `Work`.
+
+    Attributes:
+        engine: Runs the operations.
+    """
+
+    def _attach(self, engine: Engine) -> None:
+        self.engine, self._on = engine, engine.collectives
+        self._rank, self._size = engine.collectives.rank, engine.collectives.size
+
+    def _start(self, name: str, action: Callable[[], object], outputs: Tensors, opts: Any) -> Work:
+        if _is_profiling():
+            action = partial(_profiled, name, action)
+        timeout = seconds_of(getattr(opts, "timeout", None), self.engine.timeout)
+        if getattr(opts, "asyncOp", True):
+            return self.engine.submit(action, outputs, timeout)
+        self.engine.run(action, timeout)
+        return completed(outputs)
+
+    # --- reductions ---
+
+    @_untraced
+    def allreduce(self, tensors: Tensors | Tensor, opts: Any = None, *, op: Any = None) -> Work:
+        """Reduce one tensor over all ranks, in place."""
+        tensor = checks.single(tensors, allow_sparse=True)
+        name = checks.operator_of(op or opts, [tensor])
+        return self._start("all_reduce", partial(self._on.allreduce, tensor, name), [tensor], opts)
+
+    @_untraced
+    def allreduce_coalesced(self, tensors: Tensors, opts: Any = None) -> Work:
+        """Reduce several tensors over all ranks, in place."""
+        check_on_cpu(tensors, allow_sparse=True)
+        action = partial(self._on.allreduce_many, list(tensors), checks.operator_of(opts, tensors))
+        return self._start("all_reduce", action, tensors, opts)
+
+    @_untraced
+    def reduce(self, tensors: Tensors | Tensor, opts: Any = 0, op: Any = None) -> Work:
+        """Reduce one tensor into that of the root."""
+        tensor = checks.single(tensors)
+        name = checks.operator_of(opts if hasattr(opts, "reduceOp") else op, [tensor])
+        action = partial(self._on.reduce, tensor, name, checks.root_of(opts, self._size))
+        return self._start("reduce", action, [tensor], opts)
+
+    @_untraced
+    def reduce_scatter(self, outputs: Tensors | Tensor, inputs: Any, opts: Any = None) -> Work:
+        """Reduce a list of one tensor per rank, and give each rank its own."""
+        out = checks.single(outputs)
+        parts = checks.per_rank(inputs, self._size, out, own=self._rank)
+        action = partial(self._on.reduce_scatter_list, out, parts, checks.operator_of(opts, [out]))
+        return self._start("reduce_scatter", action, [out], opts)
+
+    @_untraced
+    def reduce_scatter_single(self, output: Tensor, whole: Tensor, opts: Any = None) -> Work:
+        """Reduce one tensor, and give each rank an equal part."""
+        checks.part_of(output, whole, self._size)
+        action = partial(self._on.reduce_scatter, output, whole, checks.operator_of(opts, [output]))
+        return self._start("reduce_scatter", action, [output], opts)
+
+    @_untraced
+    def reduce_scatter_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
+        """Run `reduce_scatter_single` on several pairs of tensors."""
+        pairs, name = list(zip(outputs, inputs, strict=True)), checks.operator_of(opts, outputs)
+        for output, whole in pairs:
+            checks.part_of(output, whole, self._size)
+        action = partial(_each, [partial(self._on.reduce_scatter, *pair, name) for pair in pairs])
+        return self._start("reduce_scatter", action, outputs, opts)
+
+    # --- moving data ---
+
+    @_untraced
+    def broadcast(self, tensors: Tensors | Tensor, opts: Any = 0, *, root: int | None = None) -> Work:
+        """Overwrite one tensor with that of the root."""
+        tensor = checks.single(tensors)
+        action = partial(self._on.broadcast, tensor, checks.root_of(opts if root is None else root, self._size))
+        return self._start("broadcast", action, [tensor], opts)
+
+    @_untraced
+    def allgather(self, outputs: Any, inputs: Tensors | Tensor, opts: Any = None) -> Work:
+        """Collect one tensor from each rank in a list."""
+        part = checks.single(inputs)
+        parts = checks.per_rank(outputs, self._size, part, own=self._rank)
+        return self._start("all_gather", partial(self._on.allgather_list, parts, part), parts, opts)
+
+    @_untraced
+    def allgather_coalesced(self, outputs: list[Tensors], inputs: Tensors, opts: Any = None) -> Work:
+        """Collect several tensors from each rank. `outputs` has one list for each rank."""
+        check_on_cpu(inputs)
+        columns = zip(zip(*outputs, strict=True), inputs, strict=True)
+        gathers = [
+            partial(self._on.allgather_list, checks.per_rank(list(parts), self._size, part), part)
+            for parts, part in columns
+        ]
+        return self._start("all_gather", partial(_each, gathers), [each for row in outputs for each in row], opts)
+
+    @_untraced
+    def all_gather_single(self, output: Tensor, part: Tensor, opts: Any = None) -> Work:
+        """Concatenate one tensor from each rank."""
+        checks.part_of(part, output, self._size)
+        return self._start("all_gather", partial(self._on.allgather, output, part), [output], opts)
+
+    @_untraced
+    def all_gather_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
+        """Run `all_gather_single` on several pairs of tensors."""
+        pairs = list(zip(outputs, inputs, strict=True))
+        for output, part in pairs:
+            checks.part_of(part, output, self._size)
+        action = partial(_each, [partial(self._on.allgather, *pair) for pair in pairs])
+        return self._start("all_gather", action, outputs, opts)
+
+    @_untraced
+    def gather(self, outputs: Any, inputs: Tensors | Tensor, opts: Any = 0) -> Work:
+        """Collect one tensor from each rank in a list on the root."""
+        part, root = checks.single(inputs), checks.root_of(opts, self._size)
+        parts = checks.per_rank(outputs, self._size, part) if root == self._rank else []
+        return self._start("gather", partial(self._on.gather, parts, part, root), parts, opts)
+
+    @_untraced
+    def gather_single(self, output: Tensor, part: Tensor, opts: Any = 0) -> Work:
+        """Concatenate one tensor from each rank on the root."""
+        check_on_cpu([part])
+        root = checks.root_of(opts, self._size)
+        if root == self._rank:
+            checks.part_of(part, output, self._size)
+        return self._start("gather", partial(self._on.gather, [output] * (root == self._rank), part, root), [output], opts)
+
+    @_untraced
+    def scatter(self, outputs: Tensors | Tensor, inputs: Any, opts: Any = 0) -> Work:
+        """Send each rank one tensor of the root's list."""
+        out, root = checks.single(outputs), checks.root_of(opts, self._size)
+        parts = checks.per_rank(inputs, self._size, out) if root == self._rank else []
+        return self._start("scatter", partial(self._on.scatter, out, parts, root), [out], opts)
+
+    @_untraced
+    def alltoall(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
+        """Exchange one tensor with each rank."""
+        parts = checks.per_rank(inputs, self._size, inputs[self._rank], own=self._rank)
+        outs = checks.per_rank(outputs, self._size, parts[self._rank], own=self._rank)
+        return self._start("all_to_all", partial(self._on.alltoall_list, outs, parts), outs, opts)
+
+    @_untraced
+    def all_to_all_single(
+        self, output: Tensor, whole: Tensor, output_rows: Sequence[int], input_rows: Sequence[int], opts: Any = None
+    ) -> Work:
+        """Exchange rows of one tensor with each rank. Empty lists of row counts mean equal parts."""
+        counts = checks.exchanged_counts(output, whole, output_rows, input_rows, self._size)
+        return self._start("all_to_all", partial(self._on.alltoall, output, whole, *counts), [output], opts)
+
+    @_untraced
+    def barrier(self, opts: Any = None) -> Work:
+        """Wait for all ranks, and for the collectives that were started earlier."""
+        return self._start("barrier", self._on.barrier, [], opts)
+
+    # --- messages ---
+
+    @_untraced
+    def send(self, tensors: Tensors, peer: int, tag: int = 0) -> Work:
+        """Start sending one tensor."""
+        return self._message(tensors, checks.root_of(peer, self._size), tag, sends=True)
+
+    @_untraced
+    def recv(self, tensors: Tensors, peer: int, tag: int = 0) -> Work:
+        """Start receiving one tensor."""
+        return self._message(tensors, checks.root_of(peer, self._size), tag, sends=False)
+
+    @_untraced
+    def recv_anysource(self, tensors: Tensors, tag: int = 0) -> Work:
+        """Start receiving one tensor from any rank."""
+        return self._message(tensors, MPI.ANY_SOURCE, tag, sends=False)
+
+    def _message(self, tensors: Tensors, peer: int, tag: int, sends: bool) -> Work:
+        self.engine.check_usable()
+        return self.engine.messages.start(checks.single(tensors), peer, tag, self.engine.timeout, sends=sends)
+
+
+def _each(actions: Sequence[Callable[[], object]]) -> None:
+    for action in actions:
+        action()
+
+
+def _profiled(name: str, action: Callable[[], object]) -> None:
+    with torch.profiler.record_function(f"{NAME}:{name}"):
+        action()
+
+
+class ProcessGroup(Operations, dist.ProcessGroup):
+    """The object behind `dist.group.WORLD` and `dist.new_group`.
+
+    It replaces PyTorch's own process group, which does not pass `is_completed` or `source_rank` on to a Python `Work`.
+    """
+
+    def __init__(self, engine: Engine, request: Any) -> None:
+        dist.ProcessGroup.__init__(self, engine.comm.rank, engine.comm.size)
+        self._attach(engine)
+        self._name, self._description, self._store = request.group_id, "", request.store
+        if TORCH > OLDEST_TORCH:
+            self._backend = _Backend(engine)  # PyTorch's reference does not keep the Python object alive
+            self._set_default_backend(dist.ProcessGroup.BackendType.CUSTOM)
+            self._register_backend(CPU, dist.ProcessGroup.BackendType.CUSTOM, self._backend)
+
+    # Older names, which parts of PyTorch still call.
+    _allgather_base = Operations.all_gather_single
+    _reduce_scatter_base = Operations.reduce_scatter_single
+    alltoall_base = Operations.all_to_all_single
+    allgather_into_tensor_coalesced = Operations.all_gather_single_coalesced
+    reduce_scatter_tensor_coalesced = Operations.reduce_scatter_single_coalesced
+
+    def monitored_barrier(self, timeout: timedelta | None = None, wait_all_ranks: bool = False) -> None:
+        """Wait for all ranks. After `timeout`, raise an error on rank 0 that names every rank that is missing."""
+        engine, limit = self.engine, seconds_of(timeout, self.engine.timeout)
+        peers = range(1, self._size) if self._rank == 0 else [0]
+
+        def signal(sends: bool, seconds: float) -> None:
+            nothing = torch.empty(0, device=CPU)
+            pending = {peer: engine.signals.start(nothing, peer, engine.signal_tag, limit, sends=sends) for peer in peers}
+
+            def missing() -> list[int]:
+                return [peer for peer, message in pending.items() if not message.is_completed()]
+
+            wait = Wait(seconds, FOREGROUND, lambda: f"monitored_barrier waits for {format_ranks(missing())}", str)
+            while missing():
+                wait.rest()
+
+        def meet() -> None:
+            signal(sends=self._rank > 0, seconds=limit)
+            signal(sends=self._rank == 0, seconds=2 * limit)  # so that rank 0, which knows more, reports first
+
+        engine.run(meet)
+
+    def set_timeout(self, timeout: timedelta) -> None:
+        """Change the timeout of later operations."""
+        self.engine.timeout = seconds_of(timeout, math.inf)
+
+    def shutdown(self) -> None:
+        """Finish the pending collectives and leave the group, without waiting for the other ranks to do so."""
+        self.engine.close()
+
+    def abort(self) -> None:
+        """Fail the pending collectives and leave the group."""
+        self.engine.fail(RuntimeError("the process group was aborted"))
+        self.engine.close()
+
+    # --- what PyTorch's own process group would get from its C++ backend ---
+
+    def getBackendName(self) -> str:  # noqa: D102
+        return NAME
+
+    def getGroupName(self) -> str:  # noqa: D102
+        return self._name
+
+    def setGroupName(self, name: str) -> None:  # noqa: D102
+        self._name = name
+
+    def getGroupDesc(self) -> str:  # noqa: D102
+        return self._description
+
+    def setGroupDesc(self, description: str) -> None:  # noqa: D102
+        self._description = description
+
+    def get_group_store(self) -> Any:  # noqa: D102
+        return self._store
+
+    @property
+    def _device_types(self) -> list[torch.device]:
+        return [CPU]
+
+    def _start_coalescing(self, device: torch.device) -> None:
+        pass
+
+    def _end_coalescing(self, device: torch.device) -> Work:
+        """Return a handle that completes after all collectives and messages that were started so far."""
+        messages = self.engine.messages.pending.copy()
+        return self.engine.submit(partial(_each, [message.wait for message in messages]), [])
+
+
+class _Backend(Operations, Backend):
+    """The same operations for those of PyTorch's C++ functions that bypass a Python process group. Needs 2.14."""
+
+    def __init__(self, engine: Engine) -> None:
+        Backend.__init__(self, engine.comm.rank, engine.comm.size)
+        self._attach(engine)
+
+    def getBackendName(self) -> str:
+        return NAME
+
+    # PyTorch 2.14 recurses without end if these are left undefined.
+    supports_coalescing = supports_splitting = supports_shrinking = property(lambda self: False)
+    supports_time_estimate = supports_reconfigure = supports_window = property(lambda self: False)

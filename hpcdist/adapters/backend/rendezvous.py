@@ -1,0 +1,121 @@
+"""Connect PyTorch's ranks with MPI's: the init method `mpi://`, and the communicator of a new process group."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import socket
+import zlib
+from datetime import timedelta
+from typing import Any
+from urllib.parse import parse_qsl, urlparse
+
+import torch.distributed as dist
+from mpi4py import MPI
+
+from hpcdist.errors import LaunchError
+from hpcdist.mpi.collective_errors import format_ranks, on_all
+from hpcdist.mpi.torch_variables import HOW_TO_LAUNCH
+from hpcdist.mpi.world import check_launcher
+from hpcdist.util.listener import Listener, connect
+
+
+def mpi_world() -> MPI.Intracomm:
+    """Return MPI.COMM_WORLD, without the drop-in's wrapper, after checking that the launcher matches the library."""
+    world: MPI.Intracomm = getattr(MPI.COMM_WORLD, "unwrapped", MPI.COMM_WORLD)
+    check_launcher(world.size, dict(os.environ))
+    return world
+
+
+def store_over_mpi(url: str, timeout: timedelta | None) -> tuple[Any, int, int]:
+    """Open a TCPStore on a free port of rank 0, and return (store, rank, world size). Collective over all ranks.
+
+    Raises:
+        LaunchError: If `url` carries a rank or a world size that is not MPI's.
+        AgreedError: On all ranks, if a rank cannot reach rank 0 over TCP.
+    """
+    world, asked = mpi_world(), dict(parse_qsl(urlparse(url).query))
+    for name, actual in (("rank", world.rank), ("world_size", world.size)):
+        if int(asked.get(name, actual)) != actual:
+            raise LaunchError(f"the script passes {name}={asked[name]}, but MPI's is {actual}. {HOW_TO_LAUNCH}")
+    host, server = _address_of_rank_0(world), socket.create_server(("", 0)) if world.rank == 0 else None
+    port = world.bcast(server and server.getsockname()[1])
+    store = dist.TCPStore(
+        host,
+        port,
+        world.size,
+        is_master=world.rank == 0,
+        timeout=timeout or dist.default_pg_timeout,
+        wait_for_workers=False,
+        master_listen_fd=server and server.detach(),
+    )
+    world.Barrier()  # rank 0 must not close the store before the others have connected
+    return store, world.rank, world.size
+
+
+def _address_of_rank_0(world: MPI.Intracomm) -> str:
+    """Return an address at which this rank reaches rank 0, whose host name may not resolve here. Collective."""
+    secret = secrets.token_bytes()
+    listener = Listener(secret, lambda question, connection: connection.close()) if world.rank == 0 else None
+    contact, secret = world.bcast(listener and (listener.contact, secret))
+
+    def reach() -> str:
+        with connect(contact, secret, {}) as connection:
+            return str(connection.getpeername()[0])
+
+    try:
+        return on_all(world, reach)
+    finally:
+        if listener:
+            listener.close()
+
+
+def communicator_of(request: Any) -> MPI.Intracomm:
+    """Return a new communicator of a process group's members, in the group's order. Collective over the members.
+
+    Args:
+        request: The `_DistributedBackendOptions` that PyTorch passes to a backend.
+
+    Raises:
+        LaunchError: If the members are not ranks of one MPI job.
+        DistBackendError: If a member does not arrive within the group's timeout.
+    """
+    world = mpi_world()
+    size = dist.get_world_size() if request.global_ranks_in_group else request.group_size
+    if size != world.size:
+        raise LaunchError(f"PyTorch's world size is {size}, but MPI's is {world.size}. {HOW_TO_LAUNCH}")
+    members = _meet(request, world.rank)
+    if len(set(members)) < len(members):
+        raise LaunchError(f"the members of the group belong to different MPI jobs. {HOW_TO_LAUNCH}")
+    everyone = world.Get_group()
+    group = everyone.Incl(members)
+    comm: Any = world.Create_group(group, zlib.crc32(request.group_id.encode()) % 32767)  # MPI's least upper bound
+    group.Free()
+    everyone.Free()
+    return comm
+
+
+def _meet(request: Any, world_rank: int) -> list[int]:
+    """Return the MPI rank of each member. Unlike MPI's constructors, PyTorch's store can wait with a timeout."""
+    store, size = request.store, request.group_size
+    meeting = (store.add("hpcdist/arrivals", 1) - 1) // size  # a store can outlive a group of the same name
+    names, present, complete = (f"hpcdist/{meeting}/{key}" for key in ("members", "present", "complete"))
+    store.append(names, f"{request.group_rank}:{world_rank} ")
+    if store.add(present, 1) == size:
+        store.set(complete, "")
+    try:
+        store.wait([complete], request.timeout)
+    except RuntimeError as error:
+        arrived = _members(store.get(names))
+        raise dist.DistBackendError(
+            f"hpcdist: the timeout of {request.timeout.total_seconds():g} s for creating a process group has passed, "
+            f"and {format_ranks([rank for rank in range(size) if rank not in arrived])} of the group did not arrive"
+        ) from error
+    members = _members(store.get(names))
+    if len(members) < size:
+        raise LaunchError(f"several processes claim the same rank; is RANK set outside the job? {HOW_TO_LAUNCH}")
+    return [members[rank] for rank in range(size)]
+
+
+def _members(text: bytes) -> dict[int, int]:
+    return {int(rank): int(world_rank) for rank, world_rank in (each.split(b":") for each in text.split())}

@@ -1,0 +1,62 @@
+"""Give hpcdist's `torch.distributed` backend to scripts that ask for Gloo, MPI or the default."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable
+from functools import wraps
+from typing import Any
+
+from hpcdist.adapters.backend.entry import NAME, register
+
+C10D = "torch.distributed.distributed_c10d"
+REPLACED = ("gloo", "mpi", "cpu:gloo", "cpu:mpi")
+
+
+def redirect() -> None:
+    """Patch the functions of PyTorch that choose a backend. Call this before other modules import their names."""
+    c10d: Any = sys.modules[C10D]
+    original_barrier = c10d.monitored_barrier
+
+    @wraps(original_barrier)
+    def monitored_barrier(group: Any = None, timeout: Any = None, wait_all_ranks: bool = False) -> None:
+        if group == c10d.GroupMember.NON_GROUP_MEMBER or c10d.get_backend(group) != NAME:
+            original_barrier(group, timeout, wait_all_ranks)  # it accepts only a backend that is named "gloo"
+        else:
+            (group or c10d.GroupMember.WORLD).monitored_barrier(timeout, wait_all_ranks)
+
+    c10d.init_process_group = _with_arguments(c10d.init_process_group, _redirect_default_group)
+    c10d.new_group = _with_arguments(c10d.new_group, _redirect_subgroup)
+    c10d.monitored_barrier = monitored_barrier
+    c10d.is_mpi_available = lambda: True
+
+
+def _with_arguments(function: Callable[..., Any], change: Callable[[dict[str, Any]], None]) -> Callable[..., Any]:
+    signature = inspect.signature(function)
+
+    @wraps(function)
+    def changed(*arguments: Any, **keywords: Any) -> Any:
+        bound = signature.bind(*arguments, **keywords)
+        register()
+        change(bound.arguments)
+        return function(**bound.arguments)
+
+    return changed
+
+
+def _redirect_default_group(arguments: dict[str, Any]) -> None:
+    torch, asked = sys.modules["torch"], str(arguments.get("backend") or "undefined").lower()
+    if asked == "mpi":  # as in PyTorch, MPI assigns the ranks
+        arguments.update(rank=-1, world_size=-1, store=None, init_method=None)
+    is_default_on_cpu = asked in ("undefined", "cpu:gloo,cuda:nccl", "cuda:nccl,cpu:gloo")
+    if asked in REPLACED or (is_default_on_cpu and not torch.accelerator.is_available()):
+        arguments.update(backend=NAME, pg_options=None)
+    if arguments.get("backend") == NAME and arguments.get("store") is None:
+        # The other methods need an address or a file that the script may not have for this launcher.
+        arguments["init_method"] = "mpi://"
+
+
+def _redirect_subgroup(arguments: dict[str, Any]) -> None:
+    if str(arguments.get("backend")).lower() in REPLACED:
+        arguments.update(backend=NAME, pg_options=None)

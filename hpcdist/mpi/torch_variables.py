@@ -1,0 +1,72 @@
+"""The environment variables that torchrun sets, for PyTorch scripts that an MPI launcher starts."""
+
+from __future__ import annotations
+
+import logging
+import os
+import random
+import shutil
+import socket
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+
+from hpcdist.errors import LaunchError
+
+logger = logging.getLogger(__name__)
+
+HOW_TO_LAUNCH = (
+    "hpcdist's backend needs one MPI rank per process. Start the script with `hpcdist run -n N -- python script.py`, "
+    'or with mpirun or srun and init_method="mpi://", and not with torchrun or torch.multiprocessing.spawn.'
+)
+PORTS = range(20000, 32768)  # below Linux's ephemeral ports, which MPI may take before PyTorch opens its own
+EXPORT_RANK = 'rank=${OMPI_COMM_WORLD_RANK:-$PMI_RANK}; export RANK=${RANK-$rank} LOCAL_RANK=${LOCAL_RANK-$rank}; exec "$@"'
+
+# What Open MPI, Hydra and srun call each variable. The innermost launcher comes first.
+NAMES = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
+SOURCES = (
+    ("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_SIZE"),
+    ("PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID", "MPI_LOCALNRANKS"),
+    ("SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_LOCALID", "SLURM_NTASKS_PER_NODE"),
+)
+
+
+def for_one_machine(ranks: int, environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that all ranks of a job on this machine share. Warn if `environment` presets a rank."""
+    if preset := [f"{name}={environment[name]}" for name in NAMES[:3] if name in environment]:
+        logger.warning("hpcdist run: all ranks inherit %s; unset this if the program uses PyTorch", " ".join(preset))
+    size = str(ranks)
+    return {"WORLD_SIZE": size, "LOCAL_WORLD_SIZE": size, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(_free_port())}
+
+
+def _free_port() -> int:
+    for port in random.SystemRandom().sample(PORTS, 100):
+        with suppress(OSError), socket.socket() as probe:
+            probe.bind(("", port))
+            break
+    return port
+
+
+def with_rank(command: Sequence[str]) -> list[str]:
+    """Return `command` wrapped so that each rank on this machine gets its own RANK and LOCAL_RANK."""
+    program, *arguments = command
+    if program.startswith("-"):  # further options for mpirun, so the program's position is unknown
+        return [*command]
+    if os.sep not in program and not shutil.which(program) and shutil.which(program, path=os.curdir):
+        program = os.path.join(os.curdir, program)  # mpirun would have searched there
+    bash = shutil.which("bash")  # dash would drop exported shell functions, such as `module`
+    shell = [bash, "--norc", "--posix"] if bash else ["/bin/sh"]
+    return [*shell, "-c", EXPORT_RANK, "hpcdist run", program, *arguments]
+
+
+def from_launcher(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return this rank's variables, translated from those of the MPI launcher that started it, if any."""
+    for source in SOURCES:
+        if all(name in environment for name in source[:3]):
+            return {name: environment[key] for name, key in zip(NAMES, source, strict=True) if key in environment}
+    return {}
+
+
+def refuse_torchrun() -> None:
+    """Raise LaunchError if torchrun started this process among others, because MPI cannot connect such processes."""
+    if "TORCHELASTIC_RUN_ID" in os.environ and os.environ.get("WORLD_SIZE") != "1":
+        raise LaunchError(HOW_TO_LAUNCH)
