@@ -63,8 +63,11 @@ class MeshTrainer(Trainer):
         layers = [layer for own in parts.values() for layer in model.layers[own]]
         self._names = {name for layer in layers for name in layer.shapes} - model.elsewhere
         model.elsewhere = model.shapes.keys() - self._names
-        # The gradient of a tied parameter is reduced over all ranks that hold it, across stages.
-        self._tied: dict[str, Any] = {name: comm.Split(name in self._names, comm.rank) for name in sorted(model.tied)}
+        by_stage = self._line.allgather(self._names & model.tied)
+        self._tied = {  # the pipeline ranks that hold each of this rank's tied parameters
+            name: [rank for rank, names in enumerate(by_stage) if name in names]
+            for name in sorted(self._names & model.tied)
+        }
         super().__init__(comm, config, model, data, execution)
         self._so_far = self.noise = None
         stages = stages_of(model, self.low, order, mesh.stage, self._added)
@@ -90,9 +93,10 @@ class MeshTrainer(Trainer):
         """This rank's gradient buckets, last layers first, each with the communicator that it is reduced over."""
         runs: list[list[Layer]] = []
         comms = {layer.name: self._stage for layer in self.layers} | dict.fromkeys(self.model.experts, self._copies)
-        comms |= self._tied
         for layer in (layer for layer in self.layers if layer.name in self._names):
-            if runs and runs[-1][-1].stop == layer.start and comms[runs[-1][-1].name] is comms[layer.name]:
+            before = runs[-1][-1] if runs else layer
+            is_apart = self._tied.keys() & {before.name, layer.name} or comms[before.name] is not comms[layer.name]
+            if runs and before.stop == layer.start and not is_apart:
                 runs[-1].append(layer)
             else:
                 runs.append([layer])
@@ -131,8 +135,16 @@ class MeshTrainer(Trainer):
         """The number of ranks that hold each layer."""
         found = np.ones(len(self.layers))
         for comm, bucket in self._buckets:
-            found[[layer.number for layer in bucket.layers]] = comm.size
+            found[[layer.number for layer in bucket.layers]] = comm.size * len(self._stages_with(bucket))
         return found
+
+    def _stages_with(self, bucket: Bucket) -> list[int]:
+        """Return the pipeline ranks that hold a bucket. A tied parameter is alone in its bucket."""
+        return self._tied.get(bucket.layers[0].name, [self._line.rank])
+
+    def _supplies(self, comm: MPI.Intracomm, bucket: Bucket) -> bool:
+        """Return whether this is the lowest rank that holds a bucket, which is reduced over `comm`."""
+        return comm.rank == 0 and self._stages_with(bucket)[0] == self._line.rank
 
     # --- training step ---
 
@@ -143,7 +155,10 @@ class MeshTrainer(Trainer):
         parts = self.config.parts
         self._pending = {name: parts * len(self._gradients[name]) for name in self._names}
         batch = [self.ahead.read(mine[part(len(mine), number, parts)]) for number in range(parts)]
-        return self._pass(self.pipeline, batch, scale)
+        scores = self._pass(self.pipeline, batch, scale)
+        for name in self._tied:  # the pipeline has now summed these over its stages
+            self._hand_over(name)
+        return scores
 
     def _pass(
         self, run: Any, batch: Sequence[tuple[np.ndarray, np.ndarray]], scale: float = 1.0
@@ -170,12 +185,15 @@ class MeshTrainer(Trainer):
         After the last contribution, hand the gradient over to be all-reduced.
         """
         self._pending[name] -= 1
-        if not self._pending[name]:
-            layer = self._layer[name]
-            self.gradient[layer.start : layer.stop] = np.sum(self._gradients[name], axis=0).reshape(-1)
-            for gradient in self._gradients[name]:
-                gradient[...] = 0
-            self._ready(name)
+        if not self._pending[name] and name not in self._tied:
+            self._hand_over(name)
+
+    def _hand_over(self, name: str) -> None:
+        layer = self._layer[name]
+        self.gradient[layer.start : layer.stop] = np.sum(self._gradients[name], axis=0).reshape(-1)
+        for gradient in self._gradients[name]:
+            gradient[...] = 0
+        self._ready(name)
 
     def _finite(self) -> bool:
         mine = all(np.isfinite(self.parameters[start:stop]).all() for start, stop in self.reducer.owned(self.comm.rank))
@@ -191,7 +209,7 @@ class MeshTrainer(Trainer):
     @cached_property
     def _owners(self) -> Layout:
         """The rank that supplies each range of parameters to a checkpoint: the lowest rank that holds the range."""
-        mine = [(bucket.start, bucket.stop) for comm, bucket in self._buckets if comm.rank == 0]
+        mine = [(bucket.start, bucket.stop) for comm, bucket in self._buckets if self._supplies(comm, bucket)]
         ranges = self.comm.allgather(mine)
         return Layout(self.model.size, tuple(Piece(rank, *ends) for rank, each in enumerate(ranges) for ends in each))
 
@@ -201,7 +219,7 @@ class MeshTrainer(Trainer):
     def _gathered(self, kept: np.ndarray) -> np.ndarray:
         sizes = [bucket.stop - bucket.start for _, bucket in self._buckets]
         pieces = np.split(kept, np.cumsum(sizes)[:-1])
-        brought = [piece for (comm, _), piece in zip(self._buckets, pieces, strict=True) if comm.rank == 0]
+        brought = [piece for held, piece in zip(self._buckets, pieces, strict=True) if self._supplies(*held)]
         return super()._gathered(np.concatenate([kept[:0], *brought]))
 
     def load_state_dict(self, step: int, facts: Mapping[str, Any], arrays: Mapping[str, np.ndarray]) -> None:
@@ -216,5 +234,5 @@ class MeshTrainer(Trainer):
         """Release the trainer's resources, the pipeline and the sub-communicators. Collective."""
         super().close()
         self.pipeline.close()
-        for comm in (self._line, self._sharers, self._stage, self._copies, *self._tied.values()):
+        for comm in (self._line, self._sharers, self._stage, self._copies):
             comm.Free()

@@ -65,7 +65,7 @@ class Router:
         scores = _sigmoid(logits)
         wanted = scores if bias is None else scores + bias
         if limit < self.groups:
-            grouped = wanted.reshape(tokens, self.groups, -1)
+            grouped = wanted.reshape(tokens, self.groups, experts // self.groups)
             best = np.sort(grouped, axis=2)[:, :, -2:].sum(axis=2)
             rank = np.argsort(np.argsort(-best, axis=1, kind="stable"), axis=1)  # 0 for the best group
             wanted = np.where(rank[:, :, None] < limit, grouped, -np.inf).reshape(tokens, experts)

@@ -19,6 +19,7 @@ from hpcdist.mpi.world import abort_on_error
 from hpcdist.parallel.pipeline.order import BACKWARD, FORWARD, INPUT, WEIGHT, Action, Cell, Order, format_cell, row_of
 from hpcdist.parallel.pipeline.simulation import ActionQueue, simulate
 from hpcdist.parallel.pipeline.stage import Stage
+from hpcdist.parallel.pipeline.tied import TiedGradients
 from hpcdist.transport.mailbox import Mailbox
 from hpcdist.util import watchdog
 from hpcdist.util.backoff import wait_until
@@ -45,6 +46,7 @@ class Pipeline:
         stages: This rank's stages, keyed by stage index.
         room: None to follow the schedule strictly. An integer enables dynamic reordering, and is the number of extra
             micro-batches whose activations a rank may hold beyond the schedule's own peak.
+        sum_tied: Whether each call sums the gradients of tied weights over the stages that use them.
 
     Attributes:
         order: The pipeline schedule.
@@ -54,15 +56,23 @@ class Pipeline:
 
     Raises:
         AgreedError: On all ranks, if the schedule does not match `comm` or `stages`, would deadlock, or differs between
-            ranks, or if `room` is negative.
+            ranks, if `room` is negative, or if stages seem to share a weight that they do not declare as tied.
     """
 
     def __init__(
-        self, comm: MPI.Intracomm, order: Order, stages: Mapping[int, Stage], *, room: int | None = None
+        self,
+        comm: MPI.Intracomm,
+        order: Order,
+        stages: Mapping[int, Stage],
+        *,
+        room: int | None = None,
+        sum_tied: bool = True,
     ) -> None:
         abort_on_error()  # a rank whose stage raises stops sending, so the other ranks would hang
         on_all(comm, lambda: _validate(comm, order, stages, room))
         agree_on(comm, {"the order": f"{order.name}, {xxhash.xxh64_hexdigest(str(order).encode())}", "room": room})
+        agree_on(comm, {"sum_tied": sum_tied})
+        self._tied = TiedGradients(comm, order, stages if sum_tied else {})
         self.order, self.stages, self._room = order, stages, room
         self.watch: Callable[[Cell, float], object] = lambda cell, began: None
         self.comm = comm.Dup()
@@ -88,13 +98,15 @@ class Pipeline:
         Raises:
             RuntimeError: If the pipeline is closed, or if an earlier call failed and may have left messages in flight.
         """
-        return self._run(self.order, feed, loss)
+        self._check_usable()
+        return self._tied.around(partial(self._run, self.order, feed, loss))
 
     def evaluate(self, feed: Feed, loss: Loss) -> dict[int, float]:
         """Run only the forward passes of all micro-batches.
 
         The arguments, return value and errors are the same as for `__call__`.
         """
+        self._check_usable()
         return self._run(self._forward, feed, loss)
 
     @cached_property
@@ -103,9 +115,11 @@ class Pipeline:
         rows = ([action for cell in row for action in cell if action.kind == FORWARD] for row in self.order.rows)
         return replace(self.order, rows=tuple(map(row_of, rows)))
 
-    def _run(self, order: Order, feed: Feed, loss: Loss) -> dict[int, float]:
+    def _check_usable(self) -> None:
         if self._unusable:
             raise RuntimeError(f"this pipeline cannot run: {self._unusable}.")
+
+    def _run(self, order: Order, feed: Feed, loss: Loss) -> dict[int, float]:
         self._unusable = "an earlier call did not complete; create a new Pipeline with new stages"
         losses: dict[int, float] = {}
         agenda, done = ActionQueue(order, self.comm.rank, self._room), set[Action]()
@@ -193,6 +207,7 @@ class Pipeline:
         """Free the communicator and the worker thread. Collective; a second call does nothing."""
         if self.comm != MPI.COMM_NULL:
             self._overlap_thread.shutdown()
+            self._tied.close()
             self.comm.Free()
         self._unusable = "it was closed"
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
 from itertools import accumulate, pairwise
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -15,10 +16,27 @@ from hpcdist.models.model import Model, ignore_name, views
 from hpcdist.parallel.pipeline.order import Order
 
 
+class TiedWeight(NamedTuple):
+    """A stage's weight that other stages use too.
+
+    Attributes:
+        shape: The weight's shape.
+        address: Address of its memory, which tells whether two stages of one rank have one copy or two.
+        take: Returns the stage's gradient of the weight, and sets that gradient to zero.
+        add: Adds an array to that gradient.
+    """
+
+    shape: tuple[int, ...]
+    address: int
+    take: Callable[[], NDArray]
+    add: Callable[[NDArray], object]
+
+
 class Stage(Protocol):
     """The interface that `Pipeline` requires of a stage.
 
-    A stage stores the activations that its backward pass needs, keyed by micro-batch index.
+    A stage stores the activations that its backward pass needs, keyed by micro-batch index. A stage with tied weights
+    also has the attribute `tied`, which maps their names to `TiedWeight` objects.
     """
 
     def forward(self, number: int, x: NDArray) -> NDArray:
@@ -45,22 +63,34 @@ class Layers:
         weights: The layers' parameters, keyed by name.
         first: Whether this is the first stage, whose input is the samples and needs no gradient.
         added: Callback invoked with a parameter's name each time a micro-batch is accumulated into its gradient.
+        tied: Names of the model's parameters that several layers use.
 
     Attributes:
         weights: The layers' parameters, keyed by name.
         gradient: Flat gradient buffer of all parameters, in float32 or wider. It holds the sum over all micro-batches
             since the caller last zeroed it.
         gradients: Views into `gradient`, keyed by parameter name.
+        tied: This stage's tied weights, by name.
     """
 
     def __init__(
-        self, layers: Sequence[Layer], weights: Arrays, first: bool = False, added: NameCallback = ignore_name
+        self,
+        layers: Sequence[Layer],
+        weights: Arrays,
+        first: bool = False,
+        added: NameCallback = ignore_name,
+        tied: Collection[str] = (),
     ) -> None:
         self.layers, self.weights, self._first, self._added = Chain(*layers), weights, first, added
         shapes, self._dtype = self.layers.shapes, np.result_type(*weights.values())
         size = sum(map(math.prod, shapes.values()))
         self.gradient = np.zeros(size, np.result_type(self._dtype, np.float32))
         self.gradients, self._one = views(self.gradient, shapes), views(np.empty(size, self._dtype), shapes)
+        self.tied = {
+            name: TiedWeight(each.shape, weights[name].ctypes.data, partial(_take, each), each.__iadd__)
+            for name, each in self.gradients.items()
+            if name in tied
+        }
         self._kept: dict[int, SavedActivations] = {}
         self._owed: dict[int, Intermediates] = {}
 
@@ -87,6 +117,12 @@ class Layers:
     def forget(self, number: int) -> None:
         """Drop the stored activations of micro-batch `number`, which will have no backward pass."""
         del self._kept[number]
+
+
+def _take(gradient: NDArray) -> NDArray:
+    taken = gradient.copy()
+    gradient.fill(0)
+    return taken
 
 
 def cut(layers: Sequence[Layer], stages: int) -> list[slice]:
@@ -141,5 +177,5 @@ def stages_of(
     for stage, part in parts_of(model, order, rank).items():
         layers = model.layers[part]
         mine = {name: weights[name] for layer in layers for name in layer.shapes}
-        found[stage] = Layers(layers, mine, stage % order.depth == 0, added)
+        found[stage] = Layers(layers, mine, stage % order.depth == 0, added, model.tied)
     return found
