@@ -11,6 +11,7 @@ that another rank announces, until all ranks are in `meet`. So the ranks may run
 from __future__ import annotations
 
 import math
+import weakref
 from collections.abc import Collection, Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -87,10 +88,11 @@ class GradientAverager:
             handle.remove()
         self._names, self._hooks = list(parameters), []
         self.buffers = GradientBuffers(list(parameters.values()), bucketed, self._bucket_bytes)
+        on_gradient = weakref.WeakMethod(self._on_gradient)  # the garbage collector cannot see a node's hooks
         for index, parameter in enumerate(parameters.values()):
             if parameter.is_floating_point() or parameter.is_complex():
                 node = _accumulator_of(parameter)
-                self._hooks.append((node, node.register_hook(partial(self._on_gradient, index))))
+                self._hooks.append((node, node.register_hook(partial(_call_weakly, on_gradient, index))))
         self._remember()
 
     # --- the backward pass ---
@@ -283,6 +285,11 @@ class GradientAverager:
 def in_backward() -> bool:
     """Return whether this thread is inside a backward pass."""
     return bool(torch._C._current_graph_task_id() != -1)
+
+
+def _call_weakly(method: weakref.WeakMethod[Any], *arguments: object) -> None:
+    if alive := method():
+        alive(*arguments)
 
 
 def _accumulator_of(parameter: Tensor) -> Any:

@@ -72,7 +72,6 @@ class Distributed:
         self._ceded: dict[int, torch.Tensor] = {}  # parameters that a later Distributed has taken over, by id
         self._bucketed: set[int] = set()  # ids
         self._stepped: set[int] = set()  # ids of the optimizers that have used the current gradients
-        self._anchors: list[Any] = []
         check_alike(comm, {**dict(model.named_parameters()), **dict(model.named_buffers())})
         check_alike(comm, parameters := self._find_parameters())
         for other in _instances():
@@ -83,6 +82,8 @@ class Distributed:
         broadcast_tensors(self._engine, [*parameters.values(), *model.buffers()])
         broadcast_optimizer(self._engine, optimizer)
         self._attach(parameters)
+        for holder in (optimizer, *model.modules()):
+            vars(holder).setdefault("_hpcdist_references", _References()).append(self)
         _hook_optimizers()
         _OPEN.append(weakref.ref(self))
 
@@ -135,11 +136,6 @@ class Distributed:
         self._bucketed = {id(p) for p in parameters.values() if p.requires_grad or id(p) in self._bucketed}
         dense = self._bucketed - sparse
         self._averager.attach(parameters, [i for i, each in enumerate(parameters.values()) if id(each) in dense])
-        for anchor in self._anchors:
-            anchor.remove()
-        # Programs need not keep a reference to this object, so the parameters do.
-        trained = [each for each in parameters.values() if each.requires_grad]
-        self._anchors = [each.register_post_accumulate_grad_hook(lambda _, owner=self: None) for each in trained]
 
     def _cede(self, comm: MPI.Intracomm, model: torch.nn.Module) -> None:
         """Leave the parameters of `model` to a new `Distributed` over `comm`."""
@@ -224,6 +220,13 @@ class Distributed:
             self._stepped.clear()
         self._stepped.add(id(optimizer))
         self._averager.begin_step()
+
+
+class _References(list[Distributed]):
+    """Keeps `Distributed` objects alive as long as their model or optimizer is. A copy or a pickle of it is empty."""
+
+    def __reduce_ex__(self, protocol: object) -> tuple[type, tuple[()]]:
+        return list, ()
 
 
 def _instances() -> list[Distributed]:

@@ -29,7 +29,7 @@ from mpi4py import MPI
 from hpcdist.adapters.backend.collectives import TensorCollectives
 from hpcdist.adapters.backend.messages import Messages
 from hpcdist.adapters.backend.waiting import BACKGROUND, FOREGROUND, Departures, Wait, timed_out
-from hpcdist.adapters.backend.work import Work, completed
+from hpcdist.adapters.backend.work import Work, completed, untraced
 from hpcdist.collectives.blocking import calls_of
 from hpcdist.collectives.facts import Table
 from hpcdist.errors import AgreedError
@@ -65,6 +65,7 @@ class Job(Work):
             raise timed_out(timeout, self._engine.describe())
         self.unfinished.release()
 
+    @untraced
     def get_future(self) -> Any:
         """Return a future of the list of output tensors."""
         self.horizon = self._engine.queued

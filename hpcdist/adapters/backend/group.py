@@ -19,7 +19,7 @@ from hpcdist.adapters.backend.entry import NAME
 from hpcdist.adapters.backend.rendezvous import communicator_of
 from hpcdist.adapters.backend.tensors import check_on_cpu
 from hpcdist.adapters.backend.waiting import FOREGROUND, Wait, seconds_of
-from hpcdist.adapters.backend.work import Work, completed
+from hpcdist.adapters.backend.work import Work, completed, untraced
 from hpcdist.mpi.collective_errors import format_ranks
 
 Tensor = torch.Tensor
@@ -31,7 +31,6 @@ TORCH = tuple(int(number) for number in torch.__version__.split(".")[:2])
 CPU = torch.device("cpu")
 
 _is_profiling = torch._C._autograd._profiler_enabled
-_untraced = torch._disable_dynamo  # torch.compile would otherwise trace into the methods that DDP calls
 
 
 def create(request: Any, options: Mapping[str, Any] | None) -> ProcessGroup:
@@ -73,21 +72,21 @@ class Operations:
 
     # --- reductions ---
 
-    @_untraced
+    @untraced
     def allreduce(self, tensors: Tensors | Tensor, opts: Any = None, *, op: Any = None) -> Work:
         """Reduce one tensor over all ranks, in place."""
         tensor = checks.single(tensors, allow_sparse=True)
         name = checks.operator_of(op or opts, [tensor])
         return self._start("all_reduce", partial(self._on.allreduce, tensor, name), [tensor], opts)
 
-    @_untraced
+    @untraced
     def allreduce_coalesced(self, tensors: Tensors, opts: Any = None) -> Work:
         """Reduce several tensors over all ranks, in place."""
         check_on_cpu(tensors, allow_sparse=True)
         action = partial(self._on.allreduce_many, list(tensors), checks.operator_of(opts, tensors))
         return self._start("all_reduce", action, tensors, opts)
 
-    @_untraced
+    @untraced
     def reduce(self, tensors: Tensors | Tensor, opts: Any = 0, op: Any = None) -> Work:
         """Reduce one tensor into that of the root."""
         tensor = checks.single(tensors)
@@ -95,7 +94,7 @@ class Operations:
         action = partial(self._on.reduce, tensor, name, checks.root_of(opts, self._size))
         return self._start("reduce", action, [tensor], opts)
 
-    @_untraced
+    @untraced
     def reduce_scatter(self, outputs: Tensors | Tensor, inputs: Any, opts: Any = None) -> Work:
         """Reduce a list of one tensor per rank, and give each rank its own."""
         out = checks.single(outputs)
@@ -103,14 +102,14 @@ class Operations:
         action = partial(self._on.reduce_scatter_list, out, parts, checks.operator_of(opts, [out]))
         return self._start("reduce_scatter", action, [out], opts)
 
-    @_untraced
+    @untraced
     def reduce_scatter_single(self, output: Tensor, whole: Tensor, opts: Any = None) -> Work:
         """Reduce one tensor, and give each rank an equal part."""
         checks.part_of(output, whole, self._size)
         action = partial(self._on.reduce_scatter, output, whole, checks.operator_of(opts, [output]))
         return self._start("reduce_scatter", action, [output], opts)
 
-    @_untraced
+    @untraced
     def reduce_scatter_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
         """Run `reduce_scatter_single` on several pairs of tensors."""
         pairs, name = list(zip(outputs, inputs, strict=True)), checks.operator_of(opts, outputs)
@@ -121,21 +120,21 @@ class Operations:
 
     # --- moving data ---
 
-    @_untraced
+    @untraced
     def broadcast(self, tensors: Tensors | Tensor, opts: Any = 0, *, root: int | None = None) -> Work:
         """Overwrite one tensor with that of the root."""
         tensor = checks.single(tensors)
         action = partial(self._on.broadcast, tensor, checks.root_of(opts if root is None else root, self._size))
         return self._start("broadcast", action, [tensor], opts)
 
-    @_untraced
+    @untraced
     def allgather(self, outputs: Any, inputs: Tensors | Tensor, opts: Any = None) -> Work:
         """Collect one tensor from each rank in a list."""
         part = checks.single(inputs)
         parts = checks.per_rank(outputs, self._size, part, own=self._rank)
         return self._start("all_gather", partial(self._on.allgather_list, parts, part), parts, opts)
 
-    @_untraced
+    @untraced
     def allgather_coalesced(self, outputs: list[Tensors], inputs: Tensors, opts: Any = None) -> Work:
         """Collect several tensors from each rank. `outputs` has one list for each rank."""
         check_on_cpu(inputs)
@@ -146,13 +145,13 @@ class Operations:
         ]
         return self._start("all_gather", partial(_each, gathers), [each for row in outputs for each in row], opts)
 
-    @_untraced
+    @untraced
     def all_gather_single(self, output: Tensor, part: Tensor, opts: Any = None) -> Work:
         """Concatenate one tensor from each rank."""
         checks.part_of(part, output, self._size)
         return self._start("all_gather", partial(self._on.allgather, output, part), [output], opts)
 
-    @_untraced
+    @untraced
     def all_gather_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
         """Run `all_gather_single` on several pairs of tensors."""
         pairs = list(zip(outputs, inputs, strict=True))
@@ -161,14 +160,14 @@ class Operations:
         action = partial(_each, [partial(self._on.allgather, *pair) for pair in pairs])
         return self._start("all_gather", action, outputs, opts)
 
-    @_untraced
+    @untraced
     def gather(self, outputs: Any, inputs: Tensors | Tensor, opts: Any = 0) -> Work:
         """Collect one tensor from each rank in a list on the root."""
         part, root = checks.single(inputs), checks.root_of(opts, self._size)
         parts = checks.per_rank(outputs, self._size, part) if root == self._rank else []
         return self._start("gather", partial(self._on.gather, parts, part, root), parts, opts)
 
-    @_untraced
+    @untraced
     def gather_single(self, output: Tensor, part: Tensor, opts: Any = 0) -> Work:
         """Concatenate one tensor from each rank on the root."""
         check_on_cpu([part])
@@ -177,21 +176,21 @@ class Operations:
             checks.part_of(part, output, self._size)
         return self._start("gather", partial(self._on.gather, [output] * (root == self._rank), part, root), [output], opts)
 
-    @_untraced
+    @untraced
     def scatter(self, outputs: Tensors | Tensor, inputs: Any, opts: Any = 0) -> Work:
         """Send each rank one tensor of the root's list."""
         out, root = checks.single(outputs), checks.root_of(opts, self._size)
         parts = checks.per_rank(inputs, self._size, out) if root == self._rank else []
         return self._start("scatter", partial(self._on.scatter, out, parts, root), [out], opts)
 
-    @_untraced
+    @untraced
     def alltoall(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
         """Exchange one tensor with each rank."""
         parts = checks.per_rank(inputs, self._size, inputs[self._rank], own=self._rank)
         outs = checks.per_rank(outputs, self._size, parts[self._rank], own=self._rank)
         return self._start("all_to_all", partial(self._on.alltoall_list, outs, parts), outs, opts)
 
-    @_untraced
+    @untraced
     def all_to_all_single(
         self, output: Tensor, whole: Tensor, output_rows: Sequence[int], input_rows: Sequence[int], opts: Any = None
     ) -> Work:
@@ -199,24 +198,24 @@ class Operations:
         counts = checks.exchanged_counts(output, whole, output_rows, input_rows, self._size)
         return self._start("all_to_all", partial(self._on.alltoall, output, whole, *counts), [output], opts)
 
-    @_untraced
+    @untraced
     def barrier(self, opts: Any = None) -> Work:
         """Wait for all ranks, and for the collectives that were started earlier."""
         return self._start("barrier", self._on.barrier, [], opts)
 
     # --- messages ---
 
-    @_untraced
+    @untraced
     def send(self, tensors: Tensors, peer: int, tag: int = 0) -> Work:
         """Start sending one tensor."""
         return self._message(tensors, checks.root_of(peer, self._size), tag, sends=True)
 
-    @_untraced
+    @untraced
     def recv(self, tensors: Tensors, peer: int, tag: int = 0) -> Work:
         """Start receiving one tensor."""
         return self._message(tensors, checks.root_of(peer, self._size), tag, sends=False)
 
-    @_untraced
+    @untraced
     def recv_anysource(self, tensors: Tensors, tag: int = 0) -> Work:
         """Start receiving one tensor from any rank."""
         return self._message(tensors, MPI.ANY_SOURCE, tag, sends=False)

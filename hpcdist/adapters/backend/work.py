@@ -6,14 +6,26 @@ import math
 from collections.abc import Callable
 from datetime import timedelta
 from threading import RLock
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
+from torch._C._dynamo.eval_frame import _FrameAction, _FrameExecStrategy, set_code_exec_strategy
 
 from hpcdist.adapters.backend.waiting import seconds_of
 
 _STATE = RLock()  # guards the short hand-over between `complete` and `get_future`, for all handles
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+def untraced(function: F) -> F:
+    """Keep `torch.compile` out of a function that DDP calls from compiled code, and out of all that it calls.
+
+    Unlike `torch.compiler.disable`, this costs nothing per call and does not import the compiler, which takes seconds.
+    """
+    set_code_exec_strategy(function.__code__, _FrameExecStrategy(_FrameAction.SKIP, _FrameAction.SKIP))
+    return function
 
 
 class Work(dist.Work):
@@ -47,6 +59,7 @@ class Work(dist.Work):
 
     # --- the interface of `torch.distributed.Work` ---
 
+    @untraced
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Block until the operation is done, and raise its error if it failed."""
         if not self.done:
@@ -55,6 +68,7 @@ class Work(dist.Work):
             raise self._error
         return True
 
+    @untraced
     def get_future(self) -> Any:
         """Return a future of the list of output tensors."""
         with _STATE:
@@ -86,6 +100,7 @@ class Work(dist.Work):
         """Do nothing, because there is no stream to synchronize with."""
 
 
+@untraced
 def _unwrap(future: Any) -> list[torch.Tensor]:
     value = future.value()
     if isinstance(value, BaseException):

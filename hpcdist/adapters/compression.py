@@ -1,0 +1,179 @@
+"""Gradient compression for DistributedDataParallel: every codec of hpcdist as a communication hook.
+
+The hook compresses buckets of its own. DDP rearranges its buckets after the first step, so a resumed run would
+otherwise compress other groups of values than an uninterrupted one.
+"""
+
+# No postponed annotations here: DDP compares the hook's annotations with the classes themselves.
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Any, NoReturn
+
+import numpy as np
+import torch
+import torch.distributed as dist
+
+from hpcdist.adapters.backend.group import ProcessGroup
+from hpcdist.errors import ArgumentError
+from hpcdist.gradients import codec_state, methods
+from hpcdist.gradients.buckets import DEFAULT, buckets_of
+from hpcdist.gradients.reducer import Reducer
+from hpcdist.mpi.collective_errors import agree_on, on_all
+from hpcdist.optim.layers import layers_of
+
+Future = torch.futures.Future
+
+FORMAT = 1  # of `CompressionState.state_dict`
+
+
+class CompressionState:
+    """The state of `compression_hook`: error-feedback residuals, low-rank factors and the step count.
+
+        ddp = DistributedDataParallel(model)
+        state = CompressionState(ddp, "topk:0.01")
+        ddp.register_comm_hook(state, compression_hook)
+
+    The constructor and all methods are collective over the model's process group.
+
+    Args:
+        ddp: The DistributedDataParallel model. Its process group must have the backend "hpcdist".
+        codec: The compression method, such as "blockwise8", "topk:0.01" or "powersgd:4"; see docs/compression.md.
+        warmup: Number of learning-rate warm-up steps. The first `2 * warmup` steps are not compressed, except with
+            "dgc", which sends a larger fraction during the warm-up.
+        momentum: Momentum that "dgc" applies before it compresses. The optimizer must then have none.
+        bucket_bytes: Size of a bucket in bytes after compression.
+
+    Attributes:
+        step: Number of steps whose gradients have been averaged.
+
+    Raises:
+        AgreedError: On all ranks, if the codec is unknown or the ranks' arguments differ.
+        ValueError: If the process group has another backend.
+    """
+
+    def __init__(
+        self, ddp: Any, codec: str, *, warmup: int = 0, momentum: float = 0.0, bucket_bytes: int = DEFAULT
+    ) -> None:
+        group = getattr(ddp, "process_group", None)
+        if not isinstance(group, ProcessGroup):
+            raise ValueError('ddp must be a DistributedDataParallel whose process group has the backend "hpcdist"')
+        self._group, self._codec, self._momentum, self.step = group, codec, momentum, 0
+        self._comm = comm = group.engine.run(group.engine.comm.Dup)
+        trained = {
+            name: each
+            for name, each in ddp.module.named_parameters()
+            if each.requires_grad and name not in ddp.parameters_to_ignore
+        }
+        sparse = {id(each.weight) for each in ddp.module.modules() if getattr(each, "sparse", None) is True}
+        trained = {name: each for name, each in trained.items() if id(each) not in sparse and not each.is_complex()}
+        agree_on(comm, {"codec": codec, "warmup": warmup, "momentum": momentum, "bucket_bytes": bucket_bytes})
+        on_all(comm, partial(_check, codec, momentum, trained))
+        self._shapes = {name: list(each.shape) for name, each in trained.items()}
+        layers = layers_of({name: _as_matrix(each.shape) for name, each in trained.items()})
+        flat = np.zeros(layers[-1].stop, np.float32)
+        self._places = {
+            id(each): (layer.name, torch.from_numpy(flat[layer.start : layer.stop]).view(each.shape))
+            for layer, each in zip(layers, trained.values(), strict=True)
+        }
+        buckets = buckets_of(layers, flat.itemsize * methods.compression_ratio(codec, comm.size), bucket_bytes)
+        how = {"algorithm": group.engine.collectives.algorithm}
+        self._reducer = Reducer(comm, flat, buckets, [how], method=methods.method_of(codec, warmup))
+        self._reducer.remember()
+        codec_state.gather(self._reducer, 0)  # gives each rank its own random numbers for stochastic rounding
+        self._pending: list[tuple[Any, Future]] = []
+        self._is_finite = True
+
+    def _reduce(self, bucket: Any) -> Future:
+        """Start compressing one of DDP's buckets. The call for the last one waits, and completes all futures."""
+        if bucket.index() == 0:
+            for each in self._reducer.sums:
+                each.prepare(self.step, self._momentum)
+        if all(id(each) in self._places for each in bucket.parameters()):
+            future: Future = Future()
+            for parameter, gradient in zip(bucket.parameters(), _gradients_of(bucket), strict=True):
+                name, place = self._places[id(parameter)]
+                torch.div(gradient, self._comm.size, out=place)
+                if not place.sum().isfinite():  # a codec might hide this from GradScaler
+                    self._is_finite = False
+                    place.zero_()
+                self._reducer.ready(name)
+            self._pending.append((bucket, future))
+        else:  # sparse or complex gradients
+            work = self._group.allreduce([bucket.buffer()], dist.ReduceOp.AVG)
+            future = work.get_future().then(lambda done: done.value()[0])
+        if bucket.is_last():
+            self._finish()
+        return future
+
+    def _finish(self) -> None:
+        is_finite = torch.tensor([self._is_finite], device="cpu")
+        self._group.allreduce([is_finite], dist.ReduceOp.MIN).wait()  # this also enforces the group's timeout
+        self._reducer.wait()
+        pending, self._pending, self._is_finite = self._pending, [], True
+        if is_finite:
+            self.step += 1
+        else:
+            self._reducer.forget()
+            self._reducer.gradient.fill(np.nan)
+        for bucket, future in pending:
+            for parameter, gradient in zip(bucket.parameters(), _gradients_of(bucket), strict=True):
+                gradient.copy_(self._places[id(parameter)][1])
+            future.set_result(bucket.buffer())
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state, which is the same on all ranks and loads on any number of them. All ranks must call this.
+
+        The ranks' residuals are summed, and the running job continues from that sum, exactly like a resumed one.
+        """
+        self._group.barrier().wait()
+        arrays = codec_state.gather(self._reducer, self.step)
+        tensors = {name: torch.from_numpy(each.copy()) for name, each in arrays.items()}
+        return {"format": FORMAT, "codec": self._codec, "shapes": self._shapes, "step": self.step, "arrays": tensors}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue from a result of `state_dict`. All ranks must call this.
+
+        Raises:
+            ArgumentError: If the state was saved for another codec or model.
+        """
+        for key, own in (("format", FORMAT), ("codec", self._codec), ("shapes", self._shapes)):
+            if state.get(key) != own:
+                raise ArgumentError(f"the saved state has {key} {state.get(key)!r:.200}, but this one has {own!r:.200}")
+        self.step = int(state["step"])
+        for each in self._reducer.sums:
+            each.prepare(self.step, self._momentum)
+        codec_state.restore(self._reducer, self.step, {name: each.numpy() for name, each in state["arrays"].items()})
+
+    def close(self) -> None:
+        """Free the MPI resources. The hook must not run afterwards."""
+        self._reducer.close()
+        self._comm.Free()
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("CompressionState cannot be pickled or copied; call state_dict() on all ranks and save that")
+
+
+def compression_hook(state: CompressionState, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
+    """Average a bucket of gradients with compression. Pass this to `DistributedDataParallel.register_comm_hook`."""
+    return state._reduce(bucket)
+
+
+def _check(codec: str, momentum: float, trained: Mapping[str, torch.Tensor]) -> None:
+    methods.check(codec)
+    if momentum and codec.partition(":")[0] != methods.DEEP:
+        raise ValueError(f"only {methods.DEEP} applies momentum itself; with {codec}, give it to the optimizer")
+    if not trained:
+        raise ValueError("the model has no dense, real parameters to compress")
+
+
+def _as_matrix(shape: torch.Size) -> tuple[int, ...]:
+    """Return the shape in which PowerSGD sees a weight: PyTorch puts the output channels first."""
+    return (shape[0], shape[1:].numel()) if len(shape) > 1 else tuple(shape)
+
+
+def _gradients_of(bucket: Any) -> list[torch.Tensor]:
+    """Return views of a bucket's gradients. Unlike `bucket.gradients()`, they have each parameter's memory format."""
+    likes = [torch.empty_like(each, device="meta") for each in bucket.parameters()]
+    parts = bucket.buffer().split([each.numel() for each in likes])
+    return [part.as_strided(like.shape, like.stride()) for part, like in zip(parts, likes, strict=True)]

@@ -1,0 +1,95 @@
+"""hpcdist's gradient codecs as a communication hook of DistributedDataParallel."""
+
+import copy
+import io
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel as DDP
+from torch_models import LAST, RANK, assert_same_on_all_ranks, batch, flat, loss_of, mlp
+
+from hpcdist.adapters.compression import CompressionState, compression_hook
+from hpcdist.errors import AgreedError
+from hpcdist.gradients.methods import METHODS
+
+pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("world")]
+
+ARGUMENTS = {"topk": ":0.2", "dgc": ":0.2"}
+
+
+def hooked(codec, model=None, **options):
+    ddp = DDP(model or mlp(), bucket_cap_mb=0.0005)
+    state = CompressionState(ddp, codec, bucket_bytes=200, **options)
+    ddp.register_comm_hook(state, compression_hook)
+    return ddp, state
+
+
+def train(ddp, steps):
+    optimizer = torch.optim.SGD(ddp.parameters(), lr=0.1)
+    for step in steps:
+        optimizer.zero_grad()
+        loss_of(ddp, batch(step)).backward()
+        optimizer.step()
+    return flat(ddp.parameters())
+
+
+@pytest.mark.parametrize("method", METHODS)
+def test_every_codec_trains_and_resumes_bit_for_bit(method):
+    codec = method + ARGUMENTS.get(method, "")
+    ddp, state = hooked(codec, warmup=1)
+    first = loss_of(ddp.module, batch(99, whole=True))
+    assert not torch.equal(train(ddp, range(6)), train(DDP(mlp()), range(6)))
+    torch.save({"model": ddp.module.state_dict(), "hook": state.state_dict()}, file := io.BytesIO())
+    expected = train(ddp, range(6, 20))
+    assert_same_on_all_ranks(expected)
+    assert loss_of(ddp.module, batch(99, whole=True)) < first / 2
+
+    saved = torch.load(io.BytesIO(file.getvalue()), weights_only=True)
+    resumed, again = hooked(codec, mlp(seed=1), warmup=1)
+    resumed.module.load_state_dict(saved["model"])
+    again.load_state_dict(saved["hook"])
+    assert torch.equal(train(resumed, range(6, 20)), expected)
+    state.close(), again.close()
+
+
+class Mixed(nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.table, self.half_layer = nn.Embedding(9, 2, sparse=True), nn.Linear(2, 2).bfloat16()
+        self.conv = nn.Conv2d(2, 3, 2).to(memory_format=torch.channels_last)
+
+    def forward(self, x):
+        return self.conv(x.view(4, 2, 2, 2)).sum() + self.half_layer(self.table(torch.tensor([RANK])).bfloat16()).sum()
+
+
+def test_a_codec_that_drops_nothing_gives_the_gradients_of_ddp():
+    gradients = []
+    for ddp in (hooked("topk:1", Mixed())[0], DDP(Mixed())):
+        ddp(batch(0)).backward()
+        gradients.append([each.grad.to_dense() for each in ddp.parameters()])
+    torch.testing.assert_close(*gradients, rtol=2e-2, atol=1e-2)
+
+
+def test_an_overflow_on_one_rank_reaches_all_and_leaves_the_state_unchanged():
+    (ddp, state), (reference, _) = hooked("onebit"), hooked("onebit")
+    train(ddp, range(2))
+    (loss_of(ddp, batch(0)) * (float("inf") if RANK == LAST else 1)).backward()
+    assert all(each.grad.isnan().all() for each in ddp.parameters())
+    assert state.step == 2
+    assert torch.equal(train(ddp, range(2, 4)), train(reference, range(4)))
+
+
+def test_misuse_is_refused(gloo):
+    with pytest.raises(ValueError, match='has the backend "hpcdist"'):
+        CompressionState(DDP(mlp(), process_group=gloo), "onebit")
+    with pytest.raises(AgreedError, match="unknown codec 'zip'"):
+        hooked("zip")
+    with pytest.raises(AgreedError, match="only dgc applies momentum"):
+        hooked("onebit", momentum=0.9)
+    state = hooked("onebit")[1]
+    with pytest.raises(ValueError, match="has codec 'qsgd', but this one has 'onebit'"):
+        state.load_state_dict(hooked("qsgd")[1].state_dict())
+    with pytest.raises(TypeError, match="call state_dict"):
+        copy.deepcopy(state)

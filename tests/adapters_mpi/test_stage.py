@@ -1,0 +1,122 @@
+"""A pipeline of `TorchStage` objects gives the gradients of the whole model."""
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+from torch_models import COMM, RANK, SIZE
+
+from hpcdist.adapters.torch_stage import TorchStage, main_output
+from hpcdist.errors import ArgumentError
+from hpcdist.parallel.pipeline.run import Pipeline
+from hpcdist.parallel.pipeline.schedules import make
+
+pytestmark = pytest.mark.mpi
+
+CODES = np.random.default_rng(0).integers(0, 6, (2 * SIZE + 2, 5))
+
+
+class Through(nn.Module):
+    """A linear layer that `call(layer, x)` applies."""
+
+    def __init__(self, call):
+        super().__init__()
+        self.layer, self.call = nn.Linear(6, 6), call
+
+    def forward(self, x):
+        return self.call(self.layer, x)
+
+
+def in_bfloat16(layer, x):
+    with torch.autocast("cpu", dtype=torch.bfloat16):
+        return layer(x)
+
+
+STAGES = {
+    "plain": lambda: nn.Sequential(nn.Linear(6, 6), nn.GELU()),
+    "in place": lambda: nn.Sequential(nn.ReLU(inplace=True), nn.Linear(6, 6)),
+    "frozen": lambda: nn.Linear(6, 6).requires_grad_(False),
+    "no parameters": nn.Tanh,
+    "bfloat16": lambda: Through(in_bfloat16),
+    "checkpoint": lambda: Through(lambda layer, x: checkpoint(layer, x, use_reentrant=False)),
+    "reentrant": lambda: Through(lambda layer, x: checkpoint(layer, x, use_reentrant=True)),
+    "tuple": lambda: Through(lambda layer, x: (layer(x), None)),
+    "output object": lambda: Through(lambda layer, x: {"last_hidden_state": layer(x), "attentions": (x,)}),
+}
+
+
+def squares(number, y):
+    return float((y.astype(np.float32) ** 2).sum() / 2), y
+
+
+def modules_of(depth, middle="plain", tied=False):
+    torch.manual_seed(0)
+    modules = [nn.Embedding(6, 6), *(STAGES[middle]() for _ in range(depth - 1))]
+    if tied:
+        modules[-1][0].weight = modules[0].weight
+    return modules
+
+
+def whole_gradients(modules, calls):
+    for codes in [*CODES] * calls:
+        x = torch.from_numpy(codes)
+        for module in modules:
+            x = main_output(module(x))
+        (x.float().square().sum() / 2).backward()
+    return [[each.grad for each in module.parameters()] for module in modules]
+
+
+def check(order, build, calls=1, options=lambda module: {}):
+    modules = build()
+    mine = [stage for stage, rank in order.rank_of.items() if rank == RANK]
+    pipeline = Pipeline(COMM, order, {stage: TorchStage(modules[stage], **options(modules[stage])) for stage in mine})
+    evaluated = pipeline.evaluate(CODES.__getitem__, squares)
+    for _ in range(calls):
+        assert pipeline(CODES.__getitem__, squares) == evaluated
+    pipeline.close()
+    expected = whole_gradients(build(), calls)
+    for stage in mine:
+        torch.testing.assert_close([each.grad for each in modules[stage].parameters()], expected[stage])
+
+
+@pytest.mark.parametrize("kind", STAGES)
+def test_ordinary_modules_work_as_stages(kind):
+    order = make("zbv", SIZE, len(CODES))
+    check(order, lambda: modules_of(order.depth, kind))
+
+
+def test_the_first_stage_may_be_frozen():
+    def build():
+        first, *rest = modules_of(2 * SIZE)
+        return [first.requires_grad_(False), *rest]
+
+    check(make("zbv", SIZE, len(CODES)), build)
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("schedule", ["1f1b", "zbv"])
+def test_tied_weights_get_the_sum_of_their_gradients_over_several_calls(schedule):
+    order, built = make(schedule, SIZE, len(CODES)), []
+
+    def build():
+        built.append(modules_of(order.depth, tied=True))
+        return built[-1]
+
+    def options(module):
+        return {"tied": {"table": each for each in module.parameters() if each is built[0][0].weight}}
+
+    check(order, build, calls=2, options=options)
+
+
+@pytest.mark.mpi(min_size=2)
+def test_a_tie_that_is_not_declared_is_refused():
+    with pytest.raises(ArgumentError, match=f"weight of stage 0 and 0.weight of stage {SIZE - 1} seem to be one tied"):
+        check(make("1f1b", SIZE, len(CODES)), lambda: modules_of(SIZE, tied=True))
+
+
+def test_an_ambiguous_output_must_be_selected():
+    module, x = Through(lambda layer, x: (layer(x), x)), np.ones((2, 6), np.float32)
+    with pytest.raises(TypeError, match="returned a tuple with 2; select"):
+        TorchStage(module).forward(0, x)
+    assert np.array_equal(TorchStage(module, output=lambda result: result[1]).forward(0, x), x)
