@@ -24,7 +24,7 @@ Getting started
   make clean           remove everything that the other targets made
 More tests, all run by .ci/run
   make test-long       killed training runs, the doctor, the manual's examples, CUDA kernels on the host
-  make test-torch      the PyTorch adapters, in an environment with PyTorch
+  make test-torch      the PyTorch backend and adapters, in an environment with PyTorch
   make test-mpich      rank failures under MPICH
   make test-mpio       checkpoints through parallel HDF5; installs Debian's HDF5, as root
   make test-cluster    virtual hosts; installs iproute2, as root
@@ -33,11 +33,11 @@ Tests outside CI
   make test-soak       benchmark and report tests, and the cases that CI only samples
   make test-full       every combination of dtype, operator, algorithm and number of ranks
   make test-gpu        kernels and device buffers on real GPUs; needs CuPy
-  make soak            test-soak, mpi4py's tests under the drop-in, then hours of random calls and kills
+  make soak            test-soak, torch-soak, mpi4py's own tests, then hours of random calls and kills
   make mutants         mutation testing; writes to results/
 Benchmarks; they write to results/, and those on virtual hosts need root
   make bench           all-reduce against Open MPI, MPICH, Intel MPI and Gloo; 4 hours, or set BENCH_SECONDS
-  make bench-dropin, bench-overlap, bench-algorithms, bench-controller, bench-checkpoints, bench-gpu
+  make bench-dropin, bench-backend, bench-overlap, bench-algorithms, bench-controller, bench-checkpoints, bench-gpu
   make crash-report, figures
 Variables: VENV=dir, PYTHON=python3.12, MPI=openmpi|mpich|none (use the cluster's MPI)
 endef
@@ -195,7 +195,7 @@ in_parallel = $(BIN)/python -m pytest -q --durations=15 --numprocesses $(or $(2)
     $(or $(TESTS),$(1))
 
 .PHONY: test compiled-code test-local test-unit test-jobs test-mpi test-device test-long test-soak test-full test-gpu \
-        test-cluster test-slurm test-mpio test-mpich test-torch
+        test-cluster test-slurm test-mpio test-mpich test-torch torch-soak
 test: $(STAMP)
 	@set -e; for part in compiled-code test-local test-mpi test-device; do begun=$$(date +%s); \
 	    $(MAKE) --no-print-directory $$part; \
@@ -256,13 +256,23 @@ test-mpio: $(MPIO)/.installed $(STAMP)
 test-mpich: $(MPICH)/.installed
 	$(MPICH)/bin/python -m pytest -q $(or $(TESTS),$(MARKS) tests/crash/test_lost_ranks.py)
 
+TORCH_SIZES ?= 2
 test-torch: $(TORCH)/.installed
-	$(TORCH)/bin/python -m pytest -q tests/adapters tests/jobs/test_pages.py -k "adapter or optimizer or torch"
+	set -e; for n in $(TORCH_SIZES); do echo "== tests/adapters_mpi on $$n ranks"; \
+	    timeout -k 10 900 $(TORCH)/bin/hpcdist run -n $$n -- python -m pytest -q --color=no -p no:cacheprovider \
+	    --with-mpi $(MARKS) tests/adapters_mpi; done
+	$(TORCH)/bin/python -m pytest -q --durations=5 --numprocesses 2 $(MARKS) tests/adapters
+	$(TORCH)/bin/python -m pytest -q tests/jobs/test_pages.py -k torch_programs
+
+# More rank counts, the compiler, PyTorch's own suite, and a Hugging Face model, which is downloaded.
+torch-soak: $(TORCH)/.installed
+	$(TORCH)/bin/python $(PIP) --no-compile transformers accelerate
+	$(MAKE) --no-print-directory test-torch TORCH_SIZES="1 3 4" MARKS=
 
 # --- Long seeded runs; each writes to results/ ---
 
 .PHONY: soak mutants mpi4py-suite random-calls crash-report replica-trials fault-report worker-trials island-kills
-soak: test-soak mpi4py-suite random-calls crash-report replica-trials fault-report worker-trials island-kills
+soak: test-soak torch-soak mpi4py-suite random-calls crash-report replica-trials fault-report worker-trials island-kills
 
 mutants: $(STAMP)
 	$(BIN)/python tests/mutants.py --seed $(SEED) --out results/mutants
@@ -314,7 +324,7 @@ $(CLIENT_PEERS): $(BENCH)/%/.installed:
 	$(BENCH)/$*/bin/python $(PIP) $(PEER_$*)
 	touch $@
 
-.PHONY: bench bench-peers bench-dropin bench-overlap bench-algorithms bench-gpu bench-controller bench-checkpoints
+.PHONY: bench bench-peers bench-dropin bench-backend bench-overlap bench-algorithms bench-gpu bench-controller bench-checkpoints
 bench-peers: $(BENCH_PEERS) $(TORCH)/.installed
 
 # BENCH_SECONDS is the approximate time for all measurements, on an otherwise idle machine.
@@ -329,6 +339,11 @@ bench: $(STAMP)
 bench-dropin: $(STAMP)
 	set -e; for pair in 1 2 3 4 5; do for with in "" "-m hpcdist.dropin"; do printf '%-26s' "python $$with"; \
 	    $(HPCDIST) run -n 2 -- python $$with hpcdist/bench/standalone/resnet_gradients.py; done; done
+
+bench-backend: $(STAMP) $(TORCH)/.installed
+	$(call debian,tc,iproute2)
+	$(TORCH)/bin/python $(PIP) transformers
+	$(HPCDIST) bench backend --torch $(TORCH)/bin/python
 
 bench-overlap: $(STAMP)
 	$(call debian,tc,iproute2)

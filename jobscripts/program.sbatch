@@ -3,7 +3,7 @@
 #
 #     sbatch program.sbatch python my_training.py [ARGUMENTS]
 #
-# PyTorch scripts that use hpcdist.adapters.torch are started the same way. For GPUs, see train-gpu.sbatch.
+# For scripts that use torch.distributed, see torch.sbatch. For GPUs, see train-gpu.sbatch.
 # The job exits with the launcher's exit code.
 
 #SBATCH --account=YOUR_ACCOUNT

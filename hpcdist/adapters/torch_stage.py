@@ -44,7 +44,9 @@ class TorchStage:
     ) -> None:
         self.module, self._output, self._has_declared_ties = module, output or main_output, tied is not None
         self.tied = {
-            name: TiedWeight(tuple(each.shape), each.data_ptr(), partial(_take_gradient, each), partial(_add_array, each))
+            name: TiedWeight(
+                tuple(each.shape), each.data_ptr(), partial(_take_gradient, each), partial(_add_array, each)
+            )
             for name, each in (tied or {}).items()
         }
         self._passed: dict[int, tuple[Tensor, Tensor]] = {}
@@ -58,7 +60,9 @@ class TorchStage:
         if self._has_declared_ties:
             return {}
         inside = set(map(id, self.module.modules()))
-        outside = [each for each in gc.get_objects() if issubclass(type(each), torch.nn.Module) and id(each) not in inside]
+        outside = [
+            each for each in gc.get_objects() if issubclass(type(each), torch.nn.Module) and id(each) not in inside
+        ]
         shared = {id(parameter) for each in outside for parameter in vars(each).get("_parameters", {}).values()}
         found = ((name, each) for name, each in self.module.named_parameters() if id(each) in shared)
         return {xxh3_64_hexdigest(to_numpy(each).tobytes()): name for name, each in found if each.requires_grad}

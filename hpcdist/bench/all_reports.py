@@ -11,6 +11,7 @@ from hpcdist.bench import kernels
 from hpcdist.bench.allreduce import addresses, algorithms, half_precision, network, node, patterns, peer_report
 from hpcdist.bench.allreduce.record import AllreducePart
 from hpcdist.bench.asynchrony import report as asynchrony
+from hpcdist.bench.backend import report as backend
 from hpcdist.bench.checkpoints import report as checkpoints
 from hpcdist.bench.compression import report as compression
 from hpcdist.bench.controller import report as controller
@@ -72,6 +73,7 @@ OTHERS = (
     training,
     asynchrony,
     ddp,
+    backend,
     pipelines,
     experts,
     mesh,

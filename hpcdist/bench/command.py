@@ -50,6 +50,7 @@ SUBCOMMANDS = {
         "hpcdist.bench.compression.report:command",
         "Measure gradient compression on slow links.",
     ),
+    "backend": ("hpcdist.bench.backend.report:command", "Compare the torch.distributed backend with Gloo."),
     "ddp": ("hpcdist.bench.ddp.report:command", "Compare the PyTorch adapter with DistributedDataParallel."),
     "simulator": (
         "hpcdist.bench.simulator.report:command",

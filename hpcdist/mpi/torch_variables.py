@@ -19,7 +19,9 @@ HOW_TO_LAUNCH = (
     'or with mpirun or srun and init_method="mpi://", and not with torchrun or torch.multiprocessing.spawn.'
 )
 PORTS = range(20000, 32768)  # below Linux's ephemeral ports, which MPI may take before PyTorch opens its own
-EXPORT_RANK = 'rank=${OMPI_COMM_WORLD_RANK:-$PMI_RANK}; export RANK=${RANK-$rank} LOCAL_RANK=${LOCAL_RANK-$rank}; exec "$@"'
+EXPORT_RANK = (
+    'rank=${OMPI_COMM_WORLD_RANK:-$PMI_RANK}; export RANK=${RANK-$rank} LOCAL_RANK=${LOCAL_RANK-$rank}; exec "$@"'
+)
 
 # What Open MPI, Hydra and srun call each variable. The innermost launcher comes first.
 NAMES = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")

@@ -7,6 +7,7 @@ available, or else the algorithm with the lowest predicted time.
 from __future__ import annotations
 
 import errno
+import math
 import os
 import shlex
 from collections.abc import Sequence
@@ -30,6 +31,11 @@ ENVIRONMENT = "HPCDIST_SELECTION"
 # Only a selection table may choose these. The cost model favours them for many large buffers, but circulant measured
 # slower than ring at a few MiB over TCP, and the trees are untested at the hundreds of ranks that they target.
 TABLE_ONLY = frozenset({"circulant", "double_binary_trees"})
+
+# Between nodes, ring is chosen if the default cost model puts it within this factor of the best. That model knows no
+# contention. Ring's one-way traffic to one peer reached the link rate over TCP, where others took up to 1.8
+# times as long.
+RING_MARGIN = 1.02
 
 
 def load_selection(table: Selection | str | os.PathLike[str] | None) -> Selection | None:
@@ -110,7 +116,7 @@ def _without_rule(size: int, topology: Sequence[int], nbytes: int, model: cost.M
 
 
 def choose_by_cost_model(size: int, topology: Sequence[int] | None, nbytes: int, model: cost.Model) -> Choice:
-    """Choose the all-reduce algorithm with the lowest predicted time.
+    """Choose the all-reduce algorithm with the lowest predicted time, except as `RING_MARGIN` says.
 
     Args:
         size: Number of ranks.
@@ -130,6 +136,10 @@ def choose_by_cost_model(size: int, topology: Sequence[int] | None, nbytes: int,
     predictions.sort()
     best = ", ".join(f"{name} {seconds * 1e6:.4g} us" for seconds, name in predictions[:3])
     why = f"lowest predicted time for {format_bytes(nbytes)} over {size} ranks: {best}"
+    ring = next((seconds for seconds, name in predictions if name == "ring"), math.inf)
+    is_between_nodes = size > 2 and (places is None or len(set(places)) > 1)
+    if model == cost.DEFAULT and is_between_nodes and predictions[0][0] < ring <= RING_MARGIN * predictions[0][0]:
+        return Choice("ring", None, f"{why}; ring is within {RING_MARGIN - 1:.0%} and causes the least contention")
     return Choice(predictions[0][1], None, why)
 
 

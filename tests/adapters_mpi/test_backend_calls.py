@@ -99,7 +99,8 @@ def test_every_collective_works_in_any_memory_layout(layout, is_async):
     call(dist.all_to_all, parts := [of(0, rank + 1) for rank in ranks], [of(RANK + to, RANK + 1) for to in ranks])
     check(parts, [of(rank + RANK, rank + 1) for rank in ranks])
     sent = dist.isend(of(RANK), (RANK + 1) % SIZE)
-    assert dist.recv(tensor := of(0)) == (RANK - 1) % SIZE
+    tensor = of(0)
+    assert dist.recv(tensor) == (RANK - 1) % SIZE
     assert sent.wait()
     check(tensor, of((RANK - 1) % SIZE))
 

@@ -37,7 +37,8 @@ def train(model, optimizer=None, steps=4, whole=False, between=lambda: None):
 
 
 def mesh_of(group):
-    return DeviceMesh.from_group(group, "cpu")
+    """Name the mesh, because DTensor's caches would otherwise use the first backend's group for both."""
+    return DeviceMesh.from_group(group, "cpu", mesh_dim_names=(dist.get_backend(group),))
 
 
 class Branches(nn.Module):
@@ -143,10 +144,10 @@ def test_tensor_parallelism(compare):
 @pytest.mark.skipif(SIZE != 4, reason="needs a mesh of 2 x 2 ranks")
 def test_two_dimensional_meshes(world):
     def run(backend):
-        override = dict.fromkeys(("outer", "inner"), backend)
-        mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("outer", "inner"), backend_override=override)
-        assert dist.get_backend(mesh.get_group("inner")) == backend
-        both = fully_shard(tensor_parallel(mesh["inner"]), mesh=mesh["outer"])
+        outer, inner = names = f"{backend}_outer", f"{backend}_inner"
+        mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=names, backend_override=dict.fromkeys(names, backend))
+        assert dist.get_backend(mesh.get_group(inner)) == backend
+        both = fully_shard(tensor_parallel(mesh[inner]), mesh=mesh[outer])
         return flat([train(sharded(mesh)), train(both, whole=True)])
 
     assert_matches(run("hpcdist"), run("gloo"))

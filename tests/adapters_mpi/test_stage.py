@@ -104,7 +104,8 @@ def test_tied_weights_get_the_sum_of_their_gradients_over_several_calls(schedule
         return built[-1]
 
     def options(module):
-        return {"tied": {"table": each for each in module.parameters() if each is built[0][0].weight}}
+        table = built[0][0].weight
+        return {"tied": {"table": table} if any(each is table for each in module.parameters()) else {}}
 
     check(order, build, calls=2, options=options)
 

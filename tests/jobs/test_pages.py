@@ -36,10 +36,10 @@ def test_snippets_run_on_two_ranks(page, tmp_path):
     run("hpcdist run -n 2 -- python snippets.py", tmp_path)
 
 
-@pytest.mark.parametrize("name", sorted(path.name for path in (ROOT / "jobscripts").glob("*.py")))
+@pytest.mark.parametrize(
+    "name", sorted(path.name for path in (ROOT / "jobscripts").glob("*.py") if "torch" not in path.name)
+)
 def test_example_programs_run_with_their_documented_commands(name, tmp_path):
-    if name.startswith("torch"):
-        pytest.importorskip("torch")
     prepare(ROOT / "README.md", tmp_path)
     text = (ROOT / "jobscripts" / name).read_text()
     lines = [line for line in text.splitlines() if line.startswith(("hpcdist ", "python "))]

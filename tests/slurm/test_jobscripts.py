@@ -59,13 +59,24 @@ def test_a_sweep_on_more_nodes_than_the_job_has_is_refused(slurm):
     assert "raise --nodes" in (slurm.folder / f"sweep-{job}_2.out").read_text()
 
 
-@pytest.mark.parametrize("name", ["own_model.py", "torch_together.py"])
+def with_torch():
+    environment = SCRIPTS.parent / ".venv-torch"
+    if not environment.exists():
+        pytest.skip("there is no environment with torch; make test-torch makes it")
+    return {"HPCDIST_VENV": str(environment)}
+
+
+def test_a_script_for_gloo_trains_on_the_backend_on_four_hosts(slurm):
+    job = submit(slurm, "torch.sbatch", "--nodes=4", arguments=[SCRIPTS / "torch_ddp.py"], env=with_torch())
+    complete(slurm, job)
+    said = (slurm.folder / f"torch-{job}.out").read_text()
+    assert "4 ranks, backend hpcdist" in said
+    assert "epoch 5: loss 0.1832" in said  # as with Gloo, and as torch_alone.py prints
+
+
+@pytest.mark.parametrize("name", ["own_model.py", pytest.param("torch_together.py", marks=pytest.mark.soak)])
 def test_user_program_runs_on_all_ranks(slurm, name):
-    env = {}
-    if name.startswith("torch"):
-        env = {"HPCDIST_VENV": str(SCRIPTS.parent / ".venv-torch")}  # created by `make test-torch`
-        if not Path(env["HPCDIST_VENV"]).exists():
-            pytest.skip("there is no environment with torch; make test-torch makes it")
+    env = with_torch() if name.startswith("torch") else {}
     job = submit(slurm, "program.sbatch", *TWO, arguments=["python", SCRIPTS / name], env=env)
     complete(slurm, job)
     said = (slurm.folder / f"program-{job}.out").read_text()

@@ -13,8 +13,8 @@ import hpcdist
 from hpcdist.cli.main import main
 
 NEED_MPI = (
-    "adapters.torch",  # it needs torch
-    "adapters.torch_stage",  # it needs torch
+    "adapters",  # it needs torch
+    "bench.backend.ranks",
     "bench.standalone.commit_job",  # it imports `harness` from its own directory
     "bench.standalone.gloo",  # it needs torch
     "bench.asynchrony.ranks",

@@ -46,13 +46,14 @@ class Job(Work):
     """A queued collective.
 
     Attributes:
+        limit: Timeout in seconds.
         number: Position among the jobs of its engine.
         horizon: Number of the last job that was queued when the program asked for this job's future.
     """
 
     def __init__(self, engine: Engine, action: Action, tensors: list[torch.Tensor], timeout: float) -> None:
         super().__init__(tensors)
-        self.action, self.timeout, self._engine = action, timeout, engine
+        self.action, self.limit, self._engine = action, timeout, engine
         self.number = self.horizon = engine.queued
         self.unfinished = threading.Lock()  # much cheaper to create than an Event
         self.unfinished.acquire()
@@ -170,7 +171,7 @@ class Engine:
         while self._queue and self._queue[0].number <= last:
             job, error = self._queue.popleft(), None
             try:
-                self._execute(job.action, job.timeout)
+                self._execute(job.action, job.limit)
             except BaseException as caught:
                 error = caught
             job.action = tuple  # release the inputs

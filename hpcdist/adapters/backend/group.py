@@ -174,7 +174,9 @@ class Operations:
         root = checks.root_of(opts, self._size)
         if root == self._rank:
             checks.part_of(part, output, self._size)
-        return self._start("gather", partial(self._on.gather, [output] * (root == self._rank), part, root), [output], opts)
+        return self._start(
+            "gather", partial(self._on.gather, [output] * (root == self._rank), part, root), [output], opts
+        )
 
     @untraced
     def scatter(self, outputs: Tensors | Tensor, inputs: Any, opts: Any = 0) -> Work:
@@ -264,7 +266,9 @@ class ProcessGroup(Operations, dist.ProcessGroup):
 
         def signal(sends: bool, seconds: float) -> None:
             nothing = torch.empty(0, device=CPU)
-            pending = {peer: engine.signals.start(nothing, peer, engine.signal_tag, limit, sends=sends) for peer in peers}
+            pending = {
+                peer: engine.signals.start(nothing, peer, engine.signal_tag, limit, sends=sends) for peer in peers
+            }
 
             def missing() -> list[int]:
                 return [peer for peer, message in pending.items() if not message.is_completed()]

@@ -75,7 +75,9 @@ class Message(Work):
         self._owner, self._peer, self._tag, self._timeout, self._sends = owner, peer, tag, timeout, sends
         self._data, self._status, self._lock = readable(tensor), MPI.Status(), Lock()
         self._cancelled: Exception | None = None
-        self._request: MPI.Request | None = _post(owner.comm.Isend if sends else owner.comm.Irecv, self._data, peer, tag)
+        self._request: MPI.Request | None = _post(
+            owner.comm.Isend if sends else owner.comm.Irecv, self._data, peer, tag
+        )
 
     def is_completed(self) -> bool:
         """Advance the message, and return whether it has ended."""

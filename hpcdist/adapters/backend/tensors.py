@@ -73,5 +73,7 @@ def view(tensor: torch.Tensor, dtype: np.dtype = BYTE) -> NDArray:
 def numpy_dtype(tensor: torch.Tensor) -> np.dtype:
     """Return the NumPy dtype in which `tensor` is reduced. Raise RuntimeError if there is none."""
     if tensor.dtype not in NUMPY_DTYPES:
-        raise RuntimeError(f"hpcdist cannot reduce {tensor.dtype}; convert the tensor to one of {', '.join(HOST_DTYPES)}")
+        raise RuntimeError(
+            f"hpcdist cannot reduce {tensor.dtype}; convert the tensor to one of {', '.join(HOST_DTYPES)}"
+        )
     return NUMPY_DTYPES[tensor.dtype]

@@ -115,6 +115,12 @@ def test_hierarchical_is_a_candidate_if_nodes_have_several_ranks():
     assert choose_by_cost_model(8, (0, 1) * 4, 1 << 20, slow_between_nodes).algorithm == "hierarchical"
 
 
+@pytest.mark.parametrize("size", [3, 4, 6, 8])
+def test_ring_wins_near_ties_between_nodes(size):
+    assert choose_by_cost_model(size, None, 1 << 25, cost.DEFAULT).algorithm == "ring"
+    assert choose_by_cost_model(size, None, 1 << 12, cost.DEFAULT).algorithm != "ring"
+
+
 def test_without_a_table_the_default_cost_model_decides():
     topology = (0, 0, 1, 1)
     assert resolve(None, 4, topology, "float32", 64) == choose_by_cost_model(4, topology, 64, cost.DEFAULT)

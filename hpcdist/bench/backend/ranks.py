@@ -1,0 +1,165 @@
+"""MPI program of `hpcdist bench backend`: time the same PyTorch code on hpcdist's backend and on Gloo."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from importlib.util import find_spec
+from itertools import product
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from mpi4py import MPI
+from torch import nn
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
+
+from hpcdist.bench.backend.report import (
+    ALONE,
+    CALLS,
+    DECODING,
+    MODEL,
+    OURS,
+    THEIRS,
+    TRAINING,
+    BackendResult,
+    BackendSection,
+)
+from hpcdist.bench.harness import rank_results
+from hpcdist.bench.harness.rank_results import ResultCollector
+from hpcdist.bench.harness.sampling import rounds, together
+from hpcdist.train.threads import threads_per_rank
+from hpcdist.util.sampling import Spread
+from hpcdist.util.sizes import format_bytes
+
+SIZES = (4, 1 << 10, 1 << 16, 1 << 20, 1 << 24, 1 << 26)  # bytes
+SAMPLE_BYTES, MOST_CALLS = 1 << 25, 100  # limits on the calls of one sample
+BLOCKS, WIDTH, TOKENS = 12, 768, 64
+
+Groups = Mapping[str, Any]
+Sample = Callable[[], tuple[float, float]]  # returns the seconds of one operation, and a checksum of its result
+
+
+def compare(comm: MPI.Intracomm, operation: str, samples: Mapping[str, Sample], count: int) -> BackendResult:
+    """Take `count` rounds of samples after a warm-up, and compare the backends' times and first results. Collective."""
+    checksums = {way: sample()[1] for way, sample in samples.items()}
+    agrees = comm.allreduce(abs(checksums[OURS] - checksums[THEIRS]) <= 1e-3 * abs(checksums[THEIRS]), MPI.LAND)
+    times = {way: [seconds for seconds, _ in found] for way, found in rounds(samples, range(count)).items()}
+    ratio = Spread.of([ours / theirs for ours, theirs in zip(times[OURS], times[THEIRS], strict=True)])
+    return BackendResult(operation, {way: Spread.of(each) for way, each in times.items()}, ratio, agrees)
+
+
+# --- collectives ---
+
+
+def _call_sample(comm: MPI.Intracomm, name: str, nbytes: int, is_async: bool, group: Any) -> tuple[float, float]:
+    part = max(1, nbytes // 4 // comm.size)
+    lengths = {"all_reduce": [nbytes // 4], "all_gather_single": [part * comm.size, part]}.get(name)
+    calls = [
+        [torch.full((length,), comm.rank + 1.0) for length in lengths or (part, part * comm.size)]
+        for _ in range(max(1, min(MOST_CALLS, SAMPLE_BYTES // nbytes)))
+    ]
+    function = getattr(dist, name)
+
+    def run() -> None:
+        for tensors in calls:
+            if work := function(*tensors, group=group, async_op=is_async):
+                work.wait()
+
+    return together(comm, run) / len(calls), calls[-1][0].double().sum().item()
+
+
+def _calls(comm: MPI.Intracomm, groups: Groups) -> Iterator[tuple[str, dict[str, Sample]]]:
+    names = "all_reduce", "all_gather_single", "reduce_scatter_single"
+    for is_async, name, nbytes in product((False, True), names, SIZES):
+        samples = {way: partial(_call_sample, comm, name, nbytes, is_async, group) for way, group in groups.items()}
+        yield f"`{name}`, {format_bytes(nbytes)}{', `async_op`' * is_async}", dict(samples)
+
+
+# --- tensor-parallel decoding ---
+
+
+def _blocks(hidden: int) -> list[nn.Module]:
+    torch.manual_seed(0)
+    return [nn.Sequential(nn.Linear(WIDTH, hidden), nn.GELU(), nn.Linear(hidden, WIDTH)) for _ in range(BLOCKS)]
+
+
+@torch.no_grad()
+def _decode_sample(comm: MPI.Intracomm, blocks: Sequence[nn.Module], group: Any) -> tuple[float, float]:
+    outputs = []
+
+    def token() -> None:
+        x = torch.ones(1, WIDTH)
+        for block in blocks:
+            y = block(x)
+            if group:
+                dist.all_reduce(y, group=group)
+            x = x + y
+        outputs.append(x)
+
+    return together(comm, lambda: [token() for _ in range(10)]) / 10, outputs[-1].abs().sum().item()
+
+
+def _decoding(comm: MPI.Intracomm, groups: Groups) -> Iterator[tuple[str, dict[str, Sample]]]:
+    shards = _blocks(4 * WIDTH // comm.size)
+    ways = {ALONE: None, **groups}
+    yield "decoding, with `all_reduce`", {way: partial(_decode_sample, comm, shards, ways[way]) for way in ways}
+    samples: dict[str, Sample] = {}
+    for way, group in groups.items():
+        # DTensor's caches would take two unnamed meshes for one, and use the first one's group for both.
+        mesh = DeviceMesh.from_group(group, "cpu", mesh_dim_names=(way,))
+        plan = {"0": ColwiseParallel(), "2": RowwiseParallel()}
+        blocks = [parallelize_module(each, mesh, plan) for each in _blocks(4 * WIDTH // comm.size * comm.size)]
+        samples[way] = partial(_decode_sample, comm, blocks, None)
+    yield "decoding, with `parallelize_module`", samples
+
+
+# --- training ---
+
+
+def _training_sample(comm: MPI.Intracomm, group: Any) -> Sample:
+    from transformers import AutoModelForCausalLM
+
+    model = AutoModelForCausalLM.from_pretrained(MODEL).eval()  # without dropout, so that the losses can be compared
+    tokens = torch.randint(model.config.vocab_size, (1, TOKENS), generator=torch.Generator().manual_seed(comm.rank))
+    net = nn.parallel.DistributedDataParallel(model, process_group=group) if group else model
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-5, fused=True)
+    losses = []
+
+    def step() -> None:
+        losses.append(loss := net(input_ids=tokens, labels=tokens).loss)
+        loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+
+    step()  # DDP rebuilds its buckets in the second step, which is the warm-up
+    return lambda: (together(comm, step), losses.pop().item())
+
+
+def _training(comm: MPI.Intracomm, groups: Groups) -> Iterator[tuple[str, dict[str, Sample]]]:
+    yield "training", {way: _training_sample(comm, group) for way, group in {ALONE: None, **groups}.items()}
+
+
+WORKLOADS = {CALLS: _calls, DECODING: _decoding, TRAINING: _training}
+
+
+def work(found: ResultCollector[BackendSection], workloads: Sequence[str], most: int) -> None:
+    """Create a process group of each backend, and compare them on the given workloads. Collective."""
+    comm = found.comm
+    torch.set_num_threads(threads_per_rank(comm))
+    dist.init_process_group(OURS, init_method="mpi://")
+    groups = {THEIRS: dist.new_group(backend=THEIRS), OURS: dist.group.WORLD}
+    for workload in workloads:
+        if workload == TRAINING and not find_spec("transformers"):
+            found.part.missing.append("training left out: it needs the package transformers")
+            continue
+        for operation, samples in WORKLOADS[workload](comm, groups):
+            found.part.rows.append(compare(comm, operation, samples, most))
+            found.write()
+    found.write()
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    rank_results.main(work, BackendSection)

@@ -1,0 +1,119 @@
+"""Command definition, result types and report tables of `hpcdist bench backend`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import click
+from msgspec import field
+
+from hpcdist.bench.harness import options, page, saved
+from hpcdist.bench.harness.draft import Draft, ReportKind
+from hpcdist.bench.harness.jobs import run_jobs
+from hpcdist.bench.harness.peers import GLOO, PeerUnavailable, peer_of
+from hpcdist.util.sampling import Spread
+
+OURS, THEIRS, ALONE = "hpcdist", "gloo", "no communication"
+CALLS, DECODING, TRAINING = WORKLOADS = "calls", "decoding", "training"
+MODEL = "distilbert/distilgpt2"
+
+EXPLANATION = f"""\
+One job has a process group of each backend, with default settings, and alternates between them. A time is that of the
+slowest rank. Figures are medians over rounds, and ratios are paired by round, with the 10th to 90th percentile in
+parentheses.
+
+- **Collectives** are `torch.distributed` calls on float32 tensors that no earlier call has seen. The size is that of
+  the whole tensor, rounded up to one element per rank. With `async_op`, `wait()` follows the call.
+- **Decoding** passes one token through 12 MLP blocks of GPT-2's size (768 x 3072), split by columns and then by rows.
+- **Training** is a DistributedDataParallel step of `{MODEL}` with AdamW, on 64 tokens per rank.
+"""
+
+
+class BackendResult(saved.Row):
+    """The times of one operation on both backends.
+
+    Attributes:
+        operation: What was timed.
+        seconds: Time on the slowest rank, by backend, and for models also without communication.
+        ratio: hpcdist's time divided by Gloo's, paired by round.
+        agrees: Whether both backends gave the same result, up to rounding.
+    """
+
+    operation: str
+    seconds: dict[str, Spread]
+    ratio: Spread
+    agrees: bool
+
+    def problems(self) -> list[str]:
+        """Return an error message if the backends' results differ."""
+        return [] if self.agrees else [f"{self.operation}: the result differs from Gloo's"]
+
+
+class BackendSection(saved.ReportPart):
+    """The results for one number of ranks or virtual hosts."""
+
+    rows: list[BackendResult] = field(default_factory=list)
+
+
+def text(report: saved.Report[BackendSection], figures: Mapping[str, str]) -> str:
+    """Render the report as Markdown."""
+    body = [EXPLANATION]
+    for name, part in report.parts.items():
+        body += [f"## {name}", "", *page.rows(HEAD, _lines(part.rows))]
+    return page.page("torch.distributed backend vs. Gloo", report, body, "All results matched Gloo's up to rounding.")
+
+
+HEAD = ("operation", ALONE, "Gloo", OURS, "hpcdist time / Gloo time")
+
+
+def _lines(rows: Sequence[BackendResult]) -> Iterator[list[str]]:
+    for row in rows:
+        took = [
+            f"{1e3 * row.seconds[way].median:.4g} ms" if way in row.seconds else "" for way in (ALONE, THEIRS, OURS)
+        ]
+        yield [row.operation, *took, f"{row.ratio.median:.2f} ({row.ratio.low:.2f} to {row.ratio.high:.2f})"]
+
+
+KIND = ReportKind("backend", "backend", BackendSection, text)
+
+
+def measure(
+    draft: Draft[BackendSection],
+    torch: Path,
+    ranks: tuple[int, ...],
+    hosts: tuple[int, ...],
+    rate: int,
+    name: str,
+    only: tuple[str, ...],
+    rounds: int,
+) -> None:
+    """Run one job per local rank count, then one per virtual host count. By default, hosts run only the training."""
+    try:
+        peer = peer_of(GLOO, torch)
+    except PeerUnavailable as why:
+        raise click.ClickException(f"PyTorch is not available (see --torch): {why}") from why
+    module = "hpcdist.bench.backend.ranks"
+    asked: dict[str, Any] = {"workloads": only or WORKLOADS, "most": rounds}
+    run_jobs(draft, module, asked, ranks, peer=peer)
+    run_jobs(draft, module, asked | {"workloads": only or [TRAINING]}, (), hosts, rate, name, peer=peer)
+
+
+command = options.subcommand(
+    KIND,
+    "backend",
+    "Compare the torch.distributed backend with Gloo: collectives, tensor-parallel decoding and a DDP step.",
+    measure,
+    options.TORCH,
+    options.numbers(
+        "--ranks", "2", "Comma-separated rank counts to run on this machine. 0 runs on virtual hosts only.", none=True
+    ),
+    options.numbers(
+        "--hosts", "4", "Comma-separated virtual host counts, one rank per host. 0 uses no virtual hosts.", none=True
+    ),
+    options.rate("1gbit"),
+    options.rounds(15, "Number of timing rounds."),
+    click.option("--only", type=click.Choice(WORKLOADS), multiple=True, help="Run only this workload. Repeatable."),
+    options.NAME,
+)
