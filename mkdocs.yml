@@ -55,6 +55,7 @@ nav:
       - experts.md
       - asynchronous-training.md
       - pytorch.md
+      - pytorch-adapters.md
   - Runtimes:
       - fault-tolerance.md
       - replication.md

@@ -12,7 +12,7 @@ from hpcdist.kernels.reduce import DTYPES
 
 def to_tensor(array: NDArray) -> torch.Tensor:
     """Return a tensor with the values of `array`. It shares the memory if that is writable and contiguous."""
-    array = np.require(array, requirements="CWA")
+    array = np.require(array, requirements=("C", "W", "A"))
     if array.dtype == DTYPES["bfloat16"]:
         return torch.from_numpy(array.view(np.int16)).view(torch.bfloat16)
     return torch.from_numpy(array)

@@ -13,6 +13,7 @@ from typing import Any, NoReturn
 import numpy as np
 import torch
 import torch.distributed as dist
+from torch.futures import Future
 
 from hpcdist.adapters.backend.group import ProcessGroup
 from hpcdist.errors import ArgumentError
@@ -21,8 +22,6 @@ from hpcdist.gradients.buckets import DEFAULT, buckets_of
 from hpcdist.gradients.reducer import Reducer
 from hpcdist.mpi.collective_errors import agree_on, on_all
 from hpcdist.optim.layers import layers_of
-
-Future = torch.futures.Future
 
 FORMAT = 1  # of `CompressionState.state_dict`
 

@@ -17,13 +17,13 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import torch
+from torch import Tensor
 
 from hpcdist.adapters.backend.engine import Engine
 from hpcdist.adapters.gradient_guard import get_gradient, guard, set_gradient, unguard
 from hpcdist.adapters.gradient_round import GradientBuffers, Round
 from hpcdist.errors import AgreedError
 
-Tensor = torch.Tensor
 NO_RANK = -math.inf
 
 UNEVEN_CHANGES = (

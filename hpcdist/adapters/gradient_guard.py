@@ -23,7 +23,8 @@ def guard(parameter: torch.Tensor, before_access: Callable[[], object]) -> None:
     """Call `before_access` whenever Python code reads or assigns `parameter.grad`, until `unguard`."""
     unguard(parameter)
     _CALLBACKS[id(parameter)] = parameter, before_access
-    parameter.__class__ = _guarded(type(parameter))
+    own: Any = type(parameter)
+    parameter.__class__ = _guarded(own)
 
 
 def unguard(parameter: torch.Tensor) -> None:
@@ -56,4 +57,4 @@ def _guarded(base: type) -> type:
     members = {"grad": property(_get, _set, _set), "_grad": property(_get, _set, _set), "_is_guard": True}
     if base is torch.Tensor:  # or the results of operations would have the subclass too
         members["__torch_function__"] = torch._C._disabled_torch_function_impl
-    return type(base)(base.__name__, (base,), members)  # type: ignore[misc]
+    return type(base)(base.__name__, (base,), members)

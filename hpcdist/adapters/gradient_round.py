@@ -6,14 +6,13 @@ from collections.abc import Collection, Sequence
 from functools import partial
 
 import torch
+from torch import Tensor
 
 from hpcdist.adapters.backend.engine import Engine
 from hpcdist.adapters.backend.work import Work
 from hpcdist.adapters.gradient_guard import get_gradient, set_gradient
 from hpcdist.gradients.buckets import buckets_of
 from hpcdist.optim.layers import layers_of
-
-Tensor = torch.Tensor
 
 
 class GradientBuffers:

@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 from mpi4py import MPI
+from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from hpcdist.adapters.backend.engine import Engine
@@ -21,7 +22,6 @@ from hpcdist.gradients.buckets import DEFAULT
 from hpcdist.mpi.collective_errors import agree_on
 
 Parameters = dict[str, torch.nn.Parameter]
-Optimizer = torch.optim.Optimizer
 
 _OPEN: list[weakref.ref[Distributed]] = []  # in the order of construction, which is the same on all ranks
 
@@ -83,7 +83,7 @@ class Distributed:
         broadcast_optimizer(self._engine, optimizer)
         self._attach(parameters)
         for holder in (optimizer, *model.modules()):
-            vars(holder).setdefault("_hpcdist_references", _References()).append(self)
+            holder.__dict__.setdefault("_hpcdist_references", _References()).append(self)
         _hook_optimizers()
         _OPEN.append(weakref.ref(self))
 

@@ -9,13 +9,12 @@ from typing import Any
 
 import torch
 from numpy.typing import NDArray
+from torch import Tensor
 from torch.utils._pytree import tree_leaves
 from xxhash import xxh3_64_hexdigest
 
 from hpcdist.adapters.arrays import to_numpy, to_tensor
 from hpcdist.parallel.pipeline.stage import TiedWeight
-
-Tensor = torch.Tensor
 
 OUTPUT_FIELDS = ("logits", "last_hidden_state")  # of Hugging Face's output objects, in order of preference
 

@@ -5,10 +5,12 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable
+from datetime import timedelta
 from functools import wraps
 from typing import Any
 
-from hpcdist.adapters.backend.entry import NAME, register
+from hpcdist.adapters.backend import NAME
+from hpcdist.adapters.backend.entry import register
 
 C10D = "torch.distributed.distributed_c10d"
 REPLACED = ("gloo", "mpi", "cpu:gloo", "cpu:mpi")
@@ -21,6 +23,7 @@ def redirect() -> None:
 
     @wraps(original_barrier)
     def monitored_barrier(group: Any = None, timeout: Any = None, wait_all_ranks: bool = False) -> None:
+        timeout = timedelta(seconds=timeout) if isinstance(timeout, float) else timeout
         if group == c10d.GroupMember.NON_GROUP_MEMBER or c10d.get_backend(group) != NAME:
             original_barrier(group, timeout, wait_all_ranks)  # it accepts only a backend that is named "gloo"
         else:

@@ -11,3 +11,5 @@ Modules, from PyTorch down to MPI:
     waiting: Timeouts and backoff.
     tensors: NumPy views of tensors.
 """
+
+NAME = "hpcdist"

@@ -5,13 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-import torch
+from torch import Tensor
 from torch.distributed import ReduceOp
 
 from hpcdist.adapters.backend.tensors import check_on_cpu, numpy_dtype
 from hpcdist.kernels.reduce import ops_for
-
-Tensor = torch.Tensor
 
 _NAMES = {"SUM": "sum", "AVG": "avg", "PRODUCT": "prod", "MIN": "min", "MAX": "max"}
 _NAMES |= {"BAND": "band", "BOR": "bor", "BXOR": "bxor"}

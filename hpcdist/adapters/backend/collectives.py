@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 import torch
 from mpi4py import MPI
+from torch import Tensor
 
 from hpcdist.adapters.backend.tensors import numpy_dtype, readable, view, writable, write
 from hpcdist.collectives import calls
 
-Tensor = torch.Tensor
 Counts = Sequence[int] | None
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-NAME = "hpcdist"
+from hpcdist.adapters.backend import NAME
 
 
 def register() -> None:

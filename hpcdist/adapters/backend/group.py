@@ -11,18 +11,17 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from mpi4py import MPI
+from torch import Tensor
 from torch._C._distributed_c10d import Backend
 
-from hpcdist.adapters.backend import checks
+from hpcdist.adapters.backend import NAME, checks
 from hpcdist.adapters.backend.engine import Engine
-from hpcdist.adapters.backend.entry import NAME
 from hpcdist.adapters.backend.rendezvous import communicator_of
 from hpcdist.adapters.backend.tensors import check_on_cpu
 from hpcdist.adapters.backend.waiting import FOREGROUND, Wait, seconds_of
 from hpcdist.adapters.backend.work import Work, completed, untraced
 from hpcdist.mpi.collective_errors import format_ranks
 
-Tensor = torch.Tensor
 Tensors = list[torch.Tensor]
 
 OPTIONS = ("algorithm", "selection")
@@ -261,7 +260,7 @@ class ProcessGroup(Operations, dist.ProcessGroup):
 
     def monitored_barrier(self, timeout: timedelta | None = None, wait_all_ranks: bool = False) -> None:
         """Wait for all ranks. After `timeout`, raise an error on rank 0 that names every rank that is missing."""
-        engine, limit = self.engine, seconds_of(timeout, self.engine.timeout)
+        engine, limit = self.engine, self.engine.timeout if timeout is None else timeout.total_seconds()
         peers = range(1, self._size) if self._rank == 0 else [0]
 
         def signal(sends: bool, seconds: float) -> None:

@@ -87,18 +87,16 @@ def _blocks(hidden: int) -> list[nn.Module]:
 
 @torch.no_grad()
 def _decode_sample(comm: MPI.Intracomm, blocks: Sequence[nn.Module], group: Any) -> tuple[float, float]:
-    outputs = []
-
-    def token() -> None:
+    def token() -> torch.Tensor:
         x = torch.ones(1, WIDTH)
         for block in blocks:
             y = block(x)
             if group:
                 dist.all_reduce(y, group=group)
             x = x + y
-        outputs.append(x)
+        return x
 
-    return together(comm, lambda: [token() for _ in range(10)]) / 10, outputs[-1].abs().sum().item()
+    return together(comm, lambda: [token() for _ in range(10)]) / 10, token().abs().sum().item()
 
 
 def _decoding(comm: MPI.Intracomm, groups: Groups) -> Iterator[tuple[str, dict[str, Sample]]]:

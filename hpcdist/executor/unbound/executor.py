@@ -248,7 +248,7 @@ class UnboundExecutor:
             self._words[words.STAGE] = stage.address
             even = near_equal(count, int(stage.table[words.CHUNKS]))
             starts = (chunks.source.tolist(), chunks.target.tolist()) if chunks else (even, even)
-            if not (same := PythonRun(stage, self.state, self.transport.comm, *starts, rest)()):
+            if not (same := PythonRun(stage, self.state, self.transport.comm, starts[0], starts[1], rest)()):
                 break
         self._words[words.STAGE] = 0
         return same

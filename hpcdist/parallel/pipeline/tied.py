@@ -53,6 +53,7 @@ class TiedGradients:
             for name, weight in getattr(stage, "tied", {}).items():
                 mine[name][number] = weight
         uses = {name: _uses_of(weights, order.depth) for name, weights in mine.items()}
+        suspects: dict[int, dict[str, str]]
         suspects = {number: getattr(stage, "undeclared_ties", dict)() for number, stage in stages.items()}
         everywhere = comm.allgather((uses, suspects))
         _refuse_undeclared([each for _, each in everywhere], order.depth)
