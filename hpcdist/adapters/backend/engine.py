@@ -275,8 +275,8 @@ def _close_at_exit() -> None:
         with suppress(MPI.Exception):  # a rank has died, in a job that tolerates that
             for engine in engines:
                 engine.close()
-            for engine in engines:
-                engine._departures.finish()
+            for engine in engines:  # in the order of creation: MPI_Finalize's own order can differ between ranks
+                engine.free()
 
     atexit.register(close_all)
     MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=close_all), None)  # MPI_Finalize deletes this first
