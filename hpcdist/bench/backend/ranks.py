@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from importlib.util import find_spec
@@ -160,4 +161,6 @@ def work(found: ResultCollector[BackendSection], workloads: Sequence[str], most:
 
 
 if __name__ == "__main__":
+    if not sys.flags.safe_path:
+        del sys.path[0]  # in a checkout, Transformers would mistake the folder `kernels` for its optional package
     rank_results.main(work, BackendSection)
