@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from hpcdist.checkpoint.fence import Fence, FencedOut
     from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, committed, inspect, newest, read
     from hpcdist.checkpoint.restoring import restore
+    from hpcdist.checkpoint.shards import PerRank, Sharded
     from hpcdist.checkpoint.store import Store, Timing
 
 # Import lazily: some modules need MPI, and a program that uses MPI must load it before `reader` loads HDF5.
@@ -30,6 +31,7 @@ __getattr__ = lazy(
     fence=("Fence", "FencedOut"),
     reader=("Checkpoint", "DamagedCheckpoint", "committed", "inspect", "newest", "read"),
     restoring=("restore",),
+    shards=("PerRank", "Sharded"),
     store=("Store", "Timing"),
 )
 
@@ -38,6 +40,8 @@ __all__ = [
     "DamagedCheckpoint",
     "Fence",
     "FencedOut",
+    "PerRank",
+    "Sharded",
     "Store",
     "Timing",
     "committed",

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,6 +21,23 @@ def in_host(values: Any) -> NDArray:
     """Return a host copy of a device array, with the same dtype. A host array is returned unchanged."""
     device = accelerator_of(values)
     return device.get(values).view(values.dtype) if device else values
+
+
+class Joined(NamedTuple):
+    """A host array whose elements are still in several flat parts."""
+
+    parts: Sequence[NDArray]
+    shape: tuple[int, ...]
+    dtype: np.dtype
+
+    def array(self, out: NDArray | None = None) -> NDArray:
+        """Return the array, written to `out` if that is given. Otherwise a single part is not copied."""
+        if out is None and len(self.parts) == 1:
+            return self.parts[0].reshape(self.shape)
+        out = np.empty(self.shape, self.dtype) if out is None else out
+        if self.parts:
+            np.concatenate(self.parts, out=out.reshape(-1))
+        return out
 
 
 class Snapshot:
@@ -60,7 +77,7 @@ def _copy(name: str, memory: NDArray, values: Any) -> Event | None:
     """Copy `values` into `memory`. For a device array, enqueue the copy on the current stream and return its event."""
     device = accelerator_of(values)
     if device is None:
-        np.copyto(memory, values)
+        values.array(memory) if isinstance(values, Joined) else np.copyto(memory, values)
         return None
     if not values.flags.c_contiguous:
         raise ValueError(f"{name} is a device array that is not C-contiguous; save a contiguous copy of it")

@@ -23,6 +23,7 @@ FORMAT = 2
 # A model that was trained on scaled features is wrong without the scaling, so a checkpoint with this fact has the next
 # format number, which readers that would ignore the fact refuse.
 INPUT_SCALING, SCALED_FORMAT = "input_scaling", 3
+STATE_DICT = "state_dict"  # the fact that maps the keys of a trained PyTorch module to the arrays
 STATE, MANIFEST = "state.h5", "manifest.json"
 LAYOUTS = ("shards", "single", "collective")  # how the files of a checkpoint are written
 COMPRESSIONS = ("none", "gzip")
@@ -71,7 +72,7 @@ class ArraySpec(NamedTuple):
 Shapes = Mapping[str, ArraySpec]
 
 
-def shapes_of(arrays: Mapping[str, NDArray]) -> Shapes:
+def shapes_of(arrays: Mapping[str, Any]) -> Shapes:
     """Return the shape and dtype of each array, by name."""
     return {name: ArraySpec(values.shape, values.dtype.str) for name, values in arrays.items()}
 

@@ -64,6 +64,7 @@ def write_part(
     compression: str = "none",
     previous: PreviousCheckpoint | None = None,
     rate: int = 0,
+    sharded: Mapping[str, Sequence[tuple[int, int]]] | None = None,
 ) -> WriterResult:
     """Write one rank's checkpoint shard to a new HDF5 file, fsync it, and return the file sizes and checksums.
 
@@ -75,11 +76,16 @@ def write_part(
         compression: One of `layout.COMPRESSIONS`.
         previous: The previous checkpoint, if unchanged data may be hard-linked from it.
         rate: Maximum write rate in bytes per second, or 0 for no limit.
+        sharded: The ranges of the arrays that are not in `share`, and may have several.
 
     Raises:
         OSError: The file cannot be written.
     """
-    pieces = {name: tuple(_cut(file, values, *share[name])) for name, values in arrays.items()}
+    ranges = {**{name: [each] for name, each in share.items()}, **(sharded or {})}
+    pieces = {
+        name: tuple(_packed(file, [piece for each in ranges[name] for piece in _cut(file, values, *each)]))
+        for name, values in arrays.items()
+    }
     heads = {name: tuple(head(values) for values in _rows_of(pieces[name], arrays[name])) for name in arrays}
     kept = _keep_unchanged(folder, arrays, pieces, heads, previous) if previous else {}
     if not kept:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from numpy.typing import NDArray
 
@@ -18,11 +18,12 @@ Share = dict[str, tuple[int, int]]  # array -> [first row, row after the last)
 
 @dataclass(frozen=True)
 class Writer:
-    """A rank that writes part of a checkpoint, with its file name and its row range of each array."""
+    """A rank that writes part of a checkpoint, with its file name and its row range of each replicated array."""
 
     rank: int
     file: str
     share: Share
+    sharded: Mapping[str, Sequence[tuple[int, int]]] = field(default_factory=dict)  # row ranges of sharded arrays
 
 
 def writers_of(arrays: Mapping[str, NDArray], ranks: Sequence[int], count: int) -> list[Writer]:
@@ -38,6 +39,21 @@ def writers_of(arrays: Mapping[str, NDArray], ranks: Sequence[int], count: int) 
     parts = shares(shapes_of(arrays), number)
     names = [STATE] if number == 1 else [shard_name(k, number) for k in range(number)]
     return [Writer(*each) for each in zip(ranks, names, parts, strict=False)]
+
+
+def with_shards(
+    writers: Sequence[Writer], sharded: Mapping[int, Mapping[str, Sequence[tuple[int, int]]]]
+) -> list[Writer]:
+    """Add to the `writers` of the replicated arrays each rank's row ranges of the sharded arrays."""
+    if not sharded:
+        return list(writers)
+    replicated = {each.rank: each.share for each in writers if each.share}
+    ranks = sorted({*replicated, *sharded})
+    names = [STATE] if len(ranks) == 1 else [shard_name(k, len(ranks)) for k in range(len(ranks))]
+    return [
+        Writer(rank, name, replicated.get(rank, {}), sharded.get(rank, {}))
+        for rank, name in zip(ranks, names, strict=True)
+    ]
 
 
 def spread(topology: Sequence[int], per_node: int) -> list[int]:

@@ -1,12 +1,18 @@
-"""Restore a checkpoint on any number of ranks. Each rank reads and verifies some of the data and sends it to all."""
+"""Restore a checkpoint on any number of ranks.
+
+Each rank reads and verifies some of the replicated data and sends it to all. Of a sharded array it reads only the
+pieces that overlap its own part.
+"""
 
 from __future__ import annotations
 
+import math
 import socket
 from bisect import bisect_right
-from collections.abc import Mapping, Sequence
-from itertools import accumulate
+from collections.abc import Callable, Mapping, Sequence
+from itertools import accumulate, count
 from operator import itemgetter
+from typing import Any, TypeVar
 
 import numpy as np
 from mpi4py import MPI
@@ -15,35 +21,64 @@ from numpy.typing import NDArray
 from hpcdist.checkpoint.host import RestoreBuffers, raw, writable
 from hpcdist.checkpoint.layout import ArrayEntry, Piece
 from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, PieceReader
+from hpcdist.checkpoint.shards import PerRank, Shard, per_rank_name, separate
+from hpcdist.checkpoint.state_dicts import OUTLINE, Destinations, is_flat
 from hpcdist.collectives.graphs import plan_graph
-from hpcdist.errors import ArgumentError
+from hpcdist.device import accelerator_of
+from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.graph.graph import Form, Graph
 from hpcdist.mpi.collective_errors import agree, agree_on, on_all
 from hpcdist.schedule.layout import Layout
+
+T = TypeVar("T")
 
 AT_ONCE = 256 << 20  # bytes exchanged per batch; device arrays need as much host staging memory
 LARGE = 1 << 20  # pieces of at least this many bytes are broadcast in place instead of being packed
 
 
-def restore(comm: MPI.Intracomm, checkpoint: Checkpoint, into: Mapping[str, NDArray]) -> None:
-    """Load a checkpoint into existing arrays, so that every rank has the full arrays. Collective over `comm`.
+def restore(comm: MPI.Intracomm, checkpoint: Checkpoint, into: Mapping[Any, Any]) -> None:
+    """Load a checkpoint into existing arrays. Collective over `comm`.
 
     Args:
         comm: The ranks that restore. Their number may differ from the number that saved.
         checkpoint: The checkpoint. It must be the same on all ranks and readable by all of them.
         into: Destination arrays by name, in host or device memory. They must be C-contiguous and have the stored
-            shapes and dtypes. Stored arrays that are not named are skipped. All ranks must pass the same names.
+            shapes and dtypes. Stored arrays that are not named are skipped. All ranks must pass the same names. See
+            `Store.restore` for sharded arrays and nested state.
 
     Raises:
         ArgumentError: On all ranks, if an array in `into` does not match the checkpoint.
         DamagedCheckpoint: On all ranks, if array data cannot be read or does not match its checksum. The contents of
             `into` are then undefined.
     """
+    entries, outline = checkpoint.manifest.arrays, None
+    if not comm.allreduce(not is_flat(into), MPI.LOR):
+        _restore_arrays(comm, checkpoint, into)
+        return
+    if OUTLINE in entries:
+        outline = np.empty(entries[OUTLINE].shape, np.uint8)
+        _restore_arrays(comm, checkpoint, {OUTLINE: outline})
+    destinations = _or_argument_error(comm, lambda: Destinations(into, outline, entries))
+    _restore_arrays(comm, checkpoint, destinations.arrays)
+    destinations.finish()
+
+
+def _or_argument_error(comm: MPI.Intracomm, action: Callable[[], T]) -> T:
+    try:
+        return on_all(comm, action)
+    except AgreedError as error:
+        raise ArgumentError(str(error)) from error
+
+
+def _restore_arrays(comm: MPI.Intracomm, checkpoint: Checkpoint, arrays: Mapping[str, Any]) -> None:
     entries = checkpoint.manifest.arrays
+    into, shards = _or_argument_error(comm, lambda: separate(arrays, comm.rank))
+    problem = _other_rank_count(entries, arrays, comm.size) or _misfit(entries, shards, str(checkpoint.path))
+    agree(comm, problem is None, problem or "", ArgumentError)
     agree_on_arrays(comm, entries, into, str(checkpoint.path))
     pieces = [(name, piece) for name, entry in entries.items() if name in into for piece in entry.pieces]
     landing = RestoreBuffers(into)
-    trouble = on_all(comm, lambda: _read(checkpoint, pieces[comm.rank :: comm.size], landing))
+    trouble = on_all(comm, lambda: _read(checkpoint, pieces[comm.rank :: comm.size], landing, shards))
     _raise_together(comm, checkpoint, trouble)
     broadcast_pieces(comm, landing, [(number % comm.size, *each) for number, each in enumerate(pieces)])
 
@@ -60,9 +95,9 @@ def broadcast_pieces(comm: MPI.Intracomm, landing: RestoreBuffers, read: Sequenc
     """
     while read and comm.size > 1:
         sizes = [landing.nbytes(name, piece) for _, name, piece in read]
-        count = max(1, bisect_right(list(accumulate(sizes)), AT_ONCE))
-        _give(comm, landing, read[:count])
-        read = read[count:]
+        batch = max(1, bisect_right(list(accumulate(sizes)), AT_ONCE))
+        _give(comm, landing, read[:batch])
+        read = read[batch:]
     for _, name, piece in read:
         landing.deliver(name, piece)
 
@@ -117,7 +152,15 @@ def agree_on_arrays(
     agree_on(comm, {"the names of the arrays to read": sorted(into)}, ArgumentError)
 
 
-def _misfit(entries: Mapping[str, ArrayEntry], into: Mapping[str, NDArray], where: str) -> str | None:
+def _other_rank_count(entries: Mapping[str, ArrayEntry], arrays: Mapping[str, Any], size: int) -> str | None:
+    for name in (name for name, each in arrays.items() if isinstance(each, PerRank)):
+        saved = next(rank for rank in count() if per_rank_name(name, rank) not in entries)
+        if saved not in (0, size):
+            return f"{name} was saved per rank by {saved} ranks, so {size} cannot restore it; leave it out"
+    return None
+
+
+def _misfit(entries: Mapping[str, ArrayEntry], into: Mapping[str, Any], where: str) -> str | None:
     for name, values in into.items():
         entry = entries.get(name)
         if entry is None:
@@ -125,20 +168,42 @@ def _misfit(entries: Mapping[str, ArrayEntry], into: Mapping[str, NDArray], wher
         if (values.shape, values.dtype.str) != (entry.shape, entry.dtype):
             found = f"{values.dtype.str}{list(values.shape)}"
             return f"{name} is {entry.dtype}{list(entry.shape)} in {where}, but the destination array is {found}"
-        if not writable(values):
+        if not writable(values.values if isinstance(values, Shard) else values):
             return f"{name} cannot be read into an array that is not C-contiguous and writable"
     return None
 
 
-def _read(checkpoint: Checkpoint, pieces: list[tuple[str, Piece]], landing: RestoreBuffers) -> DamagedCheckpoint | None:
-    """Read and verify the row ranges `pieces` of a checkpoint. Return the first `DamagedCheckpoint` error, or None."""
+def _read(
+    checkpoint: Checkpoint, pieces: list[tuple[str, Piece]], landing: RestoreBuffers, shards: Mapping[str, Shard]
+) -> DamagedCheckpoint | None:
+    """Read and verify the row ranges `pieces` and this rank's `shards`. Return the first error of damage, or None."""
     try:
         with PieceReader(checkpoint) as contents:
             for name, piece in pieces:
                 contents.read(name, piece, landing.memory(name, piece))
+            for name, shard in shards.items():
+                _read_shard(contents, name, shard)
     except DamagedCheckpoint as error:
         return error
     return None
+
+
+def _read_shard(contents: PieceReader, name: str, shard: Shard) -> None:
+    """Read the pieces that overlap a shard. One that lies partly outside it is verified in a temporary buffer."""
+    row, parts = math.prod(shard.shape[1:]), list(shard.parts())
+    for piece in contents.entries[name].pieces:
+        start, stop = piece.start * row, piece.stop * row
+        shape = (piece.stop - piece.start, *shard.shape[1:]) if shard.shape else ()
+        overlapping = [part for part in parts if max(start, part[0]) < min(stop, part[1])]
+        if not overlapping:
+            continue
+        first, end, values = overlapping[0]
+        if first <= start and stop <= end and accelerator_of(values) is None:
+            contents.read(name, piece, values[start - first : stop - first].reshape(shape))
+        else:
+            contents.read(name, piece, buffer := np.empty(shape, shard.dtype))
+            shard.fill(start, buffer)
+            del buffer  # before the next one is allocated
 
 
 def _raise_together(comm: MPI.Intracomm, checkpoint: Checkpoint, trouble: DamagedCheckpoint | None) -> None:

@@ -120,7 +120,7 @@ class BackgroundSave:
         order, writer = self.order, self.order.writer(self.rank)
         if writer is None:
             return []
-        how = order.compression, self.previous, order.rate
+        how = order.compression, self.previous, order.rate, writer.sharded
         self.part = write_part(order.draft, writer.file, self._rows, writer.share, *how)
         if self._cancelled.is_set():
             raise Cancelled

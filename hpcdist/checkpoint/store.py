@@ -18,16 +18,19 @@ from numpy.typing import NDArray
 
 from hpcdist.checkpoint.collective import shares_of, unavailable, write_collective
 from hpcdist.checkpoint.fence import Fence
-from hpcdist.checkpoint.host import Snapshot, in_host
+from hpcdist.checkpoint.host import Joined, Snapshot, in_host
 from hpcdist.checkpoint.incremental import PreviousCheckpoint
 from hpcdist.checkpoint.layout import COMPRESSIONS, LAYOUTS, STATE, Shapes, shapes_of, stored_facts
-from hpcdist.checkpoint.partition import PER_NODE, Writer, own_rows, spread, writers_of
+from hpcdist.checkpoint.partition import PER_NODE, Writer, own_rows, spread, with_shards, writers_of
 from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, check, inspect, newest
 from hpcdist.checkpoint.restoring import restore
 from hpcdist.checkpoint.saving import BackgroundSave, SaveSpec, conclude
+from hpcdist.checkpoint.sharded_saving import ShardedWrites, gathered, plan_writes, refuse_differences
+from hpcdist.checkpoint.shards import Shard, separate
+from hpcdist.checkpoint.state_dicts import flatten
 from hpcdist.checkpoint.writer import begin, claim, set_aside
 from hpcdist.device import accelerator_of
-from hpcdist.errors import AgreedError
+from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.mpi.collective_errors import on_all, on_root
 from hpcdist.mpi.failures import revoke_with_parent
 from hpcdist.mpi.world import sleeping_barrier, topology_of
@@ -51,7 +54,7 @@ class Timing:
 
 
 class Store:
-    """Saves and restores checkpoints of arrays that are replicated on all ranks.
+    """Saves and restores checkpoints of replicated, sharded and per-rank arrays, and of PyTorch state dicts.
 
     Creating a store takes ownership of the checkpoint directory, so that earlier jobs can no longer commit to it. The
     constructor and all methods are collective over `comm`. Use the store as a context manager, or call `close`, to wait
@@ -63,7 +66,9 @@ class Store:
         keep: Number of committed checkpoints to keep, at least 1.
         layout: "shards" writes one file per writer rank and an index. "single" writes one file from one rank.
             "collective" writes one file from all ranks through parallel HDF5, and always blocks until the commit.
-        writers: Number of ranks that write shards. 0 picks up to 4 per node, with at least 4 MiB of data each.
+            The last two first gather any sharded arrays on every rank.
+        writers: Number of ranks that write the replicated arrays. 0 picks up to 4 per node, with at least 4 MiB of data
+            each. Sharded arrays are written by the ranks that hold them.
         background: Whether `save` returns as soon as the arrays are copied, instead of waiting for the commit.
         compression: "none" or "gzip". The collective layout cannot compress.
         incremental: Whether a writer hard-links its unchanged data from the previous checkpoint, if at least half of
@@ -71,6 +76,7 @@ class Store:
         rate: Maximum write rate per writer in bytes per second, or 0 for no limit. A limit leaves bandwidth for other
             traffic on a shared network.
         fence: The proof of ownership of `directory`, if this job has already taken it.
+        compare: Whether `save` hashes the data that several ranks hold, to refuse it if their values differ.
 
     Raises:
         AgreedError: On all ranks, if an argument is invalid or differs between ranks, or the directory is unusable.
@@ -92,14 +98,15 @@ class Store:
         incremental: bool = True,
         rate: int = 0,
         fence: Fence | None = None,
+        compare: bool = True,
     ) -> None:
         on_all(comm, lambda: check_arguments(keep, layout, writers, comm.size, compression))
-        settings = (str(directory), keep, layout, writers, background, compression)
-        _agree_on(comm, "the Store's directory, keep, layout, writers, background and compression", settings)
+        settings = (str(directory), keep, layout, writers, background, compression, compare)
+        _agree_on(comm, "the Store's directory, keep, layout, writers, background, compression and compare", settings)
         self.fence: Fence = fence or on_root(comm, lambda: claim(directory))
         self.comm = revoke_with_parent(comm.Dup(), comm)
         self.directory, self.keep, self.layout, self.compression = directory, keep, layout, compression
-        self.background, self.incremental, self.rate = background, incremental, rate
+        self.background, self.incremental, self.rate, self.compare = background, incremental, rate, compare
         self.writers = 1 if layout == "single" else writers
         self.last: Timing | None = None
         self._ranks = spread(topology_of(self.comm), PER_NODE if not writers else comm.size)
@@ -141,13 +148,15 @@ class Store:
 
         return on_root(self.comm, find)
 
-    def restore(self, checkpoint: Checkpoint, into: Mapping[str, NDArray]) -> None:
-        """Load a checkpoint into existing arrays, so that every rank has the full arrays. Collective.
+    def restore(self, checkpoint: Checkpoint, into: Mapping[Any, Any]) -> None:
+        """Load a checkpoint into existing arrays. Collective.
 
         Args:
             checkpoint: A checkpoint from `newest` or `inspect`. It may have been saved by any number of ranks.
             into: Destination arrays by name, in host or device memory. They must be C-contiguous and have the stored
-                shapes and dtypes. Stored arrays that are not named are skipped.
+                shapes and dtypes. Stored arrays that are not named are skipped. For a `Sharded` destination, each rank
+                reads only its rows, whatever layout saved them. A nested state is completed in place: plain values are
+                replaced and missing entries created, so pass it to `load_state_dict` afterwards.
 
         Raises:
             ArgumentError: On all ranks, if an array in `into` does not match the checkpoint.
@@ -181,37 +190,46 @@ class Store:
 
     # --- writing ---
 
-    def save(self, step: int, arrays: Mapping[str, NDArray], facts: dict[str, Any]) -> None:
+    def save(self, step: int, arrays: Mapping[Any, Any], facts: dict[str, Any]) -> None:
         """Save a checkpoint, then remove all but the newest `keep` checkpoints. Collective.
 
         The arrays may be modified as soon as this returns. In background mode, a thread writes a copy of them and rank
         0 commits once all writers have finished. If the previous save is still in progress, this waits for it first.
 
-        The arrays must be equal on all ranks, and their values are not compared. Each writer saves a different range of
-        rows, so arrays that differ between ranks silently give a checkpoint that mixes their values.
+        A plain array must be equal on all ranks. Wrap any other in `Sharded` or `PerRank`.
 
         Args:
             step: Number of completed steps. It must be greater than the step of every checkpoint in the directory.
-            arrays: Boolean or numeric arrays by name, in host memory or C-contiguous on a device.
+            arrays: Boolean or numeric arrays by name, in host memory or C-contiguous on a device. Values may also be
+                tensors, DTensors, numbers, strings, and dicts, lists or tuples of these, as in PyTorch's state dicts.
             facts: JSON-serializable metadata, returned as `Checkpoint.facts`. Only rank 0's value is saved.
 
         Raises:
             AgreedError: On all ranks, if this save or the previous one failed on any rank. Causes include a write
-                error, a takeover of the directory, and a step, name, shape or dtype that differs between ranks.
+                error, a takeover of the directory, and a step, name, shape, dtype or value that differs between ranks.
         """
         self.wait()
         began = time.perf_counter()
-        on_all(self.comm, lambda: _check_dtypes(arrays))
-        shapes = shapes_of(arrays)
-        _agree_on(self.comm, "the step and the names, shapes and dtypes of the saved arrays", (step, shapes))
+        arrays, shards = on_all(self.comm, lambda: _storable(arrays, self.comm.rank))
+        _agree_on(self.comm, "the step and the names, shapes and dtypes of the saved arrays", (step, shapes_of(arrays)))
+        if self.compare:
+            refuse_differences(self.comm, arrays)
+        sharded = ShardedWrites({}, {}, {})
+        if self.comm.allreduce(bool(shards), MPI.LOR):
+            sharded = plan_writes(self.comm, shards, self.compare)
+            if both := sorted(sharded.shapes.keys() & arrays.keys()):
+                raise ArgumentError(f"{both[0]} is sharded on some ranks and replicated on others")
+            if self.layout != "shards":
+                arrays, sharded = {**arrays, **gathered(self.comm, shards)}, ShardedWrites({}, {}, {})
+        shapes = {**shapes_of(arrays), **sharded.shapes}
         facts, draft = on_root(self.comm, lambda: (stored_facts(facts), begin(self.fence, step)))
         if together := self.layout == "collective":
             writers = [Writer(rank, STATE, share) for rank, share in enumerate(shares_of(arrays, self.comm.size))]
         else:
-            writers = writers_of(arrays, self._ranks, self.writers)
+            writers = with_shards(writers_of(arrays, self._ranks, self.writers), sharded.ranges)
         order = SaveSpec(self.fence, draft, step, facts, shapes, writers, self.keep, self.compression, self.rate, began)
         try:
-            (self._write_together if together else self._start_writing)(order, arrays)
+            self._write_together(order, arrays) if together else self._start_writing(order, arrays, sharded.rows)
         except AgreedError:
             saving = self._saving
             self._give_up()
@@ -234,14 +252,14 @@ class Store:
             self._saving.cancel()
         self._saving = None
 
-    def _start_writing(self, order: SaveSpec, arrays: Mapping[str, NDArray]) -> None:
+    def _start_writing(self, order: SaveSpec, arrays: Mapping[str, NDArray], sharded: Mapping[str, Joined]) -> None:
         """Start the thread that writes this rank's checkpoint shard.
 
         The data is first copied to host buffers if the save runs in the background or the arrays are on a device.
         """
         own = own_rows(arrays, order.share(self.comm.rank))
         copied = self.background or any(map(accelerator_of, own.values()))
-        rows = on_all(self.comm, lambda: (self._snapshot.take if copied else _contiguous)(own))
+        rows = on_all(self.comm, lambda: (self._snapshot.take if copied else _contiguous)({**own, **sharded}))
         comparable = self._previous if order.shapes == self._shapes else None
         saving = self._saving = BackgroundSave(order, self.comm.rank, comparable)
         on_all(self.comm, lambda: saving.start(rows))
@@ -321,17 +339,22 @@ def check_arguments(keep: int, layout: str, writers: int, size: int, compression
         raise ValueError(f"the collective layout cannot be used: {why}")
 
 
-def _contiguous(rows: Mapping[str, NDArray]) -> Mapping[str, NDArray]:
-    return {name: np.asarray(values, order="C") for name, values in rows.items()}
+def _contiguous(rows: Mapping[str, Any]) -> Mapping[str, NDArray]:
+    return {
+        name: each.array() if isinstance(each, Joined) else np.asarray(each, order="C") for name, each in rows.items()
+    }
 
 
-def _check_dtypes(arrays: Mapping[str, NDArray]) -> None:
-    for name, values in arrays.items():
+def _storable(state: Mapping[Any, Any], rank: int) -> tuple[dict[str, NDArray], dict[str, Shard]]:
+    """Return the replicated and the sharded arrays of a state, after checking that HDF5 has their dtypes."""
+    replicated, shards = separate(flatten(state), rank)
+    for name, values in (replicated | shards).items():
         if values.dtype.kind not in STORABLE:
             raise TypeError(
                 f"{name} has dtype {values.dtype}, which HDF5 does not support; save it as another dtype, for example "
                 "bfloat16 as a view of uint16"
             )
+    return replicated, shards
 
 
 def _agree_on(comm: MPI.Intracomm, what: str, value: Any) -> None:

@@ -239,27 +239,28 @@ def prune(directory: Path, keep: int, damaged: bool, force: bool) -> None:
 @click.option(
     "--only",
     metavar="PATTERN",
-    default="parameters*",
-    show_default=True,
-    help="Arrays to export: an array name, an HDF5 group such as optimizer, or a shell pattern ('*' for all).",
+    help="Arrays to export: an array name, an HDF5 group such as optimizer, or a shell pattern ('*' for all). "
+    "Default: the model of a training run.",
 )
 @_reported
-def export(path: Path, file: Path, only: str) -> None:
+def export(path: Path, file: Path, only: str | None) -> None:
     """Export arrays of the checkpoint PATH to a standalone FILE.
 
-    The extension selects the format: .h5 (HDF5), .npz (NumPy) or .pt (PyTorch). An existing FILE is replaced only after
-    the new one is complete.
+    The extension selects the format: .h5 (HDF5), .npz (NumPy), .pt or .safetensors. The last two hold a PyTorch
+    module's state dict if the checkpoint has one. An existing FILE is replaced only after the new one is complete.
     """
     if file.suffix not in exporting.WRITERS:
         raise ValueError(f"FILE must end in one of {', '.join(exporting.WRITERS)} to select the format, got {file}")
     if file.suffix == ".pt" and (why := exporting.torch_missing()):
         raise click.ClickException(why)
     found = whole(_resolve(path))
-    names = exporting.matching(found, only)
+    keys = exporting.state_dict_keys(found, only, file.suffix)
+    names = [*keys.values()] if keys else exporting.matching(found, "parameters*" if only is None else only)
     nbytes = exporting.nbytes_of(found, names)
     with Bar("exporting", nbytes) as shown:
-        exporting.export(found, names, file, shown.told)
-    click.echo(printable(f"{file}: {', '.join(names)}, {format_bytes(nbytes)}, from step {found.step}"))
+        exporting.export(found, names, file, shown.told, keys)
+    listed = f"a state dict of {len(keys)} tensors" if keys else ", ".join(names)
+    click.echo(printable(f"{file}: {listed}, {format_bytes(nbytes)}, from step {found.step}"))
 
 
 def _resolve(path: Path) -> Path:

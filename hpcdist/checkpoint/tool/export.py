@@ -1,4 +1,4 @@
-"""Export arrays of a checkpoint to one standalone HDF5, NumPy or PyTorch file."""
+"""Export arrays of a checkpoint to one standalone HDF5, NumPy, PyTorch or safetensors file."""
 
 from __future__ import annotations
 
@@ -9,24 +9,32 @@ from collections.abc import Callable, Iterator, Mapping
 from fnmatch import fnmatchcase
 from pathlib import Path
 
+import ml_dtypes
 import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.checkpoint import hdf5
-from hpcdist.checkpoint.layout import rows
+from hpcdist.checkpoint.layout import STATE_DICT, rows
 from hpcdist.checkpoint.reader import Checkpoint, PieceReader
+from hpcdist.checkpoint.state_dicts import OUTLINE, torch_dtypes
 from hpcdist.checkpoint.tool.progress import Advance
 from hpcdist.checkpoint.tool.rows import entry_nbytes, placeholder_array, read_rows
 from hpcdist.util.atomic_files import replacing
+
+SAFETENSORS = ".safetensors"
 
 
 class Arrays(Mapping[str, NDArray]):
     """A lazy mapping of selected checkpoint arrays. Each access reads and verifies the array; nothing is cached."""
 
-    def __init__(self, contents: PieceReader, names: list[str], advance: Advance) -> None:
-        self._contents, self._names, self._advance = contents, names, advance
+    def __init__(
+        self, contents: PieceReader, names: list[str], advance: Advance, keys: Mapping[str, str] | None = None
+    ) -> None:
+        self._contents, self._advance = contents, advance
+        self._names = keys or {name: name for name in names}
 
-    def __getitem__(self, name: str) -> NDArray:
+    def __getitem__(self, key: str) -> NDArray:
+        name = self._names[key]
         entry = self._contents.entries[name]
         values = read_rows(self._contents, name, 0, rows(entry))
         self._advance(values.nbytes)
@@ -40,7 +48,13 @@ class Arrays(Mapping[str, NDArray]):
 
     def stand_ins(self) -> dict[str, NDArray]:
         """Return a placeholder for each selected array, with its shape and dtype but no data."""
-        return {name: placeholder_array(self._contents.entries[name]) for name in self._names}
+        return {key: placeholder_array(self._contents.entries[name]) for key, name in self._names.items()}
+
+    def torch_dtypes(self) -> dict[str, str]:
+        """Return the dtype of each array that was a PyTorch tensor. HDF5 holds bfloat16 as uint16, for example."""
+        entry = self._contents.entries.get(OUTLINE)
+        stored = torch_dtypes(read_rows(self._contents, OUTLINE, 0, rows(entry))) if entry else {}
+        return {key: stored[name] for key, name in self._names.items() if name in stored}
 
 
 def matching(checkpoint: Checkpoint, pattern: str) -> list[str]:
@@ -64,8 +78,25 @@ def nbytes_of(checkpoint: Checkpoint, names: list[str]) -> int:
     return sum(entry_nbytes(checkpoint.manifest.arrays[name]) for name in names)
 
 
-def export(checkpoint: Checkpoint, names: list[str], file: Path, advance: Advance) -> None:
+def state_dict_keys(checkpoint: Checkpoint, pattern: str | None, suffix: str) -> dict[str, str] | None:
+    """Return the array for each key of the PyTorch state dict that an export should write, if it should write one.
+
+    That is the module of a training checkpoint, or one group, such as "model", of a nested state.
+    """
+    if suffix not in (".pt", SAFETENSORS):
+        return None
+    if pattern is None:
+        return checkpoint.facts.get(STATE_DICT)
+    names, group = checkpoint.manifest.arrays, f"{pattern}/"
+    return {name.removeprefix(group): name for name in names if name.startswith(group) and OUTLINE in names} or None
+
+
+def export(
+    checkpoint: Checkpoint, names: list[str], file: Path, advance: Advance, keys: Mapping[str, str] | None = None
+) -> None:
     """Write the named arrays to `file` atomically and durably, in the format that its extension selects.
+
+    `keys`, if given, maps the names in the file to the names in the checkpoint.
 
     Raises:
         DamagedCheckpoint: One of the arrays is damaged. `file` is unchanged.
@@ -73,7 +104,7 @@ def export(checkpoint: Checkpoint, names: list[str], file: Path, advance: Advanc
     """
     with PieceReader(checkpoint) as contents, replacing(file) as draft:
         try:
-            WRITERS[file.suffix](draft, Arrays(contents, names, advance))
+            WRITERS[file.suffix](draft, Arrays(contents, names, advance, keys))
         except OSError as error:
             error.filename = error.filename or str(file)  # Python omits the file name when the disk is full
             raise
@@ -98,12 +129,29 @@ def _write_npz(draft: Path, arrays: Arrays) -> None:
 def _write_torch(draft: Path, arrays: Arrays) -> None:
     """Write a dictionary of tensors for `load_state_dict`. All arrays are in memory at once."""
     torch = importlib.import_module("torch")
-    native = {name: values.astype(values.dtype.newbyteorder("="), copy=False) for name, values in arrays.items()}
-    tensors = {name: torch.from_numpy(values) for name, values in native.items()}
+    tensors = {name: torch.from_numpy(values) for name, values in _in_native_order(arrays).items()}
+    tensors |= {name: tensors[name].view(getattr(torch, dtype)) for name, dtype in arrays.torch_dtypes().items()}
     try:
         torch.save(tensors, draft)
     except RuntimeError as error:  # torch reports a full disk as a RuntimeError
         raise OSError(errno.EIO, f"torch could not write the file: {error}") from error
+
+
+def _write_safetensors(draft: Path, arrays: Arrays) -> None:
+    """Write a safetensors file that PyTorch and Transformers load. All arrays are in memory at once."""
+    from safetensors import SafetensorError
+    from safetensors.numpy import save_file
+
+    values = _in_native_order(arrays)
+    values |= {name: values[name].view(getattr(ml_dtypes, kind, kind)) for name, kind in arrays.torch_dtypes().items()}
+    try:
+        save_file(values, draft, {"format": "pt"})
+    except SafetensorError as error:
+        raise OSError(errno.EIO, f"safetensors could not write the file: {error}") from error
+
+
+def _in_native_order(arrays: Arrays) -> dict[str, NDArray]:
+    return {name: values.astype(values.dtype.newbyteorder("="), copy=False) for name, values in arrays.items()}
 
 
 def torch_missing() -> str | None:
@@ -115,4 +163,9 @@ def torch_missing() -> str | None:
     return None
 
 
-WRITERS: dict[str, Callable[[Path, Arrays], None]] = {".h5": _write_hdf5, ".npz": _write_npz, ".pt": _write_torch}
+WRITERS: dict[str, Callable[[Path, Arrays], None]] = {
+    ".h5": _write_hdf5,
+    ".npz": _write_npz,
+    ".pt": _write_torch,
+    SAFETENSORS: _write_safetensors,
+}

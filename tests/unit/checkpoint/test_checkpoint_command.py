@@ -21,6 +21,7 @@ import pytest
 from click.testing import CliRunner, Result
 from msgspec.structs import replace
 from pages import ROOT
+from safetensors.numpy import load_file
 
 from hpcdist.checkpoint import layout
 from hpcdist.checkpoint.fence import LOCK, OWNER, Fence
@@ -774,6 +775,13 @@ def test_parameters_are_exported_to_torch(tmp_path: Path) -> None:
         np.testing.assert_array_equal(found[name].numpy(), values[name].astype(values[name].dtype.newbyteorder("=")))
 
 
+def test_parameters_are_exported_to_safetensors(tmp_path: Path) -> None:
+    good("export", save(tmp_path, writers=3, values=arrays()), tmp_path / "p.safetensors")
+    found = load_file(tmp_path / "p.safetensors")
+    assert [*found] == ["parameters"]
+    np.testing.assert_array_equal(found["parameters"], arrays()["parameters"], strict=True)
+
+
 def test_export_to_pt_reports_missing_torch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "torch", None)
     assert "writing .pt needs torch" in failed("export", save(tmp_path), tmp_path / "p.pt")
@@ -798,7 +806,7 @@ def test_a_damaged_checkpoint_is_not_exported_over_a_file(tmp_path: Path, suffix
 
 
 def test_every_suffix_has_a_test() -> None:
-    assert list(exporting.WRITERS) == [".h5", ".npz", ".pt"]
+    assert list(exporting.WRITERS) == [".h5", ".npz", ".pt", ".safetensors"]
 
 
 # --- the command itself -----------------------------------------------------------------------------------

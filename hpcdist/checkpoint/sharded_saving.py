@@ -1,0 +1,174 @@
+"""Decide which rank writes which rows of the sharded arrays, and check that copies of the same data are equal."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left, bisect_right
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from itertools import pairwise
+from typing import Any, NamedTuple
+
+import numpy as np
+import xxhash
+from mpi4py import MPI
+from numpy.typing import NDArray
+
+from hpcdist.checkpoint.host import Joined, in_host, raw
+from hpcdist.checkpoint.layout import PIECE, ArraySpec, rows
+from hpcdist.checkpoint.shards import Range, Shard, separate
+from hpcdist.collectives import calls
+from hpcdist.errors import ArgumentError
+from hpcdist.mpi.collective_errors import on_all
+
+
+class _Segment(NamedTuple):
+    """A range of elements that the same ranks hold, and the one among them that writes it."""
+
+    start: int
+    stop: int
+    holders: list[int]
+    writer: int
+
+
+class ShardedWrites(NamedTuple):
+    """How the sharded arrays of one save are written.
+
+    Attributes:
+        shapes: Shape and dtype of each whole array.
+        ranges: For each rank, the ranges of rows that it writes of each array.
+        rows: This rank's rows of each array.
+    """
+
+    shapes: dict[str, ArraySpec]
+    ranges: dict[int, dict[str, list[Range]]]
+    rows: dict[str, Joined]
+
+
+def declared_by_all(
+    comm: MPI.Intracomm, shards: Mapping[str, Shard]
+) -> tuple[dict[str, ArraySpec], dict[str, list[tuple[int, Range]]]]:
+    """Return the shape and dtype of all ranks' sharded arrays, and each array's (rank, range) pairs. Collective."""
+    own = {name: (ArraySpec(tuple(each.shape), each.dtype.str), each.ranges) for name, each in shards.items()}
+    shapes: dict[str, ArraySpec] = {}
+    held: dict[str, list[tuple[int, Range]]] = defaultdict(list)
+    for rank, arrays in enumerate(comm.allgather(own)):
+        for name, (spec, ranges) in arrays.items():
+            if (first := shapes.setdefault(name, spec)) != spec:
+                raise ArgumentError(f"{name} is {_text(spec)} on rank {rank}, but {_text(first)} on a lower rank")
+            held[name] += [(rank, each) for each in ranges if each[0] < each[1]]
+    return shapes, held
+
+
+def _text(spec: ArraySpec) -> str:
+    return f"{spec.dtype}{list(spec.shape)}"
+
+
+def plan_writes(comm: MPI.Intracomm, shards: Mapping[str, Shard], check: bool) -> ShardedWrites:
+    """Assign each row of the sharded arrays to one writer. Collective.
+
+    A row that is split between ranks goes to the writer of its first element, and the others send it their parts.
+
+    Raises:
+        ArgumentError: On all ranks, if no rank holds some element, or if `check` is true and copies differ.
+    """
+    shapes, held = declared_by_all(comm, shards)
+    segments = {name: _segments(name, shapes[name], held[name], turn) for turn, name in enumerate(shapes)}
+    host = on_all(comm, lambda: {name: _HostShard(each) for name, each in shards.items()})
+    if check:
+        copies = ((name, each) for name in shapes for each in segments[name] if len(each.holders) > 1)
+        mine = [(name, *each[:2]) for name, each in copies if comm.rank in each.holders]
+        refuse_differences(comm, {f"{name}[{start}:{stop}]": host[name].get(start, stop) for name, start, stop in mine})
+    ranges: dict[int, dict[str, list[Range]]] = defaultdict(lambda: defaultdict(list))
+    outgoing: list[dict[tuple[str, int], NDArray]] = [{} for _ in range(comm.size)]
+    for name, spec in shapes.items():
+        row, owner = math.prod(spec.shape[1:]), 0
+        if not segments[name]:
+            ranges[0][name].append((0, rows(spec)))
+        for start, stop, _, writer in segments[name]:
+            first, end = -(-start // row), -(-stop // row)
+            if start % row and writer == comm.rank:
+                outgoing[owner][name, start] = host[name].get(start, min(stop, first * row))
+            if first < end:
+                ranges[owner := writer][name].append((first, end))
+    received = {key: part for each in comm.alltoall(outgoing) for key, part in each.items()}
+    own = {}
+    for name, row_ranges in ranges.get(comm.rank, {}).items():
+        shape, dtype = shapes[name]
+        row, starts, parts = math.prod(shape[1:]), [each.start for each in segments[name]], []
+        for first, end in row_ranges if segments[name] else ():
+            parts.append(
+                host[name].get(first * row, min(end * row, segments[name][bisect_right(starts, first * row) - 1].stop))
+            )
+            parts += [
+                received[name, at] for at in starts[bisect_right(starts, first * row) : bisect_left(starts, end * row)]
+            ]
+        height = sum(end - first for first, end in row_ranges)
+        own[name] = Joined(parts, (height, *shape[1:]) if shape else (), np.dtype(dtype))
+    return ShardedWrites(shapes, {rank: dict(each) for rank, each in ranges.items()}, own)
+
+
+def _segments(name: str, spec: ArraySpec, held: Sequence[tuple[int, Range]], turn: int) -> list[_Segment]:
+    """Cut an array wherever a rank's range begins or ends. `turn` rotates the writer among equal holders."""
+    cuts = sorted({0, math.prod(spec.shape), *(end for _, ends in held for end in ends)})
+    holders: list[list[int]] = [[] for _ in cuts[1:]]
+    for rank, (start, stop) in held:
+        for each in holders[bisect_left(cuts, start) : bisect_left(cuts, stop)]:
+            each.append(rank)
+    found = []
+    for (start, stop), ranks in zip(pairwise(cuts), holders, strict=True):
+        if not ranks:
+            raise ArgumentError(f"no rank holds the elements {start} to {stop - 1} of {name}, {_text(spec)}")
+        found.append(_Segment(start, stop, ranks, ranks[turn % len(ranks)]))
+    return found
+
+
+class _HostShard:
+    """A shard in host memory, indexed by the element numbers of the whole array."""
+
+    def __init__(self, shard: Shard) -> None:
+        on_host = Shard(np.asarray(in_host(shard.values), order="C"), shard.shape, shard.ranges)
+        self._parts = sorted((part for part in on_host.parts() if part[0] < part[1]), key=lambda part: part[0])
+
+    def get(self, start: int, stop: int) -> NDArray:
+        first, _, values = self._parts[bisect_right(self._parts, start, key=lambda part: part[0]) - 1]
+        return values[start - first : stop - first]
+
+
+def refuse_differences(comm: MPI.Intracomm, arrays: Mapping[str, Any]) -> None:
+    """Raise ArgumentError on all ranks if two ranks have different values under one name. Collective."""
+    if comm.size == 1:
+        return
+    reports = comm.gather(on_all(comm, lambda: {name: _checksum(each) for name, each in arrays.items()})) or []
+    first: dict[str, tuple[int, int]] = {}
+    problems = (
+        f"{name} differs between rank {first[name][0]} and rank {rank}, but is saved as one array; if each rank has "
+        "its own, wrap it in hpcdist.checkpoint.PerRank or Sharded"
+        for rank, checksums in enumerate(reports)
+        for name, checksum in checksums.items()
+        if first.setdefault(name, (rank, checksum))[1] != checksum
+    )
+    if problem := comm.bcast(next(problems, None)):
+        raise ArgumentError(problem)
+
+
+def _checksum(values: Any) -> int:
+    """Hash an array in C order. Device arrays and strided arrays are copied one piece at a time."""
+    state = xxhash.xxh3_64()
+    step = max(1, PIECE * len(values) // max(1, values.nbytes)) if values.ndim else 0
+    for piece in (values[at : at + step] for at in range(0, len(values), step)) if step else [values]:
+        state.update(raw(np.ascontiguousarray(in_host(piece))).data)
+    return state.intdigest()
+
+
+def gathered(comm: MPI.Intracomm, arrays: Mapping[str, Any]) -> dict[str, NDArray]:
+    """Return `arrays` with each sharded one replaced by a whole copy in host memory, on every rank. Collective."""
+    whole, shards = on_all(comm, lambda: separate(arrays, comm.rank))
+    shapes, held = declared_by_all(comm, shards)
+    for name, spec in shapes.items():
+        _segments(name, spec, held[name], 0)
+        whole[name] = np.zeros(*spec)
+        for start, stop, part in shards[name].parts() if name in shards else ():
+            whole[name].reshape(-1)[start:stop] = in_host(part)
+        calls.allreduce(comm, raw(whole[name]), "bor")  # unlike a sum, this keeps the bits of equal copies
+    return whole
