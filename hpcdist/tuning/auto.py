@@ -138,7 +138,8 @@ def choose_by_cost_model(size: int, topology: Sequence[int] | None, nbytes: int,
     why = f"lowest predicted time for {format_bytes(nbytes)} over {size} ranks: {best}"
     ring = next((seconds for seconds, name in predictions if name == "ring"), math.inf)
     is_between_nodes = size > 2 and (places is None or len(set(places)) > 1)
-    if model == cost.DEFAULT and is_between_nodes and predictions[0][0] < ring <= RING_MARGIN * predictions[0][0]:
+    is_close = predictions[0][1] != "ring" and ring <= RING_MARGIN * predictions[0][0]
+    if model == cost.DEFAULT and is_between_nodes and is_close:
         return Choice("ring", None, f"{why}; ring is within {RING_MARGIN - 1:.0%} and causes the least contention")
     return Choice(predictions[0][1], None, why)
 

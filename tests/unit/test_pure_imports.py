@@ -87,6 +87,7 @@ NEED_MPI = (
     "mpi.quirks",
     "mpi.world",
     "parallel.pipeline.run",
+    "parallel.pipeline.tied",
     "parallel.experts.dispatch",
     "parallel.experts.model",
     "parallel.experts.workspace",
