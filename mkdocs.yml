@@ -46,6 +46,7 @@ nav:
       - simulator.md
   - Training:
       - training.md
+      - own-models.md
       - data.md
       - feature-combinations.md
       - checkpoints.md

@@ -81,7 +81,7 @@ class TorchStage:
         """
         given, y = self._passed.pop(number)
         wanted = [each for each in (given, *self.module.parameters()) if each.requires_grad and y.requires_grad]
-        found = list(zip(wanted, _gradients(y, to_tensor(delta).to(y.dtype), wanted), strict=True))
+        found = list(zip(wanted, gradients_of(y, to_tensor(delta).to(y.dtype), wanted), strict=True))
         by_given = found.pop(0)[1] if found and wanted[0] is given else None
         self._gradients[number] = found
         return to_numpy(torch.zeros_like(given) if by_given is None else by_given)
@@ -111,11 +111,11 @@ def main_output(result: Any) -> Tensor:
     return tensors[0]
 
 
-def _gradients(y: Tensor, slope: Tensor, wanted: Sequence[Tensor]) -> Sequence[Tensor | None]:
+def gradients_of(y: Tensor, slope: Tensor, wanted: Sequence[Tensor]) -> Sequence[Tensor | None]:
     """Return the gradients of the leaves `wanted`, and leave their `.grad` as it is."""
     if not wanted:
         return ()
-    if not _has_reentrant_checkpoint(y):
+    if not has_reentrant_checkpoint(y):
         return list(torch.autograd.grad(y, wanted, slope, allow_unused=True))
     earlier = [each.grad for each in wanted]  # such a graph supports only `backward`, which writes to `.grad`
     try:
@@ -128,7 +128,8 @@ def _gradients(y: Tensor, slope: Tensor, wanted: Sequence[Tensor]) -> Sequence[T
             each.grad = gradient
 
 
-def _has_reentrant_checkpoint(y: Tensor) -> bool:
+def has_reentrant_checkpoint(y: Tensor) -> bool:
+    """Return whether the autograd graph of `y` has a checkpoint that runs a nested backward pass."""
     nodes, seen = [y.grad_fn], set()
     while nodes:
         if (node := nodes.pop()) is not None and node not in seen:

@@ -7,16 +7,11 @@ differing definitions.
 
 from __future__ import annotations
 
-import importlib.util
 import inspect
 import os
 import re
-import sys
-import traceback
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import cache
-from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +19,7 @@ import xxhash
 
 from hpcdist.schedule.ir import ALLREDUCE, Schedule
 from hpcdist.schedule.verify import verify
+from hpcdist.util.user_code import describe_error, load_function, names_code
 
 ScheduleFactory = Callable[..., Schedule]
 FILE = ".py:"  # separator in FILE.py:FUNCTION
@@ -52,14 +48,6 @@ def is_custom(name: str) -> bool:
 def without_digest(name: str) -> str:
     """Return an algorithm name without its "@digest" suffix, the hash of its schedule. An "@" in a path is kept."""
     return re.sub(r"@\w*\Z", "", name)
-
-
-def names_code(name: str) -> bool:
-    """Return whether the algorithm name refers to Python code, that is, has the form FILE.py:FUNCTION.
-
-    No other name makes hpcdist execute a file. An "@digest" suffix is accepted, and no file is opened.
-    """
-    return name.rpartition(":")[0].endswith(".py")
 
 
 def allow(name: str) -> None:
@@ -99,31 +87,7 @@ def function_of(name: str) -> ScheduleFactory:
     if not names_code(name):
         raise ValueError(f"{name!r} is neither a registered algorithm nor of the form FILE.py:FUNCTION")
     allow(name)
-    file, _, function = name.rpartition(":")
-    path = Path(file)
-    try:
-        changed = path.stat().st_mtime_ns
-    except OSError as error:
-        raise ValueError(f"{name}: {path} cannot be read: {error.strerror}") from None
-    found = getattr(_module(path.resolve(), changed), function, None)
-    if not callable(found):
-        raise ValueError(f"{path} has no function {function!r}")
-    return found
-
-
-@cache
-def _module(path: Path, _changed: int) -> Any:
-    """Execute a Python file and return it as a module. Cached per path and modification time."""
-    name = f"hpcdist_own_{xxhash.xxh32_hexdigest(bytes(path))}"
-    spec = importlib.util.spec_from_file_location(name, path, loader=SourceFileLoader(name, str(path)))
-    assert spec
-    module = importlib.util.module_from_spec(spec)
-    sys.modules[spec.name] = module  # dataclasses look up their module in sys.modules
-    try:  # the loader could reuse stale bytecode of an equally long file written moments earlier
-        exec(compile(path.read_bytes(), path, "exec"), vars(module))
-    except Exception as error:
-        raise ValueError(f"{path} cannot be run: {_describe_error(error, path)}") from error
-    return module
+    return load_function(name)
 
 
 def make(name: str, size: int, topology: Sequence[int] | None) -> Schedule:
@@ -149,7 +113,7 @@ def make(name: str, size: int, topology: Sequence[int] | None) -> Schedule:
     except Exception as error:
         code = inspect.unwrap(function)
         path = Path(inspect.getsourcefile(code) or "")
-        raise ValueError(f"{base} for {size} ranks: {_describe_error(error, path)}") from error
+        raise ValueError(f"{base} for {size} ranks: {describe_error(error, path)}") from error
     schedule = replace(_checked(schedule, base, size), name=base)
     if digest and digest != digest_of(schedule):
         raise ValueError(
@@ -211,10 +175,3 @@ def digest_of(schedule: Schedule) -> str:
         for column in rows.columns:
             digest.update(column.tobytes())
     return digest.hexdigest()
-
-
-def _describe_error(error: Exception, path: Path) -> str:
-    """Format an exception from the user's file, including the line number where it was raised."""
-    lines = [frame.lineno for frame in traceback.extract_tb(error.__traceback__) if Path(frame.filename) == path]
-    where = f"{path}, line {lines[-1]}: " if lines else ""
-    return f"{where}{type(error).__name__}: {error}"

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import time
+from typing import NamedTuple
 
 import numpy as np
 
@@ -10,8 +12,9 @@ from hpcdist.asynchrony.fragment import StepStats
 from hpcdist.asynchrony.samples import Samples
 from hpcdist.data.prefetch import SampleCache
 from hpcdist.models.model import Model
-from hpcdist.optim.optimizer import Optimizer
+from hpcdist.optim.optimizer import Optimizer, clip, norm_of
 from hpcdist.optim.policy import Policy
+from hpcdist.optim.precision import TYPES, LossScale
 
 
 class Delays:
@@ -24,6 +27,22 @@ class Delays:
         """Optionally delay a spare rank before it replaces a failed worker."""
 
 
+class StepOptions(NamedTuple):
+    """How a worker computes its gradients.
+
+    Attributes:
+        seed: Seed of the model's randomness, such as dropout.
+        clip: Maximum norm of the worker's gradient, or 0 for no clipping.
+        dtype: Type of the forward and backward passes. Each worker has its own loss scale for a 16-bit type.
+        loss_scale: A static loss scale, or 0 for a dynamic one.
+    """
+
+    seed: int = 0
+    clip: float = 0.0
+    dtype: np.dtype = TYPES["float32"]
+    loss_scale: float = 0.0
+
+
 class LocalSteps:
     """The computation of one asynchronous worker: it reads batches, computes gradients and takes optimizer steps.
 
@@ -34,6 +53,7 @@ class LocalSteps:
         optimizer: Optimizer that holds this worker's copy of the parameters.
         policy: Learning-rate schedule, indexed by the number of samples processed by all workers.
         delays: Hooks that inject delays. Default: no delays.
+        options: Clipping and precision. Default: none, and float32.
     """
 
     def __init__(
@@ -44,11 +64,14 @@ class LocalSteps:
         optimizer: Optimizer,
         policy: Policy,
         delays: Delays | None = None,
+        options: StepOptions | None = None,
     ) -> None:
         self.parameters = optimizer.parameters
         self.gradient = np.zeros_like(self.parameters)
         self._model, self._data, self._samples = model, data, samples
         self._optimizer, self._policy, self._delays = optimizer, policy, delays or Delays()
+        self._options = options = options or StepOptions()
+        self._loss_scale = LossScale(options.loss_scale) if options.dtype.itemsize < 4 else None
 
     def learn(self, worker: int, step: int, seen: int, moves: bool) -> StepStats:
         """Compute the mean gradient of a worker's batch at `step`, and return the step's training statistics.
@@ -62,10 +85,33 @@ class LocalSteps:
             self.gradient[...] = 0
             return StepStats(0, 0.0, 0.0)
         with np.errstate(all="ignore"):  # divergence is detected on the server
-            loss, correct = self._model.loss_and_gradient(self.parameters, *self._data.read(mine), self.gradient)
-            self.gradient /= len(mine)
-            if moves:
+            x, y = self._data.read(mine)
+            self._model.begin(self._options.seed, step, worker)
+            loss, correct, counts = self._mean_gradient(x, y)
+            if moves and counts:
                 pace = self._policy.at(seen // self._policy.batch, seen)
                 self._optimizer.step(self.gradient, pace.rate, pace.momentum)
         self._delays.step(time.perf_counter() - began)
         return StepStats(len(mine), float(loss), float(correct))
+
+    def _mean_gradient(self, x: np.ndarray, y: np.ndarray) -> tuple[float, float, bool]:
+        """Compute and clip `gradient`. Return the loss sum, the correct predictions, and whether nothing overflowed."""
+        options, scaler = self._options, self._loss_scale
+        if scaler is None:
+            loss, correct = self._model.loss_and_gradient(self.parameters, x, y, self.gradient)
+            self.gradient /= len(x)
+        else:
+            low, scaled = self.parameters.astype(options.dtype), np.empty_like(self.gradient, options.dtype)
+            loss, correct = self._model.loss_and_gradient(low, x, y, scaled, scale=scaler.scale / len(x))
+            self.gradient[...] = scaled
+            self.gradient /= scaler.scale
+        norm = norm_of(self._optimizer.norms(self.gradient)) if scaler or options.clip else 0.0
+        try:
+            counts = scaler is None or scaler.take(math.isfinite(norm))
+        except OverflowError:  # the server reports this loss as divergence
+            return math.nan, correct, False
+        if not counts:
+            self.gradient[...] = 0
+        elif options.clip:
+            clip(self.gradient, norm, options.clip)
+        return loss if counts or math.isfinite(loss) else 0.0, correct, counts

@@ -547,6 +547,7 @@ ALIASES = {
     "transport.together": "mpi.collective_errors",
     "transport.window": "transport.shared_memory",
     "tuning.auto:NOT_BY_PRICE": "tuning.auto:TABLE_ONLY",
+    "train.config:PHASED": "train.combinations:PHASED",
     "tuning.auto:choose_by_price": "tuning.auto:choose_by_cost_model",
     "tuning.auto:loaded": "tuning.auto:load_selection",
     "tuning.table:memory_in_words": "tuning.table:format_memory",

@@ -366,8 +366,8 @@ class Dataset:
         return np.concatenate([x[start : start + rows // runs] for start in starts])
 
     @property
-    def nbytes(self) -> int:
-        """The size of the training samples in bytes."""
+    def nbytes(self) -> int | None:
+        """The size of the training samples in bytes, or None if they are computed."""
         return int(self._arrays["train"][0].nbytes)
 
     def labels(self, split: str) -> np.ndarray:

@@ -20,7 +20,7 @@ class Prefetcher:
 
     def __init__(self, data: Dataset) -> None:
         self._data = data
-        self._thread = ThreadPoolExecutor(1, "hpcdist reads ahead") if data.nbytes > SMALL else None
+        self._thread = ThreadPoolExecutor(1, "hpcdist reads ahead") if (data.nbytes or 0) > SMALL else None
         self.listens = self._thread is not None
         self._next: tuple[bytes, Future[Samples]] | None = None
 
@@ -53,7 +53,7 @@ class SampleCache:
 
     def __init__(self, data: Dataset) -> None:
         self._data = data
-        small = data.nbytes <= SMALL
+        small = data.nbytes is not None and data.nbytes <= SMALL
         self._all = data.read("train", np.arange(data.sizes["train"])) if small else None
 
     def read(self, indices: np.ndarray) -> Samples:

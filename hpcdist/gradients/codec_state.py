@@ -20,15 +20,15 @@ from hpcdist.schedule.layout import part
 def gather(reducer: Reducer, step: int) -> dict[str, Floats]:
     """Return the compression state after `step` steps, identical on all ranks. Collective over `reducer.comm`.
 
-    Per-rank arrays are summed over the ranks; replicated arrays are returned as they are. As a side effect, each rank's
+    Per-rank arrays are summed over each bucket's ranks, and are zero outside this rank's buckets;
+    replicated arrays are returned as they are. As a side effect, each rank's
     own state is replaced by its shard of the sums, exactly as when a checkpoint is restored.
     """
     found: dict[str, Floats] = {}
-    for bucket, each in zip(reducer.buckets, reducer.sums, strict=True):
+    for comm, bucket, each in zip(reducer.comms, reducer.buckets, reducer.sums, strict=True):
         for name, values in each.apart.items():
-            found.setdefault(name, np.zeros(len(reducer.gradient), np.float32))[bucket.start : bucket.stop] = values
-    for values in found.values():
-        calls.allreduce(reducer.comm, values)
+            whole = found.setdefault(name, np.zeros(len(reducer.gradient), np.float32))
+            calls.allreduce(comm, values, out=whole[bucket.start : bucket.stop])
     found |= {name: values for each in reducer.sums for name, values in each.alike.items()}
     restore(reducer, step, found)
     return found
@@ -36,13 +36,15 @@ def gather(reducer: Reducer, step: int) -> dict[str, Floats]:
 
 def restore(reducer: Reducer, step: int, found: Mapping[str, Floats]) -> None:
     """Load the compression state `found`, saved after `step` training steps, and reseed stochastic rounding."""
-    mine = np.zeros(len(reducer.gradient), bool)
-    mine[part(len(mine), reducer.comm.rank, reducer.comm.size)] = True
-    for number, (bucket, each) in enumerate(zip(reducer.buckets, reducer.sums, strict=True)):
-        own = slice(bucket.start, bucket.stop)
+    for number, (comm, bucket, each) in enumerate(zip(reducer.comms, reducer.buckets, reducer.sums, strict=True)):
+        shard = part(len(reducer.gradient), comm.rank, comm.size)
+        start = max(shard.start, bucket.start)
+        stop = max(start, min(shard.stop, bucket.stop))
         for name, values in each.apart.items():
-            values[...] = np.where(mine[own], found[name][own], 0)
+            values[...] = 0
+            values[start - bucket.start : stop - bucket.start] = found[name][start:stop]
         for name, values in each.alike.items():
             values[...] = found[name]
         if coded := each.plan.coded:
-            coded.codec.begin(reducer.comm.rank, number, step)
+            # Pipeline stages that share a tied weight must round it alike, and number their buckets differently.
+            coded.codec.begin(comm.rank, number if comm is reducer.comm else bucket.start, step)

@@ -27,6 +27,7 @@ from hpcdist.executor.progress_thread import AUTO, BackgroundRun
 from hpcdist.gradients.bucket_reducers import BucketReducer, BucketTask, uncompressed_reducer
 from hpcdist.gradients.buckets import Bucket
 from hpcdist.optim.layers import Layer
+from hpcdist.schedule.layout import part
 from hpcdist.util import watchdog
 from hpcdist.util.backoff import wait_until
 
@@ -48,11 +49,12 @@ class Reducer:
         parameters: Flat parameter buffer. Passing it selects sharded mode (as in ZeRO-1): gradients are
             reduce-scattered, and `share` all-gathers the updated parameters.
         watch: Called as `watch(plan, finished)` when a bucket starts and completes, possibly from another thread.
-        comms: A communicator for each bucket, to use instead of `comm`. Not supported in sharded mode.
+        comms: A communicator for each bucket, to use instead of `comm`.
         method: Factory for the bucket reducers; see `gradients.methods`. Sharded mode supports only the default.
 
     Attributes:
         sums: The reducer of each bucket.
+        comms: The communicator of each bucket.
     """
 
     def __init__(
@@ -67,18 +69,18 @@ class Reducer:
         method: Callable[[BucketTask], BucketReducer] = uncompressed_reducer,
     ) -> None:
         self.comm, self.gradient, self.buckets = comm, gradient, buckets
-        self.split = parameters is not None
+        self.comms, self.split = [*comms] or [comm] * len(buckets), parameters is not None
         hows = [*how] * len(buckets) if len(how) == 1 else how
         call = "reduce_scatter" if self.split else "allreduce"
         parts = [slice(bucket.start, bucket.stop) for bucket in buckets]
         self.sums = [
-            method(BucketTask(over, gradient[part], bucket.layers, partial(calls.plan, over, collective=call, **one)))
-            for over, part, bucket, one in zip(comms or [comm] * len(buckets), parts, buckets, hows, strict=True)
+            method(BucketTask(over, gradient[span], bucket.layers, partial(calls.plan, over, collective=call, **one)))
+            for over, span, bucket, one in zip(self.comms, parts, buckets, hows, strict=True)
         ]
         gathers: list[Plan] = []
         if parameters is not None:
-            for part, one in zip(parts, hows, strict=True):
-                gathers.append(calls.plan(comm, parameters[part], collective="allgather", **one))
+            for over, span, one in zip(self.comms, parts, hows, strict=True):
+                gathers.append(calls.plan(over, parameters[span], collective="allgather", **one))
         self._watch = watch or _unwatched
         self._gathers = _PlanSequence(gathers[::-1], self._watch)
         first = self.sums[0].plan
@@ -100,6 +102,15 @@ class Reducer:
         size = self.comm.size
         counts = [(bucket.start, bucket.stop - bucket.start) for bucket in self.buckets]
         return [(start + count * rank // size, start + count * (rank + 1) // size) for start, count in counts]
+
+    @property
+    def own_ranges(self) -> list[tuple[int, int]]:
+        """`owned` for this rank, which also holds if the buckets have their own communicators."""
+        shares = [(comm.rank, comm.size) if self.split else (0, 1) for comm in self.comms]
+        parts = [part(bucket.stop - bucket.start, *share) for bucket, share in zip(self.buckets, shares, strict=True)]
+        return [
+            (bucket.start + own.start, bucket.start + own.stop) for bucket, own in zip(self.buckets, parts, strict=True)
+        ]
 
     def _expect(self) -> None:
         self._missing = [{layer.name: layer for layer in bucket.layers} for bucket in self.buckets]

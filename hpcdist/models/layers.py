@@ -8,7 +8,7 @@ The same code runs on NumPy arrays and on device arrays that support NumPy's dis
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 import numpy as np
@@ -28,6 +28,7 @@ class Layer(ABC):
     """
 
     shapes: dict[str, Shape]
+    untrained: Collection[str] = ()  # names of the model's buffers and frozen parameters that the layer uses
 
     def __init__(self, shapes: dict[str, Shape] | None = None) -> None:
         self.shapes = shapes or {}

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Container, Set
+from collections.abc import Container, Iterable, Mapping, Set
+from contextlib import AbstractContextManager, nullcontext
 from itertools import accumulate
+from types import MappingProxyType
 from typing import Any
 
 import numpy as np
@@ -85,10 +87,18 @@ class Model(Chain):
             expert-parallel group, which then processes the whole group's tokens for that expert.
         elsewhere: Names of the parameters that are stored only on other ranks.
         tied: Names of the parameters that several layers share. Their gradients are summed over those layers.
+        statistics: Names of the parameters that `adjust` updates, whose gradient entries hold statistics.
+        frozen: Constant arrays by name, which checkpoints store with the parameters.
+        state_dict_names: For a PyTorch module, the parameter, buffer or frozen array behind each key of its state dict.
+        test_batch: The most samples to evaluate at once, or 0 for any number.
     """
 
     experts: Set[str] = frozenset()
     elsewhere: Set[str] = frozenset()
+    statistics: Set[str] = frozenset()
+    frozen: Mapping[str, np.ndarray] = MappingProxyType({})
+    state_dict_names: Mapping[str, str] = MappingProxyType({})
+    test_batch = 0
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
@@ -138,6 +148,32 @@ class Model(Chain):
             parameters: Flat parameter vector [size], updated in place.
             gradient: Flat gradient [size], summed over the global batch.
         """
+
+    @property
+    def buffers(self) -> Arrays:
+        """The arrays that the forward pass updates, such as BatchNorm statistics. Writing to them changes the model."""
+        return {}
+
+    def expert_holders(self) -> dict[str, tuple[int, ...]]:
+        """Return, for each parameter in `experts`, the ranks of the expert-parallel group that hold it."""
+        return {}
+
+    def use_threads(self, count: int) -> None:
+        """Limit the threads of any library besides BLAS that the model computes with."""
+
+    def begin(self, *key: int) -> None:
+        """Seed any randomness of the next training passes, such as dropout, as a function of `key` alone."""
+
+    def evaluating(self) -> AbstractContextManager[None]:
+        """Return a context in which the layers evaluate and do not train."""
+        return nullcontext()
+
+    def calibrate(self, parameters: np.ndarray, batches: Iterable[tuple[np.ndarray, np.ndarray]]) -> None:
+        """Compute the `buffers` that belong to `parameters` from training batches, after asynchronous updates."""
+
+    def loss_of_output(self, output: np.ndarray, x: np.ndarray, y: np.ndarray) -> tuple[Number, Number, np.ndarray]:
+        """Return the loss sum, the correct predictions and the gradient, given the last layer's output for (x, y)."""
+        return cross_entropy(output, y)
 
     def close(self) -> None:
         """Free the model's MPI resources. Collective over the ranks across which the model is sharded."""

@@ -77,6 +77,16 @@ def has_lost(comm: MPI.Intracomm) -> bool:
     return False
 
 
+def raise_if_lost(comm: MPI.Intracomm) -> None:
+    """Raise MPI's error for a failed process if the job tolerates failures and a rank of `comm` is known to be dead."""
+    if survives():
+        failed = comm.Get_failed()
+        count = failed.size
+        failed.Free()
+        if count:
+            raise MPI.Exception(MPI.ERR_PROC_FAILED)
+
+
 def acknowledge_failures(comm: MPI.Intracomm) -> frozenset[int]:
     """Acknowledge the known failures in `comm` and return the failed ranks.
 

@@ -85,8 +85,10 @@ class Mesh:
             *same: The coordinates that must be equal: any of "copy" (data-parallel replica), "stage" (pipeline stage)
                 and "sharer" (index in the expert-parallel group).
         """
+        from hpcdist.mpi.failures import revoke_with_parent
+
         color = 0
         for name, count in (("copy", self.copies), ("stage", self.stages), ("sharer", self.sharers)):
             color = color * count + (getattr(self, name) if name in same else 0)
         found: MPI.Intracomm = comm.Split(color, self.rank)  # type: ignore[assignment]
-        return found
+        return revoke_with_parent(found, comm)

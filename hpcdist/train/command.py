@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -137,6 +138,8 @@ def final_message(outcome: Outcome) -> str:
     """Return the last line that `hpcdist train` prints: the test accuracy, or how to resume if training was stopped."""
     if outcome.test_accuracy is None:
         return f"stopped on request after {outcome.steps} steps, with a checkpoint; continue with --resume auto"
+    if math.isnan(outcome.test_accuracy):
+        return f"complete after {outcome.steps} steps: test loss {outcome.test_loss:.4f}"
     return f"complete after {outcome.steps} steps: test accuracy {100 * outcome.test_accuracy:.2f} %"
 
 

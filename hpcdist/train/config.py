@@ -11,9 +11,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from hpcdist.algorithms import ALLREDUCE, SCATTER_REDUCE, check, names_code
-from hpcdist.asynchrony.presets import GRADIENTS, PRESETS, Rules, rules_of
-from hpcdist.asynchrony.wire import has_error_feedback
+from hpcdist.algorithms import ALLREDUCE, check, names_code
+from hpcdist.asynchrony.presets import PRESETS, Rules, rules_of
 from hpcdist.checkpoint.layout import COMPRESSIONS, LAYOUTS
 from hpcdist.device import paths
 from hpcdist.device.host import CPU
@@ -22,16 +21,18 @@ from hpcdist.gradients import methods
 from hpcdist.gradients.buckets import DEFAULT
 from hpcdist.models import MODELS
 from hpcdist.optim.choice import OPTIMIZERS
-from hpcdist.optim.policy import GROWTHS, NOISE_SCALE_POLICY, POLICIES, Policy
+from hpcdist.optim.policy import POLICIES, Policy
 from hpcdist.optim.precision import TYPES
 from hpcdist.parallel.pipeline.schedules import NAMES as SCHEDULES
+from hpcdist.train.combinations import EXCLUSIONS, Feature
 from hpcdist.util.sizes import parse_bytes
 
 AUTO, NONE = "auto", "none"
 CHECKPOINTS = "checkpoints"  # default checkpoint directory, inside the output directory
 MOE = "moe"  # the mixture-of-experts model, the only one that supports expert parallelism
 NAMES = (*MODELS, MOE)
-PHASED = ("ring", "direct", "halving_doubling")  # all-reduces with separable reduce-scatter and all-gather phases
+LOSSES = (AUTO, "cross_entropy", "mse", "next_token")
+CODE_SETTINGS = ("algorithm", "model", "data", "loss")  # those that may name Python code, as FILE.py:FUNCTION
 SHARED_MEMORY = "/dev/shm"
 FREQUENCIES = ("checkpoint_every", "checkpoint_budget", "checkpoint_mtbf")
 SIZE = ("_bytes", "checkpoint_rate")  # name suffixes of the settings that accept sizes such as 1MiB
@@ -75,14 +76,24 @@ class Config:
     data: str = setting(
         "digits",
         "Data set to train on: a built-in one (digits, teacher, text) or the path of an HDF5 file. A CSV table, .npz "
-        "file or folder of IDX files is imported first; see hpcdist data.",
+        "file or folder of IDX files is imported first; see hpcdist data. FILE.py:FUNCTION returns (train, test), for "
+        "example two PyTorch data sets.",
     )
     preprocess: str = setting(
         AUTO,
         f"{AUTO}: scale features such as 8-bit pixels, and detect a table's index and label columns. {NONE}: use all "
         "values and columns as they are, with the label last.",
     )
-    model: str = setting("mlp", f"Model to train: {', '.join(NAMES)} (a mixture-of-experts transformer).")
+    model: str = setting(
+        "mlp",
+        f"Model to train: {', '.join(NAMES)} (a mixture-of-experts transformer), or FILE.py:FUNCTION, "
+        "which returns a torch.nn.Module or a NumPy model.",
+    )
+    loss: str = setting(
+        AUTO,
+        f"Loss of a PyTorch model: {', '.join(LOSSES)}, or FILE.py:FUNCTION of (output, target). {AUTO} goes by the "
+        "targets, or takes the loss that the model returns.",
+    )
     experts: int = setting(8, f"Number of experts in each transformer block of --model {MOE}.")
     top_k: int = setting(2, f"Number of experts that each token is routed to in --model {MOE}.")
     dp: int = setting(
@@ -92,6 +103,11 @@ class Config:
     pp: int = setting(1, "Pipeline-parallel degree: the number of ranks that the model's layers are split across.")
     ep: int = setting(
         1, f"Expert-parallel degree: the number of ranks that the experts of --model {MOE} are sharded over."
+    )
+    rebalance_every: int = setting(
+        0,
+        "With --ep, place the experts anew every this many steps, with one redundant expert per rank, so that all "
+        "ranks get about as many tokens. 0 keeps them where they are.",
     )
     schedule: str = setting("1f1b", f"Pipeline schedule, used with --pp: {', '.join(SCHEDULES)}.")
     epochs: int = setting(6, "Number of passes over the training set.")
@@ -307,14 +323,16 @@ class Config:
         they are alternatives to each other.
 
         Raises:
-            ConfigError: The settings are invalid, or the stored all-reduce algorithm is a Python file and `settings`
-                has no `algorithm`. Code is never run only because a checkpoint names it.
+            ConfigError: The settings are invalid, or a stored one names a Python file and `settings` does not
+                replace it. Code is never run only because a checkpoint names it.
         """
-        algorithm = str(stored.get("algorithm", AUTO))
-        if names_code(algorithm) and "algorithm" not in settings:
+        code = {name: str(stored.get(name)) for name in CODE_SETTINGS if name not in settings}
+        if code := {name: value for name, value in code.items() if names_code(value)}:
+            used = " and ".join(f"the {name} {value!r}" for name, value in code.items())
+            flags = " ".join(f"{flag(name)} {shlex.quote(value)}" for name, value in code.items())
             raise ConfigError(
-                f"the stored run used the algorithm {algorithm!r}, and hpcdist never runs code that only a data file "
-                f"names; if you trust that file, add --algorithm {shlex.quote(algorithm)}"
+                f"the stored run used {used}, and hpcdist never runs code that only a data file names; if you trust "
+                f"that file, add {flags}"
             )
         known = {item.name for item in fields(cls)}
         dropped = FREQUENCIES if any(name in settings for name in FREQUENCIES) else ()
@@ -341,7 +359,9 @@ def _invalid_values(config: Config) -> list[tuple[str, str]]:
     algorithm_error = "" if config.algorithm == AUTO else _parse_error(check, config.algorithm)
     finite = (lambda value: 0 <= value < math.inf, "a finite number of at least 0")
     checks: dict[str, tuple[Callable[[Any], bool], str]] = {
-        "model": _one_of((*MODELS, MOE)),
+        "model": _one_of_or_code((*MODELS, MOE)),
+        "loss": _one_of_or_code(LOSSES),
+        "rebalance_every": _at_least(0),
         "preprocess": _one_of((AUTO, NONE)),
         "experts": _at_least(1),
         "top_k": (lambda value: 1 <= value <= config.experts, f"between 1 and --experts ({config.experts})"),
@@ -400,61 +420,22 @@ def _invalid_values(config: Config) -> list[tuple[str, str]]:
 
 def _conflicts(config: Config) -> Iterator[str]:
     """Yield an error message for each unsupported combination of settings; see docs/feature-combinations.md."""
-
-    def given(*names: str) -> list[str]:
-        return [name for name in names if getattr(config, name) != getattr(Config, name)]
-
-    model_parallel = [name for name in ("pp", "ep") if getattr(config, name) > 1] + ["model"] * (config.model == MOE)
-    collective = ["checkpoint_layout"] * (config.checkpoint_layout == "collective")
-    # Each entry is a setting, the settings of this run that exclude it, and advice.
-    exclusions = [
-        ("codec", given("split", "device") + model_parallel, ""),
-        ("split", model_parallel, ""),
-        ("split", given("algorithm") * (config.algorithm not in PHASED), f"use one of {AUTO}, {', '.join(PHASED)}"),
-        ("device", model_parallel, f"use --device {CPU}"),
-        ("shadow", given("split", "codec", "checkpoint_budget", "checkpoint_mtbf") + model_parallel, ""),
-        (
-            "shadow",
-            given("algorithm") * (config.algorithm not in SCATTER_REDUCE),
-            f"use one of {AUTO}, {', '.join(SCATTER_REDUCE)}",
-        ),
-        ("policy", model_parallel * (config.policy == NOISE_SCALE_POLICY), "choose another schedule"),
-        ("precision", given("device") * (config.precision == "bfloat16"), "use float16 or float32"),
-        ("preset", _excluded_by_preset(config) if config.preset in PRESETS else [], ""),
-        ("checkpoint_budget", given("checkpoint_every"), ""),
-        ("checkpoint_mtbf", given("checkpoint_every"), ""),
-        ("checkpoint_compression", collective, "use the shards or single layout"),
-        ("checkpoint_rate", collective, "use the shards or single layout"),
-    ]
-    for name, others, advice in exclusions:
-        if given(name) and others:
-            conflicting = " or ".join(_as_flag(config, other) for other in others)
-            yield f"{_as_flag(config, name)} cannot be combined with {conflicting}: {advice or 'remove one of the two'}"
+    for feature, others, advice in EXCLUSIONS:
+        conflicting = " or ".join(_as_flag(config, other.setting) for other in others if other.is_used_by(config))
+        if conflicting and feature.is_used_by(config):
+            yield f"{_as_flag(config, feature.setting)} cannot be combined with {conflicting}: {advice}"
     requirements = [
         ("ep", config.model == MOE, f"--model {MOE}", "model"),
+        ("rebalance_every", config.ep > 1, "--ep 2 or more", "ep"),
+        ("loss", names_code(config.model), "a PyTorch model (--model FILE.py:FUNCTION)", "model"),
         ("loss_scale", config.precision != "float32", "--precision float16 or bfloat16", "precision"),
         ("path", config.device != CPU, "a GPU (--device cuda)", "device"),
     ]
     for name, satisfied, required, other in requirements:
-        if given(name) and not satisfied:
+        if Feature(name).is_used_by(config) and not satisfied:
             yield f"{_as_flag(config, name)} requires {required}, got {_as_flag(config, other)}"
     if config.rules and not config.preset:
         yield f"{_as_flag(config, 'rules')} requires --preset"
-
-
-def _excluded_by_preset(config: Config) -> list[str]:
-    """Return the names of the settings whose values asynchronous training does not support."""
-    synchronous_only = ["pp", "ep", "dp", "split", "shadow", "accumulate", "clip", "precision", "device", "path"]
-    synchronous_only += ["algorithm", "segment", "selection", "bucket_bytes", "profile"]
-    synchronous_only += ["checkpoint_budget", "checkpoint_mtbf", "partner_every"]
-    names = [name for name in synchronous_only if getattr(config, name) != getattr(Config, name)]
-    if config.policy in (*GROWTHS, NOISE_SCALE_POLICY):
-        names.append("policy")
-    if config.codec and _parses(methods.check, config.codec) and not has_error_feedback(config.codec):
-        names.append("codec")
-    if config.optimizer in ("lars", "lamb") and config.waits.sends == GRADIENTS:
-        names.append("optimizer")
-    return names
 
 
 def _as_flag(config: Config, name: str) -> str:
@@ -465,6 +446,10 @@ def _as_flag(config: Config, name: str) -> str:
 
 def _one_of(choices: Collection[str]) -> tuple[Callable[[Any], bool], str]:
     return lambda value: value in choices, f"one of {', '.join(choices)}"
+
+
+def _one_of_or_code(choices: Collection[str]) -> tuple[Callable[[Any], bool], str]:
+    return lambda value: value in choices or names_code(value), f"one of {', '.join(choices)}, or FILE.py:FUNCTION"
 
 
 def _at_least(least: int) -> tuple[Callable[[Any], bool], str]:

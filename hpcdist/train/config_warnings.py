@@ -8,7 +8,8 @@ from typing import Any
 
 from hpcdist.data.dataset import Dataset
 from hpcdist.optim.policy import NOISE_SCALE_POLICY
-from hpcdist.train.config import AUTO, FREQUENCIES, Config, flag
+from hpcdist.train.config import AUTO, CODE_SETTINGS, FREQUENCIES, Config, flag
+from hpcdist.util.user_code import names_code
 
 JUMP = 1.5  # warn if resuming raises or lowers the learning rate by more than this factor
 MAX_LOSS_RATIO = 10  # warn if the final test loss is more than this multiple of the loss of random guessing
@@ -65,7 +66,7 @@ def learning_rate_jump_warnings(
         seen: Number of samples processed so far.
         samples: Size of the training set.
     """
-    before = Config.after(stored, {"algorithm": config.algorithm})
+    before = Config.after(stored, {name: getattr(config, name) for name in CODE_SETTINGS})
     then, now = (each.policy_for(samples).at(step, seen).rate for each in (before, config))
     if seen < before.epochs * samples and not 1 / JUMP <= now / max(then, 1e-300) <= JUMP:
         yield (
@@ -77,6 +78,8 @@ def learning_rate_jump_warnings(
 
 def outcome_warnings(config: Config, data: Dataset, loss: float, accuracy: float) -> Iterator[str]:
     """Yield a warning with the likely causes if the final test loss or accuracy shows that the model did not learn."""
+    if math.isnan(accuracy) or names_code(config.data) or config.loss not in (AUTO, "cross_entropy"):
+        return  # chance level is known only for the classes of a data file
     count, guess = data.sizes["test"], math.log(max(2, data.classes))
     chance = data.counts("test").max() / count
     rate = f"--learning-rate ({config.policy_for(data.sizes['train']).rate:g})"

@@ -12,6 +12,7 @@ from hpcdist.train import resume, setup
 from hpcdist.train.config import Config
 from hpcdist.train.progress import say
 from hpcdist.train.trainer import Trainer
+from hpcdist.util.user_code import names_code
 
 
 def report_dry_run(comm: MPI.Intracomm, settings: dict[str, Any], given: Mapping[str, str], console: Console) -> None:
@@ -41,7 +42,8 @@ def _data_and_layer_lines(trainer: Trainer) -> Iterator[str]:
     data, sizes = trainer.data, trainer.data.sizes
     yield (
         f"data: {data.path}, {sizes['train']} samples for training and {sizes['test']} for testing, "
-        f"of shape {list(data.sample_shape)}, in {data.classes} classes"
+        f"of shape {list(data.sample_shape)}"
+        + ("" if names_code(trainer.config.data) else f", in {data.classes} classes")
     )
     yield "layers: " + ", ".join(f"{name} {list(shape)}" for name, shape in trainer.model.shapes.items())
 

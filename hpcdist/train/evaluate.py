@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
@@ -13,6 +14,7 @@ import numpy as np
 from hpcdist.errors import AgreedError
 from hpcdist.train.command import Ending, run_on_all_ranks
 from hpcdist.train.config import AUTO, CHECKPOINTS, Config
+from hpcdist.util.user_code import names_code
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -30,16 +32,18 @@ LAYERS = f"{PARAMETERS}/"  # prefix of the per-layer arrays
 @click.option(
     "--data", help="Data set to evaluate on, as for hpcdist train. Default: the one the model was trained on."
 )
-def evaluate(path: Path, data: str | None) -> None:
+@click.option("--model", help="FILE.py:FUNCTION of the model, if it was trained from a Python file.")
+@click.option("--loss", help="Loss of a PyTorch model, as for hpcdist train. Default: the one it was trained with.")
+def evaluate(path: Path, data: str | None, model: str | None, loss: str | None) -> None:
     """Compute the test loss and accuracy of the model in the checkpoint PATH.
 
     If PATH is a directory of checkpoints or a run's --out directory, the newest checkpoint is used. The test set is
     sharded across any number of ranks.
     """
-    run_on_all_ranks(partial(_evaluate, path, data))
+    run_on_all_ranks(partial(_evaluate, path, data, model=model, loss=loss))
 
 
-def _evaluate(path: Path, data: str | None, comm: MPI.Intracomm) -> Ending:
+def _evaluate(path: Path, data: str | None, comm: MPI.Intracomm, **code: str | None) -> Ending:
     from threadpoolctl import threadpool_limits
 
     from hpcdist.mpi.collective_errors import on_all, on_root
@@ -48,9 +52,10 @@ def _evaluate(path: Path, data: str | None, comm: MPI.Intracomm) -> Ending:
     from hpcdist.train.migration import was_trained_on
     from hpcdist.train.threads import threads_per_rank
 
-    found, weights = on_root(comm, lambda: _read(path))
+    found, weights, untrained = on_root(comm, lambda: _read(path))
+    given = {name: each for name, each in {"data": data, **code}.items() if each}
     # Evaluation needs no all-reduce algorithm, so the stored one, which may name a Python file, is left out.
-    config = Config.after(found.facts["configuration"], {"algorithm": AUTO} | ({"data": data} if data else {}))
+    config = Config.after(found.facts["configuration"], {"algorithm": AUTO} | given)
     if data is None:
         on_root(comm, lambda: _require_data(config.data))
     with open_data(comm, config, stored=found.facts) as opened, threadpool_limits(threads_per_rank(comm), "blas"):
@@ -59,14 +64,19 @@ def _evaluate(path: Path, data: str | None, comm: MPI.Intracomm) -> Ending:
                 f"{config.data} has changed since {found.path} was trained on it; to evaluate on the current data, "
                 f"pass --data {config.data}"
             )
-        warnings = [] if data is None else on_all(comm, lambda: _match(opened, found.facts["data"], data))
-        model = on_all(comm, lambda: _model(config, opened, weights))
+        warnings = (
+            [] if data is None or names_code(data) else on_all(comm, lambda: _match(opened, found.facts["data"], data))
+        )
+        model = on_all(comm, lambda: _model(config, opened, weights, untrained))
+        model.use_threads(threads_per_rank(comm))
+        parameters = [weights[name] for name in ([PARAMETERS] if [*weights] == [PARAMETERS] else model.shapes)]
         loss, accuracy = evaluate_test_set(
-            comm, model, np.concatenate([each.reshape(-1) for each in weights.values()]), opened
+            comm, model, np.concatenate([each.reshape(-1) for each in parameters]), opened
         )
         count = opened.sizes["test"]
     where = f"{config.model} of step {found.step} on {count} samples of {config.data}"
-    return 0, "\n".join([*warnings, f"{where}: test loss {loss:.4f}, test accuracy {100 * accuracy:.2f} %"])
+    scores = f"test loss {loss:.4f}" + ("" if math.isnan(accuracy) else f", test accuracy {100 * accuracy:.2f} %")
+    return 0, "\n".join([*warnings, f"{where}: {scores}"])
 
 
 def _match(data: Dataset, trained: Mapping[str, Any], name: str) -> list[str]:
@@ -117,8 +127,8 @@ def _checkpoints_at(path: Path) -> Path:
     return run / CHECKPOINTS
 
 
-def _read(path: Path) -> tuple[Checkpoint, dict[str, np.ndarray]]:
-    """Return the checkpoint that `path` refers to, and its verified parameters by layer name.
+def _read(path: Path) -> tuple[Checkpoint, dict[str, np.ndarray], dict[str, np.ndarray]]:
+    """Return the checkpoint that `path` refers to, its verified parameters by layer name, and its buffers.
 
     Raises:
         ValueError: The checkpoint was not written by `hpcdist train`.
@@ -128,6 +138,7 @@ def _read(path: Path) -> tuple[Checkpoint, dict[str, np.ndarray]]:
     from hpcdist.checkpoint.tool.export import Arrays
     from hpcdist.checkpoint.tool.find import resolve_checkpoint, whole
     from hpcdist.train.migration import is_flat
+    from hpcdist.train.state import BUFFERS
 
     found = whole(resolve_checkpoint(_checkpoints_at(path)))
     layers = [PARAMETERS] if is_flat(found) else [name for name in found.manifest.arrays if name.startswith(LAYERS)]
@@ -135,22 +146,36 @@ def _read(path: Path) -> tuple[Checkpoint, dict[str, np.ndarray]]:
         raise ValueError(f"{found.path} does not contain a model saved by hpcdist train")
     with PieceReader(found) as contents:
         arrays = Arrays(contents, layers, lambda nbytes: None)
-        return found, {name.removeprefix(LAYERS): values for name, values in arrays.items()}
+        untrained = Arrays(
+            contents, [name for name in contents.entries if name.startswith(BUFFERS)], lambda nbytes: None
+        )
+        return found, {name.removeprefix(LAYERS): values for name, values in arrays.items()}, dict(untrained)
 
 
-def _model(config: Config, data: Dataset, weights: dict[str, np.ndarray]) -> Model:
+def _model(config: Config, data: Dataset, weights: dict[str, np.ndarray], untrained: dict[str, np.ndarray]) -> Model:
     """Build the checkpoint's model for `data`.
 
     Raises:
         ValueError: The stored weights do not fit the data set's sample shape and number of classes.
     """
-    from hpcdist.train.models import model_for
+    from hpcdist.train.models import model_of
+    from hpcdist.train.state import untrained_arrays
 
-    model = model_for(config, data.sample_shape, data.classes)
+    model = model_of(config, data)
     stored = {name: values.shape for name, values in weights.items()}
+    own = untrained_arrays(model)
+    if names_code(config.model):
+        shapes = ({name: each.shape for name, each in arrays.items()} for arrays in (untrained, own))
+        theirs, ours = stored | next(shapes), model.shapes | next(shapes)
+        for name in (name for name in theirs | ours if theirs.get(name) != ours.get(name)):
+            raise ValueError(
+                f"{name} has shape {theirs.get(name)} in the checkpoint, but {ours.get(name)} in {config.model}"
+            )
     if stored not in (model.shapes, {PARAMETERS: (model.size,)}):
         raise ValueError(
             f"the {config.model} of the checkpoint has layers {stored}; the samples of {config.data} have shape "
             f"{list(data.sample_shape)}, which with {data.classes} classes needs {model.shapes}"
         )
+    for name, values in own.items():
+        values[...] = untrained[name]
     return model

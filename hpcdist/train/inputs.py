@@ -12,13 +12,15 @@ from mpi4py import MPI
 from hpcdist.checkpoint.layout import INPUT_SCALING
 from hpcdist.data import digits, importing, scaling, teacher, text
 from hpcdist.data.dataset import COLUMNS, STANDARDISED, Dataset
+from hpcdist.data.from_code import CodeDataset
 from hpcdist.data.scaling import Scaling
 from hpcdist.doctor.mounts import mount_of
 from hpcdist.errors import AgreedError
-from hpcdist.mpi.collective_errors import on_all, on_root
+from hpcdist.mpi.collective_errors import agree_on, on_all, on_root
 from hpcdist.train.config import AUTO, MOE, Config, flag
 from hpcdist.train.validate_data import validate_dataset
 from hpcdist.util import interfaces
+from hpcdist.util.user_code import names_code
 
 BUILTIN_DATASETS = {"digits": digits, "teacher": teacher, "text": text}
 MAX_STORED_NAMES = 50_000  # class names that a checkpoint records, so that `evaluate` can match other files to them
@@ -37,6 +39,15 @@ def open_data(
         stored: The metadata of the checkpoint being resumed or evaluated, if any. Features are then scaled exactly as
             they were when that checkpoint was written.
     """
+    if names_code(config.data):
+        made = on_all(comm, lambda: CodeDataset(config.data, config.seed))
+        agree_on(
+            comm,
+            {"the data set": made.form, f"the digest of {config.data} (does it seed its randomness?)": made.digest},
+        )
+        if stored and stored.get(INPUT_SCALING):
+            raise AgreedError(f"the checkpoint's model needs scaled features, which {config.data} cannot supply")
+        return made
     path = on_root(comm, lambda: _file_of(config))
     if config.back_end:
         on_all(comm, lambda: check_back_end_unused(config.back_end, {"data": path, "out": Path(config.out)}))
@@ -55,6 +66,8 @@ def open_data(
 
 def data_facts(data: Dataset) -> dict[str, Any]:
     """Return the checkpoint metadata that describes the data set: its path, digest, classes, columns and scaling."""
+    if isinstance(data, CodeDataset):
+        return {"data": {"path": str(data.path), "digest": data.digest}}
     classes = {"classes": data.names or data.classes} if len(data.names) <= MAX_STORED_NAMES else {}
     features = {key: each for key, each in {COLUMNS: data.columns, STANDARDISED: data.standardised}.items() if each}
     facts = {"data": {"path": str(data.path), "digest": data.digest, **classes, **features}}
@@ -89,7 +102,9 @@ def _scaling_for(config: Config, data: Dataset, stored: Mapping[str, Any] | None
     tokens = config.model in TOKEN_MODELS and len(data.sample_shape) == 1
     if config.preprocess != AUTO or config.data in BUILTIN_DATASETS or tokens:
         return None
-    return scaling.fit(data.representative())
+    x = data.representative()
+    may_be_tokens = names_code(config.model) and x.ndim == 2 and x.dtype.kind in "iu" and x.itemsize > 1
+    return None if may_be_tokens else scaling.fit(x)
 
 
 def check_back_end_unused(back_end: str, paths: dict[str, Path]) -> None:

@@ -60,9 +60,11 @@ def train(
 
     def attempt(team: MPI.Intracomm, memory: RecoveryState) -> Outcome:
         shown = console if console and team.rank == 0 else Console(quiet=True)
-        return _train(team, settings, shown, explain, stop, memory)
+        return _train(team, settings | ({"dp": 0} if memory.lost else {}), shown, explain, stop, memory)
 
-    return train_with_recovery(comm, launch_config(settings).spares, attempt)
+    return train_with_recovery(
+        comm, launch_config(settings).spares, attempt, settings.get("pp", 1) * settings.get("ep", 1)
+    )
 
 
 def _train(
@@ -137,6 +139,8 @@ def steps(run: Run, results: Results | None, stop: StopRequest) -> Outcome:
     if results:
         for warning in outcome_warnings(trainer.config, trainer.data, *tested):
             results.note(warning)
+    if results and trainer.rebalancer and trainer.done >= trainer.config.rebalance_every:
+        results.note(f"in the last interval, the busiest rank had {trainer.rebalancer.imbalance:.2f} x the mean load")
     if trainer.profile:
         breakdown = trainer.profile.write(Path(trainer.config.out))
         if results:

@@ -13,13 +13,13 @@ from hpcdist.train.config import RENAMED_FLAGS, SIZE, Config, flag
 from hpcdist.util.sizes import BYTES
 
 TOPICS = {
-    "Data and model": "data preprocess model experts top_k",
+    "Data and model": "data preprocess model loss experts top_k",
     "Length of the run": "epochs batch seed",
     "Optimizer and learning rate": (
         "optimizer learning_rate policy warmup reference_batch largest_batch momentum weight_decay clip"
     ),
     "Precision and memory": "precision loss_scale accumulate split",
-    "Pipeline and expert parallelism": "dp pp ep schedule",
+    "Pipeline and expert parallelism": "dp pp ep schedule rebalance_every",
     "Gradient all-reduce": "algorithm segment selection bucket_bytes codec",
     "Asynchronous training": "preset rules servers replay",
     "Hardware": "device path threads back_end",

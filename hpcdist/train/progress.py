@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from datetime import timedelta
 
@@ -46,9 +47,10 @@ class Display:
         """Advance the progress bar, and print a summary line if `row` ends an epoch."""
         self._bar.update(self._task, completed=row.step, loss=f"{row.loss:.4f}")
         if row.test_accuracy is not None:
+            accuracy = "" if math.isnan(row.test_accuracy) else f"test accuracy {100 * row.test_accuracy:.2f} %  "
             self._console.print(
                 f"epoch {row.epoch:3d}  step {row.step:6d}  loss {row.loss:.4f}  "
-                f"test loss {row.test_loss:.4f}  test accuracy {100 * row.test_accuracy:.2f} %  "
+                f"test loss {row.test_loss:.4f}  {accuracy}"
                 f"{row.samples_per_second:.0f} samples/s  {clock(row.elapsed)} elapsed, {clock(row.left)} left",
                 highlight=False,
                 soft_wrap=True,

@@ -80,7 +80,7 @@ class SurvivorState:
             for name, values in arrays.items():
                 values[...] = own[name]
         for values in arrays.values():
-            comm.Bcast(values.view(np.uint8) if values.ndim else values, self.holder)
+            comm.Bcast(values.reshape(-1).view(np.uint8), self.holder)
 
 
 def newest(comm: MPI.Intracomm, memory: RecoveryState) -> SurvivorState | None:
@@ -101,7 +101,9 @@ def newest(comm: MPI.Intracomm, memory: RecoveryState) -> SurvivorState | None:
     return comm.bcast(living, holder)
 
 
-def train_with_recovery(comm: MPI.Intracomm, spares: int, train: Callable[[MPI.Intracomm, RecoveryState], T]) -> T:
+def train_with_recovery(
+    comm: MPI.Intracomm, spares: int, train: Callable[[MPI.Intracomm, RecoveryState], T], multiple: int = 1
+) -> T:
     """Call `train`, and call it again on the surviving ranks after each rank failure. Collective over `comm`.
 
     Without `hpcdist run --survive`, `train` is called once.
@@ -110,6 +112,7 @@ def train_with_recovery(comm: MPI.Intracomm, spares: int, train: Callable[[MPI.I
         comm: All ranks, including spares.
         spares: Number of ranks that stay idle until they replace a failed rank.
         train: Runs one attempt, given the communicator of the active ranks and this rank's `RecoveryState`.
+        multiple: Ranks per model replica. After a failure, the ranks that cannot form a whole replica stay idle.
 
     Returns:
         The result of `train`, on all surviving ranks.
@@ -131,6 +134,9 @@ def train_with_recovery(comm: MPI.Intracomm, spares: int, train: Callable[[MPI.I
         found.clear()
         memory.lost = tuple(sorted({*range(comm.size)} - {*world.ranks}))
         busy = max(1, min(comm.size - spares, world.comm.size))
+        if memory.lost:
+            own = memory.trainer.config.pp * memory.trainer.config.ep if memory.trainer else multiple
+            busy = busy - busy % world.comm.allreduce(own, MPI.MAX) or busy
         trains = world.comm.rank < busy
         team = revoke_with_parent(MPI.Intracomm(world.comm.Split(trains, world.comm.rank)), world.comm)
         if trains:

@@ -8,6 +8,7 @@ from typing import Any
 
 from hpcdist.algorithms import SHADOWED, names_code
 from hpcdist.checkpoint import Checkpoint, DamagedCheckpoint, Fence, committed, inspect, newest
+from hpcdist.checkpoint.layout import Shapes, shapes_of
 from hpcdist.checkpoint.partner import Recovery
 from hpcdist.checkpoint.writer import set_aside
 from hpcdist.data.dataset import Dataset
@@ -153,8 +154,12 @@ def changes(checkpoint: Saved, config: Config) -> list[str]:
         ResumeError: A setting that must stay fixed, such as the model or the seed, has changed.
     """
     before, now = stored_settings(checkpoint), config.lasting()
+
+    def is_moved(name: str) -> bool:  # a model's file may have another path; its arrays are compared later
+        return name == "model" and names_code(before[name]) and names_code(now[name])
+
     changed = {name: f"{name} {before[name]!r} -> {now[name]!r}" for name in now if before[name] != now[name]}
-    wrong = [text for name, text in changed.items() if name in IMMUTABLE_SETTINGS]
+    wrong = [text for name, text in changed.items() if name in IMMUTABLE_SETTINGS and not is_moved(name)]
     if wrong:
         raise ResumeError(
             f"{checkpoint.path} cannot be resumed with these changes: {', '.join(wrong)}; keep the checkpoint's "
@@ -209,8 +214,10 @@ def keep_sample_order(data: Dataset, checkpoint: Saved) -> None:
         data.notes[:] = [f"{data.path}: samples are shuffled over the whole file, as before the checkpoint"]
 
 
-def check(trainer: Trainer, checkpoint: Checkpoint | Recovery) -> None:
+def check(trainer: Trainer, checkpoint: Checkpoint | Recovery, needed: Shapes | None = None) -> None:
     """Verify that `checkpoint` matches the trainer's data set, state arrays, run length and sample order.
+
+    `needed` describes the arrays of all ranks. Without it they are gathered, which is collective.
 
     Raises:
         ResumeError: The checkpoint does not match. The message names the mismatch.
@@ -221,7 +228,7 @@ def check(trainer: Trainer, checkpoint: Checkpoint | Recovery) -> None:
             f"{checkpoint.path} was trained on other data: {facts['data']['path']} had the digest "
             f"{facts['data']['digest']}, {trainer.data.path} has {trainer.data.digest}"
         )
-    shapes = {name: (values.shape, values.dtype.str) for name, values in trainer.state_dict().items()}
+    shapes = {name: tuple(kind) for name, kind in (needed or shapes_of(trainer.state_dict())).items()}
     stored = {name: tuple(kind) for name, kind in migration.current_shapes(checkpoint, trainer.model.shapes).items()}
     if shapes != stored:
         before, now = stored_settings(checkpoint), trainer.config.lasting()

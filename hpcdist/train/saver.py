@@ -71,7 +71,7 @@ class Saver:
         self._prepare()
         trainer = self._trainer
         began = time.perf_counter()
-        self._store.save(trainer.done, trainer.state_dict(), trainer.metadata())
+        self._store.save(trainer.done, trainer.shards(), trainer.metadata())
         self._measure(began)
 
     def _save_by_shadow(self) -> None:

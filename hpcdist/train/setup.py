@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -15,9 +16,13 @@ from rich.console import Console
 
 from hpcdist.checkpoint import DamagedCheckpoint, Fence, Store
 from hpcdist.checkpoint.history import history_of, is_stale, note_start
+from hpcdist.checkpoint.host import in_host
+from hpcdist.checkpoint.layout import digest, shapes_of
 from hpcdist.checkpoint.partner import PartnerCopies, Recovery, key_of
+from hpcdist.checkpoint.shards import Shard
 from hpcdist.checkpoint.store import check_arguments
 from hpcdist.data.dataset import Dataset, as_note
+from hpcdist.data.from_code import CodeDataset
 from hpcdist.device.host import CPU
 from hpcdist.device.kinds import by_name
 from hpcdist.errors import AgreedError, ArgumentError
@@ -29,13 +34,13 @@ from hpcdist.optim.policy import NOISE_SCALE_POLICY
 from hpcdist.parallel.mesh import Mesh
 from hpcdist.parallel.pipeline.order import Order
 from hpcdist.parallel.pipeline.schedules import make
-from hpcdist.train import migration, resume
+from hpcdist.train import migration, resume, state
 from hpcdist.train.config import AUTO, BACKGROUND, Config, flag
 from hpcdist.train.config_warnings import learning_rate_jump_warnings, setting_warnings
 from hpcdist.train.inputs import open_data
 from hpcdist.train.log import LAST, Row
 from hpcdist.train.mesh_trainer import MeshTrainer
-from hpcdist.train.models import model_for
+from hpcdist.train.models import model_of
 from hpcdist.train.progress import say
 from hpcdist.train.recovery import RecoveryState, SurvivorState, newest
 from hpcdist.train.results import Results
@@ -43,6 +48,7 @@ from hpcdist.train.threads import threads_per_rank
 from hpcdist.train.trainer import Trainer
 from hpcdist.util.cgroups import available_memory
 from hpcdist.util.sizes import format_bytes
+from hpcdist.util.user_code import describe_error, names_code
 
 
 @dataclass(frozen=True)
@@ -160,7 +166,8 @@ def restore(run: Run, start: resume.Start, memory: RecoveryState) -> str | None:
     if isinstance(start.checkpoint, Recovery):
         return restore_from_copies(run, start.checkpoint)
     if start.checkpoint:
-        arrays = run.trainer.state_dict()
+        is_whole = isinstance(start.checkpoint, SurvivorState) or migration.is_flat(start.checkpoint)
+        arrays = run.trainer.state_dict() if is_whole else run.trainer.shards()
         if isinstance(start.checkpoint, SurvivorState):
             start.checkpoint.give(run.trainer.comm, memory, arrays)
             run.trainer.load_state_dict(start.checkpoint.step, start.checkpoint.facts, arrays)
@@ -217,6 +224,7 @@ def open_store(comm: MPI.Intracomm, config: Config, fence: Fence) -> Store:
         compression=config.checkpoint_compression,
         rate=config.checkpoint_rate,
         fence=fence,
+        compare=False,  # the replicas are equal by construction
     )
 
 
@@ -232,22 +240,47 @@ def prepare(comm: MPI.Intracomm, start: resume.Start, data: Dataset) -> Trainer:
         mesh = on_all(comm, lambda: Mesh.of(comm.size, comm.rank, config.pp, config.ep, config.dp))
         trainer: Trainer = MeshTrainer(comm, config, data, how, mesh, on_all(comm, lambda: order_of(config)))
     else:
-        model = on_all(comm, lambda: model_for(config, data.sample_shape, data.classes))
+        model = on_all(comm, lambda: model_of(config, data))
         on_all(comm, lambda: check_model_fits(model, data))
         trainer = Trainer(comm, config, model, data, how, device)
     on_all(comm, lambda: trainer.model.check(trainer.test[0]))
+    if names_code(config.model):
+        check_own_model(trainer)
     trainer.notes += [*data.notes, *notes]
     checkpoint = start.checkpoint
     if checkpoint and not isinstance(checkpoint, SurvivorState):  # a survivor's state needs no check
-        on_all(comm, lambda: resume.check(trainer, checkpoint))
+        shapes = dict(chain.from_iterable(comm.allgather([*shapes_of(trainer.shards()).items()])))
+        on_all(comm, lambda: resume.check(trainer, checkpoint, shapes))
     return trainer
+
+
+def check_own_model(trainer: Trainer) -> None:
+    """Check that the user's model starts equal on all ranks, and accepts the samples. Collective."""
+    config, model, replicas = trainer.config, trainer.model, trainer.strategy.replicas
+    arrays = [each.values if isinstance(each, Shard) else each for each in state.of_model(trainer).values()]
+    is_equal = len({*replicas.allgather(tuple(digest(in_host(each)) for each in arrays))}) == 1
+    agree(trainer.comm, is_equal, f"{config.model} gives the ranks different initial values; seed its own generators")
+
+    def evaluate_a_few() -> None:
+        try:
+            model.loss(trainer.parameters, *(each[:2] for each in trainer.test))
+        except Exception as error:
+            where = describe_error(error, Path(config.model.rpartition(":")[0]).resolve())
+            shape = list(trainer.data.sample_shape)
+            raise ValueError(
+                f"{config.model} fails on the samples of {config.data}, of shape {shape}: {where}"
+            ) from error
+
+    if trainer.strategy.holds_all:
+        on_all(trainer.comm, evaluate_a_few)
 
 
 def check_model_fits(model: Model, data: Dataset) -> None:
     """Raise `ValueError` if the model's parameters and gradients alone exceed the available host memory."""
     if (needed := 8 * model.size) > (free := available_memory()):
+        classes = "" if isinstance(data, CodeDataset) else f" in {data.classes:,} classes"
         raise ValueError(
-            f"a model for samples of shape {list(data.sample_shape)} in {data.classes:,} classes has {model.size:,} "
+            f"a model for samples of shape {list(data.sample_shape)}{classes} has {model.size:,} "
             f"parameters and needs at least {format_bytes(needed)}, but {format_bytes(free)} of memory is available"
         )
 
@@ -335,7 +368,7 @@ def describe(trainer: Trainer, start: resume.Start, console: Console, notes: lis
         notes += learning_rate_jump_warnings(config, stored, trainer.done, trainer.seen, trainer.sampler.count)
         notes += [f"resumed from {start.checkpoint.path} after {start.checkpoint.step} of {trainer.total} steps"]
         notes += resume.placement_notes(start.checkpoint, how, topology_of(trainer.comm))
-    spread = f", {trainer.mesh}" if isinstance(trainer, MeshTrainer) else ""
+    spread = "" if trainer.strategy.holds_all else f", {trainer.strategy}"
     most = "up to " if config.policy == NOISE_SCALE_POLICY else ""
     say(
         console,

@@ -9,16 +9,17 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import asdict, dataclass, replace
 from functools import cached_property
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 from mpi4py import MPI
-from numpy.typing import DTypeLike
 
+from hpcdist.checkpoint.sharded_saving import gathered
+from hpcdist.checkpoint.shards import Shard
 from hpcdist.collectives import calls
 from hpcdist.collectives.decide import is_shared
 from hpcdist.collectives.graphs import reshard
@@ -29,12 +30,9 @@ from hpcdist.data.sampler import Sampler, part
 from hpcdist.device.host import CPU, Host
 from hpcdist.device.kinds import Device
 from hpcdist.errors import AgreedError, ArgumentError
-from hpcdist.gradients import codec_state
-from hpcdist.gradients.buckets import buckets_of
 from hpcdist.gradients.methods import compression_ratio, method_of
 from hpcdist.gradients.reducer import Reducer
 from hpcdist.models import Model
-from hpcdist.models.model import views
 from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.layers import layers_of
 from hpcdist.optim.noise import NoiseScale
@@ -42,18 +40,22 @@ from hpcdist.optim.optimizer import clip, norm_of
 from hpcdist.optim.policy import GROWTHS, NOISE_SCALE_POLICY, StepParams
 from hpcdist.optim.precision import TYPES, LossScale
 from hpcdist.optim.sgd import LARS, Momentum
+from hpcdist.parallel.experts.model import MixtureOfExperts
 from hpcdist.schedule.layout import Layout, Piece
 from hpcdist.simulate.timeline import COMPUTES, WAITS
-from hpcdist.train.config import Config
-from hpcdist.train.grad_buffers import allocate_buffers
+from hpcdist.train import state
+from hpcdist.train.config import AUTO, Config
 from hpcdist.train.inputs import data_facts
 from hpcdist.train.log import Row
 from hpcdist.train.profile import FORWARD, Profile
+from hpcdist.train.rebalancing import Rebalancer
 from hpcdist.train.stragglers import StragglerDetector
+from hpcdist.train.strategy import DataParallel, StepBuffers
 from hpcdist.transport.mpi import transport_of
 
 LOSS, CORRECT, STOP, SQUARES, SCORES = 0, 1, 2, 3, 4  # indices into the all-reduced `scores`, and its length
 CODEC = "codec/"  # prefix of the checkpoint arrays that hold codec state
+EXPERTS = "experts"  # the checkpoint metadata with the placement of rebalanced experts
 
 
 @dataclass(frozen=True)
@@ -88,6 +90,7 @@ class Trainer:
         data: The data set, open on every rank.
         execution: The all-reduce configuration. Its algorithm may be "auto".
         device: This rank's compute device. The default is the CPU.
+        strategy: How the ranks divide the model and the samples. The default is data parallelism.
 
     Attributes:
         done: Number of completed steps.
@@ -104,10 +107,13 @@ class Trainer:
         data: Dataset,
         execution: Execution,
         device: Device | None = None,
+        strategy: DataParallel | None = None,
     ) -> None:
         self.comm, self.config, self.model, self.data = comm, config, model, data
         self.device = device = device or Host()
-        self.place = self._place()
+        self.strategy = strategy = strategy or DataParallel(comm, config, model)
+        self.place = strategy.place
+        model.use_threads(execution.threads)
         self.sampler = Sampler(data.sizes["train"], config.seed, data.block, data.window)
         self.ahead = Prefetcher(data)
         self.policy = config.policy_for(data.sizes["train"])
@@ -121,25 +127,20 @@ class Trainer:
         dtype = TYPES[config.precision]
         self.layers = layers_of(model.shapes)
         self._layer = {layer.name: layer for layer in self.layers}
-        self.gradient, self.scores = self._allocate_buffers(
-            execution.algorithm, [(model.size, dtype), (SCORES, np.float64)]
-        )
+        wanted: Any = [(model.size, dtype), (SCORES, np.float64)]
+        (self.gradient, self.scores), reason = strategy.allocate(device, execution.algorithm, wanted)
+        if reason:
+            self.notes.append(f"gradients are not reduced in shared memory: {reason}")
         self.loss_scale = LossScale(config.loss_scale) if dtype.itemsize < 4 else None
         # Mixed precision needs half-precision parameters (`low`) and a float32 gradient (`mean`); float32 uses aliases.
         self.low = np.empty_like(self.parameters, dtype=dtype) if self.loss_scale else self.parameters
         self.mean = np.empty_like(self.parameters) if self.loss_scale else self.gradient
-        self.reducer = self._reducer(execution)
+        self._partition(execution)
         self.score_plan = self._score_plan()
-        self.optimizer = OPTIMIZERS[config.optimizer].make(
-            self.parameters,
-            self.layers,
-            ranges=self.reducer.owned(comm.rank) if self._sharded else None,
-            weight_decay=config.weight_decay,
-            total=self._total,
-            **config.momentum_of_optimizer(),
-        )
-        self._so_far = np.empty_like(self.mean) if config.parts > 1 else None
-        self.noise = NoiseScale() if config.profile or config.policy == NOISE_SCALE_POLICY else None
+        strategy.connect(self.low, self.profile)
+        is_measured = strategy.holds_all and (config.profile or config.policy == NOISE_SCALE_POLICY)
+        self.noise = NoiseScale() if is_measured else None
+        self.rebalancer = Rebalancer(comm, cast(MixtureOfExperts, model), config.ep) if config.rebalance_every else None
         self._squares: Any = 0.0  # squared norm of this rank's local gradient
         self._fresh: set[str] = set()  # layers whose copy in `low` is up to date
         self._taken = 0  # global batch size of the current step
@@ -152,19 +153,36 @@ class Trainer:
         tested = np.arange(data.sizes["test"])
         self.test = self._read("test", tested[part(len(tested), *self.place)])
 
-    def _place(self) -> tuple[int, int]:
-        """Return which shard of the global batch this rank processes, as (shard index, number of shards).
+    def _partition(self, execution: Execution) -> None:
+        """Create the reducer and the optimizer for the layers that the strategy gives this rank. Collective."""
+        config = self.config
+        itemsize = self.gradient.itemsize * compression_ratio(config.codec, self.strategy.replicas.size)
+        self.groups = self.strategy.groups(self.layers, itemsize)
+        self.reducer = self._reducer(execution)
+        self._holders = np.ones(len(self.layers))  # of each layer's optimizer state
+        for comm, bucket, repeats in self.groups:
+            self._holders[[layer.number for layer in bucket.layers]] = repeats * (1 if config.split else comm.size)
+        self.optimizer = OPTIMIZERS[config.optimizer].make(
+            self.parameters,
+            self.layers,
+            ranges=self.reducer.own_ranges if self.is_sharded else None,
+            weight_decay=config.weight_decay,
+            total=self._total,
+            **config.momentum_of_optimizer(),
+        )
 
-        The rank that `--shadow` reserves for checkpoints gets an index equal to the number of shards, so no samples.
-        """
-        return self.comm.rank, self.comm.size - (self.config.shadow and self.comm.size > 1)
-
-    def _allocate_buffers(self, algorithm: str, wanted: Sequence[tuple[int, DTypeLike]]) -> list[Any]:
-        """Allocate the all-reduce buffers. Collective."""
-        found, reason = allocate_buffers(self.comm, self.device, self.config, algorithm, wanted)
-        if reason:
-            self.notes.append(f"gradients are not reduced in shared memory: {reason}")
-        return found
+    def _plan_options(self, execution: Execution) -> list[dict[str, Any]]:
+        """Return the arguments of `hpcdist.plan` for each bucket, or one set for all."""
+        config, topology = self.config, execution.topology
+        if self.strategy.holds_all:
+            plans = execution.plans if len(execution.plans) in (1, len(self.groups)) else execution.plans[:1]
+            if topology not in (None, transport_of(self.comm).topology):  # a stored segment size was tuned for it
+                plans = tuple((algorithm, config.segment_nbytes) for algorithm, _ in plans)
+        else:  # the stages that share a tied weight must add in the same order, whatever nodes they are on
+            is_ring = [config.algorithm == AUTO and (config.split or each.repeats > 1) for each in self.groups]
+            plans, topology = tuple(("ring" if so else config.algorithm, config.segment_nbytes) for so in is_ring), None
+        common = {"topology": topology, "selection": config.selection or None, "path": config.path}
+        return [{"algorithm": algorithm, "segment_nbytes": segment, **common} for algorithm, segment in plans]
 
     def _reducer(self, execution: Execution) -> Reducer:
         """Create the `Reducer` that all-reduces the gradient buckets. Collective.
@@ -172,30 +190,16 @@ class Trainer:
         If `execution` names a shared-memory algorithm that cannot run on these ranks, `--algorithm` is used instead.
         """
         config = self.config
-        # A stored segment size was tuned for the old rank placement, so it is discarded if the placement changed.
-        moved = execution.topology not in (None, transport_of(self.comm).topology)
-        sent = self.gradient.itemsize * compression_ratio(config.codec, self.comm.size)  # bytes sent per element
-        buckets = buckets_of(self.layers, sent, config.bucket_bytes)
-        plans = execution.plans if len(execution.plans) in (1, len(buckets)) else execution.plans[:1]
-        how = [
-            {
-                "algorithm": algorithm,
-                "segment_nbytes": config.segment_nbytes if moved else segment,
-                "topology": execution.topology,
-                "selection": config.selection or None,
-                "path": config.path,
-            }
-            for algorithm, segment in plans
-        ]
         try:
             reducer = Reducer(
                 self.comm,
                 self.mean if config.codec else self.gradient,
-                buckets,
-                how,
+                [each.bucket for each in self.groups],
+                self._plan_options(execution),
                 self.parameters if config.split else None,
                 self.profile.watch if self.profile else None,
-                method=method_of(config.codec, config.warmup, config.clip),
+                [each.comm for each in self.groups],
+                method_of(config.codec, config.warmup, config.clip),
             )
             if self.loss_scale:
                 reducer.remember()  # codec state must be rolled back when a step overflows
@@ -212,6 +216,8 @@ class Trainer:
 
         They are the loss, the number of correct predictions, the stop request and the squared gradient norm.
         """
+        if not self.strategy.holds_all:
+            return calls.plan(self.comm, self.scores)
         first = self.plan
         return calls.plan(
             self.comm, self.scores, algorithm=first.algorithm, topology=first.topology, path=self.config.path
@@ -223,13 +229,13 @@ class Trainer:
         return self.device.put(x), self.device.put(y)
 
     @property
-    def _sharded(self) -> bool:
-        """Whether each rank updates only a shard of the parameters."""
-        return self.config.split
+    def is_sharded(self) -> bool:
+        """Whether each rank updates only some of the parameters."""
+        return self.config.split or not self.strategy.holds_all
 
     def _total(self, numbers: np.ndarray) -> np.ndarray:
-        """Sum `numbers` over all ranks if the optimizer is sharded; otherwise return them unchanged."""
-        return calls.allreduce(self.comm, numbers) if self._sharded else numbers
+        """Sum a number per layer over the shards of the optimizer, if it is sharded."""
+        return calls.allreduce(self.comm, numbers / self._holders) if self.is_sharded else numbers
 
     # --- progress ---
 
@@ -307,7 +313,7 @@ class Trainer:
                 loss, correct, stops, squares = self.device.get(self.scores).tolist()
             if not (math.isfinite(loss) or self.loss_scale):
                 raise self._diverged(f"the loss became {loss} in step {self.done + 1}")
-            self.model.adjust(self.parameters, self.gradient)
+            self._update_untrained()
             norm = self._average()
             counts = self.loss_scale is None or self._counts(norm)
             if not counts:
@@ -316,15 +322,16 @@ class Trainer:
                 parts = [part(len(batch), rank, self.comm.size) for rank in range(self.comm.size)]
                 self.noise.add(squares / scale**2, (norm * len(batch)) ** 2, [each.stop - each.start for each in parts])
             if counts:
-                norms = [each.norms for each in reversed(self.reducer.sums) if each.norms is not None]
-                if norms and isinstance(self.optimizer, LARS):
-                    self.optimizer.slopes = np.concatenate(norms)
+                if isinstance(self.optimizer, LARS):
+                    self.optimizer.slopes = self._norms_before_compression()
                 with self._span("optimizer"):
                     self.optimizer.step(self.mean, pace.rate, momentum)
                 if self.config.split:
                     self.reducer.share()
         epoch, _ = self.sampler.position(self.seen)
         self.done, self.seen = self.done + 1, self.seen + len(batch)
+        if self.rebalancer:
+            self._rebalance(self.rebalancer)
         seconds = time.perf_counter() - began
         self.waits.add(waited, seconds)
         row = Row(
@@ -344,6 +351,57 @@ class Trainer:
             each.prepare(self.done, taken if own is not None and taken else 0.0)
         return 0.0 if own is not None and self.reducer.sums[0].corrects else momentum
 
+    def _update_untrained(self) -> None:
+        """Update what the optimizer does not: the buffers, which one replica sends to all, and routing biases."""
+        replicas, held = self.strategy.replicas, self.strategy.untrained
+        buffers = [each.reshape(-1).view(np.uint8) for name, each in self.model.buffers.items() if name in held]
+        if buffers and replicas.size > 1:
+            joined = calls.bcast(replicas, np.concatenate(buffers), self.place[1] - 1)  # the last shard is never empty
+            for each, values in zip(buffers, np.split(joined, np.cumsum([*map(len, buffers)])[:-1]), strict=True):
+                each[...] = values
+        for (comm, bucket, _), (start, stop) in zip(self.groups, self.reducer.own_ranges, strict=True):
+            for layer in bucket.layers if self.config.split else ():
+                if layer.name in self.model.statistics:  # the reduce-scatter gave this rank only its shard of them
+                    values, index = self.gradient[layer.start : layer.stop], np.arange(layer.start, layer.stop)
+                    values[(index < start) | (index >= stop)] = 0
+                    calls.allreduce(comm, values)
+        self.model.adjust(self.parameters, self.gradient)
+
+    def _norms_before_compression(self) -> np.ndarray | None:
+        """Return the gradient norm of each layer, if the codec's result does not show it."""
+        if self.reducer.sums[0].norms is None:
+            return None
+        norms = np.zeros(len(self.layers), np.float32)
+        for bucket, each in zip(self.reducer.buckets, self.reducer.sums, strict=True):
+            norms[[layer.number for layer in bucket.layers]] = each.norms
+        return norms
+
+    def _rebalance(self, rebalancer: Rebalancer) -> None:
+        rebalancer.count()
+        if self.done % self.config.rebalance_every == 0:
+            self.place_experts(rebalancer.next_placement())
+
+    def place_experts(self, placement: list[list[int]]) -> None:
+        """Move the experts' parameters and optimizer state to `placement`; see `MixtureOfExperts.place`. Collective."""
+        self.reducer.close()
+        before = self.optimizer
+        held, owned = self._layout(state.held_ranges(self)), self._layout(self.reducer.own_ranges)
+        values = np.concatenate([self.parameters[start:stop] for start, stop in state.held_ranges(self)])
+        cast(MixtureOfExperts, self.model).place(placement)
+        self._partition(self.execution)
+        ranges, now_owned = state.held_ranges(self), self._layout(self.reducer.own_ranges)
+        moved = Shard(reshard(self.comm, values, held, self._layout(ranges)), (self.model.size,), tuple(ranges))
+        for start, stop, arrived in moved.parts():
+            self.parameters[start:stop] = arrived
+        self.optimizer.steps[...] = before.steps
+        for name, kept in self.optimizer.kept.items():
+            reshard(self.comm, before.kept[name], owned, now_owned, out=kept)
+
+    def _layout(self, ranges: Sequence[tuple[int, int]]) -> Layout:
+        """Return the layout of the flat parameters in which each rank has the `ranges` that it passes. Collective."""
+        everywhere = enumerate(self.comm.allgather(ranges))
+        return Layout(self.model.size, tuple(Piece(rank, *ends) for rank, each in everywhere for ends in each))
+
     def _span(self, name: str, lane: str = COMPUTES) -> AbstractContextManager[None]:
         """Return a context manager that times its block if profiling is enabled."""
         return self.profile.span(name, lane) if self.profile else nullcontext()
@@ -355,20 +413,17 @@ class Trainer:
         """
         self._fresh.clear()
         self._squares = 0.0
-        loss, correct, parts = 0.0, 0.0, self.config.parts
-        for number in range(parts):
-            x, y = (self.device.put(each) for each in self.ahead.read(mine[part(len(mine), number, parts)]))
+        buffers = StepBuffers(self.low, self.gradient, self._need, self._ready)
+        with self._span(FORWARD) if self.strategy.holds_all else nullcontext():  # a pipeline times its own passes
+            return self.strategy.train(buffers, self._micro_batches(mine), scale)
+
+    def _micro_batches(self, mine: np.ndarray) -> Iterator[tuple[np.ndarray, np.ndarray]]:
+        for number in range(self.config.parts):
+            x, y = self.ahead.read(mine[part(len(mine), number, self.config.parts)])
             if self.ahead.listens:
                 self._announce(mine, number + 1)
-            ready = self._ready if number == parts - 1 else lambda name: None
-            with self._span(FORWARD):
-                found = self.model.loss_and_gradient(
-                    self.low, x, y, self.gradient, need=self._need, ready=ready, scale=scale
-                )
-            loss, correct = loss + found[0], correct + found[1]
-            if self._so_far is not None and number < parts - 1:
-                self._so_far[...] = self.gradient + (self._so_far if number else 0)
-        return loss, correct
+            self.model.begin(self.config.seed, self.done, self.comm.rank, number)
+            yield self.device.put(x), self.device.put(y)
 
     def _announce(self, mine: np.ndarray, number: int) -> None:
         """Start prefetching the samples of micro-batch `number` of the current step.
@@ -391,11 +446,9 @@ class Trainer:
             self.low[layer.start : layer.stop] = self.parameters[layer.start : layer.stop]
 
     def _ready(self, name: str) -> None:
-        """Finish accumulating a layer's gradient over the micro-batches, and mark it ready for the all-reduce."""
+        """Mark a layer's gradient ready for the all-reduce."""
         layer = self._layer[name]
         gradient = self.gradient[layer.start : layer.stop]
-        if self._so_far is not None:
-            gradient += self._so_far[layer.start : layer.stop]
         if self.noise:
             self._squares += np.square(gradient.astype(np.float32, copy=False), dtype=np.float64).sum()
         if self.config.codec:  # codecs get means, so that their state is independent of batch size and loss scale
@@ -408,7 +461,7 @@ class Trainer:
         Return the norm before clipping. It is NaN unless clipping, loss scaling or the gradient noise estimate needs
         it.
         """
-        for start, stop in [] if self.config.codec else self.reducer.owned(self.comm.rank):
+        for start, stop in [] if self.config.codec else self.reducer.own_ranges:
             if self.loss_scale:
                 self.mean[start:stop] = self.gradient[start:stop]
             self.mean[start:stop] *= self._factor
@@ -416,7 +469,7 @@ class Trainer:
             return math.nan
         norm = norm_of(self.optimizer.norms(self.mean))
         if self.config.clip and math.isfinite(norm) and not self.reducer.sums[0].corrects:
-            for start, stop in self.reducer.owned(self.comm.rank):
+            for start, stop in self.reducer.own_ranges:
                 clip(self.mean[start:stop], norm, self.config.clip)
         return norm
 
@@ -443,7 +496,8 @@ class Trainer:
 
     def _finite(self) -> bool:
         """Return whether all parameters are finite. The result is the same on all ranks."""
-        return bool(np.isfinite(self.parameters).all())
+        is_finite = all(bool(np.isfinite(self.parameters[start:stop]).all()) for start, stop in self.reducer.own_ranges)
+        return bool(self.comm.allreduce(is_finite, MPI.LAND)) if self.is_sharded else is_finite
 
     @property
     def left_out(self) -> int:
@@ -476,61 +530,35 @@ class Trainer:
             AgreedError: On all ranks, if the loss is not finite.
         """
         self.reducer.settle()
+        self._fresh.clear()
         with np.errstate(all="ignore"):
-            self.scores[LOSS], self.scores[CORRECT] = self._tested()
+            self.scores[LOSS], self.scores[CORRECT] = self.strategy.test(self.parameters, self._need, *self.test)
         self.score_plan()
         loss, correct, *_ = self.device.get(self.scores).tolist()
         if not math.isfinite(loss):
             raise self._diverged(f"the test loss became {loss} after step {self.done}")
         return loss / self.data.sizes["test"], correct / self.data.sizes["test"]
 
-    def _tested(self) -> tuple[Any, Any]:
-        """Return the loss sum and the number of correct predictions on this rank's shard of the test set."""
-        return self.model.loss(self.parameters, *self.test)
-
     # --- checkpoint state ---
 
-    def state_dict(self) -> dict[str, np.ndarray]:
-        """Return the arrays to checkpoint, under names such as `parameters/weight1`. Collective.
+    def shards(self) -> dict[str, Any]:
+        """Return this rank's part of the arrays to checkpoint, under names such as `parameters/weight1`. Collective.
 
-        The values are the same on all ranks. Replicated state is returned as views of the live arrays, and sharded
-        state as gathered copies.
+        Replicated state is returned as views of the live arrays, and other state as `Shard` objects with such views.
         """
         self.reducer.settle()
-        state = {"parameters": self._whole_parameters()}
-        state |= {f"optimizer/{name}": values for name, values in self.optimizer.state().items()}
-        if self._sharded:
-            state |= {f"optimizer/{name}": self._gathered(values) for name, values in self.optimizer.kept.items()}
+        found = state.of_model(self) | state.of_optimizer(self)
         if self.noise and self.config.policy == NOISE_SCALE_POLICY:
-            state["noise scale"] = self.noise.state
+            found["noise scale"] = self.noise.state
         if self.loss_scale:
-            state["loss scale"] = self.loss_scale.state
-        found: dict[str, np.ndarray] = {}
-        for name, values in state.items():
-            if values.size == self.model.size:
-                found |= {f"{name}/{layer}": part for layer, part in views(values, self.model.shapes).items()}
-            else:
-                found[name] = values
-        return found | {
-            f"{CODEC}{name}": values for name, values in codec_state.gather(self.reducer, self.done).items()
-        }
+            found["loss scale"] = self.loss_scale.state
+        return found | {f"{CODEC}{name}": each for name, each in state.of_codec(self).items()}
+
+    def state_dict(self) -> dict[str, np.ndarray]:
+        """Return the arrays of `shards`, with a whole copy of each sharded one. Collective if any is sharded."""
+        return gathered(self.comm, self.shards()) if self.is_sharded else self.shards()
 
     arrays = Renamed("state_dict")
-
-    def _whole_parameters(self) -> np.ndarray:
-        """Return the parameters of the full model. Collective."""
-        return self.parameters
-
-    def _gathered(self, kept: np.ndarray) -> np.ndarray:
-        """All-gather this rank's shard `kept` into an array that covers the full model. Collective."""
-        return reshard(self.comm, kept, self._owners, Layout.replicated(self.model.size, range(self.comm.size)))
-
-    @cached_property
-    def _owners(self) -> Layout:
-        """The layout of the sharded optimizer state: which rank owns which range."""
-        ranks = range(self.comm.size)
-        pieces = tuple(Piece(rank, *ends) for rank in ranks for ends in self.reducer.owned(rank))
-        return Layout(self.model.size, pieces)
 
     def metadata(self) -> dict[str, Any]:
         """Return the checkpoint metadata: data position and digest, random state, settings and all-reduce set-up."""
@@ -541,6 +569,8 @@ class Trainer:
             **data_facts(self.data),
             "configuration": self.config.lasting(),
             "execution": asdict(self.execution),
+            **state.model_facts(self.model),
+            **({EXPERTS: self.rebalancer.state()} if self.rebalancer else {}),
         }
 
     facts = Renamed("metadata")
@@ -550,30 +580,26 @@ class Trainer:
         position = facts["position"]
         return int(position["epoch"] * self.sampler.count + position["samples_in_epoch"])
 
-    def load_state_dict(self, step: int, facts: Mapping[str, Any], arrays: Mapping[str, np.ndarray]) -> None:
+    def load_state_dict(self, step: int, facts: Mapping[str, Any], arrays: Mapping[str, Any]) -> None:
         """Resume from a checkpoint.
 
         Args:
             step: Number of completed steps.
             facts: The checkpoint's metadata.
-            arrays: The arrays returned by this trainer's `state_dict()`, filled in place from the checkpoint.
+            arrays: The result of this trainer's `shards()` or `state_dict()`, filled in place from the checkpoint.
         """
         self.done, self.seen = step, self.seen_at(facts)
         self.__dict__.pop("total", None)
         if self.loss_scale:
             self.loss_scale.restore()
-        if self._sharded:
-            for name, values in self.optimizer.kept.items():
-                values[...] = self._mine(arrays, f"optimizer/{name}")
-        found = {name.removeprefix(CODEC): values for name, values in arrays.items() if name.startswith(CODEC)}
-        codec_state.restore(self.reducer, self.done, found)
+        for name, shard in (state.of_model(self) | state.of_optimizer(self)).items():
+            if isinstance(shard, Shard) and not isinstance(arrays[name], Shard):
+                shard.fill(0, arrays[name])
+        state.load_codec(self, {name.removeprefix(CODEC): arrays[name] for name in arrays if name.startswith(CODEC)})
+        if self.rebalancer and (placement := self.rebalancer.restore(facts.get(EXPERTS))):
+            self.place_experts(placement)
 
     go_on = Renamed("load_state_dict")
-
-    def _mine(self, arrays: Mapping[str, np.ndarray], name: str) -> np.ndarray:
-        """Return this rank's shard of the per-layer checkpoint arrays under the prefix `name`."""
-        whole = np.concatenate([arrays[f"{name}/{layer.name}"].reshape(-1) for layer in self.layers])
-        return np.concatenate([whole[start:stop] for start, stop in self.reducer.owned(self.comm.rank)])
 
     def close(self) -> None:
         """Stop prefetching, and free the all-reduce plans, the model's resources and shared memory. Collective."""
@@ -585,3 +611,4 @@ class Trainer:
             del self.reducer, self.gradient, self.mean, self.scores
             calls.release(self.comm)
         self.model.close()
+        self.strategy.close()

@@ -138,6 +138,10 @@ def train(folder, ranks, *options):
         (3, [0], [], "the memory of rank 1"),
         pytest.param(4, [2, 0, 1], ["--spares", "1"], "the memory of rank 3", marks=pytest.mark.long),
         pytest.param(3, [1], ["--shard-optimizer", "--checkpoint-every", "10"], "step-000000", marks=pytest.mark.long),
+        pytest.param(4, [1], ["--pp", "2", "--checkpoint-every", "5"], "step-000000", marks=pytest.mark.long),
+        pytest.param(
+            4, [0, 3], ["--pp", "2", "--spares", "2", "--checkpoint-every", "5"], "step-000000", marks=pytest.mark.soak
+        ),
     ],
 )
 @pytest.mark.digits
@@ -156,4 +160,4 @@ def test_training_continues_after_ranks_are_lost(tmp_path, ranks, lost, options,
     assert [int(row["step"]) for row in log(tmp_path)] == [*range(1, STEPS + 1)]
     summary = json.loads((tmp_path / "summary.json").read_text())
     assert summary["test_accuracy"] > 0.9
-    assert summary["execution"]["ranks"] == ranks - len(lost)
+    assert summary["execution"]["ranks"] == (2 if "--pp" in options else ranks - len(lost))

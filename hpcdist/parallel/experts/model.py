@@ -6,14 +6,20 @@ routing bias balances the load of the experts; see `routing`.
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
+from typing import Any
+
 import numpy as np
 from mpi4py import MPI
 
+from hpcdist.collectives import calls
 from hpcdist.models.layers import Arrays, Intermediates, Layer, NameCallback, SavedActivations, Shape, product
 from hpcdist.models.model import views
 from hpcdist.models.transformer import Transformer
+from hpcdist.mpi.failures import revoke_with_parent
 from hpcdist.parallel.experts.dispatch import Dispatcher
 from hpcdist.parallel.experts.routing import Router, rebias
+from hpcdist.parallel.experts.splitting import to_slots
 
 BALANCE = ".balance"  # name suffix of the load-balancing biases, which are not trained
 TOKEN_COUNT_SCALE = 1 / 1024  # added per token to the bias's gradient slot; small so that float16 does not overflow
@@ -35,6 +41,7 @@ class Experts(Layer):
         bias: Name of the load-balancing bias. It is not trained; its entries in the gradient hold the scaled token
             count of each expert instead.
         elsewhere: Names of the expert parameters that belong to other ranks.
+        slots: The expert in each of the dispatcher's slots. An expert may have several, on different ranks.
     """
 
     def __init__(self, name: str, dispatcher: Dispatcher, router: Router, hidden: int) -> None:
@@ -45,19 +52,51 @@ class Experts(Layer):
         for first, second in self.names:
             shapes |= {first: (width, hidden), second: (hidden, width)}
         super().__init__(shapes)
-        self.dispatcher, self.router, self.hidden = dispatcher, router, hidden
-        self.elsewhere = {
-            each for expert, both in enumerate(self.names) if expert not in dispatcher.mine for each in both
-        }
+        self.router, self.hidden = router, hidden
+        self.place(dispatcher, range(count))
+        self._counts = np.zeros(count + dispatcher.transport.size, np.int64)
+
+    def place(self, dispatcher: Dispatcher, slots: Sequence[int]) -> None:
+        """Use another placement: `slots` has the expert for each of the experts that `dispatcher` knows."""
+        self.dispatcher, self.slots = dispatcher, np.array(slots)
+        mine = self.slots[dispatcher.mine]
+        self.elsewhere = {each for expert, both in enumerate(self.names) if expert not in mine for each in both}
+
+    def holders(self) -> dict[str, tuple[int, ...]]:
+        """Return the ranks that hold each expert parameter."""
+        size, found = self.dispatcher.transport.size, {name: list[int]() for both in self.names for name in both}
+        for rank in range(size):
+            for expert in self.slots[len(self.slots) * rank // size : len(self.slots) * (rank + 1) // size]:
+                for name in self.names[expert]:
+                    found[name].append(rank)
+        return {name: tuple(ranks) for name, ranks in found.items()}
+
+    def take_counts(self) -> np.ndarray:
+        """Return and reset the training tokens that this rank's experts got: by expert, and then by rank."""
+        counts, self._counts = self._counts, np.zeros_like(self._counts)
+        return counts
+
+    def _slots_of(self, chosen: np.ndarray) -> np.ndarray:
+        """Choose a replica for each selected expert, so that all ranks get about as many tokens. Collective."""
+        if np.array_equal(self.slots, range(len(self.names))):
+            return chosen
+        comm = self.dispatcher.transport.comm
+        own = np.bincount(chosen.reshape(-1), minlength=len(self.names))
+        counts = calls.allgather(comm, own, out=np.empty((comm.size, len(own)), own.dtype))
+        return to_slots(chosen, counts, comm.rank, self.slots, comm.size)
+
+    def _local(self, batch: Any) -> Iterator[tuple[int, slice]]:
+        """Yield each of this rank's experts, and its rows of the dispatched tokens."""
+        return ((int(self.slots[slot]), part) for slot, part in batch.by_expert())
 
     def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, SavedActivations]:
         """Route the tokens through their experts; return the output, shaped like `x`, and the saved activations."""
         logits = product(x, weights[self.gate])
         chosen, shares = self.router.choose(logits, weights[self.bias])
-        batch = self.dispatcher.route(chosen, shares)
+        batch = self.dispatcher.route(self._slots_of(chosen), shares)
         inputs = batch.dispatch(x)
         inner, outputs = np.empty((len(inputs), self.hidden), x.dtype), np.empty_like(inputs)
-        for expert, part in batch.by_expert():
+        for expert, part in self._local(batch):
             first, second = self.names[expert]
             inner[part] = np.maximum(product(inputs[part], weights[first]), 0)
             outputs[part] = product(inner[part], weights[second])
@@ -76,7 +115,7 @@ class Experts(Layer):
         by_logits = self.router.gradient(logits, chosen, by_shares).astype(delta.dtype, copy=False)
         slopes = (slopes * batch.weights[:, np.newaxis]).astype(delta.dtype, copy=False)
         by_inner, by_inputs = np.empty_like(inner), np.empty_like(inputs)
-        for expert, part in batch.by_expert():
+        for expert, part in self._local(batch):
             first, second = self.names[expert]
             by_inner[part] = product(slopes[part], weights[second].T) * (inner[part] > 0)
             by_inputs[part] = product(by_inner[part], weights[first].T)
@@ -91,15 +130,14 @@ class Experts(Layer):
         """
         x, _, chosen, batch, inputs, inner, _ = kept
         slopes, by_inner, by_logits = owed
-        for expert, part in batch.by_expert():
+        for expert, part in self._local(batch):
             first, second = self.names[expert]
+            self._counts[[expert, len(self.names) + self.dispatcher.transport.rank]] += part.stop - part.start
             product(inner[part].T, slopes[part], out=gradients[second])
             ready(second)
             product(inputs[part].T, by_inner[part], out=gradients[first])
             ready(first)
-        gradients[self.bias][...] = (
-            np.bincount(chosen.reshape(-1), minlength=self.dispatcher.experts) * TOKEN_COUNT_SCALE
-        )
+        gradients[self.bias][...] = np.bincount(chosen.reshape(-1), minlength=len(self.names)) * TOKEN_COUNT_SCALE
         ready(self.bias)
         product(x.T, by_logits, out=gradients[self.gate])
         ready(self.gate)
@@ -118,6 +156,10 @@ class MixtureOfExperts(Transformer):
         width: Number of elements per token.
         heads: Number of attention heads.
         blocks: Number of transformer blocks.
+
+    Attributes:
+        expert_layers: The MoE layer of each block.
+        placement: The argument of the last call of `place`, or None.
     """
 
     def __init__(
@@ -133,9 +175,11 @@ class MixtureOfExperts(Transformer):
         blocks: int = 2,
     ) -> None:
         self.router = Router(top_k)
-        self.experts, self.elsewhere = set[str](), set[str]()
+        self.experts, self.elsewhere, self.statistics = set[str](), set[str](), set[str]()
+        self.expert_layers: list[Experts] = []
+        self.placement: list[list[int]] | None = None
         # One communicator per block, because passes through two stages may run concurrently.
-        self._comms = [comm.Dup() for _ in range(blocks)]
+        self._comms = [revoke_with_parent(comm.Dup(), comm) for _ in range(blocks)]
         self._dispatchers = [Dispatcher(each, experts, width, dtype) for each in self._comms]
         super().__init__(sample_shape, classes, width, heads, blocks)
 
@@ -144,7 +188,26 @@ class MixtureOfExperts(Transformer):
         layer = Experts(name, self._dispatchers[block], self.router, 2 * width)
         self.experts |= {each for both in layer.names for each in both}
         self.elsewhere |= layer.elsewhere
+        self.statistics |= {layer.bias}
+        self.expert_layers.append(layer)
         return [layer]
+
+    def place(self, placement: list[list[int]]) -> None:
+        """Assign experts to ranks, without moving their parameters. Collective over the expert-parallel group.
+
+        Args:
+            placement: For each block, the expert in each slot. All ranks have the same number of slots, in rank order.
+        """
+        self.placement = placement
+        for block, (layer, slots) in enumerate(zip(self.expert_layers, placement, strict=True)):
+            if (old := self._dispatchers[block]).experts != len(slots):
+                old.close()
+                self._dispatchers[block] = Dispatcher(self._comms[block], len(slots), old.width, old.dtype)
+            layer.place(self._dispatchers[block], slots)
+
+    def expert_holders(self) -> dict[str, tuple[int, ...]]:
+        """Return, for each expert parameter, the ranks of the expert-parallel group that hold it."""
+        return {name: ranks for layer in self.expert_layers for name, ranks in layer.holders().items()}
 
     def adjust(self, parameters: np.ndarray, gradient: np.ndarray) -> None:
         """Update the routers' load-balancing biases from the number of tokens that each expert received.

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from hpcdist.executor.progress_thread import background_progress
 from hpcdist.mpi.collective_errors import agree_on, on_all
+from hpcdist.mpi.failures import raise_if_lost, revoke_with_parent
 from hpcdist.mpi.world import abort_on_error
 from hpcdist.parallel.pipeline.order import BACKWARD, FORWARD, INPUT, WEIGHT, Action, Cell, Order, format_cell, row_of
 from hpcdist.parallel.pipeline.simulation import ActionQueue, simulate
@@ -75,7 +76,7 @@ class Pipeline:
         self._tied = TiedGradients(comm, order, stages if sum_tied else {})
         self.order, self.stages, self._room = order, stages, room
         self.watch: Callable[[Cell, float], object] = lambda cell, began: None
-        self.comm = comm.Dup()
+        self.comm = revoke_with_parent(comm.Dup(), comm)
         self._mailbox = Mailbox(self.comm)
         self._overlap_thread = ThreadPoolExecutor(1, "hpcdist pipeline")
         self._unusable = ""  # the reason why the pipeline cannot run, if any
@@ -156,6 +157,7 @@ class Pipeline:
 
         def poll() -> bool:
             self._mailbox.poll()
+            raise_if_lost(self.comm)  # the mailbox itself ignores failed senders
             if cell := agenda.take(lambda action: all(map(available, self._needs[action]))):
                 cells.append(cell)
             return bool(cells)

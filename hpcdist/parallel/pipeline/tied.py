@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from hpcdist.collectives import calls
 from hpcdist.errors import ArgumentError
+from hpcdist.mpi.failures import revoke_with_parent
 from hpcdist.parallel.pipeline.order import Order
 from hpcdist.parallel.pipeline.stage import Stage, TiedWeight
 
@@ -70,7 +71,9 @@ class TiedGradients:
                 holders: Any = comm.Split(0 if own else MPI.UNDEFINED, comm.rank)
                 if own:
                     leaders = [mine[name][use.stage] for use in own if use.stage % order.depth == use.leader]
-                    self._ties.append(_Tie(holders, [mine[name][use.stage] for use in own], leaders))
+                    self._ties.append(
+                        _Tie(revoke_with_parent(holders, comm), [mine[name][use.stage] for use in own], leaders)
+                    )
 
     def around(self, passes: Callable[[], dict[int, float]]) -> dict[int, float]:
         """Call `passes`, sum what it adds to the tied gradients over their stages, and return its result."""

@@ -32,7 +32,7 @@ from hpcdist.train.config import Config
 from hpcdist.train.config_warnings import setting_warnings
 from hpcdist.train.inputs import open_data
 from hpcdist.train.loop import Outcome
-from hpcdist.train.models import model_for
+from hpcdist.train.models import model_of
 from hpcdist.train.progress import say
 from hpcdist.train.results import Results
 from hpcdist.train.setup import open_store
@@ -189,7 +189,8 @@ def prepare(comm: MPI.Intracomm, settings: dict[str, Any], console: Console, del
     cast = RoleAssignment.of(config, comm.size, comm.bcast(first))
     if start.record:  # a replay keeps the recorded worker count, which determines the data shards
         cast = replace(cast, workers=len(start.record.heads[0]["ranks"]))
-    model = on_all(comm, lambda: model_for(config, data.sample_shape, data.classes))
+    model = on_all(comm, lambda: model_of(config, data))
+    model.use_threads(threads)
     transport_of(comm)  # lets the watchdog ask other ranks which one is causing a stall
     messenger = MpiMessenger(comm)
     factory = RoleFactory(cast, config, model, data, messenger.send, start.record, delays)
@@ -215,7 +216,7 @@ def report_dry_run(comm: MPI.Intracomm, settings: dict[str, Any], console: Conso
         def describe() -> None:
             cast, model = (
                 RoleAssignment.of(start.config, comm.size),
-                model_for(start.config, data.sample_shape, data.classes),
+                model_of(start.config, data),
             )
             _describe(RoleFactory(cast, start.config, model, data, lambda rank, message: None), start, console, threads)
             for line in start.config.to_toml().split("\n"):

@@ -32,8 +32,10 @@ from hpcdist.train.inputs import data_facts
 from hpcdist.train.log import Row
 from hpcdist.train.loop import Outcome
 from hpcdist.train.results import Results
+from hpcdist.train.state import model_facts, untrained_arrays
 from hpcdist.train.trainer import Execution
 
+CALIBRATION_BATCHES = 32
 DECISIONS = "decisions.jsonl"
 LINES, MERGES = "decisions", "merges"  # checkpoint keys: decision log; (version, samples) of each partition
 
@@ -157,6 +159,7 @@ class RunRecorder:
         seen, epoch = min(part.seen for part in self.parts.values()), self._data.sizes["train"]
         if self.complete or seen // epoch > self._tested // epoch:
             self._tested = seen
+            self._calibrate()
             self.tested = evaluate_test_set(MPI.COMM_SELF, self._model, self.whole(PARAMETERS), self._data)
             if self._sums[0]:
                 self._log()
@@ -168,6 +171,14 @@ class RunRecorder:
         if every and (self.complete or seen // every > self._saved // every) and seen > self._saved:
             self.save()
 
+    def _calibrate(self) -> None:
+        """Compute the model's buffers for the servers' parameters. The workers' own buffers are not sent."""
+        if self._model.buffers:
+            count, batch = self._data.sizes["train"], self._config.batch
+            chosen = np.random.default_rng(0).permutation(count)[: CALIBRATION_BATCHES * batch]
+            parts = np.array_split(chosen, max(1, len(chosen) // batch))
+            self._model.calibrate(self.whole(PARAMETERS), (self._data.read("train", each) for each in parts))
+
     def save(self) -> None:
         """Write a checkpoint of the latest state that the parameter servers have sent.
 
@@ -176,6 +187,7 @@ class RunRecorder:
         """
         seen = min(part.seen for part in self.parts.values())
         self._saved = seen
+        self._calibrate()
         self._results.log.sync()
         self._store.save(seen // self._config.batch, self.state_dict(), self.metadata())
 
@@ -194,7 +206,7 @@ class RunRecorder:
                 if whole
                 else {full: values}
             )
-        return found
+        return found | untrained_arrays(self._model)
 
     def metadata(self) -> dict[str, Any]:
         """Return the checkpoint metadata: the position in the data, the data set's digest and the settings.
@@ -208,6 +220,7 @@ class RunRecorder:
             **data_facts(self._data),
             "configuration": self._config.lasting(),
             "execution": asdict(self._execution),
+            **model_facts(self._model),
             MERGES: [[part.version, part.seen] for part in parts],
         }
 

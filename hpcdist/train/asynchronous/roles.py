@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.asynchrony.decisions import MergePolicy
-from hpcdist.asynchrony.local_steps import Delays, LocalSteps
+from hpcdist.asynchrony.local_steps import Delays, LocalSteps, StepOptions
 from hpcdist.asynchrony.log import DecisionLog, Replay
 from hpcdist.asynchrony.presets import GRADIENTS
 from hpcdist.asynchrony.samples import FederatedSamples, GlobalBatchSamples, Samples, dirichlet_partition
@@ -26,6 +26,7 @@ from hpcdist.models import Model
 from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.layers import layers_of
 from hpcdist.optim.optimizer import Optimizer
+from hpcdist.optim.precision import TYPES
 from hpcdist.train.config import Config
 
 
@@ -198,7 +199,8 @@ class RoleFactory:
             optimizer = self._optimizer(config.optimizer, own, **decay)
             policy = config.policy_for(self.data.sizes["train"])
             policy = replace(policy, rate=policy.rate * config.waits.inner)
-            learner = LocalSteps(self.model, data, samples, optimizer, policy, self.delays)
+            how = StepOptions(config.seed, config.clip, TYPES[config.precision], config.loss_scale)
+            learner = LocalSteps(self.model, data, samples, optimizer, policy, self.delays, how)
             return Worker(number, learner, config.waits, owners, self.send, config.batch, config.codec, self.record)
 
         def join(number: int) -> Worker:

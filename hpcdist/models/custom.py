@@ -1,0 +1,86 @@
+"""The user's own NumPy or CuPy model, as a `Model`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Container, Mapping
+from typing import Any, Protocol
+
+import numpy as np
+
+from hpcdist.device import accelerator_of
+from hpcdist.models.layers import Arrays, NameCallback
+from hpcdist.models.model import AwaitedArrays, Model, Number, ignore_name, views
+from hpcdist.util.user_code import seed_generators
+
+
+class ArrayModel(Protocol):
+    """What `hpcdist train --model FILE.py:FUNCTION` needs of a model that is not a `torch.nn.Module`.
+
+    A classifier may also have the method `predict(weights, x)`, which returns one score per sample and class. It is
+    used for the test accuracy.
+
+    Attributes:
+        parameters: The initial value of each parameter, by name.
+    """
+
+    parameters: Mapping[str, Any]
+
+    def loss_and_gradients(self, weights: Arrays, x: Any, y: Any) -> tuple[Number, Mapping[str, Any]]:
+        """Return the mean loss of a batch, which is never empty, and its gradient for each parameter by name."""
+
+
+class CustomModel(Model):
+    """Adapts an `ArrayModel` to the flat parameter vector and the summed losses that the trainers use."""
+
+    def __init__(self, model: ArrayModel) -> None:
+        super().__init__()
+        self._model = model
+        self._initial = {name: _on_host(each) for name, each in model.parameters.items()}
+        self.shapes = {name: each.shape for name, each in self._initial.items()}
+
+    def initialize(self, seed: int, elsewhere: Container[str] = ()) -> np.ndarray:
+        """Return the model's initial parameters as one float32 vector."""
+        return np.concatenate([each.reshape(-1) for each in self._initial.values()], dtype=np.float32)
+
+    def check(self, x: np.ndarray) -> None:
+        """Accept any samples, because only the model knows what it needs."""
+
+    def begin(self, *key: int) -> None:
+        """Seed the global random number generators."""
+        seed_generators(*key)
+
+    def loss(self, parameters: np.ndarray, x: np.ndarray, y: np.ndarray) -> tuple[Number, Number]:
+        """Return the sum of a batch's losses and its number of correct predictions, which is NaN without `predict`."""
+        if not len(x):
+            return 0.0, 0.0
+        weights, predict = views(parameters, self.shapes), getattr(self._model, "predict", None)
+        correct = np.count_nonzero(predict(weights, x).argmax(axis=-1) == y) if predict else math.nan
+        return self._model.loss_and_gradients(weights, x, y)[0] * len(x), correct
+
+    def loss_and_gradient(
+        self,
+        parameters: np.ndarray,
+        x: np.ndarray,
+        y: np.ndarray,
+        gradient: np.ndarray,
+        *,
+        need: NameCallback = ignore_name,
+        ready: NameCallback = ignore_name,
+        scale: float = 1.0,
+    ) -> tuple[Number, Number]:
+        """Compute the gradient of a batch; see `Model.loss_and_gradient`. The training accuracy is not measured."""
+        awaited = AwaitedArrays(views(parameters, self.shapes), need)
+        weights = {name: awaited[name] for name in self.shapes}
+        loss, found = self._model.loss_and_gradients(weights, x, y) if len(x) else (0.0, None)
+        if found is not None and (shapes := {name: each.shape for name, each in found.items()}) != self.shapes:
+            raise ValueError(f"loss_and_gradients returned gradients {shapes}, but the parameters are {self.shapes}")
+        for name, place in reversed(views(gradient, self.shapes).items()):
+            place[...] = 0 if found is None else found[name].astype(np.float32, copy=False) * (scale * len(x))
+            ready(name)
+        return float(loss) * len(x), math.nan
+
+
+def _on_host(values: Any) -> np.ndarray:
+    device = accelerator_of(values)
+    return np.asarray(device.get(values) if device else values)

@@ -1,0 +1,108 @@
+"""The one table of training features that exclude each other. The table in the manual is generated from it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+from hpcdist.algorithms import SCATTER_REDUCE
+from hpcdist.asynchrony.presets import GRADIENTS, PRESETS
+from hpcdist.asynchrony.wire import has_error_feedback
+from hpcdist.gradients import methods
+from hpcdist.optim.policy import GROWTHS, NOISE_SCALE_POLICY
+
+PHASED = ("ring", "direct", "halving_doubling")  # all-reduces with separable reduce-scatter and all-gather phases
+REMOVE_ONE = "remove one of the two"
+
+
+class Feature(NamedTuple):
+    """A setting that has another value than its default.
+
+    Attributes:
+        setting: The name of the `Config` field.
+        values: Describes the values that count, if not all do.
+        applies: Tells whether a configuration has such a value.
+    """
+
+    setting: str
+    values: str = ""
+    applies: Callable[[Any], bool] = lambda config: True
+
+    def is_used_by(self, config: Any) -> bool:
+        """Return whether the configuration `config` uses this feature."""
+        return getattr(config, self.setting) != getattr(type(config), self.setting) and self.applies(config)
+
+
+class Exclusion(NamedTuple):
+    """A feature, the features that cannot be combined with it, and advice for the error message."""
+
+    feature: Feature
+    others: tuple[Feature, ...]
+    advice: str = REMOVE_ONE
+
+
+def _all(*settings: str) -> tuple[Feature, ...]:
+    return tuple(map(Feature, settings))
+
+
+def _only(setting: str, *values: str) -> Feature:
+    return Feature(setting, ", ".join(values), lambda config: getattr(config, setting) in values)
+
+
+def _except(setting: str, *values: str) -> Feature:
+    return Feature(setting, f"other than {', '.join(values)}", lambda config: getattr(config, setting) not in values)
+
+
+def _lacks_feedback(config: Any) -> bool:
+    try:
+        methods.check(config.codec)
+    except ValueError:  # reported as an invalid value
+        return False
+    return not has_error_feedback(config.codec)
+
+
+def _scales_gradients_by_layer(config: Any) -> bool:
+    try:
+        return config.optimizer in ("lars", "lamb") and config.waits.sends == GRADIENTS
+    except ValueError:  # invalid --rules are reported as such
+        return False
+
+
+_EXPERTS = _only("model", "moe")
+_MODEL_PARALLEL = (*_all("pp", "ep"), _EXPERTS)
+_COLLECTIVE = (_only("checkpoint_layout", "collective"),)
+_SYNCHRONOUS_ONLY = (
+    *_all("pp", "ep", "dp", "split", "shadow", "accumulate", "device", "path", "algorithm", "segment", "selection"),
+    *_all("bucket_bytes", "profile", "checkpoint_budget", "checkpoint_mtbf", "partner_every"),
+    _only("policy", *dict.fromkeys((*GROWTHS, NOISE_SCALE_POLICY))),
+    Feature("codec", "without error feedback, dgc, powersgd, signsgd", _lacks_feedback),
+    Feature("optimizer", "lars, lamb, if the preset sends gradients", _scales_gradients_by_layer),
+)
+
+EXCLUSIONS = (
+    Exclusion(Feature("codec"), (*_all("split", "device", "ep"), _EXPERTS)),
+    Exclusion(Feature("split"), (_except("algorithm", *PHASED),), f"use one of auto, {', '.join(PHASED)}"),
+    Exclusion(Feature("device"), _MODEL_PARALLEL, "use --device cpu"),
+    Exclusion(Feature("shadow"), (*_all("split", "codec", "checkpoint_budget", "checkpoint_mtbf"), *_MODEL_PARALLEL)),
+    Exclusion(
+        Feature("shadow"), (_except("algorithm", *SCATTER_REDUCE),), f"use one of auto, {', '.join(SCATTER_REDUCE)}"
+    ),
+    Exclusion(_only("policy", NOISE_SCALE_POLICY), _MODEL_PARALLEL, "choose another schedule"),
+    Exclusion(_only("precision", "bfloat16"), _all("device"), "use float16 or float32"),
+    Exclusion(Feature("preset", applies=lambda config: config.preset in PRESETS), _SYNCHRONOUS_ONLY),
+    Exclusion(Feature("checkpoint_budget"), _all("checkpoint_every")),
+    Exclusion(Feature("checkpoint_mtbf"), _all("checkpoint_every")),
+    Exclusion(Feature("checkpoint_compression"), _COLLECTIVE, "use the shards or single layout"),
+    Exclusion(Feature("checkpoint_rate"), _COLLECTIVE, "use the shards or single layout"),
+)
+
+
+def markdown(flag: Callable[[str], str]) -> Iterator[str]:
+    """Yield the lines of the manual's table. `flag` returns the command-line flag of a setting."""
+
+    def shown(feature: Feature) -> str:
+        return f"`{flag(feature.setting)}`" + f" ({feature.values})" * bool(feature.values)
+
+    yield from ("| Setting | Cannot be combined with |", "|---|---|")
+    for feature, others, _ in EXCLUSIONS:
+        yield f"| {shown(feature)} | {', '.join(map(shown, others))} |"

@@ -1,0 +1,191 @@
+"""The strategy for pipeline and expert parallelism, combined with data parallelism.
+
+Every rank has parameter and gradient buffers of the full model's size, but writes only to its own layers. The operating
+system does not allocate untouched pages, so a rank needs memory only for those layers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+from math import fsum
+from typing import Any
+
+import numpy as np
+from mpi4py import MPI
+from numpy.typing import DTypeLike, NDArray
+
+from hpcdist.data.dataset import Dataset
+from hpcdist.device.kinds import Device
+from hpcdist.gradients.buckets import buckets_of
+from hpcdist.models.layers import NameCallback
+from hpcdist.models.model import views
+from hpcdist.mpi.collective_errors import on_all
+from hpcdist.mpi.failures import revoke_with_parent
+from hpcdist.optim.layers import Layer
+from hpcdist.parallel.mesh import Mesh
+from hpcdist.parallel.pipeline.order import KIND_LABELS, Cell, Order
+from hpcdist.parallel.pipeline.run import Pipeline
+from hpcdist.parallel.pipeline.stage import parts_of, stages_of
+from hpcdist.schedule.layout import part
+from hpcdist.simulate.timeline import COMPUTES
+from hpcdist.train.config import Config
+from hpcdist.train.models import model_of
+from hpcdist.train.profile import Profile
+from hpcdist.train.strategy import DataParallel, Group, StepBuffers
+
+Batches = Sequence[tuple[np.ndarray, np.ndarray]]
+
+
+class ModelParallel(DataParallel):
+    """The ranks hold different pipeline stages or experts. The constructor builds the model, and is collective.
+
+    Args:
+        comm: All training ranks.
+        config: The run's settings.
+        data: The data set, open on every rank.
+        mesh: This rank's position in the data x pipeline x expert mesh.
+        order: The pipeline schedule.
+
+    Attributes:
+        mesh: This rank's position in the mesh.
+        pipeline: Runs this rank's pipeline stages.
+    """
+
+    holds_all = False
+
+    def __init__(self, comm: MPI.Intracomm, config: Config, data: Dataset, mesh: Mesh, order: Order) -> None:
+        self._line, self._sharers = mesh.split(comm, "copy", "sharer"), mesh.split(comm, "copy", "stage")
+        super().__init__(comm, config, on_all(comm, lambda: model_of(config, data, self._sharers)))
+        self.mesh, self._order, self.place, self.replicas = mesh, order, mesh.samples, mesh.split(comm, "stage")
+        model = self.model
+        parts = on_all(comm, lambda: parts_of(model, order, mesh.stage))
+        self._layers = [layer for own in parts.values() for layer in model.layers[own]]
+        self._in_stages = {name for layer in self._layers for name in layer.shapes}
+        by_stage = self._line.allgather(self._in_stages & model.tied)
+        self._repeats = {
+            name: sum(name in names for names in by_stage) for name in sorted(self._in_stages & model.tied)
+        }
+        self._expert_comms: dict[tuple[int, ...], Any] = {}  # by the members of the expert-parallel group that hold it
+        self._pending: dict[str, int] = {}  # outstanding micro-batch contributions to each gradient
+        self._hand_over: NameCallback = str
+        model.elsewhere = model.shapes.keys() - self._held()
+
+    def __str__(self) -> str:
+        return str(self.mesh)
+
+    def _held(self) -> set[str]:
+        sharers = self.model.expert_holders()
+        return {name for name in self._in_stages if name not in sharers or self.mesh.sharer in sharers[name]}
+
+    @property
+    def untrained(self) -> Collection[str]:
+        """The names of the buffers and frozen parameters of this rank's stages."""
+        return {name for layer in self._layers for name in layer.untrained}
+
+    def allocate(
+        self, device: Device, algorithm: str, wanted: Sequence[tuple[int, DTypeLike]]
+    ) -> tuple[list[Any], str]:
+        """Allocate private buffers, whose pages cost nothing until they are written."""
+        return [np.zeros(*each) for each in wanted], ""
+
+    def groups(self, layers: Sequence[Layer], itemsize: float) -> list[Group]:
+        """Return this rank's gradient buckets for the current placement of the experts. Collective."""
+        held, sharers = self._held(), self.model.expert_holders()
+        self.model.elsewhere = self.model.shapes.keys() - held
+        self._free_expert_comms()
+        for members in sorted({sharers[name] for name in self._in_stages & sharers.keys()}):
+            made: Any = self.replicas.Split(0 if self.mesh.sharer in members else MPI.UNDEFINED, self.replicas.rank)
+            if made != MPI.COMM_NULL:
+                self._expert_comms[members] = revoke_with_parent(made, self.replicas)
+        runs: list[tuple[object, list[Layer]]] = []  # adjacent layers that are reduced over the same ranks
+        for layer in (each for each in layers if each.name in held):
+            key = layer.name if layer.name in self._repeats else sharers.get(layer.name)
+            if runs and runs[-1][0] == key and runs[-1][1][-1].stop == layer.start:
+                runs[-1][1].append(layer)
+            else:
+                runs.append((key, [layer]))
+        return [
+            Group(
+                self._expert_comms.get(sharers.get(run[0].name, ()), self.replicas),
+                bucket,
+                self._repeats.get(run[0].name, 1),
+            )
+            for _, run in reversed(runs)
+            for bucket in buckets_of(run, itemsize, self.config.bucket_bytes)
+        ]
+
+    def connect(self, parameters: np.ndarray, profile: Profile | None) -> None:
+        """Build this rank's pipeline stages on `parameters`. Collective."""
+
+        def watch(cell: Cell, began: float) -> None:
+            assert profile
+            profile.note(
+                " and ".join(f"{KIND_LABELS[kind]}, stage {stage}" for stage, kind, _ in cell), COMPUTES, began
+            )
+
+        stages = stages_of(self.model, parameters, self._order, self.mesh.stage, self._added)
+        self.pipeline = Pipeline(self._line, self._order, stages)
+        if profile:
+            self.pipeline.watch = watch
+        self._gradients: dict[str, list[NDArray]] = {name: [] for name in self._in_stages}  # one per local stage
+        for stage in stages.values():
+            for name, gradient in stage.gradients.items():
+                self._gradients[name].append(gradient)
+
+    def train(
+        self, buffers: StepBuffers, micro_batches: Iterable[tuple[np.ndarray, np.ndarray]], scale: float
+    ) -> tuple[float, float]:
+        """Run the micro-batches through the pipeline. Return this rank's loss sum and correct predictions."""
+        places = views(buffers.gradient, self.model.shapes)
+
+        def hand_over(name: str) -> None:
+            places[name][...] = np.sum(self._gradients[name], axis=0)
+            for gradient in self._gradients[name]:
+                gradient[...] = 0
+            buffers.ready(name)
+
+        self._hand_over, self._pending = hand_over, dict.fromkeys(self._held(), self.config.parts)
+        for name in self._pending:
+            buffers.need(name)
+        scores = self._pass(self.pipeline, list(micro_batches), scale)
+        for name in self._repeats:  # the pipeline has now summed these over its stages
+            hand_over(name)
+        return scores
+
+    def _added(self, name: str) -> None:
+        """Count one micro-batch's contribution to a gradient, and start its all-reduce after the last one."""
+        self._pending[name] -= 1
+        if not self._pending[name] and name not in self._repeats:
+            self._hand_over(name)
+
+    def _pass(self, run: Callable[..., dict[int, float]], batches: Batches, scale: float = 1.0) -> tuple[float, float]:
+        right = []
+
+        def loss(number: int, output: NDArray) -> tuple[float, NDArray]:
+            total, correct, delta = self.model.loss_of_output(output, *batches[number])
+            right.append(correct)
+            return float(total), delta * scale
+
+        return fsum(run(lambda number: batches[number][0], loss).values()), float(sum(right))
+
+    def test(self, parameters: np.ndarray, need: NameCallback, x: np.ndarray, y: np.ndarray) -> tuple[float, float]:
+        """Run this rank's test samples through the pipeline. Return its loss sum and correct predictions."""
+        for name in self._held():
+            need(name)
+        parts, most = self.config.parts, self.model.test_batch
+        count = parts * (max(1, -(-len(x) // (most * parts))) if most else 1)
+        batches = [(x[each], y[each]) for each in (part(len(x), number, count) for number in range(count))]
+        with self.model.evaluating():
+            scores = [self._pass(self.pipeline.evaluate, batches[at : at + parts]) for at in range(0, count, parts)]
+        return fsum(loss for loss, _ in scores), sum(correct for _, correct in scores)
+
+    def _free_expert_comms(self) -> None:
+        for members in sorted(self._expert_comms):
+            self._expert_comms.pop(members).Free()
+
+    def close(self) -> None:
+        """Free the pipeline and the sub-communicators. Collective."""
+        self.pipeline.close()
+        self._free_expert_comms()
+        for comm in (self._line, self._sharers, self.replicas):
+            comm.Free()

@@ -1,0 +1,60 @@
+"""`--rebalance-every`: measure the load of the experts, and choose a placement with redundant experts for it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+from mpi4py import MPI
+
+from hpcdist.collectives import calls
+from hpcdist.parallel.experts.model import MixtureOfExperts
+from hpcdist.parallel.experts.placement import balance
+
+SPARE_SLOTS = 1  # places for redundant experts per rank and block
+
+
+class Rebalancer:
+    """Counts the tokens of each expert and of each rank between two placements. All ranks have the same counts.
+
+    Args:
+        comm: All training ranks.
+        model: The model.
+        ranks: Size of an expert-parallel group.
+
+    Attributes:
+        imbalance: In the last interval, the tokens of the busiest rank divided by the mean, in the worst block.
+    """
+
+    def __init__(self, comm: MPI.Intracomm, model: MixtureOfExperts, ranks: int) -> None:
+        self._comm, self._model, self._ranks = comm, model, ranks
+        self._experts = len(model.expert_layers[0].names)
+        self._counts = np.zeros((len(model.expert_layers), self._experts + ranks), np.int64)
+        self.imbalance = 1.0
+
+    def count(self) -> None:
+        """Add the tokens of the step that has just run. Collective."""
+        step = np.stack([layer.take_counts() for layer in self._model.expert_layers])
+        self._counts += calls.allreduce(self._comm, step)
+
+    def next_placement(self) -> list[list[int]]:
+        """Return the expert in each slot of each block that balances the counted load, and start a new interval."""
+        load, by_rank = self._counts[:, : self._experts], self._counts[:, self._experts :]
+        self.imbalance = float((by_rank.max(axis=1) / np.maximum(by_rank.mean(axis=1), 1e-9)).max())
+        slots = min(self._experts, -(-self._experts // self._ranks) + SPARE_SLOTS) * self._ranks
+        placement: list[list[int]] = balance(load, slots, 1, 1, self._ranks, apart=True)[0].tolist()
+        self._counts[...] = 0
+        return placement
+
+    def state(self) -> dict[str, Any]:
+        """Return what a resumed run needs to make the same decisions, as JSON values."""
+        return {"ranks": self._ranks, "placement": self._model.placement, "counts": self._counts.tolist()}
+
+    def restore(self, state: Mapping[str, Any] | None) -> list[list[int]] | None:
+        """Continue from `state` if it is for as many ranks. Return the placement to apply, if any."""
+        if not state or state["ranks"] != self._ranks:
+            return None
+        self._counts[...] = state["counts"]
+        placement: list[list[int]] | None = state["placement"]
+        return placement

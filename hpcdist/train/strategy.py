@@ -1,0 +1,119 @@
+"""How the ranks divide the work of a training step. `Trainer` takes one strategy and does everything else alike."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+from mpi4py import MPI
+from numpy.typing import DTypeLike
+
+from hpcdist.device.kinds import Device
+from hpcdist.gradients.buckets import Bucket, buckets_of
+from hpcdist.models.layers import NameCallback
+from hpcdist.models.model import Model, ignore_name, views
+from hpcdist.optim.layers import Layer
+from hpcdist.train.config import Config
+from hpcdist.train.grad_buffers import allocate_buffers
+from hpcdist.train.profile import Profile
+
+
+class Group(NamedTuple):
+    """A bucket of gradients that this rank holds.
+
+    Attributes:
+        comm: The ranks over which it is all-reduced.
+        bucket: Its layers.
+        repeats: Number of such communicators. A tied weight is all-reduced by each pipeline stage that uses it.
+    """
+
+    comm: MPI.Intracomm
+    bucket: Bucket
+    repeats: int = 1
+
+
+class StepBuffers(NamedTuple):
+    """What the passes of one step read and write.
+
+    Attributes:
+        parameters: The flat parameters, in the dtype of the computation.
+        gradient: Receives the flat gradient, summed over this rank's samples.
+        need: Call with a parameter's name before using it.
+        ready: Call with a parameter's name when its gradient is complete.
+    """
+
+    parameters: np.ndarray
+    gradient: np.ndarray
+    need: NameCallback
+    ready: NameCallback
+
+
+class DataParallel:
+    """Every rank has the whole model and its own samples. This is also the base class of the other strategies.
+
+    Attributes:
+        model: The model, or this rank's view of it.
+        holds_all: Whether every rank holds all parameters.
+        place: This rank's shard of each global batch, as (index, number of shards). The rank that `--shadow` reserves
+            for checkpoints has an index equal to the number of shards, so no samples.
+        replicas: The ranks that hold the same layers as this one. The last one with a shard always has samples.
+    """
+
+    holds_all = True
+
+    def __init__(self, comm: MPI.Intracomm, config: Config, model: Model) -> None:
+        self.comm, self.replicas, self.config, self.model = comm, comm, config, model
+        self.place = comm.rank, comm.size - (config.shadow and comm.size > 1)
+        self._so_far: Any = None  # the sum of the earlier micro-batches' gradients
+
+    def __str__(self) -> str:
+        return ""
+
+    @property
+    def untrained(self) -> Collection[str]:
+        """The names of the model's buffers and frozen parameters that this rank holds."""
+        return {*self.model.buffers, *self.model.frozen}
+
+    def allocate(
+        self, device: Device, algorithm: str, wanted: Sequence[tuple[int, DTypeLike]]
+    ) -> tuple[list[Any], str]:
+        """Allocate the all-reduce buffers, and return them with any reason against shared memory. Collective."""
+        return allocate_buffers(self.comm, device, self.config, algorithm, wanted)
+
+    def groups(self, layers: Sequence[Layer], itemsize: float) -> list[Group]:
+        """Return this rank's gradient buckets, last layers first, given the bytes sent per element. Collective."""
+        return [Group(self.comm, bucket) for bucket in buckets_of(layers, itemsize, self.config.bucket_bytes)]
+
+    def connect(self, parameters: np.ndarray, profile: Profile | None) -> None:
+        """Prepare the passes, given the buffer that every `StepBuffers.parameters` will be. Collective."""
+
+    def train(
+        self, buffers: StepBuffers, micro_batches: Iterable[tuple[np.ndarray, np.ndarray]], scale: float
+    ) -> tuple[Any, Any]:
+        """Run the forward and backward passes of a step. Return this rank's loss sum and correct predictions."""
+        parameters, gradient, need, ready = buffers
+        loss, correct, last = 0.0, 0.0, self.config.parts - 1
+        if last and self._so_far is None:
+            self._so_far = np.empty_like(gradient, dtype=np.float32)
+        own, earlier = (views(each, self.model.shapes) for each in (gradient, self._so_far)) if last else ({}, {})
+
+        def finish(name: str) -> None:
+            if last:
+                own[name] += earlier[name]
+            ready(name)
+
+        for number, (x, y) in enumerate(micro_batches):
+            done = finish if number == last else ignore_name
+            found = self.model.loss_and_gradient(parameters, x, y, gradient, need=need, ready=done, scale=scale)
+            loss, correct = loss + found[0], correct + found[1]
+            if number < last:
+                self._so_far[...] = gradient + (self._so_far if number else 0)
+        return loss, correct
+
+    def test(self, parameters: np.ndarray, need: NameCallback, x: np.ndarray, y: np.ndarray) -> tuple[Any, Any]:
+        """Return the loss sum and the correct predictions of this rank's test samples, given the float32 parameters."""
+        return self.model.loss(parameters, x, y)
+
+    def close(self) -> None:
+        """Free the strategy's MPI resources. Collective."""

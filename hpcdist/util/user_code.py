@@ -1,0 +1,89 @@
+"""Load the user's functions, which are named as FILE.py:FUNCTION.
+
+This executes the file, so the name must come from the command line or a config file, and never from stored data.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import random
+import sys
+import traceback
+from collections.abc import Callable
+from functools import cache
+from importlib.machinery import SourceFileLoader
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import xxhash
+
+
+def names_code(name: str) -> bool:
+    """Return whether `name` has the form FILE.py:FUNCTION. No file is opened."""
+    return name.rpartition(":")[0].endswith(".py")
+
+
+def load_function(name: str) -> Callable[..., Any]:
+    """Execute the file of FILE.py:FUNCTION, unless it has already run, and return the function.
+
+    Raises:
+        ValueError: If the file cannot be read or executed, or does not define the function.
+    """
+    file, _, function = name.rpartition(":")
+    path = Path(file)
+    try:
+        changed = path.stat().st_mtime_ns
+    except OSError as error:
+        raise ValueError(f"{name}: {path} cannot be read: {error.strerror}") from None
+    found = getattr(_module(path.resolve(), changed), function, None)
+    if not callable(found):
+        raise ValueError(f"{path} has no function {function!r}")
+    return found
+
+
+@cache
+def _module(path: Path, _changed: int) -> Any:
+    """Execute a Python file and return it as a module. Cached per path and modification time."""
+    name = f"hpcdist_own_{xxhash.xxh32_hexdigest(bytes(path))}"
+    spec = importlib.util.spec_from_file_location(name, path, loader=SourceFileLoader(name, str(path)))
+    assert spec
+    module = importlib.util.module_from_spec(spec)
+    sys.modules[spec.name] = module  # dataclasses look up their module in sys.modules
+    if str(path.parent) not in sys.path:
+        sys.path.append(str(path.parent))  # like a script, the file may import its neighbours
+    try:  # the loader could reuse stale bytecode of an equally long file written moments earlier
+        exec(compile(path.read_bytes(), path, "exec"), vars(module))
+    except Exception as error:
+        raise ValueError(f"{path} cannot be run: {describe_error(error, path)}") from error
+    return module
+
+
+def call_seeded(name: str, seed: int, **arguments: Any) -> Any:
+    """Call FILE.py:FUNCTION with seeded random number generators, so that all ranks get the same result.
+
+    Raises:
+        ValueError: If the function cannot be loaded or raises an exception. The message has the line number.
+    """
+    function = load_function(name)
+    seed_generators(seed)
+    try:
+        return function(**arguments)
+    except Exception as error:
+        raise ValueError(f"{name} failed: {describe_error(error, Path(name.rpartition(':')[0]).resolve())}") from error
+
+
+def seed_generators(*key: int | bytes) -> None:
+    """Seed the global generators of Python, NumPy and, if it is loaded, PyTorch, as a function of `key`."""
+    seed = xxhash.xxh32_intdigest(b" ".join(each if isinstance(each, bytes) else b"%d" % each for each in key))
+    random.seed(seed)
+    np.random.seed(seed)  # noqa: NPY002, the user's code may draw from the global generator
+    if torch := sys.modules.get("torch"):
+        torch.default_generator.manual_seed(seed)
+
+
+def describe_error(error: Exception, path: Path) -> str:
+    """Format an exception from the user's file, including the line number where it was raised."""
+    lines = [frame.lineno for frame in traceback.extract_tb(error.__traceback__) if Path(frame.filename) == path]
+    where = f"{path}, line {lines[-1]}: " if lines else ""
+    return f"{where}{type(error).__name__}: {error}"

@@ -1,0 +1,127 @@
+"""`hpcdist train` with a PyTorch module: it follows plain PyTorch, resumes to the same bits, and exports."""
+
+import runpy
+
+import pytest
+import torch
+from click.testing import CliRunner
+from mpi4py import MPI
+from safetensors.torch import load_file
+from torch.nn import functional
+from train_folders import *  # noqa: F403
+from training import alone, close, losses, train
+
+from hpcdist.cli.main import main
+from hpcdist.errors import AgreedError
+from hpcdist.train import evaluate
+from hpcdist.util.user_code import call_seeded
+
+pytestmark = pytest.mark.mpi
+
+COMM = MPI.COMM_WORLD
+CODE = """
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+
+def data():
+    x = torch.randn(700, 1, 6, 6, generator=torch.Generator().manual_seed(0))
+    y = x.reshape(-1, 3, 12).sum(2).argmax(1)
+    return TensorDataset(x[:600], y[:600]), TensorDataset(x[600:], y[600:])
+
+def plain():
+    layers = [nn.Flatten(), nn.Linear(36, 16), nn.Tanh(), nn.Linear(16, 16), nn.Tanh(), nn.Linear(16, 16)]
+    model = nn.Sequential(*layers, nn.Linear(16, 16), nn.Linear(16, 3))
+    model[5].weight = model[3].weight
+    model[1].bias.requires_grad_(False)
+    return model
+
+def cnn():
+    first = [nn.Conv2d(1, 4, 3), nn.BatchNorm2d(4), nn.ReLU(inplace=True), nn.Flatten(), nn.Dropout(0.1)]
+    return nn.Sequential(*first, nn.Linear(64, 16), nn.BatchNorm1d(16), nn.Linear(16, 3))
+
+def smoothed(output, y):
+    return nn.functional.cross_entropy(output, y, label_smoothing=0.5)
+
+def tokens():
+    return [{"input_ids": (torch.arange(8) + i) % 11, "text": "dropped"} for i in range(330)]
+
+class Bigram(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.embedding, self.head, self.unused = nn.Embedding(11, 8), nn.Linear(8, 11), nn.Linear(2, 2)
+        self.head.weight = self.embedding.weight
+
+    def forward(self, input_ids):
+        return self.head(self.embedding(input_ids).tanh())
+
+def lazy():
+    return nn.LazyLinear(3)
+"""
+
+
+@pytest.fixture
+def own(shared):
+    if COMM.rank == 0:
+        (shared / "own.py").write_text(CODE)
+    COMM.Barrier()
+    return lambda model, **others: {
+        setting: f"{shared}/own.py:{name}" for setting, name in {"model": model, "data": "data", **others}.items()
+    }
+
+
+def test_full_batch_steps_match_plain_pytorch(shared, own):
+    settings = own("plain", loss="smoothed")
+    log = train(shared, batch=600, epochs=5, policy="constant", warmup=0, weight_decay=0.0, **settings)
+    model, (x, y) = call_seeded(settings["model"], 5), call_seeded(settings["data"], 0)[0].tensors
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+    for row in log:
+        optimizer.zero_grad()
+        (loss := functional.cross_entropy(model(x), y, label_smoothing=0.5)).backward()
+        optimizer.step()
+        assert row.loss == pytest.approx(loss.item(), rel=1e-5)
+    assert len(log) == 5
+
+
+@pytest.mark.parametrize(
+    "settings", [{"split": True, "optimizer": "lamb"}, {"pp": COMM.size, "accumulate": 2}], ids=["split", "pipeline"]
+)
+def test_tied_and_frozen_parameters_match_a_single_rank(shared, own, settings):
+    single = {name: each for name, each in settings.items() if name == "optimizer"}
+    assert close(train(shared / "all", **own("plain"), **settings), alone(shared, **own("plain"), **single), 1e-4)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [{}, {"precision": "bfloat16", "codec": "dgc:0.1"}, {"pp": COMM.size, "split": True, "accumulate": 2}],
+    ids=str,
+)
+def test_batch_norm_and_dropout_resume_to_the_same_bits_and_export(shared, own, settings):
+    code = own("cnn")
+    log = train(shared / "whole", epochs=3, checkpoint_every=8, **code, **settings)
+    resume = str(shared / "whole" / "checkpoints" / "step-00000008")
+    assert train(shared / "resumed", epochs=3, resume=resume, **code) == log[8:]
+    assert log[-1].test_accuracy > 0.6
+    if "precision" in settings:
+        return
+    _, message = evaluate._evaluate(shared / "resumed", code["data"], COMM, model=code["model"])
+    assert f"test loss {log[-1].test_loss:.4f}" in message
+    if COMM.rank == 0:
+        file = shared / "model.safetensors"
+        assert (
+            CliRunner().invoke(main, ["checkpoint", "export", f"{shared}/whole/checkpoints", str(file)]).exit_code == 0
+        )
+        functions = runpy.run_path(shared / "own.py")
+        model, (x, y) = functions["cnn"]().eval(), functions["data"]()[1].tensors
+        model.load_state_dict(load_file(file))
+        assert functional.cross_entropy(model(x), y).item() == pytest.approx(log[-1].test_loss, rel=1e-5)
+
+
+def test_language_model_learns_from_dict_samples(shared, own):
+    found = losses(train(shared, epochs=10, optimizer="adam", learning_rate=0.1, **own("Bigram", data="tokens")))
+    assert found[-1] < found[0] / 2
+
+
+def test_lazy_module_is_refused(shared, own):
+    with pytest.raises(AgreedError, match="weight is not initialized"):
+        train(shared, **own("lazy"))

@@ -1,0 +1,84 @@
+"""`--model FILE.py:FUNCTION` with a NumPy model, and `--data FILE.py:FUNCTION`."""
+
+import pytest
+from mpi4py import MPI
+from train_folders import *  # noqa: F403
+from training import alone, close, losses, train
+
+from hpcdist.errors import AgreedError
+
+pytestmark = pytest.mark.mpi
+
+CODE = """
+import os
+import numpy as np
+
+class Line:
+    def __init__(self, inputs):
+        self.parameters = {"w": np.random.randn(inputs), "b": np.zeros(())}
+
+    def loss_and_gradients(self, weights, x, y):
+        error = x @ weights["w"] + weights["b"] - y
+        return (error**2).mean(), {"w": 2 * error @ x / len(x), "b": 2 * error.mean()}
+
+def model(sample_shape):
+    return Line(*sample_shape)
+
+def data():
+    x = np.random.randn(1000, 4).astype(np.float32)
+    return [(each, each.sum() + 1) for each in x]
+
+def too_wide():
+    return Line(5)
+
+def unseeded():
+    line = Line(4)
+    line.parameters["b"] += os.getpid()
+    return line
+
+def broken():
+    return 1 / 0
+
+def number():
+    return 3
+
+def ragged():
+    return [(np.zeros(1 + i % 2), 0.0) for i in range(50)]
+"""
+
+
+@pytest.fixture
+def own(shared):
+    if MPI.COMM_WORLD.rank == 0:
+        (shared / "own.py").write_text(CODE)
+    MPI.COMM_WORLD.Barrier()
+    return {"model": f"{shared}/own.py:model", "data": f"{shared}/own.py:data"}
+
+
+def test_regression_matches_a_single_rank_and_resumes_only_if_the_code_is_named(shared, own):
+    log = train(shared / "whole", epochs=4, checkpoint_every=10, keep=9, figure=True, **own)
+    assert log[-1].test_loss < log[0].loss / 20
+    assert close(log, alone(shared, epochs=4, **own), 1e-3)
+    resume = str(shared / "whole" / "checkpoints" / "step-00000010")
+    assert losses(train(shared / "resumed", epochs=4, resume=resume, **own)) == losses(log[10:])
+    with pytest.raises(AgreedError, match=r"never runs code that only a data file names.*--model .* --data "):
+        train(shared / "refused", epochs=4, resume=resume)
+
+
+@pytest.mark.parametrize(
+    ("setting", "function", "message"),
+    [
+        ("model", "missing", "has no function 'missing'"),
+        ("model", "broken", r"own.py, line \d+: ZeroDivisionError"),
+        ("model", "number", "must return a torch.nn.Module, or an object with"),
+        ("model", "too_wide", r"fails on the samples of .*, of shape \[4\]: .*line \d+"),
+        ("model", "unseeded", "gives the ranks different initial values"),
+        ("data", "number", r"must return \(train, test\) or one data set"),
+        ("data", "ragged", "pad or crop all samples to one shape"),
+    ],
+)
+def test_mistakes_in_the_file_are_reported_on_all_ranks(shared, own, setting, function, message):
+    if function == "unseeded" and MPI.COMM_WORLD.size == 1:
+        pytest.skip("needs a second rank")
+    with pytest.raises(AgreedError, match=message):
+        train(shared, **own | {setting: f"{shared}/own.py:{function}"})
