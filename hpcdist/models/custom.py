@@ -15,7 +15,7 @@ from hpcdist.util.user_code import seed_generators
 
 
 class ArrayModel(Protocol):
-    """What `hpcdist train --model FILE.py:FUNCTION` needs of a model that is not a `torch.nn.Module`.
+    """The interface of a model for `hpcdist train --model FILE.py:FUNCTION` that is not a `torch.nn.Module`.
 
     A classifier may also have the method `predict(weights, x)`, which returns one score per sample and class. It is
     used for the test accuracy.

@@ -34,7 +34,7 @@ class Group(NamedTuple):
 
 
 class StepBuffers(NamedTuple):
-    """What the passes of one step read and write.
+    """The buffers and callbacks for the passes of one step.
 
     Attributes:
         parameters: The flat parameters, in the dtype of the computation.
