@@ -38,7 +38,7 @@ Tests outside CI
 Benchmarks; they write to results/, and those on virtual hosts need root
   make bench           all-reduce against Open MPI, MPICH, Intel MPI and Gloo; 4 hours, or set BENCH_SECONDS
   make bench-dropin, bench-backend, bench-overlap, bench-algorithms, bench-controller, bench-checkpoints, bench-gpu
-  make crash-report, figures
+  make bench-accuracy, crash-report, figures
 Variables: VENV=dir, PYTHON=python3.12, MPI=openmpi|mpich|none (use the cluster's MPI)
 endef
 
@@ -264,8 +264,12 @@ test-torch: $(TORCH)/.installed
 	$(TORCH)/bin/python -m pytest -q --durations=5 --numprocesses 2 $(MARKS) tests/adapters
 	$(TORCH)/bin/python -m pytest -q tests/jobs/test_pages.py -k torch_programs
 
-# More rank counts, the compiler, PyTorch's own suite, and a Hugging Face model, which is downloaded.
-torch-soak: $(TORCH)/.installed
+FASHION := /usr/share/datasets/fashion-mnist
+$(FASHION):
+	apt-get update && apt-get install -y --no-install-recommends dataset-fashion-mnist
+
+# More rank counts, the compiler, PyTorch's own suite, Fashion-MNIST, and a Hugging Face model, which is downloaded.
+torch-soak: $(TORCH)/.installed $(FASHION)
 	$(TORCH)/bin/python $(PIP) --no-compile transformers accelerate
 	$(MAKE) --no-print-directory test-torch TORCH_SIZES="1 3 4" MARKS=
 
@@ -324,7 +328,7 @@ $(CLIENT_PEERS): $(BENCH)/%/.installed:
 	$(BENCH)/$*/bin/python $(PIP) $(PEER_$*)
 	touch $@
 
-.PHONY: bench bench-peers bench-dropin bench-backend bench-overlap bench-algorithms bench-gpu bench-controller bench-checkpoints
+.PHONY: bench bench-peers bench-accuracy bench-dropin bench-backend bench-overlap bench-algorithms bench-gpu bench-controller bench-checkpoints
 bench-peers: $(BENCH_PEERS) $(TORCH)/.installed
 
 # BENCH_SECONDS is the approximate time for all measurements, on an otherwise idle machine.
@@ -344,6 +348,11 @@ bench-backend: $(STAMP) $(TORCH)/.installed
 	$(call debian,tc,iproute2)
 	$(TORCH)/bin/python $(PIP) transformers
 	$(HPCDIST) bench backend --torch $(TORCH)/bin/python
+
+bench-accuracy: $(STAMP) $(FASHION)
+	$(HPCDIST) bench training --data $(FASHION) --only recipe --out results/training/recipe
+	$(HPCDIST) bench training --data $(FASHION) --epochs 2 --seeds 3
+	$(HPCDIST) bench asynchrony --data $(FASHION) --here --cases alone --epochs 2 --seeds 3 --seconds 25
 
 bench-overlap: $(STAMP)
 	$(call debian,tc,iproute2)

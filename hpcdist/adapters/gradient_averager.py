@@ -34,7 +34,7 @@ UNEVEN_CHANGES = (
 
 
 class Status(NamedTuple):
-    """What a rank tells the others. They get the maximum of each field, so the lowest rank is sent negated.
+    """The status that ranks exchange. They get the maximum of each field, so the lowest rank is sent negated.
 
     Attributes:
         starts_round: The rank has gradients to average.

@@ -28,3 +28,4 @@ OPTIMIZERS = {
     "adamw": OptimizerEntry(AdamW, 0.003),
     "rmsprop": OptimizerEntry(RMSProp, 0.002),
 }
+NORMALIZING = ("lars", "lamb")  # the length of their steps does not depend on the norm of the gradient

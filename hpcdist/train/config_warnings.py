@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from hpcdist.data.dataset import Dataset
+from hpcdist.optim.choice import NORMALIZING
 from hpcdist.optim.policy import NOISE_SCALE_POLICY
 from hpcdist.train.config import AUTO, CODE_SETTINGS, FREQUENCIES, Config, flag
 from hpcdist.util.user_code import names_code
@@ -41,6 +42,12 @@ def setting_warnings(config: Config, total: int, samples: int, messages: bool = 
             f"--warmup {config.warmup} covers the whole run of {total} steps: the learning rate ends at "
             f"{policy.at(total - 1, 0).rate:.4g} (peak {policy.rate:g}), "
             f"and --lr-schedule {config.policy} never applies"
+        )
+    if config.optimizer in NORMALIZING and 0 < config.reference_batch < config.batch:
+        yield (
+            f"--reference-batch {config.reference_batch} multiplies the learning rate by "
+            f"{config.batch / config.reference_batch:g}, which is usually too much for {config.optimizer}: it "
+            "normalizes the gradient, so it already takes larger steps with a larger batch; try without it"
         )
     if config.batch > samples:
         yield f"--batch {config.batch} exceeds the training set of {samples} samples: each step uses all {samples}"

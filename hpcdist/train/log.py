@@ -102,7 +102,7 @@ class Stopwatch:
             row,
             samples_per_second=self._seen / passed,
             elapsed=self._earlier + passed,
-            left=(self._left - self._seen) * passed / self._seen,
+            left=max(0, self._left - self._seen) * passed / self._seen,
         )
 
 

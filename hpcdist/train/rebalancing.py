@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
 from mpi4py import MPI
 
+from hpcdist.checkpoint.shards import Shard
 from hpcdist.collectives import calls
+from hpcdist.collectives.graphs import reshard
 from hpcdist.parallel.experts.model import MixtureOfExperts
 from hpcdist.parallel.experts.placement import balance
+from hpcdist.schedule.layout import Layout, Piece
+from hpcdist.train.state import Holder, held_ranges
 
 SPARE_SLOTS = 1  # places for redundant experts per rank and block
 
@@ -58,3 +63,26 @@ class Rebalancer:
         self._counts[...] = state["counts"]
         placement: list[list[int]] | None = state["placement"]
         return placement
+
+
+@contextmanager
+def migrating(comm: MPI.Intracomm, trainer: Holder) -> Iterator[None]:
+    """Move parameters and optimizer state to the ranks that hold them after the `with` block. Collective.
+
+    The block gives the trainer a new reducer and a new optimizer.
+    """
+
+    def layout(ranges: Sequence[tuple[int, int]]) -> Layout:
+        everywhere = enumerate(comm.allgather(ranges))
+        return Layout(trainer.model.size, tuple(Piece(rank, *ends) for rank, each in everywhere for ends in each))
+
+    before, held, owned = trainer.optimizer, layout(held_ranges(trainer)), layout(trainer.reducer.own_ranges)
+    values = np.concatenate([trainer.parameters[start:stop] for start, stop in held_ranges(trainer)])
+    yield
+    ranges, now_owned = held_ranges(trainer), layout(trainer.reducer.own_ranges)
+    moved = Shard(reshard(comm, values, held, layout(ranges)), (trainer.model.size,), tuple(ranges))
+    for start, stop, arrived in moved.parts():
+        trainer.parameters[start:stop] = arrived
+    trainer.optimizer.steps[...] = before.steps
+    for name, kept in trainer.optimizer.kept.items():
+        reshard(comm, before.kept[name], owned, now_owned, out=kept)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import asdict, dataclass, replace
 from functools import cached_property
@@ -22,7 +22,6 @@ from hpcdist.checkpoint.sharded_saving import gathered
 from hpcdist.checkpoint.shards import Shard
 from hpcdist.collectives import calls
 from hpcdist.collectives.decide import is_shared
-from hpcdist.collectives.graphs import reshard
 from hpcdist.compat.deprecation import Renamed
 from hpcdist.data.dataset import Dataset
 from hpcdist.data.prefetch import Prefetcher
@@ -41,14 +40,13 @@ from hpcdist.optim.policy import GROWTHS, NOISE_SCALE_POLICY, StepParams
 from hpcdist.optim.precision import TYPES, LossScale
 from hpcdist.optim.sgd import LARS, Momentum
 from hpcdist.parallel.experts.model import MixtureOfExperts
-from hpcdist.schedule.layout import Layout, Piece
 from hpcdist.simulate.timeline import COMPUTES, WAITS
 from hpcdist.train import state
 from hpcdist.train.config import AUTO, Config
 from hpcdist.train.inputs import data_facts
 from hpcdist.train.log import Row
 from hpcdist.train.profile import FORWARD, Profile
-from hpcdist.train.rebalancing import Rebalancer
+from hpcdist.train.rebalancing import Rebalancer, migrating
 from hpcdist.train.stragglers import StragglerDetector
 from hpcdist.train.strategy import DataParallel, StepBuffers
 from hpcdist.transport.mpi import transport_of
@@ -331,7 +329,9 @@ class Trainer:
         epoch, _ = self.sampler.position(self.seen)
         self.done, self.seen = self.done + 1, self.seen + len(batch)
         if self.rebalancer:
-            self._rebalance(self.rebalancer)
+            self.rebalancer.count()
+            if self.done % self.config.rebalance_every == 0:
+                self._place_experts(self.rebalancer.next_placement())
         seconds = time.perf_counter() - began
         self.waits.add(waited, seconds)
         row = Row(
@@ -362,8 +362,8 @@ class Trainer:
         for (comm, bucket, _), (start, stop) in zip(self.groups, self.reducer.own_ranges, strict=True):
             for layer in bucket.layers if self.config.split else ():
                 if layer.name in self.model.statistics:  # the reduce-scatter gave this rank only its shard of them
-                    values, index = self.gradient[layer.start : layer.stop], np.arange(layer.start, layer.stop)
-                    values[(index < start) | (index >= stop)] = 0
+                    values = self.gradient[layer.start : layer.stop]
+                    values[: max(0, start - layer.start)] = values[max(0, stop - layer.start) :] = 0
                     calls.allreduce(comm, values)
         self.model.adjust(self.parameters, self.gradient)
 
@@ -376,31 +376,12 @@ class Trainer:
             norms[[layer.number for layer in bucket.layers]] = each.norms
         return norms
 
-    def _rebalance(self, rebalancer: Rebalancer) -> None:
-        rebalancer.count()
-        if self.done % self.config.rebalance_every == 0:
-            self.place_experts(rebalancer.next_placement())
-
-    def place_experts(self, placement: list[list[int]]) -> None:
+    def _place_experts(self, placement: list[list[int]]) -> None:
         """Move the experts' parameters and optimizer state to `placement`; see `MixtureOfExperts.place`. Collective."""
         self.reducer.close()
-        before = self.optimizer
-        held, owned = self._layout(state.held_ranges(self)), self._layout(self.reducer.own_ranges)
-        values = np.concatenate([self.parameters[start:stop] for start, stop in state.held_ranges(self)])
-        cast(MixtureOfExperts, self.model).place(placement)
-        self._partition(self.execution)
-        ranges, now_owned = state.held_ranges(self), self._layout(self.reducer.own_ranges)
-        moved = Shard(reshard(self.comm, values, held, self._layout(ranges)), (self.model.size,), tuple(ranges))
-        for start, stop, arrived in moved.parts():
-            self.parameters[start:stop] = arrived
-        self.optimizer.steps[...] = before.steps
-        for name, kept in self.optimizer.kept.items():
-            reshard(self.comm, before.kept[name], owned, now_owned, out=kept)
-
-    def _layout(self, ranges: Sequence[tuple[int, int]]) -> Layout:
-        """Return the layout of the flat parameters in which each rank has the `ranges` that it passes. Collective."""
-        everywhere = enumerate(self.comm.allgather(ranges))
-        return Layout(self.model.size, tuple(Piece(rank, *ends) for rank, each in everywhere for ends in each))
+        with migrating(self.comm, self):
+            cast(MixtureOfExperts, self.model).place(placement)
+            self._partition(self.execution)
 
     def _span(self, name: str, lane: str = COMPUTES) -> AbstractContextManager[None]:
         """Return a context manager that times its block if profiling is enabled."""
@@ -597,7 +578,7 @@ class Trainer:
                 shard.fill(0, arrays[name])
         state.load_codec(self, {name.removeprefix(CODEC): arrays[name] for name in arrays if name.startswith(CODEC)})
         if self.rebalancer and (placement := self.rebalancer.restore(facts.get(EXPERTS))):
-            self.place_experts(placement)
+            self._place_experts(placement)
 
     go_on = Renamed("load_state_dict")
 

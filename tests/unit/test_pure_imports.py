@@ -16,6 +16,7 @@ NEED_MPI = (
     "adapters",  # it needs torch
     "bench.backend.ranks",
     "bench.standalone.commit_job",  # it imports `harness` from its own directory
+    "bench.standalone.distilgpt2",
     "bench.standalone.gloo",  # it needs torch
     "bench.asynchrony.ranks",
     "bench.asynchrony.runs",

@@ -17,7 +17,6 @@ from hpcdist.bench.harness import options, page, saved
 from hpcdist.bench.harness.draft import Draft, ReportKind
 from hpcdist.bench.harness.launch import Hosts, place_of
 from hpcdist.cluster import plan
-from hpcdist.data.teacher import TRAIN
 from hpcdist.util.parameters import Chosen
 from hpcdist.util.sampling import digits, margin
 
@@ -37,7 +36,8 @@ SELDOM = {"preset": "diloco", "rules": "steps=100,inner=0.12,rate=0.7,momentum=0
 WAYS |= {"diloco-100": SELDOM, "diloco-100-2bit": {**SELDOM, "codec": "levels:4"}}
 
 EXPLANATION = f"""\
-An MLP is trained on the `teacher` data set. Each host runs one worker, and the first host also runs the parameter
+An MLP is trained on the data set in the heading, or on `teacher` if it names none.
+Each host runs one worker, and the first host also runs the parameter
 server. Worker steps are padded to a fixed duration, so that the CPU speed of the machine does not affect the results. A
 failed host is replaced after one failure period (`--period`). All figures are means over seeds.
 
@@ -219,21 +219,23 @@ def _measure(
     epochs: int,
     seeds: int,
     name: str,
+    data: str,
 ) -> None:
-    from hpcdist.bench.asynchrony.runs import Trial, run  # imported late because it loads MPI
+    from hpcdist.bench.asynchrony.runs import Trial, run, training_samples  # imported late because it loads MPI
 
     if hosts < 3 and (cases != ("alone",) or not here):
         raise click.BadParameter(
             f"must be at least 3, got {hosts}; fewer hosts require --here --cases alone", param_hint="--hosts"
         )
-    network, step = None if here else plan.network(hosts, rate), seconds * batch / (epochs * TRAIN)
+    network, step = None if here else plan.network(hosts, rate), seconds * batch / (epochs * training_samples(data))
     where = f"{hosts} hosts, {place_of(network)}" if network else f"{hosts + 1} ranks of one machine"
+    where += f", {Path(data).name}" * (data != "teacher")
     where += f", {epochs} epochs in batches of {batch}" + f", steps of {digits(1e3 * step)} ms" * (not here)
 
     def trials(part: Part, way: str, place: Hosts | None) -> None:
         for seed, case in product(range(seeds), cases):
             click.echo(f"{way}, {LABELS[CASES[case]]}, seed {seed} ...", err=True)
-            settings = {"data": "teacher", "batch": batch, "epochs": epochs, "seed": seed, **WAYS[way]}
+            settings = {"data": data, "batch": batch, "epochs": epochs, "seed": seed, **WAYS[way]}
             deaths = period if case in ("killed", "both") else 0.0
             trial = Trial(settings, hosts, step, case in ("slow", "both"), deaths, seconds)
             found = run(place, trial, partial(AsynchronyResult, where, way, CASES[case], seed, hosts, batch, epochs))
@@ -314,4 +316,5 @@ command = options.subcommand(
         help="Number of runs, with different seeds, per preset and scenario.",
     ),
     options.NAME,
+    options.DATA,
 )

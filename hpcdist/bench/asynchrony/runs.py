@@ -16,11 +16,14 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import psutil
+from mpi4py import MPI
 
 from hpcdist.asynchrony.log import read, staleness_histogram
 from hpcdist.bench.harness.launch import CLI, Hosts
 from hpcdist.faults.injection.injector import ranks_of
 from hpcdist.train.asynchronous.recorder import DECISIONS
+from hpcdist.train.config import Config
+from hpcdist.train.inputs import open_data
 from hpcdist.train.log import read as read_rows
 from hpcdist.train.results import LOG, SUMMARY
 
@@ -80,6 +83,12 @@ class Trial:
         """Return the number of steps that all hosts could have taken in `seconds`, given the failure times `deaths`."""
         away = sum(min(self.period, seconds - death) for death in deaths if death < seconds)
         return ((self.hosts - self.slow + self.slow / SLOW) * seconds - away) / self.step
+
+
+def training_samples(data: str) -> int:
+    """Return the size of the training set of `data`, a value of `--data`."""
+    with open_data(MPI.COMM_SELF, Config(data=data)) as opened:
+        return opened.sizes["train"]
 
 
 def run(place: Hosts | None, trial: Trial, row: Callable[..., Row]) -> Row | str:

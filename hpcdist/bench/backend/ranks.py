@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing
 from functools import partial
 from importlib.util import find_spec
 from itertools import product
@@ -20,9 +21,9 @@ from hpcdist.bench.backend.report import (
     ALONE,
     CALLS,
     DECODING,
-    MODEL,
     OURS,
     THEIRS,
+    TRAINER,
     TRAINING,
     BackendResult,
     BackendSection,
@@ -30,13 +31,19 @@ from hpcdist.bench.backend.report import (
 from hpcdist.bench.harness import rank_results
 from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.bench.harness.sampling import rounds, together
+from hpcdist.train.config import Config
+from hpcdist.train.inputs import open_data
+from hpcdist.train.models import model_of
+from hpcdist.train.resume import execution
 from hpcdist.train.threads import threads_per_rank
+from hpcdist.train.trainer import Trainer
 from hpcdist.util.sampling import Spread
 from hpcdist.util.sizes import format_bytes
 
 SIZES = (4, 1 << 10, 1 << 16, 1 << 20, 1 << 24, 1 << 26)  # bytes
 SAMPLE_BYTES, MOST_CALLS = 1 << 25, 100  # limits on the calls of one sample
-BLOCKS, WIDTH, TOKENS = 12, 768, 64
+BLOCKS, WIDTH = 12, 768
+LEARNING_RATE = 1e-5
 
 Groups = Mapping[str, Any]
 Sample = Callable[[], tuple[float, float]]  # returns the seconds of one operation, and a checksum of its result
@@ -117,13 +124,12 @@ def _decoding(comm: MPI.Intracomm, groups: Groups) -> Iterator[tuple[str, dict[s
 # --- training ---
 
 
-def _training_sample(comm: MPI.Intracomm, group: Any) -> Sample:
-    from transformers import AutoModelForCausalLM
+def _ddp_sample(comm: MPI.Intracomm, group: Any) -> Sample:
+    from hpcdist.bench.standalone import distilgpt2
 
-    model = AutoModelForCausalLM.from_pretrained(MODEL).eval()  # without dropout, so that the losses can be compared
-    tokens = torch.randint(model.config.vocab_size, (1, TOKENS), generator=torch.Generator().manual_seed(comm.rank))
+    model, tokens = distilgpt2.model().train(), distilgpt2.data()[0][comm.rank]["input_ids"][None]
     net = nn.parallel.DistributedDataParallel(model, process_group=group) if group else model
-    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-5, fused=True)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=LEARNING_RATE, fused=True)
     losses = []
 
     def step() -> None:
@@ -133,14 +139,29 @@ def _training_sample(comm: MPI.Intracomm, group: Any) -> Sample:
         optimizer.zero_grad()
 
     step()  # DDP rebuilds its buckets in the second step, which is the warm-up
-    return lambda: (together(comm, step), losses.pop().item())
+    return lambda: (together(comm, step), comm.allreduce(losses.pop().item()) / comm.size)
 
 
 def _training(comm: MPI.Intracomm, groups: Groups) -> Iterator[tuple[str, dict[str, Sample]]]:
-    yield "training", {way: _training_sample(comm, group) for way, group in {ALONE: None, **groups}.items()}
+    yield "training", {way: _ddp_sample(comm, group) for way, group in {ALONE: None, **groups}.items()}
 
 
-WORKLOADS = {CALLS: _calls, DECODING: _decoding, TRAINING: _training}
+def _trainer(comm: MPI.Intracomm, groups: Groups) -> Iterator[tuple[str, dict[str, Sample]]]:
+    from hpcdist.bench.standalone.distilgpt2 import __file__ as file
+
+    optimizer: Any = {"optimizer": "adamw", "learning_rate": LEARNING_RATE, "policy": "constant", "weight_decay": 0.01}
+    config = Config(model=f"{file}:model", data=f"{file}:data", batch=comm.size, epochs=10**6, warmup=0, **optimizer)
+    data, how = open_data(comm, config), execution(config, comm.size, threads_per_rank(comm), None)
+    with closing(Trainer(comm, config, model_of(config, data), data, how)) as trainer:
+        rows = [trainer.step()[0]]
+
+        def sample() -> tuple[float, float]:
+            return together(comm, lambda: rows.append(trainer.step()[0])), rows[-1].loss
+
+        yield "`hpcdist train`", {OURS: sample, THEIRS: _ddp_sample(comm, groups[THEIRS])}
+
+
+WORKLOADS = {CALLS: _calls, DECODING: _decoding, TRAINING: _training, TRAINER: _trainer}
 
 
 def work(found: ResultCollector[BackendSection], workloads: Sequence[str], most: int) -> None:
@@ -150,8 +171,8 @@ def work(found: ResultCollector[BackendSection], workloads: Sequence[str], most:
     dist.init_process_group(OURS, init_method="mpi://")
     groups = {THEIRS: dist.new_group(backend=THEIRS), OURS: dist.group.WORLD}
     for workload in workloads:
-        if workload == TRAINING and not find_spec("transformers"):
-            found.part.missing.append("training left out: it needs the package transformers")
+        if workload in (TRAINING, TRAINER) and not find_spec("transformers"):
+            found.part.missing.append(f"{workload} left out: it needs the package transformers")
             continue
         for operation, samples in WORKLOADS[workload](comm, groups):
             found.part.rows.append(compare(comm, operation, samples, most))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -16,10 +16,9 @@ from hpcdist.bench.harness.peers import GLOO, PeerUnavailable, peer_of
 from hpcdist.util.sampling import Spread
 
 OURS, THEIRS, ALONE = "hpcdist", "gloo", "no communication"
-CALLS, DECODING, TRAINING = WORKLOADS = "calls", "decoding", "training"
-MODEL = "distilbert/distilgpt2"
+CALLS, DECODING, TRAINING, TRAINER = WORKLOADS = "calls", "decoding", "training", "trainer"
 
-EXPLANATION = f"""\
+EXPLANATION = """\
 One job has a process group of each backend, with default settings, and alternates between them. A time is that of the
 slowest rank. Figures are medians over rounds, and ratios are paired by round, with the 10th to 90th percentile in
 parentheses.
@@ -27,7 +26,8 @@ parentheses.
 - **Collectives** are `torch.distributed` calls on float32 tensors that no earlier call has seen. The size is that of
   the whole tensor, rounded up to one element per rank. With `async_op`, `wait()` follows the call.
 - **Decoding** passes one token through 12 MLP blocks of GPT-2's size (768 x 3072), split by columns and then by rows.
-- **Training** is a DistributedDataParallel step of `{MODEL}` with AdamW, on 64 tokens per rank.
+- **Training** is a DistributedDataParallel step of `distilbert/distilgpt2` with fused AdamW, on 64 tokens per rank.
+- **`hpcdist train`** is the same step in hpcdist's own trainer, with its own AdamW, compared with DDP on Gloo.
 """
 
 
@@ -57,14 +57,6 @@ class BackendSection(saved.ReportPart):
     rows: list[BackendResult] = field(default_factory=list)
 
 
-def text(report: saved.Report[BackendSection], figures: Mapping[str, str]) -> str:
-    """Render the report as Markdown."""
-    body = [EXPLANATION]
-    for name, part in report.parts.items():
-        body += [f"## {name}", "", *page.rows(HEAD, _lines(part.rows))]
-    return page.page("torch.distributed backend vs. Gloo", report, body, "All results matched Gloo's up to rounding.")
-
-
 HEAD = ("operation", ALONE, "Gloo", OURS, "hpcdist time / Gloo time")
 
 
@@ -76,6 +68,13 @@ def _lines(rows: Sequence[BackendResult]) -> Iterator[list[str]]:
         yield [row.operation, *took, f"{row.ratio.median:.2f} ({row.ratio.low:.2f} to {row.ratio.high:.2f})"]
 
 
+def _section(name: str, part: BackendSection) -> list[str]:
+    return [f"## {name}", "", *page.rows(HEAD, _lines(part.rows))]
+
+
+text = page.by_part(
+    "torch.distributed backend vs. Gloo", EXPLANATION, _section, "All results matched Gloo's up to rounding."
+)
 KIND = ReportKind("backend", "backend", BackendSection, text)
 
 

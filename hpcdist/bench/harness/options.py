@@ -125,6 +125,7 @@ def scratch(
     return click.option("--scratch", type=place, default=".", show_default=True, help=words)
 
 
+DATA = click.option("--data", default="teacher", show_default=True, help="Data set name or file, as for hpcdist train.")
 TORCH = click.option(
     "--torch",
     type=click.Path(path_type=Path),

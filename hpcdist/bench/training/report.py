@@ -14,45 +14,48 @@ import numpy as np
 from hpcdist.bench.harness import jobs, options, page, saved
 from hpcdist.bench.harness.draft import ReportKind
 from hpcdist.gradients.methods import METHODS
-from hpcdist.optim.choice import OPTIMIZERS
+from hpcdist.optim.choice import NORMALIZING, OPTIMIZERS
 from hpcdist.optim.policy import POLICIES
 from hpcdist.util.sampling import margin
 
 PLAIN, DENSE = "sgd", "momentum"
 CODECS = "codecs, with momentum"
 BATCH = 64
-TECHNIQUES = {
-    "algorithm": "binary_blocks",
-    "precision": "float16",
-    "optimizer": "lars",
-    "batch": 256,
-    "reference_batch": BATCH,
-}
+RECIPE = "recipe, ingredient by ingredient"
+LARGE, SCALED = {"batch": 256}, {"reference_batch": BATCH}
+LARS = {"optimizer": "lars", **LARGE}
+TECHNIQUES = {"algorithm": "binary_blocks", "precision": "float16", **LARS}
 CASES: dict[str, dict[str, dict[str, Any]]] = {
     "optimizers": {name: {"optimizer": name} for name in OPTIMIZERS},
     "policies, with momentum": {name: {"policy": name} for name in POLICIES if name != "cosine"},
     "precision, with momentum": {name: {"precision": name} for name in ("float16", "bfloat16")},
     "ways to send, with momentum": {"split": {"split": True}, "accumulate 4": {"accumulate": 4}},
     "large batches": {
-        f"{name}, batch {batch}": {"optimizer": name, "batch": batch, "reference_batch": BATCH * (name != "lamb")}
+        f"{name}, batch {batch}": {"optimizer": name, "batch": batch, **({} if name in NORMALIZING else SCALED)}
         for batch in (512, 2048)
         for name in ("momentum", "nesterov", "lars", "lamb")
     },
     CODECS: {
         **{name: {"codec": name} for name in METHODS},
         "dgc:0.01, rate 0.3": {"codec": "dgc:0.01", "learning_rate": 0.3},
-        "all techniques at once": {"codec": "dgc", **TECHNIQUES},
-        "the same without a codec": TECHNIQUES,
+    },
+    RECIPE: {
+        "batch 256, rate x 4": LARGE | SCALED,
+        "batch 256, LARS": LARS,
+        "batch 256, LARS, dgc": LARS | {"codec": "dgc"},
+        "batch 256, LARS, dgc, float16, binary_blocks": TECHNIQUES | {"codec": "dgc"},
+        "the same without a codec": TECHNIQUES | SCALED,
+        "all techniques at once": TECHNIQUES | SCALED | {"codec": "dgc"},
     },
 }
-BESIDE = {CODECS: DENSE}  # baseline of each group that is not compared with plain SGD
+BESIDE = {CODECS: DENSE, RECIPE: DENSE}  # baseline of each group that is not compared with plain SGD
 # Display labels of group names, which are also values of --only, and of case names stored in the JSON report.
 LABELS = {
     "policies, with momentum": "learning-rate policies, with momentum",
     "ways to send, with momentum": "optimizer sharding and gradient accumulation, with momentum",
     "split": "sharded optimizer",
-    "all techniques at once": "dgc, LARS, float16, binary_blocks, batch 256",
-    "the same without a codec": "no codec, LARS, float16, binary_blocks, batch 256",
+    "all techniques at once": "batch 256, LARS, dgc, float16, binary_blocks, rate x 4",
+    "the same without a codec": "batch 256, LARS, float16, binary_blocks, rate x 4",
 }
 
 
@@ -75,7 +78,7 @@ next column is the mean difference from the baseline run with the same seed, in 
 lower confidence bound (Student's t).
 
 The batch size is {BATCH} unless stated otherwise. Each optimizer uses its default learning rate, which is scaled for
-large batches except with LAMB.
+large batches except with LARS and LAMB.
 """
 
 
@@ -115,7 +118,7 @@ command = jobs.job_subcommand(
     KIND,
     "hpcdist.bench.training.ranks",
     "Compare the test accuracy of optimizers, learning-rate policies, precisions, batch sizes and compression codecs.",
-    click.option("--data", default="teacher", show_default=True, help="Data set name or file, as for hpcdist train."),
+    options.DATA,
     click.option(
         "--epochs", type=click.IntRange(min=1), default=6, show_default=True, help="Number of epochs per training run."
     ),

@@ -17,6 +17,7 @@ ODD = {
     ),
     "policy": ({"warmup": 5, "policy": "steps"}, "--lr-schedule steps never applies"),
     "batch": ({"batch": 4000}, "--batch 4000 exceeds the training set of 320 samples: each step uses all 320"),
+    "scaled LARS": ({"optimizer": "lars", "reference_batch": 8}, "multiplies the learning rate by 4, which is"),
     "dp": ({"dp": 3}, "--dp 3 has no effect without --pp or --ep"),
     "selection": (
         {"selection": "t.json", "algorithm": "ring"},

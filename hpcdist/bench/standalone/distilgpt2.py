@@ -1,0 +1,23 @@
+"""The model and data of the training workloads of `hpcdist bench backend`, in the form that `hpcdist train` takes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from mpi4py import MPI
+from transformers import AutoModelForCausalLM
+
+TOKENS, VOCABULARY = 64, 50257
+
+
+def model() -> Any:
+    """Return distilgpt2 without dropout, so that the losses of two runs can be compared."""
+    return AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2", attn_pdrop=0, embd_pdrop=0, resid_pdrop=0)
+
+
+def data() -> tuple[list[dict[str, torch.Tensor]], ...]:
+    """Return one sequence of random tokens per rank, as both the training set and the test set."""
+    tokens = torch.randint(VOCABULARY, (MPI.COMM_WORLD.size, TOKENS), generator=torch.Generator().manual_seed(0))
+    samples = [{"input_ids": each, "labels": each} for each in tokens]
+    return samples, samples

@@ -1,0 +1,71 @@
+"""A user's PyTorch CNN with BatchNorm learns Fashion-MNIST with each training technique of `hpcdist train`."""
+
+import json
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from hpcdist.bench.crash.job import log
+from hpcdist.faults.injection.injector import ranks_of
+
+DATA = Path("/usr/share/datasets/fashion-mnist")
+HPCDIST = [sys.executable, "-m", "hpcdist"]
+CODE = """
+from torch import nn
+
+def block(inputs, outputs):
+    return [nn.Conv2d(inputs, outputs, 3, padding=1), nn.BatchNorm2d(outputs), nn.ReLU(), nn.MaxPool2d(2)]
+
+def model():
+    images = [nn.Flatten(), nn.Unflatten(1, (1, 28, 28))]
+    head = [nn.Flatten(), nn.Linear(32 * 7 * 7, 128), nn.ReLU(), nn.Dropout(0.25), nn.Linear(128, 10)]
+    return nn.Sequential(*images, *block(1, 16), *block(16, 32), *head)
+"""
+TECHNIQUES = [
+    "--optimizer lars",
+    "--precision bfloat16",
+    "--codec dgc",
+    "--shard-optimizer",
+    "--preset diloco",
+    "--pp 2",
+]
+
+pytestmark = [
+    pytest.mark.soak,
+    pytest.mark.limit(1200),
+    pytest.mark.skipif(not DATA.exists(), reason="needs Debian's dataset-fashion-mnist"),
+]
+
+
+def start(folder, options, *launcher):
+    (folder / "cnn.py").write_text(CODE)
+    train = [*HPCDIST, "train", "--data", DATA, "--model", "cnn.py:model", "--batch", "128", "--out", folder / "run"]
+    return subprocess.Popen([*HPCDIST, "run", "-n", "2", *launcher, "--", *train, *options.split()], cwd=folder)
+
+
+def summary(job, folder):
+    assert job.wait() == 0
+    return json.loads((folder / "run" / "summary.json").read_text())
+
+
+def test_five_epochs_reach_91_percent(tmp_path):
+    assert summary(start(tmp_path, "--epochs 5"), tmp_path)["test_accuracy"] >= 0.91
+
+
+@pytest.mark.parametrize("technique", TECHNIQUES)
+def test_one_epoch_reaches_85_percent(tmp_path, technique):
+    assert summary(start(tmp_path, f"--epochs 1 {technique}"), tmp_path)["test_accuracy"] >= 0.85
+
+
+def test_one_epoch_reaches_85_percent_although_a_rank_is_killed(tmp_path):
+    job = start(tmp_path, "--epochs 1", "--survive")
+    while len(log(tmp_path / "run")) < 200:
+        assert job.poll() is None
+        time.sleep(0.01)
+    ranks_of(job.pid)[0].kill()
+    found = summary(job, tmp_path)
+    assert found["execution"]["ranks"] == 1
+    assert found["test_accuracy"] >= 0.85
