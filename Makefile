@@ -7,6 +7,7 @@ TORCH  ?= .venv-torch
 BENCH  ?= .venv-bench
 MPIO   ?= .venv-mpio
 MPICH  ?= .venv-mpich
+CUPY   ?= .venv-cupy
 SEED   ?= 1
 
 BIN     := $(VENV)/bin
@@ -81,6 +82,19 @@ $(TORCH)/.installed: setup.cfg pyproject.toml
 	$(TORCH)/bin/python $(PIP) --no-compile --editable '.[openmpi,test]' expecttest
 	touch $@
 
+# The real CuPy and NVRTC on an emulation of CUDA. The emulation supports what these versions call and generate.
+CUPY_PINS := cupy-cuda13x==14.2.0 nvidia-cuda-nvrtc==13.0.88 nvidia-cuda-runtime==13.0.96 nvidia-cuda-crt==13.0.88 \
+    'Cython>=3.1,<4'
+$(CUPY)/.installed: setup.cfg pyproject.toml
+	$(call debian,g++ nm,g++ binutils)
+	$(PYTHON) -m venv $(CUPY)
+	$(CUPY)/bin/python $(PIP) --no-compile --editable '.[openmpi,digits,test]' $(CUPY_PINS)
+	touch $@
+
+$(CUPY)/.emulated: $(CUPY)/.installed tests/cuda_emulation/build.py $(wildcard tests/cuda_emulation/*/*.*)
+	$(CUPY)/bin/python tests/cuda_emulation/build.py
+	touch $@
+
 # MPICH has no ULFM, so it exercises the other way of tolerating rank failures.
 $(MPICH)/.installed: setup.cfg pyproject.toml
 	$(PYTHON) -m venv $(MPICH)
@@ -107,7 +121,7 @@ test-environment: $(STAMP)
 parallel-hdf5: $(MPIO)/.installed
 
 clean:
-	rm -rf $(VENV) $(MPIO) $(MPICH) $(TORCH) $(BENCH) $(DEMO) site build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache
+	rm -rf $(VENV) $(MPIO) $(MPICH) $(TORCH) $(CUPY) $(BENCH) $(DEMO) site build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache
 
 # --- Demo and documentation ---
 

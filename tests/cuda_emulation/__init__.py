@@ -1,0 +1,78 @@
+"""An emulation of CUDA on the CPU, on which the real CuPy and NVRTC run. `make test-cupy` installs and uses it.
+
+`library/` implements the documented calls of the CUDA runtime, the driver and cuBLAS that CuPy and hpcdist make. `ptx/`
+translates NVRTC's output to C. Any other call or instruction is a loud error. There is no sort, because Thrust and CUB
+are machine code. The emulation shows nothing about speed, races within a kernel, NCCL or a real CUDA-aware MPI.
+
+Environment variables:
+
+- EMULATED_GPUS: the number of GPUs in a host (default 4). CUDA_VISIBLE_DEVICES selects among them.
+- EMULATED_CUDA_AWARE_MPI=1 lets MPI read device memory. Otherwise any access by the host crashes.
+- EMULATION_SEED: the seed of the streams' random timing.
+
+This module lets tests observe and disturb the emulation.
+"""
+
+import ctypes
+import os
+from collections import Counter
+from contextlib import contextmanager
+from functools import cache
+
+import pytest
+
+ACTIVE = "CUDA_EMULATION" in os.environ
+AWARE = os.environ.get("EMULATED_CUDA_AWARE_MPI") == "1"
+
+only = pytest.mark.skipif(not ACTIVE, reason="needs the CUDA emulation of `make test-cupy`")
+
+_GATES = []  # a stream may read its gate at any later time
+
+
+@cache
+def _library():
+    library = ctypes.CDLL("libcuda.so.1")
+    library.emulation_counters.restype = ctypes.c_char_p
+    library.emulation_delay.argtypes = ctypes.c_void_p, ctypes.c_double, ctypes.c_void_p
+    library.emulation_fail.argtypes = (ctypes.c_void_p,)
+    return library
+
+
+def counters():
+    """Return this process's counters.
+
+    Totals so far: allocations, device_synchronizations, streams, kernels_loaded, launches, ipc_opens, ipc_closes,
+    bytes_to_host, bytes_to_device, and freed_while_mapped (by another process). Current values: device_bytes,
+    pinned_bytes, and contexts (one bit per GPU).
+    """
+    return Counter({name: int(value) for name, value in map(str.split, _library().emulation_counters().decode().splitlines())})
+
+
+@contextmanager
+def counting():
+    """Yield a Counter that, after the `with` block, holds the change of each counter."""
+    before, change = counters(), Counter()
+    yield change
+    change.update(counters())
+    change.subtract(before)
+
+
+def delay(stream, seconds):
+    """Delay later work on a CuPy stream."""
+    _library().emulation_delay(stream.ptr, seconds, None)
+
+
+@contextmanager
+def held(stream):
+    """Keep later work on a CuPy stream from running until the `with` block ends."""
+    _GATES.append(gate := ctypes.c_int(0))
+    _library().emulation_delay(stream.ptr, 0, ctypes.byref(gate))
+    try:
+        yield
+    finally:
+        gate.value = 1
+
+
+def fail(stream):
+    """Enqueue work that fails with cudaErrorIllegalAddress on a CuPy stream."""
+    _library().emulation_fail(stream.ptr)

@@ -1,0 +1,109 @@
+"""Install the CUDA emulation into the virtual environment whose Python runs this script. It must have CuPy and NVRTC.
+
+CuPy's wheel links the CUDA runtime statically into one module, which needs undocumented calls of the driver. That
+module is therefore compiled again from its unchanged source. The rest of the wheel is used as it is.
+"""
+
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import sysconfig
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from importlib.metadata import version
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+PACKAGES = Path(sysconfig.get_path("platlib"))
+BUILT = Path(sys.prefix) / "cuda-emulation"
+SUFFIX = sysconfig.get_config_var("EXT_SUFFIX")
+RUNTIME = PACKAGES / f"cupy_backends/cuda/api/runtime{SUFFIX}"
+CUBLAS = PACKAGES / f"cupy_backends/cuda/libs/cublas{SUFFIX}"
+COMPILE = ["g++", "-std=c++17", "-shared", "-fPIC", f"-I{PACKAGES}/nvidia/cu13/include"]
+PROFILER_HEADER = 'extern "C" int cudaProfilerStart(), cudaProfilerStop();'
+CYTHON_CONSTANTS = "CUPY_USE_CUDA_PYTHON=False,CUPY_CUDA_VERSION=13000,CUPY_HIP_VERSION=0"
+
+# A .pth file sets these and loads the libraries, so that every process of the environment finds the emulation.
+START_UP = {
+    "CUPY_COMPILE_WITH_PTX": "1",
+    "CUPY_ACCELERATORS": "",  # CUB is machine code
+    "CUDA_CACHE_DISABLE": "1",
+    "CUPY_CACHE_DIR": str(BUILT / "cupy"),
+    "CUDA_EMULATION": str(BUILT),
+}
+
+
+def run(*command, **options):
+    """Return a command's output. Its messages are shown only if it fails."""
+    done = subprocess.run(command, capture_output=True, text=True, check=False, **options)
+    if done.returncode:
+        sys.exit(f"{shlex.join(map(str, command))} failed:\n{done.stderr}")
+    return done.stdout
+
+
+def compile_cupy_runtime():
+    """Download CuPy's source package, and compile its runtime module to an object file. Return that file."""
+    compiled = BUILT / f"runtime-{version('cupy-cuda13x')}.o"
+    if compiled.exists():
+        return compiled
+    with tempfile.TemporaryDirectory() as folder:
+        # pip unpacks the package, and then fails to configure it without a CUDA toolkit.
+        options = ["--no-deps", "--no-binary=cupy", "--no-build-isolation", "--no-clean", f"--dest={folder}"]
+        pip = [sys.executable, "-m", "pip", "download", *options, f"cupy=={version('cupy-cuda13x')}"]
+        done = subprocess.run(pip, env={**os.environ, "TMPDIR": folder}, capture_output=True, text=True, check=False)
+        source = next(Path(folder).glob("*/*/cupy_backends/cuda/api/runtime.pyx"), None)
+        if source is None:
+            sys.exit(f"cannot download CuPy's source package:\n{done.stdout}{done.stderr}")
+        cython = [sys.executable, "-m", "cython", "-3", "--cplus", "-E", CYTHON_CONSTANTS]
+        run(*cython, source, cwd=source.parents[3])
+        Path(folder, "cuda_profiler_api.h").write_text(PROFILER_HEADER)
+        includes = f"-I{sysconfig.get_path('include')}", f"-I{folder}"
+        run(*COMPILE, "-w", "-c", *includes, source.with_suffix(".cpp"), "-o", compiled)
+    return compiled
+
+
+def compile_part(source):
+    translate = shlex.join([sys.executable, "-ES", str(HERE / "ptx" / "translate.py")])
+    macros = f'-DKERNEL_CACHE="{BUILT}/kernels"', f'-DTRANSLATE="{translate}"'
+    run(*COMPILE, "-O2", "-Wall", "-Werror", *macros, "-c", source, "-o", compiled := BUILT / f"{source.stem}.o")
+    return compiled
+
+
+def cuda_symbols(*options):
+    return set(re.findall(r" [TU] (cu(?:da|blas)[A-Z]\w+)", run("nm", *options)))
+
+
+def write_stubs(names):
+    """Write functions that abort with their names, for the calls that CuPy links but the emulation lacks."""
+    stubs = (f'extern "C" void {name}() {{ puts("{name} is not emulated"); fflush(0); abort(); }}' for name in names)
+    (file := BUILT / "stubs.cpp").write_text("\n".join(["#include <cstdio>", "#include <cstdlib>", *sorted(stubs)]))
+    return file
+
+
+def link(soname, *inputs):
+    (versions := BUILT / "versions").write_text("libcublas.so.13 { global: cublas*; };")
+    run(*COMPILE, *inputs, f"-Wl,--version-script={versions},-soname={soname},-rpath={BUILT}", "-o", BUILT / soname)
+    return BUILT / soname
+
+
+def main():
+    shutil.rmtree(BUILT / "kernels", ignore_errors=True)
+    (BUILT / "kernels").mkdir(parents=True)
+    with ThreadPoolExecutor(os.cpu_count()) as pool:
+        compiling = pool.submit(compile_cupy_runtime)
+        parts = {source.stem: pool.submit(compile_part, source) for source in (HERE / "library").glob("*.cpp")}
+    runtime, blas, rest = compiling.result(), parts.pop("blas").result(), [each.result() for each in parts.values()]
+    driver = link("libcuda.so.1", *rest, write_stubs(cuda_symbols(runtime) - cuda_symbols("--defined-only", *rest)))
+    missing = cuda_symbols("-D", CUBLAS) - cuda_symbols(blas)
+    libraries = [driver, link("libcublas.so.13", blas, write_stubs(missing), driver), link("libcublasLt.so.13", "-xc", os.devnull)]
+    RUNTIME.unlink()
+    run(*COMPILE, runtime, driver, f"-Wl,-rpath={BUILT}", "-o", RUNTIME)
+    loads = "; ".join(f"ctypes.CDLL({str(each)!r})" for each in libraries)
+    (PACKAGES / "cuda_emulation.pth").write_text(f"import ctypes, os; os.environ.update({START_UP!r}); {loads}\n")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,48 @@
+// State that the parts of the emulated libcuda share. One lock protects all of it.
+#pragma once
+#include <cuda.h>
+#include <cuda_runtime_api.h>
+
+#include <cstdint>
+#include <functional>
+#include <mutex>
+#include <string>
+
+namespace emulation {
+
+// Global objects are never destroyed, because CuPy still calls CUDA while the interpreter shuts down.
+template <typename T> T& immortal() {
+    static T* value = new T;
+    return *value;
+}
+
+struct Lock : std::unique_lock<std::mutex> {
+    Lock() : unique_lock(immortal<std::mutex>()) {}
+};
+
+long setting(const char* variable, long otherwise);
+long& counter(const std::string& name);
+
+// --- devices.cpp ---
+
+int current_device();
+bool has_context();
+void create_context();
+
+// --- memory.cpp ---
+
+// Device addresses have this bit set, unless MPI is CUDA-aware. The host crashes on such an address.
+constexpr uintptr_t DEVICE_BIT = uintptr_t{1} << 55;
+
+template <typename T = char> T* on_host(const void* address) {
+    return reinterpret_cast<T*>(reinterpret_cast<uintptr_t>(address) & ~DEVICE_BIT);
+}
+
+// --- streams.cpp ---
+
+int device_of(cudaStream_t stream);
+void enqueue(cudaStream_t stream, std::function<void()> work);
+cudaError_t synchronize(cudaStream_t stream, Lock& lock);
+void synchronize_all(Lock& lock);
+
+}  // namespace emulation
