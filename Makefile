@@ -25,6 +25,7 @@ Getting started
   make clean           remove everything that the other targets made
 More tests, all run by .ci/run
   make test-long       killed training runs, the doctor, the manual's examples, CUDA kernels on the host
+  make test-cupy       GPU buffers with the real CuPy and NVRTC, on an emulation of CUDA
   make test-torch      the PyTorch backend and adapters, in an environment with PyTorch
   make test-mpich      rank failures under MPICH
   make test-mpio       checkpoints through parallel HDF5; installs Debian's HDF5, as root
@@ -34,7 +35,7 @@ Tests outside CI
   make test-soak       benchmark and report tests, and the cases that CI only samples
   make test-full       every combination of dtype, operator, algorithm and number of ranks
   make test-gpu        kernels and device buffers on real GPUs; needs CuPy
-  make soak            test-soak, torch-soak, mpi4py's own tests, then hours of random calls and kills
+  make soak            test-soak, torch-soak, cupy-soak, mpi4py's own tests, then hours of random calls and kills
   make mutants         mutation testing; writes to results/
 Benchmarks; they write to results/, and those on virtual hosts need root
   make bench           all-reduce against Open MPI, MPICH, Intel MPI and Gloo; 4 hours, or set BENCH_SECONDS
@@ -192,8 +193,6 @@ check-kernels:
 MATRIX       ?=
 TESTS        ?=
 SIZES        ?= 1 2 3 4 5 8
-DEVICE_SIZES ?= $(if $(filter full,$(MATRIX)),1 2 4,3)
-AWARE_SIZES  ?= $(if $(filter full,$(MATRIX)),3,2)
 WHOLE_ON     := $(if $(filter full,$(MATRIX)),$(SIZES),3)
 MARKS        ?= $(if $(TESTS)$(filter full,$(MATRIX)),,-m "not long and not soak")
 LOCAL        := tests/crash tests/jobs tests/compat tests/unit
@@ -208,13 +207,13 @@ WORKERS ?= $(shell echo $$(($$(nproc) * 3 / 2)))
 in_parallel = $(BIN)/python -m pytest -q --durations=15 --numprocesses $(or $(2),$(WORKERS)) --dist worksteal \
     $(or $(TESTS),$(1))
 
-.PHONY: test compiled-code test-local test-unit test-jobs test-mpi test-device test-long test-soak test-full test-gpu \
+.PHONY: test compiled-code test-local test-unit test-jobs test-mpi test-cupy cupy-soak test-long test-soak test-full test-gpu \
         test-cluster test-slurm test-mpio test-mpich test-torch torch-soak
 test: $(STAMP)
-	@set -e; for part in compiled-code test-local test-mpi test-device; do begun=$$(date +%s); \
+	@set -e; for part in compiled-code test-local test-mpi; do begun=$$(date +%s); \
 	    $(MAKE) --no-print-directory $$part; \
 	    took="$$took$$(printf '%6d s  %s' $$(($$(date +%s) - begun)) $$part)\n"; done; printf "\n$$took"
-	@echo "All tests passed. Device buffers ran on a simulated device; 'make help' lists the slower suites."
+	@echo "All tests passed. 'make help' lists the suites for GPU buffers, PyTorch and clusters."
 
 compiled-code: $(STAMP)
 	$(BIN)/python tests/compile_code.py
@@ -231,23 +230,30 @@ test-jobs: $(STAMP)
 test-mpi: $(STAMP)
 	set -e; for n in $(SIZES); do echo "== tests/mpi on $$n ranks"; $(call on_ranks,tests/mpi); done
 
-# The simulated device's memory crashes an MPI that touches it, unless GUARDED_AWARE makes it readable.
-test-device: $(STAMP)
-	set -e; for n in $(DEVICE_SIZES); do echo "== tests/device on $$n ranks"; \
-	    GUARDED_AWARE=0 $(call on_ranks,tests/device); done
-	set -e; for n in $(AWARE_SIZES); do echo "== tests/device on $$n ranks, CUDA-aware"; \
-	    GUARDED_AWARE=1 $(call on_ranks,tests/device); done
-
 test-long: $(STAMP)
-	$(MAKE) --no-print-directory test-local test-mpi test-device MARKS='-m "long and not soak"' SIZES=3 AWARE_SIZES=
+	$(MAKE) --no-print-directory test-local test-mpi MARKS='-m "long and not soak"' SIZES=3
 
 test-soak: $(STAMP)
-	$(MAKE) --no-print-directory test-local test-mpi test-device MARKS='-m soak' SIZES=3 AWARE_SIZES=
+	$(MAKE) --no-print-directory test-local test-mpi MARKS='-m soak' SIZES=3
 	$(MAKE) --no-print-directory test-cluster TESTS='-m soak tests/cluster'
 	$(MAKE) --no-print-directory test-slurm TESTS='-m soak tests/slurm'
 
 test-full: $(STAMP)
 	$(MAKE) --no-print-directory test MATRIX=full
+
+# $(call emulated,RANKS,MARKS): run tests/gpu with device memory that crashes MPI, and then as if MPI were CUDA-aware.
+GPU_TESTS = python -m pytest -q --durations=5 --color=no -p no:cacheprovider
+emulated = for aware in 0 1; do echo "== tests/gpu on $(1) ranks, EMULATED_CUDA_AWARE_MPI=$$aware"; \
+    EMULATED_CUDA_AWARE_MPI=$$aware EMULATION_SEED=$(SEED) timeout -k 10 7200 $(CUPY)/bin/hpcdist run -n $(1) -- \
+    $(GPU_TESTS) --with-mpi -m "$(2)" $(or $(TESTS),tests/gpu); done
+
+test-cupy: $(CUPY)/.emulated
+	set -e; $(call emulated,2,gpu_sample)
+
+cupy-soak: export HPCDIST_TEST_MATRIX := full
+cupy-soak: $(CUPY)/.emulated
+	$(CUPY)/bin/$(GPU_TESTS) -m "not mpi" tests/gpu
+	set -e; for n in 1 2 3 4; do $(call emulated,$$n,mpi); done
 
 test-gpu: $(STAMP)
 	$(BIN)/python -m pytest -q tests/gpu
@@ -260,9 +266,9 @@ test-cluster: $(STAMP)
 	$(call in_parallel,-m "not soak" tests/cluster,2)
 
 SLURM := slurm-wlm slurmctld slurmd slurm-client munge libpmi2-0 libpmix-dev
-test-slurm: $(STAMP)
+test-slurm: $(STAMP) $(CUPY)/.emulated
 	$(call debian,tc slurmctld slurmd munged,iproute2 $(SLURM))
-	$(call in_parallel,-m "not soak" tests/slurm)
+	HPCDIST_CUPY_VENV=$(abspath $(CUPY)) $(call in_parallel,-m "not soak" tests/slurm)
 
 test-mpio: $(MPIO)/.installed $(STAMP)
 	HPCDIST_SERIAL_PYTHON=$(abspath $(BIN)/python) $(MPIO)/bin/python -m pytest -q $(or $(TESTS),tests/mpio)
@@ -290,7 +296,7 @@ torch-soak: $(TORCH)/.installed $(FASHION)
 # --- Long seeded runs; each writes to results/ ---
 
 .PHONY: soak mutants mpi4py-suite random-calls crash-report replica-trials fault-report worker-trials island-kills
-soak: test-soak torch-soak mpi4py-suite random-calls crash-report replica-trials fault-report worker-trials island-kills
+soak: test-soak torch-soak cupy-soak mpi4py-suite random-calls crash-report replica-trials fault-report worker-trials island-kills
 
 mutants: $(STAMP)
 	$(BIN)/python tests/mutants.py --seed $(SEED) --out results/mutants

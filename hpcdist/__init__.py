@@ -44,6 +44,7 @@ if TYPE_CHECKING:
         scatter,
     )
     from hpcdist.collectives.graphs import GraphPlan, plan_graph, reshard
+    from hpcdist.device.local import select_gpu
     from hpcdist.dropin.communicator import wrap
     from hpcdist.errors import AgreedError, ArgumentError, GraphError, HostError, LaunchError, ScheduleError
     from hpcdist.faults.replication.replicated import Replicated
@@ -56,6 +57,7 @@ if TYPE_CHECKING:
 
 # Names are imported on first use, so that a script under `python -m hpcdist.dropin` can still configure NumPy and MPI.
 _WITHOUT_MPI = {
+    "device.local": ("select_gpu",),
     "algorithms": ("register",),
     "errors": ("AgreedError", "ArgumentError", "GraphError", "HostError", "LaunchError", "ScheduleError"),
     "graph.graph": ("Form", "Graph"),
@@ -112,6 +114,7 @@ __all__ = [
     "release",
     "reshard",
     "scatter",
+    "select_gpu",
     "verify",
     "wrap",
 ]

@@ -36,20 +36,27 @@ template <typename T> DEVICE void join_integers(T* __restrict__ out, const T* __
     });
 }
 
-#define AVERAGE(From, from, To, type)                                                                      \
-    extern "C" __global__ void average_##from##_##type(To* out, const From* total, double size, Index n) { \
-        average(out, total, size, n);                                                                      \
+#define KERNEL_average(from, to) \
+    extern "C" __global__ void average_##from##_##to(to##_type* out, const from##_type* total, double size, Index n) { \
+        average(out, total, size, n); \
     }
-#define TO_EACH(From, from)                                                  \
-    AVERAGE(From, from, double, float64) AVERAGE(From, from, float, float32) \
-    AVERAGE(From, from, Half, float16) AVERAGE(From, from, Bfloat16, bfloat16)
-#define INTEGERS(T, type)                                                                 \
-    extern "C" __global__ void split_##type(T* parts, const T* x, Index n) {              \
-        split_integers(parts, x, n);                                                      \
-    }                                                                                     \
-    extern "C" __global__ void join_##type(T* out, const T* parts, Index size, Index n) { \
-        join_integers(out, parts, size, n);                                               \
+#define KERNEL_split(dtype) \
+    extern "C" __global__ void split_##dtype(dtype##_type* parts, const dtype##_type* x, Index n) { \
+        split_integers(parts, x, n); \
     }
+#define KERNEL_join(dtype) \
+    extern "C" __global__ void join_##dtype(dtype##_type* out, const dtype##_type* parts, Index size, Index n) { \
+        join_integers(out, parts, size, n); \
+    }
+#define KERNEL(kind, ...) KERNEL_##kind(__VA_ARGS__)
 
+#ifdef ONLY
+APPLY(KERNEL, ONLY)
+#else
+#define TO_EACH(T, from) \
+    KERNEL_average(from, float64) KERNEL_average(from, float32) \
+    KERNEL_average(from, float16) KERNEL_average(from, bfloat16)
+#define INTEGERS(T, dtype) KERNEL_split(dtype) KERNEL_join(dtype)
 FOR_FLOATS(TO_EACH)
 FOR_INTEGERS(INTEGERS)
+#endif

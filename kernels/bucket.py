@@ -32,11 +32,12 @@ class Bucket:
     The tensors may have any shapes but must share one dtype, and their addresses must not change.
     """
 
-    def __init__(self, tensors: Sequence[Any], *, on: Device = CUDA) -> None:
+    def __init__(self, tensors: Sequence[Any], *, read_only: bool = False, on: Device = CUDA) -> None:
         """Record the addresses of the tensors and keep references to them.
 
         Args:
             tensors: Contiguous device arrays, in the order they take in the flat buffer.
+            read_only: Promise not to call `unpack`. The tensors may then overlap.
             on: Device that runs the kernels.
 
         Raises:
@@ -51,7 +52,8 @@ class Bucket:
                 raise TypeError(f"tensors[{number}] must have dtype {self.kind} like tensors[0], got {element(tensor)}")
         self._begin = np.array([on.address(f"tensors[{n}]", tensor) for n, tensor in enumerate(tensors)], np.uint64)
         self._end = self._begin + np.array([tensor.nbytes for tensor in tensors], np.uint64)
-        self._check_no_overlap()
+        if not read_only:
+            self._check_no_overlap()
         self.segments = Segments([tensor.size for tensor in tensors], on=on)
         self._pointers = on.put(self._begin)
 

@@ -1,13 +1,13 @@
-// Element-wise sum, prod, max and min of up to 64 sources, in source order, into up to 64 targets. A target may alias a
+// Element-wise reductions of up to 64 sources, in source order, into up to 64 targets. A target may alias a
 // source, so no pointer is __restrict__: each thread reads an element from all sources before it writes the result.
 #include "numbers.cuh"
 
 // Each operation defines its binary function (`of`) and its accumulator type (`Held`).
-template <typename T> struct Sum {
+template <typename T> struct sum_op {
     using Held = Wide<T>;
     static DEVICE Held of(Held a, Held b) { return add(a, b); }
 };
-template <typename T> struct Prod {
+template <typename T> struct prod_op {
     using Held = Wide<T>;
     static DEVICE Held of(Held a, Held b) { return multiply(a, b); }
 };
@@ -17,14 +17,23 @@ template <typename T> DEVICE bool beats(T a, T b) { return exceeds(to<Wide<T>>(a
 template <> DEVICE bool beats(Half a, Half b) {
     return exceeds(to<float>(a), to<float>(b)) || to<float>(a) == to<float>(b);
 }
-template <typename T> struct Max {
+template <typename T> struct max_op {
     using Held = T;
     static DEVICE T of(T a, T b) { return is_nan(to<Wide<T>>(a)) || beats(a, b) ? a : b; }
 };
-template <typename T> struct Min {
+template <typename T> struct min_op {
     using Held = T;
     static DEVICE T of(T a, T b) { return is_nan(to<Wide<T>>(a)) || beats(b, a) ? a : b; }
 };
+
+#define BITWISE(name, symbol)                                                  \
+    template <typename T> struct name##_op {                                   \
+        using Held = T;                                                        \
+        static DEVICE T of(T a, T b) { return static_cast<T>(a symbol b); }    \
+    };
+BITWISE(band, &)
+BITWISE(bor, |)
+BITWISE(bxor, ^)
 
 // out[i] = left[i] op right[i]. 16-bit floats are computed in float32 and rounded once.
 template <typename T, typename Op> DEVICE void combine_two(T* out, const T* left, const T* right, Index n) {
@@ -83,14 +92,20 @@ DEVICE void combine_rows(const Rows<T>& into, int targets, const Rows<const T>& 
     });
 }
 
-#define KERNELS(T, type, op, Op)                                                                                       \
-    extern "C" __global__ void op##_two_##type(T* out, const T* left, const T* right, Index n) {                       \
-        combine_two<T, Op<T>>(out, left, right, n);                                                                    \
-    }                                                                                                                  \
-    extern "C" __global__ void op##_rows_##type(Rows<T> into, int targets, Rows<const T> from, int sources, Index n) { \
-        combine_rows<T, Op<T>>(into, targets, from, sources, n);                                                       \
+#define KERNEL_two(name, T, Op) \
+    extern "C" __global__ void name(T* out, const T* left, const T* right, Index n) { \
+        combine_two<T, Op<T>>(out, left, right, n); \
     }
-#define ALL_OPS(T, type) KERNELS(T, type, sum, Sum) KERNELS(T, type, prod, Prod) \
-                         KERNELS(T, type, max, Max) KERNELS(T, type, min, Min)
+#define KERNEL_rows(name, T, Op) \
+    extern "C" __global__ void name(Rows<T> into, int targets, Rows<const T> from, int sources, Index n) { \
+        combine_rows<T, Op<T>>(into, targets, from, sources, n); \
+    }
+#define KERNEL(op, form, dtype) KERNEL_##form(op##_##form##_##dtype, dtype##_type, op##_op)
 
-FOR_ALL(ALL_OPS)
+#ifdef ONLY
+APPLY(KERNEL, ONLY)
+#else
+#define FORMS(op, dtype) KERNEL(op, two, dtype) KERNEL(op, rows, dtype)
+#define COMMON_OPS(T, dtype) FORMS(sum, dtype) FORMS(prod, dtype) FORMS(max, dtype) FORMS(min, dtype)
+FOR_ALL(COMMON_OPS)
+#endif

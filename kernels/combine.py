@@ -1,4 +1,4 @@
-"""CUDA kernels for the element-wise sum, product, maximum or minimum of up to 64 arrays.
+"""CUDA kernels for the element-wise sum, product, maximum, minimum or bitwise reduction of up to 64 arrays.
 
 Sources are reduced left to right, ((source 0 op source 1) op source 2) ..., so the result never depends on arrival
 order. 16-bit floats accumulate in float32 and are rounded once, at the end. With two sources this matches
@@ -18,18 +18,19 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.kernels.device import CUDA, Device, addresses, blocks_for, element
-from hpcdist.kernels.reduce import DTYPES, binary
+from hpcdist.kernels.reduce import BITWISE, DTYPES, HALF_FLOATS, HOST_DTYPES, binary, ops_for
 
 OPS = ("sum", "prod", "max", "min")
 MOST = 64  # maximum number of sources, and of targets, per launch; must match combine.cu
 
+# Those that the source defines when it is compiled as a whole. Any other dtype and operator is compiled on request.
 KERNELS = tuple(f"{op}_{form}_{dtype}" for dtype in DTYPES for op in OPS for form in ("two", "rows"))
 
 
 def combined(op: str, sources: Sequence[NDArray]) -> NDArray:
     """Return the element-wise reduction of `sources`. This is the NumPy reference for the `combine` kernels."""
     first = sources[0]
-    wide = np.float32 if first.dtype.itemsize == 2 and op in ("sum", "prod") else first.dtype
+    wide = np.float32 if first.dtype in HALF_FLOATS and op in ("sum", "prod") else first.dtype
     with np.errstate(all="ignore"):
         result = reduce(partial(_pair, op), [source.astype(wide) for source in sources])
         return result.astype(first.dtype)
@@ -101,7 +102,7 @@ def combine_at(
     _check_kernel(op, kind)
     if count == 0:
         return
-    blocks = blocks_for(count * DTYPES[kind].itemsize // 16)
+    blocks = blocks_for(count * HOST_DTYPES[kind].itemsize // 16)
     if len(targets) == 1 and len(sources) == 2:
         pair = (np.uint64(at) for at in (*targets, *sources))
         on.launch("combine", f"{op}_two_{kind}", blocks, (*pair, count))
@@ -134,10 +135,10 @@ def _check_array_counts(targets: int, sources: int) -> None:
 
 
 def _check_kernel(op: str, kind: str) -> None:
-    if op not in OPS:
-        raise ValueError(f"there is no kernel for {op!r}; choose from {', '.join(OPS)}")
-    if kind not in DTYPES:
-        raise ValueError(f"the dtype of the arrays must be one of {', '.join(DTYPES)}, got {kind}")
+    if kind not in HOST_DTYPES:
+        raise ValueError(f"the dtype of the arrays must be one of {', '.join(HOST_DTYPES)}, got {kind}")
+    if op not in (defined := [each for each in ops_for(HOST_DTYPES[kind]) if each in OPS + BITWISE]):
+        raise ValueError(f"there is no kernel for {op!r} on {kind}; choose from {', '.join(defined)}")
 
 
 def _table(at: Sequence[int]) -> NDArray:

@@ -5,7 +5,7 @@ Each source file `x.cu` has a module `x.py` with two functions per kernel: a lau
 current device and stream. The "memory traffic" in a launcher's docstring, divided by the memory bandwidth, is a lower
 bound on its run time.
 
-CuPy has no bfloat16 dtype, so bfloat16 values are stored in uint16 arrays.
+The launchers read a uint16 array as bfloat16, which CuPy lacked before version 14.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 FOLDER = Path(__file__).resolve().parent
-SOURCES = ("average", "bucket", "combine", "lars", "quantise", "sgd", "sparse", "unscale")
+SOURCES = ("average", "bucket", "combine", "digits", "lars", "sgd", "sparse", "unscale")
+ONE_AT_A_TIME = ("average", "combine")  # sources with so many kernels that each is compiled separately
 
 THREADS = 256  # threads per block; must match numbers.cuh
 MAX_BLOCKS = 16384  # grid size limit, several times what a GPU runs at once; grid-stride loops cover the rest
@@ -86,7 +87,8 @@ class Cuda:
 
     def launch(self, source: str, kernel: str, blocks: int, arguments: Sequence[Any]) -> None:
         """Launch `kernel` from `<source>.cu` on CuPy's current stream."""
-        _kernel(source, kernel)((blocks,), (THREADS,), tuple(_scalar(value) for value in arguments))
+        function = _kernel(source, kernel, cupy_with_gpu().cuda.runtime.getDevice())
+        function((blocks,), (THREADS,), tuple(_scalar(value) for value in arguments))
 
 
 CUDA: Device = Cuda()
@@ -111,14 +113,17 @@ def cupy_with_gpu() -> Any:
 
 
 @cache
-def _module(source: str) -> Any:
-    """Compile `<source>.cu` into a CuPy module. CuPy also caches the result on disk."""
-    return cupy_with_gpu().RawModule(code=(FOLDER / f"{source}.cu").read_text(), options=compiler_options())
+def _module(source: str, only: str = "") -> Any:
+    """Compile `<source>.cu`, or its kernel named `only`, into a CuPy module. CuPy also caches the result on disk."""
+    selection = f"#define ONLY {only.replace('_', ', ')}\n" if only else ""
+    code = selection + (FOLDER / f"{source}.cu").read_text()
+    return cupy_with_gpu().RawModule(code=code, options=compiler_options())
 
 
 @cache
-def _kernel(source: str, kernel: str) -> Any:
-    return _module(source).get_function(kernel)
+def _kernel(source: str, kernel: str, device: int) -> Any:
+    """Return a kernel for the current GPU, whose number is `device`."""
+    return _module(source, kernel if source in ONE_AT_A_TIME else "").get_function(kernel)
 
 
 def compiler_options() -> tuple[str, ...]:

@@ -33,28 +33,32 @@ extern "C" __global__ void lars_squares(double* __restrict__ squares, const floa
     }
 }
 
-// rates[s] = rate * trust * |w| / (|g| + decay * |w|), or `rate` where a norm is zero. Layer s has tiles first[s] to
-// first[s + 1].
+// ratios[s] = trust * |w| / (|g| + decay * |w|), or 1 where a norm is zero; rates[s] = rate * ratios[s], or `rate` for a
+// plain layer. Layer s has tiles first[s] to first[s + 1]. `ratios`, `plain` and `norms` (of the gradient) may be null.
 extern "C" __global__ void lars_rates(float* __restrict__ rates, const double* __restrict__ squares,
                                       const Index* __restrict__ first, Index segments, Index count, double rate,
-                                      double trust, double decay) {
+                                      double trust, double decay, const bool* __restrict__ plain,
+                                      const float* __restrict__ norms, float* __restrict__ ratios) {
     for (Index s = blockIdx.x; s < segments; s += gridDim.x) {
         const Index begin = first[s], tiles = first[s + 1] - begin;
         const double w = sqrt(strided_sum(squares + begin, tiles));
-        const double g = sqrt(strided_sum(squares + count + begin, tiles));
-        const double ratio = trust * w / rounded_sum(g, rounded_product(decay, w));
-        if (threadIdx.x == 0) rates[s] = to<float>(rounded_product(rate, w > 0 && g > 0 ? ratio : 1.0));
+        const double g = norms ? to<double>(norms[s]) : sqrt(strided_sum(squares + count + begin, tiles));
+        const double ratio = w > 0 && g > 0 ? trust * w / rounded_sum(g, rounded_product(decay, w)) : 1.0;
+        if (threadIdx.x != 0) continue;
+        rates[s] = to<float>(rounded_product(rate, plain && plain[s] ? 1.0 : ratio));
+        if (ratios) ratios[s] = to<float>(ratio);
     }
 }
 
 // velocity = momentum * velocity + rates[s] * (gradient + decay * parameters); parameters -= velocity.
 extern "C" __global__ void lars_update(float* __restrict__ parameters, float* __restrict__ velocity,
                                        const float* __restrict__ gradient, const Tile* __restrict__ tiles, Index count,
-                                       const float* __restrict__ rates, float momentum, float decay) {
+                                       const float* __restrict__ rates, float momentum, float weight_decay,
+                                       const bool* __restrict__ plain) {
     constexpr int LANES = VECTOR / sizeof(float);
     for (Index t = blockIdx.x; t < count; t += gridDim.x) {
         const Tile tile = tiles[t];
-        const float rate = rates[tile.segment];
+        const float rate = rates[tile.segment], decay = plain && plain[tile.segment] ? 0.0f : weight_decay;
         float *p = parameters + tile.begin, *v = velocity + tile.begin;
         const float* g = gradient + tile.begin;
         const Index n = tile.end - tile.begin;

@@ -92,12 +92,14 @@ def update(
     trust: float,
     momentum: float,
     decay: float,
+    plain: Any = None,
+    norms: Any = None,
+    ratios: Any = None,
     on: Device = CUDA,
 ) -> None:
     """Launch the kernels for one LARS step, updating `parameters` and `velocity` in place.
 
-    Biases and normalization parameters are better updated with `sgd.update`, which has no trust ratio. Memory traffic:
-    28 bytes per element (parameters and gradient are read twice, velocity once, and two arrays are written).
+    Memory traffic: 28 bytes per element (parameters and gradient are read twice, velocity once, and two are written).
 
     Args:
         parameters: float32 device array [segments.count].
@@ -108,6 +110,9 @@ def update(
         trust: LARS trust coefficient.
         momentum: Momentum factor.
         decay: Weight decay.
+        plain: bool [layers], true for layers such as biases that get neither a trust ratio nor weight decay.
+        norms: float32 [layers], gradient norms to use instead of those of `gradient`.
+        ratios: float32 [layers], which receives each layer's trust ratio.
         on: Device that runs the kernels.
 
     Raises:
@@ -129,9 +134,9 @@ def update(
     sums, scaled = (np.uint64(on.address("workspace", array)) for array in (squares, rates))
     tiles = segments.table, segments.tiles
     on.launch("lars", "lars_squares", segments.blocks, (sums, at["parameters"], at["gradient"], *tiles))
-    scalars = float(rate), float(trust), float(decay)
+    is_plain, *optional = (np.uint64(0 if a is None else on.address("a table", a)) for a in (plain, norms, ratios))
+    scalars = float(rate), float(trust), float(decay), is_plain, *optional
     on.launch("lars", "lars_rates", each, (scaled, sums, segments.first, each, segments.tiles, *scalars))
     buffers = at["parameters"], at["velocity"], at["gradient"]
-    on.launch(
-        "lars", "lars_update", segments.blocks, (*buffers, *tiles, scaled, np.float32(momentum), np.float32(decay))
-    )
+    factors = np.float32(momentum), np.float32(decay)
+    on.launch("lars", "lars_update", segments.blocks, (*buffers, *tiles, scaled, *factors, is_plain))

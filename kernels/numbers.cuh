@@ -23,6 +23,31 @@ struct Bfloat16 {
     unsigned short bits;
 };
 
+template <typename F> struct Complex {
+    F real, imaginary;
+};
+
+template <typename T> constexpr bool IS_FLOAT = false;
+template <> inline constexpr bool IS_FLOAT<float> = true;
+template <> inline constexpr bool IS_FLOAT<double> = true;
+
+// The element type of each dtype, as <dtype>_type.
+using float64_type = double;
+using float32_type = float;
+using float16_type = Half;
+using bfloat16_type = Bfloat16;
+using complex128_type = Complex<double>;
+using complex64_type = Complex<float>;
+using int64_type = long long;
+using int32_type = int;
+using int16_type = short;
+using int8_type = signed char;
+using uint64_type = unsigned long long;
+using uint32_type = unsigned;
+using uint16_type = unsigned short;
+using uint8_type = unsigned char;
+using bool_type = bool;
+
 template <typename T> struct WideOf { using type = T; };
 template <> struct WideOf<Half> { using type = float; };
 template <> struct WideOf<Bfloat16> { using type = float; };
@@ -32,6 +57,9 @@ template <typename T> using Wide = typename WideOf<T>::type;
 #define FOR_FLOATS(X) X(double, float64) X(float, float32) FOR_HALVES(X)
 #define FOR_INTEGERS(X) X(int, int32) X(Index, int64)
 #define FOR_ALL(X) FOR_FLOATS(X) FOR_INTEGERS(X)
+
+// A source with many kernels defines only the one that ONLY names, as a list of the words in its name, if ONLY is set.
+#define APPLY(macro, ...) macro(__VA_ARGS__)
 
 // ---- Bit manipulation
 
@@ -45,8 +73,7 @@ DEVICE double double_of(unsigned long long bits) { return __longlong_as_double(s
 
 DEVICE bool is_nan(float x) { return (bits_of(x) & MAGNITUDE) > INFINITE; }
 DEVICE bool is_nan(double x) { return (bits_of(x) << 1) > (INFINITE_64 << 1); }
-DEVICE bool is_nan(int) { return false; }
-DEVICE bool is_nan(Index) { return false; }
+template <typename Integer> DEVICE bool is_nan(Integer) { return false; }
 DEVICE bool is_finite(float x) { return (bits_of(x) & MAGNITUDE) < INFINITE; }
 
 DEVICE float quiet(float x) { return float_of(bits_of(x) | QUIET); }
@@ -107,9 +134,7 @@ ROUNDED(rounded_difference, "sub", a - b)
 ROUNDED(rounded_product, "mul", a * b)
 ROUNDED(rounded_quotient, "div", a / b)
 
-DEVICE bool exceeds(double a, double b) { return a > b; }
-DEVICE bool exceeds(int a, int b) { return a > b; }
-DEVICE bool exceeds(Index a, Index b) { return a > b; }
+template <typename T> DEVICE bool exceeds(T a, T b) { return a > b; }
 
 // Propagates a NaN operand, preferring the left one. A NaN generated from non-NaN operands becomes new_nan().
 template <typename F> DEVICE F with_nan(F a, F b, F result) {
@@ -118,19 +143,25 @@ template <typename F> DEVICE F with_nan(F a, F b, F result) {
     return is_nan(result) ? new_nan<F>() : result;
 }
 
-template <typename F> DEVICE F add(F a, F b) { return with_nan(a, b, rounded_sum(a, b)); }
 template <typename F> DEVICE F subtract(F a, F b) { return with_nan(a, b, rounded_difference(a, b)); }
-template <typename F> DEVICE F multiply(F a, F b) { return with_nan(a, b, rounded_product(a, b)); }
 template <typename F> DEVICE F divide(F a, F b) { return with_nan(a, b, rounded_quotient(a, b)); }
 
 // Integers must wrap on overflow, which C++ guarantees only for unsigned types.
-DEVICE int add(int a, int b) { return static_cast<int>(static_cast<unsigned>(a) + static_cast<unsigned>(b)); }
-DEVICE int multiply(int a, int b) { return static_cast<int>(static_cast<unsigned>(a) * static_cast<unsigned>(b)); }
-DEVICE Index add(Index a, Index b) {
-    return static_cast<Index>(static_cast<unsigned long long>(a) + static_cast<unsigned long long>(b));
+template <typename T> DEVICE T add(T a, T b) {
+    if constexpr (IS_FLOAT<T>) return with_nan(a, b, rounded_sum(a, b));
+    else return static_cast<T>(static_cast<uint64_type>(a) + static_cast<uint64_type>(b));
 }
-DEVICE Index multiply(Index a, Index b) {
-    return static_cast<Index>(static_cast<unsigned long long>(a) * static_cast<unsigned long long>(b));
+template <typename T> DEVICE T multiply(T a, T b) {
+    if constexpr (IS_FLOAT<T>) return with_nan(a, b, rounded_product(a, b));
+    else return static_cast<T>(static_cast<uint64_type>(a) * static_cast<uint64_type>(b));
+}
+
+template <typename F> DEVICE Complex<F> add(Complex<F> a, Complex<F> b) {
+    return {add(a.real, b.real), add(a.imaginary, b.imaginary)};
+}
+template <typename F> DEVICE Complex<F> multiply(Complex<F> a, Complex<F> b) {
+    return {subtract(multiply(a.real, b.real), multiply(a.imaginary, b.imaginary)),
+            add(multiply(a.real, b.imaginary), multiply(a.imaginary, b.real))};
 }
 
 // ---- Conversions. NaNs are quieted and keep their sign and the payload bits that fit; bfloat16 keeps only the sign.

@@ -25,9 +25,9 @@ DTYPES: dict[str, np.dtype] = {
 
 HALF_FLOATS = (DTYPES["float16"], DTYPES["bfloat16"])
 
-# Collectives on host memory also reduce these dtypes, using NumPy's loops. There are no device kernels for them.
-_HOST_ONLY = ("bool", "int8", "int16", "uint8", "uint16", "uint32", "uint64", "complex64", "complex128")
-HOST_DTYPES: dict[str, np.dtype] = DTYPES | {name: np.dtype(name) for name in _HOST_ONLY}
+# Collectives also reduce these dtypes. In host memory they use NumPy's loops for them.
+_OTHERS = ("bool", "int8", "int16", "uint8", "uint16", "uint32", "uint64", "complex64", "complex128")
+HOST_DTYPES: dict[str, np.dtype] = DTYPES | {name: np.dtype(name) for name in _OTHERS}
 
 _UFUNCS: dict[str, np.ufunc] = {
     "sum": np.add,
@@ -40,7 +40,7 @@ _UFUNCS: dict[str, np.ufunc] = {
     "bxor": np.bitwise_xor,
 }
 
-OPS = ("sum", "avg", "max", "min", "prod")  # supported in every kind of memory
+OPS = ("sum", "avg", "max", "min", "prod")
 BITWISE = ("band", "bor", "bxor")
 LOGICAL = {"land": "band", "lor": "bor", "lxor": "bxor"}  # each is the bitwise operator applied to truth values
 HOST_OPS = (*OPS, *BITWISE, *LOGICAL)
@@ -61,7 +61,7 @@ def binary(op: str) -> np.ufunc:
 
 
 def ops_for(dtype: np.dtype) -> tuple[str, ...]:
-    """Return the operators that are defined for host arrays of `dtype`, which must be one of `HOST_DTYPES`."""
+    """Return the operators that are defined for arrays of `dtype`, which must be one of `HOST_DTYPES`."""
     if dtype.kind == "b":
         return tuple(op for op in HOST_OPS if op != "avg")
     if dtype.kind == "c":

@@ -51,8 +51,18 @@ extern "C" __global__ void pick_digit(Search* __restrict__ search, unsigned long
     for (int bin = top; bin > top - EACH; bin--) counts[bin] = 0;
 }
 
+// Selected elements are counted in two halves of one integer: those above the threshold, and ties with it.
+constexpr Index TIE = Index{1} << 32;
+
 // Zeros are never selected, because they add nothing to the sum.
-DEVICE bool selected(float x, unsigned threshold) { return magnitude(x) >= threshold && magnitude(x) != 0; }
+DEVICE Index selected(float x, unsigned threshold) {
+    return magnitude(x) == 0 || magnitude(x) < threshold ? 0 : magnitude(x) == threshold ? TIE : 1;
+}
+
+// Returns how many of the counted elements are written, if at most `most_ties` ties are.
+DEVICE Index written(Index counted, Index most_ties) {
+    return counted % TIE + (counted / TIE < most_ties ? counted / TIE : most_ties);
+}
 
 DEVICE Index selected_in_run(const float* __restrict__ x, Index begin, Index n, unsigned threshold) {
     Index count = 0;
@@ -82,26 +92,27 @@ extern "C" __global__ void scan_counts(Index* __restrict__ counts, Index spans) 
         counts[span] = before;
         before += count;
     }
-    if (threadIdx.x == 0) counts[spans] = total;
+    if (threadIdx.x == 0) counts[spans] = written(total, TIE);
 }
 
 // Writes the selected elements in ascending index order, regardless of block scheduling. Elements beyond `capacity` are
-// dropped, which the caller can detect from counts[spans].
+// dropped, which the caller can detect from counts[spans]. If `exact` is set, only as many ties are written as k needs.
 extern "C" __global__ void write_selected(int* __restrict__ indices, float* __restrict__ values, Index capacity,
                                           const float* __restrict__ x, Index n, const Search* __restrict__ search,
-                                          const Index* __restrict__ counts) {
+                                          const Index* __restrict__ counts, int exact) {
     const unsigned threshold = search->threshold;
+    const Index most_ties = exact ? search->wanted : TIE;
     for (Index span = blockIdx.x; span * SPAN < n; span += gridDim.x) {
         const Index begin = span * SPAN + threadIdx.x * RUN;
         Index total;
-        Index at = counts[span] + block_scan(selected_in_run(x, begin, n, threshold), total);
+        Index before = counts[span] + block_scan(selected_in_run(x, begin, n, threshold), total);
         for (Index i = begin; i < begin + RUN && i < n; i++) {
-            if (!selected(x[i], threshold)) continue;
-            if (at < capacity) {
+            const Index at = written(before, most_ties);
+            before += selected(x[i], threshold);
+            if (written(before, most_ties) > at && at < capacity) {
                 indices[at] = static_cast<int>(i);
                 values[at] = x[i];
             }
-            at++;
         }
     }
 }

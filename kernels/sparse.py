@@ -60,7 +60,9 @@ def scattered(out: NDArray[np.float32], indices: NDArray[np.int32], values: NDAr
     return result
 
 
-def select(indices: Any, values: Any, x: Any, k: int, *, passes: int = 1, on: Device = CUDA) -> Any:
+def select(
+    indices: Any, values: Any, x: Any, k: int, *, passes: int = 1, exact: bool = False, on: Device = CUDA
+) -> Any:
     """Launch kernels that write the indices and values of about `k` largest-magnitude elements, in index order.
 
     At least `k` elements are selected, unless fewer than `k` are nonzero. More are selected if more reach the
@@ -75,6 +77,7 @@ def select(indices: Any, values: Any, x: Any, k: int, *, passes: int = 1, on: De
         x: Input, float32 [n].
         k: Number of elements to select, from 1 to n.
         passes: 1 for an estimated threshold, 2 for a relative error within 2**-13, 3 for the exact threshold.
+        exact: Use 3 passes, and write at most `k` elements: of those that tie at the threshold, the first ones.
         on: Device that holds the arrays and runs the kernels.
 
     Returns:
@@ -97,7 +100,7 @@ def select(indices: Any, values: Any, x: Any, k: int, *, passes: int = 1, on: De
         counts={"indices": values.size, "values": values.size, "x": x.size},
         types={"indices": "int32", "values": "float32", "x": "float32"},
     )
-    search = _search(at["x"], x.size, k, passes, on)
+    search = _search(at["x"], x.size, k, len(DIGITS) if exact else passes, on)
     spans = -(-x.size // SPAN)
     counts = on.empty(spans + 1, np.int64)
     found, table = (np.uint64(on.address("workspace", array)) for array in (search, counts))
@@ -105,7 +108,7 @@ def select(indices: Any, values: Any, x: Any, k: int, *, passes: int = 1, on: De
     on.launch("sparse", "count_selected", blocks, (table, at["x"], x.size, found))
     on.launch("sparse", "scan_counts", 1, (table, spans))
     into = at["indices"], at["values"], values.size
-    on.launch("sparse", "write_selected", blocks, (*into, at["x"], x.size, found, table))
+    on.launch("sparse", "write_selected", blocks, (*into, at["x"], x.size, found, table, np.int32(exact)))
     return counts[spans:]
 
 

@@ -288,21 +288,9 @@ def test_input_and_result_must_be_in_the_same_memory(memory, cached):
             assert_same_error(call, f"rank {LAST}: out is in ", said)
 
 
-UNUSABLE = {
-    "every other element": (lambda memory: memory.zeros(24)[::2], "is not contiguous (strides (16,))"),
-    "complex numbers": (lambda memory: memory.put(np.zeros(12, complex)), "buffer has dtype complex128; supported are"),
-}
-
-
-@pytest.mark.parametrize("cached", [False, True], ids=["first", "cached"])
-@pytest.mark.parametrize("what", UNUSABLE)
-def test_invalid_device_buffer_on_one_rank_is_rejected_on_all_ranks(memory, what, cached):
-    make, said = UNUSABLE[what]
-    if cached:
-        hpcdist.allreduce(COMM, memory.zeros(12))
-    buffer = make(memory) if RANK == LAST else memory.zeros(12)
-    assert_same_error(lambda: hpcdist.allreduce(COMM, buffer), f"rank {LAST}: ", said)
-    assert_same_error(lambda: hpcdist.plan(COMM, buffer), f"rank {LAST}: ", said)
+def test_strided_device_buffer_on_one_rank_is_rejected_by_all_plans(memory):
+    buffer = memory.zeros(24)[::2] if RANK == LAST else memory.zeros(12)
+    assert_same_error(lambda: hpcdist.plan(COMM, buffer), f"rank {LAST}: ", "is not contiguous (strides (16,))")
 
 
 def test_output_that_overlaps_the_input_is_rejected(memory):

@@ -5,13 +5,15 @@ tests/unit. Results must be bitwise identical to the reference, and the memory a
 """
 
 import numpy as np
-from buffers import bits, distinct, special
+from buffers import bits, bits_of_numbers, distinct, special
 
-from hpcdist.kernels import average, bucket, combine, lars, quantise, sgd, sparse, unscale
+from hpcdist.codecs import codec_of
+from hpcdist.codecs.signs import BLOCK
+from hpcdist.kernels import average, bucket, combine, digits, lars, sgd, sparse, unscale
 from hpcdist.kernels.reduce import DTYPES
 from hpcdist.kernels.segments import TILE, Segments
 
-SUBJECTS = (average, bucket, combine, lars, quantise, sgd, sparse, unscale)
+SUBJECTS = (average, bucket, combine, digits, lars, sgd, sparse, unscale)
 KERNELS = {subject.__name__.rpartition(".")[2]: subject.KERNELS for subject in SUBJECTS}
 BORDER = 64  # elements on both sides of every array
 MOST_HALVES = 30_000  # number of different float16 values near 1 that `distinct` can produce
@@ -220,22 +222,34 @@ def lars_update(on, seed):
     memory.check_borders()
 
 
-def quantise_and_dequantise(on, seed):
+def encode_and_decode(on, seed):
     rng = np.random.default_rng(seed)
     count = some_count(rng)
-    size = np.repeat(rng.choice([0, 1e-44, 1e-38, 1], quantise.groups(count)), quantise.GROUP)[:count]
-    x, error = ((floats(rng, count) * size).astype(np.float32) for _ in range(2))
+    size = np.repeat(rng.choice([0, 1e-44, 1e-38, 1, 100], count // 200 + 1), 200)[:count]
+    x = (floats(rng, count) * size).astype(np.float32)
     if rng.random() < 0.3:
         x[rng.integers(count)] = rng.choice([np.inf, -np.inf, np.nan])
     memory = Memory(on, rng)
-    codes, scales = memory.room(count, np.int8), memory.room(quantise.groups(count), np.float32)
-    there, out = memory.put(error), memory.room(count, np.float32)
-    quantise.quantise(codes, scales, there, memory.put(x), on=on)
-    wanted = quantise.quantised(x, error)
-    for got, twin in zip((codes, scales, there), wanted, strict=True):
-        same(got, twin)
-    quantise.dequantise(out, codes, scales, on=on)
-    same(out, quantise.dequantised(*wanted[:2]))
+    for name in ("blockwise8", "multihop", "levels", "onebit", "votes"):
+        codec, wanted, out = codec_of(name), np.empty_like(x), memory.room(count, np.float32)
+        message = np.empty(codec.nbytes(count), np.uint8)
+        codec.encode(x, message)
+        codec.decode(message, wanted)
+        parts = [message.view(np.uint64)] if name == "votes" else codec._parts(message)
+        words, *tables = there = [memory.room(each.size, each.dtype) for each in parts]
+        packing = (3, 40) if name == "onebit" else (codec.base, codec.digits)
+        encoder, decoder = (digits.Digits(each, words, *packing, on) for each in (memory.put(x), out))
+        if name == "votes":
+            encoder.encode_votes()
+            decoder.decode_votes()
+        elif name == "onebit":
+            encoder.encode_signs(*tables, BLOCK)
+            decoder.decode_signs(*tables, BLOCK)
+        else:
+            encoder.encode_levels(*tables, codec.block, codec._shift, 0)
+            decoder.decode_levels(*tables, codec.block, codec._shift)
+        for got, twin in zip([*there, out], [*parts, wanted], strict=True):
+            np.testing.assert_array_equal(bits_of_numbers(host(got)), bits_of_numbers(twin.reshape(-1)), name)
     memory.check_borders()
 
 
@@ -255,6 +269,10 @@ def select_and_scatter(on, seed):
     taken = min(found, capacity)
     same(indices[:taken], wanted[0])
     same(values[:taken], wanted[1])
+    best = memory.room(k, np.int32), memory.room(k, np.float32)
+    sparse.select(*best, memory.put(x), k, exact=True, on=on)
+    order = np.argsort(-(bits(x) & 0x7FFFFFFF).astype(np.int64), kind="stable")[: min(k, np.count_nonzero(x))]
+    same(best[0][: len(order)], np.sort(order).astype(np.int32))
     dense = floats(rng, count)
     out, outside = memory.put(dense), memory.put(np.zeros(1, np.int32))
     sparse.scatter_add(out, indices[:taken], values[:taken], outside, on=on)
@@ -293,7 +311,7 @@ CASES = (
     unscale_and_check,
     sgd_update,
     lars_update,
-    quantise_and_dequantise,
+    encode_and_decode,
     select_and_scatter,
     pack_and_unpack,
 )

@@ -18,7 +18,7 @@ import pytest
 
 MATRIX, _, RANKS = os.environ.get("HPCDIST_TEST_MATRIX", "").partition(":")
 NUMBERS = ("1", "2", "4", "5", "8")
-ONCE = "tests/device/"  # cover each value only once here: the same cases run more often on host buffers
+ONCE = "tests/gpu/"  # cover each value only once here: the same cases run more often on host buffers
 WHOLE = MATRIX == "full"
 SELECTED = MATRIX == "every_size"
 

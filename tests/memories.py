@@ -40,7 +40,7 @@ class DeviceMemory(HostMemory):
         return buffer
 
     def get(self, buffer):
-        return self.accelerator.get(buffer).view(self.accelerator.dtype_of(buffer))
+        return self.accelerator.get(buffer)
 
     def fill(self, buffer, values):
         buffer[...] = self.accelerator.put(values)

@@ -1,4 +1,4 @@
-"""Tests that compare training on a device with training on the CPU, shared by the simulated device and GPUs.
+"""Tests that compare training on a device with training on the CPU.
 
 The importing module provides three fixtures: `kind`, the name of the device kind; `path`, the data path for gradients;
 and `slow`, a function that keeps the device busy for a while.

@@ -20,8 +20,8 @@ from hpcdist.kernels.average import average
 from hpcdist.kernels.bucket import Bucket
 from hpcdist.kernels.combine import combine
 from hpcdist.kernels.device import CUDA, Device, cupy_with_gpu
+from hpcdist.kernels.digits import Digits
 from hpcdist.kernels.lars import update as lars
-from hpcdist.kernels.quantise import dequantise, groups, quantise
 from hpcdist.kernels.segments import Segments
 from hpcdist.kernels.sgd import update as sgd
 from hpcdist.kernels.sparse import scatter_add, select
@@ -81,15 +81,15 @@ def _lars(on: Device, n: int) -> Call:
     return lambda: lars(w, v, g, segments, rate=0.1, trust=0.001, momentum=0.9, decay=1e-4, on=on)
 
 
-def _quantise(on: Device, n: int) -> Call:
-    x, error = on.zeros(n, np.float32), on.zeros(n, np.float32)
-    codes, scales = on.zeros(n, np.int8), on.zeros(groups(n), np.float32)
-    return lambda: quantise(codes, scales, error, x, on=on)
+def _blockwise8(encode: bool) -> Callable[[Device, int], Call]:
+    def prepare(on: Device, n: int) -> Call:
+        values, words = on.zeros(n, np.float32), on.zeros(-(-n // 8), np.uint64)
+        scales = on.zeros(-(-n // 256), np.uint32)
+        if encode:
+            return lambda: Digits(values, words, 256, 8, on).encode_levels(scales, 256, 8, 0)
+        return lambda: Digits(values, words, 256, 8, on).decode_levels(scales, 256, 8)
 
-
-def _dequantise(on: Device, n: int) -> Call:
-    out, codes, scales = on.zeros(n, np.float32), on.zeros(n, np.int8), on.zeros(groups(n), np.float32)
-    return lambda: dequantise(out, codes, scales, on=on)
+    return prepare
 
 
 def _select(on: Device, n: int) -> Call:
@@ -125,8 +125,8 @@ CASES = (
     Case("unscale, float16 to float32", 2, 6, 6, _unscale),
     Case("SGD", 4, 20, 12, _sgd),
     Case("LARS", 4, 28, 12, _lars),
-    Case("quantise", 4, 13 + 4 / 256, 9, _quantise),
-    Case("dequantise", 4, 5 + 4 / 256, 5, _dequantise),
+    Case("encode blockwise8", 4, 9 + 8 / 256, 5, _blockwise8(encode=True)),
+    Case("decode blockwise8", 4, 5 + 4 / 256, 5, _blockwise8(encode=False)),
     Case("select 1 %, one pass", 4, 12 + 8 / SHARE, 5, _select),
     Case("scatter-add 1 %", 4, 72 / SHARE, 5, _scatter_add),
     Case("pack", 4, 8, 8, _bucket("pack")),

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-Floats = NDArray[np.float32]
+Floats = NDArray[np.float32] | Any  # or a device array
 Message = NDArray[np.uint8]
 
 
 class Codec(ABC):
-    """A lossy encoding of float32 arrays.
+    """A lossy encoding of float32 arrays. Values and message are both in host memory, or both on the current GPU.
 
     Encoding values that were already decoded must lose no further information. This keeps results bitwise identical on
     all ranks, however often they are forwarded.

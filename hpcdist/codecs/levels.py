@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from hpcdist.codecs.codec import Codec, Floats, Message
 from hpcdist.codecs.words import WORD, codes_for, compiled, digits_in, pack, rows_of, unpack
+from hpcdist.kernels.digits import Digits
 
 
 class Levels(Codec):
@@ -68,6 +69,10 @@ class Levels(Codec):
         A block that contains an infinity or NaN decodes entirely to NaN, so that all ranks can detect the overflow.
         """
         words, scales = self._parts(message)
+        if not isinstance(values, np.ndarray):
+            seed = self._random.bit_generator.random_raw() | 1 if self._random else 0
+            Digits(values, words, self.base, self.digits).encode_levels(scales, self.block, self._shift, seed)
+            return
         count, codes = len(values), codes_for(len(values), words, self.base)
         with np.errstate(all="ignore"):
             scales[...] = self._narrow(self._largest(values) / np.float32(-self.most))
@@ -80,6 +85,9 @@ class Levels(Codec):
     def decode(self, message: Message, values: Floats) -> None:
         """Decode `message` into `values` by multiplying each level by its block's scale."""
         words, scales = self._parts(message)
+        if not isinstance(values, np.ndarray):
+            Digits(values, words, self.base, self.digits).decode_levels(scales, self.block, self._shift)
+            return
         steps, codes = self._wide(scales), unpack(words, self.base)
         if not compiled("from_levels", values, len(values), self.block, steps, codes, self.base):
             rows = (codes.reshape(-1, self.block) - self.most) * steps + np.float32(0)  # adding 0 turns -0 into +0

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from hpcdist.codecs.codec import Codec, Floats, Message
 from hpcdist.codecs.words import WORD, codes_for, compiled, digits_in, pack, rows_of, unpack
+from hpcdist.kernels.digits import Digits
 
 WORDS = 3  # 64-bit words per block
 BLOCK = WORDS * digits_in(3)  # values per block
@@ -35,6 +36,9 @@ class OneBit(Codec):
         Means are accumulated in float64, so that the mean of equal values is exactly that value.
         """
         words, means = self._parts(message)
+        if not isinstance(values, np.ndarray):
+            Digits(values, words, 3, digits_in(3)).encode_signs(means, BLOCK)
+            return
         codes = codes_for(len(values), words, 3)
         if not compiled("to_signs", values, len(values), BLOCK, means, codes):
             rows = rows_of(values, BLOCK)
@@ -49,6 +53,9 @@ class OneBit(Codec):
     def decode(self, message: Message, values: Floats) -> None:
         """Decode each value as zero, the block's positive mean or its negative mean."""
         words, means = self._parts(message)
+        if not isinstance(values, np.ndarray):
+            Digits(values, words, 3, digits_in(3)).decode_signs(means, BLOCK)
+            return
         codes = unpack(words, 3).reshape(len(means), BLOCK)
         if not compiled("from_signs", values, len(values), BLOCK, means, codes):
             positive, negative = means.T[:, :, np.newaxis]

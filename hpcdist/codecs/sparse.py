@@ -12,6 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.codecs.codec import Codec, Floats, Message
+from hpcdist.kernels.sparse import scatter_add, select
 
 ENTRY = 8  # bytes per entry: an int32 index and a float32 value
 MIN_ENTRIES = 32  # minimum entries per message; a shorter message would not be faster
@@ -43,15 +44,28 @@ class TopK(Codec):
         NaN counts as largest, so it is always sent and all ranks can detect it.
         """
         kept = len(message) // ENTRY
-        indices = largest(np.abs(values), kept)
-        message[: kept * 4].view(np.int32)[...] = indices
-        message[kept * 4 :].view(np.float32)[...] = values[indices]
+        if not isinstance(values, np.ndarray):
+            message.fill(0xFF)  # the kernels select no zeros, and decoding skips the index -1 of an unused entry
+            if kept:
+                select(*_entries(message), values, kept, exact=True)
+            return
+        indices, sent = _entries(message)
+        indices[...] = largest(np.abs(values), kept)
+        sent[...] = values[indices]
 
     def decode(self, message: Message, values: Floats) -> None:
         """Write the (index, value) entries of `message` into `values`, and set all other elements to zero."""
-        kept = len(message) // ENTRY
+        indices, sent = _entries(message)
         values[...] = 0
-        values[message[: kept * 4].view(np.int32)] = message[kept * 4 :].view(np.float32)
+        if isinstance(values, np.ndarray):
+            values[indices] = sent
+        else:
+            scatter_add(values, indices, sent, np.empty_like(indices, shape=1))
+
+
+def _entries(message: Message) -> tuple[NDArray[np.int32], Floats]:
+    """Return views of the indices and the values in a message."""
+    return message[: len(message) // 2].view(np.int32), message[len(message) // 2 :].view(np.float32)
 
 
 def largest(sizes: Floats, count: int) -> NDArray[np.intp]:

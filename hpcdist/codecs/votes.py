@@ -6,6 +6,7 @@ import numpy as np
 
 from hpcdist.codecs.codec import Codec, Floats, Message
 from hpcdist.codecs.words import WORD, codes_for, digits_in, pack, unpack
+from hpcdist.kernels.digits import Digits
 
 
 class Votes(Codec):
@@ -28,6 +29,9 @@ class Votes(Codec):
     def encode(self, values: Floats, message: Message) -> None:
         """Round `values`, clamp them to [-most, most] and pack them into `message`."""
         words = message.view(np.uint64)
+        if not isinstance(values, np.ndarray):
+            Digits(values, words, self.base, self.digits).encode_votes()
+            return
         codes = codes_for(len(values), words, self.base)
         whole = np.rint(values, out=codes[: len(values)])
         np.clip(whole, -self.most, self.most, out=whole)
@@ -37,6 +41,9 @@ class Votes(Codec):
 
     def decode(self, message: Message, values: Floats) -> None:
         """Unpack the integers in `message` into `values`."""
+        if not isinstance(values, np.ndarray):
+            Digits(values, message.view(np.uint64), self.base, self.digits).decode_votes()
+            return
         codes = unpack(message.view(np.uint64), self.base)[: len(values)]
         np.subtract(codes, self.most, out=values)
         values[codes == self.base - 1] = np.nan

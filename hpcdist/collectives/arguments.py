@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import operator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.algorithms import settled
-from hpcdist.collectives.signature import REDUCING, Signature, problem_of_buffers, problem_of_root, signature_of
-from hpcdist.device import accelerator_of
-from hpcdist.device.buffers import problem_with_dtype, problem_with_type
-from hpcdist.device.host_arrays import as_numpy
+from hpcdist.collectives.signature import REDUCING, Signature, problem_of_memories, problem_of_root
+from hpcdist.device import Accelerator, accelerator_of
+from hpcdist.device.buffers import address_of, problem_with_dtype, problem_with_type
+from hpcdist.device.foreign import as_array, as_operand
 from hpcdist.device.paths import AUTO, asked_for
 from hpcdist.executor.unbound.entry import Form, Holds
 from hpcdist.kernels.reduce import HOST_DTYPES
@@ -38,8 +39,8 @@ class Arguments(NamedTuple):
 
 
 @dataclass(slots=True)
-class HostCall:
-    """A blocking call whose host arrays are valid.
+class ValidCall:
+    """A blocking call whose arrays are valid. They are in host memory, unless this is a `DeviceCall`.
 
     Attributes:
         collective: Name of the collective.
@@ -77,9 +78,13 @@ class HostCall:
         count = self.count
         counts: tuple[int, ...] | str | None = None
         if self.starts:
-            exchanged = self.collective == "alltoall"
-            count, counts = (0, PER_RANK) if exchanged else (count, tuple(np.diff(self.starts[0]).tolist()))
+            count, counts = (0, PER_RANK) if self.has_own_counts else (count, tuple(np.diff(self.starts[0]).tolist()))
         return Signature(self.collective, count, str(self.dtype), self.op, self.algorithm, self.root, counts=counts)
+
+    @property
+    def has_own_counts(self) -> bool:
+        """Whether the counts differ between ranks, as in an all-to-all with unequal counts."""
+        return bool(self.starts) and self.collective == "alltoall"
 
     def copy_back(self) -> None:
         """Copy the result into the caller's array, if it was computed in a stand-in."""
@@ -87,12 +92,25 @@ class HostCall:
             np.copyto(*self.staged)
 
 
+@dataclass(slots=True, kw_only=True)
+class DeviceCall(ValidCall):
+    """A blocking call whose arrays are valid and on `device`."""
+
+    device: Accelerator
+
+    @property
+    def signature(self) -> Signature:
+        """The arguments that must be equal on all ranks."""
+        return replace(super(DeviceCall, self).signature, memory=self.device.kind, path=asked_for(AUTO))
+
+
 class PlannedCall(NamedTuple):
-    """A blocking call whose arrays are valid, and which runs a bound plan. All calls on device arrays are such."""
+    """A blocking call that runs a bound plan. `starts` is as in `ValidCall`."""
 
     signature: Signature
     buffer: Any
     out: Any
+    starts: tuple[NDArray[np.int64], NDArray[np.int64]] | None = None
 
 
 class InvalidCallError(Exception):
@@ -126,7 +144,7 @@ def form_of(collective: str, is_root: bool, has_out: bool) -> Form:
             return Form(WHOLE, WHOLE)
 
 
-def validated(given: Arguments, transport: MpiTransport) -> HostCall | PlannedCall:
+def validated(given: Arguments, transport: MpiTransport) -> ValidCall:
     """Check this rank's arrays, root and counts. Arrays that are strided or unaligned are copied.
 
     Raises:
@@ -137,17 +155,19 @@ def validated(given: Arguments, transport: MpiTransport) -> HostCall | PlannedCa
     algorithm = given.algorithm
     algorithm = settled(algorithm, transport.size, transport.topology) if given.collective == "allreduce" else algorithm
     form = form_of(given.collective, root == transport.rank, given.out is not None)
-    buffer, out = (as_numpy(array) if holds else None for array, holds in zip(given[1:3], form[:2], strict=True))
-    if any(not isinstance(array, np.ndarray | None) and accelerator_of(array) for array in (buffer, out)):
-        return _on_device(given._replace(root=root, algorithm=algorithm), buffer, out)
+    view = partial(as_operand, op=given.op) if given.collective in REDUCING else as_array
+    buffer, out = (view(array) if holds else None for array, holds in zip(given[1:3], form[:2], strict=True))
     if form.buffer:
         _check_array("buffer", buffer, given.collective, form.in_place)
     if form.out and out is None:
         raise InvalidCallError(f"{given.collective} needs out, an array for the result")
     if form.out:
         _check_array("out", out, given.collective, True)
-    dtype = next((array.dtype for array in (buffer, out) if array is not None), np.dtype(np.uint8))
-    call = HostCall(given.collective, dtype, str(given.op), str(algorithm), int(root), form)
+    if form.buffer and form.out:
+        _refuse(problem_of_memories(buffer, out))
+    typed = next((array for array in (buffer, out) if array is not None), np.empty(0, np.uint8))
+    make: Any = partial(DeviceCall, device=device) if (device := accelerator_of(typed)) else ValidCall
+    call: ValidCall = make(given.collective, typed.dtype, str(given.op), str(algorithm), int(root), form)
     own = _measure(call, given, buffer, out, transport)
     _attach(call, buffer, out, own)
     return call
@@ -158,19 +178,11 @@ def _refuse(problem: str | None) -> None:
         raise InvalidCallError(problem)
 
 
-def _on_device(given: Arguments, buffer: Any, out: Any) -> PlannedCall:
-    collective = given.collective
-    if collective in ("gather", "scatter") or given.counts is not None or given.out_counts is not None:
-        raise InvalidCallError("gather, scatter and unequal counts support only host arrays; copy the data to the host")
-    if given.out is not None and collective not in ("allreduce", "alltoall"):
-        raise InvalidCallError(f"{collective} on device arrays works only in place; omit out")
-    _refuse(problem_of_buffers(collective, buffer, out))
-    signature = signature_of(collective, buffer, given.op, given.algorithm, root=given.root, path=asked_for(AUTO))
-    return PlannedCall(signature, buffer, out)
-
-
 def _check_array(name: str, array: Any, collective: str, written: bool) -> None:
     if type(array) is not np.ndarray:
+        if device := accelerator_of(array):
+            _refuse(device.problem_with(name, array if array.flags.c_contiguous else array[:0].ravel(), written))
+            return
         _refuse(problem_with_type(name, array))
     if collective in REDUCING:
         _refuse(problem_with_dtype(name, array, HOST_DTYPES))
@@ -191,7 +203,7 @@ def _starts(name: str, counts: Any, size: int) -> NDArray[np.int64]:
     return np.cumsum([0, *numbers], dtype=np.int64)
 
 
-def _measure(call: HostCall, given: Arguments, buffer: Any, out: Any, transport: MpiTransport) -> slice:
+def _measure(call: ValidCall, given: Arguments, buffer: Any, out: Any, transport: MpiTransport) -> slice:
     """Set the count and the chunk offsets of `call`, check the arrays' sizes, and return this rank's chunk."""
     form, rank, size = call.form, transport.rank, transport.size
     if given.counts is not None or given.out_counts is not None:
@@ -222,22 +234,26 @@ def _measure(call: HostCall, given: Arguments, buffer: Any, out: Any, transport:
     return own
 
 
-def _attach(call: HostCall, buffer: Any, out: Any, own: slice) -> None:
+def _is_usable(array: Any) -> bool:
+    return bool(array.flags.c_contiguous and getattr(array.flags, "aligned", True))  # CuPy has no such flag
+
+
+def _attach(call: ValidCall, buffer: Any, out: Any, own: slice) -> None:
     """Set the source and target of `call` to flat, contiguous, aligned versions of the arrays."""
     form = call.form
     if form.buffer:
-        usable = buffer if buffer.flags.c_contiguous and buffer.flags.aligned else buffer.copy()
+        usable = buffer if _is_usable(buffer) else buffer.copy()
         call.source, call.source_first = usable.reshape(-1), own.start if form.buffer is PART else 0
         if form.in_place:
             scattered = call.collective == "reduce_scatter"
             call.target, call.target_first = (call.source[own], own.start) if scattered else (call.source, 0)
             call.staged = None if usable is buffer else (buffer, usable)
     if form.out:
-        usable = out if out.flags.carray else np.empty(out.shape, out.dtype)
+        usable = out if _is_usable(out) else np.empty_like(out, order="C")
         call.target, call.target_first = usable.reshape(-1), own.start if form.out is PART else 0
         call.staged = None if usable is out else (out, usable)
         if call.source is not None and np.may_share_memory(call.source, call.target):
             whole, piece = (call.source, call.target) if form.out is PART else (call.target, call.source)
-            if form.buffer is form.out or whole[own].ctypes.data != piece.ctypes.data:
+            if form.buffer is form.out or address_of(whole[own]) != address_of(piece):
                 in_place = "" if call.collective in ("alltoall", "gather", "scatter") else "; omit out to work in place"
                 raise InvalidCallError(f"out overlaps buffer{in_place}")

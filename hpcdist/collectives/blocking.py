@@ -4,7 +4,7 @@ A call takes one of three paths, which differ from rank to rank:
 
 1. Plain NumPy arrays whose kind of call and size class this rank has seen go straight to compiled code.
 2. Other host arrays are validated and converted in Python, and then run the same programs.
-3. Device arrays, and large arrays in shared memory, run bound plans; see `plan_cache`.
+3. Device arrays, and large arrays in shared memory, run bound plans; see `device_calls` and `plan_cache`.
 
 Each path starts with the same check that all ranks make the same call. Only if that check fails do the ranks exchange
 their arguments, to raise the same error everywhere.
@@ -20,7 +20,8 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.collectives.arguments import Arguments, HostCall, InvalidCallError, PlannedCall, validated
+from hpcdist.collectives.arguments import Arguments, DeviceCall, InvalidCallError, PlannedCall, ValidCall, validated
+from hpcdist.collectives.device_calls import DeviceCalls
 from hpcdist.collectives.facts import FAULT_TOLERANT_JOB, NO_FLAGS, NOT_ONE_NODE, Table, is_shared
 from hpcdist.collectives.plan_cache import PlanCache
 from hpcdist.collectives.programs import CallKind, Programs, SizeClass, identity_of
@@ -102,7 +103,8 @@ class BlockingCalls:
     Attributes:
         executor: Runs the programs and the same-call check.
         programs: The programs for host arrays.
-        plans: The bound plans for the other arrays.
+        plans: The bound plans for large arrays in shared memory.
+        on_device: Runs the calls on device arrays.
         entries: The compiled entry for each (collective, op, algorithm, root, whether `out` is None, dtype).
         enter: Compiled function of (address of an entry, id of `buffer`, id of `out`); see `entry_loops.enter`.
     """
@@ -123,6 +125,7 @@ class BlockingCalls:
             self.executor.allow_single_copy(probes)
         self.programs = Programs(self.executor, not_bounced)
         self.plans = PlanCache(transport, self.executor.same_call)
+        self.on_device = DeviceCalls(transport, self.executor.same_call)
         self.entries: dict[tuple, Entry] = {}
         self.enter: Callable[..., int] = code_of(*ENTER).call if compiled else lambda *_: REFUSED
         self._has_read_table = False
@@ -136,6 +139,7 @@ class BlockingCalls:
     def release(self) -> None:
         """Drop the programs, their scratch memory and the selection table. All ranks must call this."""
         self.executor.require_idle()
+        self.on_device.release()
         self._drop_programs()
         self._has_read_table = False
 
@@ -159,9 +163,10 @@ class BlockingCalls:
             call = validated(given, self.transport)
         except (InvalidCallError, MemoryError):
             return self.executor.same_call()
+        if isinstance(call, DeviceCall):
+            return self.on_device.attempt(call)
         if planned := self._for_plan(call):
             return self.plans.attempt(planned)
-        assert isinstance(call, HostCall)
         return self._attempt_program(call, given)
 
     def _attempt_compiled(self, given: Arguments) -> bool | None:
@@ -177,11 +182,9 @@ class BlockingCalls:
         code = self.enter(entry.address, id(buffer), id(out))
         return None if code == REFUSED else not code or self.executor.finish(code, given)
 
-    def _for_plan(self, call: HostCall | PlannedCall) -> PlannedCall | None:
-        """Return the arguments for a bound plan if the call needs one, or gains from one."""
-        if isinstance(call, PlannedCall):
-            return call
-        if not self._may_be_zero_copy(call):
+    def _for_plan(self, call: ValidCall) -> PlannedCall | None:
+        """Return the arguments for a bound plan if a call on host arrays needs one, or gains from one."""
+        if isinstance(call, DeviceCall) or not self._may_be_zero_copy(call):
             return None
         assert call.target is not None
         needs_zero_copy = call.algorithm != AUTO and not self.executor.buffers
@@ -189,12 +192,12 @@ class BlockingCalls:
             return PlannedCall(call.signature, call.source, None if call.form.in_place else call.target)
         return None
 
-    def _may_be_zero_copy(self, call: HostCall) -> bool:
+    def _may_be_zero_copy(self, call: ValidCall) -> bool:
         return (
             self._zero_copy and call.collective == "allreduce" and (call.algorithm == AUTO or is_shared(call.algorithm))
         )
 
-    def _attempt_program(self, call: HostCall, given: Arguments) -> bool:
+    def _attempt_program(self, call: ValidCall, given: Arguments) -> bool:
         kind = CallKind(call.collective, call.dtype, call.op, call.algorithm, call.root)
         self._trouble = None
         if kind.uses_table and not self._has_read_table:
@@ -240,7 +243,7 @@ class BlockingCalls:
             self._drop_programs()
         return self.programs.get(kind, count)
 
-    def _converted(self, call: HostCall, size_class: SizeClass) -> tuple[int, int, Callable[[], object]]:
+    def _converted(self, call: ValidCall, size_class: SizeClass) -> tuple[int, int, Callable[[], object]]:
         """Return the source and target addresses for the executor, and a function that completes the output."""
         if size_class.accumulator is None:
             arrays = ((call.source, call.source_first), (call.target, call.target_first))
@@ -256,7 +259,7 @@ class BlockingCalls:
         address = MPI.Get_address(_bytes(room))
         return address, address, lambda: (room, leave())  # the closure keeps `room` alive
 
-    def _add_entry(self, call: HostCall, given: Arguments, size_class: SizeClass) -> None:
+    def _add_entry(self, call: ValidCall, given: Arguments, size_class: SizeClass) -> None:
         key = call.collective, given.op, given.algorithm, call.root, given.out is None, call.dtype
         try:
             entry = self.entries.get(key)
@@ -307,16 +310,18 @@ class BlockingCalls:
         call, answers = self._agree(given)
         keys = {answer.plan_key for answer in answers}
         planned = self._for_plan(call)
-        if planned and (len(keys) == 1 or isinstance(call, PlannedCall) or not self._has_program_for(call)):
+        if isinstance(call, DeviceCall):
+            self.on_device.run(call)
+        elif planned and (len(keys) == 1 or not self._has_program_for(call)):
             self.plans.run(planned)
-        elif isinstance(call, HostCall) and not self._attempt_program(call, given):
+        elif not self._attempt_program(call, given):
             self._agree(given)
             raise AgreedError(f"the ranks made the same {given.collective} call, but built different programs for it")
 
-    def _has_program_for(self, call: HostCall) -> bool:
+    def _has_program_for(self, call: ValidCall) -> bool:
         return call.algorithm == AUTO or self.executor.buffers is not None
 
-    def _agree(self, given: Arguments) -> tuple[HostCall | PlannedCall, list[_Answer]]:
+    def _agree(self, given: Arguments) -> tuple[ValidCall, list[_Answer]]:
         """Raise the same error on all ranks unless their calls are valid and equal. Collective."""
         trouble, self._trouble = self._trouble, None
         call = None
@@ -325,7 +330,7 @@ class BlockingCalls:
             mine = _Answer(call.signature)
             if planned := self._for_plan(call):
                 mine = mine._replace(plan_key=self.plans.key_of(planned))
-            if isinstance(call, HostCall) and call.starts and call.collective == "alltoall":
+            if call.starts and call.has_own_counts:
                 mine = mine._replace(counts=(np.diff(call.starts[0]).tolist(), np.diff(call.starts[1]).tolist()))
         except (InvalidCallError, MemoryError) as error:
             mine, trouble = _Answer(None), error

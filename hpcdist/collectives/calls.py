@@ -2,7 +2,7 @@
 
 All ranks of the communicator must make the same calls in the same order. The count, dtype, op, algorithm, memory kind
 and data path are compared across ranks before any data moves, and a mismatch raises the same error on every rank.
-Buffers are host arrays or device arrays. In device arrays, uint16 is interpreted as bfloat16.
+Buffers are host arrays or device arrays. A CuPy array of uint16 is reduced as bfloat16; that is deprecated.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from hpcdist.collectives.blocking import calls_of, existing_calls_of, run
 from hpcdist.collectives.decide import decide
 from hpcdist.collectives.facts import Table
 from hpcdist.collectives.plan import Collective, Plan, own_bounce_buffer
-from hpcdist.collectives.signature import Signature, agree_on, problem_of, signature_of
+from hpcdist.collectives.signature import REDUCING, Signature, agree_on, problem_of, signature_of
 from hpcdist.device import accelerator_of
-from hpcdist.device.host_arrays import as_numpy
+from hpcdist.device.foreign import as_array, as_operand
 from hpcdist.device.paths import AUTO, asked_for
 from hpcdist.executor.intranode.in_place import compiled_on_all
 from hpcdist.kernels.reduce import HOST_DTYPES
@@ -61,9 +61,9 @@ def plan(
 
     Args:
         comm: An mpi4py intracommunicator. hpcdist communicates on a duplicate, so your own messages are unaffected.
-        buffer: C-contiguous array of float64, float32, float16, bfloat16, int32 or int64, or in host memory also of
-            bool, complex or any other integer type. All ranks must pass the same count and dtype, and either all in
-            host memory or all in device memory. See `allreduce` for the kinds of host arrays.
+        buffer: C-contiguous array of float64, float32, float16, bfloat16, bool, or any integer or complex type. All
+            ranks must pass the same count and dtype, and either all in host memory or all in device memory. See
+            `allreduce` for the kinds of arrays.
         out: Array for the result, with the shape, dtype and memory kind of `buffer`, which is then left unchanged.
             If None, the collective runs in place.
         algorithm: "auto", a name from `hpcdist.algorithms.ALLREDUCE`, "hierarchical:INNER+OUTER", "shared" or
@@ -72,7 +72,7 @@ def plan(
             registered name, "FILE.py:FUNCTION", or a `Schedule` for this number of ranks, and is verified before use.
         op: "sum", "max", "min", "prod" or "avg". "avg" is correct even if the sum would overflow the dtype. Integer
             averages are rounded toward zero; float16 and bfloat16 averages are summed in float32 and rounded once.
-            Integers and bools in host memory also have "band", "bor", "bxor", "land", "lor" and "lxor".
+            Integers and bools also have "band", "bor", "bxor", "land", "lor" and "lxor".
         segment_nbytes: Pipelining segment size in bytes, applied to inter-node messages if there are several nodes.
             0 sends whole messages. None uses the selection table or the default, which between nodes is Open MPI's
             TCP eager limit for buffers of up to 16 MiB.
@@ -85,7 +85,7 @@ def plan(
         collective: "allreduce", "reduce_scatter", "allgather", "bcast", "reduce" or "alltoall". The root is rank
             0. Their algorithms are those of the blocking calls, but only "allreduce" has "shared".
         codec: Compression to apply at every hop, from `hpcdist.codecs.CODECS`, such as "blockwise8" or "topk:0.001".
-            Only for float32 sums in host memory. Error feedback carries the compression error into the next run.
+            Only for float32 sums. Error feedback carries the compression error into the next run.
 
     Returns:
         The plan. Call it to run the collective, and call `Plan.close` on all ranks to free it.
@@ -97,7 +97,7 @@ def plan(
     """
     transport = transport_of(comm)
     nodes, no_topology = _node_numbers(topology)
-    buffer, out = as_numpy(buffer), as_numpy(out)
+    buffer, out = (as_operand(each, op) if collective in REDUCING else as_array(each) for each in (buffer, out))
     device = accelerator_of(buffer)
     signature = signature_of(
         collective,
@@ -159,7 +159,7 @@ def empty(shape: int | Sequence[int], dtype: DTypeLike, comm: MPI.Intracomm) -> 
     sizes, element, problem = _shape_and_dtype(shape, dtype)
     agree_on(transport, Signature("empty", math.prod(sizes), element.name, "", ""), problem)
     if calls := existing_calls_of(comm):
-        calls.plans.forget_shared()
+        calls.plans.clear()
     compiled_on_all(transport)
     nbytes = math.prod(sizes) * element.itemsize
     memory = pool_of(transport).allocate(nbytes, f"an array of {format_bytes(nbytes)}")
@@ -170,8 +170,8 @@ def release(comm: MPI.Intracomm) -> int:
     """Free the shared memory of unreferenced `hpcdist.empty` arrays and the bounce buffers of closed plans.
 
     Collective over `comm`. Delete all references to the arrays first (`del x`). A plan references its arrays until it
-    is closed. The scratch memory of blocking calls is freed too, and their next all-reduce reads the selection table
-    again.
+    is closed. The scratch memory and the device workspace of blocking calls are freed too, and their next all-reduce
+    reads the selection table again.
 
     Args:
         comm: The communicator on which the arrays and plans were created.
@@ -181,7 +181,7 @@ def release(comm: MPI.Intracomm) -> int:
     """
     transport = transport_of(comm)
     if calls := existing_calls_of(comm):
-        calls.plans.forget_shared()
+        calls.plans.clear()
         calls.release()
     gc.collect()
     transport.take_back(transport.exchange(frozenset(transport.dropped), "release arrays"))
@@ -217,13 +217,14 @@ def allreduce(
     """Reduce `buffer` across all ranks and give every rank the bitwise-identical result.
 
     Blocking and collective over `comm`. New arrays and new counts cost no more than repeated ones, and no reference to
-    them is kept. The exceptions are device arrays and large arrays from `empty`, for which plans are cached.
+    them is kept. There are two exceptions. Plans are cached for large arrays from `empty`, and keep them alive. Device
+    arrays are copied through a workspace, which has a plan for each recent count.
 
     Args:
         comm: An mpi4py intracommunicator.
-        buffer: Input array, with the same count and dtype on all ranks: a NumPy array of any memory layout, a CPU
-            torch tensor, any host object with the buffer protocol or DLPack, or a C-contiguous CuPy array. See `plan`
-            for the dtypes. Elements are matched in C order.
+        buffer: Input array, with the same count and dtype on all ranks: a NumPy or CuPy array of any memory
+            layout, a torch tensor, or any object with the buffer protocol, DLPack or the CUDA array interface. See
+            `plan` for the dtypes. Elements are matched in C order.
         op: "sum", "max", "min", "prod", "avg", or for integers and bools "band", "bor", "bxor", "land", "lor", "lxor".
         algorithm: "auto", an algorithm name or a `Schedule`; see `plan`.
         out: Array for the result, with the shape and dtype of `buffer`. If None, `buffer` is overwritten.
@@ -280,9 +281,9 @@ def reduce_scatter(
     """
     if counts is None:
         run(comm, "reduce_scatter", buffer, out, buffer, op, algorithm, 0)
-        return own_part(as_numpy(buffer), comm.rank, comm.size) if out is None else out
+        return own_part(as_array(buffer), comm.rank, comm.size) if out is None else out
     calls_of(comm).run(Arguments("reduce_scatter", buffer, out, op, algorithm, counts=counts))
-    return as_numpy(buffer).reshape(-1)[sum(counts[: comm.rank]) :][: counts[comm.rank]] if out is None else out
+    return as_array(buffer).reshape(-1)[sum(counts[: comm.rank]) :][: counts[comm.rank]] if out is None else out
 
 
 def allgather(
@@ -334,8 +335,8 @@ def reduce(
 ) -> Any:
     """Reduce `buffer` across all ranks, and give the result to `root`.
 
-    Blocking and collective over `comm`. Errors are raised as in `allreduce`. The other ranks' host arrays are left
-    unchanged; their device arrays have undefined contents afterwards.
+    Blocking and collective over `comm`. Errors are raised as in `allreduce`. The other ranks' arrays are left
+    unchanged.
 
     Args:
         comm: An mpi4py intracommunicator.
@@ -357,7 +358,7 @@ def gather(
 ) -> Any:
     """Concatenate the `buffer` of all ranks, in rank order, in the `out` of `root`.
 
-    Blocking and collective over `comm`. Errors are raised as in `allreduce`. The arrays must be in host memory.
+    Blocking and collective over `comm`. Errors are raised as in `allreduce`.
 
     Args:
         comm: An mpi4py intracommunicator.
@@ -382,7 +383,7 @@ def scatter(
 ) -> Any:
     """Send the r-th of `comm.size` parts of the `buffer` of `root` to the `out` of rank r.
 
-    Blocking and collective over `comm`. Errors are raised as in `allreduce`. The arrays must be in host memory.
+    Blocking and collective over `comm`. Errors are raised as in `allreduce`.
 
     Args:
         comm: An mpi4py intracommunicator.

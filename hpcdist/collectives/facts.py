@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache
 from typing import Any
 
 from numpy.typing import NDArray
@@ -12,6 +14,8 @@ from numpy.typing import NDArray
 from hpcdist import algorithms
 from hpcdist.collectives.signature import Signature, compare
 from hpcdist.device import Accelerator, accelerator_of, cuda_aware, paths
+from hpcdist.device.cuda import CudaAccelerator
+from hpcdist.device.local import GpuAssignment, gpu_assignment, needlessly_shared
 from hpcdist.device.paths import AUTO, PEER
 from hpcdist.errors import ArgumentError
 from hpcdist.executor.intranode.in_place import agree_on_compiled, compiled_here
@@ -82,6 +86,7 @@ class _RankInfo:
     table: Selection | None = None
     no_table: str | None = None
     dropped: frozenset[int] = frozenset()
+    gpu: GpuAssignment | None = None
 
 
 def is_shared(algorithm: object) -> bool:
@@ -191,7 +196,10 @@ def _local_info(
             selection = load_selection(table)
         except (OSError, TypeError, ValueError) as error:
             no_table = f"the selection table cannot be used: {error}"
-    return _RankInfo(signature, problem, compiled, places, no_memory, unshareable, aware, selection, no_table, dropped)
+    gpu = gpu_assignment(device) if isinstance(device, CudaAccelerator) else None
+    return _RankInfo(
+        signature, problem, compiled, places, no_memory, unshareable, aware, selection, no_table, dropped, gpu
+    )
 
 
 def _not_in_place(
@@ -237,8 +245,16 @@ def _device_facts(
     unshareable, unopened = format_rank_messages([each.unshareable for each in answers]) or None, None
     if nodes == 1 and not unshareable and answers[0].signature.path in (AUTO, PEER):
         unopened = _try_to_open(transport, device, [buffer] if out is None else [out, buffer])
+    gpus = [each.gpu for each in answers if each.gpu]
+    if transport.rank == 0 and gpus and (warning := needlessly_shared(transport.topology, gpus)):
+        _warn_once(warning)
     aware = cuda_aware.least(each.aware for each in answers if each.aware)
     return paths.PathFacts(nodes, unshareable, unopened, aware.aware, aware.source)
+
+
+@cache
+def _warn_once(message: str) -> None:
+    logging.getLogger(__name__).warning(message)
 
 
 def _try_to_open(transport: MpiTransport, device: Accelerator, arrays: Sequence[NDArray]) -> str | None:

@@ -13,7 +13,10 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist.collectives.plan import drop
-from hpcdist.device.buffers import address_of
+from hpcdist.collectives.signature import problem_of_memories
+from hpcdist.device import Accelerator, accelerator_of, current_gpu
+from hpcdist.device.buffers import address_of, problem_with_type
+from hpcdist.device.foreign import as_array
 from hpcdist.errors import AgreedError, ArgumentError, GraphError
 from hpcdist.executor.bound_graph import BoundGraph
 from hpcdist.executor.progress_thread import background_progress
@@ -106,7 +109,8 @@ def plan_graph(
         graph: The graph. Must be the same on all ranks.
         placement: Rank of each graph device; several devices may share a rank. If None, device i is on rank i.
         arrays: This rank's arrays for the graph's inputs and outputs, by (buffer name, device). They are used without
-            copying. Buffers without an entry are allocated.
+            copying. Buffers without an entry are allocated. If any rank passes device arrays, the buffers of all ranks
+            are on their GPUs, compute functions get CuPy arrays, and messages are staged through host memory.
         epoch: Membership epoch, incremented when the set of ranks changes. Messages from earlier epochs are dropped.
         most_nbytes: Memory limit for this rank, in bytes.
 
@@ -126,18 +130,30 @@ def plan_graph(
 
     def lowered() -> BoundGraph:
         program = lower(graph, comm.rank, None if placement is None else places, most_nbytes=most_nbytes)
-        _check_arrays(graph, arrays or {})
-        return BoundGraph(program, transport, arrays=arrays, tag=tag, epoch=epoch)
+        accelerator = _accelerator_for(given) if is_on_device else None
+        _check_arrays(graph, given)
+        return BoundGraph(program, transport, arrays=given, tag=tag, epoch=epoch, accelerator=accelerator)
 
     text, places = on_all(transport.comm, described)
     _agree_on(transport, text)
     agree_on(transport.comm, {"placement": places, "epoch": epoch})
+    given = on_all(transport.comm, lambda: {key: as_array(each) for key, each in (arrays or {}).items()})
+    is_on_device = any(transport.exchange(any(map(accelerator_of, given.values())), "compare their kinds of memory"))
     tag = transport.take_tag()
     try:
         return GraphPlan(comm, on_all(transport.comm, lowered), tag)
     except AgreedError:
         transport.return_tag(tag)
         raise
+
+
+def _accelerator_for(arrays: Mapping[tuple[str, int], NDArray]) -> Accelerator:
+    """Return the current GPU. Raise GraphError unless it holds all `arrays`."""
+    gpu = current_gpu()
+    for (name, device), array in arrays.items():
+        if accelerator_of(array) is not gpu:
+            raise GraphError(f"{name} on device {device} must be on the current GPU, because the graph has GPU arrays.")
+    return gpu
 
 
 def _check_arrays(graph: Graph, arrays: Mapping[tuple[str, int], NDArray]) -> None:
@@ -150,11 +166,13 @@ def _check_arrays(graph: Graph, arrays: Mapping[tuple[str, int], NDArray]) -> No
     """
     placed = []  # (start address, end address, implied address of row 0, whether it is written, description)
     for (name, device), array in arrays.items():
+        if not (isinstance(array, np.ndarray) or accelerator_of(array)):
+            raise GraphError(problem_with_type(f"{name} on device {device}", array))
         buffer = graph.buffers.get(name)
         if buffer is None or not array.size or array.shape[:1] != (buffer.form.layout.rows(device),):
             continue  # nothing to check, or `BoundGraph` rejects it later
         written, where = buffer.maker >= 0, f"{name} on device {device}"
-        if written and not array.flags.writeable:
+        if written and isinstance(array, np.ndarray) and not array.flags.writeable:
             raise GraphError(f"{where} is an output, but the array given for it is read-only.")
         row = array.nbytes // len(array)
         for at, (_, start, stop) in buffer.form.layout.held(device):
@@ -189,7 +207,7 @@ def reshard(
     Args:
         comm: An mpi4py intracommunicator. The layouts refer to its ranks.
         array: This rank's rows under `before`, in the order that the layout lists them; zero rows if it holds none.
-            The row shape and the dtype must be the same on all ranks.
+            The row shape and the dtype must be the same on all ranks. Device arrays are sent through host memory.
         before: Current layout.
         after: Target layout.
         out: Array for this rank's rows under `after`; may be `array` itself. If None, a new array is allocated.
@@ -203,11 +221,14 @@ def reshard(
     rank = comm.rank
 
     def built() -> tuple[Graph, dict[tuple[str, int], NDArray], NDArray]:
-        graph = Graph("reshard")
-        given = graph.input("array", Form(before, array.shape[1:], array.dtype))
+        graph, rows = Graph("reshard"), as_array(array)
+        given = graph.input("array", Form(before, rows.shape[1:], rows.dtype))
         graph.keep(graph.move(given, after, name="moved"))
-        found = np.empty((after.rows(rank), *array.shape[1:]), array.dtype) if out is None else out
-        source = array.copy() if np.may_share_memory(array, found) else array
+        shape = after.rows(rank), *rows.shape[1:]
+        found = np.empty_like(rows, shape=shape, order="C") if out is None else as_array(out)
+        if problem := problem_of_memories(rows, found):
+            raise ArgumentError(problem)
+        source = rows.copy() if np.may_share_memory(rows, found) else rows
         arrays = {("array", rank): source} if rank in before.ranks else {}
         return graph, arrays | ({("moved", rank): found} if rank in after.ranks else {}), found
 
@@ -215,4 +236,4 @@ def reshard(
     plan = plan_graph(comm, graph, arrays=arrays)
     plan()
     plan.close()
-    return found
+    return found if out is None else out

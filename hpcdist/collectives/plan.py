@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cached_property, partial
 
 import numpy as np
 from mpi4py import MPI
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 
 from hpcdist.codecs import codec_of
 from hpcdist.collectives.decide import Decision
@@ -37,11 +37,13 @@ from hpcdist.schedule.program import Program
 from hpcdist.schedule.reach import Reach, reach
 from hpcdist.transport import Request, Transport
 from hpcdist.transport.coded import CodedTransport
+from hpcdist.transport.coded_device import DeviceCodedTransport
 from hpcdist.transport.cuda_ipc import IpcTransport
 from hpcdist.transport.mpi import MpiTransport
 from hpcdist.transport.shared_memory import memory_of, pool_of
 from hpcdist.util.sizes import format_bytes
 
+Scratch = Callable[[str, int, DTypeLike, bool], NDArray]  # (purpose, count, dtype, whether pinned) -> array
 CACHED_BUFFERS = 4  # arrays that stay bound for each cached collective
 
 
@@ -169,7 +171,7 @@ class Plan:
         self.bound.free()
 
     def close(self) -> None:
-        """Free the plan's requests and message tag. Collective over the plan's communicator.
+        """Free the plan's requests, scratch memory and message tag. Collective over the plan's communicator.
 
         A closed plan cannot run again, and closing it again has no effect.
 
@@ -182,10 +184,15 @@ class Plan:
         if not transport.freed:
             running = "the plan is still running and cannot be closed; call wait() first" if self.running else None
             raise_together(transport.exchange(running, "close a plan"))
-            transport.return_tag(self.collective.tag)
         self._closed = True
         self.free()
-        self.collective.forget_bounce_buffer()
+        if not transport.freed:
+            if self.path == PEER:
+                transport.exchange(None, "unmap each other's memory")
+            transport.return_tag(self.collective.tag)
+        self.collective.forget_scratch()
+        if self.accelerator:
+            self.accelerator.trim()
 
 
 _OPEN_PLANS: dict[int, weakref.WeakSet[Plan]] = {}  # by the handle of the transport's communicator
@@ -206,7 +213,7 @@ def _free_plans(handle: int) -> None:
     for plan in list(_OPEN_PLANS[handle]):
         plan.free()
         plan.collective.plans.clear()  # break the reference cycle between plan and collective
-        plan.collective.forget_bounce_buffer()
+        plan.collective.forget_scratch()
     del _OPEN_PLANS[handle]
 
 
@@ -229,7 +236,14 @@ class Collective:
     Plans that differ only in their buffers can share one instance.
     """
 
-    def __init__(self, transport: MpiTransport, decision: Decision, identity: int = 0) -> None:
+    def __init__(
+        self,
+        transport: MpiTransport,
+        decision: Decision,
+        identity: int = 0,
+        starts: tuple[NDArray, NDArray] | None = None,
+        scratch: Scratch | None = None,
+    ) -> None:
         """Build the schedule and reserve a message tag. All ranks must call this in the same order.
 
         Args:
@@ -237,7 +251,10 @@ class Collective:
             decision: Chosen algorithm, data path and segment sizes.
             identity: For a blocking call such as `hpcdist.allreduce`, a hash of its arguments, which the ranks compare
                 each time. 0 for `hpcdist.plan`.
+            starts: For unequal counts, the chunk offsets of the input and of the output, each followed by the total.
+            scratch: Allocates the scratch memory for device buffers, if that is shared with other collectives.
         """
+        self._starts, self._scratch = starts, scratch
         self.transport, self.decision, self.signature = transport, decision, decision.signature
         self.shared = is_shared(self.signature.algorithm)
         self.schedule = self._schedule()
@@ -289,6 +306,12 @@ class Collective:
     def _lowered(self, reads_input: bool) -> Program:
         schedule, count = self.schedule, self.signature.count
         chunk_map = ChunkMap.near_equal(schedule, count, count if schedule.input_chunks else 0)
+        if self._starts:
+            source, target = (tuple(each.tolist()) for each in self._starts)
+            inputs = (schedule.input_chunks, source[-1]) if schedule.input_chunks else (0, 0)
+            chunk_map = ChunkMap(
+                schedule.chunks, target[-1], *inputs, target, input_starts=source if inputs[0] else None
+            )
         if self.room.each > 1:
             chunk_map = chunk_map.stretched(self.room.each)
         topology, rank = self.transport.topology, self.transport.rank
@@ -299,7 +322,7 @@ class Collective:
             rank,
             chunk_map,
             segments,
-            staged=self.decision.path == STAGED,
+            staged=self.decision.path == STAGED and not self.signature.codec,  # a codec stages its own messages
             average=self.room.op == "avg",
             reachable=self._reach,
             reads_input=reads_input,
@@ -309,6 +332,8 @@ class Collective:
     def _inbox(self, program: Program, buffer: NDArray, device: Accelerator | None) -> NDArray:
         """Return the scratch buffer for messages, shared by all plans of this collective on `device`."""
         key = device.identity if device else HOST
+        if self._scratch:
+            return self._scratch("messages", program.inbox + program.outbox, buffer.dtype, program.staged)
         if key not in self._inboxes:
             self._inboxes[key] = allocate_scratch(program, buffer.dtype, device)
         return self._inboxes[key]
@@ -318,9 +343,13 @@ class Collective:
         """The bounce buffer that all plans of this collective share. The first access is a collective call."""
         return pool_of(self.transport).bounce_buffers({self.tag: bounce_layout.nbytes_for(self.signature.nbytes)})[0]
 
-    def forget_bounce_buffer(self) -> None:
-        """Drop the reference to the bounce buffer, so that its memory can be released."""
+    def forget_scratch(self) -> None:
+        """Drop the references to the bounce buffer and other scratch memory, so that it can be released."""
         self.__dict__.pop("bounce_buffer", None)
+        self._inboxes.clear()
+        self._accumulators.clear()
+
+    forget_bounce_buffer = Renamed("forget_scratch")
 
     def bound(self, buffer: NDArray, out: NDArray | None) -> Bound:
         """Return an executor for `buffer` and `out`, with a wider accumulator array if an average needs one."""
@@ -338,7 +367,9 @@ class Collective:
         """
         key, count = device.identity if device else HOST, self.room.each * self.signature.count
         if key not in self._accumulators:
-            if device:
+            if self._scratch:
+                self._accumulators[key] = self._scratch("accumulator", count, self.room.dtype, False)
+            elif device:
                 self._accumulators[key] = idle(device, count, self.room.dtype)
             elif self.shared and not self.decision.bounced:
                 nbytes = count * self.room.dtype.itemsize
@@ -356,12 +387,15 @@ class Collective:
             return BouncedProgram(self.schedule, transport, buffer, result, op, self.bounce_buffer)
         device = accelerator_of(buffer)
         if self.shared and device:
+            transport.exported.setdefault(tag, []).extend((buffer, result))
             return PeerMemoryProgram(self.program(out is not None), transport, buffer, result, op, tag)
         program = self.program(self.shared and out is not None and memory_of(buffer) is not None)
         carrier = self.carrier(device)
         if self.signature.codec:
             starts = [program.chunk_map.start(chunk) for chunk in range(self.schedule.chunks + 1)]
-            carrier = CodedTransport(carrier, codec_of(self.signature.codec), starts)
+            coded = carrier, codec_of(self.signature.codec), starts
+            is_staged = self.decision.path == STAGED
+            carrier = DeviceCodedTransport(*coded, device, is_staged) if device else CodedTransport(*coded)
         source = buffer if program.reads_input or self.schedule.input_chunks else None
         return BoundProgram(
             program,
@@ -379,7 +413,7 @@ class Collective:
     def carrier(self, device: Accelerator | None) -> Transport:
         """Return the transport for this collective's messages: CUDA IPC on the "peer" path, otherwise MPI."""
         if device and self.decision.path == PEER:
-            return IpcTransport(self.transport, device)
+            return IpcTransport(self.transport, device, self.transport.exported.setdefault(self.tag, []))
         return self.transport
 
     def bind_together(self, buffer: NDArray, out: NDArray | None) -> Plan:

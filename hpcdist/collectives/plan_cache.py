@@ -1,4 +1,4 @@
-"""Bound plans for the blocking calls that cannot run unbound programs: on device arrays, and zero-copy all-reduces.
+"""Bound plans for the blocking calls that cannot run unbound programs: zero-copy all-reduces, and `device_calls`.
 
 Such a plan contains addresses, which the other ranks of a node may have mapped too, so it keeps its arrays alive until
 it is evicted. A call with a new count makes all ranks exchange their arguments.
@@ -9,16 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
 
-from hpcdist.collectives.arguments import PlannedCall
+from hpcdist.collectives.arguments import PER_RANK, PlannedCall
 from hpcdist.collectives.decide import decide
 from hpcdist.collectives.facts import gather, places_of
-from hpcdist.collectives.plan import Collective, Plan
+from hpcdist.collectives.plan import Collective, Plan, Scratch
 from hpcdist.collectives.programs import identity_of
-from hpcdist.collectives.signature import problem_of
-from hpcdist.device import accelerator_of
-from hpcdist.device.paths import HOST
+from hpcdist.collectives.signature import problem_of_options, problem_of_sharing
 from hpcdist.transport.mpi import MpiTransport
 
 CACHED_PLANS = 64  # per communicator
@@ -31,6 +28,7 @@ class PlanCache:
 
     Attributes:
         collectives: The cached set-ups, by (signature, location of the arrays). All ranks have the same signatures.
+        scratch: Allocates the scratch memory of new plans, or None if each allocates its own.
     """
 
     def __init__(self, transport: MpiTransport, same_call: Callable[..., bool]) -> None:
@@ -38,16 +36,14 @@ class PlanCache:
         self.collectives: dict[tuple, Collective] = {}
         self._transport, self._same_call = transport, same_call
         self._calls = 0
+        self.scratch: Scratch | None = None
         transport.on_free.append(self.collectives.clear)
 
     @staticmethod
     def key_of(call: PlannedCall) -> tuple:
         """Return a call's signature, and whether and where other ranks can access its arrays directly."""
-        signature, buffer, out = call
-        places: Any = places_of(signature.call, signature.algorithm, buffer, out)
-        if device := accelerator_of(buffer):
-            places = tuple(device.unshareable(each) for each in (buffer, out) if accelerator_of(each))
-        return signature, places
+        signature, buffer, out, _ = call
+        return signature, places_of(signature.call, signature.algorithm, buffer, out)
 
     def attempt(self, call: PlannedCall) -> bool:
         """Run `call` if all ranks have cached its set-up, even for other arrays. Return whether it ran. Collective."""
@@ -63,10 +59,11 @@ class PlanCache:
 
     def run(self, call: PlannedCall) -> None:
         """Exchange and validate the arguments of all ranks, and run a cached or new plan for them. Collective."""
-        signature, buffer, out = call
+        signature, buffer, out, starts = call
         key, otherwise = self.key_of(call), (signature, DIFFERENT)
         spoiled = any(self.collectives[each].spoiled for each in (key, otherwise) if each in self.collectives)
-        problem = problem_of(signature, self._transport, buffer, out) or (INTERRUPTED if spoiled else None)
+        problem = problem_of_sharing(signature) or problem_of_options(signature, self._transport)
+        problem = problem or (INTERRUPTED if spoiled else None)
         facts, table, alike = gather(self._transport, signature, problem, buffer, out, None, {})
         key = key if alike else otherwise
         if key in self.collectives:
@@ -76,10 +73,12 @@ class PlanCache:
             oldest = min(self.collectives, key=lambda each: self.collectives[each].last_call)  # the same on all ranks
             self.collectives.pop(oldest).free()
         facts = replace(facts, not_bounced=facts.not_bounced or "the arrays were to be reduced without copies")
-        made = Collective(self._transport, decide(facts, table), identity_of(key))
+        made = Collective(self._transport, decide(facts, table), identity_of(key), starts, self.scratch)
         plan = made.bind_together(buffer, out)
         made.plans[plan.key], self.collectives[key] = plan, made
         self._execute(plan)
+        if signature.counts == PER_RANK:  # the key does not identify such counts
+            self.collectives.pop(key).free()
 
     def _execute(self, plan: Plan) -> None:
         self._calls += 1
@@ -90,7 +89,7 @@ class PlanCache:
             plan.collective.spoiled = True
             raise
 
-    def forget_shared(self) -> None:
-        """Free the cached plans of host arrays, which keep memory from `hpcdist.empty` alive. Collective."""
-        for key in [key for key in self.collectives if key[0].memory == HOST]:
+    def clear(self) -> None:
+        """Free all plans, and with them their references to arrays. Collective."""
+        for key in [*self.collectives]:
             self.collectives.pop(key).free()

@@ -16,7 +16,7 @@ from hpcdist.device.buffers import address_of
 from hpcdist.device.paths import AUTO, HOST
 from hpcdist.errors import ArgumentError
 from hpcdist.executor.averaged import accumulator_format
-from hpcdist.kernels.reduce import HOST_DTYPES, HOST_OPS, OPS, ops_for
+from hpcdist.kernels.reduce import HOST_DTYPES, HOST_OPS, ops_for
 from hpcdist.mpi.collective_errors import format_rank_messages, raise_together
 from hpcdist.schedule.ir import Schedule
 from hpcdist.transport.mpi import MpiTransport
@@ -61,7 +61,7 @@ def signature_of(call: str, buffer: Any, op: str, algorithm: str, **more: Any) -
     If `buffer` is not an array, the count is -1 and the dtype is the name of its type.
     """
     if device := accelerator_of(buffer):
-        count, dtype, memory = buffer.size, device.dtype_of(buffer).name, device.kind
+        count, dtype, memory = buffer.size, buffer.dtype.name, device.kind
     elif isinstance(buffer, np.ndarray):
         count, dtype, memory = buffer.size, buffer.dtype.name, HOST
     else:
@@ -92,10 +92,8 @@ def problem_of_options(signature: Signature, transport: MpiTransport) -> str | N
     op = signature.op
     if op not in HOST_OPS:
         return f"there is no operation {op!r}; choose from {', '.join(HOST_OPS)}"
-    defined = ops_for(HOST_DTYPES[signature.dtype]) if signature.memory == HOST else OPS
-    if op not in defined:
-        where = "" if signature.memory == HOST else " in device memory"
-        return f"op={op!r} is not supported for {signature.dtype}{where}; choose from {', '.join(defined)}"
+    if op not in (defined := ops_for(HOST_DTYPES[signature.dtype])):
+        return f"op={op!r} is not supported for {signature.dtype}; choose from {', '.join(defined)}"
     if op == "avg" and signature.dtype == "int32" and transport.size > MOST_INT32:
         return f"op='avg' on int32 supports at most {MOST_INT32} ranks, got {transport.size}; use int64"
     if signature.algorithm != AUTO and (signature.call == "allreduce" or signature.algorithm != algorithms.SHARED):
@@ -103,6 +101,13 @@ def problem_of_options(signature: Signature, transport: MpiTransport) -> str | N
             schedule_of(signature, transport.size, signature.topology or transport.topology)
         except ValueError as error:
             return str(error)
+    return None
+
+
+def problem_of_sharing(signature: Signature) -> str | None:
+    """Return an error message if a plan is to run "shared" for another collective than all-reduce, otherwise None."""
+    if signature.call != "allreduce" and signature.algorithm == algorithms.SHARED:
+        return f"algorithm='shared' supports {signature.call} only as a blocking call on host arrays; use 'auto'"
     return None
 
 
@@ -118,7 +123,7 @@ def _buffer_problems(call: str, buffer: Any, out: Any) -> Iterator[str]:
         if found := problem_with("out", out, True, HOST_DTYPES):
             yield found
         usual = type(buffer) is type(out) is np.ndarray
-        if not usual and (found := _apart(buffer, out)):
+        if not usual and (found := problem_of_memories(buffer, out)):
             yield found
         if out.shape != buffer.shape or out.dtype != buffer.dtype:
             yield f"out is {out.dtype}{list(out.shape)}, but buffer is {buffer.dtype}{list(buffer.shape)}"
@@ -128,7 +133,7 @@ def _buffer_problems(call: str, buffer: Any, out: Any) -> Iterator[str]:
         yield "an all-to-all needs out, an array with the shape and dtype of buffer"
 
 
-def _apart(buffer: Any, out: Any) -> str | None:
+def problem_of_memories(buffer: Any, out: Any) -> str | None:
     """Return an error message if `buffer` and `out` are in different memory spaces, otherwise None."""
     here, there = map(_memory, (out, buffer))
     return f"out is in {here}, but buffer is in {there}; both must be in the same memory" if here != there else None
@@ -153,8 +158,8 @@ def _plan_problems(signature: Signature, transport: MpiTransport) -> Iterator[st
         yield f"an all-to-all of {signature.count} elements cannot be split into {transport.size} equal parts"
     if signature.memory == HOST and signature.path != AUTO:
         yield f"path={signature.path!r} is for buffers in device memory, and buffer is in host memory"
-    if signature.call != "allreduce" and signature.algorithm == algorithms.SHARED:
-        yield f"algorithm='shared' supports {signature.call} only as a blocking call on host arrays; use 'auto'"
+    if problem := problem_of_sharing(signature):
+        yield problem
     segment = signature.segment_nbytes
     if segment is not None and (not isinstance(segment, int) or segment < 0):
         yield f"segment_nbytes must be a number of bytes (0: whole messages), not {segment!r}"
@@ -167,9 +172,9 @@ def _plan_problems(signature: Signature, transport: MpiTransport) -> Iterator[st
 
 def _codec_problems(signature: Signature) -> Iterator[str]:
     """Yield the reasons why the requested codec cannot be used for this call."""
-    if (signature.call, signature.op, signature.dtype, signature.memory) != ("allreduce", "sum", "float32", HOST):
-        what = f"{signature.call} with op={signature.op!r} on {signature.dtype} in {signature.memory} memory"
-        yield f"codecs support only allreduce with op='sum' on float32 in host memory, got {what}"
+    if (signature.call, signature.op, signature.dtype) != ("allreduce", "sum", "float32"):
+        what = f"{signature.call} with op={signature.op!r} on {signature.dtype}"
+        yield f"codecs support only allreduce with op='sum' on float32, got {what}"
     if signature.algorithm in REDUNDANT:
         yield (
             f"{signature.algorithm} does not support codecs: several ranks send the same partial sums, so error "

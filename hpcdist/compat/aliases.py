@@ -328,6 +328,7 @@ ALIASES = {
     "kernels.average:ROOMY": "kernels.average:WIDENED_DTYPES",
     "kernels.bench:__main__": "cli.old_programs:kernels",
     "kernels.device:MOST_BLOCKS": "kernels.device:MAX_BLOCKS",
+    "kernels.quantise": "compat.quantise",
     "kernels.reduce:in_two": "kernels.reduce:split_divisor",
     "kernels.room_loops": "kernels.widen_loops",
     "kernels.rows:Part": "kernels.rows:RowSumPart",

@@ -5,6 +5,7 @@ from typing import Any
 
 from hpcdist.device.accelerator import Accelerator, DeviceArray, Event, Share, Stream, accelerator_of, register
 from hpcdist.device.buffers import problem_with
+from hpcdist.kernels.device import cupy_with_gpu
 
 __all__ = [
     "Accelerator",
@@ -13,6 +14,7 @@ __all__ = [
     "Share",
     "Stream",
     "accelerator_of",
+    "current_gpu",
     "problem_with",
     "register",
 ]
@@ -26,6 +28,13 @@ def _gpu_of(array: Any) -> Accelerator | None:
     from hpcdist.device import cuda
 
     return cuda.accelerator(array.device.id)
+
+
+def current_gpu() -> Accelerator:
+    """Return this thread's current GPU. Raise RuntimeError if CuPy is missing or finds none."""
+    from hpcdist.device import cuda
+
+    return cuda.accelerator(cupy_with_gpu().cuda.runtime.getDevice())
 
 
 register(_gpu_of)

@@ -7,6 +7,7 @@ host, uses events and never a device-wide synchronization.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -28,6 +29,9 @@ class Event(Protocol):
 
 class Stream(Protocol):
     """An in-order queue of asynchronous device work. Callers must keep arrays alive until their work finishes."""
+
+    def made_current(self) -> AbstractContextManager[None]:
+        """Return a context in which this thread's array operations run on this stream and its device."""
 
     def record(self) -> Event:
         """Record and return an event that completes after all work submitted so far."""
@@ -105,10 +109,13 @@ class Accelerator(Protocol):
         """
 
     def dtype_of(self, array: DeviceArray) -> np.dtype:
-        """Return the dtype of `array` as hpcdist interprets it: uint16 means bfloat16, which CuPy lacks."""
+        """Return the dtype of an array that a user passes to hpcdist: uint16 is a deprecated alias for bfloat16."""
 
     def empty(self, count: int, dtype: DTypeLike) -> DeviceArray:
         """Allocate an uninitialized 1-D device array that MPI and other processes can access."""
+
+    def trim(self) -> None:
+        """Return the unused memory of `empty` and `put` to the device. This may synchronize the device."""
 
     def put(self, values: NDArray) -> DeviceArray:
         """Copy a host array to a new device array. Blocks until the copy is complete."""

@@ -49,8 +49,8 @@ def problem_with_type(name: str, array: Any) -> str | None:
         return f"{name} is a {type(array).__name__}, which may behave differently; pass numpy.asarray({name})"
     if hasattr(array, "__cuda_array_interface__"):
         return (
-            f"{name} is in device memory as a {type(array).__name__}; pass a CuPy array of the same memory, "
-            f"cupy.asarray({name})"
+            f"{name} is in device memory as a {type(array).__name__} that hpcdist cannot view; check that CuPy is "
+            f"installed and that cupy.asarray({name}) works"
         )
     if hasattr(array, "__dlpack__"):
         return f"{name} is a {type(array).__name__} that NumPy cannot view; pass a plain dense array in host memory"

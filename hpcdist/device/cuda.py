@@ -6,7 +6,7 @@ import gc
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from functools import cache
+from functools import cache, cached_property, lru_cache
 from types import ModuleType
 from typing import Any
 
@@ -18,11 +18,12 @@ from hpcdist.device.accelerator import DeviceArray, Share
 from hpcdist.device.ipc_handles import IpcAllocation, Mapping, MappingCache, token
 from hpcdist.kernels.average import average, join, split
 from hpcdist.kernels.combine import combine_at
-from hpcdist.kernels.device import CUDA, Device, cupy_with_gpu, element
-from hpcdist.kernels.reduce import DTYPES
+from hpcdist.kernels.device import CUDA, Device, cupy_with_gpu
+from hpcdist.kernels.reduce import DTYPES, HOST_DTYPES
 
 SUCCESS, ALREADY_MAPPED, NOT_READY = 0, 208, 600  # cudaError_t
 PORTABLE = 1  # cudaHostAllocPortable: pinned for all devices
+KNOWN_HANDLES = 1024  # local allocations whose IPC handles are remembered
 BFLOAT16 = DTYPES["bfloat16"]
 
 
@@ -64,6 +65,17 @@ class CudaStream:
     def __init__(self, raw: Any, device: Any, cupy: Any, kernels: Device) -> None:
         self.raw, self._device, self._cupy, self._kernels = raw, device, cupy, kernels
 
+    @contextmanager
+    def made_current(self) -> Iterator[None]:
+        """Run this thread's array operations and launches on this stream and its GPU for a `with` block."""
+        with self._device:
+            before = self._cupy.cuda.get_current_stream()
+            self.raw.use()  # `with self.raw` would afterwards drop a stream that the caller selected with `use()`
+            try:
+                yield
+            finally:
+                before.use()
+
     def record(self) -> CudaEvent:
         """Record and return an event that completes after all work submitted so far."""
         with self._device:
@@ -101,18 +113,18 @@ class CudaStream:
             ValueError: If the arrays differ in dtype or size, there are too many of them, one is not contiguous, or a
                 host array is not pinned.
         """
-        kinds = {(array.size, element(array)) for array in (*targets, *sources)}
+        kinds = {(array.size, array.dtype.name) for array in (*targets, *sources)}
         if len(kinds) != 1:
             raise ValueError(f"arrays to reduce must have the same size and dtype, got {sorted(kinds)}")
         (count, kind) = kinds.pop()
         into = [self._address(f"targets[{row}]", array) for row, array in enumerate(targets)]
         out_of = [self._address(f"sources[{row}]", array) for row, array in enumerate(sources)]
-        with self._device, self.raw:
+        with self.made_current():
             combine_at("sum" if op == "avg" else op, kind, into, out_of, count, on=self._kernels)
 
     def average(self, out: Any, total: Any, size: float) -> None:
         """Enqueue `out = total / size` for float arrays; see `hpcdist.kernels.average`."""
-        with self._device, self.raw:
+        with self.made_current():
             average(out, total, size, on=self._kernels)
 
     def split(self, parts: Any, array: Any) -> None:
@@ -120,7 +132,7 @@ class CudaStream:
 
         The halves can be summed over ranks without overflow.
         """
-        with self._device, self.raw:
+        with self.made_current():
             split(parts, array, on=self._kernels)
 
     def join(self, out: Any, parts: Any, size: int) -> None:
@@ -128,7 +140,7 @@ class CudaStream:
 
         `parts` holds the upper and lower bits of each integer, as written by `split` and then summed over the ranks.
         """
-        with self._device, self.raw:
+        with self.made_current():
             join(out, parts, size, on=self._kernels)
 
     def _address(self, name: str, array: Any) -> int:
@@ -165,8 +177,13 @@ class CudaAccelerator:
         self._pool = cupy.cuda.MemoryPool()  # uses cudaMalloc, regardless of CuPy's configured allocator
         self.name = self._runtime.getDeviceProperties(number)["name"].decode()
         self.identity = identity(cupy, number, driver)
-        self._names: dict[cuda_driver.Allocation, bytes] = {}  # packed IPC handles of local allocations
+        self._packed_handle = lru_cache(KNOWN_HANDLES)(self._pack_handle)
         self._opened = MappingCache(self._open, self._close)
+
+    @cached_property
+    def visible(self) -> tuple[str, ...]:
+        """The identities of all GPUs that this process sees."""
+        return tuple(identity(self._cupy, number, self._driver) for number in range(self._runtime.getDeviceCount()))
 
     def use(self) -> None:
         """Make this GPU the calling thread's current device, which CUDA-aware MPI requires."""
@@ -182,8 +199,8 @@ class CudaAccelerator:
             return f"{name} is on an AMD GPU, which hpcdist does not support; pass a host copy, {name}.get()"
         if type(array) is not self._cupy.ndarray:
             return f"{name} is a {type(array).__name__}, which may behave differently; pass {name}.view(cupy.ndarray)"
-        if self.dtype_of(array) not in DTYPES.values():
-            return f"{name} has dtype {array.dtype}; supported are {', '.join(DTYPES)}, with uint16 for bfloat16"
+        if array.dtype not in HOST_DTYPES.values():
+            return f"{name} has dtype {array.dtype}; supported are {', '.join(HOST_DTYPES)}"
         if not array.flags.c_contiguous:
             return (
                 f"{name} of shape {array.shape} is not contiguous (strides {array.strides}); pass "
@@ -198,20 +215,24 @@ class CudaAccelerator:
         return None
 
     def dtype_of(self, array: DeviceArray) -> np.dtype:
-        """Return the dtype of `array` as hpcdist interprets it: uint16 means bfloat16."""
+        """Return the dtype of an array that a user passes to hpcdist: uint16 is a deprecated alias for bfloat16."""
         return BFLOAT16 if array.dtype == np.uint16 else array.dtype
 
     def empty(self, count: int, dtype: DTypeLike) -> DeviceArray:
         """Allocate an uninitialized 1-D array from a cudaMalloc pool, usable by MPI and CUDA IPC."""
-        stored = _stored(dtype)
         with self._device:
-            return self._cupy.ndarray((count,), stored, self._pool.malloc(count * stored.itemsize))
+            return self._cupy.ndarray((count,), dtype, self._pool.malloc(count * np.dtype(dtype).itemsize))
+
+    def trim(self) -> None:
+        """Return the unused memory of `empty` and `put` to the GPU. Freeing synchronizes the device."""
+        with self._device:
+            self._pool.free_all_blocks()
 
     def put(self, values: NDArray) -> DeviceArray:
         """Copy a host array to a new device array. Blocks until the copy is complete."""
         array = self.empty(values.size, values.dtype)
         with self._device:
-            array.set(values.reshape(-1).view(array.dtype))
+            array.set(values.reshape(-1))
             self._cupy.cuda.get_current_stream().synchronize()
         return array.reshape(values.shape)
 
@@ -266,11 +287,11 @@ class CudaAccelerator:
             raise ValueError(reason)
         with self._context():
             whole = self._driver.allocation(array.data.ptr)
-            if whole not in self._names:
-                handle = self._runtime.ipcGetMemHandle(whole.base)
-                named = IpcAllocation(token(os.getpid()), whole.number, whole.base, whole.nbytes, handle, self.identity)
-                self._names[whole] = named.pack()
-        return Share(self._names[whole], array.data.ptr - whole.base, array.nbytes)
+            return Share(self._packed_handle(whole), array.data.ptr - whole.base, array.nbytes)
+
+    def _pack_handle(self, whole: cuda_driver.Allocation) -> bytes:
+        handle = self._runtime.ipcGetMemHandle(whole.base)
+        return IpcAllocation(token(os.getpid()), whole.number, whole.base, whole.nbytes, handle, self.identity).pack()
 
     def opened(self, share: Share, dtype: DTypeLike) -> DeviceArray:
         """Map another process's buffer through CUDA IPC and return it as a 1-D array.
@@ -282,7 +303,7 @@ class CudaAccelerator:
             ValueError: If the buffer's size is not a multiple of the item size of `dtype`.
             RuntimeError: If CUDA cannot open the handle. The message lists likely causes.
         """
-        stored = _stored(dtype)
+        stored = np.dtype(dtype)
         if share.nbytes % stored.itemsize:
             raise ValueError(f"a buffer of {share.nbytes} bytes is not a multiple of the item size, {stored.itemsize}")
         if share.nbytes == 0:
@@ -360,9 +381,3 @@ def identity(cupy: Any, number: int, driver: ModuleType | Any = cuda_driver) -> 
     if b" MIG " not in cupy.cuda.runtime.getDeviceProperties(number)["name"]:
         return address
     return f"{address}/{driver.unique_name(number)}"
-
-
-def _stored(dtype: DTypeLike) -> np.dtype:
-    """Return the dtype that stores `dtype` on the device: uint16 for bfloat16, which CuPy lacks."""
-    kind = np.dtype(dtype)
-    return np.dtype(np.uint16) if kind == BFLOAT16 else kind

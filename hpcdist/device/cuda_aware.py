@@ -1,12 +1,13 @@
 """Look up and cache whether the MPI library is CUDA-aware.
 
 A rank cannot test this itself, because an MPI without CUDA support crashes on a device pointer. `hpcdist doctor` runs
-the test in a child process and stores the result in a per-user cache file, keyed by the MPI library, the driver version
+the test in a child process and stores the result in a per-user cache file, keyed by the MPI library, the driver, CuPy
 and the transport-related environment variables. This module reads and writes that file.
 """
 
 from __future__ import annotations
 
+import importlib.util
 import json
 import os
 from collections.abc import Iterable, Mapping
@@ -21,10 +22,14 @@ ENVIRONMENT = "HPCDIST_CUDA_AWARE"
 VERSION = Path("/proc/driver/nvidia/version")
 
 # Prefixes of variables that affect how MPI moves device memory. A probe result is valid only for the same settings.
+# No prefix may match a variable that differs by job or rank, such as FI_CXI_* with a secret, or UCX_NET_DEVICES.
 TRANSPORTS = (
-    "MPICH_GPU", "MPIR_CVAR_ENABLE_GPU", "MPIR_CVAR_CH4", "I_MPI_OFFLOAD", "FI_", "UCX_", "PSM2_CUDA", "MV2_USE_CUDA",
-    "OMPI_MCA_pml", "OMPI_MCA_btl", "OMPI_MCA_mtl", "OMPI_MCA_opal", "OMPI_MCA_accelerator", "OMPI_MCA_smsc",
+    "MPICH_GPU", "MPIR_CVAR_ENABLE_GPU", "MPIR_CVAR_CH4_IPC_GPU", "MPIR_CVAR_CH4_OFI_ENABLE_HMEM", "I_MPI_OFFLOAD",
+    "PSM2_CUDA", "MV2_USE_CUDA", "FI_PROVIDER", "FI_HMEM", "FI_EFA_USE_DEVICE_RDMA", "FI_MR_CUDA",
+    "UCX_TLS", "UCX_CUDA", "UCX_MEMTYPE", "UCX_MODULE", "UCX_RNDV", "UCX_IB_GPU_DIRECT_RDMA",
+    "OMPI_MCA_pml", "OMPI_MCA_btl", "OMPI_MCA_mtl", "OMPI_MCA_opal_cuda", "OMPI_MCA_accelerator", "OMPI_MCA_smsc",
 )  # fmt: skip
+CUPY = "cupy="  # precedes the CuPy installation in a key
 
 
 @dataclass(frozen=True)
@@ -78,12 +83,16 @@ def least(known_by: Iterable[Awareness]) -> Awareness:
 def key(library: str, environment: Mapping[str, str]) -> str:
     """Return the key under which the result of the CUDA-awareness test is cached.
 
-    It consists of the MPI library's path and modification time, the NVIDIA driver version, and the environment
-    variables that configure MPI's transports.
+    It consists of the paths and modification times of the MPI library and CuPy, the NVIDIA driver version, and the
+    environment variables that configure MPI's transports.
     """
     settings = [f"{name}={environment[name]}" for name in sorted(environment) if name.startswith(TRANSPORTS)]
-    built = os.stat(library).st_mtime_ns if library else 0
-    return " ".join([library, str(built), driver_version(), *settings])
+    cupy = getattr(importlib.util.find_spec("cupy"), "origin", None) or ""
+    return " ".join([_stamped(library), driver_version(), CUPY + _stamped(cupy), *settings])
+
+
+def _stamped(path: str) -> str:
+    return f"{path} {os.stat(path).st_mtime_ns if path else 0}"
 
 
 def driver_version() -> str:
@@ -113,4 +122,5 @@ def read(cache: Path) -> dict[str, bool]:
 def remember(library: str, environment: Mapping[str, str], aware: bool) -> None:
     """Record in the user's cache file whether this MPI library is CUDA-aware in this environment."""
     cache = cache_file(environment)
-    write_text(cache, typed_json.text({**read(cache), key(library, environment): aware}))
+    current = {name: each for name, each in read(cache).items() if CUPY in name}  # other keys may contain a secret
+    write_text(cache, typed_json.text({**current, key(library, environment): aware}))

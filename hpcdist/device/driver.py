@@ -28,15 +28,22 @@ class Devices:
     Attributes:
         bus_ids: PCI address of each GPU, by device index.
         peers: Pairs of device indices (i, j), i != j, where GPU i has peer access to GPU j.
+        selected: Index of the GPU that the process uses, or None if that is not known.
     """
 
     bus_ids: tuple[str, ...]
     peers: frozenset[tuple[int, int]] = frozenset()
+    selected: int | None = None
 
 
 def gpus_present() -> bool:
-    """Return whether this host appears to have NVIDIA GPUs, judging by /dev and /proc. Loads no library."""
-    return Path("/dev/nvidia0").exists() or any((FILES / "gpus").glob("*")) or Path("/dev/nvhost-gpu").exists()
+    """Return whether this host appears to have NVIDIA GPUs, judging by /dev and /proc or else by the driver."""
+    if Path("/dev/nvidia0").exists() or any((FILES / "gpus").glob("*")) or Path("/dev/nvhost-gpu").exists():
+        return True
+    try:
+        return bool(devices().bus_ids)
+    except (OSError, RuntimeError):
+        return False
 
 
 def devices() -> Devices:

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from hpcdist.device.cuda import CudaAccelerator, accelerator, identity
+from hpcdist.device.cuda import CudaAccelerator, accelerator
 from hpcdist.kernels.device import cupy_with_gpu
 
 VISIBLE = "CUDA_VISIBLE_DEVICES"
@@ -47,6 +47,18 @@ def choose(environment: MutableMapping[str, str] = os.environ) -> CudaAccelerato
     number = chosen(environment, rank, count)
     cupy.cuda.Device(number).use()
     return accelerator(number)
+
+
+def select_gpu() -> int:
+    """Make one GPU of the node current for this rank, and return its index among the visible GPUs.
+
+    Call this before creating CuPy arrays, and if possible before importing `mpi4py.MPI`. Without it, all ranks use GPU
+    0. The index is the rank's number on its node, modulo the number of visible GPUs. HPCDIST_GPU overrides it.
+
+    Raises:
+        RuntimeError: If CuPy or a GPU is missing, or CUDA_VISIBLE_DEVICES or HPCDIST_GPU names a nonexistent GPU.
+    """
+    return choose().number
 
 
 def local_rank(environment: Mapping[str, str]) -> int:
@@ -139,9 +151,7 @@ class GpuAssignment:
 
 def gpu_assignment(device: CudaAccelerator) -> GpuAssignment:
     """Return this rank's GPU assignment, given the `device` that it selected."""
-    cupy = cupy_with_gpu()
-    count = cupy.cuda.runtime.getDeviceCount()
-    return GpuAssignment(device.identity, tuple(identity(cupy, number) for number in range(count)))
+    return GpuAssignment(device.identity, device.visible)
 
 
 def double_booked(node: Sequence[int], bookings: Sequence[GpuAssignment]) -> str | None:
@@ -151,7 +161,7 @@ def double_booked(node: Sequence[int], bookings: Sequence[GpuAssignment]) -> str
         node: Node index of each rank.
         bookings: GPU assignment of each rank.
     """
-    texts = [text for ranks, gpus, text in _shared(node, bookings) if gpus >= ranks]
+    texts = [text for _, ranks, gpus, text in _shared(node, bookings) if gpus >= ranks]
     if not texts:
         return None
     return (
@@ -161,18 +171,28 @@ def double_booked(node: Sequence[int], bookings: Sequence[GpuAssignment]) -> str
     )
 
 
+def needlessly_shared(node: Sequence[int], bookings: Sequence[GpuAssignment]) -> str | None:
+    """Return a warning if ranks share a GPU while another on their host is idle. See `crowded` for the arguments."""
+    taken = {(host, each.taken) for host, each in zip(node, bookings, strict=True)}
+    wasteful = {
+        host for host, each in zip(node, bookings, strict=True) for gpu in each.visible if (host, gpu) not in taken
+    }
+    texts = [text for host, _, _, text in _shared(node, bookings) if host in wasteful]
+    return f"{texts[0]} while others are idle; call hpcdist.select_gpu() before creating arrays" if texts else None
+
+
 def crowded(node: Sequence[int], bookings: Sequence[GpuAssignment]) -> str | None:
     """Return a warning if ranks share a GPU because their host has fewer GPUs than ranks, otherwise None.
 
     Such sharing is valid but slow. `node` and `bookings` give each rank's host index and GPU assignment.
     """
-    return "; ".join(text for ranks, gpus, text in _shared(node, bookings) if gpus < ranks) or None
+    return "; ".join(text for _, ranks, gpus, text in _shared(node, bookings) if gpus < ranks) or None
 
 
-def _shared(node: Sequence[int], bookings: Sequence[GpuAssignment]) -> Iterator[tuple[int, int, str]]:
+def _shared(node: Sequence[int], bookings: Sequence[GpuAssignment]) -> Iterator[tuple[int, int, int, str]]:
     """Find the GPUs that several ranks selected, given each rank's host index (`node`) and GPU assignment.
 
-    Yields (ranks on that host, GPUs visible on that host, message) for each shared GPU.
+    Yields (host, ranks on that host, GPUs visible on that host, message) for each shared GPU.
     """
     for place in sorted(set(node)):
         ranks = [rank for rank in range(len(node)) if node[rank] == place]
@@ -181,4 +201,5 @@ def _shared(node: Sequence[int], bookings: Sequence[GpuAssignment]) -> Iterator[
             users = [rank for rank in ranks if bookings[rank].taken == gpu]
             if len(users) > 1:
                 who = ", ".join(map(str, users))
-                yield len(ranks), len(gpus), f"ranks {who} share GPU {gpu} ({len(gpus)} visible for {len(ranks)} ranks)"
+                text = f"ranks {who} share GPU {gpu} ({len(gpus)} visible for {len(ranks)} ranks)"
+                yield place, len(ranks), len(gpus), text

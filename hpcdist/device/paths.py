@@ -91,7 +91,7 @@ def against_aware(facts: PathFacts) -> str | None:
 
     An MPI without CUDA support crashes on device pointers. Many CUDA-aware libraries use CUDA IPC internally, so they
     also crash on unshareable memory, or when ranks on a node cannot map each other's memory. The test in `hpcdist
-    doctor` misses the last case, because it uses one process that sends to itself.
+    doctor` misses the last case, because its processes see the same GPUs.
     """
     if facts.aware is None:
         return f"this MPI is not known to be CUDA-aware ({facts.source})"

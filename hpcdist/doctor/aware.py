@@ -1,13 +1,14 @@
 """Check whether the MPI library is CUDA-aware.
 
-Passing a device buffer to an MPI that is not CUDA-aware crashes the process, so the probe runs in a child process that
-sends device memory to itself.
+Passing a device buffer to an MPI that is not CUDA-aware crashes the process, so the probe runs in two child processes,
+which exchange device memory as plans do. Where they cannot be launched, one process sends to itself.
 """
 
 from __future__ import annotations
 
 import importlib.util
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -107,6 +108,7 @@ def judge(said: Mapping[str, bool], verdict: Verdict | None) -> Finding:
     )
 
 
+BEFORE_SENDING = "before sending"
 PATIENCE = 40.0  # probe timeout in seconds; the first use of CuPy takes several seconds
 
 # Prefixes of launcher variables. A child that inherited them would try to join the parent's job as a rank.
@@ -115,7 +117,9 @@ KEPT = ("OMPI_MCA_pml", "OMPI_MCA_btl", "OMPI_MCA_mtl", "OMPI_MCA_opal", "OMPI_M
 
 # Buffer helpers for the probe program: `make` fills n bytes with 7, and `right` verifies the received bytes.
 DEVICE = """
-import cupy
+import cupy, os
+rank = int(os.environ.get("PMIX_RANK", os.environ.get("PMI_RANK", 0)))
+cupy.cuda.Device(rank % cupy.cuda.runtime.getDeviceCount()).use()
 def make(n): return cupy.full(n, 7, cupy.uint8)
 def empty(n): return cupy.zeros(n, cupy.uint8)
 def ready(): cupy.cuda.get_current_stream().synchronize()
@@ -131,20 +135,31 @@ def right(x): return bool((x == 7).all())
 
 # The message sizes cover the eager, rendezvous and pipelined protocols.
 PROGRAM = """
+import signal
+signal.alarm({seconds})  # ends a process that has outlived the doctor
 {memory}
+pairs = [(make(n), empty(n)) for n in (8, 1 << 16, 1 << 24)]
+ready()
+if not all(right(out) for out, _ in pairs):
+    raise SystemExit("the buffers hold wrong values")
 from mpi4py import MPI
-if MPI.COMM_WORLD.size != 1:
-    raise SystemExit("the probe process joined its parent's MPI job instead of running alone")
+comm = MPI.COMM_WORLD
+if comm.size != {ranks}:
+    raise SystemExit("the probe process joined another MPI job")
+comm.Barrier()
 print("ready", flush=True)
-for n in (8, 1 << 16, 1 << 24):
-    out, into = make(n), empty(n)
-    ready()
-    MPI.COMM_SELF.Sendrecv(out, 0, 0, into, 0, 0)
-    if not right(into):
-        print("wrong", flush=True)
-        break
-else:
-    print("moved", flush=True)
+try:
+    for out, into in pairs:
+        peer = comm.size - 1 - comm.rank
+        requests = [comm.Recv_init(into, peer), comm.Send_init(out, peer)]
+        for _ in range(2):
+            MPI.Prequest.Startall(requests)
+            MPI.Prequest.Waitall(requests)
+    print("moved" if all(right(into) for _, into in pairs) else "wrong", flush=True)
+except Exception as error:
+    print("refused" if isinstance(error, MPI.Exception) else "unrelated", flush=True)
+    import sys
+    sys.exit(f"{{type(error).__name__}}: {{error}}")
 """
 
 
@@ -162,13 +177,25 @@ class Verdict:
 
 
 def run(memory: str) -> Verdict:
-    """Test in a child process whether MPI can send a buffer, so that a crash does not affect the caller.
+    """Test in child processes whether MPI can send a buffer, so that a crash does not affect the caller.
 
     `memory` is the source code that allocates the buffers: `DEVICE` for GPU memory or `HOST` for host memory.
     """
+    verdict = _run_on(2, memory)
+    if verdict.aware is not None or BEFORE_SENDING not in verdict.how:
+        return verdict
+    alone = _run_on(1, memory)
+    return Verdict(
+        alone.aware, alone.how + ", in one process, because two could not be started" * (alone.aware is True)
+    )
+
+
+def _run_on(ranks: int, memory: str) -> Verdict:
+    launcher = [sys.executable, "-m", "hpcdist", "run", "-n", str(ranks), "--"] if ranks > 1 else []
+    program = PROGRAM.format(memory=memory, ranks=ranks, seconds=round(PATIENCE) + 5)
     try:
         done = subprocess.run(
-            [sys.executable, "-c", PROGRAM.format(memory=memory)],
+            [*launcher, sys.executable, "-c", program],
             env=singleton_environment(os.environ),
             stdin=subprocess.DEVNULL,
             capture_output=True,
@@ -192,17 +219,20 @@ def singleton_environment(environment: Mapping[str, str]) -> dict[str, str]:
 def interpret(code: int, output: str, errors: str) -> Verdict:
     """Decide whether MPI is CUDA-aware from the exit code and output of the child process that tested it.
 
-    A failure before the child prints "ready" is inconclusive, because it had not tried to send yet.
+    A failure before the child prints "ready" is inconclusive, because it had not tried to send yet. So is a
+    Python exception that does not come from MPI.
     """
-    words = output.split()
-    if code == 0 and "moved" in words:
-        return Verdict(True, "messages of 8 B to 16 MiB arrived intact")
-    if "wrong" in words:
+    last = next((line for line in errors.splitlines()[::-1] if re.match(r"\w*Error\b", line)), None)
+    last = last or (errors.strip().splitlines() or ["no message"])[-1]
+    if "unrelated" in output:
+        return Verdict(None, f"failed outside MPI: {last}")
+    if "wrong" in output:
         return Verdict(False, "the received data was corrupted")
-    if "ready" in words and code:
+    if code == 0 and "moved" in output:
+        return Verdict(True, "messages of 8 B to 16 MiB arrived intact")
+    if "ready" in output and code:
         return Verdict(False, f"the probe process {_describe_exit(code)}")
-    last = (errors.strip().splitlines() or ["no message"])[-1]
-    return Verdict(None, f"{_describe_exit(code)} before sending: {last}")
+    return Verdict(None, f"{_describe_exit(code)} {BEFORE_SENDING}: {last}")
 
 
 def _describe_exit(code: int) -> str:

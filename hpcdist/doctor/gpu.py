@@ -6,8 +6,9 @@ import importlib.util
 import os
 import re
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
-from hpcdist.device import cuda_aware, driver, paths
+from hpcdist.device import cuda_aware, driver, local, paths
 from hpcdist.device.driver import Devices
 from hpcdist.doctor import aware
 from hpcdist.doctor.finding import FAIL, OK, SKIP, WARN, Finding, listing, plural
@@ -31,9 +32,7 @@ def check(job: Job) -> list[Finding]:
     if not any(there):
         found = "no GPU found; skipped the CUDA-aware MPI, GPU binding, peer access, allocator and device path checks"
         return [Finding(SKIP, "GPU", found)]
-    seen = job.ask(
-        "query the CUDA driver for devices", lambda: driver.devices() if driver.gpus_present() else Devices(())
-    )
+    seen = job.ask("query the CUDA driver for devices", own_devices)
     allocators = job.ask("read the allocator settings", lambda: unshareable(os.environ))
     tried = aware.check(job)
     peers, allocator = judge_peers(job, seen), judge_allocators(allocators)
@@ -47,12 +46,22 @@ def check(job: Job) -> list[Finding]:
     ]
 
 
+def own_devices() -> Devices:
+    """Return this rank's visible GPUs, and the one that `hpcdist.select_gpu` would select."""
+    found = driver.devices() if driver.gpus_present() else Devices(())
+    if not found.bus_ids:
+        return found
+    return replace(found, selected=local.chosen(os.environ, local.local_rank(os.environ), len(found.bus_ids)))
+
+
 def device_of(job: RankPlacement, rank: int, seen: Sequence[Devices]) -> str | None:
     """Return the PCI address of the GPU that `rank` will use, or None if it sees no GPU.
 
-    The ranks of a node take their visible GPUs round-robin, by node-local rank. `seen` lists the visible GPUs by rank.
+    `seen` lists the visible GPUs by rank. Ranks that report no selection take them round-robin, by node-local rank.
     """
-    visible = seen[rank].bus_ids
+    visible, selected = seen[rank].bus_ids, seen[rank].selected
+    if selected is not None:
+        return visible[selected]
     return visible[job.nodes[job.node[rank]].index(rank) % len(visible)] if visible else None
 
 

@@ -102,7 +102,9 @@ def _device_conversions(accelerator: Accelerator, room: Any, buffer: Any, out: A
 
     Both run on the caller's stream. The second blocks until `out` is ready.
     """
-    integers = room.size > buffer.size
+    has_kernels = buffer.dtype.name in WIDENED_DTYPES and room.dtype != bool
+    integers = buffer.dtype.kind == "i"
+    array_enter, array_leave = _numpy_conversions(room, buffer, out, size)
 
     def enter() -> None:
         stream = accelerator.current()
@@ -110,10 +112,13 @@ def _device_conversions(accelerator: Accelerator, room: Any, buffer: Any, out: A
 
     def leave() -> None:
         stream = accelerator.current()
-        stream.join(out, room, size) if integers else stream.average(out, room, 1)
+        if has_kernels:
+            stream.join(out, room, size) if integers else stream.average(out, room, 1)
+        else:
+            array_leave()
         stream.record().wait()
 
-    return enter, leave
+    return enter if has_kernels else array_enter, leave
 
 
 class Averaged(Bound):

@@ -14,12 +14,13 @@ from functools import partial
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-from hpcdist.device.accelerator import Accelerator, DeviceArray, idle
+from hpcdist.device.accelerator import Accelerator, DeviceArray, Stream, idle
 from hpcdist.executor.calls import Call, Runner, fused
 from hpcdist.executor.compiled import ADVANCE, CompiledRunner
 from hpcdist.executor.gpu_streams import DeviceRunner, prepare
 from hpcdist.executor.lifecycle import Bound
 from hpcdist.executor.python import PythonRunner
+from hpcdist.executor.stream_order import DeviceRequest, enqueuing, start_and_wait
 from hpcdist.kernels.jit import compiled_or_none
 from hpcdist.kernels.loops import loop
 from hpcdist.kernels.machine_code import code_of
@@ -28,6 +29,7 @@ from hpcdist.schedule.program import HERE, Location, Memory, Operation, OpKind, 
 from hpcdist.transport import Request, Transport
 from hpcdist.transport.barrier import FlagBarrier
 from hpcdist.transport.coded import CodedTransport
+from hpcdist.transport.coded_device import DeviceCodedTransport
 
 
 def runner_for(calls: Sequence[Call]) -> Runner:
@@ -94,6 +96,13 @@ def allocate_scratch(
     return accelerator.pinned(count, dtype) if program.staged else idle(accelerator, count, dtype)
 
 
+def _on_one_stream(accelerator: Accelerator, stream: Stream, calls: Sequence[Call]) -> list[Call]:
+    """Return `calls` with their local work on `stream`, which first follows the caller's stream and is then awaited."""
+    begin = Call(ExecutorAction.DO, function=lambda: stream.follow(accelerator.current().record()))
+    work = (enqueuing(stream, call) for call in calls if call.request or call.targets)
+    return [begin, *work, *start_and_wait(DeviceRequest(stream.record))]
+
+
 class BoundProgram(Bound):
     """One rank's sends, receives and reductions for a collective, bound to buffers and ready to run repeatedly.
 
@@ -137,7 +146,7 @@ class BoundProgram(Bound):
         if (op == "avg") != program.average:
             raise ValueError(f"op={op!r} requires a program lowered with average={op == 'avg'}, got {program.average}.")
         self.program, self.op, self.tag = program, op, tag
-        self.dtype = buffer.dtype if accelerator is None else accelerator.dtype_of(buffer)
+        self.dtype = buffer.dtype
         self.transport, self._peers = transport, peers
         self.requests: list[Request] = []
         self._barriers = 0
@@ -154,9 +163,14 @@ class BoundProgram(Bound):
             self._calls = [copy] * bool(copy.sources) + fused(self._ordered(calls))
             self._runner: Runner = runner_for(self._calls)
         else:
-            prepare(accelerator, op, self.dtype)
-            self._calls = [copy, *calls]
-            self._runner = DeviceRunner(accelerator, program, self._calls)
+            if any(call.op for call in calls):
+                prepare(accelerator, op, self.dtype)
+            if isinstance(transport, DeviceCodedTransport):
+                self._calls = _on_one_stream(accelerator, transport.stream, [copy, *self._ordered(calls)])
+                self._runner = PythonRunner(self._calls)
+            else:
+                self._calls = [copy, *calls]
+                self._runner = DeviceRunner(accelerator, program, self._calls)
         self.executor = self._runner.name
         super().__init__()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterator, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import copy_context
 from dataclasses import replace
 from functools import partial
@@ -11,11 +12,14 @@ from itertools import islice
 import numpy as np
 from numpy.typing import NDArray
 
+from hpcdist.device import Accelerator
 from hpcdist.device.buffers import address_of
+from hpcdist.device.transfers import on_host
 from hpcdist.errors import GraphError
 from hpcdist.executor.calls import Call
 from hpcdist.executor.lifecycle import Bound
 from hpcdist.executor.python import PythonRunner, RecordingRunner
+from hpcdist.executor.stream_order import DeviceRequest, StagedReceive, StagedSend, enqueuing, start_and_wait
 from hpcdist.graph.lower import GraphProgram
 from hpcdist.schedule.order import ExecutorAction, in_order
 from hpcdist.schedule.program import Memory, Operation, OpKind
@@ -46,6 +50,7 @@ class BoundGraph(Bound):
         tag: int = 0,
         epoch: int = 0,
         turn: Callable[[], bool] | None = None,
+        accelerator: Accelerator | None = None,
     ) -> None:
         """Bind `program` to memory and create its message requests.
 
@@ -59,6 +64,8 @@ class BoundGraph(Bound):
                 dropped.
             turn: Predicate that is polled before each user function until it returns true. If None, user functions
                 run as soon as their inputs are ready.
+            accelerator: Device that holds all buffers, or None for host memory. The graph then runs on its own stream,
+                and its messages are staged through host memory.
 
         Raises:
             GraphError: If an array is given for a buffer that is neither an input nor an output, or has the wrong
@@ -66,7 +73,8 @@ class BoundGraph(Bound):
         """
         self.program, self.epoch = program, epoch
         self._transport, self._tag = transport, tag
-        self._memory = Memory(*_slots(program, arrays or {}))
+        self._accelerator, self._stream = accelerator, accelerator.stream() if accelerator else None
+        self._memory = Memory(*_slots(program, arrays or {}, accelerator))
         self.arrays = {key: self._memory.array(argument) for key, argument in program.arrays.items()}
         self.requests: list[Request] = []
         messages = [op for op in program.operations if op.kind in (OpKind.SEND, OpKind.RECV)]
@@ -84,6 +92,9 @@ class BoundGraph(Bound):
         if turn:
             waits = Call(ExecutorAction.WAIT, request=_Turn(turn), function=partial(wait_until, turn))
             self._calls = [each for call in self._calls for each in ([waits, call] if _computes(call) else [call])]
+        if stream := self._stream:
+            work = (enqueuing(stream, call) for call in self._calls)
+            self._calls = [*work, *start_and_wait(DeviceRequest(stream.record))]
         self._runner = PythonRunner(self._calls)
         super().__init__()
 
@@ -125,6 +136,13 @@ class BoundGraph(Bound):
                 return transport.send_keyed(key, part, op.peer, tag)
             return KeyedReceive(transport, key, part, op.peer, tag)
 
+        if self._accelerator and (stream := self._stream):
+            staging, in_host = self._accelerator.pinned(memory.size, memory.dtype), bound
+            staged = StagedSend if op.kind is OpKind.SEND else StagedReceive
+
+            def bound(part: NDArray) -> Request:
+                return staged(in_host(staging[: part.size]), stream, part, staging[: part.size])
+
         if not op.counter:
             return bound(memory)
         return CountedRequest(bound, memory, self._memory.view(op.counter.start, 1), op.counter.each)
@@ -134,6 +152,7 @@ class BoundGraph(Bound):
 
         The error is raised only after the graph has finished, so that no peer is left waiting.
         """
+        counts = on_host(counts)
         wrong = np.flatnonzero((counts < 0) | (counts > op.most)).tolist()
         if wrong:
             where = f"{self.program.nodes[op.node]}, rank {self.program.rank}"
@@ -146,18 +165,25 @@ class BoundGraph(Bound):
 
     # --- running ---
 
+    def _on_own_stream(self) -> AbstractContextManager[None]:
+        return self._stream.made_current() if self._stream else nullcontext()
+
     def _begin(self) -> None:
+        if self._accelerator and self._stream:
+            self._stream.follow(self._accelerator.current().record())
         if self.requests:
             self._keys[:, 1] = self._run
 
     def _attempt(self) -> bool:
-        done = self._runner.attempt()
+        with self._on_own_stream():
+            done = self._runner.attempt()
         if done:
             self._raise_if_bad_count()
         return done
 
     def _complete(self) -> None:
-        self._runner.run()
+        with self._on_own_stream():
+            self._runner.run()
         self._raise_if_bad_count()
 
     def _forget(self) -> None:
@@ -214,7 +240,9 @@ def _wait_call(start: Call) -> Call:
     return replace(start, act=ExecutorAction.WAIT, function=partial(wait_until, start.request.test))
 
 
-def _slots(program: GraphProgram, given: Mapping[tuple[str, int], NDArray]) -> Iterator[NDArray]:
+def _slots(
+    program: GraphProgram, given: Mapping[tuple[str, int], NDArray], accelerator: Accelerator | None
+) -> Iterator[NDArray]:
     """Yield the array behind each memory region of `program`: the caller's from `given`, or a new zero-filled one."""
     provided = {}
     for key, array in given.items():
@@ -233,5 +261,8 @@ def _slots(program: GraphProgram, given: Mapping[tuple[str, int], NDArray]) -> I
             provided[place.start] = array
     start = 0
     for slot in program.slots:
+        if start not in provided and accelerator:
+            provided[start] = accelerator.empty(slot.count, slot.dtype)
+            provided[start].fill(0)
         yield provided[start] if start in provided else np.zeros(slot.count, slot.dtype)
         start += slot.count

@@ -121,21 +121,25 @@ class _Streams(NamedTuple):
         return _Work(key, stream, partial(stream.copy, target, source))
 
 
-_PREPARED: set[tuple[str, str, np.dtype]] = set()  # (device identity, operator, dtype)
+_PREPARED: set[tuple[str, str, np.dtype, bool]] = set()  # the device identity and the other arguments of `prepare`
 
 
-def prepare(accelerator: Accelerator, op: str, dtype: np.dtype) -> None:
-    """Launch the GPU kernels for `op` and `dtype` once, so that they compile, or fail, before the first collective."""
-    if (accelerator.identity, op, dtype) in _PREPARED:
+def prepare(accelerator: Accelerator, op: str, dtype: np.dtype, many: bool = False) -> None:
+    """Launch the GPU kernels for `op` and `dtype` once, so that they compile, or fail, before the first collective.
+
+    `many` adds the kernel that reduces more than two arrays.
+    """
+    if (accelerator.identity, op, dtype, many) in _PREPARED:
         return
     first, second = (idle(accelerator, 1, dtype) for _ in range(2))
     stream = accelerator.stream()
     stream.combine(op, [first], [first, second])
-    stream.combine(op, [first, second], [first, second])
+    if many:
+        stream.combine(op, [first, second], [first, second])
     if op == "avg":
         stream.average(first, first, 2)
     stream.record().wait()
-    _PREPARED.add((accelerator.identity, op, dtype))
+    _PREPARED.add((accelerator.identity, op, dtype, many))
 
 
 class DeviceRunner:

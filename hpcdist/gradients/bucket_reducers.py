@@ -213,7 +213,7 @@ class DeepCompression(CodecReducer):
         self.part, self._current_part, self._warmup, self._clip = part, part, warmup, clip
         self.velocity, self.momentum = np.zeros_like(task.values), 0.0
         self._layers = task.views()
-        self.norms = norms = np.zeros(len(self._layers), np.float32)
+        self.norms = norms = np.zeros_like(task.values, shape=len(self._layers))
         self._norms, self._stats_plan = norms, self.beside(norms)
 
     def prepare(self, step: int, momentum: float) -> None:
@@ -240,7 +240,8 @@ class DeepCompression(CodecReducer):
         if self._clip:
             norm = math.sqrt(np.vdot(self.values, self.values))
             clip(self.values, norm, self._clip / math.sqrt(self.task.comm.size))
-        self._norms[:] = [np.vdot(layer, layer) for layer in self._layers]
+        for number, layer in enumerate(self._layers):
+            self._norms[number] = np.vdot(layer, layer)
         yield self._stats_plan
         np.sqrt(self._norms, out=self._norms)  # treats the ranks' gradients as independent noise
         self.velocity *= self.momentum
@@ -271,18 +272,19 @@ class MajorityVote(BucketReducer):
 
     def __init__(self, task: BucketTask) -> None:
         self._layers = task.views()
-        self._magnitudes = np.zeros(len(self._layers), np.float32)
+        self._magnitudes = np.zeros_like(task.values, shape=len(self._layers))
         super().__init__(task, task.plan(task.values, codec=f"votes:{task.comm.size}"))
         self._stats_plan = self.beside(self._magnitudes)
 
     def steps(self) -> Iterator[Plan]:
         """Yield the two all-reduces of a signSGD step: the per-layer gradient magnitudes, then the gradient signs."""
-        self._magnitudes[:] = [np.abs(layer).mean() ** 2 if layer.size else 0 for layer in self._layers]
+        for number, layer in enumerate(self._layers):
+            self._magnitudes[number] = np.abs(layer).mean() ** 2 if layer.size else 0
         yield self._stats_plan
         self.values[...] = np.sign(self.values)  # NumPy's in-place sign is six times slower
         yield self.plan
-        for layer, magnitude in zip(self._layers, self._magnitudes, strict=True):
-            np.multiply(np.sign(layer), math.sqrt(magnitude), out=layer)
+        for layer, magnitude in zip(self._layers, np.sqrt(self._magnitudes), strict=True):
+            np.multiply(np.sign(layer), magnitude, out=layer)
 
     @property
     def plans(self) -> list[Plan]:

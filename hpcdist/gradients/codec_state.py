@@ -12,6 +12,7 @@ from collections.abc import Mapping
 import numpy as np
 
 from hpcdist.collectives import calls
+from hpcdist.device.transfers import like
 from hpcdist.gradients.bucket_reducers import Floats
 from hpcdist.gradients.reducer import Reducer
 from hpcdist.schedule.layout import part
@@ -27,7 +28,7 @@ def gather(reducer: Reducer, step: int) -> dict[str, Floats]:
     found: dict[str, Floats] = {}
     for comm, bucket, each in zip(reducer.comms, reducer.buckets, reducer.sums, strict=True):
         for name, values in each.apart.items():
-            whole = found.setdefault(name, np.zeros(len(reducer.gradient), np.float32))
+            whole = found.setdefault(name, np.zeros_like(reducer.gradient, np.float32))
             calls.allreduce(comm, values, out=whole[bucket.start : bucket.stop])
     found |= {name: values for each in reducer.sums for name, values in each.alike.items()}
     restore(reducer, step, found)
@@ -42,9 +43,9 @@ def restore(reducer: Reducer, step: int, found: Mapping[str, Floats]) -> None:
         stop = max(start, min(shard.stop, bucket.stop))
         for name, values in each.apart.items():
             values[...] = 0
-            values[start - bucket.start : stop - bucket.start] = found[name][start:stop]
+            values[start - bucket.start : stop - bucket.start] = like(values, found[name][start:stop])
         for name, values in each.alike.items():
-            values[...] = found[name]
+            values[...] = like(values, found[name])
         if coded := each.plan.coded:
             # Pipeline stages that share a tied weight must round it alike, and number their buckets differently.
             coded.codec.begin(comm.rank, number if comm is reducer.comm else bucket.start, step)

@@ -11,6 +11,7 @@ from itertools import accumulate, pairwise
 import numpy as np
 
 from hpcdist.collectives.plan import Plan
+from hpcdist.device.transfers import like
 from hpcdist.gradients.bucket_reducers import BucketReducer, BucketTask, Floats
 
 
@@ -36,8 +37,8 @@ class LowRank(BucketReducer):
             else:
                 self._whole.append(values.reshape(-1))
         heights, widths = ([matrix.shape[axis] for matrix, _ in self._matrices.values()] for axis in (0, 1))
-        left, self._left = _allocate_factors(heights, rank, sum(map(len, self._whole)))
-        right, self._right = _allocate_factors(widths, rank, 0)
+        left, self._left = _allocate_factors(task.values, heights, rank, sum(map(len, self._whole)))
+        right, self._right = _allocate_factors(task.values, widths, rank, 0)
         self._rest = left[rank * sum(heights) :]
         super().__init__(task, task.plan(left))
         self._second = self.beside(right)
@@ -51,7 +52,8 @@ class LowRank(BucketReducer):
             matrix += lost
             _renew(right)
             np.matmul(matrix, right, out=left)
-        np.concatenate([np.empty(0, np.float32), *self._whole], out=self._rest)
+        if self._whole:
+            np.concatenate(self._whole, out=self._rest)
         yield self.plan
         for (matrix, _), left, right in zip(self._matrices.values(), self._left, self._right, strict=True):
             orthogonalise(left)
@@ -81,12 +83,12 @@ class LowRank(BucketReducer):
         return {f"directions/{name}": right for name, right in zip(self._matrices, self._right, strict=True)}
 
 
-def _allocate_factors(heights: list[int], width: int, more: int) -> tuple[Floats, list[Floats]]:
-    """Allocate low-rank factor matrices in one flat buffer, so that a single all-reduce covers them all.
+def _allocate_factors(beside: Floats, heights: list[int], width: int, more: int) -> tuple[Floats, list[Floats]]:
+    """Allocate low-rank factor matrices in one flat buffer, in the same kind of memory as `beside`.
 
     Returns the buffer, which ends with `more` extra elements, and a (height, width) view for each of `heights`.
     """
-    flat_buffer = np.zeros(width * sum(heights) + more, np.float32)
+    flat_buffer = np.zeros_like(beside, shape=width * sum(heights) + more)
     ends = accumulate((height * width for height in heights), initial=0)
     return flat_buffer, [flat_buffer[start:stop].reshape(-1, width) for start, stop in pairwise(ends)]
 
@@ -98,7 +100,8 @@ def _renew(directions: Floats) -> None:
     """
     gone = ~directions.any(axis=0)
     if gone.any():
-        directions[:, gone] = np.random.default_rng(0).normal(size=directions.shape)[:, gone]
+        fresh = np.random.default_rng(0).normal(size=directions.shape).astype(np.float32)
+        np.copyto(directions, like(directions, fresh), where=gone)
 
 
 def orthogonalise(matrix: Floats) -> None:

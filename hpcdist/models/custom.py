@@ -8,7 +8,8 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from hpcdist.device import accelerator_of
+from hpcdist.device.transfers import on_host
+from hpcdist.kernels.bucket import Bucket
 from hpcdist.models.layers import Arrays, NameCallback
 from hpcdist.models.model import AwaitedArrays, Model, Number, ignore_name, views
 from hpcdist.util.user_code import seed_generators
@@ -36,7 +37,7 @@ class CustomModel(Model):
     def __init__(self, model: ArrayModel) -> None:
         super().__init__()
         self._model = model
-        self._initial = {name: _on_host(each) for name, each in model.parameters.items()}
+        self._initial = {name: on_host(each) for name, each in model.parameters.items()}
         self.shapes = {name: each.shape for name, each in self._initial.items()}
 
     def initialize(self, seed: int, elsewhere: Container[str] = ()) -> np.ndarray:
@@ -75,12 +76,18 @@ class CustomModel(Model):
         loss, found = self._model.loss_and_gradients(weights, x, y) if len(x) else (0.0, None)
         if found is not None and (shapes := {name: each.shape for name, each in found.items()}) != self.shapes:
             raise ValueError(f"loss_and_gradients returned gradients {shapes}, but the parameters are {self.shapes}")
+        is_packed = found is not None and not isinstance(gradient, np.ndarray)
+        if found is not None and is_packed:
+            _pack(gradient, [found[name] for name in self.shapes], scale * len(x))
         for name, place in reversed(views(gradient, self.shapes).items()):
-            place[...] = 0 if found is None else found[name].astype(np.float32, copy=False) * (scale * len(x))
+            if not is_packed:
+                place[...] = 0 if found is None else found[name].astype(np.float32, copy=False) * (scale * len(x))
             ready(name)
         return float(loss) * len(x), math.nan
 
 
-def _on_host(values: Any) -> np.ndarray:
-    device = accelerator_of(values)
-    return np.asarray(device.get(values) if device else values)
+def _pack(gradient: Any, tensors: list[Any], factor: float) -> None:
+    """Write GPU tensors times `factor` into the flat `gradient`, with two launches however many there are."""
+    packed = np.empty_like(gradient, np.float32)
+    Bucket([each.astype(np.float32, order="C", copy=False) for each in tensors], read_only=True).pack(packed)
+    np.multiply(packed, np.float32(factor), out=gradient)

@@ -13,6 +13,7 @@ from typing import Any, ClassVar
 import numpy as np
 
 from hpcdist.device import accelerator_of
+from hpcdist.device.transfers import on_host
 from hpcdist.optim.layers import Layer, owned
 
 BLOCK = 1 << 14  # elements per block in host memory, small enough for temporaries to stay in the cache
@@ -88,11 +89,11 @@ class Optimizer(ABC):
             array: An array laid out like the parameters, or like the optimizer state if `kept` is true.
             kept: Whether `array` is laid out like the optimizer state.
         """
-        squares = np.zeros(self._count)
+        squares = np.zeros_like(array, np.float64, shape=self._count)
         for layer in self.layers:
             for blocks in self._blocks(layer):
-                squares[layer.number] += float(np.square(array[blocks[kept]], dtype=np.float64).sum())
-        return np.sqrt(self._total(squares)).astype(np.float32)
+                squares[layer.number] += np.square(array[blocks[kept]], dtype=np.float64).sum()
+        return np.sqrt(self._total(on_host(squares))).astype(np.float32)
 
 
 def clip(gradient: Array, norm: float, most: float) -> None:

@@ -6,7 +6,8 @@ The learning rate is applied outside the velocity, so that a change of rate take
     velocity   = momentum * velocity + gradient + weight_decay * parameters
     parameters = parameters - rate * velocity
 
-Classical momentum has two bitwise identical implementations: array operations in any memory, and a fused GPU kernel.
+Classical momentum and LARS have two implementations: array operations in any memory, and fused GPU kernels. For
+momentum they are bitwise identical.
 """
 
 from __future__ import annotations
@@ -16,7 +17,9 @@ from typing import Any
 import numpy as np
 
 from hpcdist.device import accelerator_of
+from hpcdist.device.transfers import on_host
 from hpcdist.kernels.device import CUDA, Device
+from hpcdist.kernels.lars import update as lars_update
 from hpcdist.kernels.segments import Segments
 from hpcdist.kernels.sgd import update as sgd_update
 from hpcdist.optim.optimizer import Array, Optimizer
@@ -102,7 +105,6 @@ class LARS(Momentum):
         **more: Keyword arguments of `Momentum`.
 
     Attributes:
-        ratios: The value of `local` for each layer in the last step, for logging.
         slopes: Per-layer gradient norms, estimated before compression, for when gradient compression passes a modified
             gradient to `step`. If None, the norms are computed from the gradient that `step` receives.
     """
@@ -111,15 +113,31 @@ class LARS(Momentum):
         super().__init__(*rest, **more)
         self.trust = trust
         self.slopes: Array | None = None
-        self.ratios = np.ones(0, np.float32)
+        self._ratios: Array = np.ones(0, np.float32)
+        if self._on:
+            self._plain = self._on.put(np.array([layer.plain for layer in self.layers], bool))
+            self._ratios = self._on.zeros(len(self.layers), np.float32)
+
+    @property
+    def ratios(self) -> Array:
+        """The value of `local` for each layer in the last step, for logging."""
+        return on_host(self._ratios)
 
     def step(self, gradient: Array, rate: float, momentum: float | None = None) -> None:
         """Apply one LARS update with global learning rate `rate`. `momentum`, if given, applies to this step."""
         self.steps += 1
         momentum = self.momentum if momentum is None else momentum
-        self.ratios = self._local(gradient)
+        if self._on:
+            arrays = self.parameters, self.kept["velocity"], gradient
+            factors: Any = {"rate": rate, "trust": self.trust, "momentum": momentum, "decay": self.weight_decay}
+            norms = None if self.slopes is None else self._on.put(self.slopes)
+            lars_update(
+                *arrays, self._segments, **factors, plain=self._plain, norms=norms, ratios=self._ratios, on=self._on
+            )
+            return
+        self._ratios = self._local(gradient)
         for layer in self.layers:
-            own = rate if layer.plain else rate * float(self.ratios[layer.number])
+            own = rate if layer.plain else rate * float(self._ratios[layer.number])
             for block, kept in self._blocks(layer):
                 w, g, v = self.parameters[block], gradient[block], self.kept["velocity"][kept]
                 v *= momentum
@@ -127,7 +145,7 @@ class LARS(Momentum):
                 w -= v
 
     def _local(self, gradient: Array) -> Array:
-        w, g = self.norms(self.parameters), self.norms(gradient) if self.slopes is None else self.slopes
+        w, g = self.norms(self.parameters), self.norms(gradient) if self.slopes is None else on_host(self.slopes)
         with np.errstate(all="ignore"):
             return np.where((w > 0) & (g > 0), self.trust * w / (g + self.weight_decay * w), 1.0)
 

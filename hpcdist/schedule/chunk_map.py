@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from hpcdist.schedule.ir import Schedule
 
@@ -14,7 +14,8 @@ class ChunkMap:
     Collectives such as all-to-all also have a separate input array, of `input_count` elements. Its chunks are addressed
     as if it followed the buffer.
 
-    Chunks have near-equal sizes, unless `starts` gives the offset of each chunk of the buffer.
+    Chunks have near-equal sizes, unless `starts` gives the offset of each chunk of the buffer, and `input_starts` of
+    each chunk of the input.
     """
 
     chunks: int
@@ -22,6 +23,7 @@ class ChunkMap:
     input_chunks: int = 0
     input_count: int = 0
     starts: tuple[int, ...] | None = None
+    input_starts: tuple[int, ...] | None = field(default=None, kw_only=True)
 
     @classmethod
     def near_equal(cls, schedule: Schedule, count: int, input_count: int = 0) -> ChunkMap:
@@ -48,6 +50,8 @@ class ChunkMap:
         """Return the element offset of `chunk`. A separate input array is addressed as if it followed the buffer."""
         if self.starts and chunk < self.chunks:
             return self.starts[chunk]
+        if self.input_starts and chunk >= self.chunks:
+            return self.count + self.input_starts[chunk - self.chunks]
         if chunk <= self.chunks:
             return self.count * chunk // self.chunks
         return self.count + self.input_count * (chunk - self.chunks) // self.input_chunks

@@ -80,15 +80,13 @@ _SYNCHRONOUS_ONLY = (
 )
 
 EXCLUSIONS = (
-    Exclusion(Feature("codec"), (*_all("split", "device", "ep"), _EXPERTS)),
+    Exclusion(Feature("codec"), (*_all("split", "ep"), _EXPERTS)),
     Exclusion(Feature("split"), (_except("algorithm", *PHASED),), f"use one of auto, {', '.join(PHASED)}"),
-    Exclusion(Feature("device"), _MODEL_PARALLEL, "use --device cpu"),
     Exclusion(Feature("shadow"), (*_all("split", "codec", "checkpoint_budget", "checkpoint_mtbf"), *_MODEL_PARALLEL)),
     Exclusion(
         Feature("shadow"), (_except("algorithm", *SCATTER_REDUCE),), f"use one of auto, {', '.join(SCATTER_REDUCE)}"
     ),
     Exclusion(_only("policy", NOISE_SCALE_POLICY), _MODEL_PARALLEL, "choose another schedule"),
-    Exclusion(_only("precision", "bfloat16"), _all("device"), "use float16 or float32"),
     Exclusion(Feature("preset", applies=lambda config: config.preset in PRESETS), _SYNCHRONOUS_ONLY),
     Exclusion(Feature("checkpoint_budget"), _all("checkpoint_every")),
     Exclusion(Feature("checkpoint_mtbf"), _all("checkpoint_every")),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from mpi4py import MPI
 
 from hpcdist.data.dataset import Dataset
+from hpcdist.device.kinds import Device
 from hpcdist.parallel.mesh import Mesh
 from hpcdist.parallel.pipeline.order import Order
 from hpcdist.train.config import Config
@@ -21,8 +22,15 @@ class MeshTrainer(Trainer):
     """
 
     def __init__(
-        self, comm: MPI.Intracomm, config: Config, data: Dataset, execution: Execution, mesh: Mesh, order: Order
+        self,
+        comm: MPI.Intracomm,
+        config: Config,
+        data: Dataset,
+        execution: Execution,
+        mesh: Mesh,
+        order: Order,
+        device: Device | None = None,
     ) -> None:
         strategy = ModelParallel(comm, config, data, mesh, order)
-        super().__init__(comm, config, strategy.model, data, execution, strategy=strategy)
+        super().__init__(comm, config, strategy.model, data, execution, device, strategy)
         self.mesh, self.pipeline = mesh, strategy.pipeline

@@ -1,12 +1,13 @@
 """The strategy for pipeline and expert parallelism, combined with data parallelism.
 
 Every rank has parameter and gradient buffers of the full model's size, but writes only to its own layers. The operating
-system does not allocate untouched pages, so a rank needs memory only for those layers.
+system does not allocate untouched pages, so a rank needs host memory only for those layers. A GPU holds all of them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
+from functools import reduce
 from math import fsum
 from typing import Any
 
@@ -85,8 +86,8 @@ class ModelParallel(DataParallel):
     def allocate(
         self, device: Device, algorithm: str, wanted: Sequence[tuple[int, DTypeLike]]
     ) -> tuple[list[Any], str]:
-        """Allocate private buffers, whose pages cost nothing until they are written."""
-        return [np.zeros(*each) for each in wanted], ""
+        """Allocate private buffers, whose pages cost nothing in host memory until they are written."""
+        return [device.put(np.zeros(*each)) for each in wanted], ""
 
     def groups(self, layers: Sequence[Layer], itemsize: float) -> list[Group]:
         """Return this rank's gradient buckets for the current placement of the experts. Collective."""
@@ -139,7 +140,7 @@ class ModelParallel(DataParallel):
         places = views(buffers.gradient, self.model.shapes)
 
         def hand_over(name: str) -> None:
-            places[name][...] = np.sum(self._gradients[name], axis=0)
+            places[name][...] = reduce(np.add, self._gradients[name])
             for gradient in self._gradients[name]:
                 gradient[...] = 0
             buffers.ready(name)
@@ -166,7 +167,7 @@ class ModelParallel(DataParallel):
             right.append(correct)
             return float(total), delta * scale
 
-        return fsum(run(lambda number: batches[number][0], loss).values()), float(sum(right))
+        return fsum(run(lambda number: batches[number][0], loss).values()), fsum(map(float, right))
 
     def test(self, parameters: np.ndarray, need: NameCallback, x: np.ndarray, y: np.ndarray) -> tuple[float, float]:
         """Run this rank's test samples through the pipeline. Return its loss sum and correct predictions."""

@@ -238,7 +238,7 @@ def prepare(comm: MPI.Intracomm, start: resume.Start, data: Dataset) -> Trainer:
         resume.keep_sample_order(data, start.checkpoint)
     if config.meshed:
         mesh = on_all(comm, lambda: Mesh.of(comm.size, comm.rank, config.pp, config.ep, config.dp))
-        trainer: Trainer = MeshTrainer(comm, config, data, how, mesh, on_all(comm, lambda: order_of(config)))
+        trainer: Trainer = MeshTrainer(comm, config, data, how, mesh, on_all(comm, lambda: order_of(config)), device)
     else:
         model = on_all(comm, lambda: model_of(config, data))
         on_all(comm, lambda: check_model_fits(model, data))

@@ -94,7 +94,7 @@ def load_codec(trainer: Holder, arrays: Mapping[str, Any]) -> None:
     found = dict(arrays)
     for name, shard in arrays.items():
         if isinstance(shard, Shard):
-            found[name] = np.zeros(shard.shape, shard.dtype)
+            found[name] = np.zeros_like(shard.values, shape=shard.shape)
             for start, stop, values in shard.parts():
                 found[name].reshape(-1)[start:stop] = values
     codec_state.restore(trainer.reducer, trainer.done, found)

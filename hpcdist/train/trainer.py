@@ -37,7 +37,7 @@ from hpcdist.optim.layers import layers_of
 from hpcdist.optim.noise import NoiseScale
 from hpcdist.optim.optimizer import clip, norm_of
 from hpcdist.optim.policy import GROWTHS, NOISE_SCALE_POLICY, StepParams
-from hpcdist.optim.precision import TYPES, LossScale
+from hpcdist.optim.precision import TYPES, LossScale, unscale_into
 from hpcdist.optim.sgd import LARS, Momentum
 from hpcdist.parallel.experts.model import MixtureOfExperts
 from hpcdist.simulate.timeline import COMPUTES, WAITS
@@ -371,9 +371,9 @@ class Trainer:
         """Return the gradient norm of each layer, if the codec's result does not show it."""
         if self.reducer.sums[0].norms is None:
             return None
-        norms = np.zeros(len(self.layers), np.float32)
+        norms = np.zeros_like(self.parameters, shape=len(self.layers))
         for bucket, each in zip(self.reducer.buckets, self.reducer.sums, strict=True):
-            norms[[layer.number for layer in bucket.layers]] = each.norms
+            norms[bucket.layers[0].number : bucket.layers[-1].number + 1] = each.norms
         return norms
 
     def _place_experts(self, placement: list[list[int]]) -> None:
@@ -444,8 +444,9 @@ class Trainer:
         """
         for start, stop in [] if self.config.codec else self.reducer.own_ranges:
             if self.loss_scale:
-                self.mean[start:stop] = self.gradient[start:stop]
-            self.mean[start:stop] *= self._factor
+                unscale_into(self.mean[start:stop], self.gradient[start:stop], self._factor)
+            else:
+                self.mean[start:stop] *= self._factor
         if not (self.loss_scale or self.config.clip or self.noise):
             return math.nan
         norm = norm_of(self.optimizer.norms(self.mean))

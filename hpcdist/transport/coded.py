@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from itertools import accumulate, pairwise
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 
 from hpcdist.codecs import Codec
 from hpcdist.transport import Request, Transport
@@ -36,11 +36,23 @@ class CodedTransport:
     def __init__(self, transport: Transport, codec: Codec, starts: Sequence[int]) -> None:
         self.rank, self.size = transport.rank, transport.size
         self.transport, self.codec, self.starts = transport, codec, np.unique(starts)
-        self.kept = np.zeros(starts[-1], np.float32)
-        self.sent = np.zeros(starts[-1], bool)  # elements covered by an earlier send
+        self.kept = self.zeros(starts[-1], np.float32)
+        self.sent = self.zeros(starts[-1], bool)  # elements covered by an earlier send
         self.payload = 0
         self.results: dict[tuple[int, int], NDArray[np.uint8]] = {}  # (offset, length) -> encoded bytes as received
         codec.begin(self.rank)  # a different seed per rank, for independent stochastic rounding
+
+    def zeros(self, count: int, dtype: DTypeLike) -> NDArray:
+        """Allocate an array of zeros in the kind of memory that holds the buffer."""
+        return np.zeros(count, dtype)
+
+    def sending(self, message: NDArray, peer: int, tag: int, encode: Callable[[], None]) -> Request:
+        """Create a persistent send of `message`, which `encode` fills at each start."""
+        return _Coded(self.transport.send(message, peer, tag), before=encode)
+
+    def receiving(self, message: NDArray, peer: int, tag: int, decode: Callable[[], None]) -> Request:
+        """Create a persistent receive into `message`, which calls `decode` on completion."""
+        return _Coded(self.transport.receive(message, peer, tag), after=decode)
 
     def at(self, start: int, result: bool = False) -> CodedView:
         """Return a view of this transport for messages that begin at element `start` of the buffer.
@@ -81,7 +93,7 @@ class CodedView:
         inside = self.coded.starts[(self.coded.starts > self.start) & (self.coded.starts < end)]
         cuts = [0, *(inside - self.start).tolist(), memory.size]
         ends = [0, *accumulate(codec.nbytes(after - before) for before, after in pairwise(cuts))]
-        message = np.empty(ends[-1], np.uint8)
+        message = self.coded.zeros(ends[-1], np.uint8)
         parts = zip(pairwise(cuts), pairwise(ends), strict=True)
         return message, [(memory[slice(*here)], message[slice(*there)]) for here, there in parts]
 
@@ -106,8 +118,8 @@ class CodedView:
 
         def encode_with_feedback() -> None:
             if again:
-                memory[fresh] += kept[fresh]
-                kept[fresh] = 0
+                np.copyto(memory, memory + kept, where=fresh)
+                np.copyto(kept, 0, where=fresh)
                 np.add(kept, memory, out=kept)
             else:
                 np.add(memory, kept, out=memory)
@@ -120,10 +132,9 @@ class CodedView:
                 part[...] = encoded
 
         if len(received) == len(pieces):
-            return _Coded(coded.transport.send(message, peer, tag), before=forward)
+            return coded.sending(message, peer, tag, forward)
         coded.sent[place] = True
-        before = encode_with_feedback if codec.feedback else encode
-        return _Coded(coded.transport.send(message, peer, tag), before=before)
+        return coded.sending(message, peer, tag, encode_with_feedback if codec.feedback else encode)
 
     def receive(self, memory: NDArray, peer: int, tag: int) -> Request:
         """Create a persistent receive that decodes into `memory` on completion."""
@@ -136,7 +147,7 @@ class CodedView:
             for values, part in pieces:
                 self.coded.codec.decode(part, values)
 
-        return _Coded(self.coded.transport.receive(message, peer, tag), after=decode)
+        return self.coded.receiving(message, peer, tag, decode)
 
 
 class _Coded:

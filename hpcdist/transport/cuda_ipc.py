@@ -60,8 +60,12 @@ class PeerMemory:
 class IpcTransport:
     """A transport for device buffers between the ranks of one node. The constructor is not collective."""
 
-    def __init__(self, transport: MpiTransport, accelerator: Accelerator) -> None:
-        """Use the MPI `transport` for IPC handles and acknowledgements. Local buffers must be on `accelerator`."""
+    def __init__(self, transport: MpiTransport, accelerator: Accelerator, exported: list[object] | None = None) -> None:
+        """Use the MPI `transport` for IPC handles and acknowledgements. Local buffers must be on `accelerator`.
+
+        Each array that other ranks will map is appended to `exported`.
+        """
+        self._exported = [] if exported is None else exported
         self.rank, self.size = transport.rank, transport.size
         self._transport, self._accelerator = transport, accelerator
         self._stream = accelerator.stream()
@@ -69,6 +73,7 @@ class IpcTransport:
 
     def send(self, memory: DeviceArray, peer: int, tag: int) -> _Send:
         """Create a persistent send of the device array `memory` to rank `peer`."""
+        self._exported.append(memory)
         token = packed(self._accelerator.share(memory))
         return _Send(self._transport, token, memory, peer, tag)
 

@@ -9,16 +9,21 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist.compat.deprecation import Renamed
+from hpcdist.device import accelerator_of, current_gpu
+from hpcdist.device.transfers import on_host
 from hpcdist.kernels.reduce import DTYPES
 from hpcdist.mpi.failures import has_ended, is_failure, unless_lost
 from hpcdist.util.backoff import wait_until
 
 HEAD = 16  # header length in int64 words: ID, dtype index, number of dimensions, shape
+ON_DEVICE = 1 << 8  # added to the dtype index
 _TYPES = [*DTYPES.values(), *map(np.dtype, "?bBhHILFD")]
 
 
 class Mailbox:
     """Sends and receives numbered arrays over a dedicated communicator.
+
+    A device array is sent through host memory, and is taken as an array on the receiver's current GPU.
 
     Several threads may send, but only one may poll for incoming arrays with `poll`.
     """
@@ -26,6 +31,7 @@ class Mailbox:
     def __init__(self, comm: MPI.Intracomm) -> None:
         self.comm = comm
         self._arrived: dict[int, NDArray] = {}
+        self._for_device: set[int] = set()
         self._incoming: list[tuple[MPI.Request, NDArray[np.uint8]]] = []
         self._sent: list[tuple[MPI.Request, NDArray[np.uint8]]] = []
         self._sending = Lock()
@@ -65,7 +71,9 @@ class Mailbox:
 
     def put(self, message: NDArray[np.uint8]) -> None:
         """Deliver a serialized array (see `packed`) that did not arrive through this communicator."""
-        number, array = _unpack(message)
+        number, array, is_for_device = _unpack(message)
+        if is_for_device:
+            self._for_device.add(number)
         self._arrived[number] = array
 
     def _next(self, status: MPI.Status) -> MPI.Message | None:
@@ -84,6 +92,9 @@ class Mailbox:
 
     def take(self, number: int) -> NDArray:
         """Remove and return the array with ID `number`, which must have arrived."""
+        if number in self._for_device:
+            self._for_device.remove(number)
+            return current_gpu().put(self._arrived.pop(number))
         return self._arrived.pop(number)
 
     def settle(self) -> None:
@@ -95,13 +106,13 @@ class Mailbox:
 def packed(array: NDArray, number: int) -> NDArray[np.uint8]:
     """Serialize an array and its ID into a message."""
     message = np.empty(HEAD * 8 + array.nbytes, np.uint8)
-    head = number, _TYPES.index(array.dtype), array.ndim, *array.shape
+    head = number, _TYPES.index(array.dtype) + ON_DEVICE * bool(accelerator_of(array)), array.ndim, *array.shape
     message[: HEAD * 8].view(np.int64)[: len(head)] = head
-    message[HEAD * 8 :].view(array.dtype).reshape(array.shape)[...] = array
+    message[HEAD * 8 :].view(array.dtype).reshape(array.shape)[...] = on_host(array)
     return message
 
 
-def _unpack(message: NDArray[np.uint8]) -> tuple[int, NDArray]:
-    """Deserialize a message into its ID and array."""
+def _unpack(message: NDArray[np.uint8]) -> tuple[int, NDArray, bool]:
+    """Deserialize a message into its ID, its array, and whether that was on a device."""
     number, place, axes, *lengths = message[: HEAD * 8].view(np.int64).tolist()
-    return number, message[HEAD * 8 :].view(_TYPES[place]).reshape(lengths[:axes])
+    return number, message[HEAD * 8 :].view(_TYPES[place % ON_DEVICE]).reshape(lengths[:axes]), place >= ON_DEVICE

@@ -54,6 +54,8 @@ class MpiTransport:
         self.on_free: list[Callable[[], object]] = []
         self.home: Any = None  # the SharedMemoryPool, created on first use
         self.free_tags: list[int] = []
+        # Device arrays that other ranks may have mapped. They must not be freed before all ranks are done with the tag.
+        self.exported: dict[int, list[object]] = {}
         self.dropped: set[int] = set()  # tags of plans that were garbage-collected on this rank
         self._next_tag = 0
         highest = int(MPI.COMM_WORLD.Get_attr(MPI.TAG_UB) or 32767)  # Open MPI sets this on COMM_WORLD only
@@ -138,6 +140,7 @@ class MpiTransport:
     def return_tag(self, tag: int) -> None:
         """Release a tag for reuse, after all ranks have closed its plan."""
         self.free_tags.append(tag)
+        self.exported.pop(tag, None)
 
     def take_back(self, dropped: Sequence[Collection[int]]) -> None:
         """Reclaim the tags of plans that every rank has garbage-collected.
@@ -146,6 +149,7 @@ class MpiTransport:
         """
         by_all = set(self.dropped).intersection(*dropped)
         self.dropped -= by_all
+        self.exported = {tag: arrays for tag, arrays in self.exported.items() if tag not in by_all}
         self.free_tags[:0] = sorted(by_all)  # insert at the front: `coming_tag` may already be reserved
         if self.home is not None:
             self.home.forget_bounce_buffers(by_all)

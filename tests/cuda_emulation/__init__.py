@@ -45,7 +45,9 @@ def counters():
     bytes_to_host, bytes_to_device, and freed_while_mapped (by another process). Current values: device_bytes,
     pinned_bytes, and contexts (one bit per GPU).
     """
-    return Counter({name: int(value) for name, value in map(str.split, _library().emulation_counters().decode().splitlines())})
+    return Counter(
+        {name: int(value) for name, value in map(str.split, _library().emulation_counters().decode().splitlines())}
+    )
 
 
 @contextmanager

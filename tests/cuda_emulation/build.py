@@ -98,7 +98,11 @@ def main():
     runtime, blas, rest = compiling.result(), parts.pop("blas").result(), [each.result() for each in parts.values()]
     driver = link("libcuda.so.1", *rest, write_stubs(cuda_symbols(runtime) - cuda_symbols("--defined-only", *rest)))
     missing = cuda_symbols("-D", CUBLAS) - cuda_symbols(blas)
-    libraries = [driver, link("libcublas.so.13", blas, write_stubs(missing), driver), link("libcublasLt.so.13", "-xc", os.devnull)]
+    libraries = [
+        driver,
+        link("libcublas.so.13", blas, write_stubs(missing), driver),
+        link("libcublasLt.so.13", "-xc", os.devnull),
+    ]
     RUNTIME.unlink()
     run(*COMPILE, runtime, driver, f"-Wl,-rpath={BUILT}", "-o", RUNTIME)
     loads = "; ".join(f"ctypes.CDLL({str(each)!r})" for each in libraries)

@@ -1,5 +1,6 @@
 """Run the shared collective test cases on GPUs. For several ranks: `hpcdist run -n 4 -- pytest --with-mpi`."""
 
+import gpus  # noqa: F401 - skips this module without a GPU
 import pytest
 from collective_cases import *  # noqa: F403
 from device_cases import *  # noqa: F403

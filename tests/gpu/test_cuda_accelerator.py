@@ -5,50 +5,27 @@ import multiprocessing
 import os
 import threading
 import time
+from dataclasses import replace
 
 import numpy as np
 import pytest
-from buffers import bits, special
+from buffers import bits, bits_of_numbers, special
+from gpus import cupy, slow
 
-from hpcdist.device import Share, accelerator_of, problem_with
-from hpcdist.device.cuda import accelerator
+from hpcdist.device import Share, accelerator_of, driver, problem_with
+from hpcdist.device.cuda import accelerator, identity
+from hpcdist.device.ipc_handles import IpcAllocation
 from hpcdist.doctor.aware import singleton_environment
 from hpcdist.kernels import combine
 from hpcdist.kernels.average import averaged
-from hpcdist.kernels.device import cupy_with_gpu
 from hpcdist.kernels.reduce import DTYPES, OPS
-
-LONG = 1 << 28  # clock cycles: about 0.15 s, so that the host runs far ahead of the device
-SLOW = """
-extern "C" __global__ void wait(long long cycles) {
-    long long begin = clock64();
-    while (clock64() - begin < cycles) {}
-}
-"""
-
-
-@pytest.fixture(scope="session")
-def cupy(gpu):
-    return cupy_with_gpu()
-
-
-@pytest.fixture(scope="session")
-def slow(gpu, cupy):
-    """Return a function that submits a long-running kernel to a stream."""
-    kernel = cupy.RawKernel(SLOW, "wait")
-
-    def submit(stream, cycles=LONG):
-        with stream.raw:
-            kernel((1,), (1,), (np.int64(cycles),))
-
-    submit(gpu.stream(), 1)  # compiles it
-    return submit
 
 
 def numbers(dtype, count=1000, seed=0):
     if DTYPES[dtype].kind == "i":
         return np.random.default_rng(seed).integers(-1000, 1000, count).astype(DTYPES[dtype])
-    return special(1, count, dtype, seed)[0]
+    with np.errstate(invalid="ignore"):  # casting a signalling NaN warns
+        return special(1, count, dtype, seed)[0]
 
 
 # ---- arrays
@@ -65,21 +42,23 @@ def test_put_and_get_round_trip(gpu, dtype):
     np.testing.assert_array_equal(bits(gpu.get(there)), bits(values))
 
 
-def test_a_device_has_one_identity_in_all_processes(gpu, cupy):
+def test_a_device_has_one_identity_in_all_processes(gpu):
     assert gpu.identity.startswith(cupy.cuda.Device(gpu.number).pci_bus_id)
     assert gpu.unreachable(gpu.identity) is None
 
 
-def test_invalid_arrays_are_rejected(gpu, cupy):
+def test_invalid_arrays_are_rejected(gpu):
     x = cupy.zeros((4, 6), cupy.float32)
     assert "is not contiguous" in problem_with("x", x[:, ::2], True)
-    assert "has dtype complex64" in problem_with("x", cupy.zeros(3, cupy.complex64), True)
+    if cupy.cuda.runtime.getDeviceCount() > 1:
+        with cupy.cuda.Device((gpu.number + 1) % cupy.cuda.runtime.getDeviceCount()):
+            assert f"call cupy.cuda.Device({gpu.number}).use() first" in problem_with("x", x, True)
     assert "is a Other" in problem_with("x", x.view(type=type("Other", (cupy.ndarray,), {})), True)
 
 
-def test_buffers_are_ipc_shareable_regardless_of_the_cupy_allocator(gpu, cupy):
+def test_buffers_are_ipc_shareable_regardless_of_the_cupy_allocator(gpu):
     before = cupy.cuda.get_allocator()
-    cupy.cuda.set_allocator(cupy.cuda.MemoryAsyncPool().malloc)
+    cupy.cuda.set_allocator(cupy.cuda.malloc_async)
     try:
         assert gpu.unshareable(gpu.empty(100, np.float32)) is None
         assert "stream-ordered pool" in gpu.unshareable(cupy.zeros(100, cupy.float32))
@@ -90,7 +69,7 @@ def test_buffers_are_ipc_shareable_regardless_of_the_cupy_allocator(gpu, cupy):
 # ---- stream ordering
 
 
-def test_event_completes_only_after_earlier_work(gpu, slow):
+def test_event_completes_only_after_earlier_work(gpu):
     stream = gpu.stream()
     slow(stream)
     event = stream.record()
@@ -99,7 +78,7 @@ def test_event_completes_only_after_earlier_work(gpu, slow):
     assert event.done()
 
 
-def test_streams_do_not_synchronize_implicitly(gpu, slow):
+def test_streams_do_not_synchronize_implicitly(gpu):
     slow(gpu.current())
     late = gpu.current().record()
     stream = gpu.stream()
@@ -109,7 +88,7 @@ def test_streams_do_not_synchronize_implicitly(gpu, slow):
 
 
 @pytest.mark.parametrize("producer", ["current", "other"])
-def test_copy_that_follows_a_slow_kernel_sees_its_result(gpu, cupy, slow, producer):
+def test_copy_that_follows_a_slow_kernel_sees_its_result(gpu, producer):
     x, back = gpu.put(np.zeros(1000, np.float32)), gpu.pinned(1000, np.float32)
     back[...] = -1
     first, second = gpu.current() if producer == "current" else gpu.stream(), gpu.stream()
@@ -127,7 +106,7 @@ def test_copy_that_follows_a_slow_kernel_sees_its_result(gpu, cupy, slow, produc
     assert (back == 1).all()
 
 
-def test_copies_are_asynchronous(gpu, slow):
+def test_copies_are_asynchronous(gpu):
     stream, there = gpu.stream(), gpu.empty(1 << 22, np.float32)
     host = gpu.pinned(1 << 22, np.float32)
     slow(stream)
@@ -153,7 +132,7 @@ def test_work_can_be_submitted_from_another_thread(gpu):
     np.testing.assert_array_equal(gpu.get(target), 3 * np.arange(100.0))
 
 
-def test_current_stream_is_the_current_cupy_stream(gpu, cupy):
+def test_current_stream_is_the_current_cupy_stream(gpu):
     assert gpu.current().raw == cupy.cuda.get_current_stream()
     with cupy.cuda.Stream(non_blocking=True) as mine:
         assert gpu.current().raw.ptr == mine.ptr
@@ -204,7 +183,7 @@ def test_combine_matches_the_numpy_reference_bitwise(gpu, dtype, targets, source
         stream.record().wait()
         wanted = combine.combined("sum" if op == "avg" else op, rows)
         for array in into:
-            np.testing.assert_array_equal(bits(gpu.get(array)), bits(wanted))
+            np.testing.assert_array_equal(bits_of_numbers(gpu.get(array)), bits_of_numbers(wanted))
 
 
 @pytest.mark.parametrize("dtype", [name for name, dtype in DTYPES.items() if dtype.kind != "i"])
@@ -215,10 +194,10 @@ def test_average_matches_the_numpy_reference_bitwise(gpu, dtype, size):
     stream = gpu.stream()
     stream.average(there, there, size)
     stream.record().wait()
-    np.testing.assert_array_equal(bits(gpu.get(there)), bits(averaged(total, size, total.dtype)))
+    np.testing.assert_array_equal(bits_of_numbers(gpu.get(there)), bits_of_numbers(averaged(total, size, total.dtype)))
 
 
-def test_kernel_launch_does_not_copy_a_pointer_table(gpu, slow):
+def test_kernel_launch_does_not_copy_a_pointer_table(gpu):
     """A launch that copied a pointer table would block on the stream, or on a copy in it."""
     stream, arrays = gpu.stream(), [gpu.put(np.ones(8, np.float32)) for _ in range(3)]
     stream.combine("sum", arrays, arrays)  # compiles it
@@ -291,7 +270,7 @@ def test_another_process_reads_and_writes_this_memory(gpu, other):
 
 
 @pytest.mark.limit(300)
-def test_memory_reallocated_at_the_same_address_is_reopened(gpu, cupy, other):
+def test_memory_reallocated_at_the_same_address_is_reopened(gpu, other):
     for turn in range(5):
         memory = cupy.cuda.Memory(1 << 22)  # its own cudaMalloc, mostly at the same address
         array = cupy.ndarray((1 << 20,), np.float32, cupy.cuda.MemoryPointer(memory, 0))
@@ -325,10 +304,81 @@ def test_empty_array_can_be_shared_and_opened(gpu):
 
 
 @pytest.mark.parametrize("kind", ["malloc_async", "malloc_managed"])
-def test_memory_that_ipc_cannot_share_is_refused(gpu, cupy, kind):
+def test_memory_that_ipc_cannot_share_is_refused(gpu, kind):
     memory = getattr(cupy.cuda, kind)(1024)
     array = cupy.ndarray((256,), np.float32, memory)
     text = {"malloc_async": "it is memory of a stream-ordered pool", "malloc_managed": "it is managed memory"}[kind]
     assert gpu.unshareable(array).startswith(text)
     with pytest.raises(ValueError, match=text):
         gpu.share(array)
+
+
+def test_invalid_copies_are_rejected(gpu):
+    stream, there = gpu.stream(), gpu.empty(8, np.float32)
+    for target, source, text in (
+        (there, there[:4], "must have the same size, got 16 and 32 bytes"),
+        (there[:4], there[::2], r"source of shape \(4,\) is not contiguous"),
+        (there, np.zeros(8, np.float32), "source is in host memory that is not page-locked; allocate it with pinned()"),
+        (np.zeros(8, np.float32), there, "target is in host memory that is not page-locked"),
+    ):
+        with pytest.raises(ValueError, match=text):
+            stream.copy(target, source)
+
+
+def test_invalid_combine_arguments_are_rejected(gpu):
+    x, stream = gpu.empty(8, np.float32), gpu.stream()
+    for targets, sources, text in (
+        ([x], [x, x[:4]], r"same size and dtype, got \[\(4, 'float32'\), \(8, 'float32'\)\]"),
+        ([x], [x, gpu.empty(8, np.int32)], "int32"),
+        ([x], [], "there are 0 sources; a kernel takes from 1 to 64"),
+        ([x], [x] * 65, "there are 65 sources; a kernel takes from 1 to 64"),
+        ([], [], "same size and dtype"),
+        ([x], [x, np.zeros(8, np.float32)], r"sources\[1\] is in host memory that is not page-locked"),
+    ):
+        with pytest.raises(ValueError, match=text):
+            stream.combine("sum", targets, sources)
+    with pytest.raises(ValueError, match="no kernel for 'mean'"):
+        stream.combine("mean", [x], [x, x])
+
+
+def foreign(gpu, **changes):
+    """Return a handle that looks as if another process had shared it."""
+    share = gpu.share(gpu.put(np.arange(7.0)))
+    theirs = replace(IpcAllocation.unpack(share.allocation), process=b"another process.", **changes)
+    return replace(share, allocation=theirs.pack())
+
+
+def test_failed_ipc_open_reports_the_reason(gpu):
+    with pytest.raises(ValueError, match="55 bytes is not a multiple of the item size, 8"):
+        gpu.opened(replace(foreign(gpu), nbytes=55), np.float64)
+    with pytest.raises(ValueError, match=r"IPC handle must have at least \d+ bytes, got 5"):
+        gpu.opened(replace(foreign(gpu), allocation=b"never"), np.float64)
+    with pytest.raises(RuntimeError, match=r"cannot open memory of another process .* With --gpus-per-task"):
+        gpu.opened(foreign(gpu), np.float64)
+
+
+def test_already_mapped_error_is_retried_once(gpu, monkeypatch):
+    tries = []
+
+    def refuse(handle):
+        tries.append(handle)
+        raise cupy.cuda.runtime.CUDARuntimeError(208)
+
+    monkeypatch.setattr(cupy.cuda.runtime, "ipcOpenMemHandle", refuse)
+    with pytest.raises(RuntimeError, match="cudaErrorAlreadyMapped"):
+        gpu.opened(foreign(gpu), np.float64)
+    assert len(tries) == 2
+
+
+def test_peer_access_is_checked_before_opening_memory_of_another_gpu(gpu, monkeypatch):
+    other = next((each for each in gpu.visible if each != gpu.identity), None) or pytest.skip("needs two GPUs")
+    monkeypatch.setattr(cupy.cuda.runtime, "deviceCanAccessPeer", lambda *gpus: 0)
+    with pytest.raises(RuntimeError, match=f"cannot read the memory of GPU {other}; `nvidia-smi"):
+        gpu.opened(foreign(gpu, device=other), np.float64)
+    assert gpu.unreachable("0000:FF:00.0") is None  # not visible to this process
+
+
+def test_identity_of_a_mig_instance_includes_its_uuid(gpu, monkeypatch):
+    monkeypatch.setattr(cupy.cuda.runtime, "getDeviceProperties", lambda number: {"name": b"NVIDIA A100 MIG 3g.20gb"})
+    monkeypatch.setattr(driver, "unique_name", lambda number: f"uuid-{number}")
+    assert identity(cupy, 0) == f"{cupy.cuda.Device(0).pci_bus_id}/uuid-0"

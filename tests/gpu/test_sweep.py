@@ -34,6 +34,7 @@ def test_every_algorithm_is_correct_on_every_path(gpu, dtype, op):
 
 
 @pytest.mark.limit(600)
+@pytest.mark.filterwarnings("ignore:.*NCCL:UserWarning")
 def test_benchmark_results_are_correct_and_respect_the_time_lower_bound(gpu):
     found = ResultCollector(WORLD, None, Part(), gpu)
     work(found, (4096, 1 << 24), ("ring", SHARED), ALL_PATHS, LEAST, 0.1)

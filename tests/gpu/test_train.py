@@ -1,44 +1,80 @@
 """Training on GPUs, on one rank or on several: `hpcdist run -n 2 -- pytest --with-mpi tests/gpu/test_train.py`."""
 
-import numpy as np
+import gpus
 import pytest
-from mpi4py import MPI
 from train_cases import *  # noqa: F403
+from train_cases import BRIEF, COMM
+from training import close, losses, train
 
-import hpcdist
-from hpcdist.device.kinds import by_name
-from hpcdist.device.paths import AWARE, PEER, STAGED
-from hpcdist.errors import ArgumentError
-from hpcdist.kernels.device import cupy_with_gpu
+from hpcdist.checkpoint import committed, inspect
+from hpcdist.device import cuda_aware
+from hpcdist.gradients.methods import METHODS
 
 pytestmark = [pytest.mark.mpi, pytest.mark.digits]
 
+# Rounding can change a quantized value, an entry that is selected, or an expert. Later losses then differ by more.
+ROUNDING, DISCRETE = 2e-5, 5e-3
+STOCHASTIC = ("qsgd", "terngrad")  # the GPU has its own random numbers
+EXPERTS = {"model": "moe", "ep": 2, "batch": 300}
+TECHNIQUES = {
+    "lars": ({"optimizer": "lars"}, ROUNDING),
+    "adamw, clipped": ({"optimizer": "adamw", "clip": 0.5}, 2e-4),
+    "sharded lars": ({"optimizer": "lars", "split": True}, ROUNDING),
+    "float16": ({"precision": "float16"}, DISCRETE),
+    "bfloat16": ({"precision": "bfloat16"}, DISCRETE),
+    **{name: ({"codec": name, "warmup": 2}, 0.2 if name in STOCHASTIC else DISCRETE) for name in METHODS},
+    "recipe": ({"codec": "dgc:0.01", "optimizer": "lars", "precision": "bfloat16"}, 2e-2),
+    "pipeline": ({"pp": 2}, ROUNDING),
+    "pipeline with a codec": ({"pp": 2, "codec": "blockwise8", "warmup": 2}, DISCRETE),
+    "experts": (EXPERTS, 2e-4),
+    "rebalanced experts": ({**EXPERTS, "rebalance_every": 2}, 2e-4),
+}
+SAMPLE = ("lars", "blockwise8", "pipeline")
+OWN_MODEL = """
+import cupy, numpy
 
-@pytest.fixture(autouse=True, scope="module")
-def kind():
-    try:
-        by_name("cuda")
-    except RuntimeError as error:
-        pytest.skip(str(error))
+class Line:
+    parameters = {"slopes": numpy.zeros((4, 1)), "offset": numpy.zeros(1), "twin": numpy.zeros(1)}
+
+    def loss_and_gradients(self, weights, x, y):
+        error = x @ weights["slopes"] + weights["offset"] + weights["twin"] - y[:, None]
+        shared = 2 * error.mean(axis=0)
+        return (error**2).mean(), {"slopes": 2 * x.T @ error / len(x), "offset": shared, "twin": shared}
+
+def data():
+    return [(x, x.sum()) for x in numpy.random.randn(1000, 4).astype("float32")]
+"""
+
+
+@pytest.fixture(autouse=True)
+def kind(monkeypatch):
+    monkeypatch.setenv(cuda_aware.ENVIRONMENT, str(int(gpus.IS_AWARE)))
     return "cuda"
-
-
-@pytest.fixture(params=[STAGED, AWARE, PEER])
-def path(request, kind):
-    try:
-        hpcdist.plan(MPI.COMM_WORLD, by_name(kind).empty(1, np.float32), path=request.param).close()
-    except ArgumentError as error:
-        pytest.skip(str(error))
-    return request.param
 
 
 @pytest.fixture
 def slow():
-    cupy = cupy_with_gpu()
-    large = cupy.ones((4096, 4096), np.float32)
+    return lambda: gpus.slow(gpus.GPU.current())
 
-    def multiply() -> None:
-        for _ in range(20):
-            cupy.matmul(large, large)
 
-    return multiply
+@pytest.mark.parametrize("name", [pytest.param(n, marks=[pytest.mark.gpu_sample] * (n in SAMPLE)) for n in TECHNIQUES])
+def test_technique_gives_the_losses_of_the_cpu_and_resumes_bit_for_bit(shared, name):
+    settings, tolerance = TECHNIQUES[name]
+    if COMM.size % (settings.get("pp", 1) * settings.get("ep", 1)):
+        pytest.skip("needs an even number of ranks")
+    settings = {**BRIEF, "checkpoint_every": 3, "algorithm": "ring", **settings}
+    here, there = train(shared / "here", **settings), train(shared / "there", device="cuda", **settings)
+    assert close(there, here, tolerance), (losses(there), losses(here))
+    checkpoint = committed(shared / "there" / "checkpoints")[-2]
+    again = train(shared / "again", device="cuda", resume=str(checkpoint), **settings)
+    assert again == there[inspect(checkpoint).step :]
+
+
+def test_users_array_model_trains_on_cupy_arrays(shared):
+    if COMM.rank == 0:
+        (shared / "line.py").write_text(OWN_MODEL)
+    COMM.Barrier()
+    settings = {"model": f"{shared}/line.py:Line", "data": f"{shared}/line.py:data", "learning_rate": 0.01}
+    there = train(shared / "there", device="cuda", **settings)
+    assert close(there, train(shared / "here", **settings), 1e-4)
+    assert there[-1].loss < there[0].loss / 2

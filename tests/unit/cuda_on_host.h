@@ -172,7 +172,8 @@ static inline unsigned __float_as_uint(float x) { return same_bits<unsigned>(x);
 static inline float __uint_as_float(unsigned x) { return same_bits<float>(x); }
 static inline long long __double_as_longlong(double x) { return same_bits<long long>(x); }
 static inline double __longlong_as_double(long long x) { return same_bits<double>(x); }
-static inline int __float2int_rn(float x) { return static_cast<int>(std::nearbyint(x)); }
+static inline int __float2int_rn(float x) { return static_cast<int>(std::fmax(-2e9f, std::fmin(std::nearbyint(x), 2e9f))); }
+static inline int __float2int_rd(float x) { return __float2int_rn(std::floor(x)); }
 using std::memcpy;
 using std::sqrt;
 

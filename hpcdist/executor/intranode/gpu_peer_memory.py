@@ -6,8 +6,7 @@ write peer memory in place.
 
 from __future__ import annotations
 
-import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 
 import numpy as np
@@ -18,43 +17,13 @@ from hpcdist.executor.calls import Call
 from hpcdist.executor.gpu_streams import prepare
 from hpcdist.executor.lifecycle import Bound
 from hpcdist.executor.python import PythonRunner
+from hpcdist.executor.stream_order import DeviceRequest, start_and_wait
 from hpcdist.schedule.order import ExecutorAction
 from hpcdist.schedule.program import HERE, Location, Memory, Operation, OpKind, Program
 from hpcdist.transport import Request
 from hpcdist.transport.barrier import Barrier, MessageBarrier
 from hpcdist.transport.cuda_ipc import TOKEN, PeerMemory, TokenBarrier, packed
-from hpcdist.transport.mpi import MpiTransport, give_mpi_a_turn
-
-
-class DeviceRequest:
-    """A `Request` that enqueues device work and completes when the event recorded after that work does."""
-
-    native = None
-
-    def __init__(self, submit: Callable[[], Event]) -> None:
-        self._submit = submit
-        self._event: Event
-
-    def start(self) -> None:
-        """Enqueue this request's GPU work."""
-        self._event = self._submit()
-
-    def test(self) -> bool:
-        """Return whether this request's GPU work has completed."""
-        return self._event.done()
-
-    def wait(self) -> None:
-        """Poll until this request's GPU work completes, driving MPI progress and yielding the CPU between polls."""
-        while not self._event.done():
-            give_mpi_a_turn()
-            os.sched_yield()
-
-    def waits_for(self) -> str:
-        """Describe the wait for watchdog reports: this request depends only on the local device."""
-        return "its own device"
-
-    def free(self) -> None:
-        """Do nothing: the request holds no resources."""
+from hpcdist.transport.mpi import MpiTransport
 
 
 class PeerMemoryProgram(Bound):
@@ -82,8 +51,8 @@ class PeerMemoryProgram(Bound):
         if accelerator is None:
             raise ValueError("the peer-memory executor requires device memory, but out is in host memory.")
         self.program, self.op, self.tag = program, op, tag
-        self.dtype = accelerator.dtype_of(out)
-        prepare(accelerator, op, self.dtype)
+        self.dtype = out.dtype
+        prepare(accelerator, op, self.dtype, many=True)
         self._transport = transport
         source = buffer if program.reads_input else None
         memory = Memory(out, source, allocate_scratch(program, self.dtype, accelerator))
@@ -144,15 +113,15 @@ class _Work:
         The calls first wait for the caller's stream, which may still be using the arrays. They also wait for the
         enqueued work before each barrier and at the end.
         """
-        yield from _start_and_wait(DeviceRequest(self._first))
+        yield from start_and_wait(DeviceRequest(self._first))
         for group in _fused(program.operations):
             operation = group[0]
             if operation.kind is OpKind.BARRIER:
-                yield from _start_and_wait(DeviceRequest(self._stream.record), operation)
-                yield from _start_and_wait(self._peers.barrier(), operation)
+                yield from start_and_wait(DeviceRequest(self._stream.record), operation)
+                yield from start_and_wait(self._peers.barrier(), operation)
             else:
                 yield Call(ExecutorAction.START, operation, DeviceRequest(partial(self._submit, group)))
-        yield from _start_and_wait(DeviceRequest(self._stream.record))
+        yield from start_and_wait(DeviceRequest(self._stream.record))
 
     def _first(self) -> Event:
         """Return a GPU event after which the collective may use its arrays.
@@ -233,9 +202,3 @@ class _PeerArrays:
         """Return the GPU arrays of `rank`, mapped from the IPC handles that it sent most recently."""
         tokens = self._tokens.tokens[rank].reshape(-1, TOKEN)
         return Memory(*(known.at(token) for known, token in zip(self._known[rank], tokens, strict=True)))
-
-
-def _start_and_wait(request: Request, operation: Operation | None = None) -> Iterator[Call]:
-    """Yield the calls that start `request` and wait for it."""
-    yield Call(ExecutorAction.START, operation, request)
-    yield Call(ExecutorAction.WAIT, operation, request)

@@ -8,6 +8,8 @@ therefore do not depend on the order in which messages arrive.
 
 If the expert inputs are themselves in shared memory (`Batch.shared`), the holder writes each token directly into them
 and reads the outputs in place. This gives the same sums without intermediate copies.
+
+Tokens in device memory are copied to the host, moved and summed there, and copied back.
 """
 
 from __future__ import annotations
@@ -21,6 +23,8 @@ from mpi4py import MPI
 from numpy.typing import DTypeLike, NDArray
 
 from hpcdist.device import accelerator_of, problem_with
+from hpcdist.device.foreign import as_array, as_operand
+from hpcdist.device.transfers import like, on_host
 from hpcdist.errors import ArgumentError
 from hpcdist.kernels.reduce import DTYPES
 from hpcdist.kernels.rows import Sums, spread_rows, sum_rows
@@ -118,7 +122,7 @@ class Dispatcher:
         Raises:
             AgreedError: On all ranks, if an expert index is out of range, or a shape or dtype is invalid.
         """
-        chosen, weights, wrong = _on_host(experts), _on_host(weights), None
+        chosen, weights, wrong = on_host(as_array(experts)), on_host(as_array(weights)), None
         if chosen.ndim != 2 or chosen.shape != weights.shape or not chosen.shape[1] or chosen.dtype.kind not in "iu":
             told = [f"{each.dtype}{list(each.shape)}" for each in (chosen, weights)]
             wrong = f"experts must be integers and weights floats, both [tokens, top_k], got {' and '.join(told)}"
@@ -232,7 +236,7 @@ class Batch:
 
         Args:
             x: This rank's tokens, [tokens, width].
-            out: Host buffer for the result, with at least `inputs` rows of `width` elements. Default: a new array.
+            out: Buffer for the result, with at least `inputs` rows of `width` elements. Default: a new array.
 
         Returns:
             The inputs of this rank's experts, [inputs, width], sorted by expert, on the same device as `x`.
@@ -240,6 +244,7 @@ class Batch:
         Raises:
             AgreedError: On all ranks, if an array has the wrong shape or dtype, or there is not enough shared memory.
         """
+        x, out = as_array(x), as_array(out)
         rows, shared = self._checked("x", x, self._shape[0], out, len(self.experts), out)
         room, plan, inputs = self._dispatcher.room, self._plan, self._memory(len(self.experts), out)
         if shared:
@@ -252,7 +257,7 @@ class Batch:
             room.meet()
             for memory, its in zip(self._memories(room), plan.by_holder, strict=True):
                 spread_rows(memory[: len(its.terms)], (inputs, its))
-        return _like(x, inputs)
+        return _delivered(inputs, x, out)
 
     def _send_to_nodes(self, rows: NDArray) -> NDArray:
         """Send this rank's tokens to the nodes that own their experts.
@@ -275,7 +280,7 @@ class Batch:
         Args:
             outputs: The outputs of this rank's experts, [inputs, width], in the order that `dispatch` returned.
             weighted: Whether to multiply each output by its routing weight.
-            out: Host buffer for the result, with at least `tokens` rows of `width` elements. Default: a new array.
+            out: Buffer for the result, with at least `tokens` rows of `width` elements. Default: a new array.
 
         Returns:
             The combined output of each token, [tokens, width], on the same device as `outputs`.
@@ -283,6 +288,7 @@ class Batch:
         Raises:
             AgreedError: On all ranks, if an array has the wrong shape or dtype, or there is not enough shared memory.
         """
+        outputs, out = as_array(outputs), as_array(out)
         rows, shared = self._checked("outputs", outputs, len(self.experts), out, self._shape[0], outputs)
         found, alone = self._memory(self._shape[0], out), len(self.sent) == 1  # alone: all ranks are on one node
         totals = found if alone else self._dispatcher.totals.first(self._count)
@@ -292,7 +298,7 @@ class Batch:
             self._sum_partials(totals, rows, weighted)
         if not alone:
             self._return_to_sources(totals, found)
-        return _like(outputs, found)
+        return _delivered(found, outputs, out)
 
     def _sum_in_place(self, totals: NDArray, weighted: bool) -> None:
         """Write to `totals` the sum of this node's expert outputs for each token that this rank received for the node.
@@ -344,7 +350,8 @@ class Batch:
         Raises:
             AgreedError: On all ranks, if `slopes` has the wrong shape on any rank.
         """
-        room, plan, top_k, mine = self._dispatcher.room, self._plan, self._shape[1], _on_host(slopes)
+        slopes = as_array(slopes)
+        room, plan, top_k, mine = self._dispatcher.room, self._plan, self._shape[1], on_host(slopes)
         fits = mine.shape == self.experts.shape
         self._dispatcher.agree(None if fits else f"slopes must have shape {[*self.experts.shape]}, got {[*mine.shape]}")
         found = np.zeros(plan.ends[-1] * top_k, np.float32)
@@ -358,7 +365,7 @@ class Batch:
         total = np.zeros(self._shape, np.float32)
         for peer, its in self.sent.items():
             total[its] += coming[peer]  # nonzero only for the experts on that node
-        return _like(slopes, total)
+        return like(slopes, total)
 
     def _checked(
         self, name: str, array: Array, count: int, out: NDArray | None, most: int, of_experts: Array
@@ -375,7 +382,7 @@ class Batch:
         # Reserve on every call: the workspace is released if growing it for another batch failed.
         lacking = self._dispatcher.room.reserve(self._plan.rows * width * dtype.itemsize)
         wrong = lacking or problem_with(name, array, writable=False)
-        rows = np.empty(0) if wrong else _on_host(array)
+        rows = np.empty(0) if wrong else on_host(as_operand(array, "sum"))
         if not wrong and (rows.shape != (count, width) or rows.dtype != dtype):
             wrong = f"{name} must be {dtype}{[count, width]}, got {rows.dtype}{list(rows.shape)}"
         if not wrong and out is not None:
@@ -390,8 +397,10 @@ class Batch:
         return [np.ndarray((part.size // (width * dtype.itemsize), width), dtype, part) for part in room.parts]
 
     def _memory(self, rows: int, out: NDArray | None) -> NDArray:
-        """Return the first `rows` rows of `out`, or a new array if `out` is None."""
-        return np.empty((rows, self._dispatcher.width), self._dispatcher.dtype) if out is None else out[:rows]
+        """Return the first `rows` rows of `out`, or a new host array if `out` is None or on a device."""
+        if isinstance(out, np.ndarray):
+            return out[:rows]
+        return np.empty((rows, self._dispatcher.width), self._dispatcher.dtype)
 
     def _dispatched(self) -> NDArray:
         """Return the staging buffer with one row per (token, destination node) pair of this rank."""
@@ -409,13 +418,10 @@ def _parts(arrays: Mapping[int, NDArray]) -> dict[int, slice]:
     return {key: slice(*both) for key, both in zip(arrays, pairwise(ends), strict=True)}
 
 
-def _on_host(array: Array) -> NDArray:
-    """Return `array` as a NumPy array, copying it from the device if necessary."""
-    device = accelerator_of(array)
-    return device.get(array).view(device.dtype_of(array)) if device else np.asarray(array)
-
-
-def _like(array: Array, found: NDArray) -> Array:
-    """Return the host array `found` on the same device as `array`."""
-    device = accelerator_of(array)
-    return device.put(found) if device else found
+def _delivered(found: NDArray, given: Array, out: Array | None) -> Array:
+    """Return the host array `found` in the first rows of a device array `out`, or else where `given` is."""
+    if out is not None and accelerator_of(out):
+        out[: len(found)] = like(out, found)
+        return out[: len(found)]
+    is_aliased = given.dtype == np.uint16  # the caller holds bfloat16 as uint16
+    return like(given, found.view(np.uint16) if is_aliased else found)

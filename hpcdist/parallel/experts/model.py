@@ -13,6 +13,7 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcdist.collectives import calls
+from hpcdist.device.transfers import like, on_host
 from hpcdist.models.layers import Arrays, Intermediates, Layer, NameCallback, SavedActivations, Shape, product
 from hpcdist.models.model import views
 from hpcdist.models.transformer import Transformer
@@ -91,11 +92,11 @@ class Experts(Layer):
 
     def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, SavedActivations]:
         """Route the tokens through their experts; return the output, shaped like `x`, and the saved activations."""
-        logits = product(x, weights[self.gate])
-        chosen, shares = self.router.choose(logits, weights[self.bias])
+        logits = on_host(product(x, weights[self.gate]))  # the dispatcher needs the routing on the host anyway
+        chosen, shares = self.router.choose(logits, on_host(weights[self.bias]))
         batch = self.dispatcher.route(self._slots_of(chosen), shares)
         inputs = batch.dispatch(x)
-        inner, outputs = np.empty((len(inputs), self.hidden), x.dtype), np.empty_like(inputs)
+        inner, outputs = np.empty_like(x, shape=(len(inputs), self.hidden)), np.empty_like(inputs)
         for expert, part in self._local(batch):
             first, second = self.names[expert]
             inner[part] = np.maximum(product(inputs[part], weights[first]), 0)
@@ -111,9 +112,9 @@ class Experts(Layer):
         """
         _, logits, chosen, batch, inputs, inner, outputs = kept
         slopes = batch.dispatch(delta)
-        by_shares = batch.weight_gradient((slopes * outputs).sum(axis=1, dtype=np.float32))
-        by_logits = self.router.gradient(logits, chosen, by_shares).astype(delta.dtype, copy=False)
-        slopes = (slopes * batch.weights[:, np.newaxis]).astype(delta.dtype, copy=False)
+        by_shares = batch.weight_gradient(on_host((slopes * outputs).sum(axis=1, dtype=np.float32)))
+        by_logits = like(delta, self.router.gradient(logits, chosen, by_shares).astype(delta.dtype, copy=False))
+        slopes = (slopes * like(delta, batch.weights)[:, np.newaxis]).astype(delta.dtype, copy=False)
         by_inner, by_inputs = np.empty_like(inner), np.empty_like(inputs)
         for expert, part in self._local(batch):
             first, second = self.names[expert]
@@ -137,7 +138,8 @@ class Experts(Layer):
             ready(second)
             product(inputs[part].T, by_inner[part], out=gradients[first])
             ready(first)
-        gradients[self.bias][...] = np.bincount(chosen.reshape(-1), minlength=len(self.names)) * TOKEN_COUNT_SCALE
+        counts = np.bincount(chosen.reshape(-1), minlength=len(self.names)) * TOKEN_COUNT_SCALE
+        gradients[self.bias][...] = like(x, counts.astype(gradients[self.bias].dtype))
         ready(self.bias)
         product(x.T, by_logits, out=gradients[self.gate])
         ready(self.gate)
@@ -217,7 +219,7 @@ class MixtureOfExperts(Transformer):
         weights, counted = views(parameters, self.shapes), views(gradient, self.shapes)
         for name in self.shapes:
             if name.endswith(BALANCE):
-                weights[name][...] = rebias(weights[name], counted[name])
+                weights[name][...] = like(parameters, rebias(on_host(weights[name]), on_host(counted[name])))
                 counted[name][...] = 0
 
     def close(self) -> None:

@@ -3,6 +3,7 @@
 Scores are sigmoids of the logits. The bias affects only which experts are selected; routing weights come from the
 unbiased scores (DeepSeek-AI, "DeepSeek-V3 Technical Report", 2024; L. Wang et al., "Auxiliary-loss-free load balancing
 strategy for mixture-of-experts", 2024). Inputs may be NumPy or CuPy arrays, and results have the same array type.
+The experts are always selected on the host, which copies one score per token and expert there.
 """
 
 from __future__ import annotations
@@ -11,6 +12,8 @@ from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
+
+from hpcdist.device.transfers import like, on_host
 
 Array = Any  # a NumPy or CuPy array
 
@@ -63,13 +66,13 @@ class Router:
                 "allowed groups must contain at least top_k experts."
             )
         scores = _sigmoid(logits)
-        wanted = scores if bias is None else scores + bias
+        wanted = on_host(scores if bias is None else scores + bias)
         if limit < self.groups:
             grouped = wanted.reshape(tokens, self.groups, experts // self.groups)
             best = np.sort(grouped, axis=2)[:, :, -2:].sum(axis=2)
             rank = np.argsort(np.argsort(-best, axis=1, kind="stable"), axis=1)  # 0 for the best group
             wanted = np.where(rank[:, :, None] < limit, grouped, -np.inf).reshape(tokens, experts)
-        chosen = np.argsort(-wanted, axis=1, kind="stable")[:, : self.top_k]
+        chosen = like(logits, np.argsort(-wanted, axis=1, kind="stable")[:, : self.top_k])
         return chosen, self._weights(np.take_along_axis(scores, chosen, axis=1))
 
     def _weights(self, scores: Array) -> Array:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from contextvars import copy_context
 from dataclasses import replace
 from functools import cached_property, partial
@@ -13,6 +14,7 @@ import xxhash
 from mpi4py import MPI
 from numpy.typing import NDArray
 
+from hpcdist.device import Accelerator, Stream, accelerator_of
 from hpcdist.executor.progress_thread import background_progress
 from hpcdist.mpi.collective_errors import agree_on, on_all
 from hpcdist.mpi.failures import raise_if_lost, revoke_with_parent
@@ -33,6 +35,8 @@ class Pipeline:
     """Runtime that passes micro-batches through the stages of a model according to a pipeline schedule.
 
     Construction and all methods are collective over `comm`.
+
+    Stages may return CuPy arrays. These are sent through host memory, and arrive on the next rank's current GPU.
 
     Shapes are sent with the arrays, so micro-batches may differ in length or be empty. Weight gradients are accumulated
     in schedule order, even with dynamic reordering. For all built-in schedules this is micro-batch order, so the
@@ -79,6 +83,7 @@ class Pipeline:
         self.comm = revoke_with_parent(comm.Dup(), comm)
         self._mailbox = Mailbox(self.comm)
         self._overlap_thread = ThreadPoolExecutor(1, "hpcdist pipeline")
+        self._gpu: Accelerator | None = None  # that holds the activations, once a forward pass has shown it
         self._unusable = ""  # the reason why the pipeline cannot run, if any
         row = [action for cell in order.rows[comm.rank] for action in cell]
         self._needs = {action: [*order.needs(action)] for action in row}
@@ -129,8 +134,11 @@ class Pipeline:
             began = perf_counter()
             with background_progress():
                 # Copy the context, because NumPy's floating-point error settings are context variables.
+                stream = self._gpu.current() if self._gpu else None
                 overlapped = [
-                    self._overlap_thread.submit(copy_context().run, self._execute, action, feed, loss, losses)
+                    self._overlap_thread.submit(
+                        copy_context().run, self._execute_on, stream, action, feed, loss, losses
+                    )
                     for action in cell[:-1]
                 ]
                 self._execute(cell[-1], feed, loss, losses)
@@ -173,6 +181,13 @@ class Pipeline:
         missing = [str(need) for action in cell for need in self._needs[action] if not available(need)]
         return f"{self._where} cannot start {format_cell(cell)} and is waiting for {', '.join(missing)}"
 
+    def _execute_on(
+        self, stream: Stream | None, action: Action, feed: Feed, loss: Loss, losses: dict[int, float]
+    ) -> None:
+        """Run an action in the second thread, which does not inherit the caller's current GPU and stream."""
+        with stream.made_current() if stream else nullcontext():
+            self._execute(action, feed, loss, losses)
+
     def _execute(self, action: Action, feed: Feed, loss: Loss, losses: dict[int, float]) -> None:
         """Run one forward or backward action, and send its result to the stage that needs it."""
         stage, kind, number = action
@@ -181,6 +196,7 @@ class Pipeline:
             y = self.stages[stage].forward(
                 number, feed(number) if first else self._take(Action(stage - 1, kind, number))
             )
+            self._gpu = self._gpu or accelerator_of(y)
             if last:
                 losses[number], y = loss(number, y)
             self._send(action, y, stage if last else stage + 1)

@@ -1,4 +1,4 @@
-"""The pipeline stage protocol, and stages built from the layers of hpcdist's NumPy models."""
+"""The pipeline stage protocol, and stages built from the layers of hpcdist's NumPy or CuPy models."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import NamedTuple, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from hpcdist.device.buffers import address_of
 from hpcdist.models.layers import Arrays, Chain, Intermediates, Layer, NameCallback, SavedActivations
 from hpcdist.models.model import Model, ignore_name, views
 from hpcdist.parallel.pipeline.order import Order
@@ -82,12 +83,13 @@ class Layers:
         tied: Collection[str] = (),
     ) -> None:
         self.layers, self.weights, self._first, self._added = Chain(*layers), weights, first, added
-        shapes, self._dtype = self.layers.shapes, np.result_type(*weights.values())
+        shapes, self._dtype = self.layers.shapes, np.result_type(*(each.dtype for each in weights.values()))
         size = sum(map(math.prod, shapes.values()))
-        self.gradient = np.zeros(size, np.result_type(self._dtype, np.float32))
-        self.gradients, self._one = views(self.gradient, shapes), views(np.empty(size, self._dtype), shapes)
+        self.gradient = np.zeros_like(next(iter(weights.values())), np.result_type(self._dtype, np.float32), shape=size)
+        self.gradients = views(self.gradient, shapes)
+        self._one = views(np.empty_like(self.gradient, self._dtype), shapes)
         self.tied = {
-            name: TiedWeight(each.shape, weights[name].ctypes.data, partial(_take, each), each.__iadd__)
+            name: TiedWeight(each.shape, address_of(weights[name]), partial(_take, each), each.__iadd__)
             for name, each in self.gradients.items()
             if name in tied
         }

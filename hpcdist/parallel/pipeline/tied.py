@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Mapping
+from functools import reduce
+from operator import iadd
 from typing import Any, NamedTuple
 
-import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
@@ -80,8 +81,8 @@ class TiedGradients:
         earlier = [(weight, weight.take()) for tie in self._ties for weight in tie.weights]  # these are summed already
         result = passes()
         for tie in self._ties:
-            total: NDArray = np.sum([weight.take() for weight in tie.weights], axis=0)
-            total = calls.allreduce(tie.comm, np.asarray(total))
+            total: NDArray = reduce(iadd, (weight.take() for weight in tie.weights))
+            calls.allreduce(tie.comm, total)
             for weight in tie.leaders:
                 weight.add(total)
         for weight, gradient in earlier:

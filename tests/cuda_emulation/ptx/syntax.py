@@ -45,7 +45,9 @@ def module(text):
         if found[0].endswith("{"):
             statements, position = _body(text, position)
             kind, result, name, parameters = signature.groups()
-            functions[name] = Function(name, kind == "entry", [*map(variable, items(result) + items(parameters))], statements)
+            functions[name] = Function(
+                name, kind == "entry", [*map(variable, items(result) + items(parameters))], statements
+            )
         elif not signature:
             variables.append(variable(found[0][:-1]))
     return variables, functions

@@ -12,9 +12,11 @@ import sys
 import syntax
 from instructions import Instruction, integer_type
 
-GCC = "gcc -xc - -w -O1 -fwrapv -fno-strict-aliasing -ffp-contract=off -shared -fPIC".split()
+GCC = ["gcc", "-xc", "-", "-w", "-O1", "-fwrapv", "-fno-strict-aliasing", "-ffp-contract=off", "-shared", "-fPIC"]
 DYNAMIC_SHARED = 1 << 16  # the offset of dynamic shared memory
-BUILT_IN = {f"%{name}.{axis}": f"{name}[{n}]" for name in ("tid", "ntid", "ctaid", "nctaid") for n, axis in enumerate("xyz")}
+BUILT_IN = {
+    f"%{name}.{axis}": f"{name}[{n}]" for name in ("tid", "ntid", "ctaid", "nctaid") for n, axis in enumerate("xyz")
+}
 BUILT_IN |= {"%laneid": "(thread % WARP)", "WARP_SZ": "WARP", "_": "discarded"}
 
 
@@ -43,7 +45,9 @@ class ModuleWriter:
             self._shared_end += -(-syntax.nbytes(variable) // 16) * 16
             return
         values = ", ".join(map(literal, variable.initial or ["0"]))
-        self.definitions.append(f"static _Alignas(16) {integer_type(variable.type)} {name}[{variable.count}] = {{{values}}};")
+        self.definitions.append(
+            f"static _Alignas(16) {integer_type(variable.type)} {name}[{variable.count}] = {{{values}}};"
+        )
         self.symbols[variable.name] = f"(u64){name}"
 
     def need(self, name):
@@ -115,7 +119,9 @@ class FunctionWriter:
         elif (variable := syntax.variable(statement)).space == "shared":
             self.module.declare(variable)
         else:
-            self.scopes[-1][variable.name] = "(u64)" + self._field(f"_Alignas(16) char {{}}[{syntax.nbytes(variable)}];")
+            self.scopes[-1][variable.name] = "(u64)" + self._field(
+                f"_Alignas(16) char {{}}[{syntax.nbytes(variable)}];"
+            )
 
     def _lines(self):
         for statement in filter(None, self.function.statements):

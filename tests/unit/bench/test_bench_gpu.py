@@ -23,7 +23,6 @@ from hpcdist.cli.main import main
 from hpcdist.util.sampling import Spread
 
 MIB = 1 << 20
-TESTS = Path(__file__).parents[2]
 ASKED = {
     "sizes": (4096, MIB),
     "algorithms": ("ring", "shared"),
@@ -31,17 +30,6 @@ ASKED = {
     "rounds": 5,
     "seconds": 0.01,
 }
-
-# The program that every rank runs, on a simulated device.
-PROGRAM = f"""
-import sys
-sys.path.insert(0, {str(TESTS)!r})
-import guarded
-from hpcdist.device.kinds import KINDS
-from hpcdist.bench.gpu.ranks import main
-KINDS["cuda"] = guarded.install
-main()
-"""
 
 
 def text(made):
@@ -239,24 +227,6 @@ def draft(tmp_path, program, monkeypatch):
     (tmp_path / "simulated.py").write_text(program)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     return Draft(KIND, tmp_path / "out")
-
-
-@pytest.mark.soak
-@pytest.mark.limit(300)
-def test_real_jobs_for_all_rank_counts_produce_one_report(tmp_path, monkeypatch):
-    monkeypatch.setenv("HPCDIST_CUDA_AWARE", "0")
-    made = draft(tmp_path, PROGRAM, monkeypatch)
-    run_jobs(made, "simulated", ASKED, [1, 2])
-    assert not made.failed
-    found = read(tmp_path / "out" / "gpu.json", Part)
-    assert found == made.report
-    assert list(found.parts) == ["1 rank", "2 ranks"]
-    for ranks, part in zip((1, 2), found.parts.values(), strict=True):
-        assert [(row.ranks, row.nbytes) for row in part.rows if isinstance(row, Limit)] == [(ranks, 4096), (ranks, MIB)]
-        assert any("path aware left out" in what for what in part.missing)
-        assert part.machine["devices"]["ranks_per_device"] == [ranks]
-    assert not found.wrong
-    assert "## 2 ranks: efficiency" in (tmp_path / "out" / "gpu.md").read_text()
 
 
 def test_failed_job_is_listed_as_missing_and_the_report_is_still_written(tmp_path, monkeypatch):

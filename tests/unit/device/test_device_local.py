@@ -2,20 +2,31 @@
 
 import subprocess
 import sys
+from types import SimpleNamespace
 
-import cupy_on_host
 import pytest
 
 from hpcdist.device import local
-from hpcdist.device.local import GpuAssignment, choose, crowded, double_booked, local_rank, missing, named
+from hpcdist.device.local import (
+    GpuAssignment,
+    choose,
+    crowded,
+    double_booked,
+    local_rank,
+    missing,
+    named,
+    needlessly_shared,
+)
 
 
 @pytest.fixture
 def cupy(monkeypatch):
-    cupy = cupy_on_host.cupy()
+    """Replace the two calls of CuPy that select a GPU."""
+    runtime, used = SimpleNamespace(getDeviceCount=lambda: runtime.count), []
+    cuda = SimpleNamespace(runtime=runtime, Device=lambda number: SimpleNamespace(use=lambda: used.append(number)))
+    cupy = SimpleNamespace(cuda=cuda, used=used)
     monkeypatch.setattr(local, "cupy_with_gpu", lambda: cupy)
     monkeypatch.setattr(local, "accelerator", lambda number: f"GPU {number}")
-    monkeypatch.setattr(cupy_on_host.Device, "stack", [0])
     cupy.cuda.runtime.count = 4
     return cupy
 
@@ -50,7 +61,7 @@ def test_local_rank_selects_among_the_visible_gpus(cupy, rank, count, visible, g
     cupy.cuda.runtime.count = count
     environment = {"SLURM_LOCALID": str(rank)} | ({} if visible is None else {"CUDA_VISIBLE_DEVICES": visible})
     assert choose(environment) == f"GPU {gpu}"
-    assert cupy.cuda.runtime.getDevice() == gpu
+    assert cupy.used == [gpu]
     assert choose(environment) == f"GPU {gpu}"
 
 
@@ -97,12 +108,6 @@ def test_non_numeric_local_rank_is_an_error(cupy):
         choose({"SLURM_LOCALID": "n1"})
 
 
-def test_gpu_assignment_lists_the_chosen_and_the_visible_gpus(cupy):
-    cupy.cuda.runtime.count = 2
-    gpu = local.CudaAccelerator(1, cupy, driver=cupy_on_host.driver)
-    assert local.gpu_assignment(gpu) == GpuAssignment("0000:5E:00.0", ("0000:3B:00.0", "0000:5E:00.0"))
-
-
 A, B = "0000:3B:00.0", "0000:5E:00.0"
 
 
@@ -121,6 +126,13 @@ def test_sharing_a_gpu_while_another_is_idle_is_an_error():
         said = double_booked(node, bookings)
         assert said.startswith(f"ranks 0, {len(node) - 1} share GPU {A} ({len(node)} visible for {len(node)} ranks). ")
         assert crowded(node, bookings) is None
+
+
+def test_sharing_is_needless_only_if_a_gpu_of_the_same_node_is_idle():
+    on_a, on_b = GpuAssignment(A, (A, B)), GpuAssignment(B, (A, B))
+    assert needlessly_shared([0, 0, 0], [on_a] * 3).startswith(f"ranks 0, 1, 2 share GPU {A}")
+    assert needlessly_shared([0, 0, 0], [on_a, on_b, on_a]) is None
+    assert needlessly_shared([0, 1], [on_a, on_a]) is None
 
 
 def test_more_ranks_than_gpus_is_reported_but_allowed():

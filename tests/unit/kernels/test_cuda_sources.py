@@ -14,7 +14,8 @@ from cuda_on_host import COMPILER, Host
 from kernel_twins import CASES, KERNELS, floats, host
 
 from hpcdist.bench import kernels
-from hpcdist.kernels import average, bucket, combine, lars, quantise, sgd, sparse, unscale
+from hpcdist.compat import quantise
+from hpcdist.kernels import average, bucket, combine, digits, lars, sgd, sparse, unscale
 from hpcdist.kernels.device import FOLDER, SOURCES, THREADS
 from hpcdist.kernels.reduce import DTYPES, binary
 from hpcdist.kernels.segments import TILE, Segments, tiles_of
@@ -137,8 +138,7 @@ def test_kernels_use_16_byte_accesses_and_no_local_memory(ptx):
     ("file", "name", "value"),
     [
         ("numbers.cuh", "THREADS", THREADS),
-        ("numbers.cuh", "WARP", quantise.WARP),
-        ("quantise.cu", "GROUP", quantise.GROUP),
+        ("numbers.cuh", "WARP", digits.WARP),
         ("combine.cu", "MOST", combine.MOST),
         ("sparse.cu", "BINS", sparse.BINS),
         ("sparse.cu", "RUN", sparse.SPAN // THREADS),
@@ -276,7 +276,6 @@ def wrong_arguments(on):
         (lambda: average.join(i[:2], i[2:4], 3, on=on), "parts must have 4 elements, got 2"),
         (lambda: average.average(h[:4], x[:4].view(np.uint16)[:4], 2, on=on), None),
         (lambda: unscale.unscale(x, i, 0.5, flag, on=on), "gradient must be one of float32, .* got int32"),
-        (lambda: quantise.quantise(h.view(np.int8)[:8], x[:2], y, x, on=on), "scales must have 1 elements, got 2"),
         (lambda: sparse.select(i, y, x, 9, on=on), r"k must be between 1 and the length of x \(8\), got 9"),
         (lambda: sparse.select(i, y, x, 3, passes=4, on=on), "passes must be between 1 and 3, got 4"),
         (lambda: bucket.Bucket([], on=on), "a bucket needs at least one tensor"),
@@ -306,7 +305,6 @@ def test_empty_arrays_are_a_no_op(on):
     combine.combine_into_all("sum", [x], [x], on=on)
     average.average(x, x, 3, on=on)
     unscale.unscale(x, x, 1.0, flag, on=on)
-    quantise.quantise(np.zeros(0, np.int8), x, x, x, on=on)
     sparse.scatter_add(x, i, x, flag, on=on)
     assert host(flag)[0] == 0
 
@@ -315,7 +313,7 @@ def test_without_cupy_kernels_import_and_report_the_missing_package():
     program = """
 import sys; sys.modules["cupy"] = None
 import numpy as np
-from hpcdist.kernels import average, bucket, combine, lars, quantise, segments, sgd, sparse, unscale
+from hpcdist.kernels import average, bucket, combine, digits, lars, segments, sgd, sparse, unscale
 x = np.ones(3, np.float32)
 for call in (lambda: combine.combine("sum", x, [x, x]), lambda: segments.Segments([3])):
     try: call()

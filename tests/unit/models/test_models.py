@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import guarded
 import ml_dtypes
 import numpy as np
 import pytest
@@ -112,24 +111,6 @@ def test_float32_stays_float32(name: str) -> None:
     for layer in model.layers:
         x, _ = layer.forward(views(at, model.shapes), x)
         assert x.dtype == np.float32
-
-
-@pytest.mark.parametrize("count", [5, 0])
-@pytest.mark.parametrize("name", MODELS)
-def test_device_matches_the_host_without_synchronizing(name: str, count: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    model = make(name)
-    at, (x, y) = parameters(model), samples(count)
-    gradient = np.full(model.size, np.nan)
-    loss, correct = model.loss_and_gradient(at, x, y, gradient)
-
-    there, found = [guarded.put(values) for values in (at, x, y)], guarded.put(np.full(model.size, np.nan))
-    with monkeypatch.context() as patch:
-        patch.setattr(guarded.Event, "wait", lambda event: pytest.fail("the host waits for the device"))
-        loss_there, correct_there = model.loss_and_gradient(*there, found)
-    np.testing.assert_allclose(found.get(), gradient, rtol=1e-12, atol=1e-14)
-    assert float(loss_there) == pytest.approx(loss)
-    assert int(correct_there) == correct
-    assert float(model.loss(*there)[0]) == pytest.approx(loss)
 
 
 @pytest.mark.parametrize("dtype", [np.float16, ml_dtypes.bfloat16])

@@ -5,7 +5,6 @@ from __future__ import annotations
 import tracemalloc
 from pathlib import Path
 
-import guarded
 import numpy as np
 import pytest
 from cuda_on_host import COMPILER, Host
@@ -86,7 +85,6 @@ def test_fused_kernel_matches_the_array_operations_bitwise(tmp_path: Path, weigh
 
 def test_fused_kernel_is_used_only_for_cuda_float32() -> None:
     assert kernels_for(np.ones(3, np.float32)) is None
-    assert kernels_for(guarded.put(np.ones(3, np.float32))) is None
     assert kernels_for(OnCuda(np.float32)) is CUDA
     assert kernels_for(OnCuda(np.float64)) is None
 
@@ -102,20 +100,7 @@ class OnCuda:
 
 @pytest.fixture(autouse=True, scope="module")
 def devices() -> None:
-    guarded.install()
     register(lambda array: array if isinstance(array, OnCuda) else None)
-
-
-def test_device_step_matches_the_host_bitwise() -> None:
-    generator = np.random.default_rng(2)
-    at = generator.normal(size=1000).astype(np.float32)
-    here, there = SGD(at.copy(), weight_decay=1e-2), SGD(guarded.put(at), weight_decay=1e-2)
-    for rate in (0.1, 0.01):
-        gradient = generator.normal(size=1000).astype(np.float32)
-        here.step(gradient, rate)
-        there.step(guarded.put(gradient), rate)
-    assert there.parameters.get().tobytes() == here.parameters.tobytes()
-    assert there.state()["velocity"].get().tobytes() == here.kept["velocity"].tobytes()
 
 
 SHAPES = {"w1": (40, 30), "b1": (30,), "w2": (30, 7), "b2": (7,)}

@@ -6,14 +6,16 @@ import threading
 import time
 import weakref
 
-import guarded
+import cuda_emulation
+import gpus
 import numpy as np
 import pytest
 from buffers import bits, check, distinct, special
 from mpi4py import MPI
 
 from hpcdist import algorithms
-from hpcdist.device.paths import AWARE, PEER, STAGED
+from hpcdist.device.cuda import CudaAccelerator, CudaStream
+from hpcdist.device.paths import PEER, STAGED
 from hpcdist.executor import gpu_streams
 from hpcdist.executor.bind import BoundProgram, allocate_scratch
 from hpcdist.executor.intranode.gpu_peer_memory import PeerMemoryProgram
@@ -30,8 +32,7 @@ pytestmark = pytest.mark.mpi
 COMM = MPI.COMM_WORLD
 RANK, SIZE = COMM.rank, COMM.size
 LAST = SIZE - 1
-DEVICE = guarded.install()
-PATHS = [AWARE] if guarded.AWARE else [STAGED, PEER]
+DEVICE = gpus.GPU
 COUNTS = sorted({0, 1, SIZE - 1, SIZE, SIZE + 1, 37, 101})
 TWO_NODES = [rank % 2 for rank in range(SIZE)]
 NODES = {
@@ -40,7 +41,9 @@ NODES = {
     "cyclic": [rank % 3 for rank in range(SIZE)],
     "a node each": list(range(SIZE)),
 }
-peer_only = pytest.mark.skipif(guarded.AWARE, reason="the path peer is tested where MPI takes no device memory")
+peer_only = pytest.mark.skipif(
+    PEER not in gpus.PATHS, reason="the path peer is tested where MPI takes no device memory"
+)
 
 
 @pytest.fixture
@@ -49,11 +52,6 @@ def transport():
     comm = COMM.Dup()
     yield transport_of(comm)
     comm.Free()
-
-
-@pytest.fixture(params=PATHS)
-def path(request):
-    return request.param
 
 
 def named(name):
@@ -80,14 +78,8 @@ def on_host(transport, schedule, values, segment=1 << 20, op="sum"):
 def fill(buffer, values, late=0.0):
     """Write `values` into a device buffer, after a kernel that takes `late` seconds."""
     if late:
-        guarded.slow(guarded.current(), late)
-    buffer[...] = guarded.put(values)
-
-
-def after_run(buffer):
-    """Read the buffer from a kernel on a new stream, without synchronizing with any other stream."""
-    with guarded.stream():
-        return (+buffer).get()
+        gpus.slow(DEVICE.current(), late)
+    buffer[...] = gpus.put(values)
 
 
 def number_bits(array):
@@ -114,12 +106,12 @@ def test_results_match_the_host_executor_bitwise(transport, path, name, dtype):
         count, segment = COUNTS[index - 1], (1 << 20, 7)[index % 2]
         values = distinct(SIZE, count, dtype, op)[RANK]
         wanted = on_host(transport, schedule, values, segment, op)
-        buffer = guarded.put(np.zeros_like(values))
+        buffer = gpus.put(np.zeros_like(values))
         program = bind(path, transport, schedule, buffer, segment, op=op)
         for _ in range(2):
             fill(buffer, values, late=0.002)
             program()
-            np.testing.assert_array_equal(number_bits(after_run(buffer)), bits(wanted))
+            np.testing.assert_array_equal(number_bits(gpus.peek(buffer)), bits(wanted))
         program.free()
 
 
@@ -129,54 +121,55 @@ def test_every_count_in_place_and_out_of_place(transport, path, name):
     schedule = named(name)
     for count in COUNTS:
         values = distinct(SIZE, count, "int64")
-        buffer, out = guarded.put(values[RANK]), guarded.put(np.full(count, -1))
+        buffer, out = gpus.put(values[RANK]), gpus.put(np.full(count, -1))
         for program, result in (
             (bind(path, transport, schedule, out, 5, copy_from=buffer), out),
             (bind(path, transport, schedule, buffer, 5), buffer),
         ):
             fill(buffer, values[RANK])
             program()
-            np.testing.assert_array_equal(after_run(result), values.sum(axis=0))
+            np.testing.assert_array_equal(gpus.peek(result), values.sum(axis=0))
             if result is out:
-                np.testing.assert_array_equal(after_run(buffer), values[RANK])
+                np.testing.assert_array_equal(gpus.peek(buffer), values[RANK])
 
 
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 def test_signed_zeros_infinities_and_nans_are_identical_on_all_ranks(transport, path, dtype):
     for name in ("ring", "recursive_doubling", "direct"):
         for op in OPS:
-            buffer = guarded.put(special(SIZE, 97, dtype)[RANK])
+            buffer = gpus.put(special(SIZE, 97, dtype)[RANK])
             bind(path, transport, named(name), buffer, 10, op=op)()
-            result = number_bits(after_run(buffer))
+            result = number_bits(gpus.peek(buffer))
             np.testing.assert_array_equal(result, COMM.bcast(result))
 
 
 def test_alltoall_reduce_scatter_bcast_and_reduce_work_on_device_memory(transport, path):
     values = distinct(SIZE, 3 * SIZE, "int64")
     total = values.sum(axis=0)
-    source, out = guarded.put(values[RANK]), guarded.put(np.full(3 * SIZE, -1))
+    source, out = gpus.put(values[RANK]), gpus.put(np.full(3 * SIZE, -1))
     bind(path, transport, algorithms.pairwise(SIZE), out, 2, source=source)()
-    np.testing.assert_array_equal(after_run(out), values.reshape(SIZE, SIZE, 3)[:, RANK].ravel())
-    buffer, mine = guarded.put(values[RANK].astype(float)), slice(3 * RANK, 3 * RANK + 3)
+    np.testing.assert_array_equal(gpus.peek(out), values.reshape(SIZE, SIZE, 3)[:, RANK].ravel())
+    buffer, mine = gpus.put(values[RANK].astype(float)), slice(3 * RANK, 3 * RANK + 3)
     bind(path, transport, algorithms.reduce_scatter("ring", SIZE), buffer, 2, op="avg")()
-    check(after_run(buffer)[mine], values[:, mine].astype(float), "avg")
-    buffer = guarded.put(values[RANK])
+    check(gpus.peek(buffer)[mine], values[:, mine].astype(float), "avg")
+    buffer = gpus.put(values[RANK])
     bind(path, transport, algorithms.bcast(SIZE, LAST), buffer, 2)()
-    np.testing.assert_array_equal(after_run(buffer), values[LAST])
-    buffer = guarded.put(values[RANK])
+    np.testing.assert_array_equal(gpus.peek(buffer), values[LAST])
+    buffer = gpus.put(values[RANK])
     bind(path, transport, algorithms.reduce(SIZE, LAST), buffer, 2)()
     if RANK == LAST:
-        np.testing.assert_array_equal(after_run(buffer), total)
+        np.testing.assert_array_equal(gpus.peek(buffer), total)
 
 
+@pytest.mark.gpu_sample
 def test_large_messages_are_segmented(transport, path):
     """The messages exceed MPI's eager limit, so a send completes only once it has been received."""
     values = distinct(SIZE, 100_003, "int64")
-    buffer = guarded.put(values[RANK])
+    buffer = gpus.put(values[RANK])
     for name in ("ring", "halving_doubling"):
         fill(buffer, values[RANK], late=0.005)
         bind(path, transport, named(name), buffer, 9973)()
-        np.testing.assert_array_equal(after_run(buffer), values.sum(axis=0))
+        np.testing.assert_array_equal(gpus.peek(buffer), values.sum(axis=0))
 
 
 # --- ordering with the caller's kernels ---
@@ -186,46 +179,47 @@ def test_scratch_allocation_waits_for_queued_device_work():
     """A pool can hand out memory that queued kernels still read, and a receive is not ordered after them."""
     schedule = algorithms.allreduce("ring", 2, [0, 0])
     program = lower(schedule, 0, ChunkMap.near_equal(schedule, 100), 1 << 20)
-    guarded.slow(guarded.current(), 0.2)
-    earlier = guarded.current().record()
+    gpus.slow(DEVICE.current(), 0.2)
+    earlier = DEVICE.current().record()
     inbox = allocate_scratch(program, np.float64, DEVICE)
     assert inbox.size == program.inbox
     assert earlier.done()
 
 
+@pytest.mark.gpu_sample
 def test_run_waits_for_the_callers_kernels_and_is_complete_on_return(transport, path):
     """The caller's kernels are slow on one rank, and the caller never synchronizes its stream."""
     values = distinct(SIZE, 1000, "float64")
     for name in ("ring", "recursive_doubling", "tree"):
-        buffer = guarded.put(np.zeros(1000))
+        buffer = gpus.put(np.zeros(1000))
         program = bind(path, transport, named(name), buffer, 100)
         for run in range(6):
             fill(buffer, values[RANK] * (run + 1), late=0.02 if run % SIZE == RANK else 0)
             program()
-            check(after_run(buffer), values * (run + 1), "sum")
+            check(gpus.peek(buffer), values * (run + 1), "sum")
 
 
 def test_run_uses_the_stream_that_is_current_when_it_starts(transport, path):
     values = distinct(SIZE, 500, "int64")
-    buffer = guarded.put(np.zeros(500, np.int64))
+    buffer = gpus.put(np.zeros(500, np.int64))
     program = bind(path, transport, named("halving_doubling"), buffer)
     for _ in range(4):
-        with guarded.stream():
+        with gpus.new_stream():
             fill(buffer, values[RANK], late=0.01)
             program()
-        np.testing.assert_array_equal(after_run(buffer), values.sum(axis=0))
+        np.testing.assert_array_equal(gpus.peek(buffer), values.sum(axis=0))
 
 
 def test_out_of_place_run_waits_for_input_writers_and_output_readers(transport, path):
     values = distinct(SIZE, 700, "int64")
-    buffer, out = guarded.put(np.zeros(700, np.int64)), guarded.put(np.zeros(700, np.int64))
+    buffer, out = gpus.put(np.zeros(700, np.int64)), gpus.put(np.zeros(700, np.int64))
     program = bind(path, transport, named("ring"), out, 50, copy_from=buffer)
     seen = []
     for run in range(1, 5):
         fill(buffer, values[RANK] * run, late=0.005)
         program()
-        guarded.slow(guarded.current(), 0.005)
-        seen.append(+out)  # read late, by a kernel that the next run must wait for
+        gpus.slow(DEVICE.current(), 0.005)
+        seen.append(out.copy())  # read late, by a kernel that the next run must wait for
     for run, result in enumerate(seen, 1):
         np.testing.assert_array_equal(result.get(), values.sum(axis=0) * run)
 
@@ -234,7 +228,7 @@ def test_out_of_place_run_waits_for_input_writers_and_output_readers(transport, 
 @pytest.mark.parametrize("name", algorithms.ALLREDUCE)
 def test_polled_runs_match_blocking_runs(transport, path, name):
     values = distinct(SIZE, 3001, "int64")
-    buffer = guarded.put(np.zeros(3001, np.int64))
+    buffer = gpus.put(np.zeros(3001, np.int64))
     program = bind(path, transport, named(name), buffer, 300)
     for run in range(4):
         fill(buffer, values[RANK], late=0.003)
@@ -246,13 +240,14 @@ def test_polled_runs_match_blocking_runs(transport, path, name):
         else:
             program()
         assert program.test()
-        np.testing.assert_array_equal(after_run(buffer), values.sum(axis=0))
+        np.testing.assert_array_equal(gpus.peek(buffer), values.sum(axis=0))
 
 
+@pytest.mark.gpu_sample
 def test_concurrent_plans_do_not_interfere(transport, path):
     names = algorithms.ALLREDUCE
     values = distinct(SIZE, 60 * len(names), "int64").reshape(SIZE, len(names), 60)
-    buffers = [guarded.put(np.zeros(60, np.int64)) for _ in names]
+    buffers = [gpus.put(np.zeros(60, np.int64)) for _ in names]
     programs = [
         bind(path, transport, named(name), buffer, 7, tag=transport.take_tag())
         for name, buffer in zip(names, buffers, strict=True)
@@ -265,14 +260,14 @@ def test_concurrent_plans_do_not_interfere(transport, path):
         while unfinished:
             unfinished = [program for program in unfinished if not program.test()]
         for number, buffer in enumerate(buffers):
-            np.testing.assert_array_equal(after_run(buffer), values[:, number].sum(axis=0))
+            np.testing.assert_array_equal(gpus.peek(buffer), values[:, number].sum(axis=0))
 
 
 # --- memory ---
 
 
 def test_run_allocates_no_memory_and_creates_no_stream(transport, path, monkeypatch):
-    buffer = guarded.put(np.zeros(1000))
+    buffer = gpus.put(np.zeros(1000))
     program = bind(path, transport, named("ring"), buffer, 50, op="avg")
     program()
 
@@ -280,15 +275,15 @@ def test_run_allocates_no_memory_and_creates_no_stream(transport, path, monkeypa
         raise AssertionError("allocated in a run")
 
     for name in ("empty", "pinned", "put", "stream"):
-        monkeypatch.setattr(guarded.Simulated, name, refuse)
+        monkeypatch.setattr(CudaAccelerator, name, refuse)
     program()
 
 
 def test_freeing_a_plan_releases_its_memory_immediately(transport, path):
-    buffer = guarded.put(np.zeros(1000))
+    buffer = gpus.put(np.zeros(1000))
     program = bind(path, transport, named("recursive_doubling"), buffer)
     program()
-    kept = [weakref.ref(buffer.memory), weakref.ref(program.inbox)]
+    kept = [weakref.ref(buffer.base), weakref.ref(program.inbox)]
     program.free()
     del buffer
     assert [reference() for reference in kept] == [None, None]
@@ -298,7 +293,7 @@ def test_freeing_a_plan_releases_its_memory_immediately(transport, path):
 
 def test_programs_that_never_run_concurrently_can_share_scratch_memory(transport, path):
     values = distinct(SIZE, 300, "int64")
-    buffers = [guarded.put(np.zeros(300, np.int64)) for _ in range(2)]
+    buffers = [gpus.put(np.zeros(300, np.int64)) for _ in range(2)]
     schedule = named("recursive_doubling")
     program = lower(schedule, RANK, ChunkMap.near_equal(schedule, 300), 50, staged=path == STAGED)
     inbox = allocate_scratch(program, np.int64, DEVICE)
@@ -306,17 +301,17 @@ def test_programs_that_never_run_concurrently_can_share_scratch_memory(transport
     for program, buffer in zip(programs * 3, buffers * 3, strict=True):
         fill(buffer, values[RANK])
         program()
-        np.testing.assert_array_equal(after_run(buffer), values.sum(axis=0))
+        np.testing.assert_array_equal(gpus.peek(buffer), values.sum(axis=0))
 
 
 @pytest.mark.mpi(min_size=2)
 def test_plan_freed_while_running_keeps_its_memory(path):
     comm = COMM.Dup()
     transport = transport_of(comm)
-    buffer = guarded.put(np.zeros(5000))
+    buffer = gpus.put(np.zeros(5000))
     program = bind(path, transport, named("ring"), buffer, 100)
-    kept = weakref.ref(buffer.memory)
-    guarded.slow(guarded.current(), 0.05)
+    kept = weakref.ref(buffer.base)
+    gpus.slow(DEVICE.current(), 0.05)
     program.start()
     program.free()
     del buffer, program
@@ -324,39 +319,37 @@ def test_plan_freed_while_running_keeps_its_memory(path):
     time.sleep(0.06)
     COMM.Barrier()
     values = distinct(SIZE, 500, "int64")  # other plans are unaffected
-    buffer = guarded.put(values[RANK])
+    buffer = gpus.put(values[RANK])
     bind(path, transport, named("ring"), buffer, tag=5)()
-    np.testing.assert_array_equal(after_run(buffer), values.sum(axis=0))
+    np.testing.assert_array_equal(gpus.peek(buffer), values.sum(axis=0))
 
 
 # --- faults ---
 
 
+@cuda_emulation.only
 def test_device_fault_is_raised_by_the_run(transport, path):
-    buffer = guarded.put(np.zeros(100))
+    buffer = gpus.put(np.zeros(100))
     program = bind(path, transport, named("ring"), buffer)
 
-    def fail():
-        raise ValueError("an address that is none")
-
-    guarded.current()
-    with guarded.stream() as stream:
-        stream.submit(fail)
-        with pytest.raises(guarded.DeviceFault, match="an address that is none"):
+    with gpus.new_stream():
+        cuda_emulation.fail(DEVICE.current().raw)
+        with pytest.raises(gpus.cupy.cuda.runtime.CUDARuntimeError, match="cudaErrorIllegalAddress"):
             program()
-    with pytest.raises(RuntimeError, match="cannot run: its last run ended with DeviceFault"):
+    with pytest.raises(RuntimeError, match="cannot run: its last run ended with CUDARuntimeError"):
         program()
 
 
+@pytest.mark.mpi(min_size=2)
 def test_broken_device_kernels_raise_when_a_plan_is_bound(transport, path, monkeypatch):
     monkeypatch.setattr(gpu_streams, "_PREPARED", set())
     for name, op in (("combine", "sum"), ("average", "avg")):
         with monkeypatch.context() as broken:
-            broken.setattr(guarded.Stream, name, lambda *arguments: 1 / 0)
+            broken.setattr(CudaStream, name, lambda *arguments: 1 / 0)
             for _ in range(2):
                 with pytest.raises(ZeroDivisionError):
-                    bind(path, transport, named("ring"), guarded.put(np.zeros(100)), op=op)
-        bind(path, transport, named("ring"), guarded.put(np.zeros(100)), op=op)()
+                    bind(path, transport, named("ring"), gpus.put(np.zeros(100)), op=op)
+        bind(path, transport, named("ring"), gpus.put(np.zeros(100)), op=op)()
 
 
 @pytest.mark.mpi(min_size=2)
@@ -365,7 +358,7 @@ def test_mismatched_counts_raise_a_transfer_error(path):
     pair = COMM.Split(0 if RANK < 2 else MPI.UNDEFINED)
     if pair == MPI.COMM_NULL:
         return
-    program = bind(path, transport_of(pair), algorithms.bcast(2, 0), guarded.put(np.zeros(4 + RANK)))
+    program = bind(path, transport_of(pair), algorithms.bcast(2, 0), gpus.put(np.zeros(4 + RANK)))
     if RANK == 0 and path != PEER:
         program()
         return
@@ -381,7 +374,7 @@ def test_mismatched_counts_raise_a_transfer_error(path):
 def test_ipc_size_mismatch_raises_on_the_sender_and_the_receiver(transport):
     if RANK > 1:
         return
-    memory, carrier = guarded.put(np.zeros(4 + RANK)), IpcTransport(transport, DEVICE)
+    memory, carrier = gpus.put(np.zeros(4 + RANK)), IpcTransport(transport, DEVICE)
     request = carrier.receive(memory, 0, 7) if RANK else carrier.send(memory, 1, 7)
     request.start()
     said = "rank 0 sent 32 bytes but 40 were expected" if RANK else "rank 1 rejected 32 bytes because it expects 40"
@@ -396,13 +389,13 @@ def test_ipc_messages_between_two_ranks_are_acknowledged_in_order(transport):
     if RANK > 1:
         return
     values, carrier = distinct(2, 1000, "int64"), IpcTransport(transport, DEVICE)
-    buffers = [guarded.put(row) for row in values]
+    buffers = [gpus.put(row) for row in values]
     for _ in range(10):
         if RANK == 0:
             sends = [carrier.send(buffer, 1, 7) for buffer in buffers]
             for row, buffer, send in zip(values, buffers, sends, strict=True):
-                buffer[...] = guarded.put(row)
-                guarded.current().record().wait()
+                buffer[...] = gpus.put(row)
+                DEVICE.current().record().wait()
                 send.start()
             sends[0].wait()
             buffers[0][...] = -1
@@ -414,7 +407,7 @@ def test_ipc_messages_between_two_ranks_are_acknowledged_in_order(transport):
             receives[1].wait()
             receives[0].wait()
             for row, buffer in zip(values, buffers, strict=True):
-                np.testing.assert_array_equal(after_run(buffer), row)
+                np.testing.assert_array_equal(gpus.peek(buffer), row)
 
 
 # --- the watchdog ---
@@ -424,7 +417,7 @@ def test_ipc_messages_between_two_ranks_are_acknowledged_in_order(transport):
 def test_describe_names_the_rank_being_waited_for(transport, path, tmp_path):
     """Rank 0 waits for the last rank, which starts only after a thread on rank 0 has saved the description."""
     seen = COMM.bcast(tmp_path / "seen")
-    buffer = guarded.put(np.zeros(10))
+    buffer = gpus.put(np.zeros(10))
     program = bind(path, transport, algorithms.direct(SIZE), buffer)
     assert program.progress() is None
 
@@ -445,9 +438,9 @@ def test_describe_names_the_rank_being_waited_for(transport, path, tmp_path):
 
 
 def test_describe_reports_waiting_for_earlier_device_work(transport, path):
-    buffer = guarded.put(np.zeros(10))
+    buffer = gpus.put(np.zeros(10))
     program = bind(path, transport, named("ring"), buffer)
-    guarded.slow(guarded.current(), 0.3)
+    gpus.slow(DEVICE.current(), 0.3)
     program.start()
     assert program.describe().endswith("waits for earlier work on its device")
     program.wait()
@@ -488,15 +481,15 @@ def test_shared_matches_a_rank_order_reduction_bitwise(transport, dtype):
         ops = ops_of(dtype)
         for op in ops if count in (37, 5003) else ops[index % len(ops) :][:1]:
             values = distinct(SIZE, count, dtype, op)
-            buffer, out = guarded.put(np.zeros_like(values[0])), guarded.put(np.zeros_like(values[0]))
+            buffer, out = gpus.put(np.zeros_like(values[0])), gpus.put(np.zeros_like(values[0]))
             for result in (out, buffer):
                 program = shared_program(transport, buffer, result, op)
                 for _ in range(2):
                     fill(buffer, values[RANK], late=0.002 * (count % SIZE == RANK))
                     program()
-                    np.testing.assert_array_equal(number_bits(after_run(result)), bits(in_order(values, op)))
+                    np.testing.assert_array_equal(number_bits(gpus.peek(result)), bits(in_order(values, op)))
                     if result is out:
-                        np.testing.assert_array_equal(number_bits(after_run(buffer)), bits(values[RANK]))
+                        np.testing.assert_array_equal(number_bits(gpus.peek(buffer)), bits(values[RANK]))
                 program.free()
 
 
@@ -512,26 +505,27 @@ def test_any_schedule_runs_in_peer_memory(transport, topology, algorithm):
         ("avg", "float64", 9),
     ):
         values = distinct(SIZE, count, dtype, op)
-        buffer, out = guarded.put(np.zeros_like(values[0])), guarded.put(np.zeros_like(values[0]))
+        buffer, out = gpus.put(np.zeros_like(values[0])), gpus.put(np.zeros_like(values[0]))
         for result in (out, buffer):
             program = shared_program(transport, buffer, result, op, algorithm, topology)
             for _ in range(2):
                 fill(buffer, values[RANK], late=0.002)
                 program()
-                found = after_run(result).view(values.dtype)
+                found = gpus.peek(result).view(values.dtype)
                 check(found, values, op)
                 np.testing.assert_array_equal(bits(found), COMM.bcast(bits(found)))
 
 
 @peer_only
+@pytest.mark.gpu_sample
 def test_back_to_back_shared_runs_do_not_interfere(transport):
     values = distinct(SIZE, 5000, "int64")
-    buffer, total = guarded.put(np.zeros(5000, np.int64)), values.sum(axis=0)
+    buffer, total = gpus.put(np.zeros(5000, np.int64)), values.sum(axis=0)
     program = shared_program(transport, buffer, buffer)
     for run in range(1, 25):
         fill(buffer, values[RANK] * run, late=0.004 * (run % SIZE == RANK))
         program()
-        found = +buffer
+        found = buffer.copy()
         buffer[...] = -1  # overwrite immediately: no other rank may still be reading or writing
         np.testing.assert_array_equal(found.get(), total * run)
 
@@ -539,7 +533,7 @@ def test_back_to_back_shared_runs_do_not_interfere(transport):
 @peer_only
 def test_polled_shared_runs_match_blocking_runs(transport):
     values = distinct(SIZE, 4000, "int64").reshape(SIZE, 4, 1000)
-    buffers = [guarded.put(np.zeros(1000, np.int64)) for _ in range(4)]
+    buffers = [gpus.put(np.zeros(1000, np.int64)) for _ in range(4)]
     programs = [shared_program(transport, buffer, buffer) for buffer in buffers]
     for turn in range(5):
         for number in np.roll(range(4), RANK + turn):
@@ -549,14 +543,14 @@ def test_polled_shared_runs_match_blocking_runs(transport):
         while unfinished:
             unfinished = [program for program in unfinished if not program.test()]
         for number, buffer in enumerate(buffers):
-            np.testing.assert_array_equal(after_run(buffer), values[:, number].sum(axis=0))
+            np.testing.assert_array_equal(gpus.peek(buffer), values[:, number].sum(axis=0))
     assert not programs[0].running
 
 
 @peer_only
 @pytest.mark.mpi(min_size=2)
 def test_shared_run_does_not_complete_before_all_ranks_start(transport):
-    buffer = guarded.put(np.full(100, RANK))
+    buffer = gpus.put(np.full(100, RANK))
     program = shared_program(transport, buffer, buffer)
     if RANK != LAST:
         program.start()
@@ -567,7 +561,7 @@ def test_shared_run_does_not_complete_before_all_ranks_start(transport):
     if RANK == LAST:
         program.start()
     program.wait()
-    assert (after_run(buffer) == SIZE * LAST // 2).all()
+    assert (gpus.peek(buffer) == SIZE * LAST // 2).all()
 
 
 @peer_only
@@ -575,7 +569,7 @@ def test_shared_run_does_not_complete_before_all_ranks_start(transport):
 def test_mpi_makes_progress_while_a_rank_waits_for_the_device(transport):
     """The other ranks receive rank 0's large message only if rank 0 keeps driving MPI progress."""
     big = np.arange(1 << 20) + (RANK == 0)
-    buffer = guarded.put(np.ones(10))
+    buffer = gpus.put(np.ones(10))
     program = shared_program(transport, buffer, buffer)
     requests = [COMM.Isend(big, rank) for rank in range(1, SIZE)] if RANK == 0 else []
     if RANK:
@@ -583,17 +577,17 @@ def test_mpi_makes_progress_while_a_rank_waits_for_the_device(transport):
         assert big[-1] == 1 << 20
     program()
     MPI.Request.Waitall(requests)
-    assert (after_run(buffer) == SIZE).all()
+    assert (gpus.peek(buffer) == SIZE).all()
 
 
 @peer_only
 def test_freeing_a_shared_plan_releases_its_memory_unless_it_is_running(transport):
-    buffer, other = guarded.put(np.zeros(100)), guarded.put(np.zeros(100))
-    kept = [weakref.ref(array.memory) for array in (buffer, other)]
+    buffer, other = gpus.put(np.zeros(100)), gpus.put(np.zeros(100))
+    kept = [weakref.ref(array.base) for array in (buffer, other)]
     programs = [shared_program(transport, array, array) for array in (buffer, other)]
     programs[0]()
     programs[0].free()
-    guarded.slow(guarded.current(), 0.01)
+    gpus.slow(DEVICE.current(), 0.01)
     programs[1].start()
     running = programs[1].running
     programs[1].free()
@@ -606,9 +600,9 @@ def test_freeing_a_shared_plan_releases_its_memory_unless_it_is_running(transpor
 
 @peer_only
 def test_failed_shared_run_keeps_its_memory_alive(transport, monkeypatch):
-    buffer = guarded.put(np.zeros(100))
-    program, kept = shared_program(transport, buffer, buffer), weakref.ref(buffer.memory)
-    monkeypatch.setattr(guarded.Stream, "combine", lambda *arguments: 1 / 0)
+    buffer = gpus.put(np.zeros(100))
+    program, kept = shared_program(transport, buffer, buffer), weakref.ref(buffer.base)
+    monkeypatch.setattr(CudaStream, "combine", lambda *arguments: 1 / 0)
     with pytest.raises(ZeroDivisionError):
         program()
     del program, buffer
@@ -622,7 +616,7 @@ def test_failed_shared_run_keeps_its_memory_alive(transport, monkeypatch):
 @pytest.mark.parametrize("topology", [NODES["one node"], NODES["two nodes"]], ids=["one node", "two nodes"])
 def test_describe_reports_a_wait_in_peer_memory(transport, tmp_path, topology):
     seen = COMM.bcast(tmp_path / "seen")
-    buffer = guarded.put(np.zeros(10))
+    buffer = gpus.put(np.zeros(10))
     program = shared_program(transport, buffer, buffer, topology=topology)
 
     def look():

@@ -1,15 +1,18 @@
-"""The GPU stream runner on a simulated device, with threads as ranks and staging through host memory."""
+"""The GPU stream runner with threads as ranks and staging through host memory."""
 
 import gc
 import threading
 import weakref
+from contextlib import nullcontext
 
-import guarded
+import cuda_emulation
+import gpus
 import numpy as np
 import pytest
 from buffers import bits, distinct
 
 from hpcdist import algorithms
+from hpcdist.device.cuda import CudaStream
 from hpcdist.executor.bind import BoundProgram
 from hpcdist.executor.gpu_streams import prepare
 from hpcdist.kernels.reduce import DTYPES, OPS
@@ -18,13 +21,7 @@ from hpcdist.schedule.lower import lower
 from hpcdist.transport import TransferError
 from hpcdist.transport.threads import ThreadWorld
 
-DEVICE = guarded.install()
-FIRST = guarded.put([0]), DEVICE.pinned(1, "int64")  # create the memory arenas before any threads start
-for operation in OPS:
-    for kind in DTYPES.values():
-        if operation == "avg" and kind.kind == "i":  # integer averages use the sum kernels
-            continue
-        prepare(DEVICE, operation, kind)  # warm up, so that tests count or break only runs, not binding
+DEVICE = gpus.GPU
 
 
 def bind(schedule, transport, buffer, segment=1 << 20, **how):
@@ -39,14 +36,13 @@ def run(schedule, values, *, op="sum", segment=1 << 20, eager=0, runs=1):
     """Run on copies of `values` [size, count] that a slow stream writes; return every rank's result."""
 
     def rank_main(transport):
-        buffer = guarded.put(np.zeros_like(values[0]))
+        buffer = gpus.put(np.zeros_like(values[0]))
         program = bind(schedule, transport, buffer, segment, op=op)
-        with guarded.stream():
+        with gpus.new_stream():
             for _ in range(runs):
-                guarded.slow(guarded.current(), 0.002)
-                buffer[...] = guarded.put(values[transport.rank])
+                gpus.slow(DEVICE.current(), 0.002)
+                buffer[...] = gpus.put(values[transport.rank])
                 program()
-                buffer = +buffer if runs == 1 else buffer
             return buffer.get().view(values.dtype)
 
     return np.array(ThreadWorld(schedule.size, eager).run(rank_main))
@@ -115,10 +111,10 @@ def test_alltoall_preserves_its_input():
     values = distinct(4, 12, "int64")
 
     def rank_main(transport):
-        source, out = guarded.put(values[transport.rank]), guarded.put(np.full(12, -1))
+        source, out = gpus.put(values[transport.rank]), gpus.put(np.full(12, -1))
         program = bind(algorithms.pairwise(4), transport, out, 2, source=source)
         program()
-        return guarded.peek(source), guarded.peek(out)
+        return gpus.peek(source), gpus.peek(out)
 
     for rank, (source, out) in enumerate(ThreadWorld(4).run(rank_main)):
         np.testing.assert_array_equal(source, values[rank])
@@ -130,14 +126,14 @@ def test_alltoall_preserves_its_input():
 
 def late_copies(monkeypatch, to_host):
     """Delay every copy to host memory, or every copy from it."""
-    copy = guarded.Stream.copy
+    copy = CudaStream.copy
 
     def slow_copy(stream, target, source):
         if isinstance(target if to_host else source, np.ndarray):
-            guarded.slow(stream, 0.01)
+            gpus.slow(stream, 0.01)
         copy(stream, target, source)
 
-    monkeypatch.setattr(guarded.Stream, "copy", slow_copy)
+    monkeypatch.setattr(CudaStream, "copy", slow_copy)
 
 
 @pytest.mark.sampled
@@ -156,61 +152,63 @@ def test_received_data_is_not_overwritten_by_earlier_work_of_the_caller(out_of_p
     """The message arrives long before the receiver's kernel writes the data that the message replaces."""
 
     def rank_main(transport):
-        source, out = guarded.put(np.zeros(5, np.int64)), guarded.put(np.zeros(5, np.int64))
+        source, out = gpus.put(np.zeros(5, np.int64)), gpus.put(np.zeros(5, np.int64))
         buffer = out if out_of_place else source
         program = bind(algorithms.bcast(2, 0), transport, buffer, **({"copy_from": source} if out_of_place else {}))
-        with guarded.stream():
-            guarded.slow(guarded.current(), 0.03 * transport.rank)
-            source[...] = guarded.put(np.full(5, 7 - transport.rank))
+        with gpus.new_stream():
+            gpus.slow(DEVICE.current(), 0.03 * transport.rank)
+            source[...] = gpus.put(np.full(5, 7 - transport.rank))
             program()
             return buffer.get()
 
     np.testing.assert_array_equal(ThreadWorld(2).run(rank_main), np.full((2, 5), 7))
 
 
+@cuda_emulation.only
 def test_sends_wait_for_the_callers_stream_but_kernels_are_submitted_early(monkeypatch):
+    prepare(DEVICE, "sum", np.dtype(np.int64))
     gate, combined = threading.Event(), []
-    combine = guarded.Stream.combine
+    combine = CudaStream.combine
 
     def noted(stream, op, targets, sources):
         combined.append(gate.is_set())
         combine(stream, op, targets, sources)
 
-    monkeypatch.setattr(guarded.Stream, "combine", noted)
+    monkeypatch.setattr(CudaStream, "combine", noted)
     world = ThreadWorld(2)
 
     def rank_main(transport):
-        buffer = guarded.put(np.zeros(6, np.int64))
+        buffer = gpus.put(np.zeros(6, np.int64))
         program = bind(algorithms.recursive_doubling(2), transport, buffer)
-        with guarded.stream() as stream:
-            if transport.rank == 0:
-                stream.submit(gate.wait)
-            buffer[...] = guarded.put(np.full(6, transport.rank + 1))
-            program.start()
-            while transport.rank == 0 and not combined:
-                assert not program.test()
-                assert not world.sent[0, 1, 0]
-            gate.set() if transport.rank == 0 else None
+        values = gpus.put(np.full(6, transport.rank + 1))
+        with gpus.new_stream():
+            with cuda_emulation.held(DEVICE.current().raw) if transport.rank == 0 else nullcontext():
+                buffer[...] = values
+                program.start()
+                while transport.rank == 0 and not combined:
+                    assert not program.test()
+                    assert not world.sent[0, 1, 0]
+                gate.set() if transport.rank == 0 else None
             program.wait()
-        return guarded.peek(buffer)
+        return gpus.peek(buffer)
 
     np.testing.assert_array_equal(world.run(rank_main), np.full((2, 6), 3))
     assert combined[0] is False
 
 
 def test_run_completes_only_after_the_last_device_operation(monkeypatch):
-    average = guarded.Stream.average
+    average = CudaStream.average
 
     def late(stream, *arguments):
-        guarded.slow(stream, 0.02)
+        gpus.slow(stream, 0.02)
         average(stream, *arguments)
 
-    monkeypatch.setattr(guarded.Stream, "average", late)
+    monkeypatch.setattr(CudaStream, "average", late)
 
     def rank_main(transport):
-        buffer = guarded.put(np.full(7, 5.0 * transport.rank))
+        buffer = gpus.put(np.full(7, 5.0 * transport.rank))
         bind(algorithms.ring(3), transport, buffer, op="avg")()
-        return guarded.peek(buffer)
+        return gpus.peek(buffer)
 
     np.testing.assert_array_equal(ThreadWorld(3).run(rank_main), np.full((3, 7), 5))
 
@@ -218,7 +216,7 @@ def test_run_completes_only_after_the_last_device_operation(monkeypatch):
 def test_events_are_recorded_only_where_needed(monkeypatch):
     """A rank that only receives needs one event after all its copies, not one per copy."""
     records = {0: 0, 1: 0}
-    record, here = guarded.Stream.record, threading.local()
+    record, here = CudaStream.record, threading.local()
 
     def noted(stream):
         records[here.rank] += 1
@@ -226,9 +224,9 @@ def test_events_are_recorded_only_where_needed(monkeypatch):
 
     def rank_main(transport):
         here.rank = transport.rank
-        bind(algorithms.bcast(2, 0), transport, guarded.put(np.zeros(100)), 10)()
+        bind(algorithms.bcast(2, 0), transport, gpus.put(np.zeros(100)), 10)()
 
-    monkeypatch.setattr(guarded.Stream, "record", noted)
+    monkeypatch.setattr(CudaStream, "record", noted)
     ThreadWorld(2).run(rank_main)
     around = 4  # the caller's event, the start event, and one end event for each of two streams
     assert records[1] <= around < records[0] <= around + 10
@@ -239,7 +237,7 @@ def test_events_are_recorded_only_where_needed(monkeypatch):
 
 def test_message_length_mismatch_reports_both_lengths():
     def rank_main(transport):
-        program = bind(algorithms.bcast(2, 0), transport, guarded.put(np.zeros(4 + transport.rank)))
+        program = bind(algorithms.bcast(2, 0), transport, gpus.put(np.zeros(4 + transport.rank)))
         if transport.rank == 0:
             program()
             return
@@ -252,25 +250,26 @@ def test_message_length_mismatch_reports_both_lengths():
     ThreadWorld(2).run(rank_main)
 
 
+@cuda_emulation.only
 def test_device_fault_is_raised_by_the_run(monkeypatch):
     def broken(stream, target, source):
-        stream.submit(lambda: 1 / 0)
+        cuda_emulation.fail(stream.raw)
 
-    monkeypatch.setattr(guarded.Stream, "copy", broken)
+    monkeypatch.setattr(CudaStream, "copy", broken)
     (transport,) = ThreadWorld(1).run(lambda transport: transport)
-    program = bind(algorithms.ring(1), transport, guarded.put(np.zeros(3)), copy_from=guarded.put(np.zeros(3)))
-    with pytest.raises(guarded.DeviceFault, match="division by zero"):
+    program = bind(algorithms.ring(1), transport, gpus.put(np.zeros(3)), copy_from=gpus.put(np.zeros(3)))
+    with pytest.raises(gpus.cupy.cuda.runtime.CUDARuntimeError, match="cudaErrorIllegalAddress"):
         program()
-    with pytest.raises(RuntimeError, match="cannot run: its last run ended with DeviceFault"):
+    with pytest.raises(RuntimeError, match="cannot run: its last run ended with CUDARuntimeError"):
         program()
 
 
 def test_failed_run_keeps_its_buffers_alive(monkeypatch):
-    monkeypatch.setattr(guarded.Stream, "copy", lambda stream, target, source: 1 / 0)
+    monkeypatch.setattr(CudaStream, "copy", lambda stream, target, source: 1 / 0)
     (transport,) = ThreadWorld(1).run(lambda transport: transport)
-    buffer = guarded.put(np.zeros(3))
-    program = bind(algorithms.ring(1), transport, buffer, copy_from=guarded.put(np.zeros(3)))
-    kept = weakref.ref(buffer.memory)
+    buffer = gpus.put(np.zeros(3))
+    program = bind(algorithms.ring(1), transport, buffer, copy_from=gpus.put(np.zeros(3)))
+    kept = weakref.ref(buffer.base)
     with pytest.raises(ZeroDivisionError):
         program()
     del program, buffer
@@ -280,13 +279,13 @@ def test_failed_run_keeps_its_buffers_alive(monkeypatch):
 
 @pytest.mark.parametrize("op", ["sum", "avg"])
 def test_freed_program_releases_its_buffers_without_garbage_collection(op):
-    arrays = [guarded.put(np.zeros(4)), guarded.put(np.zeros(4))]
+    arrays = [gpus.put(np.zeros(4)), gpus.put(np.zeros(4))]
 
     def rank_main(transport):
         return bind(algorithms.ring(2), transport, *arrays[:1], copy_from=arrays[1], op=op) if transport.rank else None
 
     program = ThreadWorld(2).run(rank_main)[1]
-    kept = [weakref.ref(array.memory) for array in arrays] + [weakref.ref(program.inbox)]
+    kept = [weakref.ref(array.base) for array in arrays] + [weakref.ref(program.inbox)]
     gc.disable()
     try:
         program.free()

@@ -4,7 +4,7 @@ import csv
 import json
 from pathlib import Path
 
-import guarded
+import gpus
 import numpy as np
 import pytest
 import sweep_cases
@@ -27,13 +27,14 @@ from hpcdist.sweep.run import Sweep
 from hpcdist.tuning.table import Selection
 from hpcdist.util import typed_json
 
-pytestmark = [pytest.mark.mpi, pytest.mark.long]
+pytestmark = pytest.mark.mpi
 
 WORLD = MPI.COMM_WORLD
-DEVICE = guarded.install()
+DEVICE = gpus.GPU
+GPUS = len(set(WORLD.allgather(DEVICE.identity)))
 ALL_PATHS = (STAGED, AWARE, PEER)
-POSSIBLE = ALL_PATHS if guarded.AWARE else (STAGED, PEER)
-OF_LIBRARY = (STAGED, AWARE) if guarded.AWARE else (STAGED,)
+POSSIBLE = ALL_PATHS if gpus.IS_AWARE else (STAGED, PEER)
+OF_LIBRARY = (STAGED, AWARE) if gpus.IS_AWARE else (STAGED,)
 FLOAT32 = np.dtype(np.float32)
 
 
@@ -41,7 +42,7 @@ FLOAT32 = np.dtype(np.float32)
 def environment(monkeypatch):
     """Declare whether MPI is CUDA-aware, and clear any path that another test has set."""
     monkeypatch.delenv("HPCDIST_PATH", raising=False)
-    monkeypatch.setenv("HPCDIST_CUDA_AWARE", str(int(guarded.AWARE)))
+    monkeypatch.setenv("HPCDIST_CUDA_AWARE", str(int(gpus.IS_AWARE)))
 
 
 @pytest.fixture
@@ -52,7 +53,7 @@ def folder(tmp_path):
 
 def options(**changes):
     """Return the options for a sweep that takes a few milliseconds."""
-    usual = {"algorithms": ("ring", SHARED), "format": "wide", "device": "simulated", "path": ALL_PATHS}
+    usual = {"algorithms": ("ring", SHARED), "format": "wide", "device": "cuda", "path": ALL_PATHS}
     return sweep_cases.options(**{**usual, **changes})
 
 
@@ -148,17 +149,17 @@ def test_library_call_waits_for_the_callers_kernels(path, placement):
     made, case = only([LIBRARY], path, placement, count=1000)
     buffer = made.target if case.in_place else made.source
     for number in (1, 2):
-        guarded.slow(guarded.current(), seconds=0.05)
+        gpus.slow(DEVICE.current(), seconds=0.05)
         buffer.fill(number)
         case.call()
-        assert (guarded.peek(made.target) == number * WORLD.size).all(), "peek waits for nothing"
+        assert (gpus.peek(made.target) == number * WORLD.size).all(), "peek waits for nothing"
 
 
 def test_large_buffer_is_filled_completely():
     count = (1 << 18) + 7  # more than a piece
     with bench([LIBRARY], count) as made:
         made.buffers.fill(made.target, 0xA5)
-        assert (guarded.peek(made.target).view(np.uint8) == 0xA5).all()
+        assert (gpus.peek(made.target).view(np.uint8) == 0xA5).all()
 
 
 # --- paths ---
@@ -177,11 +178,11 @@ def test_path_that_auto_selects_is_measured_once():
 def test_unavailable_path_is_skipped_with_the_reason():
     found = paths.find(WORLD, DEVICE, ALL_PATHS)
     assert tuple(found.taken) == POSSIBLE
-    if not guarded.AWARE:
+    if not gpus.IS_AWARE:
         assert "is not CUDA-aware (HPCDIST_CUDA_AWARE=0)" in found.impossible[AWARE]
 
 
-@pytest.mark.skipif(guarded.AWARE, reason="here, MPI takes device memory")
+@pytest.mark.skipif(gpus.IS_AWARE, reason="here, MPI takes device memory")
 def test_sweep_with_no_available_path_is_rejected_on_all_ranks():
     with pytest.raises(AgreedError, match=r"none of the paths in --path is available\. aware: .*HPCDIST_CUDA_AWARE=0"):
         Sweep(WORLD, options(path=(AWARE,)), DEVICE)
@@ -221,20 +222,20 @@ def test_a_sweep_writes_memory_and_path_of_every_row(folder, capsys):
     ours = {("ring", path) for path in POSSIBLE}
     assert cases == ours | {(SHARED, PEER)} | {(LIBRARY, path) for path in OF_LIBRARY}
     assert len(rows) == len(cases) * 2 * 3
-    assert {row["memory"] for row in rows} == {"simulated"}
+    assert {row["memory"] for row in rows} == {"cuda"}
     assert all(row["wrong"] == 0 and row["predicted_us"] is None for row in rows)
-    assert document["machine"]["devices"]["names"] == {"simulated device": 1}
+    assert document["machine"]["devices"]["names"] == {DEVICE.name: GPUS}
     with names["csv"].open() as file:
         assert [row["path"] for row in csv.DictReader(file)] == [row["path"] for row in rows]
     table = Selection.load(names["tune"])
-    assert {(rule.memory, rule.path) for rule in table.rules} == {("simulated", path) for path in POSSIBLE}
+    assert {(rule.memory, rule.path) for rule in table.rules} == {("cuda", path) for path in POSSIBLE}
     nodes = rows[0]["nodes"]
     assert table.choose(WORLD.size, nodes, "float32", 8) is None, "host buffers are none of its business"
-    assert table.choose(WORLD.size, nodes, "float32", 8, "simulated", STAGED).algorithm == "ring"
+    assert table.choose(WORLD.size, nodes, "float32", 8, "cuda", STAGED).algorithm == "ring"
     if WORLD.rank == 0:
-        assert "# memory: simulated, 1 x simulated device" in text
-        assert "in simulated memory, path staged" in text.replace("\n#   ", " "), "what auto takes, and why"
-        assert ("note: path aware is skipped: " in text) == (not guarded.AWARE)
+        assert f"# memory: cuda, {GPUS} x {DEVICE.name}" in text
+        assert "in cuda memory, path staged" in text.replace("\n#   ", " "), "what auto takes, and why"
+        assert ("note: path aware is skipped: " in text) == (not gpus.IS_AWARE)
 
 
 def test_device_selection_table_applies_only_to_device_buffers(folder):
@@ -330,9 +331,9 @@ def test_copies_move_the_whole_buffer():
         made.buffers.fill(made.target, 8)
         alone, together = made.cases[:2]
         alone.call()
-        assert (guarded.peek(made.target).view(np.uint8) == (7 if WORLD.rank == 0 else 8)).all()
+        assert (gpus.peek(made.target).view(np.uint8) == (7 if WORLD.rank == 0 else 8)).all()
         together.call()
-        assert (guarded.peek(made.target).view(np.uint8) == 7).all()
+        assert (gpus.peek(made.target).view(np.uint8) == 7).all()
 
 
 def test_copies_repeat_and_rotate_through_buffers_only_for_large_sizes(monkeypatch):
@@ -364,7 +365,7 @@ def test_results_are_saved_and_list_the_skipped_cases(folder):
     assert part.machine["devices"]["ranks_per_device"] == [WORLD.size]
     missing = "\n".join(part.missing)
     assert "NCCL left out: " in missing
-    assert ("path aware left out: " in missing) == (not guarded.AWARE)
+    assert ("path aware left out: " in missing) == (not gpus.IS_AWARE)
 
 
 def test_size_that_does_not_fit_in_memory_is_skipped(monkeypatch):

@@ -1,0 +1,24 @@
+"""Copy arrays between host and device memory, for code that accepts both kinds."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from hpcdist.device.accelerator import accelerator_of
+
+
+def on_host(array: Any) -> NDArray:
+    """Return `array` as a NumPy array. A device array is copied, after the work on the current stream."""
+    device = accelerator_of(array)
+    return device.get(array) if device else np.asarray(array)
+
+
+def like(array: Any, values: Any) -> Any:
+    """Return `values` in the kind of memory that holds `array`, copying them only if necessary."""
+    device = accelerator_of(array)
+    if device is None:
+        return on_host(values)
+    return values if accelerator_of(values) else device.put(values)

@@ -1,0 +1,103 @@
+"""Run a rank's calls on device memory in program order, on one stream. Codecs and graphs need that order."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from functools import partial
+
+from numpy.typing import NDArray
+
+from hpcdist.device.accelerator import DeviceArray, Event, Stream
+from hpcdist.executor.calls import Call
+from hpcdist.schedule.order import ExecutorAction
+from hpcdist.schedule.program import Operation
+from hpcdist.transport import Request
+from hpcdist.transport.mpi import give_mpi_a_turn
+
+
+class DeviceRequest:
+    """A `Request` that enqueues device work and completes when the event recorded after that work does."""
+
+    native = None
+
+    def __init__(self, submit: Callable[[], Event]) -> None:
+        self._submit = submit
+        self._event: Event
+
+    def start(self) -> None:
+        """Enqueue this request's GPU work."""
+        self._event = self._submit()
+
+    def test(self) -> bool:
+        """Return whether this request's GPU work has completed."""
+        return self._event.done()
+
+    def wait(self) -> None:
+        """Poll until this request's GPU work completes, driving MPI progress and yielding the CPU between polls."""
+        while not self._event.done():
+            give_mpi_a_turn()
+            os.sched_yield()
+
+    def waits_for(self) -> str:
+        """Describe the wait for watchdog reports: this request depends only on the local device."""
+        return "its own device"
+
+    def free(self) -> None:
+        """Do nothing: the request holds no resources."""
+
+
+def start_and_wait(request: Request, operation: Operation | None = None) -> Iterator[Call]:
+    """Yield the calls that start `request` and wait for it."""
+    yield Call(ExecutorAction.START, operation, request)
+    yield Call(ExecutorAction.WAIT, operation, request)
+
+
+def enqueuing(stream: Stream, call: Call) -> Call:
+    """Return a call that enqueues the copy, reduction or division of `call` on `stream`. Other calls are unchanged."""
+    if not call.targets:
+        return call
+    (target,) = call.targets
+    if call.op:
+        return replace(call, function=partial(stream.combine, call.op, call.targets, call.sources))
+    if call.divisor != 1:
+        return replace(call, function=partial(stream.average, target, target, call.divisor))
+    return replace(call, function=partial(stream.copy, target, *call.sources))
+
+
+class StagedSend:
+    """A send of device `memory`. `request` sends the pinned array `staging`, after `stream` has filled it."""
+
+    native = None
+
+    def __init__(self, request: Request, stream: Stream, memory: DeviceArray, staging: NDArray) -> None:
+        self._request, self._stream, self._arrays = request, stream, (staging, memory)
+        self.test, self.wait, self.free = request.test, request.wait, request.free
+
+    def start(self) -> None:
+        """Wait for the stream's work and the copy, and start the message."""
+        self._stream.copy(*self._arrays)
+        self._stream.record().wait()
+        self._request.start()
+
+
+class StagedReceive:
+    """A receive into device `memory`. `request` fills the pinned array `staging`, which `stream` then copies."""
+
+    native = None
+
+    def __init__(self, request: Request, stream: Stream, memory: DeviceArray, staging: NDArray) -> None:
+        self._request, self._copy = request, partial(stream.copy, memory, staging)
+        self.start, self.free = request.start, request.free
+
+    def test(self) -> bool:
+        """Return whether the message has arrived, and if so enqueue the copy."""
+        if has_arrived := self._request.test():
+            self._copy()
+        return has_arrived
+
+    def wait(self) -> None:
+        """Block until the message has arrived, and enqueue the copy."""
+        self._request.wait()
+        self._copy()

@@ -1,0 +1,118 @@
+"""Compressed messages for a buffer in device memory. The codec runs on the device, so only its output is moved."""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import DTypeLike
+
+from hpcdist.codecs import Codec
+from hpcdist.device.accelerator import Accelerator, DeviceArray, Event
+from hpcdist.transport import Request, Transport
+from hpcdist.transport.coded import CodedTransport
+
+
+class DeviceCodedTransport(CodedTransport):
+    """A `CodedTransport` whose buffer, state and messages are on `accelerator`.
+
+    Args:
+        transport: The underlying transport.
+        codec: A codec instance that no other plan uses.
+        starts: Start offset of each chunk in elements, followed by the length of the buffer.
+        accelerator: The device.
+        staged: Whether `transport` needs the messages in host memory.
+
+    Attributes:
+        stream: Runs the codec. All other work on the buffer must be enqueued on it too, in program order.
+    """
+
+    def __init__(
+        self, transport: Transport, codec: Codec, starts: Sequence[int], accelerator: Accelerator, staged: bool
+    ) -> None:
+        self._accelerator, self._staged, self.stream = accelerator, staged, accelerator.stream()
+        self._encoding: deque[tuple[Event, _Message]] = deque()  # sends that wait for their encoding, in order
+        self._in_flight: list[_Message] = []
+        super().__init__(transport, codec, starts)
+
+    def zeros(self, count: int, dtype: DTypeLike) -> DeviceArray:
+        """Return a device array of zeros that any stream, or MPI, may use at once."""
+        array = self._accelerator.empty(count, dtype)
+        array.fill(0)
+        self._accelerator.current().record().wait()
+        return array
+
+    def sending(self, message: DeviceArray, peer: int, tag: int, encode: Callable[[], None]) -> Request:
+        """Create a persistent send that starts once the device has run `encode`."""
+        carried = self._carried(message)
+
+        def start(send: _Message) -> None:
+            with self.stream.made_current():
+                encode()
+            if self._staged:
+                self.stream.copy(carried, message)
+            self._encoding.append((self.stream.record(), send))
+
+        return _Message(self.transport.send(carried, peer, tag), start, lambda: None, self._advance)
+
+    def receiving(self, message: DeviceArray, peer: int, tag: int, decode: Callable[[], None]) -> Request:
+        """Create a persistent receive that enqueues `decode` when the caller sees it complete."""
+        carried = self._carried(message)
+
+        def finish() -> None:
+            if self._staged:
+                self.stream.copy(message, carried)
+            with self.stream.made_current():
+                decode()
+
+        return _Message(self.transport.receive(carried, peer, tag), self._post, finish, self._advance)
+
+    def _carried(self, message: DeviceArray) -> Any:
+        return self._accelerator.pinned(message.size, np.uint8) if self._staged else message
+
+    def _post(self, message: _Message) -> None:
+        message.request.start()
+        self._in_flight.append(message)
+
+    def _advance(self) -> None:
+        """Post the sends that are encoded, and poll all messages, because CUDA IPC moves only those that are polled."""
+        while self._encoding and self._encoding[0][0].done():
+            self._post(self._encoding.popleft()[1])
+        for message in self._in_flight:
+            message.is_moved = message.request.test()
+        self._in_flight = [message for message in self._in_flight if not message.is_moved]
+
+
+class _Message:
+    """A request that does device work before or after the transfer of `request`."""
+
+    native = None
+
+    def __init__(
+        self,
+        request: Request,
+        begin: Callable[[_Message], None],
+        finish: Callable[[], None],
+        advance: Callable[[], None],
+    ) -> None:
+        self.request, self.free = request, request.free
+        self._begin, self._finish, self._advance = begin, finish, advance
+        self.is_moved = self._is_finished = True
+
+    def start(self) -> None:
+        self.is_moved = self._is_finished = False
+        self._begin(self)
+
+    def test(self) -> bool:
+        self._advance()
+        if self.is_moved and not self._is_finished:
+            self._is_finished = True
+            self._finish()
+        return self._is_finished
+
+    def wait(self) -> None:
+        while not self.test():
+            os.sched_yield()

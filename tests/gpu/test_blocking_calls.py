@@ -1,0 +1,184 @@
+"""Every blocking collective, dtype and kind of array in device memory gives the result that it gives in host memory."""
+
+import logging
+
+import cuda_emulation
+import gpus
+import ml_dtypes
+import numpy as np
+import pytest
+from collective_cases import assert_same_error
+from gpus import cupy
+from mpi4py import MPI
+
+import hpcdist
+from hpcdist.collectives import facts
+from hpcdist.device import cuda_aware, paths
+from hpcdist.kernels.reduce import HOST_DTYPES, ops_for
+from hpcdist.transport import mpi as transports
+
+pytestmark = pytest.mark.mpi
+
+RANK, SIZE = MPI.COMM_WORLD.rank, MPI.COMM_WORLD.size
+sample = pytest.mark.gpu_sample
+
+
+def numbers(count, dtype="float32", seed=0):
+    """Return this rank's random values. Products of the complex ones are exact."""
+    random, dtype = np.random.default_rng([RANK, seed]), HOST_DTYPES[dtype]
+    if dtype.kind in "iu":
+        return random.integers(np.iinfo(dtype).min, np.iinfo(dtype).max, count, dtype) * (random.random(count) < 0.8)
+    if dtype.kind == "c":
+        return (random.integers(-9, 9, count) + 1j * random.integers(-9, 9, count)).astype(dtype)
+    return (random.random(count) < 0.5 if dtype.kind == "b" else random.normal(size=count)).astype(dtype)
+
+
+class Interface:
+    """Another library's array with the CUDA array interface."""
+
+    def __init__(self, array):
+        self.array, self.__cuda_array_interface__ = array, array.__cuda_array_interface__
+
+
+class Capsule:
+    """Another library's array with DLPack."""
+
+    def __init__(self, array):
+        self.array, self.__dlpack__, self.__dlpack_device__ = array, array.__dlpack__, array.__dlpack_device__
+
+
+def assert_same(found, wanted):
+    assert found.dtype == wanted.dtype
+    np.testing.assert_array_equal(gpus.peek(found).view(np.uint8), np.ascontiguousarray(wanted).view(np.uint8))
+
+
+@pytest.mark.parametrize(
+    "dtype", [pytest.param(name, marks=[sample] * (name in ("float32", "bfloat16"))) for name in HOST_DTYPES]
+)
+def test_allreduce_matches_the_host_bitwise_for_every_operator(comm, memory, dtype):
+    for op in ops_for(HOST_DTYPES[dtype]):
+        for algorithm in ("ring", "halving_doubling", "binary_blocks"):
+            for count in (0, 1, 301):
+                values = numbers(count, dtype)
+                there = gpus.put(values)
+                hpcdist.allreduce(comm, Capsule(there) if dtype == "uint16" else there, op, algorithm)
+                assert_same(there, hpcdist.allreduce(comm, values, op, algorithm))
+
+
+def calls(comm, counts):
+    """Yield (function of (buffer, out), length of buffer, length of out) for each form of each collective."""
+    total, own = sum(counts or [3] * SIZE), (counts or [3] * SIZE)[RANK]
+    root, how = SIZE - 1, {"counts": counts}
+    yield lambda x, out: hpcdist.allreduce(comm, x, out=out), total, total
+    yield lambda x, out: hpcdist.reduce_scatter(comm, x, "avg", out=out, **how), total, own
+    yield lambda x, out: out.__setitem__(..., hpcdist.reduce_scatter(comm, x.copy(), **how)), total, own
+    yield lambda x, out: hpcdist.allgather(comm, x, out=out, **how), own, total
+    yield lambda x, out: hpcdist.allgather(comm, x, **how), total, 0
+    yield lambda x, out: hpcdist.bcast(comm, x, root), total, 0
+    yield lambda x, out: hpcdist.bcast(comm, x, root, out=out), total, total
+    yield lambda x, out: hpcdist.reduce(comm, x, root=root), total, 0
+    yield lambda x, out: hpcdist.reduce(comm, x, root=root, out=out), total, total
+    yield lambda x, out: hpcdist.gather(comm, x, out if root == RANK else None, root, **how), own, total
+    yield lambda x, out: hpcdist.scatter(comm, x if root == RANK else None, out, root, **how), total, own
+    out_counts = counts and [own] * SIZE
+    yield lambda x, out: hpcdist.alltoall(comm, x, out, out_counts=out_counts, **how), total, own * SIZE
+
+
+@sample
+@pytest.mark.parametrize("counts", [None, [(5, 0, 700, 1)[rank % 4] for rank in range(SIZE)]], ids=["equal", "unequal"])
+def test_every_collective_matches_the_host_on_temporaries(comm, memory, counts):
+    for seed, (call, length, out_length) in enumerate([*calls(comm, counts)] * 2):
+        arrays = [numbers(each, "int32", seed) for each in (length, out_length)]
+        there = [gpus.put(each) for each in arrays]
+        call(*there)
+        call(*arrays)
+        for found, wanted in zip(there, arrays, strict=True):
+            np.testing.assert_array_equal(found.get(), wanted)
+
+
+@sample
+@pytest.mark.parametrize("wrap", [Interface, Capsule])
+def test_arrays_of_other_libraries_are_reduced_in_place(comm, memory, wrap):
+    array = wrap(cupy.full(5, RANK + 1, np.float32))
+    assert hpcdist.allreduce(comm, array) is array
+    plan = hpcdist.plan(comm, array)
+    plan()
+    assert array.array.tolist() == [SIZE * SIZE * (SIZE + 1) / 2] * 5
+    assert plan.path == memory.path
+    plan.close()
+
+
+def test_strided_arrays_and_unshareable_memory_take_the_requested_path(comm, memory):
+    values = numbers(24, "int32").reshape(4, 6)
+    there, out = gpus.pooled(24, "int32").reshape(4, 6), gpus.put(np.zeros((3, 4), np.int32))
+    there[...] = gpus.put(values)
+    hpcdist.allreduce(comm, there[:, ::2], out=out.T)
+    hpcdist.allreduce(comm, there[:, ::2])
+    hpcdist.allreduce(comm, values[:, ::2])
+    assert_same(there, values)
+    assert_same(out, values[:, ::2].T)
+
+
+@sample
+def test_uint16_is_bfloat16_only_in_cupy_arrays_and_with_a_warning(comm, memory):
+    halves = gpus.put(np.array([1, 2], ml_dtypes.bfloat16))
+    with pytest.warns(DeprecationWarning, match="uint16 as bfloat16") as warned:
+        hpcdist.allreduce(comm, halves.view(np.uint16))
+    assert warned[0].filename == __file__
+    assert halves.get().tolist() == [SIZE, 2 * SIZE]
+    integers = gpus.put(np.array([1000, 9000], np.uint16))
+    hpcdist.bcast(comm, integers)
+    hpcdist.allreduce(comm, Interface(integers))
+    assert integers.tolist() == [1000 * SIZE, 9000 * SIZE]
+
+
+def test_drop_in_sums_uint16_as_integers(comm):
+    if not gpus.IS_AWARE:
+        pytest.skip("the drop-in passes device arrays to the MPI library")
+    integers = gpus.put(np.array([1000, 9000], np.uint16))
+    hpcdist.wrap(comm).Allreduce(MPI.IN_PLACE, integers)
+    assert integers.tolist() == [1000 * SIZE, 9000 * SIZE]
+
+
+@sample
+def test_stream_selected_with_use_stays_current(comm, memory):
+    arrays = [gpus.put(np.zeros(1000, np.float16)) for _ in range(2)]
+    plans = [hpcdist.plan(comm, each, op="avg", algorithm="ring") for each in arrays]
+    mine = cupy.cuda.Stream(non_blocking=True).use()
+    try:
+        gpus.slow(gpus.GPU.current(), 0.02)
+        for array, plan in zip(arrays, plans, strict=True):
+            array.fill(8)
+            plan.start()
+        for plan in plans:
+            plan.wait()
+        assert cupy.cuda.get_current_stream() is mine
+    finally:
+        cupy.cuda.Stream.null.use()
+    assert [each.get().tolist() for each in arrays] == [[8] * 1000] * 2
+
+
+@sample
+@pytest.mark.mpi(min_size=2)
+def test_first_call_may_be_on_device_memory_across_unequal_nodes(comm, monkeypatch):
+    monkeypatch.setattr(transports, "node_of", lambda whole: whole.Split(int(whole.rank > 0)))
+    monkeypatch.delenv(paths.ENVIRONMENT, raising=False)
+    monkeypatch.setenv(cuda_aware.ENVIRONMENT, "0")
+    x = gpus.put(np.ones(8, np.float32))
+    for op in ("sum", "max"):
+        hpcdist.allreduce(comm, x, op)
+    assert len(set(transports.transport_of(comm).topology)) == 2
+    assert x.tolist() == [SIZE] * 8
+    assert_same_error(lambda: hpcdist.allreduce(comm, x, "max" if RANK else "sum"), "op='max'", "op='sum'")
+
+
+@sample
+@cuda_emulation.only
+@pytest.mark.mpi(min_size=2)
+def test_ranks_that_share_a_gpu_while_others_are_idle_get_one_warning(comm, caplog):
+    facts._warn_once.cache_clear()
+    with caplog.at_level(logging.WARNING), cupy.cuda.Device(0):
+        for count in (1, 2):
+            hpcdist.bcast(comm, cupy.zeros(count))
+    assert ["call hpcdist.select_gpu()" in each for each in caplog.messages] == [True] * (RANK == 0)
+    assert hpcdist.select_gpu() == cupy.cuda.Device().id == gpus.GPU.number

@@ -1,0 +1,96 @@
+"""Programs and commands that run in their own processes, on the emulation. Run these tests without a launcher."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+
+import cuda_emulation
+import pytest
+
+from hpcdist.device import cuda_aware
+from hpcdist.doctor import aware
+
+pytestmark = [cuda_emulation.only, pytest.mark.limit(900)]
+
+HPCDIST = [sys.executable, "-m", "hpcdist"]
+LATE = """
+import cupy, cuda_emulation
+x, first, second = cupy.zeros(9, "f4"), cupy.cuda.Stream(non_blocking=True), cupy.cuda.Stream(non_blocking=True)
+cupy.cuda.Device().synchronize()
+with cuda_emulation.held(first), first:
+    x.fill(1)
+    print(x.get(second).max(), first.done)
+second.wait_event(first.record())
+print(x.get(second).max())
+"""
+
+
+def run(*command, **variables):
+    environment = {**aware.singleton_environment(os.environ), "EMULATED_CUDA_AWARE_MPI": "0", **variables}
+    folder = os.path.dirname(cuda_emulation.__path__[0])
+    return subprocess.run(command, env=environment, cwd=folder, capture_output=True, text=True, check=False)
+
+
+def test_emulated_stream_shows_its_work_only_to_those_that_wait_for_it():
+    assert run(sys.executable, "-c", LATE).stdout.split() == ["0.0", "False", "1.0"]
+
+
+def test_host_crashes_on_emulated_device_memory():
+    program = "import ctypes, cupy; x = cupy.empty(1); ctypes.string_at(x.data.ptr, 1)"
+    assert run(sys.executable, "-c", program).returncode in (-signal.SIGSEGV, -signal.SIGBUS)
+    assert run(sys.executable, "-c", program, EMULATED_CUDA_AWARE_MPI="1").returncode == 0
+
+
+@pytest.mark.parametrize(
+    ("program", "message"),
+    [
+        ("cupy.cuda.runtime.deviceGetLimit(0)", "cudaDeviceGetLimit is not emulated"),
+        ("""cupy.RawKernel('extern "C" __global__ void f() { asm("brkpt;"); }', "f").kernel""", "not support `brkpt`"),
+    ],
+)
+def test_what_is_not_emulated_is_a_loud_error(program, message):
+    done = run(sys.executable, "-c", f"import cupy; {program}")
+    assert done.returncode
+    assert message in done.stdout + done.stderr
+
+
+@pytest.mark.parametrize("is_aware", [False, True])
+def test_doctor_finds_out_whether_mpi_is_cuda_aware(monkeypatch, tmp_path, is_aware):
+    monkeypatch.setenv("EMULATED_CUDA_AWARE_MPI", str(int(is_aware)))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    verdict = aware.cached_probe()
+    assert verdict.aware is is_aware
+    assert "one process" not in verdict.how
+    assert [*json.loads(cuda_aware.cache_file(os.environ).read_text()).values()] == [is_aware]
+
+
+def test_broken_cupy_is_neither_blamed_on_mpi_nor_cached(monkeypatch, tmp_path):
+    monkeypatch.setenv("EMULATED_GPUS", "0")
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    verdict = aware.cached_probe()
+    assert verdict.aware is None
+    assert "cudaErrorNoDevice" in verdict.how
+    assert not cuda_aware.cache_file(os.environ).exists()
+
+
+def test_gpu_report_runs_the_doctor_the_tests_and_a_sweep(tmp_path):
+    out, options = tmp_path / "report.md", ["--max-bytes", "64KiB", "--tests", "gpu/test_codecs.py"]
+    variables = {"EMULATED_GPUS": "2", "XDG_CACHE_HOME": str(tmp_path), "FI_CXI_TOKEN": "secret"}
+    done = run(*HPCDIST, "gpu-report", "--out", out, *options, **variables)
+    report = out.read_text()
+    assert done.returncode == 0, report
+    assert "- Doctor: passed\n- Tests: passed\n- Sweep: passed\n" in report
+    assert "2 ranks with a GPU each" in report
+    assert "cupy-cuda13x" in report
+    assert "secret" not in report
+
+
+def test_gpu_benchmark_writes_one_report_for_all_rank_counts(tmp_path):
+    options = ["--ranks", "1,2", "--sizes", "4KiB,64KiB", "--rounds", "5", "--seconds", "0.01", "--out", tmp_path]
+    done = run(*HPCDIST, "bench", "gpu", *options, HPCDIST_CUDA_AWARE="0", EMULATED_GPUS="1")
+    assert done.returncode == 0, done.stderr
+    parts = json.loads((tmp_path / "gpu.json").read_text())["parts"]
+    assert [parts[name]["machine"]["devices"]["ranks_per_device"] for name in ("1 rank", "2 ranks")] == [[1], [2]]
+    assert "## 2 ranks: efficiency" in (tmp_path / "gpu.md").read_text()

@@ -1,0 +1,119 @@
+"""What collectives ask of CUDA, as counted by the emulation. None of this depends on timing."""
+
+import gc
+import weakref
+
+import cuda_emulation
+import gpus
+import numpy as np
+import pytest
+from cuda_emulation import counters, counting
+from gpus import cupy
+from mpi4py import MPI
+
+import hpcdist
+from hpcdist.device.paths import STAGED
+from hpcdist.kernels import device as kernels
+from hpcdist.kernels.combine import combine_at
+
+pytestmark = [pytest.mark.mpi, pytest.mark.gpu_sample, cuda_emulation.only]
+
+RANK, SIZE = MPI.COMM_WORLD.rank, MPI.COMM_WORLD.size
+COUNT = 1 << 14
+COSTLY = ("allocations", "device_synchronizations", "ipc_opens", "ipc_closes", "streams", "kernels_loaded")
+
+
+@pytest.fixture(autouse=True)
+def no_garbage():
+    """Keep the memory of earlier tests from being freed while a test counts."""
+    gc.collect()
+    gpus.GPU.trim()
+
+
+def ones(count=COUNT):
+    return cupy.ones(count, np.float32)
+
+
+@pytest.mark.parametrize("algorithm", ["auto", "ring", "halving_doubling", "binary_blocks"])
+def test_repeated_allreduce_needs_nothing_new_and_only_staging_copies_to_the_host(comm, memory, algorithm):
+    plan = hpcdist.plan(comm, ones(), algorithm=algorithm)
+    for call in (plan, lambda: hpcdist.allreduce(comm, ones(), algorithm=algorithm)):
+        call()
+        with counting() as counted:
+            for _ in range(5):
+                call()
+        assert {name: counted[name] for name in COSTLY if counted[name]} == {}
+        assert bool(counted["bytes_to_host"]) == (memory.path == STAGED and SIZE > 1)
+    plan.close()
+
+
+def test_a_thousand_calls_on_temporaries_leave_device_memory_flat(comm, memory):
+    def call(number):
+        array = ones(64 + number % 7)
+        hpcdist.allreduce(comm, array)
+        return weakref.ref(array)
+
+    for number in range(14):
+        call(number)
+    with counting() as counted:
+        alive = [reference for reference in map(call, range(1000)) if reference() is not None]
+    assert (counted["device_bytes"], counted["pinned_bytes"], counted["ipc_opens"], alive) == (0, 0, 0, [])
+
+
+def test_new_counts_reuse_the_workspace_and_release_returns_it(comm, memory):
+    arrays = [ones(COUNT - less) for less in range(80)]
+    before = counters()
+    for _ in range(2):
+        hpcdist.allreduce(comm, arrays[0])
+    with counting() as counted:
+        for array in arrays:
+            hpcdist.allreduce(comm, array)
+    assert (counted["allocations"], counted["ipc_opens"]) == (0, 0)
+    hpcdist.release(comm)
+    assert counters()["device_bytes"] <= before["device_bytes"]
+    assert counters()["freed_while_mapped"] == before["freed_while_mapped"]
+
+
+def test_closing_a_plan_returns_its_memory(comm, memory):
+    array = gpus.put(np.ones(COUNT, np.float16))
+    with counting() as counted:
+        plan = hpcdist.plan(comm, array, op="avg", algorithm="ring")
+        plan()
+        plan.close()
+    assert counted["allocations"]
+    assert (counted["device_bytes"], counted["freed_while_mapped"]) == (0, 0)
+    assert counted["ipc_opens"] == counted["ipc_closes"]
+
+
+def test_array_of_a_dropped_plan_is_not_freed_while_another_rank_has_it_mapped(comm, memory):
+    with counting() as counted:
+        with cupy.cuda.using_allocator(None):
+            plan = hpcdist.plan(comm, ones())
+        plan()
+        for rank in range(SIZE):
+            if rank == RANK:
+                del plan
+                gc.collect()
+            comm.Barrier()
+        hpcdist.release(comm)
+    assert counted["freed_while_mapped"] == 0
+    assert counted["device_bytes"] <= 0
+
+
+@pytest.mark.parametrize("codec", ["blockwise8", "topk:0.01"])
+def test_only_compressed_bytes_cross_to_the_host(comm, memory, codec):
+    plan = hpcdist.plan(comm, ones(), algorithm="ring", codec=codec)
+    with counting() as counted:
+        plan()
+    assert counted["bytes_to_host"] == (plan.payload if memory.path == STAGED else 0)
+    assert plan.payload < 2 * 4 * COUNT / 3
+    plan.close()
+
+
+def test_a_reduction_compiles_only_its_own_kernel():
+    kernels._module.cache_clear()
+    kernels._kernel.cache_clear()
+    array = ones()
+    with counting() as counted:
+        combine_at("sum", "float32", [array.data.ptr], [array.data.ptr] * 2, array.size)
+    assert counted["kernels_loaded"] == 1
