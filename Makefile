@@ -254,6 +254,8 @@ cupy-soak: export HPCDIST_TEST_MATRIX := full
 cupy-soak: $(CUPY)/.emulated
 	$(CUPY)/bin/$(GPU_TESTS) -m "not mpi" tests/gpu
 	set -e; for n in 1 2 3 4; do $(call emulated,$$n,mpi); done
+	$(call debian,tc,iproute2)
+	$(CUPY)/bin/$(GPU_TESTS) tests/cluster/test_gpu_hosts.py
 
 test-gpu: $(STAMP)
 	$(BIN)/python -m pytest -q tests/gpu

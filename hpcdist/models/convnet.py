@@ -7,7 +7,6 @@ patch, known as im2col (K. Chellapilla et al., "High Performance Convolutional N
 from __future__ import annotations
 
 import numpy as np
-from numpy.lib.stride_tricks import sliding_window_view
 
 from hpcdist.models.layers import (
     Arrays,
@@ -26,10 +25,11 @@ from hpcdist.models.model import Model
 
 def patches(images: np.ndarray) -> np.ndarray:
     """Return the zero-padded 3 x 3 patch around every pixel (im2col): [n, h, w, c] -> [n * h * w, 9 * c]."""
-    padded = np.pad(images, ((0, 0), (1, 1), (1, 1), (0, 0)))
-    windows = sliding_window_view(padded, (3, 3), axis=(1, 2))  # [n, h, w, c, 3, 3]
     n, height, width, channels = images.shape
-    return windows.transpose(0, 1, 2, 4, 5, 3).reshape(n * height * width, 9 * channels)
+    padded = np.zeros_like(images, shape=(n, height + 2, width + 2, channels), order="C")
+    padded[:, 1:-1, 1:-1] = images
+    shifted = [padded[:, down : down + height, right : right + width] for down in range(3) for right in range(3)]
+    return np.stack(shifted, axis=3).reshape(n * height * width, 9 * channels)
 
 
 def convolve(images: np.ndarray, kernel: np.ndarray) -> np.ndarray:

@@ -140,7 +140,9 @@ class _Lowering:
         start = self.chunk_map.start
         messages = []
         for row in rows:
-            if count := self.chunk_map.elements(row.dst_chunk, row.count):
+            # With unequal counts, a sender knows the length of its input chunk, but not of the receiver's chunks.
+            known = row.src_chunk if self.chunk_map.input_starts and row.src == self.rank else row.dst_chunk
+            if count := self.chunk_map.elements(known, row.count):
                 messages.append(_Message(row, start(row.src_chunk), start(row.dst_chunk), count))
         return messages
 

@@ -52,11 +52,11 @@ class DeviceBuffers(Buffers):
 
     def empty(self, count: int, dtype: np.dtype) -> Any:
         """Allocate a 1-D device array of `count` elements."""
-        return self.accelerator.empty(count, _storage_dtype(dtype))
+        return self.accelerator.empty(count, dtype)
 
     def put(self, values: NDArray) -> Any:
         """Upload `values` and return the device array."""
-        return self.accelerator.put(values.view(_storage_dtype(values.dtype)))
+        return self.accelerator.put(values)
 
     def copy(self, target: Any, source: Any) -> None:
         """Copy `source` into `target` on the device, and wait for the copy to finish."""
@@ -76,11 +76,6 @@ class DeviceBuffers(Buffers):
     def get(self, buffer: Any, dtype: np.dtype) -> NDArray:
         """Return a host copy of the device array `buffer`, viewed as `dtype`."""
         return self.accelerator.get(buffer).view(dtype)
-
-
-def _storage_dtype(dtype: np.dtype) -> np.dtype:
-    """Return the dtype that stores `dtype` on a device: uint16 for bfloat16, otherwise `dtype` itself."""
-    return np.dtype(np.uint16) if dtype.name == "bfloat16" else dtype
 
 
 class StagedAllreduce:

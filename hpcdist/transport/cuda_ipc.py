@@ -63,9 +63,9 @@ class IpcTransport:
     def __init__(self, transport: MpiTransport, accelerator: Accelerator, exported: list[object] | None = None) -> None:
         """Use the MPI `transport` for IPC handles and acknowledgements. Local buffers must be on `accelerator`.
 
-        Each array that other ranks will map is appended to `exported`.
+        Each array that other ranks will map is appended to `exported`, if that is given.
         """
-        self._exported = [] if exported is None else exported
+        self._exported = exported
         self.rank, self.size = transport.rank, transport.size
         self._transport, self._accelerator = transport, accelerator
         self._stream = accelerator.stream()
@@ -73,7 +73,8 @@ class IpcTransport:
 
     def send(self, memory: DeviceArray, peer: int, tag: int) -> _Send:
         """Create a persistent send of the device array `memory` to rank `peer`."""
-        self._exported.append(memory)
+        if self._exported is not None:
+            self._exported.append(memory)
         token = packed(self._accelerator.share(memory))
         return _Send(self._transport, token, memory, peer, tag)
 

@@ -140,7 +140,7 @@ class MpiTransport:
     def return_tag(self, tag: int) -> None:
         """Release a tag for reuse, after all ranks have closed its plan."""
         self.free_tags.append(tag)
-        self.exported.pop(tag, None)
+        self.exported.pop(tag, []).clear()
 
     def take_back(self, dropped: Sequence[Collection[int]]) -> None:
         """Reclaim the tags of plans that every rank has garbage-collected.

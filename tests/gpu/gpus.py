@@ -20,7 +20,7 @@ except RuntimeError as error:
     pytest.skip(str(error), allow_module_level=True)
 
 import cupy
-from mpi4py import MPI  # noqa: F401 - loads the library that `libraries` looks for
+from mpi4py import MPI
 
 # An emulated CUDA-aware MPI needs device memory that the host can read, so the other paths are tested in another run.
 if cuda_emulation.ACTIVE:
@@ -29,6 +29,8 @@ if cuda_emulation.ACTIVE:
 else:
     IS_AWARE = bool(cuda_aware.known(next(iter(libraries()), ""), os.environ).aware)
     PATHS = [STAGED, PEER, *[AWARE] * IS_AWARE]
+if len(set(MPI.COMM_WORLD.allgather(MPI.Get_processor_name()))) > 1:
+    PATHS = [path for path in PATHS if path != PEER]
 
 CYCLES_PER_SECOND = 1.5e9
 SPIN = """

@@ -15,6 +15,15 @@ from hpcdist.doctor import aware
 pytestmark = [cuda_emulation.only, pytest.mark.limit(900)]
 
 HPCDIST = [sys.executable, "-m", "hpcdist"]
+FIRST = """
+import cuda_emulation, cupy, hpcdist
+gpu = hpcdist.select_gpu()
+from mpi4py import MPI
+hpcdist.allreduce(MPI.COMM_WORLD, cupy.zeros(8, "f4"), algorithm="ring")
+counted = cuda_emulation.counters()
+if found := MPI.COMM_WORLD.gather((gpu, counted["contexts"], counted["kernels_loaded"])):
+    print(found)
+"""
 LATE = """
 import cupy, cuda_emulation
 x, first, second = cupy.zeros(9, "f4"), cupy.cuda.Stream(non_blocking=True), cupy.cuda.Stream(non_blocking=True)
@@ -35,6 +44,11 @@ def run(*command, **variables):
 
 def test_emulated_stream_shows_its_work_only_to_those_that_wait_for_it():
     assert run(sys.executable, "-c", LATE).stdout.split() == ["0.0", "False", "1.0"]
+
+
+def test_first_allreduce_compiles_only_the_kernel_that_it_runs_and_touches_only_its_gpu():
+    done = run(*HPCDIST, "run", "-n", "2", "--", sys.executable, "-c", FIRST)
+    assert done.stdout.strip() == "[(0, 1, 1), (1, 2, 1)]", done.stderr
 
 
 def test_host_crashes_on_emulated_device_memory():

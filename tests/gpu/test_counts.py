@@ -13,8 +13,6 @@ from mpi4py import MPI
 
 import hpcdist
 from hpcdist.device.paths import STAGED
-from hpcdist.kernels import device as kernels
-from hpcdist.kernels.combine import combine_at
 
 pytestmark = [pytest.mark.mpi, pytest.mark.gpu_sample, cuda_emulation.only]
 
@@ -108,12 +106,3 @@ def test_only_compressed_bytes_cross_to_the_host(comm, memory, codec):
     assert counted["bytes_to_host"] == (plan.payload if memory.path == STAGED else 0)
     assert plan.payload < 2 * 4 * COUNT / 3
     plan.close()
-
-
-def test_a_reduction_compiles_only_its_own_kernel():
-    kernels._module.cache_clear()
-    kernels._kernel.cache_clear()
-    array = ones()
-    with counting() as counted:
-        combine_at("sum", "float32", [array.data.ptr], [array.data.ptr] * 2, array.size)
-    assert counted["kernels_loaded"] == 1

@@ -87,7 +87,7 @@ def test_every_rank_gets_the_sum(name, size, eager):
 @pytest.mark.parametrize("name", algorithms.ALLREDUCE)
 def test_device_result_matches_the_host_bitwise(name, dtype):
     schedule = algorithms.allreduce(name, 5, two_per_node(5))
-    for op in OPS:
+    for op in (each for each in OPS if each != "avg" or DTYPES[dtype].kind != "i"):  # integer averages are sums
         values = distinct(5, 31, dtype, op)
         np.testing.assert_array_equal(
             bits(run(schedule, values, op=op, segment=4)), bits(on_host(schedule, values, op=op))

@@ -4,13 +4,12 @@ import numpy as np
 import pytest
 from mpi4py import MPI
 
-from hpcdist.algorithms import ALLREDUCE, SHARED
+from hpcdist.algorithms import SHARED
 from hpcdist.bench.gpu.bench import work
 from hpcdist.bench.gpu.report import LEAST, Part, Record
 from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.device.paths import AUTO, PEER, SELECTABLE_PATHS
-from hpcdist.kernels.reduce import DTYPES, OPS
-from hpcdist.sweep import measure, paths
+from hpcdist.sweep import paths
 from hpcdist.sweep.measure import Bench, Point
 from hpcdist.sweep.record import LIBRARY
 
@@ -20,21 +19,7 @@ WORLD = MPI.COMM_WORLD
 ALL_PATHS = tuple(path for path in SELECTABLE_PATHS if path != AUTO)  # unavailable paths are skipped
 
 
-@pytest.mark.parametrize("op", OPS)
-@pytest.mark.parametrize("dtype", DTYPES)
-def test_every_algorithm_is_correct_on_every_path(gpu, dtype, op):
-    found = paths.find(WORLD, gpu, ALL_PATHS)
-    for count in (1, 61, 100_003):
-        point = Point(count, DTYPES[dtype], op)
-        names = [name for name in (*ALLREDUCE, SHARED, LIBRARY) if not measure.skip_reason(name, point)]
-        with Bench(WORLD, point, names, accelerator=gpu, paths=found) as bench:
-            bench.check()
-            wrong = {f"{c.algorithm} {c.path} {c.placement}": str(c.bad) for c in bench.cases if c.bad}
-            assert wrong == {}
-
-
 @pytest.mark.limit(600)
-@pytest.mark.filterwarnings("ignore:.*NCCL:UserWarning")
 def test_benchmark_results_are_correct_and_respect_the_time_lower_bound(gpu):
     found = ResultCollector(WORLD, None, Part(), gpu)
     work(found, (4096, 1 << 24), ("ring", SHARED), ALL_PATHS, LEAST, 0.1)

@@ -344,7 +344,7 @@ def test_copies_repeat_and_rotate_through_buffers_only_for_large_sizes(monkeypat
     stream = type(DEVICE.stream())
     real = stream.copy
     monkeypatch.setattr(
-        stream, "copy", lambda self, target, source: copied.append(target.address) or real(self, target, source)
+        stream, "copy", lambda self, target, source: copied.append(target.data.ptr) or real(self, target, source)
     )
     for nbytes, row, turn in ((4096, 1, 1), (65536, 3, 4)):
         with DeviceBench(WORLD, DEVICE, nbytes, OURS, paths.find(WORLD, DEVICE, (STAGED,))) as made:
@@ -362,7 +362,7 @@ def test_results_are_saved_and_list_the_skipped_cases(folder):
     assert typed_json.decode((folder / "a.json").read_bytes(), Part, "a.json") == part
     assert limits(part) == [4096, 65536]
     assert not part.problems()
-    assert part.machine["devices"]["ranks_per_device"] == [WORLD.size]
+    assert part.machine["devices"]["ranks_per_device"] == [WORLD.size // GPUS] * GPUS
     missing = "\n".join(part.missing)
     assert "NCCL left out: " in missing
     assert ("path aware left out: " in missing) == (not gpus.IS_AWARE)

@@ -12,7 +12,8 @@ from hpcdist.gradients.methods import METHODS
 
 pytestmark = [pytest.mark.mpi, pytest.mark.digits]
 
-# Rounding can change a quantized value, an entry that is selected, or an expert. Later losses then differ by more.
+# Rounding can change a quantized value, a selected entry or expert, or the sign of a ReLU's input. Later losses then
+# differ by more.
 ROUNDING, DISCRETE = 2e-5, 5e-3
 STOCHASTIC = ("qsgd", "terngrad")  # the GPU has its own random numbers
 EXPERTS = {"model": "moe", "ep": 2, "batch": 300}
@@ -26,8 +27,8 @@ TECHNIQUES = {
     "recipe": ({"codec": "dgc:0.01", "optimizer": "lars", "precision": "bfloat16"}, 2e-2),
     "pipeline": ({"pp": 2}, ROUNDING),
     "pipeline with a codec": ({"pp": 2, "codec": "blockwise8", "warmup": 2}, DISCRETE),
-    "experts": (EXPERTS, 2e-4),
-    "rebalanced experts": ({**EXPERTS, "rebalance_every": 2}, 2e-4),
+    "experts": (EXPERTS, DISCRETE),
+    "rebalanced experts": ({**EXPERTS, "rebalance_every": 2}, DISCRETE),
 }
 SAMPLE = ("lars", "blockwise8", "pipeline")
 OWN_MODEL = """
@@ -65,6 +66,7 @@ def test_technique_gives_the_losses_of_the_cpu_and_resumes_bit_for_bit(shared, n
     settings = {**BRIEF, "checkpoint_every": 3, "algorithm": "ring", **settings}
     here, there = train(shared / "here", **settings), train(shared / "there", device="cuda", **settings)
     assert close(there, here, tolerance), (losses(there), losses(here))
+    assert "precision" in settings or there[0].loss == pytest.approx(here[0].loss, rel=1e-6)
     checkpoint = committed(shared / "there" / "checkpoints")[-2]
     again = train(shared / "again", device="cuda", resume=str(checkpoint), **settings)
     assert again == there[inspect(checkpoint).step :]

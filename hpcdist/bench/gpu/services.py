@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -67,7 +68,8 @@ def _module() -> Any:
     if "cupy" not in sys.modules:  # it is already imported if it allocated the device buffers
         return None
     with suppress(ImportError, AttributeError):
-        found = __import__("cupy.cuda", fromlist=["nccl"]).nccl  # a module or an attribute, by CuPy version
+        with warnings.catch_warnings(action="ignore"):  # CuPy warns if NCCL is missing; the report says so
+            found = __import__("cupy.cuda", fromlist=["nccl"]).nccl  # a module or an attribute, by CuPy version
         return found if getattr(found, "available", False) else None
     return None
 
