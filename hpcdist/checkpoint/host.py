@@ -20,7 +20,7 @@ def raw(values: NDArray) -> NDArray[np.uint8]:
 def in_host(values: Any) -> NDArray:
     """Return a host copy of a device array, with the same dtype. A host array is returned unchanged."""
     device = accelerator_of(values)
-    return device.get(values) if device else values
+    return device.get(values).view(values.dtype) if device else values
 
 
 class Joined(NamedTuple):

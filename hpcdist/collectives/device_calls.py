@@ -14,7 +14,7 @@ from numpy.typing import DTypeLike
 from hpcdist.collectives.arguments import DeviceCall, PlannedCall
 from hpcdist.collectives.plan_cache import PlanCache
 from hpcdist.device import Accelerator, DeviceArray
-from hpcdist.device.accelerator import idle
+from hpcdist.device.accelerator import idle, trim
 from hpcdist.mpi.collective_errors import on_all
 from hpcdist.transport.mpi import MpiTransport
 
@@ -73,7 +73,7 @@ class DeviceCalls:
         self.plans.clear()
         if self._workspace:
             device, self._workspace, self.plans.scratch = self._workspace.device, None, None
-            device.trim()
+            trim(device)
 
     def _fits(self, call: DeviceCall) -> bool:
         workspace = self._workspace
@@ -82,8 +82,8 @@ class DeviceCalls:
     def _copied_in(self, call: DeviceCall) -> PlannedCall:
         """Enqueue the copy of the input into the workspace, and return the call on the workspace's arrays."""
         assert self._workspace
-        data = self._workspace.data
-        buffer, *out = (data[start:stop].view(call.dtype) for start, stop in _ranges(call))
+        data, stored = self._workspace.data, next(each for each in (call.source, call.target) if each is not None).dtype
+        buffer, *out = (data[start:stop].view(stored) for start, stop in _ranges(call))
         if call.source is not None:
             call.device.current().copy(buffer[call.source_first :][: call.source.size], call.source)
         return PlannedCall(call.signature, buffer, out[0] if out else None, call.starts)

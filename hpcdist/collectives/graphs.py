@@ -166,7 +166,7 @@ def _check_arrays(graph: Graph, arrays: Mapping[tuple[str, int], NDArray]) -> No
     """
     placed = []  # (start address, end address, implied address of row 0, whether it is written, description)
     for (name, device), array in arrays.items():
-        if not (isinstance(array, np.ndarray) or accelerator_of(array)):
+        if not hasattr(array, "flags"):  # neither a NumPy nor a device array
             raise GraphError(problem_with_type(f"{name} on device {device}", array))
         buffer = graph.buffers.get(name)
         if buffer is None or not array.size or array.shape[:1] != (buffer.form.layout.rows(device),):

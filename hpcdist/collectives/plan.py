@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import cached_property, partial
 
 import numpy as np
@@ -16,7 +17,7 @@ from hpcdist.collectives.facts import is_shared, places_of
 from hpcdist.collectives.signature import Signature, schedule_of
 from hpcdist.compat.deprecation import Renamed, warn_deprecated
 from hpcdist.device import Accelerator, accelerator_of
-from hpcdist.device.accelerator import idle
+from hpcdist.device.accelerator import idle, trim
 from hpcdist.device.buffers import address_of
 from hpcdist.device.paths import HOST, PEER, STAGED
 from hpcdist.errors import AgreedError
@@ -192,7 +193,7 @@ class Plan:
             transport.return_tag(self.collective.tag)
         self.collective.forget_scratch()
         if self.accelerator:
-            self.accelerator.trim()
+            trim(self.accelerator)
 
 
 _OPEN_PLANS: dict[int, weakref.WeakSet[Plan]] = {}  # by the handle of the transport's communicator
@@ -308,10 +309,9 @@ class Collective:
         chunk_map = ChunkMap.near_equal(schedule, count, count if schedule.input_chunks else 0)
         if self._starts:
             source, target = (tuple(each.tolist()) for each in self._starts)
-            inputs = (schedule.input_chunks, source[-1]) if schedule.input_chunks else (0, 0)
-            chunk_map = ChunkMap(
-                schedule.chunks, target[-1], *inputs, target, input_starts=source if inputs[0] else None
-            )
+            chunk_map = ChunkMap(schedule.chunks, target[-1], starts=target)
+            if inputs := schedule.input_chunks:
+                chunk_map = replace(chunk_map, input_chunks=inputs, input_count=source[-1], input_starts=source)
         if self.room.each > 1:
             chunk_map = chunk_map.stretched(self.room.each)
         topology, rank = self.transport.topology, self.transport.rank

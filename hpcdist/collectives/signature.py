@@ -61,7 +61,7 @@ def signature_of(call: str, buffer: Any, op: str, algorithm: str, **more: Any) -
     If `buffer` is not an array, the count is -1 and the dtype is the name of its type.
     """
     if device := accelerator_of(buffer):
-        count, dtype, memory = buffer.size, buffer.dtype.name, device.kind
+        count, dtype, memory = buffer.size, device.dtype_of(buffer).name, device.kind
     elif isinstance(buffer, np.ndarray):
         count, dtype, memory = buffer.size, buffer.dtype.name, HOST
     else:

@@ -31,7 +31,7 @@ class Stream(Protocol):
     """An in-order queue of asynchronous device work. Callers must keep arrays alive until their work finishes."""
 
     def made_current(self) -> AbstractContextManager[None]:
-        """Return a context in which this thread's array operations run on this stream and its device."""
+        """Return a context in which this thread's array operations run on this stream. Codecs and graphs need it."""
 
     def record(self) -> Event:
         """Record and return an event that completes after all work submitted so far."""
@@ -109,13 +109,10 @@ class Accelerator(Protocol):
         """
 
     def dtype_of(self, array: DeviceArray) -> np.dtype:
-        """Return the dtype of an array that a user passes to hpcdist: uint16 is a deprecated alias for bfloat16."""
+        """Return the dtype of the values in `array`. A backend that lacks bfloat16 may store it as uint16."""
 
     def empty(self, count: int, dtype: DTypeLike) -> DeviceArray:
         """Allocate an uninitialized 1-D device array that MPI and other processes can access."""
-
-    def trim(self) -> None:
-        """Return the unused memory of `empty` and `put` to the device. This may synchronize the device."""
 
     def put(self, values: NDArray) -> DeviceArray:
         """Copy a host array to a new device array. Blocks until the copy is complete."""
@@ -149,6 +146,11 @@ class Accelerator(Protocol):
 
     def close(self) -> None:
         """Unmap all memory of other processes. Arrays returned by `opened` must not be used afterwards."""
+
+
+def trim(accelerator: Accelerator) -> None:
+    """Return unused pool memory to the device, if the backend has the optional method `trim` for that."""
+    getattr(accelerator, "trim", lambda: None)()
 
 
 def idle(accelerator: Accelerator, count: int, dtype: DTypeLike) -> DeviceArray:

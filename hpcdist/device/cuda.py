@@ -19,12 +19,11 @@ from hpcdist.device.ipc_handles import IpcAllocation, Mapping, MappingCache, tok
 from hpcdist.kernels.average import average, join, split
 from hpcdist.kernels.combine import combine_at
 from hpcdist.kernels.device import CUDA, Device, cupy_with_gpu
-from hpcdist.kernels.reduce import DTYPES, HOST_DTYPES
+from hpcdist.kernels.reduce import HOST_DTYPES
 
 SUCCESS, ALREADY_MAPPED, NOT_READY = 0, 208, 600  # cudaError_t
 PORTABLE = 1  # cudaHostAllocPortable: pinned for all devices
 KNOWN_HANDLES = 1024  # local allocations whose IPC handles are remembered
-BFLOAT16 = DTYPES["bfloat16"]
 
 
 @cache
@@ -215,8 +214,8 @@ class CudaAccelerator:
         return None
 
     def dtype_of(self, array: DeviceArray) -> np.dtype:
-        """Return the dtype of an array that a user passes to hpcdist: uint16 is a deprecated alias for bfloat16."""
-        return BFLOAT16 if array.dtype == np.uint16 else array.dtype
+        """Return the dtype of `array`."""
+        return array.dtype
 
     def empty(self, count: int, dtype: DTypeLike) -> DeviceArray:
         """Allocate an uninitialized 1-D array from a cudaMalloc pool, usable by MPI and CUDA IPC."""

@@ -12,7 +12,7 @@ import numpy as np
 from hpcdist.device.accelerator import accelerator_of
 from hpcdist.device.host_arrays import as_numpy, is_on_device
 from hpcdist.kernels.device import cupy_with_gpu
-from hpcdist.kernels.reduce import OPS
+from hpcdist.kernels.reduce import DTYPES, OPS
 
 DLPACK_CUDA = (2, 13)  # kDLCUDA and kDLCUDAManaged
 PACKAGE = str(Path(__file__).parents[1])
@@ -43,11 +43,11 @@ def as_operand(array: Any, op: object) -> Any:
     The arrays of other libraries, and bitwise and logical operators, have true uint16.
     """
     device = accelerator_of(array)
-    if device is None or array.dtype != np.uint16 or str(op) not in OPS:
+    if device is None or device.kind != "cuda" or array.dtype != np.uint16 or str(op) not in OPS:
         return as_array(array)
     level, frame = 1, sys._getframe()
     while frame.f_back and frame.f_code.co_filename.startswith(PACKAGE):
         level, frame = level + 1, frame.f_back
     advice = "use ml_dtypes.bfloat16, or uint32 for integers"
     warnings.warn(f"reducing a CuPy array of uint16 as bfloat16 is deprecated; {advice}", DeprecationWarning, level)
-    return array.view(device.dtype_of(array))
+    return array.view(DTYPES["bfloat16"])

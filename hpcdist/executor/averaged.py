@@ -102,7 +102,7 @@ def _device_conversions(accelerator: Accelerator, room: Any, buffer: Any, out: A
 
     Both run on the caller's stream. The second blocks until `out` is ready.
     """
-    has_kernels = buffer.dtype.name in WIDENED_DTYPES and room.dtype != bool
+    has_kernels = accelerator.dtype_of(buffer).name in WIDENED_DTYPES and room.dtype != bool
     integers = buffer.dtype.kind == "i"
     array_enter, array_leave = _numpy_conversions(room, buffer, out, size)
 

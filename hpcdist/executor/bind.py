@@ -146,7 +146,7 @@ class BoundProgram(Bound):
         if (op == "avg") != program.average:
             raise ValueError(f"op={op!r} requires a program lowered with average={op == 'avg'}, got {program.average}.")
         self.program, self.op, self.tag = program, op, tag
-        self.dtype = buffer.dtype
+        self.dtype = buffer.dtype if accelerator is None else accelerator.dtype_of(buffer)
         self.transport, self._peers = transport, peers
         self.requests: list[Request] = []
         self._barriers = 0

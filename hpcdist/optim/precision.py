@@ -13,6 +13,7 @@ import numpy as np
 
 from hpcdist.compat.deprecation import Renamed
 from hpcdist.kernels.unscale import unscale
+from hpcdist.optim.sgd import kernels_for
 
 TYPES = {"float32": np.dtype(np.float32), "float16": np.dtype(np.float16), "bfloat16": np.dtype(ml_dtypes.bfloat16)}
 INITIAL_SCALE = 2.0**15  # initial dynamic loss scale
@@ -77,7 +78,7 @@ class LossScale:
 
 def unscale_into(out: Any, gradient: Any, factor: float) -> None:
     """Write a half-precision `gradient` times `factor` to the float32 array `out`. On a GPU, this is one kernel."""
-    if isinstance(out, np.ndarray):
+    if kernels_for(out) is None:
         out[...] = gradient
         out *= factor
     else:  # callers detect overflow by the norm, which sharded optimizers and codecs need anyway

@@ -50,6 +50,8 @@ NEED_MPI = (
     "bench.simulator.ranks",
     "bench.simulator.simgrid_flows",  # it needs SimGrid
     "bench.training.ranks",
+    "collectives.device_calls",
+    "executor.stream_order",
     "checkpoint",
     "collectives",
     "controller.batching",

@@ -51,7 +51,7 @@ class PeerMemoryProgram(Bound):
         if accelerator is None:
             raise ValueError("the peer-memory executor requires device memory, but out is in host memory.")
         self.program, self.op, self.tag = program, op, tag
-        self.dtype = out.dtype
+        self.dtype = accelerator.dtype_of(out)
         prepare(accelerator, op, self.dtype, many=True)
         self._transport = transport
         source = buffer if program.reads_input else None
