@@ -33,8 +33,9 @@ extern "C" __global__ void lars_squares(double* __restrict__ squares, const floa
     }
 }
 
-// ratios[s] = trust * |w| / (|g| + decay * |w|), or 1 where a norm is zero; rates[s] = rate * ratios[s], or `rate` for a
-// plain layer. Layer s has tiles first[s] to first[s + 1]. `ratios`, `plain` and `norms` (of the gradient) may be null.
+// ratios[s] = trust * |w| / (|g| + decay * |w|), or 1 where a norm is zero; rates[s] = rate * ratios[s], or `rate` for
+// a plain layer. Layer s has tiles first[s] to first[s + 1].
+// `ratios`, `plain` and `norms` (of the gradient) may be null.
 extern "C" __global__ void lars_rates(float* __restrict__ rates, const double* __restrict__ squares,
                                       const Index* __restrict__ first, Index segments, Index count, double rate,
                                       double trust, double decay, const bool* __restrict__ plain,

@@ -241,6 +241,7 @@ ALIASES = {
     "data.prefetch:Ahead": "data.prefetch:Prefetcher",
     "data.prefetch:AtHand": "data.prefetch:SampleCache",
     "device.awareness": "device.cuda_aware",
+    "device.cuda:BFLOAT16": "device.foreign:BFLOAT16",
     "device.driver:likely": "device.driver:gpus_present",
     "device.ipc_handles:Foreign": "device.ipc_handles:IpcAllocation",
     "device.ipc_handles:Opened": "device.ipc_handles:MappingCache",

@@ -14,6 +14,7 @@ from hpcdist.device.host_arrays import as_numpy, is_on_device
 from hpcdist.kernels.device import cupy_with_gpu
 from hpcdist.kernels.reduce import DTYPES, OPS
 
+BFLOAT16 = DTYPES["bfloat16"]
 DLPACK_CUDA = (2, 13)  # kDLCUDA and kDLCUDAManaged
 PACKAGE = str(Path(__file__).parents[1])
 
@@ -50,4 +51,4 @@ def as_operand(array: Any, op: object) -> Any:
         level, frame = level + 1, frame.f_back
     advice = "use ml_dtypes.bfloat16, or uint32 for integers"
     warnings.warn(f"reducing a CuPy array of uint16 as bfloat16 is deprecated; {advice}", DeprecationWarning, level)
-    return array.view(DTYPES["bfloat16"])
+    return array.view(BFLOAT16)

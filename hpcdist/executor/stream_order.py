@@ -14,7 +14,6 @@ from hpcdist.executor.calls import Call
 from hpcdist.schedule.order import ExecutorAction
 from hpcdist.schedule.program import Operation
 from hpcdist.transport import Request
-from hpcdist.transport.mpi import give_mpi_a_turn
 
 
 class DeviceRequest:
@@ -22,8 +21,9 @@ class DeviceRequest:
 
     native = None
 
-    def __init__(self, submit: Callable[[], Event]) -> None:
-        self._submit = submit
+    def __init__(self, submit: Callable[[], Event], poll: Callable[[], object] = lambda: None) -> None:
+        """`submit` enqueues the work. `wait` calls `poll` repeatedly, which may drive MPI progress."""
+        self._submit, self._poll = submit, poll
         self._event: Event
 
     def start(self) -> None:
@@ -35,9 +35,9 @@ class DeviceRequest:
         return self._event.done()
 
     def wait(self) -> None:
-        """Poll until this request's GPU work completes, driving MPI progress and yielding the CPU between polls."""
+        """Poll until this request's GPU work completes, yielding the CPU between polls."""
         while not self._event.done():
-            give_mpi_a_turn()
+            self._poll()
             os.sched_yield()
 
     def waits_for(self) -> str:

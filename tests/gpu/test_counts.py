@@ -94,6 +94,7 @@ def test_array_of_a_dropped_plan_is_not_freed_while_another_rank_has_it_mapped(c
                 gc.collect()
             comm.Barrier()
         hpcdist.release(comm)
+        gpus.GPU.trim()
     assert counted["freed_while_mapped"] == 0
     assert counted["device_bytes"] <= 0
 

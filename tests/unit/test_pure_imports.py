@@ -51,7 +51,6 @@ NEED_MPI = (
     "bench.simulator.simgrid_flows",  # it needs SimGrid
     "bench.training.ranks",
     "collectives.device_calls",
-    "executor.stream_order",
     "checkpoint",
     "collectives",
     "controller.batching",

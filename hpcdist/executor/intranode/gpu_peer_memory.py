@@ -23,7 +23,7 @@ from hpcdist.schedule.program import HERE, Location, Memory, Operation, OpKind, 
 from hpcdist.transport import Request
 from hpcdist.transport.barrier import Barrier, MessageBarrier
 from hpcdist.transport.cuda_ipc import TOKEN, PeerMemory, TokenBarrier, packed
-from hpcdist.transport.mpi import MpiTransport
+from hpcdist.transport.mpi import MpiTransport, give_mpi_a_turn
 
 
 class PeerMemoryProgram(Bound):
@@ -113,15 +113,15 @@ class _Work:
         The calls first wait for the caller's stream, which may still be using the arrays. They also wait for the
         enqueued work before each barrier and at the end.
         """
-        yield from start_and_wait(DeviceRequest(self._first))
+        yield from start_and_wait(DeviceRequest(self._first, give_mpi_a_turn))
         for group in _fused(program.operations):
             operation = group[0]
             if operation.kind is OpKind.BARRIER:
-                yield from start_and_wait(DeviceRequest(self._stream.record), operation)
+                yield from start_and_wait(DeviceRequest(self._stream.record, give_mpi_a_turn), operation)
                 yield from start_and_wait(self._peers.barrier(), operation)
             else:
                 yield Call(ExecutorAction.START, operation, DeviceRequest(partial(self._submit, group)))
-        yield from start_and_wait(DeviceRequest(self._stream.record))
+        yield from start_and_wait(DeviceRequest(self._stream.record, give_mpi_a_turn))
 
     def _first(self) -> Event:
         """Return a GPU event after which the collective may use its arrays.

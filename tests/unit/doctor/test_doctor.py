@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from hpcdist.device import cuda_aware
 from hpcdist.device.driver import Devices
 from hpcdist.doctor import (
     aware,
@@ -321,7 +322,7 @@ def test_probe_crash_means_mpi_is_not_cuda_aware():
 
 
 def test_probe_data_corruption_means_mpi_is_not_cuda_aware():
-    verdict = aware.run(aware.HOST.replace("(x == 7)", "(x == 8)"))
+    verdict = aware.run(aware.HOST + "def right(x): return any(x is sent for sent, _ in pairs)")
     assert verdict == Verdict(False, "the received data was corrupted")
 
 
@@ -329,6 +330,22 @@ def test_probe_that_exits_before_sending_is_inconclusive():
     verdict = aware.run("raise SystemExit('there is no device')")
     assert verdict.aware is None
     assert "there is no device" in verdict.how
+
+
+def test_python_error_after_sending_does_not_blame_mpi():
+    verdict = aware.run(aware.HOST + "def right(x): return any(x is sent for sent, _ in pairs) or 1 / 0")
+    assert verdict == Verdict(None, "failed outside MPI: ZeroDivisionError: division by zero")
+
+
+def test_cached_verdict_holds_across_job_steps_and_stores_no_token(tmp_path):
+    home = {"XDG_CACHE_HOME": str(tmp_path), "FI_PROVIDER": "cxi"}
+    cache = cuda_aware.cache_file(home)
+    cache.parent.mkdir(exist_ok=True)
+    cache.write_text('{"libmpi.so 1 FI_CXI_COLL_MCAST_TOKEN=old-secret": true}')
+    cuda_aware.remember("", {**home, "FI_CXI_COLL_MCAST_TOKEN": "secret", "UCX_NET_DEVICES": "mlx5_0:1"}, True)
+    assert "secret" not in cache.read_text()
+    assert cuda_aware.verdict("", {**home, "FI_CXI_COLL_MCAST_TOKEN": "other", "UCX_NET_DEVICES": "mlx5_1:1"}) is True
+    assert cuda_aware.verdict("", {**home, "FI_PROVIDER": "tcp"}) is None
 
 
 def test_probe_environment_keeps_transport_settings_and_drops_launcher_variables():
@@ -358,6 +375,11 @@ def test_one_gpu_per_rank_is_ok():
     found = gpu.judge_gpu_assignment(RankPlacement((0,) * 4, ("n1",) * 4), [Devices(FOUR)] * 4)
     assert found.level == OK
     assert gpu.judge_gpu_assignment(RankPlacement((0, 1), ("n1", "n2")), [Devices(FOUR[:1])] * 2).level == OK
+
+
+def test_ranks_that_each_select_their_first_visible_gpu_do_not_share_one():
+    rotated = [Devices(FOUR[rank:] + FOUR[:rank], selected=0) for rank in range(4)]
+    assert gpu.judge_gpu_assignment(RankPlacement((0,) * 4, ("n1",) * 4), rotated).level == OK
 
 
 def test_shared_gpu_and_rank_without_a_gpu_are_reported():

@@ -253,7 +253,10 @@ def wrong_arguments(on):
     i, flag = np.zeros(8, np.int32), np.zeros(1, np.int32)
     shifted = np.zeros(40, np.uint8)[1:33].view(np.float32)
     return [
-        (lambda: combine.combine("mean", x, [x, y], on=on), "no kernel for 'mean'; choose from sum, prod, max, min"),
+        (
+            lambda: combine.combine("mean", x, [x, y], on=on),
+            "no kernel for 'mean' on float32; choose from sum, prod, max, min",
+        ),
         (lambda: combine.combine("sum", x, [x] * 65, on=on), "65 sources; a kernel takes from 1 to 64"),
         (lambda: combine.combine_into_all("sum", [], [x], on=on), "0 targets; a kernel takes from 1 to 64"),
         (lambda: combine.combine_into_all("sum", [x, y, x], [x], on=on), r"targets\[0\] and targets\[2\] share memory"),
