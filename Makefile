@@ -36,6 +36,7 @@ Tests outside CI
   make test-full       every combination of dtype, operator, algorithm and number of ranks
   make test-gpu        kernels and device buffers on real GPUs; needs CuPy
   make soak            test-soak, torch-soak, cupy-soak, mpi4py's own tests, then hours of random calls and kills
+  make large-jobs      one rank's cost in jobs of up to 16,384 ranks, and 64 real ranks on 16 virtual hosts
   make mutants         mutation testing; writes to results/
 Benchmarks; they write to results/, and those on virtual hosts need root
   make bench           all-reduce against Open MPI, MPICH, Intel MPI and Gloo; 4 hours, or set BENCH_SECONDS
@@ -216,7 +217,8 @@ test: $(STAMP)
 	@echo "All tests passed. 'make help' lists the suites for GPU buffers, PyTorch and clusters."
 
 compiled-code: $(STAMP)
-	$(BIN)/python tests/compile_code.py
+	$(HPCDIST) precompile
+	$(BIN)/python -c 'import hpcdist.simulate.flow_loops'
 
 test-local: $(STAMP)
 	$(call in_parallel,$(MARKS) $(LOCAL))
@@ -235,7 +237,7 @@ test-long: $(STAMP)
 
 test-soak: $(STAMP)
 	$(MAKE) --no-print-directory test-local test-mpi MARKS='-m soak' SIZES=3
-	$(MAKE) --no-print-directory test-cluster TESTS='-m soak tests/cluster'
+	$(MAKE) --no-print-directory test-cluster TESTS='-m soak tests/cluster --ignore tests/cluster/test_64_ranks.py'
 	$(MAKE) --no-print-directory test-slurm TESTS='-m soak tests/slurm'
 
 test-full: $(STAMP)
@@ -297,8 +299,13 @@ torch-soak: $(TORCH)/.installed $(FASHION)
 
 # --- Long seeded runs; each writes to results/ ---
 
-.PHONY: soak mutants mpi4py-suite random-calls crash-report replica-trials fault-report worker-trials island-kills
-soak: test-soak torch-soak cupy-soak mpi4py-suite random-calls crash-report replica-trials fault-report worker-trials island-kills
+.PHONY: soak large-jobs mutants mpi4py-suite random-calls crash-report replica-trials fault-report worker-trials island-kills
+soak: test-soak torch-soak cupy-soak mpi4py-suite random-calls crash-report replica-trials fault-report worker-trials \
+    island-kills large-jobs
+
+large-jobs: compiled-code
+	$(BIN)/python tests/large_jobs.py --out results/large-jobs
+	LARGE_JOBS_REPORT=results/large-jobs $(BIN)/python -m pytest -q tests/cluster/test_64_ranks.py
 
 mutants: $(STAMP)
 	$(BIN)/python tests/mutants.py --seed $(SEED) --out results/mutants

@@ -9,20 +9,28 @@ from __future__ import annotations
 import ctypes
 import errno
 import fcntl
+import logging
 import os
 import re
+import tempfile
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
 from importlib import import_module
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import IO, Any, NamedTuple
 
 from xxhash import xxh3_64, xxh3_64_digest
 
 from hpcdist.util.atomic_files import replacing
-from hpcdist.util.caches import user_cache
+from hpcdist.util.caches import is_trusted, protect, user_cache
 
+logger = logging.getLogger(__name__)
+
+LOCK_SECONDS = 60.0  # the longest wait for another process that compiles
+ROOM = 1 << 18  # bytes; more than any object file
+NOT_CACHED = "no cache has room for it, so set NUMBA_CACHE_DIR to a writable directory"
 PACKAGE = Path(__file__).parents[1]
 _IMPORT = re.compile(rf"^ *from ({PACKAGE.name}[\w.]*) import (\([^)]*\)|.*)", re.MULTILINE)
 C, PYTHON = "for_c", "for_python"  # symbols that each object file exports
@@ -89,32 +97,81 @@ def _python_function(name: str, address: int) -> Callable[..., int]:
 def _object_file(module: str, name: str) -> bytes:
     """Return a function's object code from the disk cache, compiling and caching it on a miss.
 
-    A file lock ensures that only one process per host compiles. Without a writable cache, every process compiles.
+    A file lock lets one process compile for all. Without a writable cache, every process compiles.
     """
+    file_name = f"{module}.{name}.o"
+    for folder in candidate_folders(module):
+        if cached := _read_cached(folder / file_name):
+            return cached
     try:
-        file = folder_of(module) / f"{module}.{name}.o"
+        file = folder_of(module) / file_name
+        lock = file.with_name("lock").open("w")
     except OSError:
+        _say_compiling(NOT_CACHED)
         return _compile(module, name)
-    if cached := _read_cached(file):
-        return cached
-    with file.with_name("lock").open("w") as lock:
-        with suppress(OSError):  # the file system may not support locks
-            fcntl.flock(lock, fcntl.LOCK_EX)
+    with lock:
+        _wait_for(lock)
         if cached := _read_cached(file):
             return cached
+        if not _has_room(file):
+            lock.close()  # the other processes would wait in vain
+            _say_compiling(NOT_CACHED)
+            return _compile(module, name)
+        _say_compiling("it is cached for later runs, and `hpcdist precompile` does this in advance")
         made = _compile(module, name)
         with suppress(OSError), replacing(file) as draft:  # a full disk or quota only prevents caching
-            draft.write_bytes(xxh3_64_digest(made) + made)
+            draft.write_bytes(_checksum(file, made) + made)
+            protect(draft)
         return made
 
 
+def _wait_for(lock: IO[str]) -> None:
+    """Take the lock, unless that takes more than `LOCK_SECONDS` or the file system has no locks."""
+    deadline = time.monotonic() + LOCK_SECONDS
+    while time.monotonic() < deadline:
+        try:
+            return fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            time.sleep(0.02)
+        except OSError:
+            break
+    return None
+
+
+def _has_room(file: Path) -> bool:
+    """Return whether the disk and the user's quota have room for an object file next to `file`."""
+    try:
+        with tempfile.TemporaryFile(dir=file.parent) as trial:
+            trial.write(bytes(ROOM))
+            trial.flush()
+            os.fsync(trial.fileno())  # NFS reports a full quota only now
+    except OSError:
+        return False
+    return True
+
+
+@cache
+def _say_compiling(remark: str) -> None:
+    logger.warning("hpcdist: compiling machine code, which takes several seconds; %s", remark)
+
+
+def _checksum(file: Path, code: bytes) -> bytes:
+    """Hash object code together with its place, so that a renamed file is not taken for another function."""
+    return xxh3_64_digest(file.parent.name.encode() + file.name.encode() + code)
+
+
 def _read_cached(file: Path) -> bytes:
-    """Return the object code in a cache file, or empty bytes if the file is missing or its checksum is wrong."""
-    with suppress(OSError):
-        cached = file.read_bytes()
-        if xxh3_64_digest(cached[8:]) == cached[:8]:
+    """Return the object code in a cache file, or empty bytes if it is missing, corrupt or open to other users."""
+    with suppress(OSError), file.open("rb") as opened:
+        cached = opened.read() if is_trusted(os.fstat(opened.fileno())) else b""
+        if _checksum(file, cached[8:]) == cached[:8]:
             return cached[8:]
     return b""
+
+
+def is_cached(module: str, name: str) -> bool:
+    """Return whether a later process will find the function `name` of `hpcdist.<module>` in a cache."""
+    return any(_read_cached(folder / f"{module}.{name}.o") for folder in candidate_folders(module))
 
 
 def _compile(module: str, name: str) -> bytes:
@@ -123,31 +180,40 @@ def _compile(module: str, name: str) -> bytes:
     return native.object_file(getattr(import_module(f"{PACKAGE.name}.{module}"), name), C, PYTHON)
 
 
-@cache
-def folder_of(module: str) -> Path:
-    """Create and return the cache directory for the compiled code of `hpcdist.<module>`.
+def candidate_folders(module: str) -> list[Path]:
+    """Return the directories that may hold the compiled code of `hpcdist.<module>`, in order of preference.
 
-    The directory name depends on the module's source, the package modules it imports, and the CPU. The directory is
-    under NUMBA_CACHE_DIR if that is set. Otherwise it is in the package's `__pycache__` or, if that is not writable,
-    in the user's cache directory.
-
-    Raises:
-        OSError: If no candidate directory is writable.
+    They are under NUMBA_CACHE_DIR if that is set, or else in the package's `__pycache__`, and in the user's cache
+    directory. Their name depends on the module's source, the package modules it imports, and the CPU.
     """
     name = f"compiled-{_digest(PACKAGE.joinpath(*module.split('.')).with_suffix('.py'))}"
     chosen = os.environ.get("NUMBA_CACHE_DIR")
     folders = [Path(chosen) / f"hpcdist-{name}"] if chosen else [PACKAGE / "__pycache__" / name]
-    if not chosen:
-        with suppress(OSError):  # the user may have no home directory
-            folders.append(user_cache() / name)
+    with suppress(OSError):  # the user may have no home directory
+        folders.append(user_cache() / name)
+    return folders
+
+
+@cache
+def folder_of(module: str) -> Path:
+    """Create and return the first of the `candidate_folders` that this user, and no other, can write to.
+
+    Raises:
+        OSError: If there is none.
+    """
+    folders = candidate_folders(module)
     for folder in folders:
         with suppress(OSError):
-            folder.mkdir(parents=True, exist_ok=True)
+            folder.mkdir(0o755, parents=True, exist_ok=True)
+            if not is_trusted(folder.stat()):
+                logger.warning("hpcdist: not using the cache %s, because another user can write to it", folder)
+                continue
             (folder / "lock").open("w").close()  # checks that the directory is writable
             return folder
     raise OSError(errno.EACCES, "no writable cache directory for compiled code; set NUMBA_CACHE_DIR", str(folders[-1]))
 
 
+@cache
 def _digest(source: Path) -> str:
     """Hash a source file, the hpcdist files it imports transitively, the llvmlite version and the CPU features."""
     import llvmlite

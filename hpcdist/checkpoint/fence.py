@@ -11,6 +11,7 @@ import fcntl
 import json
 import os
 import socket
+import struct
 import time
 import uuid
 from collections.abc import Iterator, Mapping
@@ -20,6 +21,7 @@ from pathlib import Path
 from hpcdist.util.atomic_files import fsync, opened, write_text
 
 OWNER, LOCK = "OWNER", "LOCK"
+WHOLE_FILE = struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)  # Linux's struct flock
 PATIENCE = 60.0  # lock timeout in seconds; the lock is normally held only for a rename
 
 
@@ -31,7 +33,7 @@ class Fence:
     """A job's exclusive right to write to a checkpoint directory. Creating a `Fence` locks out the previous owner.
 
     Args:
-        directory: The checkpoint directory. It is created if missing, and its file system must support flock.
+        directory: The checkpoint directory. It is created if missing, and its file system must support locks.
 
     Attributes:
         token: The random ID (fencing token) that this job wrote to the directory's OWNER file.
@@ -86,7 +88,7 @@ def identity() -> dict[str, str | int]:
 
 @contextmanager
 def lock(directory: Path, patience: float = PATIENCE) -> Iterator[None]:
-    """Hold an exclusive flock on the LOCK file of a checkpoint directory. The kernel releases it if the process dies.
+    """Hold an exclusive lock on the LOCK file of a checkpoint directory. The kernel releases it if the process dies.
 
     Raises:
         TimeoutError: The lock was not acquired within `patience` seconds.
@@ -105,15 +107,26 @@ def lock(directory: Path, patience: float = PATIENCE) -> Iterator[None]:
 
 
 def acquired(descriptor: int, directory: Path) -> bool:
-    """Try to flock a checkpoint directory's open LOCK file without blocking, and return whether that succeeded."""
+    """Try to lock a checkpoint directory's open LOCK file without blocking, and return whether that succeeded."""
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        _lock(descriptor)
     except BlockingIOError:
         return False
     except OSError as error:
         raise OSError(
             error.errno,
             f"{directory}: the file system cannot lock files ({error.strerror}), so concurrent runs cannot be "
-            "excluded; put --checkpoint-dir on a file system that supports flock (Lustre: mount with -o flock)",
+            "excluded; put --checkpoint-dir on a file system that supports flock or fcntl locks "
+            "(Lustre: mount with -o flock)",
         ) from error
     return True
+
+
+def _lock(descriptor: int) -> None:
+    """Take a flock or, on a file system without it, an fcntl lock."""
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        raise
+    except OSError:
+        fcntl.fcntl(descriptor, fcntl.F_OFD_SETLK, WHOLE_FILE)  # unlike lockf, this also excludes other threads

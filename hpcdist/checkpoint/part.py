@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain, groupby
 from pathlib import Path
@@ -238,9 +239,13 @@ def assemble(step: int, token: str, facts: dict[str, Any], shapes: Shapes, parts
     Raises:
         ValueError: The written row ranges do not cover every row of an array exactly once.
     """
+    written: dict[str, list[Piece]] = defaultdict(list)
+    for part in parts:
+        for name, own in part.pieces.items():
+            written[name] += own
     arrays = {}
     for name, kind in shapes.items():
-        pieces = sorted((p for part in parts for p in part.pieces.get(name, ())), key=lambda piece: piece.start)
+        pieces = sorted(written[name], key=lambda piece: piece.start)
         entry = arrays[name] = ArrayEntry(*kind, tuple(pieces))
         if not entry.complete:
             spans = [(piece.start, piece.stop) for piece in pieces]

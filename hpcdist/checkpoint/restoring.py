@@ -23,12 +23,10 @@ from hpcdist.checkpoint.layout import ArrayEntry, Piece
 from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, PieceReader
 from hpcdist.checkpoint.shards import PerRank, Shard, per_rank_name, separate
 from hpcdist.checkpoint.state_dicts import OUTLINE, Destinations, is_flat
-from hpcdist.collectives.graphs import plan_graph
 from hpcdist.device import accelerator_of
 from hpcdist.errors import AgreedError, ArgumentError
-from hpcdist.graph.graph import Form, Graph
 from hpcdist.mpi.collective_errors import agree, agree_on, on_all
-from hpcdist.schedule.layout import Layout
+from hpcdist.mpi.large_messages import as_bytes
 
 T = TypeVar("T")
 
@@ -93,48 +91,36 @@ def broadcast_pieces(comm: MPI.Intracomm, landing: RestoreBuffers, read: Sequenc
         landing: The buffers that hold this rank's pieces and receive all other pieces.
         read: (reader rank, array name, piece) for every piece, the same on all ranks.
     """
-    while read and comm.size > 1:
-        sizes = [landing.nbytes(name, piece) for _, name, piece in read]
-        batch = max(1, bisect_right(list(accumulate(sizes)), AT_ONCE))
-        _give(comm, landing, read[:batch])
-        read = read[batch:]
-    for _, name, piece in read:
-        landing.deliver(name, piece)
+    ends, first = [0, *accumulate(landing.nbytes(name, piece) for _, name, piece in read)], 0
+    while first < len(read):
+        end = max(first + 1, bisect_right(ends, ends[first] + AT_ONCE) - 1)
+        batch = read[first:end]
+        if comm.size > 1:
+            _broadcast(comm, [(reader, raw(landing.memory(name, piece))) for reader, name, piece in batch])
+        for _, name, piece in batch:
+            landing.deliver(name, piece)
+        first = end
 
 
-def _give(comm: MPI.Intracomm, landing: RestoreBuffers, read: Sequence[tuple[int, str, Piece]]) -> None:
-    """Send one batch of checkpoint data from the ranks that read it to all ranks.
-
-    Large row ranges are broadcast in place, and small ones are packed into one all-gather.
-    """
-    everyone, rank = range(comm.size), comm.rank
-    graph, arrays = Graph("restored pieces"), {}
-    pieces = sorted(((reader, raw(landing.memory(name, piece))) for reader, name, piece in read), key=itemgetter(0))
-    small = [(reader, memory) for reader, memory in pieces if memory.nbytes < LARGE]
-    for number, (reader, memory) in enumerate(pieces):
+def _broadcast(comm: MPI.Intracomm, pieces: Sequence[tuple[int, NDArray[np.uint8]]]) -> None:
+    """Send each (reader, bytes) to all ranks: large ones in place and concurrently, small ones in one all-gather."""
+    requests = []
+    for reader, memory in pieces:
         if memory.nbytes >= LARGE:
-            given = graph.input(f"{number}", Form(Layout.replicated(memory.nbytes, [reader]), (), np.uint8))
-            moved = graph.move(given, Layout.replicated(memory.nbytes, everyone), name=f"all of {number}")
-            graph.keep(moved)
-            arrays[moved.name, rank] = memory
-            if reader == rank:
-                arrays[given.name, rank] = memory
-    sizes = [sum(memory.nbytes for reader, memory in small if reader == each) for each in everyone]
-    offsets = [0, *accumulate(sizes)]
-    given = graph.input("small", Form(Layout.sharded(offsets[-1], everyone, offsets[:-1]), (), np.uint8))
-    graph.keep(graph.move(given, Layout.replicated(offsets[-1], everyone), name="all small"))
-    plan = plan_graph(comm, graph, arrays=arrays)
-    np.concatenate(
-        [np.empty(0, np.uint8), *(memory for reader, memory in small if reader == rank)], out=plan.arrays["small", rank]
-    )
-    plan()
-    plan.close()
-    at = 0
-    for _, memory in small:
-        memory[:] = plan.arrays["all small", rank][at : at + memory.nbytes]
-        at += memory.nbytes
-    for _, name, piece in read:
-        landing.deliver(name, piece)
+            with as_bytes(memory) as content:
+                requests.append(comm.Ibcast(content, reader))
+    if small := sorted((each for each in pieces if each[1].nbytes < LARGE), key=itemgetter(0)):
+        starts = [0, *accumulate(memory.nbytes for _, memory in small)]
+        packed, counts = np.empty(starts[-1], np.uint8), [0] * comm.size
+        for (reader, memory), start in zip(small, starts, strict=False):
+            counts[reader] += memory.nbytes
+            if reader == comm.rank:
+                packed[start : start + memory.nbytes] = memory
+        comm.Allgatherv(MPI.IN_PLACE, [packed, counts])
+        for (_, memory), start in zip(small, starts, strict=False):
+            memory[:] = packed[start : start + memory.nbytes]
+    for request in requests:
+        request.Wait()
 
 
 def agree_on_arrays(

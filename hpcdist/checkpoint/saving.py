@@ -2,13 +2,14 @@
 
 Each rank that writes a shard signals completion with a small marker file in the checkpoint's temporary directory. Rank
 0 commits once it has seen all markers. The thread makes no MPI calls, because not every MPI library allows them from a
-second thread.
+second thread. When the ranks wait for the save, they report over MPI instead, because NFS may show a new file late.
 """
 
 from __future__ import annotations
 
 import itertools
 import math
+import os
 import shutil
 import threading
 import time
@@ -95,6 +96,7 @@ class BackgroundSave:
         # A daemon thread, so that a failing run exits without waiting. It leaves at most a draft directory.
         self._thread = threading.Thread(target=self._run, name="hpcdist checkpoint", daemon=True)
         self._rows: Mapping[str, NDArray] = {}
+        self._reported: Sequence[WriterResult | None] = ()
 
     def start(self, rows: Mapping[str, NDArray]) -> None:
         """Start the thread that writes this rank's `rows`. They must not be modified until the write has finished."""
@@ -130,19 +132,21 @@ class BackgroundSave:
 
     def _others(self) -> Iterator[WriterResult]:
         """Wait until each other writing rank has finished its shard, and yield its file sizes and checksums."""
-        for writer in self.order.writers:
-            if writer.rank != 0:
-                path = marker_path(self.order.draft, writer.rank)
-                for poll in itertools.count(1):
-                    if path.exists():
-                        break
-                    if self._cancelled.wait(min(LOOK_EVERY, LOOK_FIRST * 2 ** min(poll, 10))):
-                        raise Cancelled
-                    if poll % FENCE_EVERY == 0:
-                        with self.order.fence.held():  # a new owner deletes the draft, so the marker would never come
-                            pass
-                yield typed_json.decode(path.read_bytes(), WriterResult, str(path))
-                path.unlink()
+        markers = {each.rank: marker_path(self.order.draft, each.rank) for each in self.order.writers if each.rank}
+        names = {path.name for path in markers.values()}
+        for poll in itertools.count(1):
+            # List the directory: NFS would remember for up to a minute that a name was missing.
+            if self._reported or names.issubset(os.listdir(self.order.draft)):
+                break
+            if self._cancelled.wait(min(LOOK_EVERY, LOOK_FIRST * 2 ** min(poll, 10))):
+                raise Cancelled
+            if poll % FENCE_EVERY == 0:
+                with self.order.fence.held():  # a new owner deletes the draft, so the markers would never come
+                    pass
+        for rank, path in markers.items():
+            reported = self._reported[rank] if self._reported else None
+            yield reported or typed_json.decode(path.read_bytes(), WriterResult, str(path))
+            path.unlink(missing_ok=True)
 
     def _reason(self, error: Exception) -> Exception:
         """Return `FencedOut` if another job has taken over the checkpoint directory, and `error` otherwise.
@@ -165,6 +169,10 @@ class BackgroundSave:
         """Raise the exception from the background thread, if there was one."""
         if self.trouble:
             raise self.trouble
+
+    def report(self, parts: Sequence[WriterResult | None]) -> None:
+        """Hand over every rank's `part`, so that the commit need not wait for marker files. Call on rank 0 only."""
+        self._reported = parts
 
     def outcome(self) -> tuple[Path, float]:
         """Wait for the commit, and return the checkpoint's path and the seconds since the save began.

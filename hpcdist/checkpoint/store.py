@@ -297,6 +297,7 @@ class Store:
             saving.wait_written()
             sleeping_barrier(self.comm)
             on_all(self.comm, saving.check)
+            saving.report(self.comm.gather(saving.part) or ())
             path, total = on_root(self.comm, saving.outcome)
         except AgreedError:
             self._saving = None

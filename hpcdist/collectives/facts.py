@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import pickle
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
@@ -138,7 +139,8 @@ def gather(
     places = None if problem else places_of(signature.call, signature.algorithm, buffer, out)
     one_node = len(set(transport.topology)) == 1 < transport.size
     info = _local_info(transport, signature, problem, places, device, (buffer, out), table, wanted if one_node else {})
-    answers: list[_RankInfo] = transport.exchange(info, f"agree on {signature.call}")
+    unpickle = cache(pickle.loads)  # most ranks send the same bytes
+    answers: list[_RankInfo] = [*map(unpickle, transport.exchange(pickle.dumps(info), f"agree on {signature.call}"))]
     raise_together([each.problem for each in answers], ArgumentError)
     compare([each.signature for each in answers])
     transport.take_back([each.dropped for each in answers])

@@ -17,6 +17,7 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist.mpi.failures import acknowledge_failures, has_ended, is_failure, survives
+from hpcdist.mpi.large_messages import as_bytes
 from hpcdist.mpi.world import sleeping_barrier
 from hpcdist.transport.keyed import KeyedTransport
 from hpcdist.transport.mailbox import Mailbox, packed
@@ -119,7 +120,8 @@ class Links:
             assert self.others
             self.others.send(rank, kind, content)
             return
-        request = self._comm.Isend([content, MPI.BYTE], rank - self.job.start, kind)
+        with as_bytes(content) as message:
+            request = self._comm.Isend(message, rank - self.job.start, kind)
         if not has_ended(request):
             self._sent.append((request, content))
         while self._sent and has_ended(self._sent[0][0]):
@@ -160,8 +162,9 @@ class Links:
         try:
             if not self._comm.Iprobe(self._source, status=status):
                 return (self._lost.pop(), MessageKind.LOST, b"") if self._lost else None
-            content = bytearray(status.Get_count(MPI.BYTE))
-            self._comm.Recv([content, MPI.BYTE], status.source, status.tag)
+            content = bytearray(status.Get_elements(MPI.BYTE))
+            with as_bytes(content) as message:
+                self._comm.Recv(message, status.source, status.tag)
         except MPI.Exception as error:
             if self.rank or not is_failure(error):
                 raise

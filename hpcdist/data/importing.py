@@ -16,7 +16,7 @@ from hpcdist.data.source import Source, blocks_of, split
 from hpcdist.data.table_layout import TableOptions
 from hpcdist.util import text_files
 from hpcdist.util.atomic_files import replacing
-from hpcdist.util.caches import user_cache
+from hpcdist.util.caches import cached_file, user_cache
 from hpcdist.util.sizes import format_bytes
 
 TEST = 0.2  # fraction of the samples that form the test set, where the file has none
@@ -146,7 +146,9 @@ def cached(path: Path, literal: bool = False) -> Path:
                 digest.update(block)
     # Earlier releases read tables literally, and their runs find their files under the name without a suffix.
     made = user_cache() / f"{path.absolute().stem[:100]}-{digest.hexdigest()}{'' if literal else '-v2'}.h5"
-    if not made.exists():
-        source = read(path, options=TableOptions(literal=literal), scratch=nearest_folder(made))
-        store(made, split(source, path, TEST, SEED))
-    return made
+
+    def convert(target: Path) -> None:
+        source = read(path, options=TableOptions(literal=literal), scratch=nearest_folder(target))
+        store(target, split(source, path, TEST, SEED))
+
+    return cached_file(made, convert)

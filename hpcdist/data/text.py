@@ -12,7 +12,7 @@ import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 
 from hpcdist.data.dataset import Samples, store
-from hpcdist.util.caches import user_cache
+from hpcdist.util.caches import cached_file, user_cache
 
 CONTEXT = 16  # characters per sample
 BLOCK = 4096  # consecutive characters that go to the same part, training or test
@@ -26,11 +26,13 @@ def cached() -> Path:
     The text is Python's built-in documentation, so it differs between Python versions.
     """
     path = user_cache() / f"text-v{VERSION}-python{sys.version_info.major}.{sys.version_info.minor}.h5"
-    if not path.exists():
-        from pydoc_data.topics import topics
+    return cached_file(path, _make_from_documentation)
 
-        make(path, "\n".join(topics[name] for name in sorted(topics)))
-    return path
+
+def _make_from_documentation(path: Path) -> None:
+    from pydoc_data.topics import topics
+
+    make(path, "\n".join(topics[name] for name in sorted(topics)))
 
 
 def make(path: Path, text: str) -> None:

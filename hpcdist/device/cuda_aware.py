@@ -16,7 +16,7 @@ from pathlib import Path
 
 from hpcdist.util import typed_json
 from hpcdist.util.atomic_files import write_text
-from hpcdist.util.caches import user_cache
+from hpcdist.util.caches import is_trusted, protect, user_cache
 
 ENVIRONMENT = "HPCDIST_CUDA_AWARE"
 VERSION = Path("/proc/driver/nvidia/version")
@@ -109,9 +109,9 @@ def cache_file(environment: Mapping[str, str]) -> Path:
 
 
 def read(cache: Path) -> dict[str, bool]:
-    """Return the CUDA-awareness test results stored in the file `cache`, or {} if it is missing or corrupt."""
+    """Return the CUDA-awareness test results stored in the file `cache`, or {} if it cannot be used."""
     try:
-        verdicts = json.loads(cache.read_text(encoding="utf-8"))
+        verdicts = json.loads(cache.read_text(encoding="utf-8")) if is_trusted(cache.stat()) else {}
     except (OSError, ValueError):
         return {}
     if not isinstance(verdicts, dict):
@@ -124,3 +124,4 @@ def remember(library: str, environment: Mapping[str, str], aware: bool) -> None:
     cache = cache_file(environment)
     current = {name: each for name, each in read(cache).items() if CUPY in name}  # other keys may contain a secret
     write_text(cache, typed_json.text({**current, key(library, environment): aware}))
+    protect(cache)

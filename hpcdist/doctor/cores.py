@@ -87,15 +87,17 @@ def _oversubscribed(crowded: Sequence[tuple[str, dict[int, RankCpuInfo]]]) -> Fi
     if all(share.yields for _, ranks in crowded for share in ranks.values()):
         why = "waiting ranks yield the CPU, so the job makes progress, but OS scheduling dominates its timings"
         return Finding(WARN, "cores", f"oversubscribed. {texts}", why, f"{fewer}; do not benchmark with this job")
+    maker = launchers.maker(MPI.Get_library_version()) or ""
     advice = {
         "Open MPI": "mpirun --mca mpi_yield_when_idle 1",
         "MPICH": "export MPIR_CVAR_POLLS_BEFORE_YIELD=1",
         "Intel MPI": "export I_MPI_WAIT_MODE=1",
-    }.get(launchers.maker(MPI.Get_library_version()) or "", "your MPI's yield-when-idle option")
+    }.get(maker, "your MPI's yield-when-idle option")
     why = "waiting ranks busy-poll and starve their peers, so each message can take a whole scheduler time slice"
-    return Finding(
-        FAIL, "cores", f"oversubscribed. {texts}", why, f"{fewer}, or let ranks yield: {advice}, or use hpcdist run"
-    )
+    todo = f"{fewer}, or let ranks yield: {advice}, or use hpcdist run"
+    if maker == "MPICH" and "ch4" in MPI.Get_library_version():
+        todo = f"{fewer}; MPICH's ch4 device ignores MPIR_CVAR_POLLS_BEFORE_YIELD and cannot be made to yield"
+    return Finding(FAIL, "cores", f"oversubscribed. {texts}", why, todo)
 
 
 def _describe_host(name: str, ranks: dict[int, RankCpuInfo]) -> str:

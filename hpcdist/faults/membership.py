@@ -11,16 +11,19 @@ import time
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
+from itertools import groupby
 from typing import Any
 
 from hpcdist.faults.quorum import Quorum, Rules
 from hpcdist.faults.quorum_server import AbortRound, DeathNotice, Heartbeat, QuorumServer
 from hpcdist.faults.raft.messages import Message
 from hpcdist.mpi import supervisor
-from hpcdist.util.interfaces import addresses
+from hpcdist.util.interfaces import addresses, chosen_address, family_of
 
 Address = tuple[str, int]
 MAX_DATAGRAM_BYTES = 1 << 16  # maximum datagram size in bytes
+HEARTBEATS_PER_SECOND = 8192  # the most that a quorum server gets; larger jobs send theirs less often
 SIGNATURE = 32  # bytes of the HMAC that precedes each message
 
 
@@ -117,10 +120,12 @@ class Membership:
                     due = now + self.rules.heartbeat
                     self._send_heartbeat()
             if isinstance(message, Heartbeat) and message.after is not None and message.after + 1 in self._changes:
-                self._send(message.rank, self._changes[message.after + 1])
+                self._send([message.rank], self._changes[message.after + 1])
             elif self._keeper:
-                for rank, each in self._keeper.hear(now, None if isinstance(message, Quorum | AbortRound) else message):
-                    self._send(rank, each)
+                sent = self._keeper.hear(now, None if isinstance(message, Quorum | AbortRound) else message)
+                for _, same in groupby(sent, key=lambda each: id(each[1])):  # pack an announcement only once
+                    ranks, (each, *_) = zip(*same, strict=True)
+                    self._send(ranks, each)
 
     def _choose_servers(self, ranks: Sequence[int]) -> tuple[int, ...]:
         """Choose the ranks that run the membership servers: the first few of `ranks`.
@@ -135,10 +140,10 @@ class Membership:
         The membership decision that excluded it is kept, so that it can be sent to ranks that still contact the old
         servers.
         """
-        if not self.rules.closed or {*self._keepers} <= {*self._last.ranks}:
+        if not self.rules.closed or all(map(self._last.has, self._keepers)):
             return
         self._changes[self._last.number], self._since = self._last, self._last.number
-        self._keepers = self._choose_servers([rank for rank in self._order if rank in self._last.ranks])
+        self._keepers = self._choose_servers([rank for rank in self._order if self._last.has(rank)])
         self._keeper = None
         if self.rank in self._keepers:
             self._keeper = QuorumServer(self.rank, self._keepers, self.rules, self._last.ranks, now, self._last)
@@ -154,8 +159,7 @@ class Membership:
             supervisor.leave(self._packed(DeathNotice(self.rank)), addresses)
 
     def _send_heartbeat(self) -> None:
-        for keeper in self._keepers:
-            self._send(keeper, Heartbeat(self.rank, self._last.number if self._asks else None, self._agrees))
+        self._send(self._keepers, Heartbeat(self.rank, self._last.number if self._asks else None, self._agrees))
 
     def _received(self) -> Any:
         """Return the next authenticated message and record its sender's address, or None after a short timeout."""
@@ -175,9 +179,9 @@ class Membership:
         body = pickle.dumps((self.rank, self._since, message))
         return hmac.digest(self._secret, body, "sha256") + body
 
-    def _send(self, rank: int, message: Any) -> None:
+    def _send(self, ranks: Iterable[int], message: Any) -> None:
         packed = self._packed(message)
-        for address in self._addresses.get(rank, ()):
+        for address in (address for rank in ranks for address in self._addresses.get(rank, ())):
             with suppress(OSError):  # the address is currently unreachable
                 self._socket.sendto(packed, address)
 
@@ -193,8 +197,12 @@ def join(comm: Any, rules: Rules, keepers: int = 3) -> Membership:
     Returns:
         This rank's `Membership`.
     """
-    listening = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-    listening.bind(("", 0))
+    chosen = chosen_address()
+    listening = socket.socket(family_of(chosen), socket.SOCK_DGRAM)
+    listening.bind((chosen, 0))
+    if comm.size > HEARTBEATS_PER_SECOND * rules.heartbeat:
+        slower = comm.size / HEARTBEATS_PER_SECOND
+        rules = replace(rules, heartbeat=slower, healthy=max(rules.healthy, 5 * slower))
     here, port, secret = socket.gethostname(), listening.getsockname()[1], comm.bcast(secrets.token_bytes())
     endpoints = comm.allgather((here, port, addresses()))
     before: Counter[str] = Counter()
@@ -205,5 +213,5 @@ def join(comm: Any, rules: Rules, keepers: int = 3) -> Membership:
     ends = {}
     for rank in sorted(range(comm.size), key=lambda rank: (local_ranks[rank], rank)):
         host, port, there = endpoints[rank]
-        ends[rank] = [(address, port) for address in (["127.0.0.1"] if host == here else there)]
+        ends[rank] = [(address, port) for address in (["127.0.0.1"] if host == here and not chosen else there)]
     return Membership(comm.rank, listening, ends, secret, rules, range(comm.size), keepers)

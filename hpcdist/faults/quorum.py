@@ -6,9 +6,11 @@ process; here several ranks replicate the decision (see `quorum_server`).
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import NamedTuple
+from itertools import chain, groupby
+from typing import Any, NamedTuple
 
 
 @dataclass(frozen=True)
@@ -44,6 +46,20 @@ class Quorum(NamedTuple):
     epoch: int = 0
     ranks: tuple[int, ...] = ()
     agreed: bool = True
+
+    def has(self, rank: int) -> bool:
+        """Return whether `rank` is a member, in logarithmic time."""
+        at = bisect_left(self.ranks, rank)
+        return self.ranks[at : at + 1] == (rank,)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle the ranks as ranges, so that the quorum of a large job fits in a datagram."""
+        runs = ([rank for _, rank in run] for _, run in groupby(enumerate(self.ranks), lambda each: each[1] - each[0]))
+        return _from_ranges, (self.number, self.epoch, [(run[0], run[-1] + 1) for run in runs], self.agreed)
+
+
+def _from_ranges(number: int, epoch: int, ranges: list[tuple[int, int]], agreed: bool) -> Quorum:
+    return Quorum(number, epoch, tuple(chain.from_iterable(range(*each) for each in ranges)), agreed)
 
 
 def decide(

@@ -4,8 +4,8 @@ Without ULFM, MPI does not report a dead rank, and a wait for it never returns. 
 quorum servers and poll for an abort notice while they wait. After each all-reduce, a quorum tells them the current
 membership and whether the operation completed on all ranks.
 
-No new communicator is created, because that would need the dead ranks to take part. The surviving ranks keep using the
-old communicator, with fresh tags.
+The all-reduces need no new communicator, whose creation would hang on a further failure. The surviving ranks keep using
+the old one, with fresh tags.
 """
 
 from __future__ import annotations
@@ -17,6 +17,8 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
+from typing import Any
 
 import numpy as np
 from mpi4py import MPI
@@ -71,7 +73,16 @@ class QuorumGroup(FaultTolerantGroup):
         self._membership = join(self._comm, rules, keepers=5 if comm.size >= 5 else 3)
         self._quorum = Quorum(ranks=tuple(self.ranks))
         self._losses = self._bound = self._code = 0
+        self._survivors = self._comm
         atexit.register(self._leave)
+
+    @property
+    def comm(self) -> MPI.Intracomm:
+        """Communicator of the surviving ranks. The first access after a failure is collective over them."""
+        if self._survivors.size != len(self.ranks):
+            survivors: Any = self._comm.Create_group(self._comm.group.Incl(self.ranks), len(self.ranks) % 32767)
+            self._survivors = survivors
+        return self._survivors
 
     def agree(self, done: bool) -> bool:
         """Vote on whether an operation completed: return True if all ranks pass `done=True` and none has failed.
@@ -130,11 +141,24 @@ class QuorumGroup(FaultTolerantGroup):
             self._membership.next(self._timeout)
         self._membership.close()
         if len(self._quorum.ranks) < self._all.size and not survives():
-            atexit.unregister(self._leave)
-            atexit._run_exitfuncs()
-            sys.stdout.flush()
-            sys.stderr.flush()
-            os._exit(self._code)
+            _AT_TEARDOWN.append(_ExitWithoutFinalize(self._code))
+
+
+class _ExitWithoutFinalize:
+    """Ends the process when Python tears down its modules: after all atexit handlers, and before MPI_Finalize."""
+
+    def __init__(self, code: int) -> None:
+        self._flushes, self._exit = (sys.stdout.flush, sys.stderr.flush), partial(os._exit, code)
+
+    def __del__(self) -> None:
+        try:
+            for flush in self._flushes:
+                flush()
+        finally:
+            self._exit()
+
+
+_AT_TEARDOWN: list[_ExitWithoutFinalize] = []
 
 
 class _IsolatedAllReduce:

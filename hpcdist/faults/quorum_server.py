@@ -15,7 +15,8 @@ from hpcdist.faults.raft.core import Group, Role, State, appointed, step
 from hpcdist.faults.raft.messages import Compact, Event, Message, Propose, Tick
 
 MAX_LOG_ENTRIES = 100  # log length above which the log is compacted
-BATCH = 8  # entries per message; must fit in a datagram even if each entry lists thousands of ranks
+BATCH = 8  # entries per message; they must fit in a datagram
+TICKS_PER_HEARTBEAT = 10  # how often the leader examines all ranks if nothing prompts it
 
 
 class Heartbeat(NamedTuple):
@@ -84,6 +85,8 @@ class QuorumServer:
         self._against: set[int] = set()  # ranks that requested the quorum with agrees=False
         self._warned = -1.0  # time of the last AbortRound
         self._applied = 0
+        self._next_tick = float("-inf")
+        self._alive = 0  # number of live ranks at the last examination
 
     def hear(self, now: float, message: Message | Heartbeat | DeathNotice | None = None) -> list[tuple[int, Any]]:
         """Advance the clock and process one message, if given.
@@ -95,7 +98,7 @@ class QuorumServer:
         Returns:
             The (destination rank, message) pairs to send: Raft messages, `Quorum` and `AbortRound`.
         """
-        sent = self._step(Tick(now))
+        sent, asked, against = self._step(Tick(now)), len(self._asked), len(self._against)
         if isinstance(message, Message):
             sent += self._step(message)
         elif isinstance(message, DeathNotice):
@@ -106,7 +109,15 @@ class QuorumServer:
                 sent += self._answer(message.rank, message.after, now)
                 if not message.agrees and message.rank in self._asked:
                     self._against.add(message.rank)
+        # Examining all ranks after each of their heartbeats would take quadratic time.
+        may_be_complete = len(self._asked) > asked and len(self._asked) >= self._alive
+        is_first_veto = len(self._against) > against == 0
+        if isinstance(message, Heartbeat) and now < self._next_tick and not (may_be_complete or is_first_veto):
+            return sent
         if self.raft.role is Role.LEADER and self.raft.commit == self.raft.log.last and not self._replaced:
+            self._next_tick = now + self.rules.heartbeat / TICKS_PER_HEARTBEAT
+            members = self.last.ranks if self.rules.closed and self.last.ranks else self._heard
+            self._alive = sum(rank in self._heard and now - self._heard[rank] < self.rules.healthy for rank in members)
             verdict = decide(self.last, self._heard, self._asked, now, self.rules)
             if isinstance(verdict, Quorum):
                 sent += self._step(Propose(verdict._replace(agreed=self._against.isdisjoint(verdict.ranks))))
@@ -117,7 +128,7 @@ class QuorumServer:
     @property
     def _replaced(self) -> bool:
         """Whether this server is obsolete: all servers are replaced once one of them is excluded from the job."""
-        return self.rules.closed and bool(self.last.ranks) and not {*self.keepers} <= {*self.last.ranks}
+        return self.rules.closed and bool(self.last.ranks) and not all(map(self.last.has, self.keepers))
 
     def _warn(self, now: float) -> list[tuple[int, Any]]:
         """Return notices that tell all ranks to abandon the current collective if a rank is silent or reported failure.
@@ -128,14 +139,15 @@ class QuorumServer:
         if not (silent or self._against) or 0 <= self._warned > now - self.rules.heartbeat:
             return []
         self._warned = now
-        return [(rank, AbortRound(self.last.number)) for rank in self.last.ranks]
+        notice = AbortRound(self.last.number)
+        return [(rank, notice) for rank in self.last.ranks]
 
     def _answer(self, rank: int, after: int, now: float) -> list[tuple[int, Any]]:
         """Handle a rank's request for a quorum (an agreed set of live ranks) newer than number `after`.
 
         If the rank only missed the latest quorum, return a message that resends it. Otherwise record the request.
         """
-        if after < self.last.number and (rank in self.last.ranks or self.rules.closed):
+        if after < self.last.number and (self.rules.closed or self.last.has(rank)):
             return [(rank, self.last)]
         self._asked.setdefault(rank, now)
         return []
@@ -155,7 +167,7 @@ class QuorumServer:
         for entry in log.between(self._applied, self.raft.commit):
             if entry.command and entry.command.number == self.last.number + 1:
                 self.last = entry.command
-                self._asked = {rank: since for rank, since in self._asked.items() if rank not in self.last.ranks}
+                self._asked = {rank: since for rank, since in self._asked.items() if not self.last.has(rank)}
                 self._against &= self._asked.keys()
                 self._warned = -1.0
                 announcements += [(rank, self.last) for rank in self.last.ranks]

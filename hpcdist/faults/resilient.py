@@ -27,7 +27,7 @@ class Resilient(FaultTolerantGroup):
 
     The constructor is collective over `comm`, and the methods are collective over the surviving ranks. Start the job
     with `hpcdist run --survive`. If the MPI library lacks ULFM, the constructor returns a `QuorumGroup`, which has the
-    same methods but no `comm` attribute.
+    same interface and counts as a `Resilient`.
 
     Example:
         world = hpcdist.Resilient(MPI.COMM_WORLD)
@@ -41,7 +41,7 @@ class Resilient(FaultTolerantGroup):
         ArgumentError: The job was started in a way that aborts it when a rank fails.
 
     Attributes:
-        comm: Communicator of the surviving ranks.
+        comm: Communicator of the surviving ranks. Without ULFM, the first access after a failure is collective.
         ranks: The surviving ranks, by their numbers in the original communicator.
     """
 
@@ -93,3 +93,6 @@ class Resilient(FaultTolerantGroup):
         self.comm.Set_errhandler(MPI.ERRORS_RETURN)
         survivors = MPI.Group.Translate_ranks(self.comm.group, list(range(self.comm.size)), before.group)
         self.ranks = [self.ranks[rank] for rank in survivors]
+
+
+Resilient.register(QuorumGroup)

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 from mpi4py import MPI
+from xxhash import xxh3_64_digest
 
 from hpcdist.errors import AgreedError
 from hpcdist.util import watchdog
@@ -74,8 +75,11 @@ def agree_on(comm: MPI.Intracomm, named: dict[str, object], error: type[AgreedEr
     Raises:
         AgreedError: On all ranks, as an instance of `error` that lists the differing values and their ranks.
     """
+    texts = {name: repr(value) for name, value in named.items()}
     with watchdog.waiting(f"rank {comm.rank} of {comm.size} waits for all ranks to compare {', '.join(named)}"):
-        everywhere = comm.allgather({name: repr(value) for name, value in named.items()})
+        if len(set(comm.allgather(xxh3_64_digest(ascii(texts).encode())))) == 1:  # the values may be long
+            return
+        everywhere = comm.allgather(texts)
     different = [
         f"{name} must be the same on all ranks, but {format_rank_messages([each.get(name) for each in everywhere])}"
         for name in everywhere[0]

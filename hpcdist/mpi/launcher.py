@@ -134,8 +134,8 @@ SURVIVE = ("--with-ft", "ulfm", "--mca", "async_mpi_finalize", "1", "--mca", "mp
 # Make the ranks of one machine communicate over the network stack, as if each had its own host.
 AS_HOSTS = {"OMPI_MCA_btl": "tcp,self", "MPIR_CVAR_NOLOCAL": "1", "I_MPI_FABRICS": "ofi"}
 
-# MPICH and Intel MPI accept any user and any number of ranks. When cores are oversubscribed, MPICH yields at every poll
-# and Intel MPI does not pin ranks.
+# MPICH and Intel MPI accept any user and any number of ranks. When cores are oversubscribed, MPICH's ch3 device yields
+# at every poll (ch4 ignores the variable), and Intel MPI does not pin ranks.
 OPTIONS: dict[str, Callable[[bool, bool], tuple[list[str], dict[str, str]]]] = {
     "Open MPI": _open_mpi,
     "MPICH": lambda crowded, root: ([], {"MPIR_CVAR_POLLS_BEFORE_YIELD": "1"} if crowded else {}),

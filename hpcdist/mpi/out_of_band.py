@@ -1,12 +1,14 @@
 """Diagnose hangs by querying ranks over TCP, independently of MPI.
 
 Each rank answers status requests in a background thread, whatever its main thread is doing. This distinguishes a rank
-that is stopped, dead or unreachable from one that is merely waiting. The lowest responsive rank acts as coordinator:
-it queries all ranks and returns the diagnosis to every rank that requests it.
+that is stopped, dead or unreachable from one that is merely waiting. The lowest responsive rank acts as coordinator.
+It asks one rank per host for the status of that host's ranks, and the diagnosis goes back the same way. Hosts are asked
+concurrently and under a deadline, so that silent hosts delay it by a fixed time.
 """
 
 from __future__ import annotations
 
+import atexit
 import os
 import secrets
 import signal
@@ -15,14 +17,16 @@ import sys
 import sysconfig
 import threading
 import time
-from collections.abc import Iterable, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
+from itertools import takewhile
 from typing import Any, NamedTuple
 
 import psutil
 
 from hpcdist.mpi.collective_errors import format_ranks
+from hpcdist.util.deadlines import map_within
 from hpcdist.util.listener import Contact, JsonRequest, Listener, PeerUnresponsive, ask, write
 from hpcdist.util.watchdog import PACKAGE, WATCHDOG, timeout
 
@@ -30,11 +34,23 @@ LIMIT = 2.0  # timeout in seconds for a reply from a healthy rank
 MAX_CONCURRENT_REQUESTS = 64  # maximum number of concurrent status requests
 MAX_COORDINATORS = 3  # number of coordinators to try before a rank queries all ranks itself
 CACHE_SECONDS = 1.0  # seconds for which a diagnosis is cached
+POLL_SECONDS = 0.25  # pause between requests for a diagnosis that is not ready
+DELEGATES = 3  # ranks of a host that are asked, concurrently, if the first does not answer
+WITNESSES = 3  # hosts that are asked whether they can reach a host that the coordinator cannot
+PENDING = ""  # the reply while a diagnosis is not ready
 
 # Path prefixes of non-user code: hpcdist, the standard library, installed packages and frozen modules.
 LIBRARY_PATHS = (PACKAGE, *map(sysconfig.get_path, ("stdlib", "purelib", "platlib")), "<frozen")
 
 WAITS, BUSY, STOPPED, DEAD, MUTE, CUT = "waits", "busy", "stopped", "dead", "mute", "cut"
+FINISHED, UNKNOWN = "finished", "unknown"
+MAX_NAMED = 8  # ranks or hosts that a diagnosis names for each kind of fault
+DESCRIPTIONS = {
+    DEAD: "is gone: it was killed, or has ended",
+    FINISHED: "has finished its script and waits in MPI_Finalize: it made fewer calls than the others",
+    STOPPED: "is stopped; resume it with kill -CONT {process}",
+    MUTE: "exists but does not answer: it is stopped, or a call is holding the GIL",
+}
 
 
 class Peer(NamedTuple):
@@ -68,7 +84,8 @@ class State(NamedTuple):
 
     Attributes:
         kind: WAITS (waiting in hpcdist), BUSY (running other code), STOPPED (suspended), DEAD, MUTE (accepts
-            connections but does not reply) or CUT (unreachable).
+            connections but does not reply), CUT (unreachable), FINISHED (its script has ended) or UNKNOWN (not
+            determined in time).
         text: The operation that the rank is waiting for, or the source location that it is executing.
     """
 
@@ -88,10 +105,15 @@ class OutOfBand:
         self._secret = secrets.token_hex()
         self._lock = threading.Lock()
         self._found: tuple[float, str] = (-CACHE_SECONDS, "")
+        self._diagnosing = threading.Lock()
+        self._diagnosis: tuple[float, str] = (-CACHE_SECONDS, "")
 
     @cached_property
     def _listener(self) -> Listener:
-        return Listener(bytes.fromhex(self._secret), self._greet)
+        listener, process = Listener(bytes.fromhex(self._secret), self._greet), os.getpid()
+        # A live process with a closed port has finished. A forked child must leave its parent's port open.
+        atexit.register(lambda: os.getpid() == process and listener.close())
+        return listener
 
     def _greet(self, question: JsonRequest, connection: socket.socket) -> None:
         with connection:
@@ -117,13 +139,16 @@ class OutOfBand:
         match question:
             case "state":
                 return own_state()
+            case "states":
+                peers = [self.known[rank] for rank in about["ranks"] if rank in self.known]
+                return {peer.rank: state for peer, state in self._states(peers, 2 * LIMIT).items()}
             case "process":
                 return _process(about["process"])
             case "reach":
                 rank, space, process, contact, secret = about["lost"]
                 return self.ask(Peer(rank, space, process, Contact(*contact), secret), "state")[0]
             case "blame":
-                return self.find(about["evict"])
+                return self._diagnosis_if_ready(about["evict"])
             case "evict":
                 os.kill(about["process"], signal.SIGKILL)
         return None
@@ -153,27 +178,80 @@ class OutOfBand:
         how, told = self.ask(peer, "state")
         if told:
             return State(*told)
-        answers = (self.ask(other, "process", process=peer.process)[1] for other in self._same_host(peer))
-        return State(next(filter(None, answers), how) if how == MUTE else how)
+        if peer.space == _space():
+            return State(FINISHED if how == DEAD and not _process(peer.process) else how)
+        for other in self._same_host(peer)[:DELEGATES] if how != CUT else ():
+            replied, found = self.ask(other, "process", process=peer.process)
+            if replied == WAITS:
+                return State(found or (FINISHED if how == DEAD else how))
+        return State(how)
+
+    def _states(self, peers: Sequence[Peer], seconds: float) -> dict[Peer, State]:
+        """Ask `peers` concurrently for their status, and return what is known after at most `seconds`."""
+        return map_within(self.state, peers, seconds, MAX_CONCURRENT_REQUESTS)
+
+    def _states_of_host(self, peers: Sequence[Peer]) -> dict[Peer, State]:
+        """Return the status of the ranks of one host, if possible with one request to one of them."""
+        if peers[0].space == _space() or len(peers) == 1:
+            return self._states(peers, 4 * LIMIT)
+
+        def delegate(peer: Peer) -> tuple[str, Any]:
+            return self.ask(peer, "states", 3 * LIMIT, ranks=[each.rank for each in peers])
+
+        replies = map_within(delegate, peers[:1], LIMIT, 1)
+        if replies.get(peers[0], (CUT, None))[0] != WAITS:
+            replies = map_within(delegate, peers[:DELEGATES], 2.5 * LIMIT, DELEGATES)
+        if all(how == CUT for how, _ in replies.values()):  # a live host accepts or refuses a connection at once
+            return dict.fromkeys(peers, State(CUT))
+        told = next((reply for _, reply in replies.values() if isinstance(reply, dict)), {})
+        found = {peer: State(*told[str(peer.rank)]) for peer in peers if str(peer.rank) in told}
+        return found | self._states([peer for peer in peers if peer not in found], 2.5 * LIMIT)
 
     def _same_host(self, peer: Peer) -> list[Peer]:
         """Return the other ranks in the PID namespace of `peer`, which can inspect its process."""
-        return [each for each in self.known.values() if each.space == peer.space and each.rank != peer.rank]
+        return [each for each in [*self.known.values()] if each.space == peer.space and each.rank != peer.rank]
 
     def blame(self, evict: bool) -> str:
         """Return a message that identifies the ranks causing a hang.
 
-        Asks the lowest responsive rank for its diagnosis, and falls back to querying all ranks directly. With `evict`,
-        stopped ranks are also killed.
+        Asks a lower rank for its diagnosis, and queries all ranks itself if none answers. With `evict`, stopped ranks
+        are also killed.
         """
-        for chief in sorted(self.known)[:MAX_COORDINATORS]:
-            peer = self.known[chief]
-            if peer.secret == self._secret:
-                return self.find(evict)
-            _, found = self.ask(peer, "blame", 5 * LIMIT, evict=evict)
-            if found is not None:
-                return found
-        return self.find(evict)
+        with self._diagnosing:
+            when, text = self._diagnosis
+            if time.monotonic() - when >= CACHE_SECONDS:
+                text = self._from_lower_rank(evict) or self.find(evict)
+                self._diagnosis = time.monotonic(), text
+            return text
+
+    def _diagnosis_if_ready(self, evict: bool) -> str:
+        """Return a recent diagnosis, or start one and return PENDING, so that no connection is held meanwhile."""
+        when, text = self._diagnosis
+        if time.monotonic() - when < CACHE_SECONDS:
+            return text
+        if not self._diagnosing.locked():
+            threading.Thread(target=self.blame, args=(evict,), daemon=True).start()
+        return PENDING
+
+    def _from_lower_rank(self, evict: bool) -> str | None:
+        """Get the diagnosis from the first rank of this host, or else from the lowest coordinator that answers."""
+        peers = [peer for _, peer in sorted(self.known.items())]
+        lower = list(takewhile(lambda peer: peer.secret != self._secret, peers))
+        hosts = _by_host(lower)
+        firsts = [each[0] for each in hosts.values()][:MAX_COORDINATORS]
+        others = sorted({*firsts, *lower[:MAX_COORDINATORS]})
+
+        def poll(peer: Peer) -> Any:
+            return self.ask(peer, "blame", evict=evict)[1]
+
+        for candidates in (hosts.get(socket.gethostname(), [])[:1], others):
+            alive = map_within(lambda peer: self.ask(peer, "state")[0] == WAITS, candidates, LIMIT, len(candidates))
+            for peer in filter(alive.get, candidates):
+                while (text := poll(peer)) == PENDING:
+                    time.sleep(POLL_SECONDS)
+                if text:
+                    return str(text)
+        return None
 
     def find(self, evict: bool) -> str:
         """Query all known ranks and return a message that identifies the ranks causing a hang.
@@ -183,25 +261,24 @@ class OutOfBand:
         with self._lock:
             when, text = self._found
             if time.monotonic() - when >= CACHE_SECONDS:
-                with ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS) as pool:
-                    peers = [self.known[rank] for rank in sorted(self.known)]
-                    states = dict(zip(peers, pool.map(self.state, peers), strict=True))
-                    text = verdict(states, self._reached(states))
+                states = {peer: State(UNKNOWN) for _, peer in sorted(self.known.items())}
+                hosts = [tuple(peers) for peers in _by_host(states).values()]
+                for found in map_within(self._states_of_host, hosts, 6.5 * LIMIT, MAX_CONCURRENT_REQUESTS).values():
+                    states |= found
+                text = verdict(states, self._reached(states))
                 if evict:
                     text += self._evict(peer for peer, state in states.items() if state.kind == STOPPED)
                 self._found = time.monotonic(), text
             return text
 
     def _reached(self, states: Mapping[Peer, State]) -> dict[Peer, str]:
-        """For each rank that this host cannot reach, find another host that can. Return the hosts found, by rank."""
-        found = {}
-        hosts = {peer.host: peer for peer, state in states.items() if state.kind in (WAITS, BUSY)}
-        for lost in (peer for peer, state in states.items() if state.kind == CUT):
-            for host, other in hosts.items():
-                if host != socket.gethostname() and self.ask(other, "reach", 3 * LIMIT, lost=lost)[1] == WAITS:
-                    found[lost] = host
-                    break
-        return found
+        """For each host that this one cannot reach, look for another that can. Return it under a rank of the former."""
+        lost = _by_host(peer for peer, state in states.items() if state.kind == CUT)
+        live = _by_host(peer for peer, state in states.items() if state.kind in (WAITS, BUSY))
+        witnesses = [peers[0] for host, peers in live.items() if host != socket.gethostname()][:WITNESSES]
+        pairs = [(peers[0], witness) for peers in [*lost.values()][:MAX_NAMED] for witness in witnesses]
+        replies = map_within(lambda pair: self.ask(pair[1], "reach", lost=pair[0])[1], pairs, LIMIT, len(pairs))
+        return {peer: witness.host for peer, witness in reversed(pairs) if replies.get((peer, witness)) == WAITS}
 
     def _evict(self, peers: Iterable[Peer]) -> str:
         """Kill the suspended ranks `peers`, so that MPI reports them as failed. Return text for the hang report."""
@@ -249,22 +326,37 @@ def verdict(states: Mapping[Peer, State], reached: Mapping[Peer, str]) -> str:
         states: Status of each rank.
         reached: For each rank that is unreachable from this host, another host that can reach it, if any.
     """
-    of = {kind: [peer for peer, state in states.items() if state.kind == kind] for kind in (DEAD, STOPPED, MUTE, CUT)}
-    said = [f"{peer} is gone: it was killed, or has ended" for peer in of[DEAD]]
-    said += [f"{peer} is stopped; resume it with kill -CONT {peer.process}" for peer in of[STOPPED]]
-    said += [f"{peer} exists but does not answer: it is stopped, or a call is holding the GIL" for peer in of[MUTE]]
-    here = socket.gethostname()
-    for host in dict.fromkeys(peer.host for peer in of[CUT]):
-        ranks = [peer for peer in of[CUT] if peer.host == host]
+    of: dict[str, list[Peer]] = defaultdict(list)
+    for peer, state in states.items():
+        of[state.kind].append(peer)
+    said = []
+    for kind, text in DESCRIPTIONS.items():
+        said += _first([f"{peer} {text.format(process=peer.process)}" for peer in of[kind]], MAX_NAMED)
+    here, hosts = socket.gethostname(), []
+    for host, ranks in _by_host(of[CUT]).items():
         link = next((reached[peer] for peer in ranks if peer in reached), None)
         cause = f"the link from {here} is cut, as {link} reaches it" if link else "it is down, or cut off from all"
-        said.append(f"{format_ranks([peer.rank for peer in ranks])} on {host} cannot be reached: {cause}")
+        hosts.append(f"{format_ranks([peer.rank for peer in ranks])} on {host} cannot be reached: {cause}")
+    said += _first(hosts, MAX_NAMED)
+    if of[UNKNOWN]:
+        said.append(f"the status of {format_ranks([peer.rank for peer in of[UNKNOWN]])} was not determined in time")
     if said:
         return "; ".join(said)
     busy = [f"{peer} is busy in other code: {state.text}" for peer, state in states.items() if state.kind == BUSY]
     if busy:
-        return "; ".join(busy[:4]) + f"; and {len(busy) - 4} more" * (len(busy) > 4)
+        return "; ".join(_first(busy, 4))
     return f"all {len(states)} ranks are waiting for each other: do they all make the same calls in the same order?"
+
+
+def _first(texts: list[str], count: int) -> list[str]:
+    return texts if len(texts) <= count else [*texts[:count], f"and {len(texts) - count} more"]
+
+
+def _by_host(peers: Iterable[Peer]) -> dict[str, list[Peer]]:
+    hosts: dict[str, list[Peer]] = defaultdict(list)
+    for peer in peers:
+        hosts[peer.host].append(peer)
+    return hosts
 
 
 OUT_OF_BAND = OutOfBand()

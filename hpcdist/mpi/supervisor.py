@@ -48,10 +48,10 @@ def _send_will(requests: bytes) -> None:
     """
     for line in requests.splitlines()[-1:]:
         will, addresses = json.loads(line)
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as out:
-            for address in addresses:
-                with suppress(OSError):  # the address is unreachable
-                    out.sendto(bytes.fromhex(will), tuple(address))
+        for host, port, *_ in addresses:
+            family = socket.AF_INET6 if ":" in host else socket.AF_INET
+            with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as out:  # the host may be unreachable
+                out.sendto(bytes.fromhex(will), (host, port))
 
 
 def run(command: list[str]) -> int:

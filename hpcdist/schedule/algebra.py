@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import lru_cache
 
 import numpy as np
 
@@ -83,21 +84,27 @@ def on_groups(schedule: Schedule, groups: Sequence[Sequence[int]], size: int) ->
     Rank `groups[g][i]` acts as rank i of `schedule`. `size` is the total number of ranks.
     """
     names = np.asarray(groups, np.int64).reshape(-1, schedule.size)
-    if len(set(names.ravel().tolist())) != names.size or not ((names >= 0) & (names < size)).all():
+    order = np.argsort(names, axis=None)
+    ascending = names.ravel()[order]
+    if not np.diff(ascending).all() or not ((names >= 0) & (names < size)).all():
         raise ValueError(f"{schedule.name} needs groups of {schedule.size} different ranks below {size}.")
-    part_of = {rank: divmod(i, schedule.size) for i, rank in enumerate(names.ravel().tolist())}
+
+    @lru_cache(maxsize=1)
+    def part_of(rank: int) -> tuple[int, int] | None:
+        at = int(ascending.searchsorted(rank))
+        return divmod(int(order[at]), schedule.size) if at < len(order) and ascending[at] == rank else None
 
     def renamed(step: Step) -> Callable[[int | None], Rows]:
         def make(rank: int | None) -> Rows:
             if rank is None:
                 rows, ranks = step.make(None), names
-            elif rank in part_of:
-                group, part = part_of[rank]
+            elif found := part_of(rank):
+                group, part = found
                 rows, ranks = step.make(part), names[group : group + 1]
             else:
                 return NO_ROWS
             src, dst = ranks[:, rows.src].ravel(), ranks[:, rows.dst].ravel()
-            same = (np.tile(column, len(ranks)) for column in rows.columns[2:])
+            same = (column if len(ranks) == 1 else np.tile(column, len(ranks)) for column in rows.columns[2:])
             return Rows(src, dst, *same)
 
         return make

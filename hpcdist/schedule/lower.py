@@ -14,7 +14,7 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import cycle
+from itertools import accumulate, cycle
 from typing import Any, TypeVar
 
 import numpy as np
@@ -121,7 +121,7 @@ class _Lowering:
             segments,
             staged,
         )
-        self.reach = reach
+        self.reach, self._smallest_segment = reach, min(segments)
         rows_of = dict(schedule.rows_of(rank))
         numbers = sorted({*rows_of, *reach.barriers})
         self.steps = [(number, self._messages(rows_of.get(number, NO_ROWS))) for number in numbers]
@@ -161,11 +161,12 @@ class _Lowering:
         A message needs it if all messages are staged, if it is to be reduced, or if the same step also sends from its
         target range. In the last case, receiving in place would deadlock: both ranks would wait for their send first.
         """
-        reads = [(m.src_start, m.src_start + m.count) for m in messages if m.row.src == self.rank]
+        reads = sorted((m.src_start, m.src_start + m.count) for m in messages if m.row.src == self.rank)
+        furthest = [0, *accumulate((stop for _, stop in reads), max)]  # the highest end among the first i reads
         boxed = {}
         for index, m in enumerate(messages):
             start, stop = m.dst_start, m.dst_start + m.count
-            unfit = self.staged or m.row.reduce or any(a < stop and start < b for a, b in reads)
+            unfit = self.staged or m.row.reduce or start < furthest[bisect_left(reads, (stop, 0))]
             if (self._receives(m) and unfit) or (number in self.reach.boxed and m.row.dst == self.rank):
                 boxed[index] = m.count
         return boxed
@@ -358,7 +359,7 @@ class _Lowering:
 
     def _divide(self, step: int, start: int, stop: int, divisor: float) -> None:
         """Add a division of a range, segment by segment, so that each send waits only for its own segment."""
-        segment = stop - start if self.reach.ranks else min(self.segments)
+        segment = stop - start if self.reach.ranks else self._smallest_segment
         for at in range(start, stop, segment or 1):
             count = min(segment, stop - at)
             before = self.hazards[HERE].write(len(self.operations), at, at + count)

@@ -12,9 +12,17 @@ from typing import Any
 from hpcdist.schedule.program import Operation, OpKind, Program
 
 COMPUTE, SEND, RECEIVE = 4, 5, 6  # values of Chakra's NodeType enum
-TEXT, FLAG, INT64, UINT64, MESSAGE = 9, 8, 3, 4, 11  # protobuf field types
+TEXT, FLAG, INT32, INT64, UINT64, MESSAGE = 9, 8, 5, 3, 4, 11  # protobuf field types
+VALUES = {"int32_val": (7, INT32), "int64_val": (9, INT64), "uint64_val": (13, UINT64), "bool_val": (27, FLAG)}
+READ_AS = {  # Chakra's reader takes each attribute from one field, and finds 0 if another was written
+    "comm_src": "int32_val",
+    "comm_dst": "int32_val",
+    "comm_tag": "int32_val",
+    "comm_size": "int64_val",
+    "tensor_size": "uint64_val",
+}
 FIELDS = {  # message -> field -> (number, type)
-    "AttributeProto": {"name": (1, TEXT), "int64_val": (9, INT64), "bool_val": (27, FLAG)},
+    "AttributeProto": {"name": (1, TEXT), **VALUES},
     "GlobalMetadata": {"version": (1, TEXT)},
     "Node": {
         "id": (1, UINT64),
@@ -28,8 +36,7 @@ FIELDS = {  # message -> field -> (number, type)
 MORE: dict[str, dict[str, Any]] = {  # extra descriptor settings per field
     "data_deps": {"label": 3},
     "attr": {"label": 3, "type_name": ".hpcdist.AttributeProto"},
-    "int64_val": {"oneof_index": 0},  # otherwise protobuf omits the value 0
-    "bool_val": {"oneof_index": 0},
+    **{name: {"oneof_index": 0} for name in VALUES},  # otherwise protobuf omits the value 0
 }
 
 
@@ -89,10 +96,11 @@ def _node(program: Program, number: int, op: Operation, itemsize: int, reducing:
             "attr": [*_attributes(tensor_size=nbytes)],
         }
     ends = (program.rank, op.peer) if sends else (op.peer, program.rank)
-    attributes = _attributes(comm_src=ends[0], comm_dst=ends[1], comm_size=nbytes, comm_tag=op.step << 16 | op.segment)
+    tag = (op.step << 16 | op.segment) % 2**31
+    attributes = _attributes(comm_src=ends[0], comm_dst=ends[1], comm_size=nbytes, comm_tag=tag)
     return {**node, "type": SEND if sends else RECEIVE, "attr": [*attributes]}
 
 
 def _attributes(**values: int) -> Iterator[dict[str, Any]]:
     yield {"name": "is_cpu_op", "bool_val": False}
-    yield from ({"name": name, "int64_val": value} for name, value in values.items())
+    yield from ({"name": name, READ_AS[name]: value} for name, value in values.items())

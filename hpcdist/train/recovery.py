@@ -19,6 +19,7 @@ from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.faults.resilient import Resilient
 from hpcdist.mpi.collective_errors import agree_on, format_ranks
 from hpcdist.mpi.failures import revoke_with_parent, survives
+from hpcdist.mpi.large_messages import as_bytes
 from hpcdist.mpi.world import sleeping_barrier
 from hpcdist.train.config import AUTO, Config
 from hpcdist.train.log import Row
@@ -80,7 +81,8 @@ class SurvivorState:
             for name, values in arrays.items():
                 values[...] = own[name]
         for values in arrays.values():
-            comm.Bcast(values.reshape(-1).view(np.uint8), self.holder)
+            with as_bytes(values.reshape(-1).view(np.uint8)) as content:
+                comm.Bcast(content, self.holder)
 
 
 def newest(comm: MPI.Intracomm, memory: RecoveryState) -> SurvivorState | None:

@@ -9,6 +9,7 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
+from hpcdist.mpi.large_messages import as_bytes
 from hpcdist.transport import Request, Transport
 from hpcdist.util import watchdog
 from hpcdist.util.backoff import wait_until
@@ -62,15 +63,19 @@ def exchange_sparsely(comm: MPI.Intracomm, messages: Mapping[int, NDArray], tag:
     Returns:
         The received bytes by source rank, in ascending rank order.
     """
-    sends = [comm.Issend([each, each.nbytes, MPI.BYTE], peer, tag) for peer, each in messages.items()]
+    sends = []
+    for peer, each in messages.items():
+        with as_bytes(each) as content:
+            sends.append(comm.Issend(content, peer, tag))
     found: dict[int, NDArray[np.uint8]] = {}
     barriers: list[MPI.Request] = []
 
     def complete() -> bool:
         status = MPI.Status()
         while message := comm.Improbe(tag=tag, status=status):
-            memory = found[status.source] = np.empty(status.Get_count(MPI.BYTE), np.uint8)
-            message.Recv([memory, memory.nbytes, MPI.BYTE])
+            memory = found[status.source] = np.empty(status.Get_elements(MPI.BYTE), np.uint8)
+            with as_bytes(memory) as content:
+                message.Recv(content)
         if not barriers and MPI.Request.Testall(sends):
             barriers.append(comm.Ibarrier())
         return bool(barriers) and barriers[0].Test()

@@ -6,6 +6,7 @@ has posted a receive and requested it.
 
 from __future__ import annotations
 
+import logging
 import socket
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable
@@ -17,8 +18,13 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from hpcdist.util.cgroups import require_memory
+
+logger = logging.getLogger(__name__)
+
 MESSAGE, WANTED, CONTENT = range(3)  # frame types: standalone message, request for a tag, reply to that request
 HEAD = Struct("<IIQ")  # frame type, message kind or tag, payload bytes
+ALWAYS_ACCEPTED = 16 << 20  # bytes; a longer payload must fit in the memory that is free
 MAX_BUFFERS_PER_WRITE = 64  # maximum number of buffers per sendmsg call
 
 
@@ -115,7 +121,7 @@ class Peer:
             self._into.extend(view for part in receive.parts if (view := _bytes_of(part)).nbytes)
             self._then = partial(self._end, receive.end)
             return
-        content = bytearray(nbytes)
+        content = self._allocate(what, nbytes)
         if nbytes:
             self._into.append(memoryview(content))
         if receive:
@@ -124,6 +130,18 @@ class Peer:
             self._then = partial(self._end, partial(self._take_message, tag, content))
         else:  # the receive was freed: discard the payload
             self._then = self._end
+
+    def _allocate(self, what: int, nbytes: int) -> bytearray:
+        """Return a buffer for a frame's payload, or log why there is none and end the connection with an OSError."""
+        try:
+            if what not in (MESSAGE, CONTENT):
+                raise ValueError(f"rank {self.rank} sent a frame of the unknown type {what}")
+            if nbytes > ALWAYS_ACCEPTED:
+                require_memory(nbytes, f"a message from rank {self.rank}", "send it in smaller parts")
+        except ValueError as error:
+            logger.error("hpcdist: closing the connection: %s", error)
+            raise ConnectionAbortedError(str(error)) from None
+        return bytearray(nbytes)
 
     def _end(self, react: Callable[[], None] | None = None) -> None:
         if react:

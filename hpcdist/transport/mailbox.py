@@ -13,6 +13,7 @@ from hpcdist.device import accelerator_of, current_gpu
 from hpcdist.device.transfers import on_host
 from hpcdist.kernels.reduce import DTYPES
 from hpcdist.mpi.failures import has_ended, is_failure, unless_lost
+from hpcdist.mpi.large_messages import as_bytes
 from hpcdist.util.backoff import wait_until
 
 HEAD = 16  # header length in int64 words: ID, dtype index, number of dimensions, shape
@@ -49,17 +50,18 @@ class Mailbox:
             self._arrived[number] = array.copy()
             return
         message = packed(array, number)
-        with self._sending:
+        with self._sending, as_bytes(message) as content:
             self._sent = [(request, message) for request, message in self._sent if not has_ended(request)]
-            self._sent.append((self.comm.Isend([message, MPI.BYTE], rank), message))
+            self._sent.append((self.comm.Isend(content, rank), message))
 
     def poll(self) -> None:
         """Poll for incoming arrays without blocking. An array whose sender dies during the transfer is dropped."""
         status = MPI.Status()
         while found := self._next(status):
-            message = np.empty(status.Get_count(MPI.BYTE), np.uint8)
-            if request := unless_lost(found.Irecv, [message, MPI.BYTE]):
-                self._incoming.append((request, message))
+            message = np.empty(status.Get_elements(MPI.BYTE), np.uint8)
+            with as_bytes(message) as content:
+                if request := unless_lost(found.Irecv, content):
+                    self._incoming.append((request, message))
         pending, self._incoming = self._incoming, []
         for request, message in pending:
             if done := unless_lost(request.Test):

@@ -13,14 +13,15 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist.device.buffers import address_of
+from hpcdist.mpi.collective_errors import raise_together
 from hpcdist.mpi.failures import revoke_with_parent
+from hpcdist.mpi.large_messages import LARGEST_COUNT, as_bytes
 from hpcdist.mpi.out_of_band import OUT_OF_BAND
 from hpcdist.mpi.quirks import eager_limit, own_limit, yields_when_idle
 from hpcdist.mpi.world import abort_on_error, leader_of, node_of, numbered
 from hpcdist.transport import Library, Native, Request, TransferError
 from hpcdist.util import watchdog
-
-LARGEST_COUNT = 2**31 - 1  # compiled code passes counts as C ints
+from hpcdist.util.interfaces import InterfaceError
 
 watchdog.WATCHDOG.abort = lambda: MPI.COMM_WORLD.Abort(70)
 
@@ -44,12 +45,18 @@ class MpiTransport:
         self.node = node_of(self.comm)
         limit = own_limit() if self.node.size < self.size else 0
         self.compiled: bool | None = None  # whether all ranks have compiled code; None until agreed
-        me = leader_of(self.comm, self.node), os.sched_getaffinity(0), limit, OUT_OF_BAND.peer(MPI.COMM_WORLD.rank)
-        leaders, cores, limits, peers = zip(*self.exchange(me, "exchange their topology"), strict=True)
+        peer = problem = None
+        try:
+            peer = OUT_OF_BAND.peer(MPI.COMM_WORLD.rank)
+        except InterfaceError as error:
+            problem = str(error)
+        me = leader_of(self.comm, self.node), limit, peer, problem
+        leaders, limits, peers, problems = zip(*self.exchange(me, "exchange their topology"), strict=True)
+        raise_together(problems)
         OUT_OF_BAND.meet(peers)
         self.topology = numbered(leaders)
         self.sent_at_once = eager_limit(limits) if self.node.size < self.size else None
-        here = [core for core, leader in zip(cores, leaders, strict=True) if leader == leaders[self.rank]]
+        here = self.node.allgather(os.sched_getaffinity(0))
         self.crowded = self.node.size > len(set().union(*here)) or yields_when_idle()  # ranks of this node share cores
         self.on_free: list[Callable[[], object]] = []
         self.home: Any = None  # the SharedMemoryPool, created on first use
@@ -67,11 +74,13 @@ class MpiTransport:
         if isinstance(memory, np.ndarray):
             message = (address_of(memory), memory.nbytes, MPI.BYTE, peer, tag, self.comm)
             native = _native(MPI.Request(), memory.nbytes, message)
-        return _Send(self.comm.Send_init(_bytes_of(memory), peer, tag), native)
+        with as_bytes(_flat(memory)) as content:
+            return _Send(self.comm.Send_init(content, peer, tag), native)
 
     def receive(self, memory: NDArray, peer: int, tag: int) -> Request:
         """Create a persistent receive that checks the size of the message."""
-        return _Receive(self.comm.Recv_init(_bytes_of(memory), peer, tag), memory.nbytes, peer)
+        with as_bytes(_flat(memory)) as content:
+            return _Receive(self.comm.Recv_init(content, peer, tag), memory.nbytes, peer)
 
     def send_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> _Send:
         """Create a persistent send of the identifying header `key` and the host array `memory`, as one message."""
@@ -162,7 +171,8 @@ class MpiTransport:
 def _joined(bind: Callable[..., MPI.Prequest], key: NDArray, memory: NDArray, peer: int, tag: int) -> MPI.Prequest:
     """Create a persistent request that transfers two arrays as one message, without copying them."""
     places = [address_of(key), address_of(memory)]
-    both = MPI.Datatype.Create_struct([key.nbytes, memory.nbytes], places, [MPI.BYTE, MPI.BYTE]).Commit()
+    with as_bytes(memory) as (_, count, datatype):
+        both = MPI.Datatype.Create_struct([key.nbytes, count], places, [MPI.BYTE, datatype]).Commit()
     request = bind([MPI.BOTTOM, 1, both], peer, tag)
     both.Free()
     return request
@@ -191,7 +201,7 @@ class _Receive:
         self.start: Callable[[], None] = request.Start
         self.free: Callable[[], None] = request.Free
         status = MPI.Status()
-        count, byte = status.Get_count, MPI.BYTE
+        count, byte = status.Get_count if nbytes <= LARGEST_COUNT else status.Get_elements, MPI.BYTE
 
         def check() -> None:
             if count(byte) != nbytes:
@@ -242,8 +252,8 @@ def handle_word(thing: Any) -> int:
     return ctypes.c_ssize_t(MPI._handleof(thing)).value
 
 
-def _bytes_of(memory: NDArray) -> list[Any]:
-    return [memory.reshape(-1).view(np.uint8), memory.nbytes, MPI.BYTE]
+def _flat(memory: NDArray) -> NDArray[np.uint8]:
+    return memory.reshape(-1).view(np.uint8)
 
 
 def _free_transport(comm: MPI.Comm, keyval: int, transport: MpiTransport) -> None:

@@ -22,6 +22,7 @@ from hpcdist.device.paths import HOST, PEER
 from hpcdist.errors import ArgumentError
 from hpcdist.schedule.ir import Schedule
 from hpcdist.simulate import cost
+from hpcdist.tuning.by_size import MANY_RANKS
 from hpcdist.tuning.table import Choice, Selection, format_memory, format_nodes
 from hpcdist.util.sizes import format_bytes
 from hpcdist.util.text_files import printable
@@ -31,6 +32,9 @@ ENVIRONMENT = "HPCDIST_SELECTION"
 # Only a selection table may choose these. The cost model favours them for many large buffers, but circulant measured
 # slower than ring at a few MiB over TCP, and the trees are untested at the hundreds of ranks that they target.
 TABLE_ONLY = frozenset({"circulant", "double_binary_trees"})
+
+# Not considered above `MANY_RANKS`: their number of messages grows with the square of the number of ranks.
+QUADRATIC = frozenset({"direct", "ring"})
 
 # Between nodes, ring is chosen if the default cost model puts it within this factor of the best. That model knows no
 # contention. Ring's one-way traffic to one peer reached the link rate over TCP, where others took up to 1.8
@@ -129,6 +133,8 @@ def choose_by_cost_model(size: int, topology: Sequence[int] | None, nbytes: int,
     """
     places = None if topology is None else tuple(topology)
     names = set(ALLREDUCE) - TABLE_ONLY - (set() if layered(places or ()) else {"hierarchical"})
+    if size > MANY_RANKS:
+        names -= QUADRATIC if size & (size - 1) else {*QUADRATIC, "binary_blocks"}  # one block is halving-doubling
     predictions = []
     for name in sorted(names):
         with suppress(ValueError):  # skip algorithms that need too many transfers at this rank count

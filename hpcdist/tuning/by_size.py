@@ -13,6 +13,8 @@ ONE_SHOT = 1 << 14  # bytes that a rank reads from all others, up to which it re
 ALWAYS_ONE_SHOT = 1 << 12
 SHORT_BLOCK = 1 << 15  # bytes per peer, up to which an all-to-all sends to all peers at once
 LATENCY_BOUND = {"bcast": 1 << 16, "reduce": 1 << 16, "allgather": 1 << 19, "reduce_scatter": 1 << 19}
+MANY_RANKS = 512  # above this, algorithms with one step or message per rank are avoided
+RING_CHUNK = 1 << 13  # bytes per rank, below which a tree beats a ring bcast or reduce over many ranks
 FEW_RANKS = 4  # up to here, the root of a reduce can read all other ranks' arrays as fast as they are written
 SINGLE_COPY = 1 << 14  # bytes per chunk, above which a system call costs less than a second copy
 
@@ -47,7 +49,8 @@ def choose_messages(collective: str, size: int, nbytes: int) -> Choice:
     elif collective == "alltoall":
         name = "direct" if nbytes <= SHORT_BLOCK * size else "pairwise"
     elif collective in ("bcast", "reduce"):
-        name = "tree" if size <= 2 or nbytes <= LATENCY_BOUND[collective] else "ring"
+        limit = RING_CHUNK * size if size > MANY_RANKS else LATENCY_BOUND[collective]
+        name = "tree" if size <= 2 or nbytes <= limit else "ring"
     else:
-        name = "circulant" if nbytes <= LATENCY_BOUND[collective] else "ring"
+        name = "circulant" if size > MANY_RANKS or nbytes <= LATENCY_BOUND[collective] else "ring"
     return Choice(name, None, f"the default for {collective} of {format_bytes(nbytes)} over {size} ranks")

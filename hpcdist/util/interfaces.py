@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import fnmatch
+import os
 import re
 import socket
 from contextlib import suppress
@@ -9,10 +11,15 @@ from pathlib import Path
 
 import psutil
 
+INTERFACE = "HPCDIST_INTERFACE"
 WORDS = 4  # InfiniBand data counters count 4-byte words
 PORTS = Path("/sys/class/infiniband")
 _LUSTRE = re.compile(r"([\w.-]+)@(?:tcp|o2ib|kfi|gni|ptlf)\d*[:,]")  # 10.1.0.4@o2ib:10.1.0.5@o2ib:/scratch
 _OTHERS = re.compile(r"(?:[\w.-]+@)?(?:\[(.+)\]|([\w.-]+)):/")  # nas:/home, me@[fe80::1]:/srv
+
+
+class InterfaceError(ValueError):
+    """HPCDIST_INTERFACE names no usable network interface of this host."""
 
 
 def traffic() -> dict[str, tuple[int, int]]:
@@ -45,9 +52,44 @@ def names() -> list[str]:
 
 
 def addresses() -> tuple[str, ...]:
-    """Return this host's IPv4 addresses, except loopback addresses."""
+    """Return the addresses of hpcdist's ports: that of HPCDIST_INTERFACE, or all IPv4 addresses except loopback."""
+    if chosen := chosen_address():
+        return (chosen,)
     ends = (end.address for card in psutil.net_if_addrs().values() for end in card if end.family == socket.AF_INET)
     return tuple(each for each in ends if not each.startswith("127."))
+
+
+def chosen_address() -> str:
+    """Return the address of the interface that HPCDIST_INTERFACE names, or "" if that is not set.
+
+    The variable lists names or shell patterns, such as "ib*,eth0", and the first that matches counts. An IPv6 address
+    is used only if the interface has no IPv4 address.
+
+    Raises:
+        InterfaceError: If no interface matches that has an address other than a link-local IPv6 one.
+    """
+    if not (wanted := os.environ.get(INTERFACE, "")):
+        return ""
+    cards = psutil.net_if_addrs()
+    for name in (name for pattern in wanted.split(",") for name in fnmatch.filter(sorted(cards), pattern.strip())):
+        for family in (socket.AF_INET, socket.AF_INET6):
+            for end in cards[name]:
+                if end.family == family and not end.address.startswith("fe80:"):
+                    return end.address
+    raise InterfaceError(
+        f"{INTERFACE}={wanted} matches no network interface with an IP address; choose from {', '.join(sorted(cards))}"
+    )
+
+
+def family_of(address: str) -> socket.AddressFamily:
+    """Return the address family of an IP address; IPv4 for "", which stands for all interfaces."""
+    return socket.AF_INET6 if ":" in address else socket.AF_INET
+
+
+def tcp_server() -> socket.socket:
+    """Return a socket that listens on an ephemeral port of HPCDIST_INTERFACE, or of all IPv4 interfaces."""
+    address = chosen_address()
+    return socket.create_server((address, 0), family=family_of(address), backlog=socket.SOMAXCONN)
 
 
 def server_of(source: str) -> str:

@@ -17,10 +17,12 @@ from contextlib import suppress
 from struct import Struct
 from typing import Any, NamedTuple
 
-from hpcdist.util.interfaces import addresses
+from hpcdist.util.interfaces import addresses, chosen_address, tcp_server
 
 LIMIT = 10.0  # default timeout in seconds for authentication and for a reply
 LONGEST = 1 << 20  # maximum size of a request or reply, in bytes
+MAX_HANDSHAKES = 128  # connections that may be open at once without having authenticated and sent a request
+GRACE = 0.5  # seconds after which such a connection gives way to a new one, if there are `MAX_HANDSHAKES`
 NONCE = 32  # size in bytes of a nonce, and of an HMAC-SHA256 digest
 LENGTH = Struct("<I")
 
@@ -32,7 +34,7 @@ class Contact(NamedTuple):
 
     Attributes:
         host: Host name.
-        addresses: IPv4 addresses of the host.
+        addresses: IP addresses of the host.
         port: TCP port.
     """
 
@@ -48,7 +50,7 @@ class PeerUnresponsive(OSError):
 class Listener:
     """TCP server that accepts and authenticates connections in background threads.
 
-    It listens on an ephemeral port on all IPv4 interfaces; `contact` holds the address.
+    It listens on an ephemeral port of HPCDIST_INTERFACE, or of all IPv4 interfaces; `contact` holds the address.
 
     Args:
         secret: Shared secret that clients must know.
@@ -58,24 +60,50 @@ class Listener:
 
     def __init__(self, secret: bytes, greet: Callable[[JsonRequest, socket.socket], object]) -> None:
         self._secret, self._greet, self._closed = secret, greet, False
-        self._socket = socket.create_server(("", 0), backlog=1024)
+        self._socket = tcp_server()
+        self._handshakes: dict[socket.socket, float] = {}  # when each was accepted, oldest first
+        self._lock = threading.Lock()
         self.contact = Contact(socket.gethostname(), addresses(), self._socket.getsockname()[1])
         threading.Thread(target=self._accept, name="hpcdist listener", daemon=True).start()
 
     def _accept(self) -> None:
         while not self._closed:
+            self._end_slow_handshakes()
+            if len(self._handshakes) >= MAX_HANDSHAKES:  # further clients wait in the kernel's queue
+                time.sleep(0.002)
+                continue
             try:
+                self._socket.settimeout(GRACE if self._handshakes else None)
                 connection, _ = self._socket.accept()
+            except TimeoutError:
+                continue
             except OSError:  # the socket was closed, or there are too many open files
                 time.sleep(0.1)
-            else:
-                threading.Thread(target=self._serve, args=(connection,), daemon=True).start()
+                continue
+            with self._lock:
+                self._handshakes[connection] = time.monotonic()
+            threading.Thread(target=self._serve, args=(connection,), daemon=True).start()
+
+    def _end_slow_handshakes(self) -> None:
+        """Disconnect clients that have not sent a request within `LIMIT`, or within `GRACE` if others are waiting."""
+        with self._lock:
+            oldest = time.monotonic() - (GRACE if len(self._handshakes) >= MAX_HANDSHAKES else LIMIT)
+            for connection, since in self._handshakes.items():
+                if since > oldest:
+                    break
+                with suppress(OSError):
+                    connection.shutdown(socket.SHUT_RDWR)  # wakes its thread, which closes it
 
     def _serve(self, connection: socket.socket) -> None:
         try:
-            connection.settimeout(LIMIT)
-            authenticate(connection, self._secret, listens=True)
-            self._greet(read(connection), connection)
+            try:
+                connection.settimeout(LIMIT)
+                authenticate(connection, self._secret, listens=True)
+                request = read(connection)
+            finally:
+                with self._lock:
+                    del self._handshakes[connection]
+            self._greet(request, connection)
         except (OSError, ValueError):  # authentication failed, or the client disconnected
             connection.close()
 
@@ -95,8 +123,8 @@ def connect(contact: Contact, secret: bytes, question: JsonRequest, limit: float
         ConnectionRefusedError: If the host is reachable but no process listens on the port.
         OSError: If the host is unreachable.
     """
-    here = ("127.0.0.1",) if contact.host == socket.gethostname() else ()
-    failures = [OSError(f"host {contact.host} has no IPv4 address to connect to.")]
+    here = ("127.0.0.1",) if contact.host == socket.gethostname() and not chosen_address() else ()
+    failures = [OSError(f"host {contact.host} has no address to connect to.")]
     for address in (*here, *contact.addresses):
         connection = None
         try:

@@ -24,9 +24,12 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
+from hpcdist.util.deadlines import map_within
+
 logger = logging.getLogger(__name__)
 
 PACKAGE = str(Path(__file__).parents[1])
+DIAGNOSIS_SECONDS = 25.0  # the longest that the search for a hang's cause may delay an abort
 _DEFAULT_TIMEOUT = ContextVar("default watchdog timeout", default="60")
 
 
@@ -187,7 +190,9 @@ class Watchdog:
         if not warnings:
             return
         _report("\n".join(warnings))
-        if found := self.blame(self._action == "evict"):
+        evicts = self._action == "evict"
+        diagnosis = map_within(self.blame, [evicts], DIAGNOSIS_SECONDS, 1)
+        if found := diagnosis.get(evicts, f"the cause was not found within {DIAGNOSIS_SECONDS:g} s"):
             _report(f"hpcdist: {found}")
         if self._action == "abort":
             _report("hpcdist: HPCDIST_TIMEOUT_ACTION=abort ends the job.", logging.ERROR)

@@ -29,13 +29,15 @@ def test_surviving_ranks_get_correct_results(seed):
 
 
 BY_A_QUORUM = """
-import os, signal, sys
+import atexit, os, signal, sys
 import numpy as np
 from mpi4py import MPI
+from hpcdist import Resilient
 from hpcdist.faults.quorum import Rules
 from hpcdist.faults.quorum_group import QuorumGroup
 
 mine = MPI.COMM_WORLD.rank
+atexit.register(os.write, 1, f"rank {mine} is right\\n".encode())
 world = QuorumGroup(MPI.COMM_WORLD, Rules(heartbeat=0.1, healthy=1.0, join=float("inf"), closed=True))
 x = np.empty(10_000, np.int64)
 total = world.plan(x, algorithm="halving_doubling")
@@ -47,7 +49,8 @@ for step in range(3):
     left = [rank for rank in range(5) if not 0 < rank <= min(step, 2)]
     assert world.ranks == left, (world.ranks, left)
     assert (x == sum(np.arange(x.size) + 1000 * rank for rank in left)).all()
-print(f"rank {mine} is right")
+assert isinstance(world, Resilient)
+assert world.comm.allgather(mine) == [0, 3, 4]
 """
 
 
@@ -56,6 +59,7 @@ def test_quorum_determines_the_surviving_ranks_without_ulfm():
     command = [*HPCDIST, "run", "-n", "5", "--survive", "--", sys.executable, "-c", BY_A_QUORUM]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
     assert sorted(done.stdout.splitlines()) == [f"rank {rank} is right" for rank in (0, 3, 4)], done.stderr
+    assert "Traceback" not in done.stderr
 
 
 def test_training_rejects_survive_without_ulfm(tmp_path):

@@ -299,3 +299,22 @@ for _ in range(1000):
         for job in (one, other):
             job.tell()
         assert (one.end(), other.end()) == (0, 0), one.output + other.output
+
+
+def test_rank_whose_script_has_ended_is_reported_as_finished(tmp_path):
+    program = "average = hpcdist.plan(comm, buffer)\nfor batch in range(3 - comm.rank):\n    average()"
+    with Job(tmp_path, 2, program, HPCDIST_TIMEOUT="1") as job:
+        assert "rank 1 (process" in job.read_until("has finished its script and waits in MPI_Finalize")
+
+
+def test_interface_that_one_rank_lacks_is_an_error_on_all_ranks(tmp_path):
+    program = """
+os.environ["HPCDIST_INTERFACE"] = "absent0" if comm.rank else "lo"
+try:
+    hpcdist.allreduce(comm, buffer)
+except RuntimeError as error:
+    print(f"{error}\\n", end="")
+"""
+    with Job(tmp_path, 2, program) as job:
+        assert job.end() == 0
+        assert job.output.count("rank 1: HPCDIST_INTERFACE=absent0 matches no network interface") == 2

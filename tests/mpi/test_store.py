@@ -410,3 +410,10 @@ def test_store_records_the_size_and_duration_of_the_last_save(shared: Path) -> N
         assert store.last.nbytes == sum(values.nbytes for values in arrays(1).values())
         assert store.last.blocking > 0
         assert store.last.total > 0
+
+
+def test_commit_does_not_wait_for_markers_that_the_file_system_hides(shared, monkeypatch):
+    monkeypatch.setattr(saving, "write_text", lambda *_, **__: None)
+    with Store(COMM, shared, writers=COMM.size) as store:
+        store.save(1, arrays(1), {})
+        assert equal(restored(store, store.wait()), arrays(1))

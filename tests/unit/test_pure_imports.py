@@ -84,6 +84,7 @@ NEED_MPI = (
     "mpi.collective_errors",
     "mpi.cvars",
     "mpi.failures",
+    "mpi.large_messages",
     "mpi.machine",
     "mpi.out_of_band",
     "mpi.quirks",

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import secrets
-import socket
 import zlib
 from datetime import timedelta
 from typing import Any
@@ -17,6 +16,7 @@ from hpcdist.errors import LaunchError
 from hpcdist.mpi.collective_errors import format_ranks, on_all
 from hpcdist.mpi.torch_variables import HOW_TO_LAUNCH
 from hpcdist.mpi.world import check_launcher
+from hpcdist.util.interfaces import chosen_address, tcp_server
 from hpcdist.util.listener import Listener, connect
 
 
@@ -38,7 +38,7 @@ def store_over_mpi(url: str, timeout: timedelta | None) -> tuple[Any, int, int]:
     for name, actual in (("rank", world.rank), ("world_size", world.size)):
         if int(asked.get(name, actual)) != actual:
             raise LaunchError(f"the script passes {name}={asked[name]}, but MPI's is {actual}. {HOW_TO_LAUNCH}")
-    host, server = _address_of_rank_0(world), socket.create_server(("", 0)) if world.rank == 0 else None
+    host, server = _address_of_rank_0(world), tcp_server() if world.rank == 0 else None
     port = world.bcast(server and server.getsockname()[1])
     store = dist.TCPStore(
         host,
@@ -55,6 +55,7 @@ def store_over_mpi(url: str, timeout: timedelta | None) -> tuple[Any, int, int]:
 
 def _address_of_rank_0(world: MPI.Intracomm) -> str:
     """Return an address at which this rank reaches rank 0, whose host name may not resolve here. Collective."""
+    on_all(world, chosen_address)  # all ranks report a wrong HPCDIST_INTERFACE
     secret = secrets.token_bytes()
     listener = Listener(secret, lambda question, connection: connection.close()) if world.rank == 0 else None
     contact, secret = world.bcast(listener and (listener.contact, secret))

@@ -1,4 +1,6 @@
-"""Write Open MPI's dynamic rules file, in the classic text format (all releases) or as JSON (6.0 and newer).
+"""Write Open MPI's dynamic rules file, in the classic text format (up to release 5) or as JSON (6.0 and newer).
+
+Open MPI's 6.0 branch still reads the classic format, but takes a communicator size as a range's end, not its start.
 
 The classic format is a list of numbers, with comments after "#". It starts with the number of collectives. Each
 collective has its ID (2 for MPI_Allreduce) and the number of communicator sizes. Each communicator size is followed by

@@ -1,6 +1,8 @@
 """The reduction loops that compiled code calls must match the Python executor bitwise, for every dtype and op."""
 
 import ctypes
+import fcntl
+import os
 import platform
 import subprocess
 import sys
@@ -113,9 +115,19 @@ def test_unexpected_ufunc_struct_layout_is_rejected(monkeypatch):
 @pytest.fixture
 def folder(monkeypatch, tmp_path):
     """An empty cache directory for compiled code."""
-    monkeypatch.setattr(machine_code, "folder_of", lambda module: tmp_path)
+    monkeypatch.setattr(machine_code, "candidate_folders", lambda module: [tmp_path])
+    monkeypatch.setattr(machine_code, "folder_of", machine_code.folder_of.__wrapped__)
     machine_code.code_of.cache_clear()
+    machine_code._say_compiling.cache_clear()
     return tmp_path
+
+
+@pytest.fixture
+def compilations(monkeypatch):
+    """The functions that were compiled."""
+    compiled, compile_it = [], machine_code._compile
+    monkeypatch.setattr(machine_code, "_compile", lambda *names: compiled.append(names) or compile_it(*names))
+    return compiled
 
 
 def copies_anew():
@@ -126,19 +138,70 @@ def copies_anew():
     return bool((source == target).all())
 
 
-def test_code_is_compiled_once_and_recompiled_if_the_cache_is_corrupt(monkeypatch, folder):
-    compiled, compile_it = [], machine_code._compile
-    monkeypatch.setattr(machine_code, "_compile", lambda *names: compiled.append(names) or compile_it(*names))
+def test_code_is_compiled_once_and_recompiled_if_the_cache_is_corrupt(compilations, folder, caplog):
     assert copies_anew()
     assert copies_anew()
     (file,) = folder.glob("*.o")
     kept = file.read_bytes()
-    assert len(compiled) == 1
+    assert len(compilations) == 1
+    assert "compiling machine code" in caplog.text
     for broken in (b"", kept[:-100], kept[:200] + bytes(len(kept) - 200), b"text"):
         file.write_bytes(broken)
         assert copies_anew()
         assert len(file.read_bytes()) == len(kept)
-    assert len(compiled) == 5
+    assert len(compilations) == 5
+
+
+def test_code_that_another_user_could_have_written_is_not_loaded(compilations, folder, monkeypatch):
+    assert copies_anew()
+    (file,) = folder.glob("*.o")
+    file.chmod(0o664)
+    assert copies_anew()
+    assert len(compilations) == 2
+    if os.geteuid() == 0:
+        os.chown(file, 54321, -1)
+        assert copies_anew()
+        assert len(compilations) == 3
+
+
+def test_cache_directory_that_others_can_write_to_is_passed_over(folder, monkeypatch, caplog):
+    (folder / "shared").mkdir()
+    (folder / "shared").chmod(0o1777)
+    monkeypatch.setattr(machine_code, "candidate_folders", lambda module: [folder / "shared", folder / "own"])
+    assert machine_code.folder_of("kernels.copy_loops") == folder / "own"
+    assert "another user can write to it" in caplog.text
+
+
+def test_filled_cache_is_read_although_it_is_read_only(compilations, folder, monkeypatch):
+    def read_only(module):
+        raise PermissionError
+
+    assert copies_anew()
+    monkeypatch.setattr(machine_code, "folder_of", read_only)
+    assert copies_anew()
+    assert len(compilations) == 1
+
+
+def test_process_compiles_by_itself_if_the_lock_is_never_released(folder, monkeypatch):
+    monkeypatch.setattr(machine_code, "LOCK_SECONDS", 0.05)
+    with (folder / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        assert copies_anew()
+
+
+def test_lock_is_not_held_while_compiling_with_a_full_quota(folder, monkeypatch, caplog):
+    def full(_):
+        raise OSError(122, "Disk quota exceeded")
+
+    def compile_unlocked(*names, compile_it=machine_code._compile):
+        with (folder / "lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        return compile_it(*names)
+
+    monkeypatch.setattr(os, "fsync", full)
+    monkeypatch.setattr(machine_code, "_compile", compile_unlocked)
+    assert copies_anew()
+    assert "set NUMBA_CACHE_DIR" in caplog.text
 
 
 def test_code_is_compiled_even_if_the_cache_is_unwritable(monkeypatch, folder):

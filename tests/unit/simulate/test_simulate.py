@@ -297,6 +297,9 @@ def test_chakra_and_chrome_traces_are_written(tmp_path):
     assert [node.id for node in nodes] == [*range(len(nodes))]
     sizes = [value.int64_val for node in nodes for value in node.attr if value.name == "comm_size"]
     assert sizes == [4096] * 8
+    fields = {value.name: value.WhichOneof("value") for node in nodes for value in node.attr}
+    assert [fields[name] for name in ("comm_src", "comm_dst", "comm_tag")] == ["int32_val"] * 3
+    assert fields["tensor_size"] == "uint64_val"
     assert all(dep < node.id for node in nodes for dep in node.data_deps)
 
 

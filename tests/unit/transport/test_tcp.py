@@ -11,6 +11,7 @@ import pytest
 from hpcdist.controller.attach import announced, reach, read_address
 from hpcdist.errors import LaunchError
 from hpcdist.transport import TransferError
+from hpcdist.transport.frames import HEAD, MESSAGE
 from hpcdist.transport.keyed import KeyedReceive
 from hpcdist.transport.tcp import TcpTransport
 from hpcdist.util.backoff import wait_until
@@ -230,3 +231,13 @@ def test_rank_that_never_connected_is_reported_lost(ranks):
     ranks[1].send(0, 1, b"anybody?")
     until(lambda: ranks[1].lost, ranks[1:])
     assert [*ranks[1].lost] == [0]
+
+
+@pytest.mark.parametrize(
+    ("what", "nbytes", "said"), [(MESSAGE, 1 << 60, "a message from rank 1 needs about"), (9, 0, "unknown type 9")]
+)
+def test_impossible_frame_ends_the_connection_with_a_message(ranks, caplog, what, nbytes, said):
+    ranks[1]._peer(0).out.append((memoryview(HEAD.pack(what, 0, nbytes)), None))
+    until(lambda: ranks[0].lost, ranks)
+    assert [*ranks[0].lost] == [1]
+    assert said in caplog.text
