@@ -41,7 +41,7 @@ class LargeComm(MPI.Intracomm):
 
     def __new__(cls, ranks, per_node):
         comm = super().__new__(cls, MPI.COMM_SELF.Dup())
-        comm.ranks, comm.per_node = ranks, min(ranks, per_node)
+        comm.ranks, comm.per_node = ranks, per_node
         return comm
 
     def Dup(self):
@@ -178,7 +178,10 @@ def main(out, only):
     ]
     for case in CASES:
         for per_node in RANKS_PER_NODE[: 1 if CASES[case] is quorum else None]:
-            cells = ["{:.2f} s, {:.0f} MiB".format(*measure(case, size, per_node)) for size in SIZES]
+            cells = [
+                "{:.2f} s, {:.0f} MiB".format(*measure(case, size, per_node)) if size > per_node else "one node"
+                for size in SIZES
+            ]
             lines.append(f"| {case} | {per_node} | {' | '.join(cells)} |")
             print(lines[-1], flush=True)
     out.mkdir(parents=True, exist_ok=True)

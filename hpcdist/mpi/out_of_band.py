@@ -111,8 +111,12 @@ class OutOfBand:
     @cached_property
     def _listener(self) -> Listener:
         listener, process = Listener(bytes.fromhex(self._secret), self._greet), os.getpid()
-        # A live process with a closed port has finished. A forked child must leave its parent's port open.
-        atexit.register(lambda: os.getpid() == process and listener.close())
+
+        @atexit.register
+        def close() -> None:  # a live process with a closed port counts as finished
+            if os.getpid() == process:  # a forked child must leave its parent's port open
+                listener.close()
+
         return listener
 
     def _greet(self, question: JsonRequest, connection: socket.socket) -> None:

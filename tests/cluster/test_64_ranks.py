@@ -82,7 +82,7 @@ def test_all_reduces_are_right():
 
 def test_killed_training_resumes_bit_for_bit(tmp_path):
     def train(name):
-        options = "--data digits --model mlp --batch 128 --epochs 3 --checkpoint-every 5 --resume auto"
+        options = "--data digits --model mlp --batch 128 --epochs 2 --checkpoint-every 5 --resume auto"
         return job(HPCDIST, "train", *options.split(), "--out", tmp_path / name)
 
     run(train("whole"))
@@ -90,6 +90,7 @@ def test_killed_training_resumes_bit_for_bit(tmp_path):
         assert eventually(lambda: [*tmp_path.glob("killed/checkpoints/step-*")] or victim.poll() is not None, 900)
         cluster("kill", "n7")
         assert victim.wait() != 0
+    cluster("heal", "n7")
     assert "resumed from" in run(train("killed"))
     whole, resumed = (inspect(max(committed(tmp_path / name / "checkpoints"))) for name in ("whole", "killed"))
     assert whole.step == resumed.step

@@ -1,5 +1,6 @@
 """Tests that slow and cut links are reported, and that a client continues without an island that is cut off."""
 
+import os
 import subprocess
 import sys
 
@@ -60,6 +61,36 @@ def test_ranks_behind_a_slow_link_are_detected():
 def test_cut_link_is_distinguished_from_a_dead_host():
     said = python(CUT, "10.77.1.2/32", HPCDIST_TIMEOUT="2", HPCDIST_TIMEOUT_ACTION="abort")
     assert "rank 1 on n2 cannot be reached: the link from n1 is cut, as n" in said
+
+
+ALL_WAIT = """
+import numpy as np
+from mpi4py import MPI
+import hpcdist
+
+plan = hpcdist.plan(MPI.COMM_WORLD, np.zeros(1000), algorithm="ring")
+for step in range(10**9):
+    plan()
+    if step == MPI.COMM_WORLD.rank == 0:
+        print("begins", flush=True)
+"""
+
+
+@pytest.mark.soak
+def test_host_that_is_cut_off_is_named():
+    command = [HPCDIST, "cluster", "run", "--name", cluster.name, "-n", "8", "--", sys.executable, "-c", ALL_WAIT]
+    how = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "env": os.environ | {"HPCDIST_TIMEOUT": "5"}}
+    with subprocess.Popen(command, text=True, **how) as job:
+        try:
+            assert "begins\n" in job.stdout
+            cluster("cut", "n3")
+            said = next(line for line in job.stdout if "cannot be reached" in line)
+            assert "ranks 4-5 on n3 cannot be reached: it is down, or cut off from all" in said
+        finally:
+            for host in ("n1", "n2", "n3", "n4"):  # mpirun cannot end the ranks of a host that is cut off
+                cluster("kill", host)
+                cluster("heal", host)
+            job.kill()
 
 
 # Two islands, one of which is cut off while large messages are in flight.
