@@ -96,7 +96,7 @@ def _oversubscribed(crowded: Sequence[tuple[str, dict[int, RankCpuInfo]]]) -> Fi
     why = "waiting ranks busy-poll and starve their peers, so each message can take a whole scheduler time slice"
     todo = f"{fewer}, or let ranks yield: {advice}, or use hpcdist run"
     if maker == "MPICH" and "ch4" in MPI.Get_library_version():
-        todo = f"{fewer}; MPICH's ch4 device ignores MPIR_CVAR_POLLS_BEFORE_YIELD and cannot be made to yield"
+        todo = f"{fewer}; {advice} makes hpcdist's own waits yield, but MPICH's ch4 device ignores it"
     return Finding(FAIL, "cores", f"oversubscribed. {texts}", why, todo)
 
 

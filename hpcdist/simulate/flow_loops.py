@@ -8,6 +8,7 @@ indirectly.
 from __future__ import annotations
 
 import heapq
+import os
 from collections.abc import Callable
 from functools import partial
 from importlib.util import find_spec
@@ -36,7 +37,9 @@ def _compiled(function: Callable) -> Any:
     compile_it = partial(numba.njit, f"void({', '.join(8 * ['float64[::1]'] + 9 * ['int64[::1]'])})", nogil=True)
     before = config.CACHE_DIR
     try:
-        config.CACHE_DIR = str(folder_of("simulate.flow_loops"))  # Numba's default cache misses edits to `flows`
+        folder = folder_of("simulate.flow_loops") / f"numba-{os.geteuid()}"
+        folder.mkdir(0o700, exist_ok=True)  # Numba's own files and directories follow the umask
+        config.CACHE_DIR = str(folder)  # Numba's default cache misses edits to `flows`
         return compile_it(cache=True)(function)
     except OSError:
         return compile_it()(function)

@@ -7,6 +7,7 @@ import logging
 import os
 import stat
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 
 logger = logging.getLogger(__name__)
@@ -36,7 +37,8 @@ def is_trusted(status: os.stat_result) -> bool:
 
 def protect(path: Path) -> None:
     """Remove the write permission that the umask may have given other users on a new file or directory."""
-    path.chmod(stat.S_IMODE(path.stat().st_mode) & ~WRITABLE_BY_OTHERS)
+    with suppress(OSError):  # on a file system without permissions, the file is simply not used again
+        path.chmod(stat.S_IMODE(path.stat().st_mode) & ~WRITABLE_BY_OTHERS)
 
 
 def cached_file(path: Path, make: Callable[[Path], object]) -> Path:

@@ -244,6 +244,14 @@ def test_oversubscription_fails_if_ranks_spin_and_warns_if_they_yield():
     assert (wait.level, wait.found) == (WARN, "oversubscribed. n1: 3 ranks on 2 cores")
 
 
+@pytest.mark.parametrize("device", ["ch3:nemesis", "ch4:ofi"])
+def test_advice_for_mpich_depends_on_its_device(monkeypatch, device):
+    monkeypatch.setattr(cores.MPI, "Get_library_version", lambda: f"MPICH Version: 4.3.0\nMPICH Device: {device}")
+    (spin,) = cores.judge(host(*[RankCpuInfo(frozenset({0, 1}))] * 3))
+    assert "MPIR_CVAR_POLLS_BEFORE_YIELD=1" in spin.todo
+    assert ("ignores it" in spin.todo) == device.startswith("ch4")
+
+
 def test_ranks_bound_to_the_same_core_are_named():
     (found,) = cores.judge(
         host(RankCpuInfo(frozenset({5})), RankCpuInfo(frozenset({5})), RankCpuInfo(frozenset({6, 7})))
