@@ -80,8 +80,9 @@ class QuorumGroup(FaultTolerantGroup):
     def comm(self) -> MPI.Intracomm:
         """Communicator of the surviving ranks. The first access after a failure is collective over them."""
         if self._survivors.size != len(self.ranks):
-            survivors: Any = self._comm.Create_group(self._comm.group.Incl(self.ranks), len(self.ranks) % 32767)
-            self._survivors = survivors
+            # ULFM derives no communicator from one with dead ranks.
+            parent: Any = MPI.Intracomm(self._comm.Shrink()) if survives() else self._comm
+            self._survivors = parent.Create_group(self._comm.group.Incl(self.ranks), len(self.ranks) % 32767)
         return self._survivors
 
     def agree(self, done: bool) -> bool:
