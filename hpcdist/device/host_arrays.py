@@ -17,7 +17,10 @@ def is_on_device(array: Any) -> bool:
     if isinstance(array, np.ndarray):
         return False
     if hasattr(array, "__dlpack_device__"):
-        return array.__dlpack_device__()[0] not in DLPACK_HOST
+        try:
+            return array.__dlpack_device__()[0] not in DLPACK_HOST
+        except (BufferError, RuntimeError, TypeError, ValueError):  # it has no memory, like PyTorch's meta tensors
+            return False
     return hasattr(array, "__cuda_array_interface__")
 
 
