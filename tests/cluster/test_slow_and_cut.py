@@ -78,18 +78,18 @@ for step in range(10**9):
 
 @pytest.mark.soak
 def test_host_that_is_cut_off_is_named():
-    command = [HPCDIST, "cluster", "run", "--name", cluster.name, "-n", "8", "--", sys.executable, "-c", ALL_WAIT]
+    own = Cluster("cut")
+    own("up", "--hosts", "4", "--rate", "200mbit")
+    command = [HPCDIST, "cluster", "run", "--name", own.name, "-n", "8", "--", sys.executable, "-c", ALL_WAIT]
     how = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "env": os.environ | {"HPCDIST_TIMEOUT": "5"}}
     with subprocess.Popen(command, text=True, **how) as job:
         try:
             assert "begins\n" in job.stdout
-            cluster("cut", "n3")
+            own("cut", "n3")
             said = next(line for line in job.stdout if "cannot be reached" in line)
             assert "ranks 4-5 on n3 cannot be reached: it is down, or cut off from all" in said
         finally:
-            for host in ("n1", "n2", "n3", "n4"):  # mpirun cannot end the ranks of a host that is cut off
-                cluster("kill", host)
-                cluster("heal", host)
+            own("down")  # mpirun cannot end the ranks of a host that is cut off
             job.kill()
 
 
