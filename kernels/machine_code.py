@@ -29,8 +29,8 @@ from hpcdist.util.caches import is_trusted, protect, user_cache
 logger = logging.getLogger(__name__)
 
 LOCK_SECONDS = 60.0  # the longest wait for another process that compiles
-ROOM = 1 << 18  # bytes; more than any object file
-NOT_CACHED = "no cache has room for it, so set NUMBA_CACHE_DIR to a writable directory"
+TRIAL_NBYTES = 1 << 18  # bytes; more than any object file
+NOT_CACHED = "no cache has space for it, so set NUMBA_CACHE_DIR to a writable directory"
 PACKAGE = Path(__file__).parents[1]
 _IMPORT = re.compile(rf"^ *from ({PACKAGE.name}[\w.]*) import (\([^)]*\)|.*)", re.MULTILINE)
 C, PYTHON = "for_c", "for_python"  # symbols that each object file exports
@@ -113,7 +113,7 @@ def _object_file(module: str, name: str) -> bytes:
         _wait_for(lock)
         if cached := _read_cached(file):
             return cached
-        if not _has_room(file):
+        if not _has_space(file):
             lock.close()  # the other processes would wait in vain
             _say_compiling(NOT_CACHED)
             return _compile(module, name)
@@ -138,11 +138,11 @@ def _wait_for(lock: IO[str]) -> None:
     return None
 
 
-def _has_room(file: Path) -> bool:
-    """Return whether the disk and the user's quota have room for an object file next to `file`."""
+def _has_space(file: Path) -> bool:
+    """Return whether the disk and the user's quota have space for an object file next to `file`."""
     try:
         with tempfile.TemporaryFile(dir=file.parent) as trial:
-            trial.write(bytes(ROOM))
+            trial.write(bytes(TRIAL_NBYTES))
             trial.flush()
             os.fsync(trial.fileno())  # NFS reports a full quota only now
     except OSError:

@@ -103,8 +103,6 @@ class OutOfBand:
     def __init__(self) -> None:
         self.known: dict[int, Peer] = {}
         self._secret = secrets.token_hex()
-        self._lock = threading.Lock()
-        self._found: tuple[float, str] = (-CACHE_SECONDS, "")
         self._diagnosing = threading.Lock()
         self._diagnosis: tuple[float, str] = (-CACHE_SECONDS, "")
 
@@ -219,7 +217,7 @@ class OutOfBand:
         """Return a message that identifies the ranks causing a hang.
 
         Asks a lower rank for its diagnosis, and queries all ranks itself if none answers. With `evict`, stopped ranks
-        are also killed.
+        are also killed. The result is cached for one second.
         """
         with self._diagnosing:
             when, text = self._diagnosis
@@ -260,20 +258,16 @@ class OutOfBand:
     def find(self, evict: bool) -> str:
         """Query all known ranks and return a message that identifies the ranks causing a hang.
 
-        The result is cached for one second. With `evict`, stopped ranks are also killed.
+        With `evict`, stopped ranks are also killed.
         """
-        with self._lock:
-            when, text = self._found
-            if time.monotonic() - when >= CACHE_SECONDS:
-                states = {peer: State(UNKNOWN) for _, peer in sorted(self.known.items())}
-                hosts = [tuple(peers) for peers in _by_host(states).values()]
-                for found in map_within(self._states_of_host, hosts, 6.5 * LIMIT, MAX_CONCURRENT_REQUESTS).values():
-                    states |= found
-                text = verdict(states, self._reached(states))
-                if evict:
-                    text += self._evict(peer for peer, state in states.items() if state.kind == STOPPED)
-                self._found = time.monotonic(), text
-            return text
+        states = {peer: State(UNKNOWN) for _, peer in sorted(self.known.items())}
+        hosts = [tuple(peers) for peers in _by_host(states).values()]
+        for found in map_within(self._states_of_host, hosts, 6.5 * LIMIT, MAX_CONCURRENT_REQUESTS).values():
+            states |= found
+        text = verdict(states, self._reached(states))
+        if evict:
+            text += self._evict(peer for peer, state in states.items() if state.kind == STOPPED)
+        return text
 
     def _reached(self, states: Mapping[Peer, State]) -> dict[Peer, str]:
         """For each host that this one cannot reach, look for another that can. Return it under a rank of the former."""
