@@ -18,6 +18,7 @@ from hpcdist.algorithms import direct as _direct
 from hpcdist.algorithms import double_binary_trees as _double_binary_trees
 from hpcdist.algorithms import halving_doubling as _halving_doubling
 from hpcdist.algorithms import hierarchical as _hierarchical
+from hpcdist.algorithms import multi_channel as _multi_channel
 from hpcdist.algorithms import pairwise as _pairwise
 from hpcdist.algorithms import recursive_doubling as _recursive_doubling
 from hpcdist.algorithms import ring as _ring
@@ -77,6 +78,7 @@ MAX_PIECES = 1 << 18  # in the name "two_shot:PIECES"; each piece is a step
 SPARING = "sparing"  # straggler-aware all-reduce; the name must list the slow ranks, as in "sparing:3"
 SHADOWED = "shadowed"  # all-reduce in which the last rank receives the result but does not contribute
 SHARED = "shared"  # all-reduce through shared memory
+MULTI_NIC = MULTI_RING, MULTI_TREE, PIPELINED = "multi_ring", "multi_tree", "pipelined"  # for nodes with several NICs
 
 settled = _custom.settled
 names_code = _custom.names_code
@@ -96,6 +98,30 @@ def _blocks(text: str) -> int:
     return int(text)
 
 
+def _counts(name: str, most: int, example: str) -> list[int]:
+    """Return the integer parameters after the colon in `name`, of which there may be up to `most`."""
+    family, _, text = name.partition(":")
+    parts = text.split("+") if text else []
+    if len(parts) > most or not all(each.isdecimal() for each in parts):
+        raise ValueError(f"{family} takes integer parameters, as in {family}:{example}, got {text!r}.")
+    return [int(each) for each in parts]
+
+
+def channels_of(name: str, size: int, topology: Sequence[int] | None) -> _multi_channel.Channels:
+    """Return the channels of the algorithm "multi_ring" or "multi_ring:CHANNELS"."""
+    return _multi_channel.Channels(size, topology, *_counts(name, 1, "8"))
+
+
+def _multi_nic(name: str, size: int, topology: Sequence[int] | None) -> Schedule:
+    family = name.partition(":")[0]
+    if family == MULTI_RING:
+        return _multi_channel.multi_ring(channels_of(name, size, topology))
+    if family == PIPELINED:
+        return _hierarchical.pipelined_hierarchical(size, topology, *_counts(name, 1, "16"))
+    counts = _counts(name, 2, "8 or multi_tree:8+32")
+    return _multi_channel.multi_tree(_multi_channel.Channels(size, topology, *counts[:1]), *counts[1:])
+
+
 def _ranks(text: str) -> list[int]:
     if not all(each.isdecimal() for each in text.split("+")):
         raise ValueError(f"sparing needs a list of slow ranks, as in sparing:3 or sparing:3+5, got {text!r}.")
@@ -109,12 +135,14 @@ def allreduce(name: str, size: int, topology: Sequence[int] | None = None) -> Sc
         name: A name from `ALLREDUCE`, a name registered with `register`, "FILE.py:FUNCTION", or one of these:
             "hierarchical:INNER+OUTER" selects the intra-node and inter-node algorithms, as in "hierarchical:tree+ring".
             "double_binary_trees:BLOCKS" sets the number of pipeline blocks per half of the buffer.
+            "multi_ring:CHANNELS" and "multi_tree:CHANNELS+PIECES" use one ring or tree per NIC of a node.
+            "pipelined:PIECES" is a hierarchical all-reduce whose phases overlap.
             "sparing:3+5" is the straggler-aware ring with slow ranks 3 and 5.
             "shadowed:ring" makes the last rank receive the result without contributing.
             "shared" or "shared:OUTER" uses shared memory within nodes and OUTER between nodes.
             "one_shot" and "two_shot:PIECES" are the bounce-buffer algorithms.
         size: Number of ranks.
-        topology: The node of each rank. Only hierarchical, shared and user-defined algorithms use it.
+        topology: The node of each rank. The flat algorithms ignore it.
 
     Returns:
         The schedule.
@@ -132,6 +160,8 @@ def allreduce(name: str, size: int, topology: Sequence[int] | None = None) -> Sc
         return replace(shared(size, topology, outer), name=name)
     if family == "double_binary_trees" and parts:
         return replace(double_binary_trees(size, _blocks(parts)), name=name)
+    if family in MULTI_NIC:
+        return replace(_multi_nic(name, size, topology), name=name)
     if family == SPARING:
         return replace(sparing(size, _ranks(parts)), name=name)
     if family == SHADOWED:

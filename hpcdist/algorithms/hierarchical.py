@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from itertools import pairwise
 
 import numpy as np
 
+from hpcdist.algorithms.direct import scatter_reduce as direct_scatter_reduce
 from hpcdist.algorithms.halving_doubling import halving_doubling
 from hpcdist.algorithms.ring import scatter_reduce as ring_scatter_reduce
-from hpcdist.schedule.algebra import backwards, merge_steps, on_groups, place
+from hpcdist.schedule.algebra import backwards, merge_steps, on_groups, pipelined, place
 from hpcdist.schedule.ir import Ints, Schedule, Step
 from hpcdist.schedule.layout import near_equal
 
 FINEST = 1 << 10  # limit on the common multiple of the nodes' chunk counts; above it, chunks are slightly uneven
+PIECES = 16  # default number of pieces of the pipelined variant
 
 
 def members(topology: Sequence[int]) -> list[list[int]]:
@@ -109,3 +112,11 @@ def hierarchical(
     scatter_reduce = merge_steps(reduces)
     between_nodes = merge_steps([all_reduce(*run) for run in _runs(np.concatenate(owners))])
     return Schedule("hierarchical", size, chunks, (*scatter_reduce, *between_nodes, *backwards(scatter_reduce)))
+
+
+def pipelined_hierarchical(size: int, topology: Sequence[int] | None = None, pieces: int = PIECES) -> Schedule:
+    """Build a hierarchical all-reduce whose intra-node and inter-node phases overlap, by pipelining the buffer.
+
+    Steps: 1 + steps(halving_doubling) of the number of nodes + pieces. Bytes sent per rank: as for `hierarchical`.
+    """
+    return replace(pipelined(hierarchical(size, topology, direct_scatter_reduce), pieces), name="pipelined")

@@ -4,7 +4,7 @@ Each rank sends and receives its buffer once, half the traffic of a host-based a
 number of concurrent groups; further groups fall back to a host-based algorithm.
 
 Switches are modelled as extra ranks that contribute nothing, numbered after the real ranks. The buffer is pipelined in
-pieces, so all switches work concurrently. This schedule is only verified and simulated; it cannot be executed.
+pieces, so all switches work concurrently. These schedules are only verified and simulated; they cannot be executed.
 
 Source: R. Graham et al., "Scalable Hierarchical Aggregation Protocol (SHARP)", COM-HPC 2016.
 """
@@ -15,6 +15,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from hpcdist.algorithms.multi_channel import Channels, between_heads
+from hpcdist.schedule.algebra import backwards
 from hpcdist.schedule.ir import Contract, Rows, Schedule, Step
 
 PACKET = 2048  # bytes that a switch reduces per packet: 256 on Switch-IB 2, 2048 on Quantum
@@ -52,3 +54,20 @@ def in_network(size: int, topology: Sequence[int] | None = None, pieces: int = P
     everyone = root + (switches > 1)
     holds = np.arange(everyone)[:, np.newaxis] < np.full(pieces, size)
     return Schedule("in_network", everyone, pieces, steps, Contract("switched", holders=(holds, holds)))
+
+
+def nvls(channels: Channels) -> Schedule:
+    """Build an all-reduce with NVLink SHARP (NVLS), in which the NVSwitches of each NVLink domain reduce and multicast.
+
+    The head rank of each channel reads its part of the domain's sum from the switch, all-reduces it with the other
+    domains over a double binary tree, and multicasts the result. Domain d has the switch `channels.size + d`.
+    """
+    size, chunks, heads = channels.size, 2 * channels.count, channels.heads()
+    domains = np.arange(len(channels.sizes))
+    everyone, switch = size + len(domains), size + np.repeat(domains, channels.sizes)
+    to_switch = Step.of(Rows.of(channels.rings()[0], switch, 0, count=chunks, reduce=True))
+    first = np.repeat(2 * np.arange(channels.count), len(domains))
+    to_heads = Step.of(Rows.of(size + np.tile(domains, channels.count), heads.ravel(), first, count=2, reduce=False))
+    steps = (to_switch, to_heads, *between_heads(heads, everyone), *backwards([to_switch, to_heads]))
+    holds = np.broadcast_to(np.arange(everyone)[:, np.newaxis] < size, (everyone, chunks))
+    return Schedule("nvls", everyone, chunks, steps, Contract("switched", holders=(holds, holds)))

@@ -10,6 +10,8 @@ import numpy as np
 
 from hpcdist.schedule.ir import ALLREDUCE, NO_ROWS, Contract, Rows, Schedule, Step
 
+MAX_PIECES = 1 << 10
+
 
 def then(first: Schedule, second: Schedule, name: str | None = None) -> Schedule:
     """Concatenate a reduce-scatter and an all-gather into an all-reduce.
@@ -171,6 +173,26 @@ def merge_steps(parts: Sequence[Sequence[Step]]) -> tuple[Step, ...]:
         return Step(lambda rank: Rows.concatenate([step.make(rank) for step in steps]), pattern)
 
     return tuple(merged(number) for number in range(max(map(len, parts), default=0)))
+
+
+def pipelined(schedule: Schedule, pieces: int) -> Schedule:
+    """Split the buffer of an all-reduce into pieces that each run `schedule`, starting one step after each other.
+
+    The phases of the schedule then overlap: while one piece crosses the network, the next is reduced within the node.
+
+    Raises:
+        ValueError: If `pieces` is out of range.
+    """
+    if not 1 <= pieces <= MAX_PIECES:
+        raise ValueError(f"the number of pipeline pieces must be from 1 to {MAX_PIECES}, got {pieces}.")
+    if pieces == 1 or not schedule.steps:
+        return schedule
+    each, idle = schedule.chunks, Step(lambda rank: NO_ROWS, pattern="idle")
+    parts = [
+        (idle,) * piece + tuple(place(schedule, range(piece * each, (piece + 1) * each + 1), pieces * each).steps)
+        for piece in range(pieces)
+    ]
+    return replace(schedule, chunks=pieces * each, steps=merge_steps(parts), alike=False)
 
 
 def owned_in_order(schedule: Schedule) -> Schedule:

@@ -119,6 +119,23 @@ def test_ranks_share_memory_only_within_a_host(four):
     assert python(5, WHERE, "--ppn", "2") == [f"{rank} n{rank // 2 + 1} 0 0 1 1 2" for rank in range(5)]
 
 
+CHANNELS = """
+import numpy as np, hpcdist
+from mpi4py import MPI
+comm = MPI.COMM_WORLD
+for name in ("multi_ring", "multi_ring:3", "multi_tree:2+3", "pipelined:3"):
+    for count in (5, 10007):
+        x = np.arange(count) * (comm.rank + 1)
+        hpcdist.allreduce(comm, x, algorithm=name)
+        assert np.array_equal(x, np.arange(count) * 15), (name, count)
+print(comm.rank)
+"""
+
+
+def test_multi_channel_algorithms_run_on_hosts_of_different_sizes(four):
+    assert python(5, CHANNELS, "--ppn", "2") == [*"01234"]
+
+
 SENT = """
 from mpi4py import MPI
 import numpy as np
