@@ -44,6 +44,8 @@ nav:
       - gpu.md
       - graphs.md
       - simulator.md
+      - analyze.md
+      - accuracy.md
   - Training:
       - training.md
       - own-models.md

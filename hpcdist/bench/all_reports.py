@@ -28,6 +28,7 @@ from hpcdist.bench.overhead import report as overhead
 from hpcdist.bench.overlap import report as overlap
 from hpcdist.bench.pipelines import report as pipelines
 from hpcdist.bench.replicas import report as replicas
+from hpcdist.bench.simulator import accuracy
 from hpcdist.bench.simulator import report as simulator
 from hpcdist.bench.training import report as training
 
@@ -82,6 +83,7 @@ OTHERS = (
     networks,
     replicas,
     simulator,
+    accuracy,
 )
 KINDS: tuple[ReportKind, ...] = (peer_report.KIND, *(other.KIND for other in OTHERS))
 

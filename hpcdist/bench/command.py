@@ -56,6 +56,10 @@ SUBCOMMANDS = {
         "hpcdist.bench.simulator.report:command",
         "Validate the simulator against measurements and formulas.",
     ),
+    "accuracy": (
+        "hpcdist.bench.simulator.accuracy:command",
+        "Compare the simulator with published cluster measurements.",
+    ),
     "pipelines": (
         "hpcdist.bench.pipelines.report:command",
         "Compare measured and simulated pipeline schedules.",

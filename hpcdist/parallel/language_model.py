@@ -25,7 +25,7 @@ class LanguageModel(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         scores: Number of attention heads times (key size + value size). It determines the FLOPs of attention.
         mlp: Number of MLP parameters in a dense layer.
         vocabulary: Vocabulary size.
-        sequence: Sequence length in tokens. A micro-batch is one sequence.
+        sequence: Sequence length in tokens.
         experts: Number of routed experts per mixture-of-experts (MoE) layer; 0 for a dense model.
         expert: Number of parameters per expert.
         active: Number of routed experts per token (top-k).
@@ -67,6 +67,18 @@ class LanguageModel(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def own(self, layer: int) -> float:
         """Return the number of parameters in `layer`, excluding the routed experts of a mixture-of-experts layer."""
         return self.attention + (self.shared * self.expert if self.routed(layer) else self.mlp)
+
+    def activations(self, layer: int) -> float:
+        """Return the bytes per token that `layer` stores for the backward pass, excluding routed experts.
+
+        These are the inputs and outputs of its two norms, and one value per row or column of each weight matrix.
+        """
+        return 2 * (4 * self.hidden + self.own(layer) / self.hidden)
+
+    @property
+    def expert_activations(self) -> float:
+        """The bytes that an expert stores per token for the backward pass, excluding its input."""
+        return 2 * self.expert / self.hidden
 
     def flops(self, layer: int) -> tuple[float, float, float]:
         """Return the FLOPs per token of `layer` as (forward, input gradient, weight gradient).

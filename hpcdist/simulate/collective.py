@@ -30,6 +30,8 @@ class _Steps:
         self.ready = np.full(size, NONE)  # the task that each rank must finish before it continues
         self.owed = np.zeros(size)  # pending processor time per rank for messages and reductions [s]
         self.going = [(np.zeros(0, np.int64), np.zeros(0, np.int64))]  # (ranks, messages in flight that they await)
+        if call := work.network.topology.call:
+            self.ready = work.compute("call", ranks, call)
 
     def add(self, rows: Rows, what: str) -> None:
         """Add simulator tasks for the transfers (`rows`) of one schedule step. `what` is their label in reports."""
@@ -41,8 +43,9 @@ class _Steps:
         self.owed += np.bincount(rows.src, at_ends, self.size)
         self.settle(what, rows.src)
         src, dst = self.ranks[rows.src], self.ranks[rows.dst]
-        messages = self.work.send(what, src, dst, nbytes, after=[self.ready[rows.src]])
-        self.owed += np.bincount(rows.dst, at_ends + topology.reducing * nbytes * rows.reduce, self.size)
+        messages = self.work.send(what, src, dst, nbytes, after=[self.ready[rows.src]], reduce=rows.reduce)
+        afterwards = 0.0 if topology.fused else topology.reducing * nbytes * rows.reduce
+        self.owed += np.bincount(rows.dst, at_ends + afterwards, self.size)
         self.going += [(rows.src, messages), (rows.dst, messages)]
 
     def settle(self, what: str, ranks: Ints) -> None:

@@ -5,7 +5,9 @@ Building the schedule of a million ranks can take minutes or exhaust memory, so 
 
 from __future__ import annotations
 
+from hpcdist.algorithms import multi_channel
 from hpcdist.algorithms.double_binary_trees import best_blocks
+from hpcdist.algorithms.hierarchical import PIECES
 from hpcdist.algorithms.sparing import PARTS
 
 _ONE_PHASE = ("recursive_doubling", "one_shot", "pairwise")
@@ -22,6 +24,16 @@ def fewest_messages(name: str, ranks: int, hosts: int, phases: int = 2, longest_
         longest_run: Count at most this many steps of each sequence of identical steps. Default: all steps.
     """
     family, _, parameters = name.partition(":")
+    counts = [int(each) for each in parameters.split("+") if each.isdecimal()]
+    channels = counts[0] if counts else min(multi_channel.DEFAULT_CHANNELS, ranks // hosts) if hosts > 1 else 1
+    if family == "multi_ring":
+        return channels * phases * _phase("ring", "", ranks, longest_run)
+    if family == "multi_tree":
+        pieces = counts[1] if len(counts) > 1 else multi_channel.PIECES
+        return channels * 2 * (ranks + hosts - 2) * min(pieces, longest_run or pieces)
+    if family == "pipelined":
+        pieces = counts[0] if counts else PIECES
+        return fewest_messages("hierarchical:direct+", ranks, hosts) * min(pieces, longest_run or pieces)
     if family in ("hierarchical", "shared"):
         layers = f"direct+{parameters}" if family == "shared" else parameters or "ring+"
         inner, _, outer = layers.partition("+")

@@ -17,6 +17,8 @@ from hpcdist.simulate.topology import Topology
 Ints = NDArray[np.int64]
 NANOSECONDS = 1e9  # a processor's rate: compute tasks are measured in nanoseconds, as messages are in bytes
 AT_ONCE = 1e3  # a link sends a burst at this multiple of its rate
+REDUCTION_COPIES = 1.5  # memory traffic of a reduction (two reads and a write), relative to that of a copy
+NVSWITCH = 1 << 40  # the NVSwitches of NVLink domain d are addressed as the rank NVSWITCH + d
 SPREAD, ECMP = ROUTING = "spread", "ecmp"
 
 
@@ -77,6 +79,9 @@ class Network:
             count, name = (int(switch.max()) + 1) * lanes, "leaf" if number == 0 else f"tier {number + 1}"
             kinds = [self._add(f"link {way} of {name} switch", count, rate / lanes) for way in ("up", "down")]
             self.links.append((kinds, switch, lanes))
+        self.sharp = [self._add(f"NVLink SHARP {way}", size, topology.sharp) for way in ("out", "in") if topology.sharp]
+        # Each end of a message copies it, which reads and writes every byte.
+        self.memory = self._add("memory", hosts, topology.memory / 2) if topology.memory else None
         self.rates = np.concatenate([np.full(kind.count, kind.rate) for kind in self.kinds])
         self.burst, self.saved = self.rates.copy(), np.zeros(len(self.rates))
         for kind in (*self.nics, *(kind for kinds, *_ in self.links for kind in kinds)):
@@ -111,8 +116,10 @@ class Network:
         """Return a readable name for the link or processor with index `resource`, such as "NIC out of n3"."""
         kind = self.kind_of(resource)
         number = resource - kind.first
-        if kind is self.processors or kind in self.inside:
+        if kind is self.processors or kind in self.inside or kind in self.sharp:
             return f"{kind.name} of rank {number}"
+        if kind is self.memory:
+            return f"{kind.name} of {self.topology.hosts[number]}"
         if kind in self.nics:
             host, nic = divmod(number, self.topology.nics)
             return f"{kind.name} of {self.topology.hosts[host]}" + f", number {nic}" * (self.topology.nics > 1)
@@ -124,10 +131,21 @@ class Network:
         """Return the switches that take part in an in-network reduction over `ranks`, as extra rank numbers.
 
         These are the leaf switches of `ranks`, plus a root switch if there are several leaves. Switches are numbered
-        after the last real rank, so that a schedule can send to them.
+        after the last real rank, so that a schedule can send to them. Within one NVLink domain that has NVLink SHARP,
+        the only switch is its NVSwitch.
         """
+        if self.reduces_over_nvlink(ranks):
+            return self.nvswitches_of(ranks)
         size, leaves = self.topology.size, np.unique(self.leaves[ranks])
         return size + (np.append(leaves, self.leaves.max() + 1) if len(leaves) > 1 else leaves)
+
+    def nvswitches_of(self, ranks: Ints) -> Ints:
+        """Return the NVSwitch of each NVLink domain that has one of `ranks`, as extra rank numbers."""
+        return NVSWITCH + np.unique(ranks // self.topology.domain_ranks)
+
+    def reduces_over_nvlink(self, ranks: Ints) -> bool:
+        """Return whether NVLink SHARP alone can reduce over `ranks`."""
+        return bool(self.sharp) and len(self.nvswitches_of(ranks)) == 1
 
     @cached_property
     def leaves(self) -> Ints:
@@ -156,9 +174,9 @@ class Network:
         """
         src, dst, far = np.broadcast_arrays(np.atleast_1d(np.asarray(src, np.int64)), np.asarray(dst, np.int64), far)
         topology = self.topology
-        if max(src.max(initial=0), dst.max(initial=0)) >= topology.size:
-            return self._to_switches(src, dst)
-        domain = topology.ranks * topology.domain
+        if (last := max(src.max(initial=0), dst.max(initial=0))) >= topology.size:
+            return self._to_nvswitches(src, dst) if last >= NVSWITCH else self._to_switches(src, dst)
+        domain = topology.domain_ranks
         far = far | (src == dst)
         near = (src // domain == dst // domain) & ~far
         ends = self.nic_of(src), self.nic_of(dst)
@@ -176,7 +194,25 @@ class Network:
             for kind, each in zip(kinds, (one, other), strict=True):
                 columns.append(np.where(crosses, kind.first + each * lanes + lane, -1))
             latency += np.where(crosses, 2 * topology.switch, 0.0)
+        if self.memory:
+            columns += [self.memory.first + end // topology.ranks for end in (src, dst)]
         return np.stack(columns, axis=1), latency
+
+    def weights(self, uses: Ints, reduce: ArrayLike) -> NDArray[np.float64]:
+        """Return the load per byte on each resource in `uses`, a result of `way`, of messages that may be reduced."""
+        weights = np.ones(uses.shape)
+        if self.memory:
+            weights[:, -1] += REDUCTION_COPIES * np.logical_and(reduce, uses[:, -1] >= self.memory.first)
+        return weights
+
+    def _to_nvswitches(self, src: Ints, dst: Ints) -> tuple[Ints, NDArray[np.float64]]:
+        """Return the links and the latency of messages between ranks and the NVSwitches of their domain."""
+        columns = [
+            np.where(end < NVSWITCH, links.first + end, -1)
+            for pair in (self.sharp, self.inside)
+            for links, end in zip(pair, (src, dst), strict=bool(pair))
+        ]
+        return np.stack(columns, axis=1), np.full(len(src), self.topology.inside_latency / 2)
 
     def hops(self, src: Ints, dst: Ints) -> tuple[Ints, NDArray[np.float64]]:
         """Return the links that each message crosses, in order from sender to receiver, and its latency in seconds.
@@ -213,10 +249,14 @@ class Network:
         uses, latency = self.way(src, dst)
         each = np.broadcast_to(np.asarray(nbytes, float)[:, np.newaxis], uses.shape)
         load = np.bincount(uses[uses >= 0], each[uses >= 0], len(self.rates))
+        return self.combined(load, float(latency.max(initial=0.0)))
+
+    def combined(self, load: NDArray, latency: float) -> Exchange:
+        """Return the simulator task that puts `load` bytes on each resource, after `latency` seconds."""
         used = np.flatnonzero(load)
-        slowest = (load[used] / self.rates[used]).argmax() if len(used) else 0
-        most = float(load[used][slowest]) if len(used) else 0.0
-        return Exchange(most, used, load[used] / most, float(latency.max(initial=0.0)))
+        with np.errstate(divide="ignore"):  # a failed link is reported when the task never ends
+            most = float(load[used][(load[used] / self.rates[used]).argmax()]) if len(used) else 0.0
+        return Exchange(most, used, load[used] / most, latency)
 
 
 def _flow_hash(src: Ints, dst: Ints, seed: int) -> Ints:

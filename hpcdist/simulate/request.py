@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from hpcdist import algorithms
+from hpcdist.algorithms import multi_channel
 from hpcdist.algorithms.in_network import in_network, pieces_of
 from hpcdist.schedule.ir import Ints, Schedule
 from hpcdist.simulate import chakra, collective
@@ -32,7 +34,9 @@ COLLECTIVES = {
     "allgather": (algorithms.allgather, tuple(algorithms.ALL_GATHER)),
     "alltoall": (_alltoall, ("pairwise",)),
 }
+_RING_PHASES = {"reduce_scatter": multi_channel.scatter_reduce, "allgather": multi_channel.all_gather}
 IN_NETWORK = in_network.__name__  # exists only in the simulator
+LAYERED = "hierarchical"  # compared by default only if hosts have several ranks
 FALLBACK = "halving_doubling"  # for groups beyond the --trees limit
 MAX_MESSAGES = collective.MAX_TASKS // 2  # at flow level after extrapolation, and in Chakra traces
 MAX_STEPS = 500_000  # summed over the groups
@@ -62,6 +66,10 @@ class SimulationResult(NamedTuple):
 def _schedule(kind: str, name: str, members: Ints, topology: Topology) -> Schedule:
     """Build the schedule of collective `kind` with algorithm `name` for the ranks in `members`."""
     hosts = (members // topology.ranks).tolist()
+    if name.partition(":")[0] in algorithms.MULTI_NIC:  # their paths follow the fast fabric
+        hosts = (members // topology.domain_ranks).tolist()
+    if name.partition(":")[0] == algorithms.MULTI_RING and kind in _RING_PHASES:
+        return _RING_PHASES[kind](algorithms.channels_of(name, len(members), hosts))
     return COLLECTIVES[kind][0](name, len(members), *([hosts] if kind == "allreduce" else []))
 
 
@@ -126,7 +134,8 @@ class CollectiveRequest(NamedTuple):
             )
 
     def _fewest_messages(self, name: str, members: Ints, topology: Topology, longest_run: int | None) -> int:
-        hosts = len(np.unique(members // topology.ranks))
+        per_host = topology.domain_ranks if name.partition(":")[0] in algorithms.MULTI_NIC else topology.ranks
+        hosts = len(np.unique(members // per_host))
         return fewest_messages(name, len(members), hosts, 2 if self.kind == "allreduce" else 1, longest_run)
 
     def _split_groups(self, name: str) -> tuple[int, int, str]:
@@ -171,7 +180,8 @@ class CollectiveRequest(NamedTuple):
         for group in range(self.groups):
             members = np.arange(group, self.ranks, self.groups)
             if name == IN_NETWORK and group < self.trees:
-                schedule = in_network(len(members), network.leaves[members].tolist(), pieces_of(self.nbytes))
+                leaves = None if network.reduces_over_nvlink(members) else network.leaves[members].tolist()
+                schedule = in_network(len(members), leaves, pieces_of(self.nbytes))
                 parts.append((schedule, np.concatenate([members, network.switches_of(members)])))
             else:
                 by_ranks = FALLBACK if name == IN_NETWORK else name
@@ -186,3 +196,14 @@ class CollectiveRequest(NamedTuple):
         return SimulationResult(
             name, outcome.seconds / self.calls, outcome, {"ranks": self.ranks, "nbytes": self.nbytes}
         )
+
+
+def compared(request: CollectiveRequest, topology: Topology) -> list[str]:
+    """Return the algorithms that are compared by default, with those for several NICs if they are not too large."""
+    names = [name for name in COLLECTIVES[request.kind][1] if name != LAYERED or topology.ranks > 1]
+    if topology.nics > 1 and request.ranks > topology.domain_ranks and request.kind != "alltoall":
+        for name in algorithms.MULTI_NIC if request.kind == "allreduce" else [algorithms.MULTI_RING]:
+            with suppress(ValueError):
+                request.check([name], topology)
+                names.append(name)
+    return names

@@ -18,10 +18,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.simulate.cost import Model
+from hpcdist.simulate.gpus import GPUS
 from hpcdist.simulate.hostlist import MAX_HOSTS
 from hpcdist.simulate.toml_tables import PositiveCount
 
 MAX_RESOURCES = 1 << 24  # limit on the rank slots of a topology, on its NICs, and on the uplinks of one tier
+HOST_MEMORY = 300e9  # B/s that two sockets with 8 channels of DDR4-3200 each sustain: three quarters of their peak
 
 Oversubscription = Annotated[float, msgspec.Meta(ge=1e-9, le=1e9, description="above 0 (from 1e-9 to 1e9)")]
 
@@ -66,6 +68,12 @@ class Topology:
         burst: Token-bucket size: the amount that a link can send at once after being idle [bytes].
         window: Maximum data in flight per connection [bytes]. If nonzero, collectives are simulated packet by packet.
             If 0, messages share links fairly. Training steps always use fair sharing.
+        call: Fixed cost of one collective call, such as a kernel launch [s].
+        fused: Whether a receiver reduces data while it arrives, as GPU kernels do, instead of afterwards.
+        sharp: Rate at which NVLink SHARP reduces or multicasts, per rank and direction [B/s]; 0 if there is none.
+        memory: Memory bandwidth that the ranks of a host share [B/s]; 0 if it is no limit.
+        gpu: The type of GPU, a key of `gpus.GPUS`; empty if unknown.
+        gpu_memory: Memory of one GPU [bytes]; 0 for the usual amount of its type.
     """
 
     hosts: tuple[str, ...]
@@ -86,11 +94,22 @@ class Topology:
     copying: float = 0.0
     burst: float = 0.0
     window: int = 0
+    call: float = 0.0
+    fused: bool = False
+    sharp: float = 0.0
+    memory: float = 0.0
+    gpu: str = ""
+    gpu_memory: float = 0.0
 
     @property
     def size(self) -> int:
         """The number of ranks that fit on the hosts."""
         return len(self.hosts) * self.ranks
+
+    @property
+    def domain_ranks(self) -> int:
+        """The number of ranks that share the fast fabric: those of one host, or of one NVLink domain."""
+        return self.ranks * self.domain
 
     def at_each_end(self, nbytes: Any) -> Any:
         """Return the processor time in seconds that a message of `nbytes` costs its sender, and also its receiver."""
@@ -203,31 +222,49 @@ def fitted(topology: Topology, model: Model) -> Topology:
 # --- presets ---
 
 _LEAVES = [Switches(hosts=32, links=32), Switches(hosts=512, oversubscription=2.0, links=256)]
-_NETWORK: dict[str, Any] = {
+_GPU_HOST: dict[str, Any] = {
+    "ranks": 8,
+    "nics": 8,
     "nic": 50e9,  # ConnectX-7, 400 Gbit/s
-    "latency": 5e-6,
+    "latency": 1.5e-6,  # InfiniBand with GPUDirect RDMA
     "overhead": 1e-6,
     "switch": 3e-7,
     "rails": True,
     "inside_latency": 2e-6,
+    "call": 6.6e-6,  # the lowest base latency in NCCL's tuning model
+    "fused": True,
 }
+
+
+def gpu_defaults(name: str) -> dict[str, Any]:
+    """Return the fields of `Topology` that follow from the type of GPU."""
+    gpu = GPUS[name]
+    reducing = 3 / gpu.hbm  # two operands are read and one is written
+    return {"gpu": name, "inside": gpu.nvlink, "sharp": gpu.sharp, "flops": gpu.sustained, "reducing": reducing}
+
+
 PRESETS: dict[str, dict[str, Any]] = {
-    "h100": {"ranks": 8, "nics": 8, "inside": 360e9, "reducing": 1 / 1e12, "flops": 600e12, **_NETWORK},
-    "h800": {"ranks": 8, "nics": 8, "inside": 160e9, "reducing": 1 / 1e12, "flops": 600e12, **_NETWORK},
-    "gb200": {
-        "ranks": 4,
-        "nics": 4,
-        "inside": 720e9,
-        "reducing": 1 / 2.5e12,
-        "flops": 1500e12,
-        "domain": 18,
-        **_NETWORK,
+    "h100": _GPU_HOST | gpu_defaults("h100"),
+    "h200": _GPU_HOST | gpu_defaults("h200"),
+    "h800": _GPU_HOST | gpu_defaults("h800"),
+    "a100": _GPU_HOST | gpu_defaults("a100") | {"nic": 25e9},  # ConnectX-6, 200 Gbit/s
+    "gb200": _GPU_HOST | gpu_defaults("gb200") | {"ranks": 4, "nics": 4, "domain": 18},
+    # Two 64-core sockets and two 100 Gbit/s NICs, with the ping-pong figures that ARCHER2 publishes.
+    "cpu": {
+        "ranks": 128,
+        "nics": 2,
+        "nic": 12.5e9,
+        "latency": 2.6e-6,
+        "inside": 27e9,
+        "inside_latency": 7e-7,
+        "reducing": 1e-10,
+        "memory": HOST_MEMORY,
     },
 }
 
 
 def named(name: str, size: int) -> Topology:
-    """Build a built-in GPU cluster topology, such as "h100", with enough hosts for `size` ranks."""
+    """Build a built-in cluster topology, such as "h100", with enough hosts for `size` ranks."""
     values = PRESETS[name]
     hosts = -(-size // values["ranks"])
     domain = values.get("domain", 1)

@@ -1,20 +1,23 @@
-"""Read topology files: hpcdist's TOML format, and Slurm's formats."""
+"""Topology files: read and write hpcdist's TOML format, and read Slurm's formats."""
 
 from __future__ import annotations
 
+import json
 import re
+from collections import Counter
 from math import inf
 from pathlib import Path
 from reprlib import repr as shortened
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta
 
 from hpcdist.simulate import slurm_topology
+from hpcdist.simulate.gpus import GPUS
 from hpcdist.simulate.hostlist import expand
 from hpcdist.simulate.toml_tables import Amount, PositiveCount, convert
-from hpcdist.simulate.topology import Oversubscription, Switches, Topology, of_racks, uniform_topology
+from hpcdist.simulate.topology import Oversubscription, Switches, Topology, gpu_defaults, of_racks, uniform_topology
 from hpcdist.util.text_files import TextFileError, parse_toml, printable, read_text, suffix_of
 
 MAX_TIERS = 16
@@ -23,6 +26,7 @@ Bytes = Annotated[int, Meta(ge=0, le=10**18, description="an integer number of b
 Seconds = Annotated[float, Meta(ge=0, le=1e6, description="a number of seconds from 0 to 1e6")]
 Rate = Annotated[float, Meta(ge=1, le=1e30, description="a number of bytes per second from 1 to 1e30")]
 RateOrInf = Annotated[float, Meta(ge=1, description="a number of bytes per second of at least 1, or inf")]
+Flag = Annotated[bool, Meta(description="true or false")]
 Racks = Annotated[list[list[str]], Meta(description='lists of host names, such as [["n1", "n2"], ["n[3-4]"]]')]
 Tables = Annotated[
     list[dict[str, Any]], Meta(max_length=MAX_TIERS, description=f"up to {MAX_TIERS} [[switches]] tables")
@@ -44,7 +48,7 @@ class _File(msgspec.Struct):
     latency: Seconds = 5e-6
     overhead: Seconds = 0.0
     switch: Seconds = 0.0
-    rails: Annotated[bool, Meta(description="true or false")] = False
+    rails: Flag = False
     domain: PositiveCount = 1
     inside: RateOrInf = inf
     inside_latency: Seconds = 0.0
@@ -54,6 +58,12 @@ class _File(msgspec.Struct):
     copying: Seconds = 0.0
     burst: Bytes = 0
     window: Bytes = 0
+    call: Seconds = 0.0
+    fused: Flag = False
+    sharp: Amount = 0.0
+    memory: Amount = 0.0
+    gpu: Annotated[Literal[tuple(GPUS)], Meta(description=f"one of {', '.join(GPUS)}")] = ""  # type: ignore[valid-type]
+    gpu_memory: Amount = 0.0
 
 
 def load(path: Path) -> Topology:
@@ -87,6 +97,8 @@ def read(text: str, where: str = "topology") -> Topology:
         return of_racks(slurm_topology.racks_of(text, where))
     table = parse_toml(text, where)
     file = convert(table, _File, where)
+    if file.gpu:
+        file = convert(gpu_defaults(file.gpu) | table, _File, where)
     tiers = [convert(each, Switches, f"{where}, [[switches]] {number}") for number, each in enumerate(file.switches, 1)]
     try:
         if "oversubscription" in table and not file.racks:
@@ -98,11 +110,35 @@ def read(text: str, where: str = "topology") -> Topology:
     return topology
 
 
+def to_toml(topology: Topology) -> str:
+    """Return the text of a topology file for `topology`. Host names are lost, and racks become equal in size."""
+    defaults = msgspec.structs.asdict(_File()) | (gpu_defaults(topology.gpu) | {"gpu": ""} if topology.gpu else {})
+    values = {key: getattr(topology, key) for key in defaults if key != "hosts" and hasattr(topology, key)}
+    lines = [f"hosts = {len(topology.hosts)}"]
+    lines += [
+        f"{key} = {_toml(int(value) if key == 'burst' else value)}"
+        for key, value in values.items()
+        if value != defaults[key]
+    ]
+    below = 1
+    for tier in topology.tiers:
+        below *= -(-int(max(Counter(tier.groups).values())) // below)
+        ratio = below * topology.nics * topology.nic / tier.rate
+        lines += ["", "[[switches]]", f"hosts = {below}", f"oversubscription = {_toml(ratio)}", f"links = {tier.links}"]
+    return "\n".join(lines) + "\n"
+
+
+def _toml(value: object) -> str:
+    return f"{value:.4g}" if isinstance(value, float) else json.dumps(value)
+
+
 def _build(file: _File, tiers: list[Switches]) -> Topology:
     if file.overhead > file.latency:
         raise ValueError(
             f"overhead is a part of latency ({file.latency:g}) and cannot exceed it, got {file.overhead:g}"
         )
+    if file.window and (file.memory or file.fused or file.call):
+        raise ValueError("memory, fused and call apply only to flow-level simulation; remove them, or remove window")
     layout = ("hosts", "racks", "oversubscription", "switches")
     values = {key: value for key, value in msgspec.structs.asdict(file).items() if key not in layout}
     if not file.racks:

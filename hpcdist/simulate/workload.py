@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import zip_longest
+from math import prod
 from typing import NamedTuple
 
 import numpy as np
@@ -23,6 +24,15 @@ from hpcdist.transport.keyed import Key
 Ints = NDArray[np.int64]
 NONE = -1  # task index that means "no dependency"
 LATENCY = "latency"  # name of the pseudo-resource for time spent on latency
+SMALL_BATCH = 16
+
+
+def _spread(values: ArrayLike, shape: tuple[int, ...], dtype: type) -> NDArray:
+    """Broadcast `values` to `shape`. Most batches are small, and for them `np.broadcast_to` is ten times slower."""
+    array: NDArray = np.asarray(values, dtype)
+    if array.shape == shape:
+        return array
+    return np.full(shape, array) if prod(shape) <= SMALL_BATCH else np.broadcast_to(array, shape)
 
 
 class TaskBatch(NamedTuple):
@@ -77,9 +87,9 @@ class Workload:
         """
         count = len(uses)
         numbers = np.arange(self.count, self.count + count)
-        self.rows.append(TaskBatch(what, self.count, np.broadcast_to(np.asarray(ranks, np.int64), count), sort))
-        late, work = (np.broadcast_to(np.asarray(each, np.float64), count) for each in (latency, amount))
-        self._columns.append((late, work, uses, np.broadcast_to(np.asarray(weights, np.float64), uses.shape)))
+        self.rows.append(TaskBatch(what, self.count, _spread(ranks, numbers.shape, np.int64), sort))
+        late, work = (_spread(each, numbers.shape, np.float64) for each in (latency, amount))
+        self._columns.append((late, work, uses, _spread(weights, uses.shape, np.float64)))
         self.count += count
         for each in after:
             self.order(each, numbers)
@@ -87,8 +97,8 @@ class Workload:
 
     def order(self, before: ArrayLike, after: ArrayLike) -> None:
         """Make each task in `after` depend on the corresponding task in `before`."""
-        one, other = np.broadcast_arrays(np.atleast_1d(np.asarray(before, np.int64)), np.asarray(after, np.int64))
-        self._edges.append((one, other))
+        shape = np.broadcast(before, after).shape or (1,)
+        self._edges.append((_spread(before, shape, np.int64), _spread(after, shape, np.int64)))
 
     def mark(self, what: str, ranks: Ints, after: Sequence[ArrayLike] = (), lock: ArrayLike = 0) -> Ints:
         """Add zero-duration tasks that serve as synchronization points for other tasks, and return their indices.
@@ -115,14 +125,22 @@ class Workload:
         after: Sequence[ArrayLike] = (),
         far: ArrayLike = False,
         times: int = 1,
+        reduce: ArrayLike = False,
     ) -> Ints:
         """Add one task per message from rank `src` to rank `dst`, and return the task indices.
 
         A message's latency is counted `times` times, so that one task can stand for all steps of a ring. If `far` is
-        true, a message is routed as if its receiver were under different switches at every tier.
+        true, a message is routed as if its receiver were under different switches at every tier. A message with
+        `reduce` also loads the receiver's memory and, if reductions are fused with transfers, its processor.
         """
-        uses, latency = self.network.way(src, dst, far)
-        return self.add(what, np.broadcast_to(src, len(uses)), nbytes, uses, latency * times, after=after)
+        network = self.network
+        uses, latency = network.way(src, dst, far)
+        weights = network.weights(uses, reduce)
+        if network.topology.fused and network.topology.reducing and np.any(reduce):
+            reduces = np.logical_and(reduce, np.less(dst, network.processors.count))  # switches have no processor
+            uses = np.column_stack([uses, np.where(reduces, np.add(network.processors.first, dst), NONE)])
+            weights = np.column_stack([weights, np.full(len(uses), network.topology.reducing * NANOSECONDS)])
+        return self.add(what, np.broadcast_to(src, len(uses)), nbytes, uses, latency * times, weights, after)
 
     def exchange(self, what: str, rank: int, exchange: Exchange, after: Ints) -> int:
         """Add a set of concurrent messages, such as an all-to-all, as a single task, and return its index.

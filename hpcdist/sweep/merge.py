@@ -14,9 +14,10 @@ from typing import Any
 import click
 
 from hpcdist.simulate import cost
-from hpcdist.sweep import figure, report, tune
+from hpcdist.sweep import figure, logs, report, tune
 from hpcdist.sweep.collectives import ALLREDUCE
 from hpcdist.sweep.headers import check_header
+from hpcdist.sweep.logs import comparison
 from hpcdist.sweep.record import INVALID_FILE, VERSION, Record, grouped, point, read_json, segment_name, write_csv
 from hpcdist.tuning.table import Rule, Selection
 from hpcdist.util import atomic_files, typed_json
@@ -172,12 +173,15 @@ def _model(heads: list[dict[str, Any]]) -> dict[str, Any]:
 @click.argument("after", type=REPORT)
 @reported(OSError, ValueError)
 def compare(before: Path, after: Path) -> None:
-    """Compare the times in two files written by `hpcdist sweep --json`, BEFORE and AFTER.
+    """Compare the times in BEFORE and AFTER: results of `hpcdist sweep`, or logs of nccl-tests, OSU or IMB.
 
-    A measurement counts as faster or slower if the medians differ by more than 5 % and by more than the noise of both
-    sweeps. The noise is the ratio of the median to the fastest sample, or the run-to-run spread of a sweep with
-    --repeat. The exit code is 1 if any measurement is slower.
+    Between two files of `hpcdist sweep --json`, a measurement counts as faster or slower if the medians differ by more
+    than 5 % and by more than the noise of both sweeps. The noise is the ratio of the median to the fastest sample, or
+    the run-to-run spread of a sweep with --repeat. In logs, the times must differ by more than 10 %. The exit code is 1
+    if any measurement is slower.
     """
+    if not (logs.is_sweep_json(before) and logs.is_sweep_json(after)):
+        sys.exit(_compare_logs(before, after))
     (_, old, _), (_, new, _) = collect((before,)), collect((after,))
     known = {point(each): each for each in old}
     pairs = [(known[point(each)], each) for each in new if point(each) in known]
@@ -192,6 +196,18 @@ def compare(before: Path, after: Path) -> None:
     if alone:
         click.echo(f"{alone} cases appear in only one of the two sweeps")
     sys.exit(int(any(verdict(*pair) == "slower" for pair in pairs)))
+
+
+def _compare_logs(before: Path, after: Path) -> int:
+    """Print the differences between two benchmark logs, and return the exit code."""
+    if not (pairs := comparison.changes(logs.read(before), logs.read(after))):
+        raise click.ClickException(
+            f"{before} and {after} have no case in common; compare logs with the same collective, ranks and sizes"
+        )
+    for curve, changes in pairs:
+        for line in comparison.text(curve, changes):
+            click.echo(printable(line))
+    return int(any(change.verdict == "slower" for _, changes in pairs for change in changes))
 
 
 def text(pairs: Sequence[tuple[Record, Record]]) -> Iterator[str]:

@@ -237,8 +237,12 @@ def read_json(path: Path) -> tuple[dict[str, Any], list[Record]]:
         OSError: If the file cannot be read.
         ValueError: If the file is not a sweep result in a supported format.
     """
+    return from_json(parse_json(read_text(path), f"{path}: {INVALID_FILE}"), path)
+
+
+def from_json(report: Any, path: Path) -> tuple[dict[str, Any], list[Record]]:
+    """Validate the parsed content of a sweep's JSON file, and return its header and its records; see `read_json`."""
     where = f"{path}: {INVALID_FILE}"
-    report = parse_json(read_text(path), where)
     if not isinstance(report, dict) or "version" not in report:
         raise ValueError(f"{where}: it has no key 'version'")
     refuse_newer(report["version"], VERSION, str(path))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection
 from functools import reduce, wraps
 from typing import IO, Any
@@ -47,6 +48,17 @@ class Chosen(Listed):
             return text
 
         super().__init__(name, read)
+
+
+class Finite(click.FloatRange):
+    """A click type for floats in a range. Unlike `click.FloatRange`, it rejects NaN and infinity."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Parse one command-line value."""
+        number = super().convert(value, param, ctx)
+        if not math.isfinite(number):
+            self.fail(f"{number} is not a finite number.", param, ctx)
+        return number
 
 
 class _OneLineUsageError(click.UsageError):

@@ -77,13 +77,16 @@ def detect_encoding(start: bytes, fallback: str = UTF_8) -> str:
     return UTF_8
 
 
-def lines(path: Path, encoding: str | None = None, advice: str = "save the file as UTF-8") -> Iterator[str]:
+def lines(
+    path: Path, encoding: str | None = None, advice: str = "save the file as UTF-8", tolerant: bool = False
+) -> Iterator[str]:
     r"""Yield the lines of a text file in bounded memory. Every line ending becomes `\n`.
 
     Args:
         path: The file, or a pipe.
         encoding: The encoding, or None to detect it.
         advice: What an error tells the user to do about text in another encoding.
+        tolerant: Drop the bytes that are not text. This suits logs, to which any program may have written.
 
     Raises:
         OSError: The file cannot be read.
@@ -97,7 +100,9 @@ def lines(path: Path, encoding: str | None = None, advice: str = "save the file 
             while line := text.readline(MAX_LINE + 1):
                 if len(line) > MAX_LINE:
                     raise TextFileError(f"{path}, line {number}: longer than the limit of {MAX_LINE >> 20} MiB")
-                if "\0" in line or (not line.isascii() and _UNDECODED.search(line)):
+                if tolerant:
+                    line = _UNDECODED.sub("", line)
+                elif "\0" in line or (not line.isascii() and _UNDECODED.search(line)):
                     raise TextFileError(f"{path}, line {number}: this is not {name} text; {advice}")
                 # Concatenated files have a mark at each seam, and DOS programs end a file with Ctrl-Z.
                 yield line.removeprefix("\ufeff").removesuffix("\x1a")
@@ -106,10 +111,10 @@ def lines(path: Path, encoding: str | None = None, advice: str = "save the file 
             raise TextFileError(f"{path}, near line {number}: this is not {name} text ({error}); {advice}") from None
 
 
-def read_text(path: Path) -> str:
+def read_text(path: Path, tolerant: bool = False) -> str:
     """Return the whole text of a file; see `lines`. A file of more than `MAX_DOCUMENT` characters is refused."""
     text = io.StringIO()
-    for line in lines(path):
+    for line in lines(path, tolerant=tolerant):
         if text.tell() + len(line) > MAX_DOCUMENT:
             raise TextFileError(f"{path}: larger than the limit of {MAX_DOCUMENT >> 20} MiB for this kind of file")
         text.write(line)

@@ -177,17 +177,7 @@ def _simgrid(python: Path) -> Iterator[SimulatorResult]:
 
 
 def _published() -> Iterator[SimulatorResult]:
-    """Compare simulated times with published measurements of a DeepSeek-V3 training step and of SHARP all-reduce."""
-    split = ParallelDegrees(2, 16, 64)
-    step = TrainingStep(MODELS["deepseek-v3"], split, "dualpipe", 120)
-    rate = split.size * 1e12 / (180e3 * 3600)  # tokens/s, from 180,000 GPU hours per 10**12 tokens
-    yield _timed(
-        "a step of DeepSeek-V3 on 256 hosts",
-        step.simulate,
-        Network(named("h800", split.size).of(1024)),
-        beside=step.tokens / rate,
-        note="DeepSeek-V3 Technical Report, 2024; GPUs compute at 60 % of their BF16 peak, a guess",
-    )
+    """Compare simulated times with published measurements of an all-reduce with SHARP."""
     known = {8: 2.83e-6, 4096: 14.48e-6}
     hop = known[8] / _in_network(8, 1.0).seconds
     for nbytes, seconds in known.items():

@@ -24,6 +24,9 @@ WITH_PARAMETERS = [
     "hierarchical:tree+direct",
     "hierarchical:halving_doubling+ring",
     "double_binary_trees:50",
+    "multi_ring",
+    "multi_tree:2+3",
+    "pipelined:3",
 ]
 
 
@@ -64,6 +67,21 @@ def test_the_estimate_is_a_close_lower_bound(name, ranks, per_host):
         (f"{LLAMA} --pp 1000000", "cannot split 80 layers"),
         (f"{LLAMA} --schedule interleaved:1000000", "cannot split 80 layers"),
         (f"{LLAMA} --ep 1000000", "lower --micro-batches or --ep"),
+        (f"{LLAMA} --tp 3", "hidden size (8192) must be divisible by --tp"),
+        (f"{LLAMA} --dp 6 --fsdp 4", "--dp (6) must be a multiple of --fsdp, got 4"),
+        (f"{LLAMA} --fsdp", "give --fsdp N, or --dp N --fsdp"),
+        (f"{LLAMA} --library nccl", "applies only to a --collective"),
+        ("--model llama-70b --topology a100 --fp8", "the a100 has no FP8"),
+        ("--collective bcast -n 4", "needs --library"),
+        ("--collective sendrecv -n 4 --library mpi", "no model of sendrecv"),
+        (f"{ALLREDUCE} -n 4 --protocol ll", "need --library nccl"),
+        (f"{ALLREDUCE} -n 4 --library nccl --jitter 0.1", "--library excludes"),
+        (f"{ALLREDUCE} -n 200000 --library nccl", "at most 131,072 ranks"),
+        (f"{ALLREDUCE} -n 8 --library nccl --algorithm circulant", "choose from ring, tree, nvls"),
+        (f"{ALLREDUCE} -n 8 --library nccl --algorithm nvls --topology a100", "a topology with NVLink SHARP"),
+        (f"{ALLREDUCE} -n 16 --library nccl --topology h100 --slow-link 3=0", "of n0, number 3 is down"),
+        (f"{ALLREDUCE} -n 8 --algorithm multi_ring:0", "channels must be from 1 to 64"),
+        (f"{ALLREDUCE} -n 8 --algorithm multi_tree:a", "as in multi_tree:8"),
         (f"{LLAMA} --dp 1000000000", "1 to 2,097,152 hosts"),
     ],
 )

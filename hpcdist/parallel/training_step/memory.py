@@ -1,0 +1,93 @@
+"""The peak memory of each GPU in a training step with BF16 activations and Adam.
+
+The estimate follows Korthikanti et al., "Reducing Activation Recomputation in Large Transformer Models", MLSys 2023,
+with sequence parallelism and fused attention. It leaves out the CUDA context, NCCL's buffers and fragmentation.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from hpcdist.parallel.pipeline.order import BACKWARD, FORWARD, WEIGHT
+from hpcdist.parallel.training_step.config import FULL, SELECTIVE, StepConfig
+from hpcdist.simulate.gpus import GPUS
+from hpcdist.simulate.topology import Topology
+
+# Bytes per parameter. Without FSDP the optimizer also holds FP32 master weights; FSDP shards the FP32 weights instead.
+BF16, FP32, ADAM = 2, 4, 8
+LOGIT_BYTES = BF16 + FP32  # the logits, and their copy for the loss
+PREFETCHED = 2  # layers that FSDP has gathered at a time
+AFTER_SELECTIVE = 2 / 3  # share of the activations left if norms and activation functions are recomputed
+
+
+class Memory(NamedTuple):
+    """The peak memory in bytes of one GPU of the pipeline rank `rank`."""
+
+    rank: int
+    weights: float
+    gradients: float
+    optimizer: float
+    activations: float
+
+    @property
+    def total(self) -> float:
+        """The sum of all parts."""
+        return self.weights + self.gradients + self.optimizer + self.activations
+
+
+def capacity(topology: Topology) -> float:
+    """Return the memory of one GPU in bytes, or 0 if the topology does not say."""
+    return topology.gpu_memory or (GPUS[topology.gpu].memory if topology.gpu else 0.0)
+
+
+def peak_memory(step: StepConfig) -> Memory:
+    """Return the peak memory of the GPUs that need the most."""
+    found = (Memory(rank, *_state(step, rank), _activations(step, rank)) for rank in range(step.split.ranks))
+    return max(found, key=lambda memory: memory.total)
+
+
+def advice(step: StepConfig, memory: Memory) -> str:
+    """Return the options that reduce the largest part of `memory`."""
+    if memory.activations > memory.total / 2:
+        options = {"--recompute full": step.recompute != FULL, "a smaller --micro-batch-size": step.sequences > 1}
+    else:
+        sharded = step.split.shards > 1
+        options = {"--fsdp": not sharded, "--shard-optimizer": not sharded and not step.shard_optimizer}
+        options |= {"a larger --fsdp": sharded, "a larger --pp": True, "a larger --ep": bool(step.model.experts)}
+    return (
+        ", ".join(name for name, helps in options.items() if helps) + " or " * any(options.values()) + "a larger --tp"
+    )
+
+
+def _state(step: StepConfig, rank: int) -> tuple[float, float, float]:
+    """Return the bytes of (weights, gradients, optimizer state)."""
+    layers = [sum(step.parameters(layer)) for layer in step.layers_of(rank)]
+    updated = step.updated(rank)
+    if step.split.shards == 1:
+        return BF16 * sum(layers), FP32 * sum(layers), (FP32 + ADAM) * updated
+    gathered = PREFETCHED * max(layers) if step.reshards else sum(layers)
+    return FP32 * updated + BF16 * gathered, FP32 * updated + BF16 * gathered, ADAM * updated
+
+
+def _activations(step: StepConfig, rank: int) -> float:
+    """Return the most bytes of activations that the micro-batches in flight hold at once."""
+    model, depth = step.model, step.order.depth
+
+    def whole(layer: int) -> float:
+        routed = model.active * (model.expert_activations + BF16 * model.hidden)
+        return model.activations(layer) + routed * model.routed(layer)
+
+    def kept(layer: int) -> float:
+        if step.recompute == FULL:
+            return BF16 * model.hidden
+        return whole(layer) * (AFTER_SELECTIVE if step.recompute == SELECTIVE else 1.0)
+
+    stages = {stage: sum(map(kept, step.layers[stage])) for stage in step.held(rank)}
+    if depth - 1 in stages:
+        stages[depth - 1] += LOGIT_BYTES * model.vocabulary
+    held = most = 0.0
+    for action in (action for cell in step.order.rows[rank] for action in cell):
+        held += stages[action.stage % depth] * ((action.kind == FORWARD) - (action.kind in (BACKWARD, WEIGHT)))
+        most = max(most, held)
+    recomputed = max(whole(layer) - kept(layer) for layer in step.layers_of(rank))
+    return (most + max(0.0, recomputed)) * step.micro_batch_tokens / step.split.tensor

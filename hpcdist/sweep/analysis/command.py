@@ -1,0 +1,109 @@
+"""The `hpcdist analyze` command."""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+from typing import Any
+
+import click
+
+from hpcdist.errors import ScheduleError
+from hpcdist.simulate import libraries, nccl, topology_file
+from hpcdist.simulate.topology import PRESETS
+from hpcdist.sweep import logs
+from hpcdist.sweep.analysis import report
+from hpcdist.sweep.analysis.fit import fitted_topology
+from hpcdist.sweep.analysis.machine import Given
+from hpcdist.sweep.analysis.verdict import NORMAL, NOT_NORMAL, UNDECIDED, Analysis, judge
+from hpcdist.sweep.logs.sweeps import summarized
+from hpcdist.util import atomic_files
+from hpcdist.util.parameters import Finite, reported
+from hpcdist.util.text_files import printable
+
+FILE = click.Path(dir_okay=False, path_type=Path)
+COUNT = click.IntRange(1, libraries.MAX_RANKS)
+MOST_PANELS = 24
+
+
+@click.command()
+@click.argument("log", type=click.Path(exists=True, dir_okay=False, allow_dash=True, path_type=Path))
+@click.option("--topology", help=f"The machine: {', '.join(PRESETS)}, or a topology file.  [default: from the log]")
+@click.option("--nics", type=click.IntRange(1, 64), help="NICs per host, if they differ from the topology's.")
+@click.option(
+    "--nic-gbit", type=Finite(0.001, 1e5), help="Rate of one NIC in Gbit/s, if it differs from the topology's."
+)
+@click.option("-n", "--ranks", type=COUNT, help="Number of ranks, if the log does not say.")
+@click.option("--ranks-per-host", type=COUNT, help="Ranks per host, if the log does not say.")
+@click.option("--same-host", is_flag=True, help="The two ranks of a point-to-point test were on one host.")
+@click.option("--collective", type=click.Choice(nccl.COLLECTIVES), help="The collective, if the log does not say.")
+@click.option(
+    "--algorithm",
+    "algorithms",
+    type=click.Choice(nccl.ALGORITHMS, case_sensitive=False),
+    multiple=True,
+    help="An algorithm that NCCL_ALGO allowed in the run. Repeatable.",
+)
+@click.option(
+    "--protocol",
+    type=click.Choice([*nccl.PROTOCOLS], case_sensitive=False),
+    help="The protocol that NCCL_PROTO forced.",
+)
+@click.option("--table", type=click.IntRange(1), help="Analyze only this table of the log, counted from 1.")
+@click.option("--figure", type=FILE, help="Plot measured and expected bandwidth to this .png or .svg file.")
+@click.option("--write-topology", type=FILE, help="Write a topology file that is fitted to the log, for `simulate`.")
+@click.option(
+    "--json",
+    "out",
+    type=click.Path(dir_okay=False, allow_dash=True),
+    help="Write the results as JSON to this file. Give - to print the JSON to stdout instead of the report.",
+)
+@reported(ScheduleError)
+def analyze(
+    log: Path, table: int | None, figure: Path | None, write_topology: Path | None, out: str | None, **facts: Any
+) -> None:
+    """Judge whether LOG, the output of nccl-tests, OSU, IMB or `hpcdist sweep`, is normal for its machine.
+
+    Prints the measured and the expected time of each size, a verdict, and the likely cause of a low bandwidth. LOG may
+    be - for standard input. The exit code is 0 if the result is normal, 1 if it is not, and 2 if there is no verdict.
+
+        hpcdist analyze all_reduce.log --nics 8 --nic-gbit 400
+    """
+    given = Given(**{name: value for name, value in facts.items() if value})
+    if given.topology and given.topology not in PRESETS and not Path(given.topology).is_file():
+        raise ValueError(f"there is no topology {given.topology}; choose from {', '.join(PRESETS)}, or name a file")
+    try:
+        curves = summarized(logs.read(Path("/dev/stdin") if str(log) == "-" else log))
+        if table and table > len(curves):
+            raise ValueError(f"--table must be at most {len(curves)}, the number of tables in the log, got {table}")
+        found = [judge(curve, given) for curve in (curves[table - 1 : table] if table else curves)]
+        document = json.dumps([report.figures(each) for each in found], indent=1)
+        blocks = ("\n".join(map(printable, report.text(each))) for each in found)
+        click.echo(document if out == "-" else "\n\n".join(blocks))
+        if out and out != "-":
+            atomic_files.write_text(Path(out), document + "\n")
+        if figure:
+            if len(found) > MOST_PANELS:
+                raise ValueError(
+                    f"--figure draws at most {MOST_PANELS} tables, got {len(found)}; choose one with --table"
+                )
+            report.draw(found, figure)
+        if write_topology:
+            _write_topology(found, write_topology)
+    except BrokenPipeError:
+        raise
+    except OSError as error:
+        raise ValueError(error) from None  # the exit code 1 is reserved for the verdict
+    verdicts = {each.verdict for each in found}
+    sys.exit(1 if NOT_NORMAL in verdicts else 2 if UNDECIDED in verdicts or NORMAL not in verdicts else 0)
+
+
+def _write_topology(found: list[Analysis], path: Path) -> None:
+    """Fit a topology to the table with the most ranks and sizes, and write it to `path`."""
+    if not (judged := [(each, each.machine) for each in found if each.machine]):
+        raise ValueError("--write-topology needs a table whose machine is known")
+    best, machine = max(judged, key=lambda pair: (pair[1].ranks, len(pair[0].curve.points)))
+    comment = f"# Fitted by hpcdist analyze to {printable(best.curve.title)}. Raise hosts to simulate a larger job.\n"
+    atomic_files.write_text(path, comment + topology_file.to_toml(fitted_topology(best, machine)))
+    click.echo(f"wrote {printable(path)}", err=True)
