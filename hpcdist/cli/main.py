@@ -38,7 +38,7 @@ SUBCOMMANDS = {
     ),
     "controller": (
         "hpcdist.controller.command:controller",
-        "Drive several MPI jobs (islands) from one client program.",
+        "Share several MPI jobs (islands) among client programs.",
     ),
     "bench": ("hpcdist.bench.command:bench", "Benchmark hpcdist against other libraries and write reports."),
     "faults": (

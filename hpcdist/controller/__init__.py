@@ -1,12 +1,14 @@
-"""Single-controller runtime modelled on Pathways (experimental): one client runs sharded functions on many ranks.
+"""Single-controller runtime modelled on Pathways (experimental): clients run sharded functions on many ranks.
 
-Rank 0 is the controller and runs the user's client code. Every other rank is a host, and hosts are grouped into
-islands. The client allocates slices of virtual devices, places arrays on them, and dispatches programs asynchronously.
+The controller is rank 0 of its job. It runs the user's client code, or is a service for clients in other processes.
+Hosts are grouped into islands. A client allocates slices of virtual devices, places arrays on them, and dispatches
+programs asynchronously.
 
-- `client` is the user API, and `start` assigns the controller and host roles.
-- `trace` turns a Python function into a dataflow graph.
+- `api` and `client` are the user API, and `start` and `service` assign the controller and host roles.
+- `remote` is the client in another process, `sessions` serves it, and `channel` connects the two.
+- `trace` turns a Python function into a dataflow graph, `trace_cache` keys it, and `shipping` packs its functions.
 - `scheduler` orders the computations of all clients on each island (gang scheduling).
-- `dispatch` submits runs and waits for them, and `slot_queue` sends the run commands to the hosts.
+- `dispatch` submits runs and waits for them, `slot_queue` releases them, and `fan_out` relays commands within islands.
 - `host` and `host_program` execute the programs on a host.
 - `resources` maps devices to ranks, `members` handles host joins and failures, and `memory` does admission control.
 - `runs` holds the controller's bookkeeping records, and `messages` defines the control protocol.
@@ -18,15 +20,28 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from hpcdist.controller.batching import Batched
 from hpcdist.controller.collectives import allreduce
 from hpcdist.controller.pipelines import Pipeline, Stage
+from hpcdist.controller.remote import RemoteArray, RemoteClient, connect
 from hpcdist.controller.trace import sharded
 from hpcdist.util.lazy import lazy
 
 if TYPE_CHECKING:
-    from hpcdist.controller.batching import Batched
     from hpcdist.controller.client import Client, ShardedArray
     from hpcdist.controller.start import run
 
-__all__ = ["Batched", "Client", "Pipeline", "ShardedArray", "Stage", "allreduce", "run", "sharded"]
-__getattr__ = lazy(__name__, batching=["Batched"], client=["Client", "ShardedArray"], start=["run"])  # these init MPI
+__all__ = [
+    "Batched",
+    "Client",
+    "Pipeline",
+    "RemoteArray",
+    "RemoteClient",
+    "ShardedArray",
+    "Stage",
+    "allreduce",
+    "connect",
+    "run",
+    "sharded",
+]
+__getattr__ = lazy(__name__, client=["Client", "ShardedArray"], start=["run"])  # these init MPI

@@ -3,19 +3,31 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import islice
+from threading import Event
 from typing import Any
 
-from hpcdist.controller.attach import DRAIN, JOIN, LEAVE, STATUS
+from hpcdist.controller import channel
+from hpcdist.controller.attach import DRAIN, JOIN, LEAVE, STATUS, STOP
 from hpcdist.controller.dispatch import Dispatcher
+from hpcdist.controller.sessions import Sessions
 from hpcdist.errors import ArgumentError
 from hpcdist.util.listener import JsonRequest
 
+LISTED_RUNS = 20  # the oldest unfinished runs that a status reply describes
+
 
 class AdminServer:
-    """Handler for join, leave, status and drain requests. Listener threads call it while the client keeps running."""
+    """Handler for join, leave, status, drain and stop requests. Listener threads call it while the clients run.
 
-    def __init__(self, dispatcher: Dispatcher) -> None:
-        self._dispatcher = dispatcher
+    Args:
+        dispatcher: The controller's state.
+        sessions: The clients in other processes.
+        stop: The event that ends a service, or None if the controller ends with its client program.
+    """
+
+    def __init__(self, dispatcher: Dispatcher, sessions: Sessions | None = None, stop: Event | None = None) -> None:
+        self._dispatcher, self._sessions, self._stop = dispatcher, sessions, stop
         self._next = dispatcher.links.job.stop  # global rank of the next host that attaches
 
     def answer(self, question: JsonRequest) -> Any:
@@ -28,6 +40,7 @@ class AdminServer:
             LEAVE: lambda rank: self._drain(self._dispatcher.resources.island_of[rank]),
             STATUS: self._status,
             DRAIN: self._drain,
+            STOP: self._end,
         }
         return answers[question.pop("question")](**question)
 
@@ -45,29 +58,40 @@ class AdminServer:
             return str(error)
         return ""
 
+    def _end(self) -> str:
+        """End the service. Return "" on success, or an error message."""
+        if not self._stop:
+            return "this controller is not a service: it ends when its client program does."
+        self._stop.set()
+        return ""
+
     def _status(self) -> dict[str, Any]:
         """Return the data for `hpcdist controller status`: host groups, unfinished programs and failed ranks.
 
         The key "epoch" counts how often virtual devices have been remapped to other ranks.
         """
-        dispatcher = self._dispatcher
+        dispatcher, clients = self._dispatcher, self._sessions.status() if self._sessions else []
         with dispatcher.lock:
             dispatcher.listen()
             resources, orders, members = dispatcher.resources, dispatcher.orders, dispatcher.members
             return {
+                "protocol": channel.VERSION,
+                "clients": clients,
                 "epoch": resources.epoch,
                 "lost": sorted(members.lost),
                 "islands": [
                     {
                         **island._asdict(),
                         "hosts": sorted({members.contacts[rank].host for rank in island.ranks}),
+                        "device": resources.device_of[island.number],
                         "slots": orders.slots(island.number),
                     }
                     for island in resources.list_islands()
                 ],
+                "runs": len(dispatcher.open),
                 "programs": [
-                    {"run": run.number, "name": run.program.program.graph.name, "islands": [*run.program.ranks]}
-                    for run in dispatcher.open.values()
+                    {"run": run.number, "name": run.program.program.graph.name, "islands": [*run.program.gangs]}
+                    for run in islice(dispatcher.open.values(), LISTED_RUNS)
                     if run.program
                 ],
             }

@@ -1,7 +1,8 @@
 """The rendezvous file (`controller.json`) through which separate MPI jobs find a running controller.
 
 The file holds the controller's address, the shared secret for mutual authentication, and the client's command line.
-Attached hosts run the same command so that they can import the client's sharded functions. Only the owner may read it.
+Attached hosts run the same command so that they can import the client's sharded functions; a service has no such
+command. Only the owner may read the file.
 """
 
 from __future__ import annotations
@@ -21,7 +22,8 @@ from hpcdist.util.listener import LIMIT, Contact, ask
 
 # Environment variables with the path of the rendezvous file: the client writes the file, attaching hosts read it.
 OPENED, ATTACHED = "HPCDIST_CONTROLLER", "HPCDIST_ATTACH"
-JOIN, LEAVE, STATUS, DRAIN = "join", "leave", "status", "drain"  # request types
+DEVICE = "HPCDIST_ATTACH_DEVICE"  # environment variable with the value of `attach --device`
+JOIN, LEAVE, STATUS, DRAIN, CONNECT, STOP = "join", "leave", "status", "drain", "connect", "stop"  # request types
 OWN = 0o600  # file mode: owner only, because the file contains the secret
 PAUSE = 0.2  # seconds between attempts to reach the controller
 
@@ -33,7 +35,7 @@ class Address(NamedTuple):
         contact: Host name, addresses and port on which the controller listens.
         secret: Shared secret, hex-encoded.
         folder: Working directory of the client.
-        command: Arguments with which the client's Python interpreter was started.
+        command: Arguments with which the client's Python interpreter was started; empty for a service.
     """
 
     contact: Contact
@@ -47,9 +49,9 @@ class Address(NamedTuple):
 
 
 @contextmanager
-def announced(file: Path, contact: Contact, secret: bytes) -> Iterator[None]:
+def announced(file: Path, contact: Contact, secret: bytes, is_service: bool = False) -> Iterator[None]:
     """Publish the controller's address and secret in `file` during the `with` block, so that other jobs can join."""
-    address = Address(contact, secret.hex(), os.getcwd(), tuple(sys.orig_argv[1:]))
+    address = Address(contact, secret.hex(), os.getcwd(), () if is_service else tuple(sys.orig_argv[1:]))
     text = json.dumps(address._asdict()).encode()
     with (
         atomic_files.replacing(file) as draft,
@@ -93,7 +95,7 @@ def reach(file: Path, question: str, patience: float, **about: Any) -> tuple[Add
 
     Args:
         file: Path of the rendezvous file.
-        question: Request type: JOIN, LEAVE, STATUS or DRAIN.
+        question: Request type: JOIN, LEAVE, STATUS, DRAIN or STOP.
         patience: Seconds to keep retrying while the file is missing or the controller is unreachable.
         about: Parameters of the request. The key `limit` instead sets the reply timeout in seconds.
 
@@ -111,6 +113,6 @@ def reach(file: Path, question: str, patience: float, **about: Any) -> tuple[Add
         except OSError as error:
             if time.monotonic() > deadline:
                 raise LaunchError(
-                    f"cannot reach a controller through {file}: {error}. Check --file and that the client is running."
+                    f"cannot reach a controller through {file}: {error}. Check --file and that it is running."
                 ) from None
         time.sleep(PAUSE)

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.controller.client import Client, ShardedArray
+from hpcdist.controller.api import ArrayFuture, BaseClient
 from hpcdist.controller.trace import Placed, sharded
 from hpcdist.errors import ArgumentError
 
@@ -33,14 +33,16 @@ class Batched:
         ArgumentError: `most` is less than 1 or `window` is negative.
     """
 
-    def __init__(self, client: Client, function: Placed, weights: Any, most: int = 8, window: float = 0.002) -> None:
+    def __init__(
+        self, client: BaseClient, function: Placed, weights: Any, most: int = 8, window: float = 0.002
+    ) -> None:
         if most < 1 or not window >= 0:
             raise ArgumentError(f"Batched needs most >= 1 and window >= 0 s, got most={most} and window={window} s.")
         self._client, self._function, self._weights, self._most, self._window = client, function, weights, most, window
         self._full = Condition()
-        self._open: dict[Hashable, list[tuple[ShardedArray, Future[ShardedArray]]]] = {}  # keyed by input type
+        self._open: dict[Hashable, list[tuple[ArrayFuture, Future[ArrayFuture]]]] = {}  # keyed by input type
 
-    def __call__(self, x: ShardedArray) -> ShardedArray:
+    def __call__(self, x: ArrayFuture) -> ArrayFuture:
         """Apply the model to `x`, in one batch with any concurrent calls from other threads.
 
         Blocks until the input `x` has been computed and the batch has been submitted, but does not wait for the output.
@@ -55,7 +57,7 @@ class Batched:
             HostError: A function that `x` depends on failed. Other calls in the batch are not affected.
         """
         x.wait()
-        kind, result = (x.shape[1:], x.dtype, x.spec.replicated), Future[ShardedArray]()
+        kind, result = (x.shape[1:], x.dtype, x.spec.replicated), Future[ArrayFuture]()
         with self._full:
             batch = self._open.setdefault(kind, [])
             batch.append((x, result))
@@ -69,7 +71,7 @@ class Batched:
             self._start(batch)
         return result.result()
 
-    def _start(self, batch: list[tuple[ShardedArray, Future[ShardedArray]]]) -> None:
+    def _start(self, batch: list[tuple[ArrayFuture, Future[ArrayFuture]]]) -> None:
         batch.sort(key=lambda call: id(call[0].spec))  # reuse one traced program for any arrival order
         try:
             results = self._client.call(self.batch, (self._weights, [x for x, _ in batch]))

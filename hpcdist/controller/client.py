@@ -3,40 +3,36 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
-from functools import wraps
+from collections.abc import Sequence
 from itertools import count
-from typing import Any, TypeVar
 from weakref import ref
 
 import numpy as np
-from numpy.typing import ArrayLike, NDArray
+from numpy.typing import NDArray
 
 from hpcdist.compat.deprecation import Renamed
+from hpcdist.controller import shipping
+from hpcdist.controller.api import ArrayFuture, BaseClient
+from hpcdist.controller.call_sites import Line, stack
 from hpcdist.controller.dispatch import Dispatcher
 from hpcdist.controller.memory import Footprint, Reservation, bytes_of
 from hpcdist.controller.messages import FETCHED, MAX_RESULTS, RESULT_BITS, MessageKind
 from hpcdist.controller.resources import NOWHERE, Island, Slice
-from hpcdist.controller.runs import RegisteredProgram, Run, StoredArray, stack
-from hpcdist.controller.trace import Spec, is_array, leaves, mapped, spec_of, trace, with_rows
+from hpcdist.controller.runs import RegisteredProgram, Run, StoredArray
+from hpcdist.controller.trace import Program, Spec, spec_of, with_rows
 from hpcdist.errors import ArgumentError, HostError
-from hpcdist.graph.graph import Form
 from hpcdist.mpi.collective_errors import format_ranks
-from hpcdist.schedule.layout import Layout, Piece
+from hpcdist.schedule.layout import Piece
 from hpcdist.simulate.timeline import Event
+from hpcdist.transport.mailbox import problem_with
 
-T = TypeVar("T")
-FETCHES = count()
+FETCHES = count(step=1 << 24)  # mailbox IDs of fetched arrays; each host adds its rank
 
 
-class ShardedArray:
-    """Handle to an array that is stored on hosts, either sharded by rows or replicated.
+class ShardedArray(ArrayFuture):
+    """Handle to an array of a `Client`; see `ArrayFuture`."""
 
-    The handle is a future: a program returns it before the values are computed. Hosts keep the data until the last
-    reference to the handle is dropped or its client is closed. Create one with `Client.scatter` or `Client.replicate`,
-    or by calling a sharded function or a program.
-    """
-
+    client: Client
     reserved: Reservation | None = None  # set only if host memory is limited
 
     def __init__(self, client: Client, spec: Spec, held: StoredArray, sized: bool = True) -> None:
@@ -61,39 +57,6 @@ class ShardedArray:
                     self.reserved = ledger.reserve(bytes_of(self._spec.form))
         return self._spec
 
-    @property
-    def shape(self) -> tuple[int, ...]:
-        """The global shape of the array."""
-        return (self.spec.form.layout.length, *self.spec.form.row)
-
-    @property
-    def dtype(self) -> np.dtype:
-        """The element type of the array."""
-        return self.spec.form.dtype
-
-    def call(self, function: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
-        """Submit `function(*arguments)` to the hosts without waiting, through the client that owns this array."""
-        return self.client.call(function, arguments)
-
-    def get(self) -> NDArray:
-        """Wait until the array is computed and fetch it from the hosts.
-
-        Returns:
-            The whole array as a NumPy array.
-
-        Raises:
-            HostError: A function that the array depends on failed, or a shard was lost with its host.
-        """
-        return self.client.get(self)
-
-    def wait(self) -> None:
-        """Block until the array is computed, without fetching it.
-
-        Raises:
-            HostError: A function that the array depends on failed.
-        """
-        self.client.wait(self)
-
     def bring(self) -> None:
         """Move the array's shards to the ranks that now back its virtual devices.
 
@@ -104,16 +67,13 @@ class ShardedArray:
         """
         self.client.bring(self)
 
-    def __array__(self, dtype: Any = None, copy: bool | None = None) -> NDArray:
-        return np.asarray(self.get(), dtype)
-
     def __del__(self) -> None:
         self.client.dispatcher.members.arrays.pop(id(self), None)
         self.client.dispatcher.orders.unneeded.append(self.held)
 
 
-class Client:
-    """A user's connection to the controller, used to allocate devices, place arrays and run programs.
+class Client(BaseClient[ShardedArray]):
+    """A client in the controller's own process, used to allocate devices, place arrays and run programs.
 
     `controller.run` creates the first client, and `new_client` creates more for other threads. A client is a context
     manager that calls `close` on exit.
@@ -124,13 +84,13 @@ class Client:
     """
 
     def __init__(self, dispatcher: Dispatcher, weight: float = 1.0) -> None:
+        super().__init__()
         self.dispatcher = dispatcher
-        self._account = dispatcher.orders.scheduler.account(weight)
-        self._programs: dict[Any, RegisteredProgram] = {}
+        self.account = dispatcher.orders.scheduler.account(weight)
+        self._programs: set[Program] = set()
         self._footprints: dict[RegisteredProgram, Footprint] = {}  # memory that each further run must reserve
         self._reserved: list[Reservation] = []  # persistent buffers of this client's programs
         self._slices: list[Slice] = []
-        self._closed = False
 
     def new_client(self, weight: float = 1.0) -> Client:
         """Create another client on the same hosts, typically for use in another thread.
@@ -150,7 +110,7 @@ class Client:
     another = Renamed("new_client")
 
     def close(self) -> None:
-        """Wait for all submitted work to finish, then free this client's arrays, programs and virtual devices.
+        """Wait for this client's work to finish, then free its arrays, programs and virtual devices.
 
         The client's arrays become invalid even if references to them remain.
         """
@@ -158,22 +118,21 @@ class Client:
             self._closed = True
             known = [each() for each in [*self.dispatcher.members.arrays.values()]]
         arrays = [each for each in known if isinstance(each, ShardedArray) and each.client is self]
-        self.dispatcher.close({each.program for each in self._programs.values()}, arrays)
+        del known  # they would keep the arrays of other clients alive during the wait
+        self.dispatcher.close(self.account, self._programs, arrays)
         for each in arrays:
             each.reserved = None
-        self._reserved.clear()
+        for held in (self._reserved, self._programs, self._footprints, self._traces):
+            held.clear()
         for devices in [*self._slices]:
             self.release(devices)
 
-    def __enter__(self) -> Client:
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        self.close()
-
-    def _check_open(self) -> None:
-        if self._closed:
-            raise ArgumentError("the client is closed and its arrays were freed; call get() before closing it.")
+    def cancel(self) -> None:
+        """End this client's unfinished work without waiting, and refuse further work. Call `close` afterwards."""
+        with self.dispatcher.lock:
+            if not self.account.cancelled:
+                self._closed = True
+                self.dispatcher.cancel(self.account)
 
     def timeline(self) -> list[Event]:
         """Collect the recent function calls of all clients from all hosts (the last 1000 per program and host).
@@ -183,13 +142,6 @@ class Client:
                 `simulate.timeline.write_chrome_trace` or `simulate.draw_timeline.draw`.
         """
         return self.dispatcher.timeline()
-
-    def run(self, program: Callable[[Client], T]) -> T:
-        """Call the user's main function `program` with this client and return its result.
-
-        When a host fails to execute a function, the error shows the client's stack frames from this call downwards.
-        """
-        return program(self)
 
     # --- islands ---
 
@@ -215,7 +167,7 @@ class Client:
 
     # --- devices and arrays ---
 
-    def allocate(self, shape: int | Sequence[int], island: int | None = None) -> Slice:
+    def allocate(self, shape: int | Sequence[int], island: int | None = None, device: str | None = None) -> Slice:
         """Allocate a slice: a group of virtual devices on which arrays are placed and functions execute.
 
         Each device gets a different host. The least loaded hosts of one island (a group of hosts) are chosen.
@@ -223,6 +175,7 @@ class Client:
         Args:
             shape: Number of devices, or the shape of a device mesh with 1 to 3 axes.
             island: Number of the island to use. Default: the island whose hosts have the fewest devices.
+            device: Use only islands that keep arrays on this type of device, "cpu" or "cuda". Default: any.
 
         Returns:
             The new slice. Its hosts may also carry devices of other slices.
@@ -232,7 +185,7 @@ class Client:
         """
         with self.dispatcher.lock:
             self.dispatcher.listen()  # register newly attached hosts
-            self._slices.append(self.dispatcher.resources.allocate(shape, island))
+            self._slices.append(self.dispatcher.resources.allocate(shape, island, device))
             return self._slices[-1]
 
     def release(self, devices: Slice) -> None:
@@ -253,44 +206,14 @@ class Client:
         with self.dispatcher.lock:
             self.dispatcher.resources.release(devices)
 
-    def scatter(self, array: ArrayLike, devices: Slice) -> ShardedArray:
-        """Shard an array along its first axis, giving each device a contiguous block of rows.
-
-        Args:
-            array: Data to send. A scalar is treated as an array of one element.
-            devices: Slice that receives the shards.
-
-        Returns:
-            A handle to the sharded array.
-
-        Raises:
-            MemoryError: The array does not fit within the `memory` limit of `controller.run`.
-        """
-        whole = np.atleast_1d(array)
-        return self._put(whole, Layout.sharded(len(whole), devices.devices), replicated=False)
-
-    def replicate(self, array: ArrayLike, devices: Slice) -> ShardedArray:
-        """Copy an array to every device of a slice (a group of virtual devices returned by `allocate`).
-
-        Args:
-            array: Data to send. A scalar is treated as an array of one element.
-            devices: Slice that receives the copies.
-
-        Returns:
-            A handle to the replicated array.
-
-        Raises:
-            MemoryError: The array does not fit within the `memory` limit of `controller.run`.
-        """
-        whole = np.atleast_1d(array)
-        return self._put(whole, Layout.replicated(len(whole), devices.devices), replicated=True)
-
-    def _put(self, array: NDArray, layout: Layout, replicated: bool) -> ShardedArray:
-        spec = spec_of(Form(layout, array.shape[1:], array.dtype), replicated)
+    def put(self, array: NDArray, spec: Spec) -> ShardedArray:
+        """Send an array to the devices and in the layout that `spec` gives."""
+        _check_sendable(spec)
         if not self.dispatcher.ledger:
             with self.dispatcher.lock:
                 return self._send(array, spec)
-        with self.dispatcher.admitted(f"an array of shape {array.shape}", [bytes_of(spec.form)]) as reserved:
+        what = f"an array of shape {array.shape}"
+        with self.dispatcher.admitted(what, [bytes_of(spec.form)], self.account) as reserved:
             made = self._send(array, spec)
             made.reserved = reserved[0]
         return made
@@ -319,6 +242,9 @@ class Client:
         Return False while any of the devices has no rank to move to.
         """
         if id(array) not in self.dispatcher.members.arrays:  # its client was closed
+            return False
+        run = array.held.run
+        if run.program and not run.program.outdated and not run.gone:  # this takes no time per host
             return False
         wanted = self._target_ranks(array)
         return NOWHERE not in wanted and wanted != [*array.held.ranks]
@@ -390,13 +316,12 @@ class Client:
             HostError: A shard was lost with its host.
         """
         self._check_open()
-        layout = array.spec.form.layout
+        _check_sendable(array.spec)
+        layout, first = array.spec.form.layout, next(FETCHES)
         sources = dict(zip(layout.ranks, self._sources(array), strict=True))
-        pieces = {next(FETCHES): piece for piece in (layout.pieces[:1] if array.spec.replicated else layout.pieces)}
-        for number, piece in pieces.items():
-            content = FETCHED.pack(array.held.number, number)
-            self.dispatcher.links.send(sources[piece.rank], MessageKind.FETCH, content)
-        return pieces
+        pieces = {sources[piece.rank]: piece for piece in layout.pieces[: 1 if array.spec.replicated else None]}
+        self.dispatcher.fan_out.broadcast(pieces, MessageKind.FETCH, FETCHED.pack(array.held.number, first))
+        return {first + rank: piece for rank, piece in pieces.items()}
 
     def _sources(self, array: ShardedArray) -> list[int]:
         """Return, for each of the array's devices, a live rank that stores the device's shard.
@@ -415,75 +340,50 @@ class Client:
 
     # --- programs ---
 
-    def program(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        """Wrap a function so that all its calls to `@sharded` functions go to the hosts as one dataflow graph.
+    def _register(self, program: Program) -> RegisteredProgram:
+        return self.register(shipping.packed(program, same_script=True))
 
-        Use it as a decorator, `@client.program`. See `call` for the tracing rules.
+    def register(self, program: Program) -> RegisteredProgram:
+        """Send a program that `shipping.packed` has prepared to its hosts, which keep it until the client closes."""
+        registered = self.dispatcher.register(program)
+        self._programs.add(program)
+        return registered
 
-        Args:
-            function: Function that passes its array arguments through sharded functions and returns arrays.
+    def _submit(self, registered: RegisteredProgram, arrays: list[ShardedArray]) -> list[ShardedArray]:
+        return self.submit(registered, arrays, stack(until=BaseClient.run))
 
-        Returns:
-            A callable that takes positional arguments, submits a run and returns `ShardedArray` futures.
-        """
+    def submit(
+        self, registered: RegisteredProgram, arrays: list[ShardedArray], called: Sequence[Line]
+    ) -> list[ShardedArray]:
+        """Submit one run of a program and return its results. `called` is the call stack for error messages."""
+        self.dispatcher.prepare(self.account, arrays)
+        if self.dispatcher.ledger:
+            return self._admit(registered, arrays, called)
+        return self._start(registered, arrays, called)[1]
 
-        @wraps(function)
-        def call(*arguments: Any) -> Any:
-            return self.call(function, arguments)
-
-        return call
-
-    def call(self, function: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
-        """Trace a function into a dataflow graph and submit it to the hosts, without waiting for the results.
-
-        The function is traced once for each combination of array layouts, dtypes and non-array argument values. The
-        call blocks if the client has too many queued runs, if an argument is still being computed for another client or
-        must migrate, or if memory must be freed first.
-
-        Args:
-            function: Function that calls sharded functions, or a single sharded function bound to a slice.
-            arguments: `ShardedArray`s and hashable constants, optionally nested in tuples, lists and dicts.
-
-        Returns:
-            The function's return value, with a `ShardedArray` future in place of each array.
-
-        Raises:
-            ArgumentError: The function cannot be traced or pickled, or the client is closed.
-            HostError: A shard of an argument was lost with its host.
-            MemoryError: The run exceeds the `memory` limit of `controller.run`, and no run in flight can free any.
-        """
-        self._check_open()
-        key = function, _key(arguments)
-        if key not in self._programs:
-            specs = mapped(lambda each: each.spec if is_array(each) else each, arguments)
-            self._programs[key] = self.dispatcher.register(trace(function, specs))
-        registered = self._programs[key]
-        arrays = [each for each in leaves(arguments) if is_array(each)]
-        self.dispatcher.prepare(self._account, arrays)
-        results = iter(
-            self._admit(registered, arrays) if self.dispatcher.ledger else self._start(registered, arrays)[1]
-        )
-        return mapped(lambda _: next(results), registered.program.returned)
-
-    def _start(self, registered: RegisteredProgram, arrays: list[ShardedArray]) -> tuple[Run, list[ShardedArray]]:
+    def _start(
+        self, registered: RegisteredProgram, arrays: list[ShardedArray], called: Sequence[Line]
+    ) -> tuple[Run, list[ShardedArray]]:
         """Submit one execution of a traced program on `arrays`. Return its record and the futures of its results."""
-        program, called = registered.program, stack(until=Client.run)
+        program = registered.program
         with self.dispatcher.lock:
-            for each in arrays:
-                each.client._check_open()
-            run = self.dispatcher.submit(self._account, registered, arrays, called)
+            for client in (self, *(each.client for each in arrays)):
+                client._check_open()
+            run = self.dispatcher.submit(self.account, registered, arrays, called)
             return run, [
                 ShardedArray(self, spec, StoredArray(run, run.number << RESULT_BITS | place), program.sized)
                 for place, spec in enumerate(program.specs)
             ]
 
-    def _admit(self, registered: RegisteredProgram, arrays: list[ShardedArray]) -> list[ShardedArray]:
+    def _admit(
+        self, registered: RegisteredProgram, arrays: list[ShardedArray], called: Sequence[Line]
+    ) -> list[ShardedArray]:
         """Submit one execution of a traced program once the hosts have enough memory. Return its result futures."""
         program = registered.program
         footprint = self._footprints.get(registered) or Footprint.of(program.graph)
         wanted = [*footprint, *(bytes_of(spec.form) for spec in program.specs)]
-        with self.dispatcher.admitted(program.graph.name, wanted) as (lasting, *needed):
-            run, results = self._start(registered, arrays)
+        with self.dispatcher.admitted(program.graph.name, wanted, self.account) as (lasting, *needed):
+            run, results = self._start(registered, arrays, called)
             run.reserved = [needed.pop(0), *needed, *(each.reserved for each in arrays)]
             for each, reserved in zip(results, needed, strict=True):
                 each.reserved = reserved
@@ -493,15 +393,6 @@ class Client:
         return results
 
 
-def _key(value: Any) -> Any:
-    """Return the key under which the trace of a call with the arguments `value` is cached.
-
-    The key consists of the arguments' nesting, the layouts and dtypes of arrays, and the values of constants.
-    """
-    if isinstance(value, dict):
-        return dict, tuple((name, _key(each)) for name, each in value.items())
-    if isinstance(value, (tuple, list)):
-        return type(value), *map(_key, value)
-    if isinstance(value, np.ndarray):
-        raise ArgumentError("a NumPy array cannot be an argument; pass it to client.scatter or client.replicate first.")
-    return value.spec if is_array(value) else value
+def _check_sendable(spec: Spec) -> None:
+    if problem := problem_with(spec.form.dtype, 1 + len(spec.form.row)):
+        raise ArgumentError(f"{problem}.")

@@ -1,4 +1,4 @@
-"""The `hpcdist controller` subcommands: start a client, add or remove groups of hosts, and show the status."""
+"""The `hpcdist controller` subcommands: start and stop a controller, add or remove islands, and show the status."""
 
 from __future__ import annotations
 
@@ -10,9 +10,14 @@ from typing import Any
 
 import click
 
-from hpcdist.controller.attach import ATTACHED, DRAIN, OPENED, STATUS, reach
+from hpcdist.controller.attach import ATTACHED, DEVICE, DRAIN, OPENED, STATUS, STOP, reach
+from hpcdist.controller.scheduler import POLICIES
+from hpcdist.device.host import CPU
+from hpcdist.device.kinds import KINDS
 from hpcdist.errors import LaunchError
 from hpcdist.util.lazy_group import CONTEXT
+from hpcdist.util.parameters import reported
+from hpcdist.util.sizes import BYTES
 
 FILE = click.option(
     "--file",
@@ -21,26 +26,67 @@ FILE = click.option(
     show_default=True,
     help="File in which the controller publishes its address and secret. Must be on a file system shared by all jobs.",
 )
+DEVICE_OPTION = click.option(
+    "--device",
+    type=click.Choice([*KINDS]),
+    help="Where this job's hosts keep arrays and run functions; cuda gives each host one GPU.  [default: cpu]",
+)
 
 
 @click.group(context_settings=CONTEXT)
 def controller() -> None:
-    """Drive many ranks from one Python client, while MPI jobs join and leave as its hosts (experimental)."""
+    """Drive many ranks from Python clients, while MPI jobs join and leave as its hosts (experimental)."""
 
 
 @controller.command(context_settings={"allow_interspersed_args": False})
 @FILE
-@click.argument("command", nargs=-1, type=click.UNPROCESSED, required=True)
-def start(file: Path, command: tuple[str, ...]) -> None:
-    """Run COMMAND as the client that drives all ranks, and let other MPI jobs join it as hosts.
+@click.option(
+    "--policy",
+    type=click.Choice([*POLICIES]),
+    default="share",
+    show_default=True,
+    help="How the service divides each island among its clients.",
+)
+@click.option("--memory", type=BYTES, help="Limit for the arrays on each host, such as 8GiB.  [default: none]")
+@click.option(
+    "--ahead",
+    type=click.IntRange(1),
+    help="Most functions that an island is sent ahead of time.  [default: 1024 for fifo, otherwise 16]",
+)
+@click.option("--islands", type=click.IntRange(1), default=1, help="Split this job's own hosts into this many islands.")
+@DEVICE_OPTION
+@click.argument("command", nargs=-1, type=click.UNPROCESSED)
+@reported(LaunchError, OSError)
+def start(file: Path, command: tuple[str, ...], device: str | None, **settings: Any) -> None:
+    """Start a controller, which other MPI jobs can join as hosts.
 
-    COMMAND must be a Python program that calls `hpcdist.controller.run`:
+    Without COMMAND, it is a service for scripts and notebooks that call `hpcdist.controller.connect`:
+
+        hpcdist controller start &
+
+    COMMAND is a Python program that calls `hpcdist.controller.run`, and the controller ends with it:
 
         hpcdist controller start -- python one_client.py
 
-    Under mpirun or srun, rank 0 is the client and the other ranks of the job are hosts.
+    Under mpirun or srun, rank 0 is the controller and the other ranks of the job are hosts.
     """
+    if not command:
+        from hpcdist.controller.service import serve  # initializes MPI
+
+        serve(file.absolute(), device=device or CPU, **settings)
+        return
+    source = click.get_current_context().get_parameter_source
+    if given := [name for name in (*settings, "device") if source(name) is not click.core.ParameterSource.DEFAULT]:
+        raise ValueError(f"--{given[0]} applies only to a service; a COMMAND passes it to controller.run instead")
     _exec(command, {OPENED: str(file.absolute())})
+
+
+@controller.command()
+@FILE
+def stop(file: Path) -> None:
+    """End a service. Its clients are disconnected, their work is cancelled, and its islands exit."""
+    if why := _ask(file, STOP)[1]:
+        raise click.ClickException(why)
 
 
 @controller.command()
@@ -52,28 +98,37 @@ def start(file: Path, command: tuple[str, ...]) -> None:
     show_default=True,
     help="Seconds to wait for the controller to start.",
 )
-def attach(file: Path, wait: float) -> None:
-    """Add all ranks of this job to a running client as one island (a group of hosts scheduled together).
+@DEVICE_OPTION
+@reported(LaunchError, ConnectionResetError)
+def attach(file: Path, wait: float, device: str | None) -> None:
+    """Add all ranks of this job to a running controller as one island (a group of hosts scheduled together).
 
         hpcdist run -n 4 -- hpcdist controller attach
 
-    On a cluster, launch it with mpirun or srun. Each rank runs the client's script to load its sharded functions, and
-    serves until the client ends or the island is drained.
+    On a cluster, launch it with mpirun or srun. The ranks serve until the controller ends or the island is drained. If
+    the controller has a client program, each rank runs that script to load its sharded functions.
     """
     address, _ = _ask(file, STATUS, wait)
+    if not address.command:
+        from hpcdist.controller import service  # initializes MPI
+
+        service.attach(file.absolute(), device or CPU)
+        return
+    variables = {ATTACHED: str(file.absolute())} | ({DEVICE: device} if device else {})
     try:
         os.chdir(address.folder)
     except OSError as error:
         raise click.ClickException(f"cannot enter the client's working directory on this node: {error}") from None
-    _exec([sys.executable, *address.command], {ATTACHED: str(file.absolute())})
+    _exec([sys.executable, *address.command], variables)
 
 
 @controller.command()
 @FILE
 def status(file: Path) -> None:
-    """Show a running client's islands (groups of hosts), its unfinished programs and its failed ranks."""
+    """Show a running controller's islands (groups of hosts), clients, unfinished programs and failed ranks."""
     address, found = _ask(file, STATUS)
-    click.echo(f"python {' '.join(address.command)}, on {address.contact.host}")
+    what = f"python {' '.join(address.command)}" if address.command else "service"
+    click.echo(f"{what}, on {address.contact.host}")
     for line in _status_lines(found):
         click.echo(line)
 
@@ -111,10 +166,14 @@ def _status_lines(found: dict[str, Any]) -> list[str]:
     for island in found["islands"]:
         ranks, (passed, given) = len(island["ranks"]), island["slots"]
         hosts = f"{ranks} host{'s' * (ranks > 1)} on {', '.join(island['hosts'])}"
+        hosts += f" with {island['device']}" * (island["device"] != CPU)
         lines.append(f"island {island['number']}: {hosts}, devices: {island['devices']}, slots done: {passed}/{given}")
+    lines += [f"client {client['name']}: weight {client['weight']:g}" for client in found["clients"]]
     for program in found["programs"]:
         where = ", ".join(map(str, program["islands"]))
         lines.append(f"run {program['run']} of {program['name']} is in flight on islands {where}")
+    if more := found["runs"] - len(found["programs"]):
+        lines.append(f"{more} more runs are in flight")
     if found["lost"]:
         lines.append(f"lost ranks: {', '.join(map(str, found['lost']))}")
     return [*lines, f"placement epoch: {found['epoch']} (number of times slices were remapped)"]

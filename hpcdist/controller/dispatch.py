@@ -1,25 +1,29 @@
 """Dispatch of traced programs: send each to its hosts once, then start executions and track their completion.
 
-Starting a run (one execution of a program) takes one short message per host, regardless of the size of the program. The
-messages go to all hosts in parallel, and each host detects by itself when its inputs have arrived.
+Starting a run (one execution of a program) takes one short message per island, regardless of the size of the program
+and the number of hosts. Each host detects by itself when its inputs have arrived.
 """
 
 from __future__ import annotations
 
+import os
 import pickle
 import time
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections import deque
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from threading import RLock
 from typing import Any
 
 from numpy.typing import NDArray
 
+from hpcdist.controller.call_sites import Line
+from hpcdist.controller.fan_out import opened_notice
 from hpcdist.controller.members import Members
 from hpcdist.controller.memory import Bytes, Ledger, Reservation
-from hpcdist.controller.messages import MAX_RESULTS, PASSED, RESULT_BITS, SLOT, Links, MessageKind, words
-from hpcdist.controller.runs import ArrayHandle, Failure, Line, RegisteredProgram, Run, StoredArray
+from hpcdist.controller.messages import CONTROLLER, MAX_RESULTS, RESULT_BITS, SLOT, Links, MessageKind, words
+from hpcdist.controller.runs import ArrayHandle, Failure, RegisteredProgram, Run, StoredArray
 from hpcdist.controller.scheduler import Account
 from hpcdist.controller.slot_queue import SlotQueue
 from hpcdist.controller.trace import Program
@@ -33,6 +37,8 @@ from hpcdist.util.backoff import Backoff
 RUNS_PER_POLL = 16  # runs submitted between two polls for host messages
 MAX_POLL_INTERVAL = 5e-4  # maximum polling interval in seconds
 SHARED_POLL_INTERVAL = 2.5e-4  # average polling interval in seconds, over all threads, when several threads wait
+RELAXED_POLL_INTERVAL = 5e-3  # maximum polling interval in seconds while the hosts have long functions queued
+LONGEST_PAUSE = 0.02  # polling interval in seconds while no run is in flight, or if every message ends a pause
 MAX_QUEUED_RUNS = 256  # queued runs per client at which further submissions block
 
 
@@ -49,29 +55,30 @@ class Dispatcher:
         members: Host membership and failure recovery.
         ledger: Memory accounting, or None if there is no memory limit.
         causes: Root-cause failures, that is, failures not caused by an earlier one.
-        programs: All programs ever sent to hosts, indexed by program number.
+        programs: The programs of all open clients, by program number.
         open: Runs that have not settled, by run number, in submission order.
     """
 
     def __init__(self, links: Links, orders: SlotQueue, memory: int | None = None) -> None:
-        self.links, self.orders, self.resources = links, orders, orders.resources
+        self.links, self.orders, self.resources, self.fan_out = links, orders, orders.resources, orders.fan_out
         self.lock = RLock()
         self.causes: list[Failure] = []
-        self.programs: list[RegisteredProgram] = []
+        self.programs: dict[int, RegisteredProgram] = {}
         self.open: dict[int, Run] = {}
         self.members = Members(self)
         self.ledger = Ledger(self.resources, memory) if memory else None
-        self._runs = 0
-        self._waiters: list[None] = []  # one entry per waiting thread; `append` and `pop` need no lock
+        self._runs = self._programs = 0
+        self._open_of: dict[Account, deque[Run]] = {}  # each client's runs, from its oldest that has not settled
+        self._waiters: set[int] = set()  # for each waiting thread, the event descriptor that wakes it
         self._calls: dict[int, list[tuple[str, int, int, float, float]]] = {}  # by rank, for the timeline
 
     # --- client requests ---
 
     def register(self, program: Program) -> RegisteredProgram:
-        """Send a traced program to the hosts that will execute it, and return the controller's record of it.
+        """Send a packed program to the hosts that will execute it, and return the controller's record of it.
 
         Raises:
-            ArgumentError: The program has too many results, cannot be pickled, or uses a device that has no host.
+            ArgumentError: The program has too many results, or uses a device that has no host.
         """
         graph, where = program.graph, self.resources
         if len(program.results) > MAX_RESULTS:
@@ -80,23 +87,22 @@ class Dispatcher:
             )
         functions = [node for node in graph.nodes if isinstance(node, Compute)]
         with self.lock:
-            ranks = sorted({*where.ranks_of(graph.devices)})
+            placement = dict(zip(graph.devices, where.ranks_of(graph.devices), strict=True))
+            gangs = {gang.island: gang for gang in self.fan_out.gangs(placement.values())}
             there = {node.number: where.islands_with(node.devices) for node in functions}
-            islands = sorted({where.island_of[rank] for rank in ranks})
-            made = RegisteredProgram(
-                len(self.programs),
+            holders = [[placement[device] for device in spec.form.layout.ranks] for spec in program.specs]
+            made = self.programs[self._programs] = RegisteredProgram(
+                self._programs,
                 program,
-                {island: [rank for rank in ranks if where.island_of[rank] == island] for island in islands},
-                {island: [number for number in there if island in there[number]] for island in islands},
-                [[where.rank_of[device] for device in spec.form.layout.ranks] for spec in program.specs],
+                gangs,
+                {island: [number for number in there if island in there[number]] for island in gangs},
+                holders,
+                [gangs[where.island_of[ranks[0]]] for ranks in holders],
             )
-            try:
-                content = pickle.dumps((made.number, program, where.rank_of, self.members.contacts_of(ranks)))
-            except (pickle.PicklingError, AttributeError, TypeError) as error:
-                raise ArgumentError(f"{graph.name} cannot be pickled for sending to the hosts: {error}") from error
-            self.programs.append(made)
-            for rank in ranks:
-                self.links.send(rank, MessageKind.PROGRAM, content)
+            self._programs += 1
+            content = pickle.dumps((made.number, program, placement, self.members.contacts_of(placement.values())))
+            for gang in gangs.values():
+                self.fan_out.send(gang, MessageKind.PROGRAM, content)
         return made
 
     def current(self, program: RegisteredProgram) -> RegisteredProgram:
@@ -120,21 +126,35 @@ class Dispatcher:
         self.members.bring(arguments)
 
     @contextmanager
-    def admitted(self, what: str, wanted: Sequence[Bytes]) -> Iterator[list[Reservation]]:
+    def admitted(
+        self, what: str, wanted: Sequence[Bytes], account: Account | None = None
+    ) -> Iterator[list[Reservation]]:
         """Reserve host memory for all requests in `wanted` at once, and yield the reservations with the lock held.
 
-        Blocks while memory is short and unfinished program executions may still free some. An execution reserves its
-        memory before it is scheduled, so it never waits for memory while other executions wait for it.
+        Requests for the same hosts are admitted in their order of arrival. One blocks while memory is short and
+        unfinished program executions on its hosts may still free some. An execution reserves its memory before it is
+        scheduled, so it never waits for memory while other executions wait for it.
 
         Raises:
-            MemoryError: Memory is short and nothing is executing. The message names the request as `what`.
+            MemoryError: Memory is short and nothing is executing there. The message names the request as `what`.
         """
         ledger = self.ledger
         assert ledger
-        with self.when(lambda: not (self.open and ledger.lack(wanted))):
+
+        def is_decided() -> bool:
+            if account and account.cancelled:
+                return True
+            return ledger.is_next(request) and not (ledger.lack(wanted) and self._executes_on(request.ranks))
+
+        with ledger.queued(wanted) as request, self.when(is_decided):
             if lack := ledger.lack(wanted):
                 raise MemoryError(f"{what} needs {lack}: delete arrays, close clients, or use more devices.")
+            self._wake_waiters()  # the next request may fit too
             yield [*map(ledger.reserve, wanted)]
+
+    def _executes_on(self, ranks: frozenset[int]) -> bool:
+        gangs = (gang for run in self.open.values() if run.program for gang in run.program.gangs.values())
+        return any(not gang.members.isdisjoint(ranks) for gang in gangs)
 
     def submit(
         self, account: Account, program: RegisteredProgram, arguments: Sequence[ArrayHandle], call: Sequence[Line]
@@ -151,6 +171,7 @@ class Dispatcher:
             needs = [each.held.run for each in arguments if each.held.run.cause or not each.held.run.settled]
             run = self._new(self.current(program), account, arguments, call, needs)
             self.open[run.number] = run
+            self._open_of.setdefault(account, deque()).append(run)
             self.orders.line_up(run)
             self.orders.give()
         return run
@@ -164,8 +185,8 @@ class Dispatcher:
         with self.lock:
             self.orders.drop()
             held = self.hold([*parts])
+            self.fan_out.broadcast(parts, MessageKind.EXPECT, words([held.number]))
             for rank, part in parts.items():
-                self.links.send(rank, MessageKind.EXPECT, words([held.number]))
                 self.links.post(part, rank, held.number)
         return held
 
@@ -180,25 +201,62 @@ class Dispatcher:
 
         The dispatcher's lock is released between polls, so that other client threads can proceed.
         """
-        patience = Backoff(longest=MAX_POLL_INTERVAL)
-        self._waiters.append(None)
+        patience, alarm = Backoff(longest=MAX_POLL_INTERVAL), os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._waiters.add(alarm)
         try:
             with watchdog.waiting(self.orders.describe):
                 while True:
                     with self.lock:
-                        heard = self.listen()
-                        self.members.begin_again()
-                        self.orders.give()
+                        heard = self.poll()
                         if test():
                             return
-                    if len(self._waiters) > 1:  # every thread polls on behalf of all, so each can poll less often
-                        time.sleep(SHARED_POLL_INTERVAL * len(self._waiters))
+                        slack = self.slack()
+                        with suppress(BlockingIOError):
+                            os.eventfd_read(alarm)
+                    if self.links.wakes and self.links.others:
+                        self.links.others.pause(LONGEST_PAUSE, alarm)
+                    elif len(self._waiters) > 1:  # every thread polls on behalf of all, so each can poll less often
+                        time.sleep(max(SHARED_POLL_INTERVAL, slack) * len(self._waiters))
+                    elif slack:
+                        self.links.pause(slack)
                     elif heard:
                         patience.renew()
                     else:
                         patience.rest()
         finally:
-            self._waiters.pop()
+            with self.lock:
+                self._waiters.remove(alarm)
+            os.close(alarm)
+
+    def _wake_waiters(self) -> None:
+        """Make the waiting threads test their conditions again. The caller holds the lock."""
+        for alarm in [*self._waiters] if self.links.wakes else ():
+            os.eventfd_write(alarm, 1)
+
+    @property
+    def has_waiters(self) -> bool:
+        """Whether a thread is in `wait`, and so polls for everyone."""
+        return bool(self._waiters)
+
+    def poll(self) -> bool:
+        """Process host messages and dispatch queued work, with the lock held. Return whether a message had come."""
+        heard = self.listen()
+        self.members.begin_again()
+        self.orders.give()
+        return heard
+
+    def slack(self) -> float:
+        """Return the seconds for which polling can pause without leaving a host idle, or 0 if it must be frequent.
+
+        Frequent polling takes several percent of a core, which the controller often shares with a host.
+        """
+        shortest = 0.0
+        for runs in self._open_of.values():
+            if len(runs) < 2 or not (program := runs[0].program):  # the client may be waiting to submit its next run
+                return 0.0
+            seconds = min(each[0] for each in program.seconds.values())
+            shortest = min(shortest or seconds, seconds)
+        return min(RELAXED_POLL_INTERVAL, shortest / 4) if shortest > 8 * MAX_POLL_INTERVAL else 0.0
 
     @contextmanager
     def when(self, test: Callable[[], object]) -> Iterator[None]:
@@ -213,19 +271,51 @@ class Dispatcher:
                     return
             self.wait(test)
 
-    def close(self, programs: Container[Program], arrays: Iterable[ArrayHandle]) -> None:
-        """Wait for all submitted work to finish, then tell the hosts to free the given programs and arrays."""
+    def cancel(self, account: Account) -> None:
+        """End a client's work as soon as possible, without waiting for that.
+
+        Runs that no host knows of are withdrawn. In the others, the hosts skip the functions but complete the
+        transfers, so that no message stays in flight.
+        """
         with self.lock:
-            runs = [*self.open.values()]
-        self.wait(lambda: all(map(self.is_settled, runs)))
+            account.cancelled = True
+            self._wake_waiters()
+            for run in self.orders.withdraw_unstarted(account):
+                run.abandon(CONTROLLER, "its client has disconnected")
+            for each in {run.program for run in self._open_of.get(account, ()) if run.program and not run.settled}:
+                if not each.given_up:
+                    self.fan_out.broadcast(each.ranks, MessageKind.SKIP, SLOT.pack(each.number))
+
+    def close(self, account: Account, programs: Container[Program], arrays: Sequence[ArrayHandle]) -> None:
+        """Wait for a client's runs and all that use its arrays, then tell the hosts to free its programs and arrays."""
+        own = {*map(id, arrays)}
         with self.lock:
-            for each in self.programs:
-                if each.program in programs and not each.given_up:
+            runs = [each.held.run for each in arrays]
+            runs += [run for run in self.open.values() if run.account is account or own & {*map(id, run.arguments)}]
+
+        def are_settled() -> bool:
+            while runs and self.is_settled(runs[-1]):
+                runs.pop()
+            return not runs
+
+        self.wait(are_settled)
+        with self.lock:
+            for each in [each for each in self.programs.values() if each.program in programs]:
+                del self.programs[each.number]
+                if not each.given_up:
                     self.members.give_up(each)
             for array in arrays:
                 self.members.arrays.pop(id(array), None)
                 self.orders.unneeded.append(array.held)
             self.orders.drop()
+            self.orders.close(account)
+
+    def take_failures(self, account: Account) -> list[Failure]:
+        """Remove and return the root-cause failures of a client's runs."""
+        with self.lock:
+            own = [each for each in self.causes if each.run.account is account]
+            self.causes = [each for each in self.causes if each.run.account is not account]
+        return own
 
     def is_settled(self, run: Run) -> bool:
         """Return whether a program execution and all executions that produce its inputs have finished.
@@ -256,8 +346,7 @@ class Dispatcher:
         with self.lock:
             self._calls.clear()
             hosts = {*self.members.hosts}
-            for rank in hosts:
-                self.links.send(rank, MessageKind.CALLS)
+            self.fan_out.broadcast(hosts, MessageKind.CALLS)
         with self.when(lambda: self._calls.keys() >= hosts & self.members.hosts):
             calls = [(rank, *call) for rank, found in self._calls.items() for call in found]
         first = min((began for *_, began, _ in calls), default=0.0)
@@ -281,7 +370,7 @@ class Dispatcher:
             rank, kind, content = found
             heard = True
             if kind == MessageKind.DONE:
-                self.orders.passed[rank], self.orders.over[rank] = PASSED.unpack(content)
+                self.fan_out.record(rank, content)
             elif kind == MessageKind.LOST:
                 self.members.lose(rank)
             elif kind == MessageKind.END:
@@ -290,17 +379,26 @@ class Dispatcher:
                 self.members.came.add((rank, SLOT.unpack(content)[0]))
             elif kind == MessageKind.HERE:
                 self.members.welcome(rank, *pickle.loads(content))
+            elif kind in (MessageKind.FAILED, MessageKind.ROWS, MessageKind.TOOK):
+                rank, _, content = opened_notice(content)
+                self._note(rank, kind, pickle.loads(content))
             else:
                 self._note(rank, kind, pickle.loads(content))
-        while self.open and self.is_settled(next(iter(self.open.values()))):
-            pass
+        for account, runs in [*self._open_of.items()]:
+            while runs and self.is_settled(runs[0]):
+                runs.popleft()
+            if not runs:
+                del self._open_of[account]
+        if heard:
+            self._wake_waiters()
         return heard
 
     def _note(self, rank: int, kind: int, content: Any) -> None:
         if kind == MessageKind.CALLS:
             self._calls[rank] = content
         elif kind == MessageKind.TOOK:
-            self.programs[content[0]].seconds = content[1]
+            if program := self.programs.get(content[0]):
+                program.took(self.resources.island_of[rank], rank, content[1])
         elif run := self.open.get(content[0]):  # otherwise the run was restarted and finished without this host
             if kind == MessageKind.ROWS:
                 run.rows[rank] = content[1]

@@ -6,39 +6,53 @@ its own functions still wait to be scheduled.
 
 from __future__ import annotations
 
+import gc
+import os
 import pickle
 import time
 from collections import deque
 from collections.abc import Callable, Hashable
-from typing import Any
+from contextlib import suppress
 
 from mpi4py import MPI
+from numpy.typing import NDArray
 
+from hpcdist.controller.fan_out import Branch, Relay
 from hpcdist.controller.host_program import HostProgram, HostRun, Shard, Turn
 from hpcdist.controller.messages import (
     CONTROLLER,
     FETCHED,
     HEAD,
-    PASSED,
     RESULT_BITS,
     SLOT,
     Links,
     MessageKind,
     numbers,
 )
+from hpcdist.device.accelerator import Accelerator, trim
+from hpcdist.device.transfers import on_host
 from hpcdist.mpi.failures import is_failure
+from hpcdist.util.allocator import return_freed_memory
 from hpcdist.util.backoff import Backoff
 from hpcdist.util.watchdog import WATCHDOG
 
 QUIET = 5e-4  # seconds for which a working host neither reports progress nor polls for control messages
 BUSY = 2e-2  # replaces QUIET while more than half of the turns queued at the last poll remain
+IDLE, IDLE_POLL_INTERVAL = 0.5, 5e-3  # seconds without work after which a host polls only at this interval
 
 
 class Host:
-    """Event loop and state of a host, a rank that executes commands from the controller."""
+    """Event loop and state of a host, a rank that executes commands from the controller.
 
-    def __init__(self, links: Links) -> None:
-        self.links = links
+    Args:
+        links: Connections to the controller and to other hosts.
+        accelerator: The GPU in whose memory the host keeps arrays, or None for host memory.
+    """
+
+    def __init__(self, links: Links, accelerator: Accelerator | None = None) -> None:
+        self.links, self._accelerator, self._relay = links, accelerator, Relay(links)
+        self._has_own_core = links.local_hosts <= (os.cpu_count() or 1)
+        self._branch: Branch  # the gang of the command that is being handled
         self.shards: dict[int, Shard] = {}
         self.order: deque[Turn] = deque()
         self._programs: dict[int, HostProgram] = {}  # by program number
@@ -47,8 +61,8 @@ class Host:
         self._carried: set[int] = set()  # IDs of the expected arrays that are migrating from another host
         self._wanted: list[tuple[Shard, int, int]] = []  # shards to send: (shard, mailbox ID, destination rank)
         self._slot = 0  # slot after the last one granted to this host
-        self._reported = 0, 0  # last progress reported to the controller
-        self._over = False
+        self._reported = 0, 0  # this host's progress at its last report
+        self._over = self._has_garbage = False
         self._handlers: dict[int, Callable[[bytes], None]] = {
             MessageKind.RUN: self._run,
             MessageKind.PROGRAM: self._register,
@@ -57,6 +71,7 @@ class Host:
             MessageKind.CARRY: self._carry,
             MessageKind.DROP: lambda content: self._drop([*numbers(content)]),
             MessageKind.GIVE_UP: self._give_up,
+            MessageKind.SKIP: self._skip,
             MessageKind.CALLS: self._report_calls,
             MessageKind.END: self._end,
         }
@@ -65,20 +80,39 @@ class Host:
     def serve(self) -> None:
         """Execute the controller's commands until it orders a shutdown and all pending work is complete."""
         patience, looked, backlog = Backoff(longest=QUIET), 0.0, 0
+        worked = time.perf_counter()
         while self._busy or self._wanted or not self._over:
             if moved := self._advance():
                 patience.renew()
                 if time.perf_counter() - looked < (BUSY if 2 * len(self.order) > backlog else QUIET):
                     continue  # poll rarely: a poll can cost a time slice when ranks share cores
+            elif self._has_own_core and any(part.expects_peers for part in self._busy):
+                os.sched_yield()  # a large message advances only while both ends poll
+                continue
             self._report_progress()
-            if self._listen():
+            if self._listen() or moved:
                 patience.renew()
-            elif not moved:
+                worked, self._has_garbage = time.perf_counter(), True
+            elif self._busy or self._wanted or self._expected or time.perf_counter() - worked < IDLE:
+                self.links.mail.release_sent()
                 patience.rest()
+            else:
+                self._tidy()
+                self.links.pause(IDLE_POLL_INTERVAL)
             looked, backlog = time.perf_counter(), len(self.order)
         for part in self._programs.values():
-            part.bound.free()
+            part.free()
         self.links.send(CONTROLLER, MessageKind.END)
+
+    def _tidy(self) -> None:
+        """Return freed memory to the system, once per idle period."""
+        self.links.mail.release_sent()
+        if self._has_garbage:
+            self._has_garbage = False
+            gc.collect()  # a client's functions and their global variables refer to each other
+            return_freed_memory()
+            if self._accelerator:
+                trim(self._accelerator)
 
     def _listen(self) -> bool:
         """Handle all pending control messages, and return whether there were any."""
@@ -88,8 +122,11 @@ class Host:
             if kind == MessageKind.LOST:
                 self._on_rank_lost(rank)
             else:
-                self._handlers[kind](content)
+                self._relay.receive(rank, kind, content)
             heard = True
+        for branch, command in self._relay.commands():
+            self._branch = branch
+            self._handlers[command.kind](command.content)
         return heard
 
     def _on_rank_lost(self, rank: int) -> None:
@@ -118,9 +155,8 @@ class Host:
         """Tell the controller how far this host has advanced through its scheduled computations, if that changed."""
         passed = self.order[0].slot if self.order else self._slot
         over = min([passed, *(part.ends[0] for part in self._busy if part.ends)])
-        if (passed, over) != self._reported:
-            self._reported = passed, over
-            self.links.send(CONTROLLER, MessageKind.DONE, PASSED.pack(passed, over))
+        self._reported = passed, over
+        self._relay.report(passed, over)
 
     # --- messages ---
 
@@ -128,10 +164,10 @@ class Host:
         number, program, placement, contacts = pickle.loads(content)
         if self.links.others:
             self.links.others.meet(contacts)
-        self._programs[number] = HostProgram(number, program, placement, self.links.transport, self.order, self._report)
-
-    def _report(self, kind: MessageKind, content: Any) -> None:
-        self.links.send(CONTROLLER, kind, pickle.dumps(content))
+        transport, notify = self.links.transport, self._branch.notify
+        self._programs[number] = HostProgram(
+            number, program, placement, transport, self.order, notify, self._accelerator
+        )
 
     def _run(self, content: bytes) -> None:
         number, stop, run, slot = HEAD.unpack_from(content)
@@ -149,6 +185,7 @@ class Host:
             arrays = arrays[len(program.inputs) :]
         part.allow(stop, self._slot)
         self._slot = slot
+        self._relay.grant(self._branch, slot)
         self._drop(arrays)
 
     def _give_up(self, content: bytes) -> None:
@@ -161,7 +198,10 @@ class Host:
         left = [turn for turn in self.order if turn.part is not part]
         self.order.clear()
         self.order.extend(left)
-        part.bound.free()
+        part.free()
+
+    def _skip(self, content: bytes) -> None:
+        self._programs[SLOT.unpack(content)[0]].skips = True
 
     def _report_calls(self, _: bytes) -> None:
         zero = time.time() - time.perf_counter()
@@ -172,7 +212,7 @@ class Host:
                 (f"{graph.nodes[node].name} of {graph.name}", run, node, zero + began, zero + ended)
                 for run, node, began, ended in part.calls
             ]
-        self._report(MessageKind.CALLS, found)
+        self.links.send(CONTROLLER, MessageKind.CALLS, pickle.dumps(found))
 
     def _end(self, _: bytes) -> None:
         self._over = True
@@ -188,7 +228,7 @@ class Host:
     def _fetch(self, content: bytes) -> None:
         number, name = FETCHED.unpack(content)
         if number in self.shards:  # missing if the run that would produce it was discarded
-            self._wanted.append((self.shards[number], name, CONTROLLER))
+            self._wanted.append((self.shards[number], name + self.links.rank, CONTROLLER))
 
     def _carry(self, content: bytes) -> None:
         """Handle the controller's command to move an array shard between two hosts, as its sender or its receiver."""
@@ -205,17 +245,23 @@ class Host:
     def _receive_arrays(self) -> None:
         self.links.mail.poll()
         for number in [number for number in self._expected if self.links.mail.has(number)]:
-            array = self.links.mail.take(number)
-            array.flags.writeable = False
-            self._expected.pop(number).array = array
+            self._expected.pop(number).array = self._stored(self.links.mail.take(number))
             if number in self._carried:
                 self._carried.remove(number)
                 self.links.send(CONTROLLER, MessageKind.CAME, SLOT.pack(number))
 
+    def _stored(self, array: NDArray) -> NDArray:
+        """Return an array that has arrived as this host stores it."""
+        array.flags.writeable = False
+        if self._accelerator:
+            with suppress(MemoryError):  # each function that needs it tries again, and reports the error
+                return self._accelerator.put(array)
+        return array
+
     def _send_requested(self) -> None:
         for shard, name, rank in self._wanted:
             if shard.array is not None:
-                self.links.post(shard.array, rank, name)
+                self.links.post(on_host(shard.array), rank, name)
         self._wanted = [each for each in self._wanted if each[0].array is None]
 
     # --- for the watchdog ---

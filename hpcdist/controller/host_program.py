@@ -9,11 +9,12 @@ from __future__ import annotations
 import traceback
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from copy import copy
 from dataclasses import replace
 from functools import partial
-from math import inf
 from pathlib import Path
+from statistics import median_low
 from time import perf_counter
 from typing import Any, NamedTuple
 
@@ -21,14 +22,21 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.compat.deprecation import Renamed
+from hpcdist.controller import shipping
 from hpcdist.controller.messages import MessageKind
+from hpcdist.controller.runs import SHORTEST
 from hpcdist.controller.trace import Kernel, Program
+from hpcdist.device import Accelerator, accelerator_of
+from hpcdist.device.transfers import like, on_host
 from hpcdist.executor.bound_graph import BoundGraph
-from hpcdist.graph.graph import Compute, Move
+from hpcdist.graph.graph import Compute, Graph, Move
 from hpcdist.graph.lower import lower
 from hpcdist.transport.keyed import KeyedTransport
 
 KEPT = 1000  # number of recent function calls that each program keeps for timelines
+TIMED_RUNS = 15  # recent runs whose median time is the estimate; a median ignores a slow first call and interruptions
+LONGEST_SPIN = 0.02  # seconds
+NOTICEABLE = 0.02  # relative change of the estimate that is reported
 
 
 class Shard:
@@ -63,13 +71,15 @@ class HostProgram:
 
     Args:
         number: Program number assigned by the controller.
-        program: The whole traced program, for all hosts.
+        program: The whole packed program, for all hosts.
         placement: Rank of each virtual device.
         transport: This rank's transport for array transfers.
         order: The host's queue of turns, shared by all its programs. Only the program at the head may execute.
         tell: Callback that sends a message to the controller.
+        accelerator: The GPU that holds the arrays, or None for host memory.
 
     Attributes:
+        skips: Whether the functions are no longer called, because the client has gone.
         holds: Names of the buffers of which this host stores a shard.
         functions: Graph nodes of this host's functions, in call order.
         called: Number of function calls made so far, over all runs.
@@ -83,13 +93,16 @@ class HostProgram:
         self,
         number: int,
         program: Program,
-        placement: Sequence[int],
+        placement: Mapping[int, int],
         transport: KeyedTransport,
         order: deque[Turn],
         tell: Callable[[MessageKind, tuple[Any, ...]], None],
+        accelerator: Accelerator | None = None,
     ) -> None:
         self.number, self.program, graph = number, program, program.graph
-        lowered = lower(graph, transport.rank, placement)
+        self._accelerator, self.skips = accelerator, False
+        self._moves = {buffer.name for node in graph.nodes if isinstance(node, Move) for buffer in node.reads}
+        lowered = lower(_only_transfer_buffers(graph), transport.rank, placement)
         self.functions = [op.node for op in lowered.operations if op.task]
         self.holds = {name for name, _ in lowered.arrays}
         self.called = self.allowed = self._before = 0
@@ -99,9 +112,22 @@ class HostProgram:
         self.ends: deque[int] = deque()
         self._order, self._report = order, tell
         self._seconds = 0.0  # total function time of the current run
-        self._least = inf  # total function time of a run, as last reported to the controller
+        self._recent: deque[float] = deque(maxlen=TIMED_RUNS)  # the same for recent runs
+        self._estimate = 0.0  # their median, as last reported to the controller
         self._made: dict[str, NDArray] = {}  # the current run's arguments and function results
-        self._moves = {buffer.name for node in graph.nodes if isinstance(node, Move) for buffer in node.reads}
+        own = {device for device in graph.devices if placement[device] == transport.rank}
+        self._shapes = {
+            name: _Shape((buffer.form.layout.rows(device), *buffer.form.row), buffer.form.dtype)
+            for name, buffer in graph.buffers.items()
+            for device in own.intersection(buffer.form.layout.ranks)
+        }
+        self._transferred = _transferred(graph)
+        self._kernels: dict[int, Kernel] = {}
+        self._problem = ""  # why no function can be called
+        try:
+            self._kernels = shipping.unpacked(program)
+        except (Exception, SystemExit) as error:
+            self._problem = f"{_format_error(error)}The function could not be loaded on this host."
         calls = {
             node.number: node for node in graph.nodes if isinstance(node, Compute) and node.number in self.functions
         }
@@ -113,8 +139,23 @@ class HostProgram:
             replace(op, task=op.task._replace(function=partial(self._call, calls[op.node]))) if op.task else op
             for op in lowered.operations
         )
-        self.bound = BoundGraph(replace(lowered, operations=operations), transport, tag=number + 1, turn=self._has_turn)
+        bind = partial(
+            BoundGraph, replace(lowered, operations=operations), transport, tag=number + 1, turn=self._has_turn
+        )
+        try:
+            self.bound = bind(accelerator=accelerator)
+        except MemoryError as error:
+            if not accelerator:
+                raise
+            # The other hosts still need this one's part in the transfers.
+            self.bound, self._problem = bind(), f"{_format_error(error)}The program's buffers do not fit on the GPU."
         self._memory = {name: array for (name, _), array in self.bound.arrays.items()}
+
+    def free(self) -> None:
+        """Release the program's buffers, messages and functions."""
+        self.bound.free()
+        self._memory, self._made, self._kernels = {}, {}, {}
+        self.runs.clear()
 
     # --- commands from the controller ---
 
@@ -161,7 +202,7 @@ class HostProgram:
             assert shard.array is not None
             self._made[name] = shard.array
             if name in self._moves:
-                np.copyto(self._memory[name], shard.array)
+                self._memory[name][...] = like(self._memory[name], shard.array)
         self.bound.start()
 
     def _end(self) -> None:
@@ -169,12 +210,40 @@ class HostProgram:
             self.ends.popleft()
         for name, shard in self.runs.popleft().results:
             made = self._made.get(name)
-            shard.array = self._memory[name].copy() if made is None else made
+            shard.array = self._copy_of(name) if made is None else made
         self._made.clear()
-        if self.functions and self._seconds < self._least / 2:  # track the minimum: other load only adds time
-            self._least = self._seconds
-            self._report(MessageKind.TOOK, (self.number, self._least / len(self.functions)))
-        self._seconds = 0.0
+        if self.functions:
+            self._estimate_time()
+
+    def _copy_of(self, name: str) -> NDArray:
+        """Return a result that no function of this host has produced: a received one, or zeros after a failure."""
+        if name not in self._transferred:
+            return np.zeros(*self._shapes[name])
+        try:
+            return _read_only(self._memory[name].copy())
+        except MemoryError:  # on the GPU; each function that needs the array tries again, and reports the error
+            return _read_only(on_host(self._memory[name]))
+
+    def _estimate_time(self) -> None:
+        """Report the typical time per function, by which clients are charged, whenever it has changed noticeably."""
+        self._recent.append(self._seconds / len(self.functions))
+        self._seconds, runs = 0.0, self.called // len(self.functions)
+        if (runs < 4 or runs % TIMED_RUNS == 0) and not self.skips:
+            estimate = max(SHORTEST, median_low(self._recent))
+            if abs(estimate - self._estimate) > NOTICEABLE * estimate:
+                self._estimate = estimate
+                self._report(MessageKind.TOOK, (self.number, estimate))
+
+    @property
+    def expects_peers(self) -> bool:
+        """Whether the run is in a transfer that its peers will probably join at any moment.
+
+        They compute the same function as this host did last, so they are late by less than its duration.
+        """
+        if not self.calls or not self.bound.running or self.calls[-1][0] != self.runs[0].number:
+            return False
+        *_, began, ended = self.calls[-1]
+        return perf_counter() - ended < min(LONGEST_SPIN, ended - began)
 
     def _has_turn(self) -> bool:
         return bool(self._order) and self._order[0].part is self
@@ -185,22 +254,14 @@ class HostProgram:
         If the function raises, the exception is reported to the controller. Execution then continues with stale
         buffers, so that other hosts do not hang waiting for this one's data.
         """
-        made, kernel, began = self._made, node.function, perf_counter()
-        assert isinstance(kernel, Kernel)
-        reads = [made.get(buffer.name, array) for buffer, array in zip(node.reads, memory, strict=False)]
-        fills = memory[len(reads) :]
-        try:
-            for buffer, result, fill in zip(node.fills, kernel.results(reads, fills), fills, strict=True):
-                if buffer.name in self._moves:
-                    fill[...] = result
-                # Copy views: they can keep a much larger array alive or alias a receive buffer.
-                is_view = result.base is not None and all(result is not made.get(read.name) for read in node.reads)
-                made[buffer.name] = result.copy() if is_view else result
-                made[buffer.name].setflags(write=False)
-            if not self.program.sized:
-                self._report(MessageKind.ROWS, (self.runs[0].number, [len(made[buffer.name]) for buffer in node.fills]))
-        except Exception as error:
-            self._report(MessageKind.FAILED, (self.runs[0].number, node.number, _format_error(error)))
+        made, began = self._made, perf_counter()
+        if self._problem:
+            self._report(MessageKind.FAILED, (self.runs[0].number, node.number, self._problem))
+        elif not self.skips:
+            try:
+                self._compute(node, memory)
+            except (Exception, SystemExit) as error:  # one client's function must not end the host
+                self._report(MessageKind.FAILED, (self.runs[0].number, node.number, _format_error(error)))
         for name in self._last_used[node.number]:
             made.pop(name, None)
         self.calls.append((self.runs[0].number, node.number, began, perf_counter()))
@@ -209,8 +270,63 @@ class HostProgram:
         if self.called == self._order[0].until:
             self._order.popleft()
 
+    def _compute(self, node: Compute, memory: Sequence[NDArray]) -> None:
+        made, shapes, device = self._made, self._shapes, self._accelerator
+        reads = [
+            made[name] if name in made else array if name in self._transferred else np.zeros(*shapes[name])
+            for (name, *_), array in zip(node.reads, memory, strict=False)
+        ]
+        if device:
+            reads = [each if accelerator_of(each) else device.put(each) for each in reads]
+        results = self._kernels[node.number].results(reads, [shapes[buffer.name] for buffer in node.fills])
+        for buffer, result, fill in zip(node.fills, results, memory[len(reads) :], strict=True):
+            kept = like(fill, result)  # in the memory of this host's device
+            if buffer.name in self._moves:
+                fill[...] = kept
+            # Copy what can keep a much larger array alive, or is a receive buffer that the next run overwrites.
+            is_view = kept.base is not None and all(kept is not made.get(read.name) for read in node.reads)
+            made[buffer.name] = _read_only(kept.copy() if is_view else kept)
+        if device:
+            device.current().record().wait()  # so that the time and any error of its kernels are this function's
+        if not self.program.sized:
+            self._report(MessageKind.ROWS, (self.runs[0].number, [len(made[buffer.name]) for buffer in node.fills]))
 
-def _format_error(error: Exception) -> str:
+
+class _Shape(NamedTuple):
+    shape: tuple[int, ...]
+    dtype: np.dtype
+
+
+def _read_only(array: NDArray) -> NDArray:
+    if isinstance(array, np.ndarray):  # CuPy has no such flag
+        array.setflags(write=False)
+    return array
+
+
+def _transferred(graph: Graph) -> set[str]:
+    """Return the names of the buffers that are sent or received."""
+    return {buffer.name for node in graph.nodes if isinstance(node, Move) for buffer in (*node.reads, *node.fills)}
+
+
+def _only_transfer_buffers(graph: Graph) -> Graph:
+    """Return a copy of `graph` in which the buffers that are passed by reference take no memory."""
+    small, transferred = copy(graph), _transferred(graph)
+    small.buffers = {
+        name: buffer if name in transferred else buffer._replace(form=buffer.form._replace(row=(0,)))
+        for name, buffer in graph.buffers.items()
+    }
+    small.replace_nodes(
+        replace(
+            node,
+            reads=tuple(small.buffers[each.name] for each in node.reads),
+            fills=tuple(small.buffers[each.name] for each in node.fills),
+        )
+        for node in graph.nodes
+    )
+    return small
+
+
+def _format_error(error: BaseException) -> str:
     """Format an exception with its traceback, omitting the leading frames inside the controller package."""
     trace = error.__traceback__
     while trace and trace.tb_next and Path(trace.tb_frame.f_code.co_filename).parent == Path(__file__).parent:

@@ -14,7 +14,7 @@ from weakref import ref
 
 from hpcdist.controller.messages import SLOT, Links, MessageKind
 from hpcdist.controller.resources import Resources
-from hpcdist.controller.runs import NO_NODE, ArrayHandle, Failure, RegisteredProgram, Run, StoredArray
+from hpcdist.controller.runs import ArrayHandle, RegisteredProgram, Run, StoredArray
 from hpcdist.controller.slot_queue import SlotQueue
 from hpcdist.errors import ArgumentError, HostError
 from hpcdist.util.listener import Contact
@@ -27,7 +27,7 @@ class DispatcherProtocol(Protocol):
     orders: SlotQueue
     resources: Resources
     lock: Any  # guards the other attributes
-    programs: list[RegisteredProgram]
+    programs: dict[int, RegisteredProgram]
     open: dict[int, Run]
 
     def wait(self, test: Callable[[], object]) -> None:
@@ -59,7 +59,8 @@ class Members:
 
     def __init__(self, dispatcher: DispatcherProtocol) -> None:
         self._dispatcher, self._resources, self._links = dispatcher, dispatcher.resources, dispatcher.links
-        self.hosts = {rank for ranks in self._resources.islands for rank in ranks}
+        self._fan_out = dispatcher.orders.fan_out
+        self.hosts = self._fan_out.hosts
         self.lost: set[int] = set()
         self.arrays: dict[int, ref[ArrayHandle]] = {}
         self.contacts: dict[int, Contact] = {}
@@ -71,7 +72,7 @@ class Members:
 
     # --- attaching ---
 
-    def welcome(self, rank: int, job: range, contact: Contact, may_lose: bool) -> None:
+    def welcome(self, rank: int, job: range, contact: Contact, may_lose: bool, device: str) -> None:
         """Register one rank of an MPI job that joins the controller as hosts.
 
         Once all ranks of the job have registered, they become a new island (a group of hosts scheduled together).
@@ -79,10 +80,12 @@ class Members:
         self.hosts.add(rank)
         self.contacts[rank] = contact
         self._tied[rank] = range(rank, rank + 1) if may_lose else job
+        if may_lose:
+            self._fan_out.survivors.add(rank)
         here = self._attaching.setdefault(job, set())
         here.add(rank)
         if len(here) == len(job):
-            self._resources.add([each for each in job if each in self.hosts])
+            self._resources.add([each for each in job if each in self.hosts], device)
 
     def contacts_of(self, ranks: Iterable[int]) -> dict[int, Contact]:
         """Return the TCP addresses of the given ranks. Empty if the controller does not accept other MPI jobs."""
@@ -96,7 +99,7 @@ class Members:
         with dispatcher.lock:
             leaving = self._check_drainable(island)
             moved = self._resources.remove(leaving)
-            old = {each for each in dispatcher.programs if moved.intersection(each.program.graph.devices)}
+            old = {each for each in dispatcher.programs.values() if moved.intersection(each.program.graph.devices)}
             for program in old:
                 program.outdated = True
         dispatcher.wait(lambda: all(dispatcher.is_settled(run) for run in self._runs_of(old)))
@@ -115,12 +118,13 @@ class Members:
         if not 0 <= island < len(islands) or not islands[island]:
             there = [number for number, ranks in enumerate(islands) if ranks]
             raise ArgumentError(f"cannot drain island {island}: the active islands are {there}.")
-        most = max((len(ranks) for number, ranks in enumerate(islands) if number != island), default=0)
+        alike = self._resources.islands_of(self._resources.device_of[island])
+        most = max((len(islands[number]) for number in alike if number != island), default=0)
         longest = max((len(each.devices) for each in self._resources.slices_on(islands[island])), default=0)
         if longest > most:
             raise ArgumentError(
                 f"cannot drain island {island}: it has a slice of {longest} devices, but the largest other island has "
-                f"{most} hosts. Attach a large enough island first."
+                f"{most} hosts. Attach a large enough island with the same type of device first."
             )
         return {*islands[island]}
 
@@ -130,8 +134,7 @@ class Members:
     def let_go(self, hosts: set[int]) -> None:
         """Tell the given hosts to shut down, and wait for each one's final message so that none is left unread."""
         with self._dispatcher.lock:
-            for rank in hosts & self.hosts:
-                self._links.send(rank, MessageKind.END)
+            self._fan_out.broadcast(hosts, MessageKind.END)
         self._dispatcher.wait(lambda: hosts.isdisjoint(self.hosts))
 
     # --- failure recovery ---
@@ -141,16 +144,19 @@ class Members:
 
         The hosts discard the affected programs. Executions that depend on an interrupted execution are restarted too.
         """
+        if rank not in self.hosts:
+            return  # it had already shut down, or was lost with its job
         gone = self.hosts.intersection(self._tied.get(rank, (rank,)))
-        if not gone:
-            return  # the host had already shut down
         self.hosts -= gone
         self.lost |= gone
         if self._links.others:
             for each in gone.difference(self._links.job):
                 self._links.others.drop(each)
         moved = self._resources.remove(gone)
-        programs = {each for each in self._dispatcher.programs if not each.given_up and _needs(each, moved, gone)}
+        self._dispatcher.orders.forget_gangs(gone)
+        programs = {
+            each for each in self._dispatcher.programs.values() if not each.given_up and _needs(each, moved, gone)
+        }
         again: dict[int, Run] = {}
         known = -1
         while known < len(programs) + len(again):
@@ -169,8 +175,7 @@ class Members:
     def give_up(self, program: RegisteredProgram) -> None:
         """Tell the hosts to discard a program and its unfinished executions."""
         program.outdated = program.given_up = True
-        for there in self.hosts & {each for ranks in program.ranks.values() for each in ranks}:
-            self._links.send(there, MessageKind.GIVE_UP, SLOT.pack(program.number))
+        self._fan_out.broadcast(program.ranks, MessageKind.GIVE_UP, SLOT.pack(program.number))
 
     def begin_again(self) -> None:
         """Restart the program executions that a host failure interrupted, in submission order.
@@ -187,8 +192,7 @@ class Members:
                 self.bring(run.arguments)
                 run.program = self._dispatcher.current(run.program)
             except (HostError, ArgumentError) as error:
-                run.failures = [Failure(run, NO_NODE, max(self.lost), str(error))]
-                run.ends = dict.fromkeys(run.program.ranks, 0)
+                run.abandon(max(self.lost), str(error))
             if len(self.lost) == lost:  # otherwise another host failed meanwhile, so retry this run
                 del self._to_restart[run.number]
                 if not run.failures:
@@ -225,8 +229,7 @@ class Members:
         made = self._dispatcher.hold(targets)
         for source, target in zip(sources, targets, strict=True):
             content = pickle.dumps((held.number, made.number, source, target, self.contacts_of((source, target))))
-            for rank in {source, target}:
-                self._links.send(rank, MessageKind.CARRY, content)
+            self._fan_out.broadcast((source, target), MessageKind.CARRY, content)
         return made
 
     def has_come(self, held: StoredArray, sources: Sequence[int]) -> bool:
@@ -252,4 +255,4 @@ class Members:
 def _needs(program: RegisteredProgram, moved: set[int], gone: set[int]) -> bool:
     """Return whether a program uses any of the failed ranks `gone` or any of the remapped devices `moved`."""
     has_moved = not program.outdated and not moved.isdisjoint(program.program.graph.devices)
-    return has_moved or any(not gone.isdisjoint(ranks) for ranks in program.ranks.values())
+    return has_moved or not gone.isdisjoint(program.ranks)

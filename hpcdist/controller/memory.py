@@ -7,7 +7,8 @@ array, a program or an unfinished execution refers to it. Memory that user funct
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import NamedTuple
 
 from hpcdist.controller.resources import NOWHERE, Resources
@@ -61,6 +62,13 @@ class Reservation:
         self._freed.append(self._nbytes)
 
 
+class Request(NamedTuple):
+    """A request for memory that waits to be admitted, and the ranks that it needs memory on."""
+
+    wanted: Sequence[Bytes]
+    ranks: frozenset[int]
+
+
 class Ledger:
     """Record of the memory reserved on all hosts, each of which has a limit of `capacity` bytes."""
 
@@ -68,6 +76,26 @@ class Ledger:
         self._resources, self._capacity = resources, capacity
         self._reserved: Bytes = Counter()
         self._freed: deque[Bytes] = deque()
+        self._queue: dict[int, Request] = {}  # by `id`, in order of arrival
+
+    @contextmanager
+    def queued(self, wanted: Sequence[Bytes]) -> Iterator[Request]:
+        """Keep a request for memory in the queue during the `with` block."""
+        request = Request(wanted, frozenset(+self._by_rank(wanted)))
+        self._queue[id(request)] = request
+        try:
+            yield request
+        finally:
+            del self._queue[id(request)]
+
+    def is_next(self, request: Request) -> bool:
+        """Return whether no earlier request waits for memory on the same hosts.
+
+        Without this order, small requests could take each byte as it is freed, and a large one would never fit.
+        """
+        return (
+            next(each for each in [*self._queue.values()] if each is request or each.ranks & request.ranks) is request
+        )
 
     def reserve(self, nbytes: Bytes) -> Reservation:
         """Record a reservation of host memory, in bytes per virtual device. Call `lack` first to check that it fits."""

@@ -1,11 +1,13 @@
 """The control protocol between the controller and its hosts.
 
-Control messages are short and are delivered in order between any two ranks. Array data is sent separately. An array ID
-combines the number of the program execution that produces the array with the array's index among the results.
+Control messages are short and are delivered in order between any two ranks. `fan_out` wraps the commands to hosts, and
+the notices FAILED, ROWS and TOOK. Array data is sent separately. An array ID combines the number of the program
+execution that produces the array with the array's index among the results.
 """
 
 from __future__ import annotations
 
+import time
 from array import array
 from collections import deque
 from collections.abc import Iterable, Iterator
@@ -32,23 +34,24 @@ MAX_RESULTS = (1 << RESULT_BITS) - 1
 class MessageKind(IntEnum):
     """Type of a control message, used as its tag. The comment on each member describes the payload."""
 
-    PROGRAM = 1  # register a program; pickled: program number, program, rank of each device, host contacts
+    PROGRAM = 1  # register a program; pickled: program number, packed program, rank of each device, host contacts
     RUN = 2  # let a run execute up to a node; HEAD, then encoded IDs of arguments and of arrays to free
     EXPECT = 3  # arrays will arrive in the mailbox; encoded IDs
-    FETCH = 4  # send an array to the controller; FETCHED (array ID, mailbox ID)
+    FETCH = 4  # send an array to the controller; FETCHED (array ID, mailbox ID to which each host adds its rank)
     DROP = 5  # free arrays; encoded IDs
     END = 6  # last message in either direction; no payload
     GIVE_UP = 7  # discard a program after a host failure or when its client closes; SLOT (program number)
-    DONE = 8  # a host's progress report; PASSED
+    DONE = 8  # a progress report; PASSED, then the name of the gang
     FAILED = 9  # a function raised; pickled: run, node, traceback text
     ROWS = 10  # data-dependent result sizes; pickled: run, this host's row count for each result
     TOOK = 11  # timing estimate; pickled: program number, mean seconds per function on this host
     CALLS = 12  # timeline request or reply; the reply is a pickled list of (name, run, node, Unix start and end time)
     LOST = 13  # generated locally when a rank has failed; never sent
-    HERE = 14  # a host attaches; pickled: its job's ranks, its contact, whether its job tolerates rank failures
+    HERE = 14  # a host attaches; pickled: its job's ranks, its contact, whether it survives failures, its device
     MAIL = 15  # array data sent between jobs
     CARRY = 16  # migrate a shard; pickled: old ID, new ID, source rank, target rank, their contacts
     CAME = 17  # a migrated shard has arrived; SLOT (array ID)
+    SKIP = 18  # call no more functions of a program, because its client has gone; SLOT (program number)
 
 
 # RUN header: program number, first node that may not execute yet, run number, slot after the last one granted.
@@ -98,20 +101,24 @@ class Links:
         rank: Global rank of this process, unique across all jobs.
         job: Global ranks of this job.
         may_lose: Whether the surviving ranks can continue after a host fails.
+        local_hosts: Number of this job's hosts on this node.
+        wakes: Whether every message ends a `pause`, because all come from other jobs.
     """
 
     def __init__(self, comm: MPI.Intracomm, others: TcpTransport | None = None, first: int = 0) -> None:
         self.rank, self.job, self.others = first + comm.rank, range(first, first + comm.size), others
         self._comm, self._status = comm.Dup(), MPI.Status()
         self._sent: deque[tuple[MPI.Request, bytes]] = deque()
-        self._source = CONTROLLER if comm.rank else MPI.ANY_SOURCE
         self._known: frozenset[int] = frozenset()  # ranks of this job known to have failed
         self._lost: list[int] = []  # failed ranks that `receive` has not reported yet
         self._closed = False
         self.survives = survives()
+        self._source = CONTROLLER if self.rank and self.survives else MPI.ANY_SOURCE  # hosts relay, unless they may die
+        self.wakes = others is not None and comm.size == 1
         self.may_lose = self.survives or others is not None
         self.mail = Mailbox(comm.Dup())
         own = transport_of(self._comm)
+        self.local_hosts = own.node.size - (first == 0 and own.topology[own.rank] == own.topology[CONTROLLER])
         self.transport: KeyedTransport = JointTransport(own, others, first) if others else own  # for graphs
 
     def send(self, rank: int, kind: int, content: bytes = b"") -> None:
@@ -146,7 +153,11 @@ class Links:
         """
         if self.others and (found := self._from_others(self.others)):
             return found
-        return None if self.job.start or self._closed else self._from_own()
+        return None if (self.job.start and self.survives) or self._closed else self._from_own()
+
+    def pause(self, seconds: float) -> None:
+        """Sleep for up to `seconds`. A message from another job ends the sleep early; one from this job does not."""
+        (self.others.pause if self.others else time.sleep)(seconds)
 
     def _from_others(self, others: TcpTransport) -> tuple[int, int, bytes] | None:
         others.poll()
@@ -170,7 +181,7 @@ class Links:
                 raise
             self._lost += self._newly_lost()
             return None
-        return status.source, status.tag, bytes(content)
+        return self.job.start + status.source, status.tag, bytes(content)
 
     def _newly_lost(self) -> list[int]:
         known, self._known = self._known, acknowledge_failures(self._comm)

@@ -12,6 +12,7 @@ from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from hpcdist.device.host import CPU
 from hpcdist.errors import ArgumentError
 
 AXES = 3  # maximum number of axes of a slice
@@ -62,24 +63,27 @@ class Resources:
 
     Args:
         islands: Ranks of each initial island.
+        device: The type of device in whose memory their hosts keep arrays, "cpu" or "cuda".
 
     Attributes:
         islands: Live ranks of each island. An island without ranks stays in the list, so that numbers are stable.
+        device_of: The type of device of each island.
         island_of: Island number of every rank that has ever joined.
         rank_of: Rank of each virtual device, or NOWHERE if the device currently has no host.
         load: Number of devices on each rank.
         epoch: Number of times that slices have been remapped.
     """
 
-    def __init__(self, islands: Sequence[Sequence[int]]) -> None:
+    def __init__(self, islands: Sequence[Sequence[int]], device: str = CPU) -> None:
         self.islands = [tuple(ranks) for ranks in islands]
         self.island_of = {rank: number for number, ranks in enumerate(self.islands) for rank in ranks}
+        self.device_of = [device] * len(self.islands)
         self.rank_of: list[int] = []
         self.epoch = 0
-        self._slices: list[Slice] = []
+        self._slices: dict[Slice, str] = {}  # with the type of device that each is on
         self.load = Counter(dict.fromkeys(self.island_of, 0))  # devices on each rank
 
-    def allocate(self, shape: int | Sequence[int], island: int | None = None) -> Slice:
+    def allocate(self, shape: int | Sequence[int], island: int | None = None, device: str | None = None) -> Slice:
         """Allocate a slice (a group of virtual devices) on the least loaded ranks of one island (a group of hosts).
 
         If the request cannot be met in full, nothing is allocated.
@@ -87,6 +91,7 @@ class Resources:
         Args:
             shape: Number of devices, or the shape of a device mesh with 1 to 3 axes.
             island: Number of the island to use. Default: the least loaded island that is large enough.
+            device: Use only islands with this type of device.
 
         Raises:
             ArgumentError: `shape` or `island` is invalid, or no eligible island has enough ranks.
@@ -97,9 +102,19 @@ class Resources:
         if island is not None and not 0 <= island < len(self.islands):
             raise ArgumentError(f"island must be between 0 and {len(self.islands) - 1}, got {island}.")
         first, count = len(self.rank_of), math.prod(axes)
-        self.rank_of += self._take(count, range(len(self.islands)) if island is None else [island])
-        self._slices.append(Slice(axes, tuple(range(first, first + count))))
-        return self._slices[-1]
+        eligible = [each for each in self.islands_of(device) if island in (None, each)]
+        if device and not any(self.islands[each] for each in eligible):
+            raise ArgumentError(
+                f"no eligible island has the device {device!r}; add one with `hpcdist controller attach --device`"
+            )
+        self.rank_of += self._take(count, eligible)
+        made = Slice(axes, tuple(range(first, first + count)))
+        self._slices[made] = self.device_of[self.island_of[self.rank_of[first]]]
+        return made
+
+    def islands_of(self, device: str | None) -> list[int]:
+        """Return the numbers of the islands with the given type of device, or of all islands."""
+        return [number for number, each in enumerate(self.device_of) if device in (None, each)]
 
     def _take(self, count: int, islands: Iterable[int]) -> list[int]:
         """Assign `count` new virtual devices to the least loaded ranks within one of the host groups `islands`.
@@ -123,15 +138,16 @@ class Resources:
 
     def release(self, devices: Slice) -> None:
         """Release a group of virtual devices returned by `allocate`, so that its ranks count as less loaded."""
-        self._slices.remove(devices)
+        del self._slices[devices]
         self.load.subtract(self.rank_of[device] for device in devices.devices)
 
-    def add(self, ranks: Iterable[int]) -> set[int]:
+    def add(self, ranks: Iterable[int], device: str = CPU) -> set[int]:
         """Add `ranks` as a new island (a group of hosts), and try to place the virtual devices that have no host.
 
         Return those devices, whether or not they could be placed.
         """
         self.islands.append(tuple(ranks))
+        self.device_of.append(device)
         self.island_of |= dict.fromkeys(self.islands[-1], len(self.islands) - 1)
         return self._move([each for each in self._slices if self.rank_of[each.devices[0]] == NOWHERE])
 
@@ -151,13 +167,13 @@ class Resources:
     def _move(self, slices: Iterable[Slice]) -> set[int]:
         """Remap each slice (group of virtual devices) to new ranks, and return the devices of all these slices.
 
-        A slice is left without ranks if no group of hosts is large enough for it.
+        A slice is left without ranks if no island with its type of device is large enough for it.
         """
         moved: set[int] = set()
         for each in slices:
             self.load.subtract(self.rank_of[device] for device in each.devices)
             try:
-                ranks = self._take(len(each.devices), range(len(self.islands)))
+                ranks = self._take(len(each.devices), self.islands_of(self._slices[each]))
             except ArgumentError:
                 ranks = [NOWHERE] * len(each.devices)
             self.rank_of[each.devices[0] : each.devices[-1] + 1] = ranks

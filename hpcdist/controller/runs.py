@@ -2,24 +2,20 @@
 
 from __future__ import annotations
 
-import linecache
-import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
-from types import CodeType, FrameType
 from typing import NamedTuple, Protocol
 
+from hpcdist.controller.call_sites import Line, formatted
+from hpcdist.controller.fan_out import Gang
 from hpcdist.controller.memory import Reservation
 from hpcdist.controller.messages import MAX_RESULTS
 from hpcdist.controller.scheduler import Account
 from hpcdist.controller.trace import Program
 from hpcdist.errors import HostError
 
-LINES = 8  # maximum number of client stack frames kept for error messages
-NO_NODE = -1  # node of a failure caused by a host loss instead of a function
-OURS = str(Path(__file__).parent)
-Line = tuple[CodeType, int]  # a stack frame: code object and line number
+NO_NODE = -1  # node of a failure caused by a host loss or a cancellation instead of a function
+SHORTEST = 2**-13  # minimum seconds charged per function; a power of two, so that sums are exact and ties stay ties
 
 
 @dataclass(eq=False)
@@ -29,24 +25,39 @@ class RegisteredProgram:
     Attributes:
         number: ID by which the hosts know the program.
         program: The traced program.
-        ranks: For each island, the ranks that take part in the program.
+        gangs: For each island, the hosts that take part in the program.
         nodes: For each island, the graph nodes of the functions that execute there.
         holders: For each result, the ranks that store a shard.
-        seconds: Estimated time per function in seconds; 0 until a host reports it.
+        holder_gangs: For each result, the gang that those ranks are in.
         outdated: Whether the devices were remapped, so that new runs need a new registration.
         given_up: Whether the hosts have discarded the program, because a host failed or the client closed.
         next: The registration that replaces this one after remapping.
+        seconds: For each island, the estimated seconds of each function there. Queued runs share these lists.
     """
 
     number: int
     program: Program
-    ranks: Mapping[int, Sequence[int]]
+    gangs: Mapping[int, Gang]
     nodes: Mapping[int, Sequence[int]]
     holders: Sequence[Sequence[int]]
-    seconds: float = 0.0
+    holder_gangs: Sequence[Gang]
     outdated: bool = False
     given_up: bool = False
     next: RegisteredProgram | None = None
+
+    def __post_init__(self) -> None:
+        self.seconds = {island: [SHORTEST] * max(1, len(nodes)) for island, nodes in self.nodes.items()}
+        self._took: dict[int, dict[int, float]] = {island: {} for island in self.nodes}
+
+    @property
+    def ranks(self) -> set[int]:
+        """All ranks that take part in the program."""
+        return {rank for gang in self.gangs.values() for rank in gang.ranks}
+
+    def took(self, island: int, rank: int, seconds: float) -> None:
+        """Record a host's mean time per function. The slowest host of an island determines its estimate."""
+        self._took[island][rank] = seconds
+        self.seconds[island][:] = [max(SHORTEST, *self._took[island].values())] * len(self.seconds[island])
 
 
 @dataclass(eq=False)
@@ -76,13 +87,8 @@ class Failure:
             what = f"{graph.name} was in flight when rank {self.rank} was lost, and could not be restarted."
         else:
             what = f"{graph.nodes[self.node].name} of {graph.name} failed on rank {self.rank}."
-        above = [
-            f'  File "{code.co_filename}", line {line}, in {code.co_name}\n'
-            f"    {linecache.getline(code.co_filename, line).strip()}\n"
-            for code, line in self.run.call
-        ]
         below = "Reason:" if self.node == NO_NODE else f"On rank {self.rank}:"
-        return HostError(f"{what}\nThe client called it here:\n{''.join(above)}{below}\n{self.text.rstrip()}")
+        return HostError(f"{what}\nThe client called it here:\n{formatted(self.run.call)}{below}\n{self.text.rstrip()}")
 
 
 @dataclass(eq=False)
@@ -123,7 +129,7 @@ class Run:
     @property
     def placed(self) -> bool:
         """Whether this program execution has been scheduled in full and sent to all its hosts."""
-        return self.program is None or len(self.ends) == len(self.program.ranks)
+        return self.program is None or len(self.ends) == len(self.program.gangs)
 
     @property
     def gone(self) -> Failure | None:
@@ -132,6 +138,11 @@ class Run:
         If there is such a failure, the execution's results exist on no host.
         """
         return next((each for each in (self.cause, *self.failures) if each and each.node == NO_NODE), None)
+
+    def abandon(self, rank: int, why: str) -> None:
+        """Mark this program execution, which no host knows of, as failed."""
+        assert self.program
+        self.failures, self.ends = [Failure(self, NO_NODE, rank, why)], dict.fromkeys(self.program.gangs, 0)
 
     def settle(self) -> None:
         """Mark this program execution as finished, record the root cause if it failed, and release its inputs."""
@@ -170,17 +181,3 @@ class ArrayHandle(Protocol):
         Raises:
             HostError: A shard was lost with its host.
         """
-
-
-def stack(until: Callable[..., object]) -> list[Line]:
-    """Return the user's current call stack below the function `until`, innermost frame last.
-
-    Frames inside the controller package are skipped, and only the innermost `LINES` frames are kept.
-    """
-    found: list[Line] = []
-    frame: FrameType | None = sys._getframe(1)
-    while frame and len(found) < LINES and frame.f_code is not until.__code__:
-        if not frame.f_code.co_filename.startswith(OURS):
-            found.append((frame.f_code, frame.f_lineno))
-        frame = frame.f_back
-    return found[::-1]

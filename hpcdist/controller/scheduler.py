@@ -6,7 +6,8 @@ follow the same order; a position in that order is a slot. Four rules prevent ci
 1. A computation gets its slot on all devices of its island at once, and each device executes its slots in order.
 2. A client's programs, and the computations within each program, get their slots in submission order.
 3. Transfers proceed concurrently with computations and occupy no slot.
-4. A program that spans several islands gets a ticket, and every island schedules such programs in ticket order.
+4. A program that spans several islands gets a ticket with its first slot, and every island schedules such programs in
+   ticket order. Each client's programs get their tickets in submission order.
 
 These rules are sufficient because a wait cycle would have to leave an island and return to it. It can leave only along
 a data dependency of a ticketed program. From there on, every slot in the chain has that ticket or a later one, or is a
@@ -34,11 +35,15 @@ class Account:
         number: Sequence number of the client, starting at 0.
         weight: Relative share under the "share" policy; priority (higher runs first) under the "priority" policy.
         had: For each island, the seconds used there divided by the weight (the pass value of stride scheduling).
+        cancelled: Whether the client has gone. Its remaining jobs then go first, as the hosts skip their functions.
+        unticketed: Its jobs that span several islands and have no slot yet, in submission order.
     """
 
     def __init__(self, number: int, weight: float) -> None:
         self.number, self.weight = number, weight
         self.had: dict[int, float] = {}
+        self.cancelled = False
+        self.unticketed: deque[Job] = deque()
 
 
 @dataclass(eq=False)
@@ -48,7 +53,8 @@ class Job:
     Attributes:
         number: Submission order, starting at 0.
         account: Account of the submitting client.
-        seconds: For each island, the estimated duration in seconds of each computation there, in order.
+        seconds: For each island, the estimated duration in seconds of each computation there, in order. The caller
+            may update the estimates in place while the job waits.
         placed: For each island, the number of computations that have been granted slots.
     """
 
@@ -120,16 +126,21 @@ class GangScheduler:
                 first = now + seconds[island][0] / account.weight
                 account.had[island] = max(account.had.get(island, first), now)
             queue.append(job)
-            if job.has_ticket:
-                self._tickets[island].append(job)
+        if job.has_ticket:
+            account.unticketed.append(job)
         return job
 
     def forget(self, job: Job) -> None:
         """Remove a job from all queues, so that its remaining computations are never scheduled."""
         for island in job.seconds:
-            for jobs in (self._queues[island][job.account], self._tickets[island]):
+            for jobs in (self._queues[island][job.account], self._tickets[island], job.account.unticketed):
                 if job in jobs:
                     jobs.remove(job)
+
+    def close(self, account: Account) -> None:
+        """Forget a client that has no jobs left."""
+        for queues in self._queues.values():
+            queues.pop(account, None)
 
     def place(self, island: int, most: int = 1) -> Slots | None:
         """Choose the computation that an island (a group of hosts) executes next, or return None if no job is ready.
@@ -139,12 +150,17 @@ class GangScheduler:
         heads = [queue[0] for queue in self._queues[island].values() if queue and self._may_go(queue[0], island)]
         if not heads:
             return None
-        job = min(heads, key=lambda job: self._policy(job, island)) if len(heads) > 1 else heads[0]
+        job = min(heads, key=lambda job: self._order(job, island)) if len(heads) > 1 else heads[0]
+        if job.has_ticket and not any(job.placed.values()):
+            job.account.unticketed.remove(job)
+            for each in job.seconds:
+                self._tickets[each].append(job)
         seconds, first = job.seconds[island], job.placed[island]
         stop = min(first + (most if len(heads) == 1 else 1), len(seconds))
         job.placed[island] = stop
-        self._now[island] = job.account.had[island]
-        job.account.had[island] += sum(seconds[first:stop]) / job.account.weight
+        if not job.account.cancelled:
+            self._now[island] = job.account.had[island]
+            job.account.had[island] += sum(seconds[first:stop]) / job.account.weight
         if stop == len(seconds):
             self._queues[island][job.account].popleft()
             if job.has_ticket:
@@ -152,4 +168,22 @@ class GangScheduler:
         return Slots(job, first, stop)
 
     def _may_go(self, job: Job, island: int) -> bool:
-        return not (job.has_ticket and self._keeps_tickets) or self._tickets[island][0] is job
+        if not (job.has_ticket and self._keeps_tickets):
+            return True
+        if self._tickets[island]:
+            return self._tickets[island][0] is job
+        return job.account.unticketed[0] is job and not self._is_far_ahead(job)
+
+    def _is_far_ahead(self, job: Job) -> bool:
+        """Return whether one of the job's islands has a backlog of tickets for programs on the same islands.
+
+        Otherwise the fastest island would issue tickets in order of arrival, and the slowest, where clients compete,
+        would have no choice left. One ticket per island keeps a pipeline across the islands full.
+        """
+        islands = job.seconds.keys()
+        return any(
+            sum(other.seconds.keys() == islands for other in self._tickets[each]) >= len(islands) for each in islands
+        )
+
+    def _order(self, job: Job, island: int) -> tuple:
+        return not job.account.cancelled, *self._policy(job, island)

@@ -1,7 +1,7 @@
 """Flow control between the gang scheduler and the hosts: release queued computations as the hosts become ready.
 
 A slot is a position in the execution order of an island (a group of hosts). A program execution normally gets all its
-slots in one message per host. It gets them incrementally if clients compete, or if the island already has the maximum
+slots in one message per island. It gets them incrementally if clients compete, or if the island already has the maximum
 number of unfinished slots.
 """
 
@@ -10,13 +10,13 @@ from __future__ import annotations
 from collections import Counter, defaultdict, deque
 from collections.abc import Container
 
-from hpcdist.controller.messages import HEAD, Links, MessageKind, words
+from hpcdist.controller.fan_out import FanOut, Gang
+from hpcdist.controller.messages import HEAD, MAX_RESULTS, Links, MessageKind, words
 from hpcdist.controller.resources import Resources
 from hpcdist.controller.runs import Run, StoredArray
 from hpcdist.controller.scheduler import Account, GangScheduler, Job, Slots
 
-LONGEST = 64  # maximum bytes of a RUN message, unless the run's arguments come from many different runs
-SHORTEST = 2**-13  # minimum seconds charged per function; a power of two, so that sums are exact and ties stay ties
+LONGEST = 64  # maximum payload bytes of a RUN message, unless the run's arguments come from many different runs
 
 
 class SlotQueue:
@@ -32,29 +32,26 @@ class SlotQueue:
 
     Attributes:
         waiting: For each client, the number of its runs that wait for slots.
-        passed: For each rank, the slot that it has reached.
-        over: For each rank, the slot up to which its runs are complete, including their transfers.
+        fan_out: Sends commands to the hosts, and knows their progress.
         unneeded: Arrays that clients have dropped. Finalizers may append to it at any time, from any thread.
     """
 
     def __init__(self, links: Links, resources: Resources, scheduler: GangScheduler, ahead: int) -> None:
         self.links, self.resources, self.scheduler, self.ahead = links, resources, scheduler, ahead
         self.waiting: Counter[Account] = Counter()
-        self.passed: Counter[int] = Counter()
-        self.over: Counter[int] = Counter()
+        self.fan_out = FanOut(links, resources)
         self.unneeded: deque[StoredArray] = deque()
+        self._started: dict[Account, int] = {}  # by client: the highest number of a run that has a slot
         self._jobs: dict[Job, Run] = {}
         self._slots: Counter[int] = Counter()  # by island: number of slots granted
-        self._given: Counter[int] = Counter()  # by rank: slot after the last one granted
-        self._drops: dict[int, list[int]] = defaultdict(list)  # by rank: IDs of the arrays that it may free
+        self._working: dict[int, set[Gang]] = defaultdict(set)  # by island: gangs that may have unfinished slots
+        self._drops: dict[Gang, list[int]] = defaultdict(list)  # IDs of the arrays that each gang may free
 
     def line_up(self, run: Run) -> None:
         """Submit a program execution to the gang scheduler, with estimated durations for its computations."""
         assert run.program
         assert run.account
-        each = max(SHORTEST, run.program.seconds)
-        seconds = {island: [each] * max(1, len(nodes)) for island, nodes in run.program.nodes.items()}
-        self._jobs[self.scheduler.submit(run.account, seconds)] = run
+        self._jobs[self.scheduler.submit(run.account, run.program.seconds)] = run
         self.waiting[run.account] += 1
 
     def withdraw(self, runs: Container[int]) -> None:
@@ -62,6 +59,24 @@ class SlotQueue:
         for job in [job for job, run in self._jobs.items() if run.number in runs]:
             self.scheduler.forget(job)
             self._end_waiting(job)
+
+    def withdraw_unstarted(self, account: Account) -> list[Run]:
+        """Remove and return a client's last runs, back to the latest that has a slot. No other run needs them."""
+        started = self._started.get(account, -1)
+        runs = [run for job, run in self._jobs.items() if job.account is account and run.number > started]
+        self.withdraw({run.number for run in runs})
+        return runs
+
+    def close(self, account: Account) -> None:
+        """Forget a client that has no runs left."""
+        self.scheduler.close(account)
+        self.waiting.pop(account, None)
+        self._started.pop(account, None)
+
+    def forget_gangs(self, gone: set[int]) -> None:
+        """Stop waiting for the gangs that have one of the failed hosts `gone`."""
+        for gangs in self._working.values():
+            gangs -= {gang for gang in gangs if not gang.members.isdisjoint(gone)}
 
     def _end_waiting(self, job: Job) -> None:
         del self._jobs[job]
@@ -72,19 +87,21 @@ class SlotQueue:
 
         Each island (group of hosts) gets work until it has `ahead` unfinished computations or no more are ready.
         """
-        for island in range(len(self.resources.islands)):
-            while self._jobs and (room := self.ahead - self._slots[island] + self._passed_by_all(island)) > 0:
-                slots = self.scheduler.place(island, room)
-                if slots is None:
-                    break
-                self._send_run(island, slots)
+        again = True
+        while again:
+            again = False
+            for island in range(len(self.resources.islands)):
+                while self._jobs and (room := self.ahead - self._slots[island] + self._passed_by_all(island)) > 0:
+                    slots = self.scheduler.place(island, room)
+                    if slots is None:
+                        break
+                    self._send_run(island, slots)
+                    again |= slots.job.has_ticket  # this may unblock an island that was visited earlier
 
     def are_over(self, run: Run) -> bool:
         """Return whether a program execution has completed on all its hosts."""
         assert run.program
-        return run.placed and all(
-            self.over[rank] >= run.ends[island] for island, ranks in run.program.ranks.items() for rank in ranks
-        )
+        return run.placed and all(gang.over >= run.ends[island] for island, gang in run.program.gangs.items())
 
     def slots(self, island: int) -> tuple[int, int]:
         """Return how many computations an island (a group of hosts) has completed, and how many it has been sent."""
@@ -92,9 +109,8 @@ class SlotQueue:
 
     def _passed_by_all(self, island: int) -> int:
         """Return the number of scheduled computations that all ranks of an island (a group of hosts) have completed."""
-        ranks = self.resources.islands[island]
-        late = (self.passed[rank] for rank in ranks if self.passed[rank] < self._given[rank])
-        return min(late, default=self._slots[island])
+        late = self._working[island] = {gang for gang in self._working[island] if gang.passed < gang.given}
+        return min((gang.passed for gang in late), default=self._slots[island])
 
     def _send_run(self, island: int, slots: Slots) -> None:
         """Tell the hosts of an island (a group of hosts) to execute the newly scheduled computations in `slots`.
@@ -111,9 +127,13 @@ class SlotQueue:
         if slots.first == 0:
             content += words(each.held.number for each in run.arguments)
         self._sort_unneeded()
-        for rank in program.ranks[island]:
-            self._given[rank] = self._slots[island]
-            self.links.send(rank, MessageKind.RUN, content + self._dropped(rank, LONGEST - len(content)))
+        gang = program.gangs[island]
+        for other in [other for other in self._drops if other is not gang and gang.overlaps(other)]:
+            self._dropped(other, space=0)  # the run may have been admitted into that memory
+        gang.given = self._slots[island]
+        self._working[island].add(gang)
+        self._started[slots.job.account] = max(run.number, self._started.get(slots.job.account, -1))
+        self.fan_out.send(gang, MessageKind.RUN, content + self._dropped(gang, LONGEST - len(content)))
         if ends:
             run.ends[island] = self._slots[island]
         if run.placed:
@@ -129,41 +149,46 @@ class SlotQueue:
         Otherwise this notice is piggybacked on the next command to execute a program.
         """
         self._sort_unneeded()
-        for rank in self._drops.keys() & {rank for ranks in self.resources.islands for rank in ranks}:
-            self._dropped(rank, room=0)
+        for gang in [*self._drops]:
+            self._dropped(gang, space=0)
 
     def _sort_unneeded(self) -> None:
-        """Add the arrays that clients no longer reference to each host's list of arrays to free.
+        """Add the arrays that clients no longer reference to each gang's list of arrays to free.
 
         An array is deferred if the program execution that produces it has not been sent to all its hosts yet.
         """
         while self.unneeded:
             held = self.unneeded.popleft()
-            if held.run.placed:
-                for rank in held.ranks:
-                    self._drops[rank].append(held.number)
+            if program := held.run.program:
+                gangs = [program.holder_gangs[held.number & MAX_RESULTS]] * held.run.placed
+            else:
+                gangs = self.fan_out.gangs(held.ranks)
+            for gang in gangs:
+                self._drops[gang].append(held.number)
             if not held.run.settled:
                 held.run.unneeded.append(held)
 
-    def _dropped(self, rank: int, room: int) -> bytes:
-        """Return the encoded IDs of the arrays that host `rank` may free, to be appended to another message.
+    def _dropped(self, gang: Gang, space: int) -> bytes:
+        """Return the encoded IDs of the arrays that a gang may free, to be appended to another message.
 
-        If they need more than `room` bytes, send them in a message of their own and return empty bytes.
+        If they need more than `space` bytes, send them in a message of their own and return empty bytes.
         """
-        if not (numbers := self._drops.pop(rank, [])):
+        if not (numbers := self._drops.pop(gang, [])) or not self.resources.islands[gang.island]:  # it may be leaving
             return b""
         found = words(numbers)
-        if len(found) <= room:
+        if len(found) <= space:
             return found
-        self.links.send(rank, MessageKind.DROP, found)
+        self.fan_out.send(gang, MessageKind.DROP, found)
         return b""
 
     def describe(self) -> str:
         """Describe the progress and slowest ranks of each busy group of hosts, for the hang watchdog's report."""
         at = []
-        for island, ranks in enumerate(self.resources.islands):
-            slot = self._passed_by_all(island)
+        for island in range(len(self.resources.islands)):
+            late_gangs = [gang for gang in [*self._working[island]] if gang.passed < gang.given]  # no lock is held
+            slot = min((gang.passed for gang in late_gangs), default=self._slots[island])
             if slot < self._slots[island]:
-                late = [rank for rank in ranks if self.passed[rank] == slot < self._given[rank]]
+                reports = (each for gang in late_gangs for each in gang.reports.items())
+                late = sorted({rank for rank, (passed, _) in reports if passed == slot})
                 at.append(f"island {island} is at slot {slot} of {self._slots[island]}, waiting for ranks {late}")
         return f"the controller is waiting for hosts: {'; '.join(at) or 'all granted slots are complete'}"

@@ -10,22 +10,26 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from itertools import pairwise
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from mpi4py import MPI
 
 from hpcdist.controller.admin_server import AdminServer
-from hpcdist.controller.attach import ATTACHED, JOIN, LEAVE, OPENED, Address, announced, reach
+from hpcdist.controller.attach import ATTACHED, CONNECT, DEVICE, JOIN, LEAVE, OPENED, Address, announced, reach
 from hpcdist.controller.client import Client
 from hpcdist.controller.dispatch import Dispatcher
 from hpcdist.controller.host import Host
 from hpcdist.controller.messages import CONTROLLER, Links, MessageKind
 from hpcdist.controller.resources import Resources
 from hpcdist.controller.scheduler import GangScheduler
+from hpcdist.controller.sessions import Sessions
 from hpcdist.controller.slot_queue import SlotQueue
+from hpcdist.device import Accelerator
+from hpcdist.device.host import CPU
+from hpcdist.device.kinds import KINDS, by_name
 from hpcdist.errors import ArgumentError, LaunchError
 from hpcdist.mpi.collective_errors import agree_on
 from hpcdist.mpi.world import world
@@ -49,6 +53,7 @@ def run(
     memory: int | None = None,
     comm: MPI.Intracomm | None = None,
     file: Path | None = None,
+    device: str = CPU,
 ) -> T | None:
     """Run `program(client)` on rank 0, with all other ranks serving as its hosts. Collective over `comm`.
 
@@ -64,7 +69,8 @@ def run(
         memory: Limit in bytes for the arrays on each host. Clients block until their request fits. Default: no limit.
         comm: Communicator of the controller and its hosts. Default: `MPI.COMM_WORLD`.
         file: Rendezvous file to write so that other jobs can attach. Default: the file given to `hpcdist controller
-            start`; without that command, no job can attach.
+            start`; without that command, no job can attach. Other processes can also `connect` through it.
+        device: Where this job's hosts keep arrays and run functions: "cpu", or "cuda" for one GPU per host.
 
     Returns:
         The return value of `program` on rank 0. Hosts return None when the program has ended or they are drained.
@@ -76,12 +82,27 @@ def run(
     comm = comm or world()
     if ATTACHED in os.environ:
         try:
-            attach(Path(os.environ[ATTACHED]), comm)
+            attach(Path(os.environ[ATTACHED]), comm, os.environ.get(DEVICE, device))
         except ConnectionResetError as error:
             sys.exit(f"hpcdist: {error}")
         return None
     file = file or (Path(os.environ[OPENED]) if OPENED in os.environ else None)
-    agree_on(comm, {"islands": islands, "policy": policy, "memory": memory, "file": file})
+    return launch(program, comm, file, islands, policy, ahead, memory, device)
+
+
+def launch(
+    program: Callable[[Client], T],
+    comm: MPI.Intracomm,
+    file: Path | None,
+    islands: int,
+    policy: str,
+    ahead: int | None,
+    memory: int | None,
+    device: str,
+    stop: threading.Event | None = None,
+) -> T | None:
+    """Start the controller and its hosts; see `run`. With `stop`, the event that ends it, it is a service."""
+    agree_on(comm, {"islands": islands, "policy": policy, "memory": memory, "file": file, "device": device})
     if memory is not None and not (isinstance(memory, int) and memory > 0):
         raise ArgumentError(f"memory must be a positive integer (bytes) or None for no limit, got {memory!r}.")
     if islands < 1 or islands >= comm.size > (1 if file else 0):
@@ -90,19 +111,38 @@ def run(
             f"got {islands}. To start more ranks: hpcdist run -n 5 -- python ..."
         )
     scheduler, secret = GangScheduler(policy), comm.bcast(secrets.token_bytes())
+    accelerator = _accelerator(comm, device, is_host=comm.rank > 0)
     others = TcpTransport(comm.rank, secret) if file else None
     contacts = dict(enumerate(comm.allgather(others.contact))) if others else {}
     links = Links(comm, others)
     if comm.rank:
-        Host(links).serve()
+        Host(links, accelerator).serve()
         links.close()
         return None
     cuts = near_equal(comm.size - 1, islands) if comm.size > 1 else []
-    resources = Resources([range(1 + start, 1 + stop) for start, stop in pairwise(cuts)])
+    resources = Resources([range(1 + start, 1 + end) for start, end in pairwise(cuts)], device)
     ahead = ahead or (AHEAD if policy == "fifo" else SHORTLY_AHEAD)
     dispatcher = Dispatcher(links, SlotQueue(links, resources, scheduler, ahead), memory)
     dispatcher.members.contacts = contacts
-    return _serve(program, dispatcher, _accepting_jobs(file, dispatcher, secret, islands) if file else nullcontext())
+    accepting = _accepting_jobs(file, dispatcher, secret, islands, stop) if file else nullcontext()
+    return _serve(program, dispatcher, accepting)
+
+
+def _accelerator(comm: MPI.Intracomm, device: str, is_host: bool) -> Accelerator | None:
+    """Return this rank's GPU, or None on the CPU. Raise `ArgumentError` on all ranks if a host has none."""
+    if device not in KINDS:
+        raise ArgumentError(f"device must be one of {', '.join(KINDS)}, got {device!r}.")
+    if device == CPU:
+        return None
+    found: Any = None
+    problem = ""
+    try:
+        found = by_name(device) if is_host else None
+    except RuntimeError as error:
+        problem = f"rank {comm.rank} cannot use the device {device!r}: {error}"
+    if first := next(filter(None, comm.allgather(problem)), ""):
+        raise ArgumentError(first)
+    return found
 
 
 def _serve(program: Callable[[Client], T], dispatcher: Dispatcher, while_it_runs: AbstractContextManager[None]) -> T:
@@ -124,13 +164,21 @@ def _serve(program: Callable[[Client], T], dispatcher: Dispatcher, while_it_runs
 
 
 @contextmanager
-def _accepting_jobs(file: Path, dispatcher: Dispatcher, secret: bytes, islands: int) -> Iterator[None]:
-    """Let other MPI jobs join as hosts during the `with` block. Entry waits until `islands` host groups exist."""
+def _accepting_jobs(
+    file: Path, dispatcher: Dispatcher, secret: bytes, islands: int, stop: threading.Event | None
+) -> Iterator[None]:
+    """Let other jobs join as hosts and other processes connect as clients, during the `with` block.
+
+    Unless the controller is a service, entry waits until `islands` islands exist.
+    """
     others, there = dispatcher.links.others, dispatcher.resources.list_islands
     assert others
-    others.answer = AdminServer(dispatcher).answer
-    with announced(file, others.contact, secret):
-        if len(there()) < islands:
+    sessions = Sessions(dispatcher)
+    others.answer, others.services[CONNECT] = AdminServer(dispatcher, sessions, stop).answer, sessions.serve
+    with closing(sessions), announced(file, others.contact, secret, is_service=bool(stop)):
+        if stop:
+            sessions.start()
+        elif len(there()) < islands:
             logger.warning(
                 "hpcdist: waiting for %d islands; start each with: hpcdist controller attach --file %s", islands, file
             )
@@ -138,7 +186,7 @@ def _accepting_jobs(file: Path, dispatcher: Dispatcher, secret: bytes, islands: 
         yield
 
 
-def attach(file: Path, comm: MPI.Intracomm) -> None:
+def attach(file: Path, comm: MPI.Intracomm, device: str = CPU) -> None:
     """Join a controller in another MPI job as an island (a group of hosts), and execute its commands.
 
     Collective over `comm`. Returns when the controller ends or removes the island.
@@ -146,11 +194,13 @@ def attach(file: Path, comm: MPI.Intracomm) -> None:
     Args:
         file: The controller's rendezvous file.
         comm: The ranks that form the island.
+        device: Where the hosts keep arrays and run functions: "cpu" or "cuda".
 
     Raises:
         LaunchError: On all ranks, if the controller cannot be reached.
         ConnectionResetError: The controller failed.
     """
+    accelerator = _accelerator(comm, device, is_host=True)
     found: tuple[Address, int] | LaunchError | None = None
     if comm.rank == 0:
         try:
@@ -165,10 +215,10 @@ def attach(file: Path, comm: MPI.Intracomm) -> None:
     others.meet({CONTROLLER: address.contact})
     others.watch(CONTROLLER)
     links = Links(comm, others, first)
-    links.send(CONTROLLER, MessageKind.HERE, pickle.dumps((links.job, others.contact, links.survives)))
+    links.send(CONTROLLER, MessageKind.HERE, pickle.dumps((links.job, others.contact, links.survives, device)))
     try:
         with _drain_on_signal(address, links):
-            Host(links).serve()
+            Host(links, accelerator).serve()
     except BaseException:
         others.end()  # close the connections so that no peer waits for this rank
         raise

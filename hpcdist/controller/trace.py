@@ -6,16 +6,19 @@ independent of the number of devices.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import partial
 from itertools import accumulate
 from typing import Any, Protocol
+from weakref import WeakValueDictionary
 
 import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.controller.resources import Slice
+from hpcdist.device import accelerator_of, current_gpu
 from hpcdist.errors import ArgumentError
 from hpcdist.graph.graph import Buffer, Form, Graph
 from hpcdist.schedule.layout import Layout
@@ -38,14 +41,19 @@ class Spec:
     form: Form
     replicated: bool
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return spec_of, (self.form, self.replicated)
 
-@cache
+
+_SPECS: WeakValueDictionary[tuple[Form, bool], Spec] = WeakValueDictionary()
+
+
 def spec_of(form: Form, replicated: bool) -> Spec:
     """Return the description of a sharded array with the layout, row shape and dtype in `form`.
 
-    The result is cached, so equal descriptions are the same object and can be compared by identity.
+    Equal descriptions are the same object, and can be compared by identity.
     """
-    return Spec(form, replicated)
+    return _SPECS.setdefault((form, replicated), Spec(form, replicated))
 
 
 def with_rows(form: Form, replicated: bool, rows: Mapping[int, int]) -> Form:
@@ -89,7 +97,7 @@ def mapped(change: Callable[[Any], Any], value: Any) -> Any:
     if isinstance(value, dict):
         return {key: mapped(change, each) for key, each in value.items()}
     if isinstance(value, (tuple, list)):
-        return type(value)([mapped(change, each) for each in value])
+        return getattr(value, "_make", type(value))([mapped(change, each) for each in value])  # named tuples too
     return None if value is None else change(value)
 
 
@@ -109,10 +117,6 @@ class Sharded:
         like: Callable[..., Any] | None = None,
         sized: bool = True,
     ) -> None:
-        if "<" in function.__qualname__:
-            raise ArgumentError(
-                f"{function.__qualname__} must be defined at module level, so that hosts can look it up by name."
-            )
         if summed and not sized:
             raise ArgumentError(
                 f"{function.__qualname__} cannot combine summed=True with sized=False: an all-reduce needs the same "
@@ -139,13 +143,14 @@ class Sharded:
 
 
 def sharded(function: Callable[..., Any] | None = None, **how: Any) -> Any:
-    """Turn a module-level function into an SPMD function, which each device calls on its own rows of the inputs.
+    """Turn a function into an SPMD function, which each device calls on its own rows of the inputs.
 
     Use it as `@sharded` or with options, as in `@sharded(summed=True)`, and call it as `function.on(devices)(x)`.
 
     Args:
-        function: Function from NumPy arrays to NumPy arrays, both optionally nested in tuples, lists and dicts. Arrays
-            are sharded along their first axis. The function must not modify its arguments.
+        function: Function from arrays to arrays, both optionally nested in tuples, lists and dicts. They are NumPy
+            arrays, or CuPy arrays on a GPU island, and are sharded along their first axis. The function must not modify
+            its arguments.
         **how: Any of the options `summed`, `like` and `sized`. With `summed=True`, the outputs are all-reduced over the
             slice; every device contributes, even if the inputs are replicated. `like` is the function that the client
             calls on zeros to infer output shapes and dtypes; it defaults to `function`, so set it if that is slow or
@@ -156,7 +161,7 @@ def sharded(function: Callable[..., Any] | None = None, **how: Any) -> Any:
         A `Sharded` function, or a decorator that creates one if `function` is omitted.
 
     Raises:
-        ArgumentError: The function is not defined at module level, or `summed=True` is combined with `sized=False`.
+        ArgumentError: `summed=True` is combined with `sized=False`.
     """
     return Sharded(function, **how) if function else partial(Sharded, **how)
 
@@ -190,6 +195,11 @@ class Placed:
         return array.call(self, arguments)
 
 
+def _with_rows(value: Any) -> NDArray:
+    """Return a function's output as an array with at least one axis, in the memory that it is in."""
+    return value.reshape(value.shape or (1,)) if accelerator_of(value) else np.atleast_1d(value)
+
+
 class Kernel:
     """Adapter that lets a graph node call a sharded function with flat lists of input and output arrays.
 
@@ -209,17 +219,17 @@ class Kernel:
             return function(*mapped(lambda each: next(given) if each is ARRAY else each, self.arguments))
         return function(*[next(given) if each is ARRAY else each for each in self.arguments])
 
-    def results(self, reads: Sequence[NDArray], fills: Sequence[NDArray]) -> list[NDArray]:
+    def results(self, reads: Sequence[NDArray], fills: Sequence[Any]) -> list[NDArray]:
         """Call the user's function on the input arrays `reads`, and return its outputs as a flat list.
 
-        The outputs must match the shapes and dtypes of the output buffers `fills`, which are not written.
+        The outputs must match the `shape` and `dtype` of the entries of `fills`, which are not written.
 
         Raises:
             ValueError: The outputs differ in number, shape or dtype from those inferred during tracing.
         """
         returned = self.call(self.function.function, reads)
         is_one = type(returned) is np.ndarray and returned.ndim
-        made = [returned] if is_one else [*map(np.atleast_1d, leaves(returned))]
+        made = [returned] if is_one else [*map(_with_rows, leaves(returned))]
         known = slice(0 if self.function.sized else 1, None)
         for result, fill in zip(made, fills, strict=True):
             if result.shape[known] != fill.shape[known] or result.dtype != fill.dtype:
@@ -248,6 +258,7 @@ class Program:
         specs: Spec of each result.
         returned: The function's return value, with ARRAY in place of each result.
         sized: Whether the row counts of the results are known statically. If not, `specs` have zero rows.
+        functions: The pickled functions of a program that `shipping.packed` has prepared for the hosts.
     """
 
     graph: Graph
@@ -256,6 +267,7 @@ class Program:
     specs: tuple[Spec, ...]
     returned: Any
     sized: bool
+    functions: bytes = b""
 
 
 def trace(function: Callable[..., Any], arguments: tuple[Any, ...]) -> Program:
@@ -388,7 +400,7 @@ def _results(
         try:
             with np.errstate(all="ignore"):
                 zeros = [np.zeros(*each) for each in zip(shapes, dtypes, strict=True)]
-                return mapped(np.atleast_1d, kernel.call(function.like, zeros))
+                return mapped(_with_rows, _call_on_zeros(kernel, zeros))
         except Exception as error:
             given = ", ".join(f"{dtype}{list(shape)}" for shape, dtype in zip(shapes, dtypes, strict=True))
             raise ArgumentError(
@@ -402,6 +414,17 @@ def _results(
     shards = [[*leaves(found[each])] for each in shapes]
     forms = (_form(kernel, parts, devices, replicated) for parts in zip(*shards, strict=True))
     return found[shapes[0]], forms
+
+
+def _call_on_zeros(kernel: Kernel, zeros: Sequence[NDArray]) -> Any:
+    """Call a function for shape inference. One that accepts only CuPy arrays gets them, if the client has a GPU."""
+    try:
+        return kernel.call(kernel.function.like, zeros)
+    except (TypeError, AttributeError):
+        cupy = sys.modules.get("cupy")
+        if not cupy or not cupy.is_available():
+            raise
+    return kernel.call(kernel.function.like, [*map(current_gpu().put, zeros)])
 
 
 def _form(kernel: Kernel, parts: Sequence[NDArray], devices: Sequence[int], replicated: bool) -> Form:

@@ -231,6 +231,11 @@ class Graph:
         self._check_owned(buffers)
         self.kept.update(buffer.name for buffer in buffers)
 
+    def replace_nodes(self, nodes: Iterable[Node]) -> None:
+        """Replace all nodes by changed ones with the same numbers and names, as in a shallow copy of a graph."""
+        self.nodes = list(nodes)
+        self._by_name = {node.name: node for node in self.nodes}
+
     # --- order ---
 
     def before(self, first: str, second: str) -> None:

@@ -62,7 +62,7 @@ class GraphProgram:
 def lower(
     graph: Graph,
     rank: int,
-    placement: Sequence[int] | None = None,
+    placement: Sequence[int] | Mapping[int, int] | None = None,
     *,
     segment_nbytes: int = SEGMENT,
     most_nbytes: float = math.inf,
@@ -84,7 +84,7 @@ def lower(
     """
     last = max(graph.devices, default=-1)
     place_of = range(last + 1) if placement is None else placement
-    if last >= len(place_of):
+    if not isinstance(place_of, Mapping) and last >= len(place_of):
         raise GraphError(
             f"{graph.name} uses device {last}, but placement has only {len(place_of)} entries. "
             "It must list one rank for each device."

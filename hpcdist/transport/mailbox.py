@@ -50,8 +50,8 @@ class Mailbox:
             self._arrived[number] = array.copy()
             return
         message = packed(array, number)
+        self.release_sent()
         with self._sending, as_bytes(message) as content:
-            self._sent = [(request, message) for request, message in self._sent if not has_ended(request)]
             self._sent.append((self.comm.Isend(content, rank), message))
 
     def poll(self) -> None:
@@ -99,10 +99,23 @@ class Mailbox:
             return current_gpu().put(self._arrived.pop(number))
         return self._arrived.pop(number)
 
+    def release_sent(self) -> None:
+        """Free the copies of the arrays whose sends have completed."""
+        if self._sent:
+            with self._sending:
+                self._sent = [(request, message) for request, message in self._sent if not has_ended(request)]
+
     def settle(self) -> None:
         """Block until all sends have completed."""
         wait_until(lambda: all(has_ended(request) for request, _ in self._sent))
         self._sent.clear()
+
+
+def problem_with(dtype: np.dtype, axes: int) -> str | None:
+    """Return the reason why an array with this dtype and number of axes cannot be sent, or None if it can."""
+    if dtype not in _TYPES:
+        return f"an array of dtype {dtype} cannot be sent; use booleans or numbers in native byte order"
+    return f"an array may have at most {HEAD - 3} axes, got {axes}" if axes > HEAD - 3 else None
 
 
 def packed(array: NDArray, number: int) -> NDArray[np.uint8]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import select
 import socket
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -21,13 +22,9 @@ from hpcdist.compat.deprecation import Renamed
 from hpcdist.transport import TransferError
 from hpcdist.transport.frames import CONTENT, MESSAGE, WANTED, Peer
 from hpcdist.util.backoff import wait_until
-from hpcdist.util.listener import Contact, JsonRequest, Listener, connect, write
+from hpcdist.util.listener import Contact, JsonRequest, Listener, connect, keep_alive, write
 
-KEEPALIVE_OPTIONS = {
-    "TCP_KEEPIDLE": 5,
-    "TCP_KEEPINTVL": 2,
-    "TCP_KEEPCNT": 3,
-}  # probe after 5 s idle; declare lost after 11 s
+WRITE_INTERVAL = 2e-4  # longest pause in seconds while data waits to be written
 
 
 class TcpTransport:
@@ -42,6 +39,7 @@ class TcpTransport:
     Attributes:
         contact: The address at which other ranks can connect.
         answer: Callback that replies to one-off requests. It runs in a separate thread.
+        services: Callbacks that take over a connection, by the "question" of its request. Each gets its own thread.
         came: Received standalone messages, as (sender, kind, content).
         lost: Ranks whose connection ended or could not be opened, in order of detection.
     """
@@ -49,12 +47,14 @@ class TcpTransport:
     def __init__(self, rank: int, secret: bytes) -> None:
         self.rank, self._secret = rank, secret
         self.answer: Callable[[JsonRequest], Any] = lambda question: None
+        self.services: dict[str, Callable[[socket.socket], None]] = {}
         self.came: deque[tuple[int, int, bytearray]] = deque()
         self.lost: deque[int] = deque()
         self._contacts: dict[int, Contact] = {}
         self._peers: dict[int, Peer] = {}
         self._arrived: deque[tuple[int, bool, socket.socket | None]] = deque()  # new connections from other threads
         self._silent: list[socket.socket] = []
+        self._writing: set[Peer] = set()  # peers with data that waits to be written
         self._ended = False
         self._reading = select.epoll()
         self._handlers: dict[int, Callable[[], None]] = {}  # read handlers by file descriptor
@@ -70,6 +70,9 @@ class TcpTransport:
     def _on_accept(self, question: JsonRequest, connection: socket.socket) -> None:
         if "peer" in question:
             self._arrive(int(question["peer"]), bool(question["silent"]), connection)
+            return
+        if serve := self.services.get(question.get("question", "")):
+            serve(connection)
             return
         with connection:
             write(connection, self.answer(question))
@@ -122,10 +125,7 @@ class TcpTransport:
             self.drop(rank)
             return
         connection.setblocking(False)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in KEEPALIVE_OPTIONS.items():
-            connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+        keep_alive(connection)
         if silent:
             self._silent.append(connection)
         else:
@@ -178,13 +178,24 @@ class TcpTransport:
             return
         while self._arrived:
             self._open(*self._arrived.popleft())
-        for peer in [peer for peer in self._peers.values() if peer.out]:
+        for peer in [*self._writing]:
             self._write(peer)
         for number, _ in self._reading.poll(0):
             if number in self._handlers:  # an earlier handler may have closed it
                 self._handlers[number]()
 
     look = Renamed("poll")
+
+    def pause(self, seconds: float, *also: int) -> None:
+        """Sleep for up to `seconds`, but wake when data arrives here or on the descriptors `also`. Thread-safe."""
+        if self._writing or self._ended:
+            time.sleep(min(seconds, WRITE_INTERVAL))
+            return
+        readable = select.poll()
+        with suppress(ValueError):  # another thread has shut the transport down
+            for each in (self._reading.fileno(), *also):
+                readable.register(each, select.POLLIN)
+            readable.poll(1e3 * seconds)
 
     def _on_readable(self, peer: Peer) -> None:
         self._read(peer)
@@ -202,6 +213,7 @@ class TcpTransport:
         except OSError:
             self._read(peer)  # read the peer's final messages before dropping it
             self.drop(peer.rank)
+        (self._writing.add if peer.out else self._writing.discard)(peer)
 
     def _take(self, rank: int, kind: int, content: bytearray) -> None:
         self.came.append((rank, kind, content))

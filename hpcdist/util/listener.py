@@ -25,6 +25,11 @@ MAX_HANDSHAKES = 128  # connections that may be open at once without having auth
 GRACE = 0.5  # seconds after which such a connection gives way to a new one, if there are `MAX_HANDSHAKES`
 NONCE = 32  # size in bytes of a nonce, and of an HMAC-SHA256 digest
 LENGTH = Struct("<I")
+KEEPALIVE_OPTIONS = {
+    "TCP_KEEPIDLE": 5,
+    "TCP_KEEPINTVL": 2,
+    "TCP_KEEPCNT": 3,
+}  # probe after 5 s idle; declare lost after 11 s
 
 JsonRequest = dict[str, Any]  # a request; all messages are JSON until the connection is handed to its owner
 
@@ -139,6 +144,14 @@ def connect(contact: Contact, secret: bytes, question: JsonRequest, limit: float
     raise max(
         failures, key=lambda error: (isinstance(error, PeerUnresponsive), isinstance(error, ConnectionRefusedError))
     )
+
+
+def keep_alive(connection: socket.socket) -> None:
+    """Set up a long-lived connection: send small messages at once, and notice if the peer's host disappears."""
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for name, value in KEEPALIVE_OPTIONS.items():
+        connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
 def ask(

@@ -166,8 +166,8 @@ def test_concurrent_clients_on_several_islands_do_not_deadlock(comm, seeds):
         assert served(comm, program, islands=islands, **how)
 
 
-def test_run_sends_one_short_message_per_host(comm, monkeypatch):
-    """The message, including the arrays to free, has at most 64 bytes for any program length and device count."""
+def test_run_sends_one_short_message_per_island(comm, monkeypatch):
+    """The message, including the arrays to free, has at most 80 bytes for any program length and device count."""
     sent = []
     plain = Links.send
 
@@ -188,8 +188,8 @@ def test_run_sends_one_short_message_per_host(comm, monkeypatch):
                 x = call(x)[1]
             monkeypatch.undo()
             x.get()
-            assert [kind for _, kind, _ in sent] == [MessageKind.RUN] * 10 * devices
-            assert max(len(content) for _, _, content in sent) <= 64
+            assert [kind for _, kind, _ in sent] == [MessageKind.RUN] * 10
+            assert max(len(content) for _, _, content in sent) <= 80
             sent.clear()
         return True
 

@@ -1,6 +1,9 @@
-"""Workloads for the controller benchmarks: additions and fixed-duration kernels that each allocated host runs."""
+"""Workloads for the controller benchmarks, additions and fixed-duration kernels, and the measurement of their rate."""
 
 from __future__ import annotations
+
+import time
+from collections.abc import Callable
 
 from numpy.typing import NDArray
 
@@ -31,3 +34,18 @@ def sleep(x: NDArray, seconds: float, *after: NDArray) -> NDArray:
     """
     DEVICE.compute(seconds)
     return x
+
+
+def rate(call: Callable[[int], object], computations: int, seconds: float) -> float:
+    """Return the computations per second, measured over about `seconds`.
+
+    `call(n)` must run `n` calls and wait for them; each call performs `computations` computations.
+    """
+    call(1)  # warm-up: sends the programs to the hosts
+    count, took = 1, 0.0
+    while took < seconds / 2:
+        began = time.perf_counter()
+        call(count)
+        took = time.perf_counter() - began
+        done, count = count, max(2 * count, min(100 * count, int(count * seconds / took)))
+    return done * computations / took

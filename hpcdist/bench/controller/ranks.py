@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from hpcdist import controller
 from hpcdist.bench.controller import tables
-from hpcdist.bench.controller.functions import DEVICE, add, add_all, sleep
+from hpcdist.bench.controller.functions import DEVICE, add, add_all, rate, sleep
 from hpcdist.bench.controller.tables import ControllerResult, Part
 from hpcdist.bench.harness import rank_results
 from hpcdist.bench.harness.rank_results import ResultCollector
@@ -56,21 +56,6 @@ def noted(x: NDArray) -> NDArray:
 NOTED: list[int] = []
 
 # --- dispatch rates ---
-
-
-def rate(call: Callable[[int], object], computations: int, seconds: float) -> float:
-    """Return the computations per second, measured over about `seconds`.
-
-    `call(n)` must run `n` calls and wait for them; each call performs `computations` computations.
-    """
-    call(1)  # warm-up: sends the programs to the hosts
-    count, took = 1, 0.0
-    while took < seconds / 2:
-        began = time.perf_counter()
-        call(count)
-        took = time.perf_counter() - began
-        done, count = count, max(2 * count, min(100 * count, int(count * seconds / took)))
-    return done * computations / took
 
 
 def ours(comm: MPI.Intracomm, seconds: float) -> dict[str, float] | None:

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import click
 
+from hpcdist.bench.controller import service
 from hpcdist.bench.controller.tables import CALLS, CHAIN, FUSED, RATES, ControllerResult, Part, text
 from hpcdist.bench.harness import jobs, options
 from hpcdist.bench.harness.draft import Draft, ReportKind
@@ -18,7 +19,7 @@ from hpcdist.util.parameters import Chosen
 from hpcdist.util.sampling import Spread
 
 KIND = ReportKind("controller", "controller", Part, text)
-PARTS, PEERS = ("calls", "pipelines", "islands", "kills", "scale"), ("Ray", "Dask", "Monarch")
+PARTS, PEERS = ("calls", "service", "pipelines", "islands", "kills", "scale"), ("Ray", "Dask", "Monarch")
 FAST, SLOW = 10**9, 10**8  # bit/s of a host's link and of the link between islands
 
 
@@ -35,7 +36,14 @@ def _measure(
     asked, steps = {"seconds": seconds, "rounds": rounds}, f"{__package__}.steps"
     for count in hosts if "calls" in only else ():
         jobs.run_jobs(draft, f"{__package__}.ranks", asked, [count + 1])
+        if draft.part is not None:
+            draft.part.rows.append(service.call_rate(count, seconds, rounds))
         _peers(draft, environments, count, seconds, rounds)
+    if "service" in only:
+        part = draft.start_here("service")
+        for rows in (service.transformer(seconds, 3 * rounds), service.shares(), *map(service.traffic, (2, 16))):
+            part.rows += rows
+            draft.write()
     if "pipelines" in only:
         jobs.run_jobs(draft, steps, {**asked, "what": "pipelines"}, [17])
     for racks, rate in ((1, None), (2, SLOW)) if "islands" in only else ():
@@ -79,7 +87,7 @@ def _by(peer: str, python: Path, *asked: float) -> Iterator[ControllerResult]:
 command = options.subcommand(
     KIND,
     KIND.name,
-    "Measure the single-controller runtime: dispatch rates, pipelines, slow or failing host groups, and scaling.",
+    "Measure the single-controller runtime: dispatch rates, the service, pipelines, failing islands and scaling.",
     _measure,
     click.option(
         "--only",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from array import array
 from collections import deque
 from collections.abc import Iterator
 from typing import Any
@@ -17,6 +18,7 @@ from hpcdist.bench.harness.sampling import timed
 from hpcdist.bench.standalone.clients import LONG
 from hpcdist.controller.client import Client
 from hpcdist.controller.dispatch import Dispatcher
+from hpcdist.controller.fan_out import BRANCHES, opened_command
 from hpcdist.controller.messages import HEAD, PASSED, Links, MessageKind
 from hpcdist.controller.resources import Resources
 from hpcdist.controller.scheduler import GangScheduler
@@ -44,27 +46,25 @@ class FakeHostLinks(Links):
 
     def __init__(self) -> None:
         super().__init__(MPI.COMM_SELF)
-        self._pending: deque[int] = deque()
+        self._replies: deque[tuple[int, int, bytes]] = deque()
 
     def send(self, rank: int, kind: int, content: bytes = b"") -> None:
-        """Send a request to run a program to this process instead of host `rank`, and queue that host's reply.
-
-        Messages of any other `kind` are dropped.
-        """
+        """Send a request to run a program to this process instead of host `rank`. Drop other kinds of message."""
         if kind == MessageKind.RUN:
             self.longest = max(self.longest, len(content))
-            self._pending.append(rank)
             super().send(0, kind, content)
 
     def post(self, array: NDArray, rank: int, number: int) -> None:
         """Discard `array`, since the fake hosts need no data."""
 
     def receive(self) -> tuple[int, int, bytes] | None:
-        """Return a fake host's "done" reply to the oldest unanswered run request, or None if none has arrived."""
-        if not (found := super().receive()):
-            return None
-        slot = HEAD.unpack_from(found[2])[-1]
-        return self._pending.popleft(), MessageKind.DONE, PASSED.pack(slot, slot)
+        """Return the next "done" reply of the hosts that report to the controller, or None if none is due."""
+        if not self._replies and (found := super().receive()):
+            name, command = opened_command(*found[1:])
+            slot, (first, end) = HEAD.unpack_from(command.content)[-1], array("I", name)
+            reply = MessageKind.DONE, PASSED.pack(slot, slot) + name
+            self._replies += [(rank, *reply) for rank in range(first, end)[: BRANCHES + 1]]
+        return self._replies.popleft() if self._replies else None
 
 
 def many_hosts(rounds: int) -> Iterator[ControllerResult]:

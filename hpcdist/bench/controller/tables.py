@@ -14,6 +14,8 @@ SUMS, SUM_CHAIN = "with a sum over all hosts, a call for each", "with a sum over
 RATES, STAGES, BUSY = "computations in a second", "ms of a run through stages", "% of the time in functions of 3.3 ms"
 SHARES, PARITY = "slots away from the shares, at most in 150", "% of the rate of ranks without a client"
 PIPELINES, ISLANDS = "% of the time in which hosts compute", "ms of a step with a sum of 1 MiB"
+REMOTE, TRANSFORMER = "hpcdist.controller, as a service", "a Transformer on 2 hosts"
+ISLAND_SHARES, TRAFFIC = "share of an island's processor time [%]", "sent by a client process per run"
 CHANGES, SCALE = "ms for islands that come and go", "in virtual time"
 
 # Display labels of the table, row and column names that are stored in the JSON report.
@@ -44,8 +46,8 @@ LABELS = {
     "kill, until the program is lowered anew and has ended": "from kill to completion of the recompiled program",
     "drain, until the next run has ended": "from drain to completion of the next run",
     "nodes of an addition with a sum": "graph nodes for an addition with all-reduce",
-    "bytes of a run to each host, at most": "largest run message per host [bytes]",
-    "ms of the client for a run": "client dispatch time per run [ms]",
+    "bytes of a run to each host, at most": "largest run message per island [bytes]",
+    "ms of the client for a run": "controller's dispatch time per run [ms]",
     "ms of the sum": "all-reduce time [ms]",
     "computations in a second, a call for each": "computations/s, one call per computation",
     "computations in a second, 128 in a call": "computations/s, 128 per call",
@@ -60,6 +62,9 @@ predictions from a formula or from the pipeline simulator.
 - **Throughput**: a computation increments a number on every host and depends on the previous result. The mpi4py.futures
   client must wait for each result. The Ray, Dask and Monarch clients call actors that hold the number, and wait after
   every 16 or 128 calls. Each of those three runs separately, after the MPI job.
+- **Service**: the controller, each island and each client are separate processes. The Transformer really computes. Its
+  SPMD steps run in the same two host processes, without the controller, in alternating rounds. The client
+  fetches the losses of all steps at the end of a round. The competing clients' functions have different lengths.
 - **Stages**: each stage runs on its own host. It needs 40 ms of preparation and then 10 ms to process the previous
   stage's output. With parallel dispatch, all stages prepare concurrently. With sequential dispatch, a stage is called
   only when the previous one is prepared.
@@ -69,8 +74,8 @@ predictions from a formula or from the pipeline simulator.
 - **Step time**: 8 virtual hosts compute for 500 ms and then all-reduce. With two racks, each rack is an island.
 - **Failover**: an island is an MPI job of 2 hosts, all of whose processes are killed at a random moment. Times are
   measured from the signal.
-- **Simulated scaling**: a real client dispatches to fake hosts, and all-reduce times are simulated for H100 hosts.
-  Host-side dispatch overhead is not included.
+- **Simulated scaling**: a real controller dispatches to fake hosts, and all-reduce times are simulated for H100 hosts.
+  Host-side dispatch overhead and relaying are not included.
 """
 
 

@@ -36,7 +36,7 @@ def call(processes: Sequence[Process], seconds: float, variables: dict[str, str]
         try:
             why = _wait(started, monotonic() + seconds)
         finally:
-            _terminate(started)
+            terminate(started)
         log.seek(0)
         return f"{why}: {output_tail(log.read())}" if why else ""
 
@@ -65,7 +65,7 @@ def _wait(started: Sequence[subprocess.Popen[bytes]], end: float) -> str:
         sleep(POLL_SECONDS)
 
 
-def _terminate(started: Sequence[subprocess.Popen[bytes]]) -> None:
+def terminate(started: Sequence[subprocess.Popen[bytes]]) -> None:
     """Send SIGTERM, then SIGKILL, to the process group of each process that is still running."""
     for number in (signal.SIGTERM, signal.SIGKILL):
         running = [each for each in started if each.poll() is None]

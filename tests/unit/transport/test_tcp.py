@@ -238,6 +238,7 @@ def test_rank_that_never_connected_is_reported_lost(ranks):
 )
 def test_impossible_frame_ends_the_connection_with_a_message(ranks, caplog, what, nbytes, said):
     ranks[1]._peer(0).out.append((memoryview(HEAD.pack(what, 0, nbytes)), None))
+    ranks[1]._write(ranks[1]._peer(0))
     until(lambda: ranks[0].lost, ranks)
     assert [*ranks[0].lost] == [1]
     assert said in caplog.text
