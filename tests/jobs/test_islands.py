@@ -87,7 +87,8 @@ def measured(folder, *options):
 def test_controller_benchmark_reports_hpcdist_and_the_baselines(tmp_path):
     report = measured(tmp_path, "--only=calls,pipelines,scale", "--hosts=2", "--seconds=0.02", "--environments=none")
     assert [each.split()[2] for each in report.missing] == ["Ray", "Dask", "Monarch"]
-    assert {row.who for row in report.rows if row.table == tables.RATES} == {tables.OURS, tables.FUTURES, tables.RANKS}
+    ours = {tables.OURS, tables.REMOTE}
+    assert {row.who for row in report.rows if row.table == tables.RATES} == ours | {tables.FUTURES, tables.RANKS}
     text = (tmp_path / "controller.md").read_text()
     for table in (tables.STAGES, tables.SHARES, tables.BUSY, tables.PARITY, tables.PIPELINES):
         assert f"| {tables.label(table)} |" in text

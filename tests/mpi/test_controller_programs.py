@@ -4,6 +4,7 @@ import gc
 import time
 import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
+from threading import Event
 
 import numpy as np
 import pytest
@@ -251,6 +252,31 @@ def test_memory_limit_applies_backpressure_to_a_fast_client(comm):
         y.wait()
         assert 3 * MIB < peak.on(devices)(token).get() < 6 * MIB
         assert (y.get() == 22).all()
+
+    serve(comm, program, memory=6 * MIB)
+
+
+def test_small_memory_requests_do_not_starve_a_large_one(comm):
+    def program(client):
+        devices, started, admitted = client.allocate(1), Event(), Event()
+
+        def small():
+            """Keep the host's memory nearly full, by asking for each part that is freed."""
+            with client.new_client() as own:
+                for number in range(200):
+                    slow.on(devices)(own.scatter(np.zeros(MIB // 16), devices))
+                    if number == 20:
+                        started.set()
+                    if admitted.is_set():
+                        return True
+            return False
+
+        with ThreadPoolExecutor() as pool:
+            was_still_asking = pool.submit(small)
+            started.wait()
+            client.scatter(np.zeros(4 * MIB // 8), devices)
+            admitted.set()
+            assert was_still_asking.result()
 
     serve(comm, program, memory=6 * MIB)
 

@@ -4,6 +4,7 @@ import csv
 import json
 from pathlib import Path
 
+import numpy as np
 import pytest
 from virtual_slurm import eventually
 
@@ -84,6 +85,7 @@ def test_user_program_runs_on_all_ranks(slurm, name):
     assert len(lines) == (1 if name == "own_model.py" else 10), said
 
 
+@pytest.mark.soak
 def test_controller_client_uses_islands_from_separate_slurm_jobs(slurm):
     start = ["hpcdist", "controller", "start", "--", "python", SCRIPTS / "one_client.py"]
     client = submit(slurm, "program.sbatch", "--nodes=1", arguments=start)
@@ -91,6 +93,23 @@ def test_controller_client_uses_islands_from_separate_slurm_jobs(slurm):
     islands = submit(slurm, "program.sbatch", *flags, arguments=["hpcdist", "controller", "attach"])
     complete(slurm, client)
     assert "[3. 5.] [2. 4.]" in (slurm.folder / f"program-{client}.out").read_text()
+    eventually(lambda: all(task["JobState"] in DONE for task in slurm.tasks(islands)), 60)
+    assert {task["JobState"] for task in slurm.tasks(islands)} == {"COMPLETED"}, slurm.story(islands)
+
+
+def test_transformer_trains_through_a_service_with_islands_in_separate_slurm_jobs(slurm):
+    service = submit(slurm, "program.sbatch", "--nodes=1", arguments=["hpcdist", "controller", "start"])
+    flags = ["--nodes=1", "--ntasks-per-node=2", "--array=1-2", f"--dependency=after:{service}"]
+    islands = submit(slurm, "program.sbatch", *flags, arguments=["hpcdist", "controller", "attach"])
+    for way in ("pipeline", "data-parallel"):
+        options = [way, "--steps=4", f"--losses={way}.txt", f"--checkpoints={way}"]
+        script = ["python", SCRIPTS / "transformer.py", *options]
+        complete(slurm, submit(slurm, "program.sbatch", "--nodes=1", arguments=script))
+        assert list((slurm.folder / way).rglob("*.h5"))
+    found = [np.loadtxt(slurm.folder / f"{way}.txt") for way in ("pipeline", "data-parallel")]
+    np.testing.assert_allclose(*found, atol=1e-5)
+    slurm.exec("scancel", "--signal=TERM", service)
+    complete(slurm, service)
     eventually(lambda: all(task["JobState"] in DONE for task in slurm.tasks(islands)), 60)
     assert {task["JobState"] for task in slurm.tasks(islands)} == {"COMPLETED"}, slurm.story(islands)
 

@@ -92,6 +92,21 @@ def test_shares_are_measured_in_time_rather_than_slots():
     assert found == {long: 10, short: 30}
 
 
+def test_programs_that_span_islands_get_their_shares_although_one_island_is_faster():
+    scheduler = GangScheduler("share")
+    accounts = [scheduler.account(weight) for weight in (1, 2, 4)]
+    for account in accounts * 20:
+        scheduler.submit(account, {0: [1.0], 1: [1.0]})
+    found = Counter()
+    for _ in range(700):
+        while scheduler.place(1):
+            pass
+        account = scheduler.place(0).job.account
+        scheduler.submit(account, {0: [1.0], 1: [1.0]})
+        found[account] += 1
+    assert [found[each] for each in accounts] == pytest.approx([100, 200, 400], abs=2)
+
+
 def test_idle_client_accumulates_no_credit():
     scheduler = GangScheduler("share")
     there, away = scheduler.account(), scheduler.account()
