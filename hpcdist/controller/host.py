@@ -37,7 +37,7 @@ from hpcdist.util.backoff import Backoff
 from hpcdist.util.watchdog import WATCHDOG
 
 QUIET = 5e-4  # seconds for which a working host neither reports progress nor polls for control messages
-BUSY = 2e-2  # replaces QUIET while more than half of the turns queued at the last poll remain
+BUSY = 6e-2  # replaces QUIET while more than half of the turns queued at the last poll remain
 IDLE, IDLE_POLL_INTERVAL = 0.5, 5e-3  # seconds without work after which a host polls only at this interval
 
 

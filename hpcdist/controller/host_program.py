@@ -132,6 +132,7 @@ class HostProgram:
             node.number: node for node in graph.nodes if isinstance(node, Compute) and node.number in self.functions
         }
         last = {buffer.name: number for number, node in calls.items() for buffer in (*node.reads, *node.fills)}
+        self._results = {number: [self._shapes[each.name] for each in node.fills] for number, node in calls.items()}
         self._last_used: dict[int, list[str]] = {number: [] for number in calls}
         for name in last.keys() - graph.kept:
             self._last_used[last[name]].append(name)
@@ -271,16 +272,16 @@ class HostProgram:
             self._order.popleft()
 
     def _compute(self, node: Compute, memory: Sequence[NDArray]) -> None:
-        made, shapes, device = self._made, self._shapes, self._accelerator
+        made, device = self._made, self._accelerator
         reads = [
-            made[name] if name in made else array if name in self._transferred else np.zeros(*shapes[name])
-            for (name, *_), array in zip(node.reads, memory, strict=False)
+            made[buffer.name] if buffer.name in made else self._not_made(buffer.name, array)
+            for buffer, array in zip(node.reads, memory, strict=False)
         ]
         if device:
             reads = [each if accelerator_of(each) else device.put(each) for each in reads]
-        results = self._kernels[node.number].results(reads, [shapes[buffer.name] for buffer in node.fills])
+        results = self._kernels[node.number].results(reads, self._results[node.number])
         for buffer, result, fill in zip(node.fills, results, memory[len(reads) :], strict=True):
-            kept = like(fill, result)  # in the memory of this host's device
+            kept = like(fill, result) if device or type(result) is not np.ndarray else result  # on this host's device
             if buffer.name in self._moves:
                 fill[...] = kept
             # Copy what can keep a much larger array alive, or is a receive buffer that the next run overwrites.
@@ -290,6 +291,10 @@ class HostProgram:
             device.current().record().wait()  # so that the time and any error of its kernels are this function's
         if not self.program.sized:
             self._report(MessageKind.ROWS, (self.runs[0].number, [len(made[buffer.name]) for buffer in node.fills]))
+
+    def _not_made(self, name: str, memory: NDArray) -> NDArray:
+        """Return an input that no function of this host has produced: a received one, or zeros after a failure."""
+        return memory if name in self._transferred else np.zeros(*self._shapes[name])
 
 
 class _Shape(NamedTuple):

@@ -41,7 +41,7 @@ def _measure(
         _peers(draft, environments, count, seconds, rounds)
     if "service" in only:
         part = draft.start_here("service")
-        for rows in (service.transformer(seconds, 3 * rounds), service.shares(), *map(service.traffic, (2, 16))):
+        for rows in (service.transformer(seconds, 8 * rounds), service.shares(), *map(service.traffic, (2, 16))):
             part.rows += rows
             draft.write()
     if "pipelines" in only:

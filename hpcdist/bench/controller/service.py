@@ -117,7 +117,7 @@ def transformer(seconds: float, rounds: int) -> Iterator[ControllerResult]:
     """Time data-parallel training steps on 2 hosts, through the controller and in SPMD, in alternating rounds."""
     with _service(2) as file, controller.connect(file) as client:
         for batch in BATCHES:
-            yield from _parity(client, batch, max(2, round(1600 * seconds / batch)), rounds)
+            yield from _parity(client, batch, max(2, round(800 * seconds / batch)), rounds)
 
 
 # --- sharing ---
