@@ -16,14 +16,15 @@ Line = tuple[CodeType, int] | str  # a stack frame: its code and line number, or
 def stack(until: Callable[..., object]) -> list[Line]:
     """Return the user's current call stack below the function `until`, innermost frame last.
 
-    Frames inside the controller package are skipped, and only the innermost `LINES` frames are kept.
+    Frames inside the controller package are skipped, and only the innermost `LINES` frames are kept. The stack begins
+    at the top level of a script or a notebook cell, without the frames of the kernel that runs it.
     """
     found: list[Line] = []
     frame: FrameType | None = sys._getframe(1)
     while frame and len(found) < LINES and frame.f_code is not until.__code__:
         if not frame.f_code.co_filename.startswith(OURS):
             found.append((frame.f_code, frame.f_lineno))
-        frame = frame.f_back
+        frame = None if frame.f_code.co_name == "<module>" else frame.f_back
     return found[::-1]
 
 

@@ -1,7 +1,7 @@
 """Fan-out within an island: the controller sends a command once, and the hosts relay it to each other along a tree.
 
 A gang is the set of hosts in one island that a command is for, such as those of a program. Only its own members relay,
-so a host that is busy with a long function never holds up a gang that it is not in. Progress reports travel up the same
+so a host that is busy with a long function never holds up a gang that it is not in. Progress reports go up the same
 tree and are combined on the way. The controller therefore hears from at most `BRANCHES + 1` hosts of any gang.
 
 Commands for different gangs take different paths and may overtake each other. Each therefore names the commands that

@@ -69,6 +69,13 @@ def test_a_redefined_function_replaces_the_old_one_as_in_a_notebook(client):
             np.testing.assert_array_equal(function(x, factor).get(), x.get() * factor + number, strict=True)
 
 
+def test_an_error_shows_the_notebook_cell_without_the_frames_that_run_it(client):
+    devices = client.allocate(1)
+    cell = {"f": controller.sharded(lambda x: x[9], like=np.copy).on(devices), "x": client.scatter([1], devices)}
+    with pytest.raises(HostError, match=r'called it here:\n  File "cell", line 1, in <module>\n'):
+        exec(compile("f(x).get()", "cell", "exec"), cell)
+
+
 class Unloadable:
     def __reduce__(self):
         return __import__, ("a_package_that_hosts_lack",)
