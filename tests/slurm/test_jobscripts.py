@@ -2,11 +2,13 @@
 
 import csv
 import json
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
+import psutil
 import pytest
-from virtual_slurm import eventually
+from virtual_slurm import eventually, members
 
 from hpcdist.train.log import TIMES
 
@@ -185,11 +187,21 @@ def test_training_resumes_after_preemption_by_an_urgent_job(slurm):
     assert json.loads((folder / "summary.json").read_text())["resumed_from"] > 0
 
 
+def _is_first_training_rank(process):
+    with suppress(psutil.NoSuchProcess):
+        return process.cmdline()[2:3] == ["train"] and process.environ().get("SLURM_PROCID") == "0"
+    return False
+
+
 def test_training_resumes_on_other_hosts_after_a_host_failure(slurm):
     arguments = [*TRAIN, "--epochs", "60", "--checkpoint-every", "50"]
     job = submit(slurm, "resume.sbatch", *TWO, arguments=arguments)
     folder = slurm.folder / f"resume-{job}"
     eventually(lambda: steps(folder) > 120, 90, lambda: slurm.story(job))
+    ranks = [each for each in members(slurm.name) if _is_first_training_rank(each)]
+    assert ranks
+    for each in ranks:
+        each.suspend()  # or the job could finish while `kill` waits for the lock that all clusters share
     victim = slurm.show(job)["BatchHost"]
     slurm.cluster("kill", victim)
     try:
