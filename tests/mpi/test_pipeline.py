@@ -95,6 +95,40 @@ def test_rank_delays_do_not_change_the_gradients(comm):
     assert all((again[stage] == first[stage]).all() for stage in first)
 
 
+@pytest.mark.parametrize("room", [None, 2], ids=["strictly", "as a hint"])
+@pytest.mark.parametrize("name", NAMES)
+def test_consecutive_calls_pair_each_output_with_its_own_labels(comm, name, room):
+    if name == "dualpipe" and comm.size % 2:
+        pytest.skip("dualpipe needs an even number of ranks")
+    parameters, count = np.random.default_rng(9).normal(0, 0.7, model().size), 2 * comm.size
+    order = make(name, comm.size, count)
+    pipeline = Pipeline(comm, order, stages_of(model(), parameters, order, comm.rank), room=room)
+    pipeline.watch = lambda cell, began: time.sleep(2e-4 * comm.rank)  # lets the early stages run ahead
+    calls, losses = "eeeetetteeeee", {}
+    for first, call in zip(range(0, len(calls) * count, count), calls, strict=True):
+        found = (pipeline if call == "t" else pipeline.evaluate)(
+            lambda number, first=first: samples(first + number)[0],
+            lambda number, logits, first=first: loss(first + number, logits),
+        )
+        losses |= {first + number: value for number, value in found.items()}
+    pipeline.close()
+    everywhere = {number: value for part in comm.allgather(losses) for number, value in part.items()}
+    assert everywhere == alone(parameters, range(len(calls) * count))[1]
+
+
+def test_fast_stage_is_at_most_one_evaluation_ahead_of_the_next(comm):
+    order, entered, left = make("gpipe", comm.size, 2), [], []
+    pipeline = Pipeline(comm, order, stages_of(model(), np.zeros(model().size), order, comm.rank))
+    for _ in range(10):
+        time.sleep(2e-3 * comm.rank)
+        entered.append(time.monotonic())  # all ranks of a test share one clock
+        pipeline.evaluate(lambda number: samples(number)[0], loss)
+        left.append(time.monotonic())
+    pipeline.close()
+    for (_, sender_left), (receiver_entered, _) in pairwise(comm.allgather((entered, left))):
+        assert all(np.greater_equal(sender_left, receiver_entered))
+
+
 def test_invalid_pipeline_arguments_are_rejected_on_all_ranks(comm):
     parameters = np.zeros(model().size)
     order = make("1f1b", comm.size, 4)
@@ -133,3 +167,18 @@ def test_mailbox_accepts_large_ids_and_copies_sent_arrays(comm):
     wait_until(lambda: mailbox.poll() or mailbox.has(number))
     np.testing.assert_array_equal(mailbox.take(number), np.arange(6.0).reshape(2, 3).T + (comm.rank - 1) % comm.size)
     mailbox.settle()
+
+
+def test_mailbox_keeps_arrays_with_the_same_id_in_order(comm):
+    lengths = [1 << 18, 1, 1 << 16, 0, 3]
+    for step in (0, 1):  # to this rank itself, and to its neighbour
+        mailbox = Mailbox(comm)
+        for length in lengths:
+            mailbox.send(np.ones(length), (comm.rank + step) % comm.size, 7)
+        comm.Barrier()
+        for length in lengths:
+            wait_until(lambda mailbox=mailbox: mailbox.poll() or mailbox.has(7))
+            assert mailbox.take(7).sum() == length
+        assert not mailbox.has(7)
+        mailbox.settle()
+        comm.Barrier()

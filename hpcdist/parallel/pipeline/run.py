@@ -84,6 +84,7 @@ class Pipeline:
         self._mailbox = Mailbox(self.comm)
         self._overlap_thread = ThreadPoolExecutor(1, "hpcdist pipeline")
         self._gpu: Accelerator | None = None  # that holds the activations, once a forward pass has shown it
+        self._evaluating = False
         self._unusable = ""  # the reason why the pipeline cannot run, if any
         row = [action for cell in order.rows[comm.rank] for action in cell]
         self._needs = {action: [*order.needs(action)] for action in row}
@@ -110,7 +111,8 @@ class Pipeline:
     def evaluate(self, feed: Feed, loss: Loss) -> dict[int, float]:
         """Run only the forward passes of all micro-batches.
 
-        The arguments, return value and errors are the same as for `__call__`.
+        The arguments, return value and errors are the same as for `__call__`. A rank returns only when the ranks that
+        it sends to have entered the same call, so a fast stage is at most one call ahead of the next.
         """
         self._check_usable()
         return self._run(self._forward, feed, loss)
@@ -127,6 +129,8 @@ class Pipeline:
 
     def _run(self, order: Order, feed: Feed, loss: Loss) -> dict[int, float]:
         self._unusable = "an earlier call did not complete; create a new Pipeline with new stages"
+        self._evaluating = order is not self.order
+        self._mailbox.next_round()  # a rank that is ahead may have sent the messages of its next call already
         losses: dict[int, float] = {}
         agenda, done = ActionQueue(order, self.comm.rank, self._room), set[Action]()
         while agenda.left:
@@ -145,7 +149,7 @@ class Pipeline:
                 for other in overlapped:
                     other.result()
             self.watch(cell, began)
-            if order is self._forward:
+            if self._evaluating:
                 self._forget(cell[0])
             done.update(cell)
         with watchdog.waiting(f"{self._where} is waiting for other ranks to receive its messages"):
@@ -216,7 +220,8 @@ class Pipeline:
             self._take(action)
 
     def _send(self, action: Action, array: NDArray, stage: int) -> None:
-        self._mailbox.send(array, self.order.rank_of[stage], self._number[action])
+        # In training, a stage waits for its gradients. In evaluation, only a synchronous send holds it back.
+        self._mailbox.send(array, self.order.rank_of[stage], self._number[action], synchronous=self._evaluating)
 
     def _take(self, action: Action) -> NDArray:
         return self._mailbox.take(self._number[action])
