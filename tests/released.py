@@ -1,23 +1,40 @@
-"""The releases whose programs and files must keep working."""
+"""The releases whose programs and files must keep working, and the checks that run with and without PyTorch."""
 
+import csv
+import importlib
+import inspect
+import json
+import re
+import runpy
+import shutil
 import subprocess
+import sys
 from pathlib import Path
 
+import numpy as np
+import pages
 import pytest
+from click.testing import CliRunner
+
+from hpcdist.cli.main import main
 
 RELEASES = Path(__file__).parent / "compat" / "releases"
-FIRST, SECOND = BOTH = ("ccea8a9", "89905e5")
+FIRST, SECOND, THIRD = ALL = ("ccea8a9", "89905e5", "1e1522c")
+REMOVED = set((RELEASES / "removed.txt").read_text().split())
+OPTIONAL = ("torch", "numba", "llvmlite", "simgrid", "harness", "google")  # what some modules need and may not find
+
+old_names_allowed = pytest.mark.filterwarnings("ignore::hpcdist.compat.deprecation.HpcdistDeprecationWarning")
 
 
 def lines(release, name):
     return (RELEASES / release / name).read_text().splitlines()
 
 
-def found(pattern):
-    """Return (release, relative path) for the fixtures of both releases that match a glob pattern."""
+def found(pattern, releases=ALL):
+    """Return (release, relative path) for the fixtures of the releases that match a glob pattern."""
     return [
         (release, path.relative_to(RELEASES / release).as_posix())
-        for release in BOTH
+        for release in releases
         for path in sorted((RELEASES / release).glob(pattern))
     ]
 
@@ -30,3 +47,192 @@ def check_out(release, folder):
     folder.mkdir(exist_ok=True)
     subprocess.run(["tar", "-x", "-C", folder], input=done.stdout, check=True)
     return folder
+
+
+def copy_files(release, folder, monkeypatch):
+    """Copy a release's files into `folder` and make it the working directory, where their relative paths hold."""
+    shutil.copytree(RELEASES / release, folder, dirs_exist_ok=True)
+    monkeypatch.chdir(folder)
+    return folder
+
+
+# --- names ---
+
+
+def load(module):
+    """Import a module, or return None if it needs an optional package that is not installed."""
+    try:
+        return importlib.import_module(module)
+    except ModuleNotFoundError as error:
+        if error.name.partition(".")[0] not in OPTIONAL:
+            raise
+        return None
+
+
+def lookup(dotted):
+    """Return what a dotted name means, or None where that cannot be inspected. Raise if it does not exist."""
+    found, path = importlib.import_module("hpcdist"), "hpcdist"
+    for part in dotted.split(".")[1:]:
+        path = f"{path}.{part}"
+        if hasattr(found, part):
+            found = getattr(found, part)
+        elif inspect.isclass(found):
+            source = "".join(inspect.getsource(base) for base in found.__mro__ if base.__module__.startswith("hpcdist"))
+            assert re.search(rf"self\.{part}\b|^    {part}:", source, re.MULTILINE), f"{dotted} is gone"
+            return None
+        elif (found := load(path)) is None:
+            return None
+    return found
+
+
+def check_call(name, old, function):
+    """Check that the shortest and the longest call of the release still bind, by position and by keyword."""
+    signature = inspect.signature(function)
+    parameters = [each for each in signature.parameters.values() if each.name != "self"]
+    signature = signature.replace(parameters=parameters)
+    stars = next((place for place, word in enumerate(old) if word.startswith("*")), len(old))
+    named = [word for word in old if not word.startswith("*")]
+    renamed = any(each.name == "deprecated" for each in parameters)
+    for place, word in enumerate(old[:stars]):
+        assert renamed or parameters[place].name == word.rstrip("="), f"{name}: parameter {place + 1} was {word}"
+    for words in (named, [word for word in named if not word.endswith("=")]):
+        positional = [word for word in words if word in old[:stars]]
+        signature.bind(*positional, **{word.rstrip("="): None for word in words if word not in positional})
+
+
+def check_api(api):
+    """Check that the names in these lines of an api.txt exist and take their old arguments."""
+    for line in api:
+        name, bracket, rest = line.partition("(")
+        function = None if name in REMOVED else lookup(name)
+        if bracket and function is not None:
+            check_call(name, [word for word in rest[:-1].split(", ") if word], function)
+
+
+# --- programs ---
+
+
+def hpcdist(*words, code=0):
+    result = CliRunner().invoke(main, [str(word) for word in words])
+    assert result.exit_code == code, (result.output, result.exception)
+    return result.output
+
+
+def run_script(*argv):
+    """Run a stored program, which asserts its own results, in this process."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sys, "argv", list(argv))
+        runpy.run_path(argv[0], run_name="__main__")
+
+
+def run_page(tree, page, folder, where=None):
+    """Run the commands of a page of a checked-out release. Their output is not compared: its wording may change."""
+    folder.mkdir()
+    pages.prepare(page, folder)
+    (folder / "jobscripts").unlink()
+    (folder / "jobscripts").symlink_to(tree / "jobscripts")
+    exports = ""
+    for command in pages.commands(page, where):
+        if re.fullmatch(r"export \w+=\S+", command.text):
+            exports += f"{command.text}\n"
+        else:
+            pages.run(exports + command.text, folder)
+    return folder
+
+
+def run_example_programs(scripts, folder):
+    """Run the commands in the docstrings of a checked-out release's jobscripts/*.py."""
+    (folder / "jobscripts").symlink_to(scripts[0].parent)
+    for script in scripts:
+        commands = re.findall(r"^(?:hpcdist|python) .*", script.read_text(), re.MULTILINE)
+        assert commands, script
+        for command in commands:
+            pages.run(command, folder)
+
+
+# --- training runs ---
+
+
+def summary(run):
+    return json.loads(Path(run, "summary.json").read_text())
+
+
+def log(run):
+    return list(csv.DictReader(Path(run, "log.csv").read_text().splitlines()))
+
+
+def train(**settings):
+    """Train on one rank in this process."""
+    from mpi4py import MPI  # imported late: it initializes MPI, which the Slurm tests must not do
+    from training import draw_nothing
+
+    from hpcdist.train import loop
+
+    with pytest.MonkeyPatch.context() as patch:
+        draw_nothing(patch)
+        assert loop.train(MPI.COMM_SELF, settings).completed
+
+
+def flags(run):
+    """Return the flags that name the user's functions, which a checkpoint never runs by itself."""
+    file = Path(run, "flags")
+    return file.read_text().split() if file.exists() else []
+
+
+def tolerance(run):
+    return 1e-4 if summary(run)["configuration"]["precision"] == "float32" else 2e-2
+
+
+def newest_arrays(folder):
+    from hpcdist import checkpoint
+
+    return checkpoint.read(checkpoint.newest(Path(folder))[0])
+
+
+def check_recorded(name, rel, **arrays):
+    """Compare arrays with what the release itself got, relative to the largest value of each array."""
+    with np.load(Path("expected", name.replace("/", "-") + ".npz")) as recorded:
+        assert recorded.files
+        for key, expected in recorded.items():
+            assert np.shape(arrays[key]) == expected.shape, key
+            atol = rel * np.abs(expected).max() + 1e-7
+            np.testing.assert_allclose(arrays[key], expected, rtol=0, atol=atol, err_msg=key)
+
+
+def evaluate(run, *words):
+    """Return the test loss, and the accuracy in percent if there is one, that `hpcdist evaluate` prints."""
+    output = hpcdist("evaluate", f"{run}/checkpoints", *flags(run), *words)
+    return [float(number) for number in re.findall(r"test (?:loss|accuracy) ([\d.]+\d)", output)]
+
+
+def check_evaluation(run):
+    (loss, *accuracy), old = evaluate(run), summary(run)
+    assert loss == pytest.approx(old["test_loss"], abs=1e-4 + tolerance(run) * loss)
+    if old["test_accuracy"] is not None:
+        assert accuracy == pytest.approx([100 * old["test_accuracy"]], abs=0.006)
+
+
+def check_resume(run, ranks, **settings):
+    """Train one more epoch, and compare its losses and final state with those that the release got."""
+    old, rows, words = summary(run), log(run), flags(run)
+    settings |= {"out": run, "resume": "auto", "epochs": old["configuration"]["epochs"] + 1}
+    settings |= {flag.removeprefix("--"): value for flag, value in zip(words[::2], words[1::2], strict=True)}
+    if ranks == 1:
+        train(**settings)
+    else:
+        given = " ".join(f"--{name} {value}" for name, value in settings.items())
+        pages.run(f"hpcdist run -n {ranks} -- hpcdist train {given}", Path.cwd())
+    new, new_rows = summary(run), log(run)
+    assert new["steps"] > new["resumed_from"] == old["steps"]
+    assert [{name: now[name] for name in then} for then, now in zip(rows, new_rows, strict=False)] == rows
+    losses = [float(row["loss"]) for row in new_rows[len(rows) :]]
+    state = newest_arrays(f"{run}/checkpoints")
+    check_recorded(run, tolerance(run), losses=losses, test_loss=new["test_loss"], **state)
+
+
+def check_rerun(run):
+    """Train from the beginning with a run's config.toml, and compare the final test loss."""
+    old = summary(run)
+    ranks = old["execution"]["ranks"]
+    pages.run(f"hpcdist run -n {ranks} -- hpcdist train --config {run}/config.toml --out again", Path.cwd())
+    assert summary("again")["test_loss"] == pytest.approx(old["test_loss"], rel=10 * tolerance(run))

@@ -1,8 +1,7 @@
 import os
-import shutil
 
 import pytest
-from released import RELEASES
+from released import copy_files
 
 
 def pytest_configure():
@@ -12,10 +11,4 @@ def pytest_configure():
 @pytest.fixture
 def stored(tmp_path, monkeypatch):
     """Return a function that copies a release's files into the working directory, where their relative paths hold."""
-
-    def copy(release):
-        shutil.copytree(RELEASES / release, tmp_path, dirs_exist_ok=True)
-        monkeypatch.chdir(tmp_path)
-        return tmp_path
-
-    return copy
+    return lambda release: copy_files(release, tmp_path, monkeypatch)

@@ -1,6 +1,5 @@
 """Everything that a release stored opens whole, and is not changed by being read."""
 
-import csv
 import json
 import shutil
 import tomllib
@@ -10,33 +9,26 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
-from click.testing import CliRunner
 from mpi4py import MPI
-from released import BOTH, FIRST, SECOND, found
+from released import FIRST, SECOND, found, hpcdist, log, summary, train
 from rich.console import Console
-from training import draw_nothing
 
 from hpcdist import checkpoint
 from hpcdist.checkpoint.layout import canonical, digest
-from hpcdist.cli.main import main
 from hpcdist.compat.formats import NewerFormatError
 from hpcdist.data import dataset
 from hpcdist.errors import AgreedError
 from hpcdist.sweep.record import read_json
-from hpcdist.train import config, config_file, loop, setup
+from hpcdist.train import config, config_file, setup
 from hpcdist.train.log import read
 from hpcdist.tuning.table import Selection
 
 COMM = MPI.COMM_SELF
+# test_recorded_results.py has the runs and stores of the third release, which come with their expected results.
+EARLY = FIRST, SECOND
 # The other runs need several ranks; releases/*/examples.md resumes them.
-ONE_RANK = [(release, run) for release, run in found("runs/*") if run not in ("runs/diloco", "runs/pp")]
+ONE_RANK = [(release, run) for release, run in found("runs/*", EARLY) if run not in ("runs/diloco", "runs/pp")]
 FLAT = [run for release, run in ONE_RANK if release == FIRST]
-
-
-def hpcdist(*words, code=0):
-    result = CliRunner().invoke(main, [str(word) for word in words])
-    assert result.exit_code == code, (result.output, result.exception)
-    return result.output
 
 
 def newest(run):
@@ -47,20 +39,6 @@ def contents(folder):
     return {path: path.read_bytes() for path in Path(folder).rglob("*") if path.is_file()}
 
 
-def summary(run):
-    return json.loads(Path(run, "summary.json").read_text())
-
-
-def log(run):
-    return list(csv.DictReader(Path(run, "log.csv").read_text().splitlines()))
-
-
-def train(**settings):
-    with pytest.MonkeyPatch.context() as patch:
-        draw_nothing(patch)
-        assert loop.train(COMM, settings).completed
-
-
 def rewrite_manifest(path, change):
     outer = json.loads((path / "manifest.json").read_text())
     change(outer)
@@ -69,7 +47,7 @@ def rewrite_manifest(path, change):
 
 
 @pytest.mark.parametrize(("release", "run"), found("runs/*"))
-def test_training_checkpoints_are_verified_exported_converted_and_evaluated(stored, release, run):
+def test_training_checkpoints_are_verified_exported_and_converted(stored, release, run):
     stored(release)
     before = contents(run)
     hpcdist("checkpoint", "verify", "--all", f"{run}/checkpoints")
@@ -80,6 +58,13 @@ def test_training_checkpoints_are_verified_exported_converted_and_evaluated(stor
         assert all(np.array_equal(exported[name], state[name][()]) for name in exported.files)
     hpcdist("checkpoint", "convert", f"{run}/checkpoints", "converted")
     hpcdist("checkpoint", "compare", f"{run}/checkpoints", "converted")
+    assert contents(run) == before
+
+
+@pytest.mark.parametrize(("release", "run"), found("runs/*", EARLY))
+def test_training_checkpoints_are_evaluated(stored, release, run):
+    stored(release)
+    before = contents(run)
     assert f"test accuracy {100 * summary(run)['test_accuracy']:.2f} %" in hpcdist("evaluate", f"{run}/checkpoints")
     assert contents(run) == before
 
@@ -165,7 +150,7 @@ def test_config_files_keep_their_settings(stored, release, run):
     assert tomllib.loads(text).items() <= asdict(config.Config(**config_file.parse(text))).items()
 
 
-@pytest.mark.parametrize(("release", "folder"), found("store/*"))
+@pytest.mark.parametrize(("release", "folder"), found("store/*", EARLY))
 def test_store_checkpoints_are_restored_and_continued(stored, release, folder):
     stored(release)
     expected = {
@@ -199,7 +184,8 @@ def test_data_sets_are_checked_and_trained_on(stored, release, file):
 
 
 @pytest.mark.parametrize(("release", "file"), found("sweeps/*.json"))
-def test_sweeps_are_merged_without_loss_and_compared(stored, release, file):
+def test_sweeps_are_merged_without_loss_and_compared(stored, monkeypatch, release, file):
+    monkeypatch.setenv("HPCDIST_ALLOW_CODE", "algorithm.py:star")
     stored(release)
     hpcdist("merge", file, "--json", "all.json", "--tune", "table.json")
     old, new = (read_json(Path(each))[1] for each in (file, "all.json"))
@@ -220,7 +206,8 @@ def test_records_of_an_old_merged_sweep_find_their_sweeps(stored):
 
 
 @pytest.mark.parametrize(("release", "file"), found("tables/*.json"))
-def test_selection_tables_make_their_stored_choices(stored, release, file):
+def test_selection_tables_make_their_stored_choices(stored, monkeypatch, release, file):
+    monkeypatch.setenv("HPCDIST_ALLOW_CODE", "algorithm.py:star")
     stored(release)
     table = Selection.load(file)
     for rule in json.loads(Path(file).read_text())["rules"]:
@@ -233,7 +220,7 @@ def test_selection_tables_make_their_stored_choices(stored, release, file):
 # --- files of a later release ---
 
 
-@pytest.mark.parametrize("release", BOTH)
+@pytest.mark.parametrize("release", EARLY)
 def test_a_newer_checkpoint_is_refused_and_not_set_aside(stored, release):
     stored(release)
     rewrite_manifest(newest("runs/own"), lambda outer: outer.update(format=99))

@@ -1,9 +1,7 @@
 """The commands, flags, modules and names of every release still exist and can be called as before."""
 
 import importlib
-import inspect
 import pkgutil
-import re
 import shlex
 import subprocess
 import sys
@@ -12,14 +10,12 @@ import warnings
 import click
 import pytest
 from pages import ROOT
-from released import BOTH, RELEASES, lines
+from released import ALL, FIRST, REMOVED, SECOND, check_api, lines, load, old_names_allowed
 
 from hpcdist.cli.main import main
 from hpcdist.compat.aliases import ALIASES
 from hpcdist.compat.deprecation import HpcdistDeprecationWarning
 
-REMOVED = set((RELEASES / "removed.txt").read_text().split())
-OPTIONAL = ("torch", "numba", "llvmlite", "simgrid", "harness", "google")  # what some modules need and may not find
 PROGRAMS = {
     "bench": "bench",
     "bench.overlap": "bench overlap",
@@ -31,62 +27,16 @@ PROGRAMS = {
     "sweep.device": "bench gpu",
     "train.overhead": "bench overhead",
 }
-old_names_allowed = pytest.mark.filterwarnings("ignore::hpcdist.compat.deprecation.HpcdistDeprecationWarning")
-
-
-def load(module):
-    """Import a module, or return None if it needs an optional package that is not installed."""
-    try:
-        return importlib.import_module(module)
-    except ModuleNotFoundError as error:
-        if error.name.partition(".")[0] not in OPTIONAL:
-            raise
-        return None
-
-
-def lookup(dotted):
-    """Return what a dotted name means, or None where that cannot be inspected. Raise if it does not exist."""
-    found, path = importlib.import_module("hpcdist"), "hpcdist"
-    for part in dotted.split(".")[1:]:
-        path = f"{path}.{part}"
-        if hasattr(found, part):
-            found = getattr(found, part)
-        elif inspect.isclass(found):
-            source = "".join(inspect.getsource(base) for base in found.__mro__ if base.__module__.startswith("hpcdist"))
-            assert re.search(rf"self\.{part}\b|^    {part}:", source, re.MULTILINE), f"{dotted} is gone"
-            return None
-        elif (found := load(path)) is None:
-            return None
-    return found
-
-
-def check_call(name, old, function):
-    """Check that the shortest and the longest call of the release still bind, by position and by keyword."""
-    signature = inspect.signature(function)
-    parameters = [each for each in signature.parameters.values() if each.name != "self"]
-    signature = signature.replace(parameters=parameters)
-    stars = next((place for place, word in enumerate(old) if word.startswith("*")), len(old))
-    named = [word for word in old if not word.startswith("*")]
-    renamed = any(each.name == "deprecated" for each in parameters)
-    for place, word in enumerate(old[:stars]):
-        assert renamed or parameters[place].name == word.rstrip("="), f"{name}: parameter {place + 1} was {word}"
-    for words in (named, [word for word in named if not word.endswith("=")]):
-        positional = [word for word in words if word in old[:stars]]
-        signature.bind(*positional, **{word.rstrip("="): None for word in words if word not in positional})
 
 
 @old_names_allowed
-@pytest.mark.parametrize("release", BOTH)
+@pytest.mark.parametrize("release", ALL)
 def test_exported_and_documented_names_take_their_old_arguments(release):
-    for line in lines(release, "api.txt"):
-        name, bracket, rest = line.partition("(")
-        found = None if name in REMOVED else lookup(name)
-        if bracket and found is not None:
-            check_call(name, [word for word in rest[:-1].split(", ") if word], found)
+    check_api(lines(release, "api.txt"))
 
 
 @old_names_allowed
-@pytest.mark.parametrize("release", BOTH)
+@pytest.mark.parametrize("release", [FIRST, SECOND])
 def test_modules_and_their_names_can_be_imported(release):
     gone = []
     for line in lines(release, "modules.txt"):
@@ -96,7 +46,7 @@ def test_modules_and_their_names_can_be_imported(release):
     assert sorted(set(gone) - REMOVED) == []
 
 
-@pytest.mark.parametrize("release", BOTH)
+@pytest.mark.parametrize("release", ALL)
 def test_subcommands_have_their_old_flags_and_values(release):
     for line in lines(release, "commands.txt"):
         words, _, flags = line.partition(":")
@@ -107,12 +57,13 @@ def test_subcommands_have_their_old_flags_and_values(release):
         options = {flag: each for each in command.params for flag in (*each.opts, *each.secondary_opts)}
         for flag, _, values in (each.partition("=") for each in shlex.split(flags)):
             assert flag in options, f"{words} {flag} is gone"
-            if values and hasattr(options[flag].type, "choices"):
-                assert set(values.split("|")) <= set(map(str, options[flag].type.choices)), f"{words} {flag}"
+            choices = getattr(options[flag].type, "choices", None) or getattr(options[flag].type, "known", None)
+            if values and choices and not callable(choices):
+                assert set(values.split("|")) <= set(map(str, choices)), f"{words} {flag}"
 
 
 def test_removed_public_names_are_in_the_upgrade_notes():
-    public = {line.partition("(")[0] for release in BOTH for line in lines(release, "api.txt")}
+    public = {line.partition("(")[0] for release in ALL for line in lines(release, "api.txt")}
     notes = (ROOT / "docs" / "upgrading.md").read_text()
     assert [name for name in sorted(REMOVED & public) if name.removeprefix("hpcdist.") not in notes] == []
 

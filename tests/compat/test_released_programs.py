@@ -9,7 +9,7 @@ import pages
 import pytest
 from click.testing import CliRunner
 from mpi4py import MPI
-from released import BOTH, RELEASES, SECOND, check_out
+from released import ALL, FIRST, RELEASES, SECOND, THIRD, check_out, run_example_programs, run_page
 from training import draw_nothing
 
 from hpcdist import models
@@ -26,7 +26,7 @@ RUN = f"{sys.executable} -m hpcdist run -n 1"
 
 @pytest.mark.long
 @pytest.mark.limit(600)
-@pytest.mark.parametrize("release", BOTH)
+@pytest.mark.parametrize("release", ALL)
 def test_documented_examples_run(stored, release):
     page, folder = RELEASES / release / "examples.md", stored(release)
     pages.prepare(page, folder)
@@ -35,20 +35,22 @@ def test_documented_examples_run(stored, release):
 
 @pytest.mark.soak
 @pytest.mark.limit(1800)
-def test_every_command_on_the_pages_of_the_second_release_runs(tmp_path):
-    tree = check_out(SECOND, tmp_path / "release")
-    found = [page for page in (tree / "README.md", *tree.glob("hpcdist/**/README.md")) if any(pages.commands(page))]
+@pytest.mark.parametrize(("release", "manual"), [(SECOND, "hpcdist/**/README.md"), (THIRD, "docs/*.md")])
+def test_every_example_in_the_manual_runs(tmp_path, release, manual):
+    tree = check_out(release, tmp_path / "release")
+    found = [page for page in (tree / "README.md", *tree.glob(manual)) if any(pages.commands(page))]
     assert len(found) > 15
     for number, page in enumerate(found):
-        folder = tmp_path / str(number)
-        folder.mkdir()
-        pages.prepare(page, folder)
-        (folder / "jobscripts").unlink()
-        (folder / "jobscripts").symlink_to(tree / "jobscripts")
-        for command in pages.commands(page):
-            pages.run(command.text, folder)
+        folder = run_page(tree, page, tmp_path / str(number))
         if (folder / "snippets.py").exists():
             pages.run("hpcdist run -n 2 -- python snippets.py", folder)
+
+
+@pytest.mark.soak
+@pytest.mark.limit(900)
+def test_the_example_programs_run_with_their_documented_commands(tmp_path):
+    tree = check_out(THIRD, tmp_path / "release")
+    run_example_programs([path for path in tree.glob("jobscripts/*.py") if "torch" not in path.name], tmp_path)
 
 
 def test_the_trainer_has_its_old_methods():
@@ -97,7 +99,7 @@ def test_an_old_model_subclass_with_old_overrides_is_trained(tmp_path, monkeypat
     )
     monkeypatch.setitem(models.MODELS, "old", overriding)
     draw_nothing(monkeypatch)
-    data = str(RELEASES / BOTH[0] / "data/own.h5")
+    data = str(RELEASES / FIRST / "data/own.h5")
     for name in ("old", "softmax"):
         loop.train(MPI.COMM_SELF, {"model": name, "data": data, "epochs": 2, "out": str(tmp_path / name)})
     old, new = ([row.loss for row in read(tmp_path / name / "log.csv")] for name in ("old", "softmax"))
