@@ -31,6 +31,17 @@ def is_tensor(value: object) -> bool:
     return "torch" in sys.modules and isinstance(value, sys.modules["torch"].Tensor)
 
 
+def values_of(tensor: Any) -> NDArray:
+    """Return a tensor as a NumPy array, which shares the memory of a contiguous tensor on the CPU.
+
+    Dtypes that NumPy lacks, such as bfloat16, are viewed as unsigned integers.
+    """
+    torch, host = sys.modules["torch"], tensor.detach().cpu().resolve_conj().contiguous()
+    is_odd = host.is_floating_point() and host.dtype not in (torch.float16, torch.float32, torch.float64)
+    values: NDArray = (host.view(getattr(torch, f"uint{8 * host.itemsize}")) if is_odd else host).numpy()
+    return values
+
+
 def is_flat(state: Mapping[Any, Any]) -> bool:
     """Return whether `state` maps names to NumPy or device arrays only, so that it needs no outline."""
     return all(
@@ -94,12 +105,11 @@ class _View:
         self.write_back: Callable[[], object] = tuple
         if not is_tensor(tensor):
             return
-        torch, tensor = sys.modules["torch"], tensor.detach()
+        tensor = tensor.detach()
         by_rows = _sharded_by_rows(tensor) if hasattr(tensor, "placements") else None
         local = tensor if by_rows is None else by_rows.to_local()
         host = local.cpu().resolve_conj().contiguous()
-        is_odd = host.is_floating_point() and host.dtype not in (torch.float16, torch.float32, torch.float64)
-        values = (host.view(getattr(torch, f"uint{8 * host.itemsize}")) if is_odd else host).numpy()
+        values = values_of(host)
         if by_rows is not None:
             self.leaf = _shard_of(by_rows, values)
         else:
