@@ -9,6 +9,8 @@ import numpy as np
 
 from hpcdist.optim.optimizer import Array, Optimizer
 
+BETAS = 0.9, 0.999
+
 
 class Adam(Optimizer):
     """The Adam optimizer. Weight decay is added to the gradient (L2 regularization).
@@ -24,9 +26,7 @@ class Adam(Optimizer):
 
     memory = ("mean", "square")
 
-    def __init__(
-        self, *rest: Any, betas: tuple[float, float] = (0.9, 0.999), epsilon: float = 1e-8, **more: Any
-    ) -> None:
+    def __init__(self, *rest: Any, betas: tuple[float, float] = BETAS, epsilon: float = 1e-8, **more: Any) -> None:
         super().__init__(*rest, **more)
         self.betas, self.epsilon = betas, epsilon
 

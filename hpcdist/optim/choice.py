@@ -29,3 +29,5 @@ OPTIMIZERS = {
     "rmsprop": OptimizerEntry(RMSProp, 0.002),
 }
 NORMALIZING = ("lars", "lamb")  # the length of their steps does not depend on the norm of the gradient
+ADAM_FAMILY = ("adam", "adamw", "lamb")
+ADAPTIVE = (*ADAM_FAMILY, "rmsprop")  # these divide by the root of the average squared gradient

@@ -20,7 +20,8 @@ from hpcdist.device.kinds import KINDS
 from hpcdist.gradients import methods
 from hpcdist.gradients.buckets import DEFAULT
 from hpcdist.models import MODELS
-from hpcdist.optim.choice import OPTIMIZERS
+from hpcdist.optim.adaptive import BETAS
+from hpcdist.optim.choice import ADAM_FAMILY, ADAPTIVE, OPTIMIZERS
 from hpcdist.optim.policy import POLICIES, Policy
 from hpcdist.optim.precision import TYPES
 from hpcdist.parallel.pipeline.schedules import NAMES as SCHEDULES
@@ -32,14 +33,18 @@ CHECKPOINTS = "checkpoints"  # default checkpoint directory, inside the output d
 MOE = "moe"  # the mixture-of-experts model, the only one that supports expert parallelism
 NAMES = (*MODELS, MOE)
 LOSSES = (AUTO, "cross_entropy", "mse", "next_token")
-CODE_SETTINGS = ("algorithm", "model", "data", "loss")  # those that may name Python code, as FILE.py:FUNCTION
+METRICS = (AUTO, "loss", "accuracy")
+PAD = "pad"  # the built-in collate function
+BEST = "best"  # directory of the best checkpoint, inside the output directory
+# The settings that may name Python code, as FILE.py:FUNCTION.
+CODE_SETTINGS = ("algorithm", "model", "data", "loss", "collate", "metric")
 SHARED_MEMORY = "/dev/shm"
 FREQUENCIES = ("checkpoint_every", "checkpoint_budget", "checkpoint_mtbf")
 SIZE = ("_bytes", "checkpoint_rate")  # name suffixes of the settings that accept sizes such as 1MiB
 # Settings whose flag has another name than their key in config files and checkpoints. The old flags still work.
 RENAMED_FLAGS = {"split": "--shard-optimizer", "policy": "--lr-schedule"}
 # For a run that was stored before a setting existed, the value that describes how that run behaved.
-BEFORE_INTRODUCTION = {"preprocess": NONE}
+BEFORE_INTRODUCTION = {"preprocess": NONE, "cast": True}
 BACKGROUND, WAIT = "background", "wait"
 # Settings of one launch. They are not stored in checkpoints and may change on resume.
 LAUNCH_SETTINGS = (
@@ -50,6 +55,7 @@ LAUNCH_SETTINGS = (
     "device",
     "path",
     "profile",
+    "tensorboard",
     "back_end",
     "spares",
     "replay",
@@ -75,10 +81,23 @@ class Config:
 
     data: str = setting(
         "digits",
-        "Data set to train on: a built-in one (digits, teacher, text) or the path of an HDF5 file. A CSV table, .npz "
-        "file or folder of IDX files is imported first; see hpcdist data. FILE.py:FUNCTION returns (train, test), for "
-        "example two PyTorch data sets.",
+        "Data set to train on: a built-in one (digits, teacher, text) or the path of an HDF5 file. A CSV or Parquet "
+        "table, .npz file or folder of IDX files is imported first; see hpcdist data. FILE.py:FUNCTION returns "
+        "(train, test) or (train, validation, test), for example PyTorch data sets.",
     )
+    label: str = setting("", "Column of the table in --data that holds the target. If not set, it is detected.")
+    collate: str = setting(
+        "",
+        f"Builds a batch from a list of the samples of --data FILE.py:FUNCTION: {PAD}, which pads sequences to the "
+        "longest, or FILE.py:FUNCTION, like the collate_fn of PyTorch's DataLoader. If not set, samples are stacked.",
+    )
+    validation: float = setting(0.0, "Fraction of the training set to hold out as a validation set, such as 0.1.")
+    metric: str = setting(
+        AUTO,
+        f"Selects the checkpoint in {BEST}/, by the validation set if there is one: loss, accuracy, or "
+        f"FILE.py:FUNCTION of (outputs, targets) of the whole set. {AUTO} is the loss, if there is a validation set.",
+    )
+    minimize: bool = setting(False, "Lower values of --metric FILE.py:FUNCTION are better.")
     preprocess: str = setting(
         AUTO,
         f"{AUTO}: scale features such as 8-bit pixels, and detect a table's index and label columns. {NONE}: use all "
@@ -94,6 +113,7 @@ class Config:
         f"Loss of a PyTorch model: {', '.join(LOSSES)}, or FILE.py:FUNCTION of (output, target). {AUTO} goes by the "
         "targets, or takes the loss that the model returns.",
     )
+    cast: bool = setting(False, "Convert a PyTorch module to float32 before training it.")
     experts: int = setting(8, f"Number of experts in each transformer block of --model {MOE}.")
     top_k: int = setting(2, f"Number of experts that each token is routed to in --model {MOE}.")
     dp: int = setting(
@@ -112,6 +132,7 @@ class Config:
     schedule: str = setting("1f1b", f"Pipeline schedule, used with --pp: {', '.join(SCHEDULES)}.")
     epochs: int = setting(6, "Number of passes over the training set.")
     batch: int = setting(32, "Global batch size: the number of samples per step, summed over all ranks.")
+    drop_last: bool = setting(False, "Leave out the last batch of each epoch if it is smaller than --batch.")
     seed: int = setting(0, "Random seed for parameter initialization and data shuffling.")
     optimizer: str = setting("momentum", f"Optimizer that updates the parameters: {', '.join(OPTIMIZERS)}.")
     learning_rate: float = setting(0.0, "Peak learning rate. 0 uses the optimizer's default.")
@@ -129,6 +150,13 @@ class Config:
     warmup: int = setting(40, "Number of steps over which the learning rate rises linearly to its peak.")
     momentum: float = setting(
         -1.0, "Optimizer momentum (beta1 for adam, adamw and lamb; ignored by sgd). -1 uses the optimizer's default."
+    )
+    beta2: float = setting(
+        -1.0,
+        "Decay rate of the average squared gradient in adam, adamw, lamb and rmsprop. -1 uses the optimizer's default.",
+    )
+    epsilon: float = setting(
+        0.0, "Added to the denominator of adam, adamw, lamb and rmsprop. 0 uses the optimizer's default."
     )
     weight_decay: float = setting(1e-4, "Weight decay coefficient. Biases are not decayed.")
     clip: float = setting(0.0, "Clip the gradient to this global L2 norm. 0 disables clipping.")
@@ -208,11 +236,10 @@ class Config:
     profile: bool = setting(
         False, "Write a timeline of the last steps to profile.json and profile.png, and print a step-time breakdown."
     )
+    tensorboard: bool = setting(False, "Write TensorBoard curves to tensorboard/ in --out. Requires tensorboardX.")
     checkpoint_dir: str = setting("", "Directory for checkpoints. If not set, checkpoints/ in --out is used.")
     checkpoint_every: int = setting(
-        0,
-        "Write a checkpoint every this many steps, and after the last step. 0 disables checkpoints at a fixed "
-        "interval.",
+        0, "Write a checkpoint every this many steps. The final state is always saved, also with 0."
     )
     checkpoint_budget: float = setting(
         0.0,
@@ -260,9 +287,7 @@ class Config:
         # A path may contain undecodable bytes, which config.toml cannot represent.
         undecodable = [name for name, value in asdict(self).items() if not _parses(str.encode, str(value))]
         invalid = _invalid_values(self) + [(name, "valid UTF-8 text") for name in undecodable]
-        problems = [
-            f"{RENAMED_FLAGS.get(name, name)} must be {rule}, got {getattr(self, name)!r}" for name, rule in invalid
-        ]
+        problems = [f"{flag(name)} must be {rule}, got {getattr(self, name)!r}" for name, rule in invalid]
         problems += _conflicts(self)
         if problems:
             raise ConfigError("; ".join(problems))
@@ -300,14 +325,18 @@ class Config:
         return Policy(self.policy, rate, self.batch, self.epochs * samples, self.warmup, most)
 
     def momentum_of_optimizer(self) -> dict[str, Any]:
-        """Return the keyword arguments that pass `--momentum` to the optimizer's constructor.
+        """Return the keyword arguments that pass `--momentum`, `--beta2` and `--epsilon` to the optimizer."""
+        given: dict[str, Any] = {"epsilon": self.epsilon} if self.epsilon else {}
+        if self.optimizer in ADAM_FAMILY:
+            betas = zip((self.momentum, self.beta2), BETAS, strict=True)
+            return given | {"betas": tuple(default if value < 0 else value for value, default in betas)}
+        if self.beta2 >= 0:
+            given["smoothing"] = self.beta2
+        return given | ({} if self.momentum < 0 or self.optimizer == "sgd" else {"momentum": self.momentum})
 
-        The result is empty for plain SGD, and if the optimizer's default momentum applies.
-        """
-        if self.momentum < 0 or self.optimizer == "sgd":
-            return {}
-        adaptive = self.optimizer in ("adam", "adamw", "lamb")
-        return {"betas": (self.momentum, 0.999)} if adaptive else {"momentum": self.momentum}
+    def epoch_samples(self, available: int) -> int:
+        """Return the number of samples that an epoch uses of the `available` training samples."""
+        return available - available % self.batch if self.drop_last else available
 
     def lasting(self) -> dict[str, Any]:
         """Return the settings that a checkpoint stores. Job-specific ones, such as `out` and `device`, are left out."""
@@ -358,9 +387,14 @@ def _invalid_values(config: Config) -> list[tuple[str, str]]:
     rules_error = _parse_error(partial(rules_of, config.preset), config.rules) if config.preset in PRESETS else ""
     algorithm_error = "" if config.algorithm == AUTO else _parse_error(check, config.algorithm)
     finite = (lambda value: 0 <= value < math.inf, "a finite number of at least 0")
+    fraction = (lambda value: 0 <= value < 1, "at least 0 and below 1")
+    decay = (lambda value: 0 <= value < 1 or value == -1, "at least 0 and below 1, or -1 for the optimizer's default")
     checks: dict[str, tuple[Callable[[Any], bool], str]] = {
         "model": _one_of_or_code((*MODELS, MOE)),
         "loss": _one_of_or_code(LOSSES),
+        "collate": (lambda value: value in ("", PAD) or names_code(value), f"{PAD} or FILE.py:FUNCTION"),
+        "metric": _one_of_or_code(METRICS),
+        "validation": fraction,
         "rebalance_every": _at_least(0),
         "preprocess": _one_of((AUTO, NONE)),
         "experts": _at_least(1),
@@ -387,10 +421,9 @@ def _invalid_values(config: Config) -> list[tuple[str, str]]:
         "servers": _at_least(1),
         "policy": _one_of(POLICIES),
         "warmup": _at_least(0),
-        "momentum": (
-            lambda value: 0 <= value < 1 or value == -1,
-            "at least 0 and below 1, or -1 for the optimizer's default",
-        ),
+        "momentum": decay,
+        "beta2": decay,
+        "epsilon": finite,
         "weight_decay": finite,
         "algorithm": (
             lambda value: not algorithm_error,
@@ -403,7 +436,7 @@ def _invalid_values(config: Config) -> list[tuple[str, str]]:
         "threads": _at_least(0),
         "out": (bool, "a path"),
         "checkpoint_every": _at_least(0),
-        "checkpoint_budget": (lambda value: 0 <= value < 1, "at least 0 and below 1"),
+        "checkpoint_budget": fraction,
         "checkpoint_mtbf": finite,
         "checkpoint_layout": _one_of(LAYOUTS),
         "checkpoint_writers": _at_least(0),
@@ -428,6 +461,10 @@ def _conflicts(config: Config) -> Iterator[str]:
         ("ep", config.model == MOE, f"--model {MOE}", "model"),
         ("rebalance_every", config.ep > 1, "--ep 2 or more", "ep"),
         ("loss", names_code(config.model), "a PyTorch model (--model FILE.py:FUNCTION)", "model"),
+        ("collate", names_code(config.data), "--data FILE.py:FUNCTION", "data"),
+        ("minimize", names_code(config.metric), "--metric FILE.py:FUNCTION", "metric"),
+        ("beta2", config.optimizer in ADAPTIVE, f"--optimizer {', '.join(ADAPTIVE)}", "optimizer"),
+        ("epsilon", config.optimizer in ADAPTIVE, f"--optimizer {', '.join(ADAPTIVE)}", "optimizer"),
         ("loss_scale", config.precision != "float32", "--precision float16 or bfloat16", "precision"),
         ("path", config.device != CPU, "a GPU (--device cuda)", "device"),
     ]

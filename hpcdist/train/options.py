@@ -13,17 +13,18 @@ from hpcdist.train.config import RENAMED_FLAGS, SIZE, Config, flag
 from hpcdist.util.sizes import BYTES
 
 TOPICS = {
-    "Data and model": "data preprocess model loss experts top_k",
-    "Length of the run": "epochs batch seed",
+    "Data and model": "data label preprocess collate model loss cast experts top_k",
+    "Validation": "validation metric minimize",
+    "Length of the run": "epochs batch drop_last seed",
     "Optimizer and learning rate": (
-        "optimizer learning_rate policy warmup reference_batch largest_batch momentum weight_decay clip"
+        "optimizer learning_rate policy warmup reference_batch largest_batch momentum beta2 epsilon weight_decay clip"
     ),
     "Precision and memory": "precision loss_scale accumulate split",
     "Pipeline and expert parallelism": "dp pp ep schedule rebalance_every",
     "Gradient all-reduce": "algorithm segment selection bucket_bytes codec",
     "Asynchronous training": "preset rules servers replay",
     "Hardware": "device path threads back_end",
-    "Output": "out profile",
+    "Output": "out profile tensorboard",
     "Checkpoints": (
         "resume checkpoint_every checkpoint_budget checkpoint_mtbf checkpoint_dir keep checkpoint_layout "
         "checkpoint_writers checkpoint_mode checkpoint_compression checkpoint_rate"
