@@ -23,6 +23,8 @@ FORMAT = 2
 # A model that was trained on scaled features is wrong without the scaling, so a checkpoint with this fact has the next
 # format number, which readers that would ignore the fact refuse.
 INPUT_SCALING, SCALED_FORMAT = "input_scaling", 3
+# So is a model whose targets were scaled, or whose features are the encoded columns of a table (facts.data.encoding).
+TARGET_SCALING, ENCODED_FORMAT = "target_scaling", 4
 STATE_DICT = "state_dict"  # the fact that maps the keys of a trained PyTorch module to the arrays
 STATE, MANIFEST = "state.h5", "manifest.json"
 LAYOUTS = ("shards", "single", "collective")  # how the files of a checkpoint are written
@@ -153,6 +155,8 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Serialize the manifest with its format number and a checksum of its own contents."""
         body = msgspec.to_builtins(self)
         number = SCALED_FORMAT if INPUT_SCALING in self.facts else FORMAT
+        if TARGET_SCALING in self.facts or (isinstance(data := self.facts.get("data"), dict) and "encoding" in data):
+            number = ENCODED_FORMAT
         outer = {"format": number, "digest": digest(canonical(body)), "manifest": body}
         return json.dumps(outer, indent=1) + "\n"
 
@@ -166,9 +170,9 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """
         outer = parse_json(text, "manifest")
         if isinstance(outer, dict):
-            refuse_newer(outer.get("format"), SCALED_FORMAT, "the checkpoint")
-        if not isinstance(outer, dict) or outer.get("format") not in (FORMAT, SCALED_FORMAT):
-            raise ValueError(f"not a manifest of format {FORMAT} or {SCALED_FORMAT}")
+            refuse_newer(outer.get("format"), ENCODED_FORMAT, "the checkpoint")
+        if not isinstance(outer, dict) or outer.get("format") not in (FORMAT, SCALED_FORMAT, ENCODED_FORMAT):
+            raise ValueError(f"not a manifest of format {FORMAT} to {ENCODED_FORMAT}")
         body = outer.get("manifest", {})
         try:
             intact = digest(canonical(body)) == outer.get("digest")

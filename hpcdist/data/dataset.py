@@ -1,17 +1,18 @@
-"""Classification data sets in HDF5: validation, and random access to samples.
+"""Data sets in HDF5: validation, and random access to samples.
 
-The file has `train/x`, `train/y`, `test/x` and `test/y`. In each split (train or test), x [n, ...] holds one sample per
-row, and y [n] their labels, integers from 0. The attribute `classes` gives the number of classes; the default is the
-largest label plus 1.
+The file has `train/x`, `train/y`, `test/x` and `test/y`, and may have `validation/x` and `validation/y`. In each split,
+x [n, ...] holds one sample per row, and y [n] their labels: integers from 0, or floating-point targets for regression.
+The attribute `classes` gives the number of classes; the default is the largest label plus 1.
 """
 
 from __future__ import annotations
 
 import io
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any
 
 import h5py
@@ -20,21 +21,26 @@ import xxhash
 
 from hpcdist.compat.deprecation import Renamed
 from hpcdist.compat.formats import refuse_newer
+from hpcdist.data.encoding import Encoding
 from hpcdist.data.scaling import Scaling
 from hpcdist.util.atomic_files import replacing
 from hpcdist.util.text_files import suggestion
 
 Samples = tuple[np.ndarray, np.ndarray]
-FORMAT = 1  # files without the attribute hpcdist_format have this format
-SPLITS = ("train", "test")
+FORMAT_ATTRIBUTE = "hpcdist_format"  # a file without it has format 1
+FORMAT = 2  # adds real-valued targets, and features that are not the plain numbers of a table
+SPLITS = ("train", "test")  # every data set has these, and only these determine its digest
+VALIDATION = "validation"
 BLOCK = 16 << 20  # bytes of samples that are validated at a time
 CACHE = 256 << 20  # most bytes of decompressed chunks that a rank caches
 NOTES = "import_notes"  # attribute that holds what the import decided
 COLUMNS = "columns"  # attribute that holds the names of a table's feature columns
+ENCODING = "table_encoding"  # attribute that holds, as JSON, how the columns of a table became features
 STANDARDISED = "standardised"  # attribute that is 1 if the import has scaled the features
 MAX_SAMPLES = 2**32  # per part; every rank holds a permutation of them, at 8 bytes each
 MAX_SAMPLE_SIZE = 2**31  # numbers per sample
 MAX_CLASSES = 10**8
+LARGEST_FLOAT = np.finfo(np.float32).max
 REPRESENTATIVE = 1 << 22  # numbers from which the scale of the features is estimated
 RUNS = 16  # they come from this many places, evenly spread over the training set
 
@@ -114,14 +120,15 @@ class BlockSummary:
 
 
 class Dataset:
-    """A classification data set in an HDF5 file, opened read-only. Samples are read only when they are requested.
+    """A data set in an HDF5 file, opened read-only. Samples are read only when they are requested.
 
     Attributes:
         path: The file.
         identity: The file's inode, size and modification time. Ranks compare these to detect whether they opened the
             same file or separate copies.
-        form: The dtypes and shapes of the arrays and the attribute `classes`, as text.
-        sizes: Number of samples in each split, "train" and "test".
+        form: The dtypes and shapes of the training and test arrays and the attribute `classes`, as text.
+        sizes: Number of samples in each split: "train", "test" and, if there is one, "validation".
+        is_regression: Whether the labels are real-valued targets. `classes` is then 1.
         sample_shape: Shape of one sample.
         classes: Number of classes. Unless the file states it, it is 0 until the samples have been validated.
         names: The original label of each class, as the import stored it; empty if the labels were 0, 1, 2, ... already.
@@ -134,16 +141,25 @@ class Dataset:
             cache.
         window: Number of HDF5 chunks whose samples are shuffled together, chosen to fit into the chunk cache.
         scaling: The feature scaling that is applied to samples when they are read, or None.
+        target_scaling: The scaling that is applied to real-valued targets when they are read, or None.
+        encoding: How the columns of a table became the features, or None if the file does not record that.
 
     Args:
         path: The file.
+        test_only: Accept a file that suits only evaluation: without training samples, or with one class.
 
     Raises:
         OSError: The file cannot be read.
         DataError: Its arrays do not form a data set, or exceed the limits.
     """
 
-    def __init__(self, path: Path) -> None:
+    is_regression = False
+    target_scaling: Scaling | None = None
+    encoding: Encoding | None = None
+    _held: Mapping[str, np.ndarray] = MappingProxyType({})  # after `hold_out`: the rows of train/x in each split
+
+    def __init__(self, path: Path, test_only: bool = False) -> None:
+        self._test_only = test_only
         self.path, self.digest, self.notes = path, "", list[str]()
         self.found: tuple[BlockSummary, ...] = ()
         self.block = self.window = 1
@@ -158,15 +174,27 @@ class Dataset:
             raise
 
     def _open(self) -> None:
-        stated = self._file.attrs.get("hpcdist_format")
-        refuse_newer(int(stated) if isinstance(stated, np.integer) else None, FORMAT, str(self.path))
-        self._arrays = {split: (self._array(split, "x"), self._array(split, "y")) for split in SPLITS}
-        self.sizes = {split: self._check(split) for split in SPLITS}
-        shapes = {split: x.shape[1:] for split, (x, _) in self._arrays.items()}
-        self.sample_shape: tuple[int, ...] = shapes["train"]
-        if shapes["test"] != self.sample_shape:
-            raise self._wrong(f"a sample of train/x has shape {self.sample_shape}, one of test/x {shapes['test']}")
+        stated = self._file.attrs.get(FORMAT_ATTRIBUTE)
+        number = int(stated) if isinstance(stated, np.integer) else 1
+        refuse_newer(number, FORMAT, str(self.path))
+        self._find_arrays()
+        x, y = self._arrays["train"]
+        self.is_regression = all(labels.dtype.kind == "f" for _, labels in self._arrays.values())
+        self.sizes = {split: self._check(split) for split in self._arrays}
+        self.sample_shape: tuple[int, ...] = x.shape[1:]
+        for split, (other, _) in self._arrays.items():
+            if other.shape[1:] != x.shape[1:]:
+                raise self._wrong(f"a sample of train/x has shape {x.shape[1:]}, one of {split}/x {other.shape[1:]}")
         self.classes = self._stated_classes()
+        if self.is_regression:
+            if self.classes > 1 or (number == 1 and np.array_equal(first := y[:REPRESENTATIVE], np.rint(first))):
+                raise self._wrong(
+                    f"train/y is {y.dtype} {y.shape}; labels must be integers. For regression on whole numbers, set "
+                    f"the attribute {FORMAT_ATTRIBUTE} to 2, and omit the attribute classes"
+                )
+            self.classes = 1
+        if ENCODING in self._file.attrs:
+            self.encoding = Encoding.from_text(str(self._file.attrs[ENCODING]), f"{self.path}: {ENCODING}")
         self.notes += self._texts(NOTES)
         self.names = self._texts("names")
         columns = self._texts(COLUMNS)
@@ -177,13 +205,17 @@ class Dataset:
         self.identity = stat.st_ino, stat.st_size, stat.st_mtime_ns
         arrays = (
             f"{split}/{name} {array.dtype.str} {array.shape}"
-            for split, both in self._arrays.items()
-            for name, array in zip("xy", both, strict=True)
+            for split in SPLITS
+            for name, array in zip("xy", self._arrays[split], strict=True)
         )
         self.form = ", ".join([*arrays, f"{self.classes or 'no'} classes"])
 
     def _texts(self, attribute: str) -> list[str]:
         return [str(each) for each in np.ravel(self._file.attrs.get(attribute, ()))]
+
+    def _find_arrays(self) -> None:
+        splits = (*SPLITS, VALIDATION) if VALIDATION in self._file else SPLITS
+        self._arrays = {split: (self._array(split, "x"), self._array(split, "y")) for split in splits}
 
     def _array(self, split: str, name: str) -> h5py.Dataset:
         found = self._file.get(f"{split}/{name}")
@@ -192,15 +224,18 @@ class Dataset:
         return found
 
     def _check(self, split: str) -> int:
-        """Check the array dtypes and shapes of `split` ("train" or "test"), and return its number of samples."""
+        """Check the array dtypes and shapes of `split`, and return its number of samples."""
         x, y = self._arrays[split]
-        if y.ndim != 1 or y.dtype.kind not in "iu":
-            raise self._wrong(f"{split}/y is {y.dtype} {y.shape}; labels must be integers in one row, [n]")
+        if y.ndim != 1 or y.dtype.kind not in ("f" if self.is_regression else "iu"):
+            raise self._wrong(
+                f"{split}/y is {y.dtype} {y.shape}; labels must be integers in one row, [n], or floating-point "
+                "numbers in all splits"
+            )
         if x.ndim < 2 or x.dtype.kind not in "fiu" or 0 in x.shape[1:]:
             raise self._wrong(f"{split}/x is {x.dtype} {x.shape}; samples must be real numbers, [n, ...]")
         if len(x) != len(y):
             raise self._wrong(f"{split}/x has {len(x)} samples and {split}/y {len(y)} labels")
-        if not len(x):
+        if not len(x) and not (self._test_only and split == "train"):
             raise self._wrong(f"{split} has no samples")
         check_size(f"{self.path}: {split}/x", x.shape)
         return len(x)
@@ -233,7 +268,7 @@ class Dataset:
             )
         self._file.close()
         self._file = open_file(self.path, min(wanted, CACHE))
-        self._arrays = {split: (self._array(split, "x"), self._array(split, "y")) for split in SPLITS}
+        self._find_arrays()
 
     def _wrong(self, what: str) -> DataError:
         return DataError(f"{self.path}: {what}")
@@ -247,22 +282,23 @@ class Dataset:
         """
         rows = max(1, BLOCK // max(1, self._arrays["train"][0].dtype.itemsize * int(np.prod(self.sample_shape))))
         return [
-            (split, slice(first, min(first + rows, size)))
-            for split, size in self.sizes.items()
-            for first in range(0, size, rows)
+            (split, slice(first, min(first + rows, len(x))))
+            for split, (x, _) in self._arrays.items()
+            for first in range(0, len(x), rows)
         ]
 
     def validate_block(self, split: str, part: slice) -> BlockSummary:
-        """Validate the rows `part` of `split` ("train" or "test"), and return their digest and their largest label.
+        """Validate the rows `part` of `split`, and return their digest and their largest label.
 
         Raises:
             DataError: A label is out of range, or a sample is not finite.
         """
         x, y = (array[part] for array in self._arrays[split])
         classes = self.classes or MAX_CLASSES
-        bad = np.flatnonzero((y < 0) | (y >= classes))
+        bad = np.flatnonzero(~(np.abs(y) <= LARGEST_FLOAT) if self.is_regression else (y < 0) | (y >= classes))
         if bad.size:
-            raise self._wrong(f"{split}/y[{part.start + bad[0]}] is {y[bad[0]]}; labels go from 0 to {classes - 1:,}")
+            rule = "must be finite in float32" if self.is_regression else f"go from 0 to {classes - 1:,}"
+            raise self._wrong(f"{split}/y[{part.start + bad[0]}] is {y[bad[0]]}; labels {rule}")
         with np.errstate(over="ignore"):
             finite = np.isfinite(x.astype(np.float32, copy=False))  # models compute in float32
         if not finite.all():
@@ -272,7 +308,7 @@ class Dataset:
         digest = xxhash.xxh64()
         for values in (x, y):
             digest.update(np.ascontiguousarray(values).data)
-        return BlockSummary(digest.hexdigest(), int(y.max()))
+        return BlockSummary(digest.hexdigest(), 0 if self.is_regression else int(y.max()))
 
     look = Renamed("validate_block")
 
@@ -282,10 +318,13 @@ class Dataset:
         `found` holds the validation result of every block of samples, in the order of `blocks()`.
         """
         self.found = tuple(found)
-        self.classes = self.classes or 1 + max(each.largest for each in found)
-        if self.classes < 2:
+        defining = [each for each, (split, _) in zip(found, self.blocks(), strict=True) if split in SPLITS]
+        self.classes = self.classes or 1 + max(each.largest for each in defining)
+        if self.classes < 2 and not (self.is_regression or self._test_only):
             raise self._wrong("all labels are 0; there is nothing to learn from one class")
-        text = "\n".join([self.form, *(each.digest for each in found)])
+        if (largest := max(each.largest for each in found)) >= self.classes:
+            raise self._wrong(f"{VALIDATION}/y has the label {largest}; labels go from 0 to {self.classes - 1:,}")
+        text = "\n".join([self.form, *(each.digest for each in defining)])
         self.digest = xxhash.xxh64_hexdigest(text.encode())
 
     know = Renamed("apply_summaries")
@@ -298,8 +337,8 @@ class Dataset:
         if str(self._file.attrs.get("digest")) == digest:
             return True
         computed = xxhash.xxh64()
-        for split, arrays in self._arrays.items():
-            for array in arrays:
+        for split in SPLITS:
+            for array in self._arrays[split]:
                 for block in (part for name, part in self.blocks() if name == split):
                     computed.update(np.ascontiguousarray(array[block]).data)
         return computed.hexdigest() == digest
@@ -314,11 +353,31 @@ class Dataset:
 
     look_at_all = Renamed("validate_all")
 
+    def hold_out(self, fraction: float) -> None:
+        """Move a random `fraction` of the training set to a validation set. The choice is the same in every run.
+
+        Raises:
+            DataError: There is a validation set already, or one of the two sets would be empty.
+        """
+        if VALIDATION in self.sizes:
+            raise self._wrong("the data set has a validation set already; omit --validation")
+        size = self.sizes["train"]
+        count = round(fraction * size)
+        if not 0 < count < size:
+            raise self._wrong(
+                f"--validation {fraction:g} of {size} training samples leaves the training or the validation set empty"
+            )
+        order = np.random.default_rng(0).permutation(size)
+        self._held = {"train": np.sort(order[count:]), VALIDATION: np.sort(order[:count])}
+        self.sizes |= {split: len(rows) for split, rows in self._held.items()}
+
     def read(self, split: str, indices: np.ndarray) -> Samples:
-        """Return the samples at `indices` and their labels, from `split` ("train" or "test").
+        """Return the samples at `indices` of `split`, and their labels. Real-valued targets are float32.
 
         The indices may be in any order, but must not repeat.
         """
+        if split in self._held:
+            split, indices = "train", self._held[split][indices]
         order = np.argsort(indices)  # HDF5 needs increasing indices
         rows = indices[order]
         x, y = (np.empty((len(rows), *array.shape[1:]), array.dtype) for array in self._arrays[split])
@@ -326,6 +385,8 @@ class Dataset:
             x[order], y[order] = (array[rows] for array in self._arrays[split])
         if self._column_order is not None:
             x = x[:, self._column_order]
+        if self.is_regression:
+            y = self.target_scaling.apply(y) if self.target_scaling else y.astype(np.float32)
         return self.scaling.apply(x) if self.scaling else x, y if self._class_of is None else self._class_of[y]
 
     def use_columns(self, names: Sequence[str]) -> bool:
@@ -357,13 +418,12 @@ class Dataset:
 
     def representative(self) -> np.ndarray:
         """Return a fixed, evenly spread subset of the unscaled training samples, for estimating the features' scale."""
-        x, count = self._arrays["train"][0], self.sizes["train"]
+        x = self._arrays["train"][0]
         rows = max(1, REPRESENTATIVE // math.prod(self.sample_shape))
-        if count <= rows:
-            return x[()]
-        runs = min(RUNS, rows)
-        starts = (count * run // runs for run in range(runs))
-        return np.concatenate([x[start : start + rows // runs] for start in starts])
+        own = self._held.get("train", range(len(x)))
+        runs, length = (1, len(own)) if len(own) <= rows else (min(RUNS, rows), rows // min(RUNS, rows))
+        parts = (np.asarray(own[len(own) * run // runs :][:length]) for run in range(runs))
+        return np.concatenate([x[part[0] : part[-1] + 1][part - part[0]] for part in parts])
 
     @property
     def nbytes(self) -> int | None:
@@ -371,11 +431,20 @@ class Dataset:
         return int(self._arrays["train"][0].nbytes)
 
     def labels(self, split: str) -> np.ndarray:
-        """Return all labels of `split` ("train" or "test"), shape [n]."""
+        """Return all labels of `split` as the file has them, shape [n]. Real-valued targets are not scaled."""
+        if split in self._held:
+            return self._arrays["train"][1][()][self._held[split]]
         return self._arrays[split][1][()]
 
+    def label_blocks(self, split: str) -> Iterator[np.ndarray]:
+        """Yield the labels of one of the file's own splits in bounded memory."""
+        y = self._arrays[split][1]
+        return (y[first : first + BLOCK // 8] for first in range(0, len(y), BLOCK // 8))
+
     def counts(self, split: str) -> np.ndarray:
-        """Return the number of samples per class in `split` ("train" or "test"). Validate the data set first."""
+        """Return the number of samples per class in `split`. Validate the data set first."""
+        if self.is_regression:
+            return np.array([self.sizes[split]])
         return np.bincount(self.labels(split), minlength=self.classes)
 
     def close(self) -> None:

@@ -1,8 +1,9 @@
-"""Scale input features whose magnitude would keep SGD from learning, such as 8-bit pixels."""
+"""Scale input features and regression targets whose magnitude would keep SGD from learning, such as 8-bit pixels."""
 
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
@@ -11,6 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 USUAL = 0.01, 8.0  # range of the largest root mean square of a feature in which data is left as it is
+USUAL_TARGET = 0.25, 2.0  # the same for the standard deviation of a target; the upper end also limits its mean
 MOST_FEATURES = 4096  # above this, all features share one mean and one scale, which keeps checkpoints small
 LEAST_PIXELS = 64  # features from which integers of 0 to 255 are taken for pixels
 
@@ -48,20 +50,36 @@ class Scaling:
         return ((x - offset) * factor).astype(np.float32, copy=False)
 
 
-def fit(x: NDArray) -> Scaling | None:
+def fit(x: NDArray, indicators: Sequence[int] | None = None) -> Scaling | None:
     """Choose a feature scaling from the example samples `x` [n, ...]. Return None if they need no scaling.
 
     8-bit pixels are centred and divided by 255. The columns of a table are standardised one by one, because they have
     different units. Other arrays are standardised with one mean and one variance for all features.
+
+    Args:
+        x: The samples.
+        indicators: For an encoded table, the features that are 0 or 1. They stay so, because standardising would make
+            the 1 of a rare category huge.
     """
     flat = x.reshape(len(x), -1).astype(np.float64)
     largest = math.sqrt(np.square(flat).mean(0).max())
     if not largest or USUAL[0] <= largest <= USUAL[1]:
         return None
-    if flat.shape[1] >= LEAST_PIXELS and 127 < flat.max() <= 255 and flat.min() >= 0 and not (flat % 1).any():
-        return Scaling((float(flat.mean()),), (1 / 255,))
-    if x.ndim > 2 or flat.shape[1] > MOST_FEATURES:
-        flat = flat.reshape(-1, 1)
+    if indicators is None:
+        if flat.shape[1] >= LEAST_PIXELS and 127 < flat.max() <= 255 and flat.min() >= 0 and not (flat % 1).any():
+            return Scaling((float(flat.mean()),), (1 / 255,))
+        if x.ndim > 2 or flat.shape[1] > MOST_FEATURES:
+            flat = flat.reshape(-1, 1)
     mean, spread = flat.mean(0), flat.std(0)
     spread = np.where(spread > 1e-12 * np.abs(mean), spread, np.maximum(1.0, np.abs(mean)))  # constant in this sample
+    if indicators:
+        mean[list(indicators)], spread[list(indicators)] = 0, 1
     return Scaling(tuple(mean.tolist()), tuple((1 / spread).tolist()))
+
+
+def fit_target(y: NDArray) -> Scaling | None:
+    """Return the scaling of the regression targets `y` [n] to mean 0 and variance 1, or None if they are near that."""
+    mean, spread = float(y.mean(dtype=np.float64)), float(y.std(dtype=np.float64))
+    if USUAL_TARGET[0] <= spread <= USUAL_TARGET[1] and abs(mean) <= USUAL_TARGET[1]:
+        return None
+    return Scaling((mean,), (1 / spread if spread > 1e-15 * abs(mean) else 1.0,))

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import asdict
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
 from mpi4py import MPI
 
-from hpcdist.checkpoint.layout import INPUT_SCALING
+from hpcdist.checkpoint.layout import INPUT_SCALING, TARGET_SCALING
 from hpcdist.data import digits, importing, scaling, teacher, text
-from hpcdist.data.dataset import COLUMNS, STANDARDISED, Dataset
+from hpcdist.data.dataset import COLUMNS, STANDARDISED, DataError, Dataset
 from hpcdist.data.from_code import CodeDataset
 from hpcdist.data.scaling import Scaling
 from hpcdist.doctor.mounts import mount_of
@@ -23,6 +24,7 @@ from hpcdist.util import interfaces
 from hpcdist.util.user_code import names_code
 
 BUILTIN_DATASETS = {"digits": digits, "teacher": teacher, "text": text}
+ENCODING = "encoding"  # the key of a table's encoding in a checkpoint's description of its data
 MAX_STORED_NAMES = 50_000  # class names that a checkpoint records, so that `evaluate` can match other files to them
 TOKEN_MODELS = ("characters", "transformer", MOE)  # these read a flat sample as token ids, which must not be scaled
 
@@ -36,42 +38,131 @@ def open_data(
         comm: All ranks. Rank 0 first generates or imports the HDF5 file if necessary.
         config: The run's settings.
         before: A data set that was validated earlier. If it is the same file, it is not validated again.
-        stored: The metadata of the checkpoint being resumed or evaluated, if any. Features are then scaled exactly as
-            they were when that checkpoint was written.
+        stored: The metadata of the checkpoint being resumed or evaluated, if any. Features and targets are then scaled
+            exactly as they were when that checkpoint was written.
     """
     if names_code(config.data):
-        made = on_all(comm, lambda: CodeDataset(config.data, config.seed))
-        agree_on(
-            comm,
-            {"the data set": made.form, f"the digest of {config.data} (does it seed its randomness?)": made.digest},
-        )
-        if stored and stored.get(INPUT_SCALING):
-            raise AgreedError(f"the checkpoint's model needs scaled features, which {config.data} cannot supply")
-        return made
-    path = on_root(comm, lambda: _file_of(config))
-    if config.back_end:
-        on_all(comm, lambda: check_back_end_unused(config.back_end, {"data": path, "out": Path(config.out)}))
-    data = on_all(comm, lambda: Dataset(path))
-    try:
-        validate_dataset(comm, data, before)
-        data.scaling = on_root(comm, lambda: _scaling_for(config, data, stored))
-    except AgreedError:
-        data.close()
-        raise
-    if data.scaling:
-        reason = "because their magnitude would hinder learning (--preprocess)"
-        data.notes.append(f"{data.scaling}, {reason if stored is None else 'as in the checkpoint'}")
-    return data
+        return _open_code(comm, config, stored)
+    return _open_file(comm, config, on_root(comm, lambda: _file_of(config)), before, stored)
+
+
+def open_for_evaluation(
+    comm: MPI.Intracomm, config: Config, facts: Mapping[str, Any], is_other_data: bool
+) -> tuple[Dataset, list[str]]:
+    """Open the data set on which a checkpoint is evaluated, and return it with messages for the user. Collective.
+
+    Args:
+        comm: All ranks.
+        config: The checkpoint's settings, with the data set to evaluate on.
+        facts: The checkpoint's metadata.
+        is_other_data: Whether the user has named the data set. It is then matched to the classes, the columns and the
+            table encoding of the training data.
+    """
+    if not is_other_data:
+        return open_data(comm, config, stored=facts), []
+    config = replace(config, validation=0.0)
+    if names_code(config.data):
+        return _open_code(comm, config, facts), []
+    data = _open_file(comm, config, on_root(comm, lambda: _file_of(config)), None, facts)
+    with _closed_on_error(data):
+        return data, on_all(comm, lambda: _match(data, facts["data"], config.data))
 
 
 def data_facts(data: Dataset) -> dict[str, Any]:
     """Return the checkpoint metadata that describes the data set: its path, digest, classes, columns and scaling."""
+    described: dict[str, Any] = {"path": str(data.path), "digest": data.digest}
     if isinstance(data, CodeDataset):
-        return {"data": {"path": str(data.path), "digest": data.digest}}
-    classes = {"classes": data.names or data.classes} if len(data.names) <= MAX_STORED_NAMES else {}
-    features = {key: each for key, each in {COLUMNS: data.columns, STANDARDISED: data.standardised}.items() if each}
-    facts = {"data": {"path": str(data.path), "digest": data.digest, **classes, **features}}
-    return facts | ({INPUT_SCALING: asdict(data.scaling)} if data.scaling else {})
+        return {"data": described}
+    if len(data.names) <= MAX_STORED_NAMES:
+        described["classes"] = data.names or data.classes
+    optional = {
+        COLUMNS: data.columns,
+        STANDARDISED: data.standardised,
+        ENCODING: data.encoding and data.encoding.to_json(),
+    }
+    scalings = {INPUT_SCALING: data.scaling, TARGET_SCALING: data.target_scaling}
+    facts = {"data": described | {key: each for key, each in optional.items() if each}}
+    return facts | {key: asdict(each) for key, each in scalings.items() if each}
+
+
+def _open_code(comm: MPI.Intracomm, config: Config, stored: Mapping[str, Any] | None) -> Dataset:
+    data = on_all(comm, lambda: CodeDataset(config.data, config.seed, config.collate))
+    digest = f"the digest of {config.data} (does it seed its randomness?)"
+    agree_on(comm, {"the data set": data.form, digest: data.digest})
+    if stored and (stored.get(INPUT_SCALING) or stored.get(TARGET_SCALING)):
+        raise AgreedError(f"the checkpoint's model needs scaled features or targets, which {config.data} cannot supply")
+    if config.validation > 0:
+        on_all(comm, lambda: data.hold_out(config.validation))
+    return data
+
+
+def _open_file(
+    comm: MPI.Intracomm,
+    config: Config,
+    path: Path,
+    before: Dataset | None,
+    stored: Mapping[str, Any] | None,
+    test_only: bool = False,
+) -> Dataset:
+    if config.back_end:
+        on_all(comm, lambda: check_back_end_unused(config.back_end, {"data": path, "out": Path(config.out)}))
+    data = on_all(comm, lambda: Dataset(path, test_only))
+    with _closed_on_error(data):
+        validate_dataset(comm, data, before)
+        if config.validation > 0:
+            on_all(comm, lambda: data.hold_out(config.validation))
+        data.scaling, data.target_scaling = on_root(
+            comm, lambda: (_scaling_for(config, data, stored), _target_scaling_for(config, data, stored))
+        )
+    reason = (
+        "because their magnitude would hinder learning (--preprocess)" if stored is None else "as in the checkpoint"
+    )
+    if data.scaling:
+        data.notes.append(f"{data.scaling}, {reason}")
+    if data.target_scaling:
+        data.notes.append(f"the targets are scaled to mean 0 and variance 1, {reason}")
+    return data
+
+
+@contextmanager
+def _closed_on_error(data: Dataset) -> Iterator[None]:
+    try:
+        yield
+    except AgreedError:
+        data.close()
+        raise
+
+
+def _match(data: Dataset, trained: Mapping[str, Any], name: str) -> list[str]:
+    """Match the classes and feature columns of `data` to those of the training data, and return any warnings.
+
+    Args:
+        data: The data set to evaluate on.
+        trained: The checkpoint's description of the training data.
+        name: What the user called `data`, for messages.
+    """
+    classes = trained.get("classes")
+    if data.is_regression != (classes == 1):
+        kinds = "real-valued targets", "classes"
+        raise DataError(
+            f"the model predicts {kinds[data.is_regression]}, but {name} has {kinds[not data.is_regression]}"
+        )
+    if classes and not data.is_regression:
+        data.use_classes([*map(str, range(classes))] if isinstance(classes, int) else classes)
+    warnings = []
+    columns = trained.get(COLUMNS, [])
+    if len(columns) == len(data.columns) and not data.use_columns(columns):
+        expected, found = next(pair for pair in zip(columns, data.columns, strict=True) if pair[0] != pair[1])
+        warnings.append(
+            f"warning: {name} has the column {found!r} where the training data had {expected!r}; "
+            "the columns are used in the file's order"
+        )
+    if (trained.get(STANDARDISED) or data.standardised) and trained["digest"] != data.digest:
+        warnings.append(
+            f"warning: {name} and the training data are scaled differently, because `data import --standardise` uses "
+            "each file's own statistics; import both without it, and let `train` scale the features"
+        )
+    return warnings
 
 
 def _file_of(config: Config) -> Path:
@@ -104,7 +195,17 @@ def _scaling_for(config: Config, data: Dataset, stored: Mapping[str, Any] | None
         return None
     x = data.representative()
     may_be_tokens = names_code(config.model) and x.ndim == 2 and x.dtype.kind in "iu" and x.itemsize > 1
+    if data.encoding and not data.encoding.is_plain:
+        return scaling.fit(x, [place for place, (_, indicator) in enumerate(data.encoding.features()) if indicator])
     return None if may_be_tokens else scaling.fit(x)
+
+
+def _target_scaling_for(config: Config, data: Dataset, stored: Mapping[str, Any] | None) -> Scaling | None:
+    if not data.is_regression:
+        return None
+    if stored is not None:
+        return Scaling.from_json(stored.get(TARGET_SCALING))
+    return scaling.fit_target(data.labels("train")) if config.preprocess == AUTO else None
 
 
 def check_back_end_unused(back_end: str, paths: dict[str, Path]) -> None:

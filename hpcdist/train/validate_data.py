@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from mpi4py import MPI
+from xxhash import xxh64_hexdigest
 
 from hpcdist.data.dataset import BlockSummary, Dataset
 from hpcdist.mpi.collective_errors import agree_on, on_all
@@ -24,11 +25,12 @@ def validate_dataset(comm: MPI.Intracomm, data: Dataset, before: Dataset | None 
     Raises:
         AgreedError: On all ranks, if a sample or label is invalid, or the data differs between ranks.
     """
-    agree_on(comm, {"the data set": data.form})
+    agree_on(comm, {"the data set": data.form, "the number of samples": data.sizes})
     known = before.found if before and before.identity == data.identity else ()
     everywhere = comm.allreduce(bool(known), MPI.LAND)
     data.apply_summaries(known if everywhere else _share(comm, data))
     agree_on(comm, {"the digest of the data set": data.digest})
+    agree_on(comm, {"the digest of the validation set": xxh64_hexdigest(repr(data.found).encode())})
 
 
 def _share(comm: MPI.Intracomm, data: Dataset) -> Sequence[BlockSummary]:
