@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+STOPPED = 85  # exit code that tells job scripts that the run saved a checkpoint and should be restarted
+
 
 class ScheduleError(ValueError):
     """A schedule is malformed or does not compute its collective. The message identifies the offending step."""

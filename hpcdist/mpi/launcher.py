@@ -1,8 +1,10 @@
 """`hpcdist run -n N -- COMMAND`: start ranks on this machine with the mpirun of the installed MPI library.
 
 A bare `mpirun` refuses to run as root or with more ranks than cores, and its waiting ranks spin on cores that other
-ranks need. This command adds the options that avoid this and then execs the launcher, so signals and exit codes are the
-launcher's own. On a cluster, use `srun` or `mpirun` directly, because they know the allocation.
+ranks need. This command adds the options that avoid this. It then execs MPICH's launcher, which passes signals on to
+the ranks, or runs Open MPI's as a child (see `foreground`).
+
+On a cluster, use `srun` or `mpirun` directly, because they know the allocation.
 """
 
 from __future__ import annotations
@@ -13,7 +15,6 @@ import shlex
 import shutil
 import subprocess
 import sys
-import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
@@ -22,11 +23,9 @@ from typing import NamedTuple
 
 import click
 
-from hpcdist.mpi import shm_cleanup, standard_input, supervisor, torch_variables
+from hpcdist.mpi import foreground, shm_cleanup, standard_input, supervisor, torch_variables
+from hpcdist.mpi.processes import RANK_VARIABLES
 from hpcdist.util.display import TERMINAL
-
-# Variables that a launcher sets for its ranks. SLURM_PROCID is left out because a batch script has it too.
-RANK_VARIABLES = ("OMPI_COMM_WORLD_RANK", "PMIX_RANK", "PMI_RANK", "MPI_LOCALRANKID")
 
 # For each launcher: the variable with its process count, its name, and the advice if every process has world size 1.
 # The innermost launcher comes first, because an mpirun inside an srun inherits srun's variables.
@@ -247,6 +246,9 @@ def run(
 
     Each rank gets the variables that PyTorch scripts expect from torchrun: RANK, WORLD_SIZE, LOCAL_RANK,
     LOCAL_WORLD_SIZE, MASTER_ADDR and MASTER_PORT. Environment variables that you have set are not overridden.
+
+    After Ctrl-C or SIGTERM, ranks that handle the signal get as much time as they need, for example to write a
+    checkpoint. A second Ctrl-C ends the job at once.
     """
     _refuse_inside_a_rank()
     launcher = find(mpirun)
@@ -262,13 +264,13 @@ def run(
     if dry_run:
         click.echo(shlex.join([*(f"{key}={value}" for key, value in variables.items()), *argv]))
         return
-    if launcher.maker == "Open MPI":  # it refuses to start if a killed mpirun with the same PID left its folder
-        shutil.rmtree(Path(tempfile.gettempdir()) / f"ompi.{os.getpid()}", ignore_errors=True)
-        variables |= own_memory(launcher)
     if not stdin:  # mpirun would consume all input, including that of an enclosing shell loop
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     sys.stdout.flush()
-    os.execve(argv[0], argv, environment(os.environ, variables, sys.stderr.isatty()))
+    of_ranks = environment(os.environ, variables | own_memory(launcher), sys.stderr.isatty())
+    if launcher.maker == "Open MPI":
+        sys.exit(foreground.run(argv, of_ranks, reads_terminal=os.isatty(0)))
+    os.execve(argv[0], argv, of_ranks)
 
 
 def _refuse_inside_a_rank() -> None:

@@ -49,7 +49,7 @@ def is_redirected_here() -> bool:
 
 
 def reading_on_rank_0(command: Sequence[str]) -> list[str]:
-    """Return `command` wrapped so that rank 0 reads this process's standard input. The caller must then exec mpirun."""
+    """Return `command` wrapped so that rank 0 reads this process's standard input while this process lives."""
     kept = os.dup(0)
     os.set_inheritable(kept, True)
     return ["/bin/sh", "-c", REDIRECT_RANK_0, f"/proc/{os.getpid()}/fd/{kept}", *command]

@@ -54,14 +54,21 @@ def _send_will(requests: bytes) -> None:
                 out.sendto(bytes.fromhex(will), (host, port))
 
 
+def end_with_parent(parent: int, number: int) -> None:
+    """Have the signal `number` sent to this process when its parent, with PID `parent`, dies. This lasts over exec."""
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, int(number))
+    if os.getppid() != parent:  # it has died already
+        os.kill(os.getpid(), number)
+
+
 def run(command: list[str]) -> int:
     """Run `command` as a child process and return its exit code, or 0 if a signal killed it."""
     signal.signal(signal.SIGUSR1, signal.SIG_IGN)  # MPICH sends SIGUSR1 when another rank dies
-    libc = ctypes.CDLL(None)
+    parent = os.getpid()
 
     def prepare() -> None:
         signal.signal(signal.SIGUSR1, signal.SIG_DFL)
-        libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+        end_with_parent(parent, signal.SIGKILL)
 
     read_end, write_end = os.pipe()
     for end in (read_end, write_end):

@@ -7,9 +7,11 @@ from contextlib import ExitStack
 from types import FrameType
 from typing import Self
 
+from hpcdist.errors import STOPPED
 from hpcdist.util.signals import handled
 
-STOPPED = 85  # exit code that tells job scripts that the run saved a checkpoint and should be restarted
+__all__ = ["SIGNALS", "STOPPED", "StopRequest"]
+
 SIGNALS = (signal.SIGUSR1, signal.SIGTERM, signal.SIGINT)
 
 

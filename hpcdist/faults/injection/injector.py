@@ -10,8 +10,7 @@ from typing import NamedTuple
 
 import psutil
 
-from hpcdist.mpi import supervisor
-from hpcdist.mpi.launcher import RANK_VARIABLES
+from hpcdist.mpi.processes import ranks_of
 
 KILL, STOP = "kill", "stop"
 SIGNALS = {KILL: signal.SIGKILL, STOP: signal.SIGSTOP}
@@ -27,24 +26,6 @@ class Injector(NamedTuple):
     rank: int
     how: str
     after: float
-
-
-def ranks_of(job: int) -> dict[int, psutil.Process]:
-    """Map each rank number to its local process under the MPI launcher with PID `job`.
-
-    A rank may run under a supervisor, a wrapper process that hides its death from the launcher. If only the supervisor
-    exists, it is returned instead.
-    """
-    found: dict[int, psutil.Process] = {}
-    supervisors: dict[int, psutil.Process] = {}
-    for process in psutil.Process(job).children(recursive=True):
-        with suppress(psutil.Error):  # the process has exited
-            environment = process.environ()
-            number = next((environment[name] for name in RANK_VARIABLES if name in environment), "")
-            if number.isdecimal():
-                kind = supervisors if supervisor.__file__ in process.cmdline() else found
-                kind.setdefault(int(number), process)  # keep the rank itself, not its child processes
-    return supervisors | found
 
 
 def inject_faults(job: int, strikes: Iterable[Injector], ranks: int) -> None:
