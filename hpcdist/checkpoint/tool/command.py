@@ -248,6 +248,8 @@ def export(path: Path, file: Path, only: str | None) -> None:
 
     The extension selects the format: .h5 (HDF5), .npz (NumPy), .pt or .safetensors. The last two hold a PyTorch
     module's state dict if the checkpoint has one. An existing FILE is replaced only after the new one is complete.
+
+    What else a trained model needs, such as the scaling of its features, is written to FILE.json and explained.
     """
     if file.suffix not in exporting.WRITERS:
         raise ValueError(f"FILE must end in one of {', '.join(exporting.WRITERS)} to select the format, got {file}")
@@ -258,9 +260,11 @@ def export(path: Path, file: Path, only: str | None) -> None:
     names = [*keys.values()] if keys else exporting.matching(found, "parameters*" if only is None else only)
     nbytes = exporting.nbytes_of(found, names)
     with Bar("exporting", nbytes) as shown:
-        exporting.export(found, names, file, shown.told, keys)
+        notes = exporting.export(found, names, file, shown.told, keys)
     listed = f"a state dict of {len(keys)} tensors" if keys else ", ".join(names)
     click.echo(printable(f"{file}: {listed}, {format_bytes(nbytes)}, from step {found.step}"))
+    for line in notes:
+        click.echo(printable(line), err=True)
 
 
 def _resolve(path: Path) -> Path:

@@ -8,30 +8,39 @@ import zipfile
 from collections.abc import Callable, Iterator, Mapping
 from fnmatch import fnmatchcase
 from pathlib import Path
+from typing import Any
 
 import ml_dtypes
 import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.checkpoint import hdf5
+from hpcdist.checkpoint.extra_state import EXTRA_STATE, decode, tensor_in
 from hpcdist.checkpoint.layout import STATE_DICT, rows
 from hpcdist.checkpoint.reader import Checkpoint, PieceReader
 from hpcdist.checkpoint.state_dicts import OUTLINE, torch_dtypes
+from hpcdist.checkpoint.tool import companion
 from hpcdist.checkpoint.tool.progress import Advance
 from hpcdist.checkpoint.tool.rows import entry_nbytes, placeholder_array, read_rows
 from hpcdist.util.atomic_files import replacing
 
 SAFETENSORS = ".safetensors"
+RESERVED = "__metadata__"  # the key of a safetensors header that is not an array
 
 
 class Arrays(Mapping[str, NDArray]):
-    """A lazy mapping of selected checkpoint arrays. Each access reads and verifies the array; nothing is cached."""
+    """A lazy mapping of selected checkpoint arrays. Each access reads and verifies the array; nothing is cached.
+
+    Attributes:
+        extra_state: Encoded values that an export writes together with the arrays, by their keys in the state dict.
+    """
 
     def __init__(
         self, contents: PieceReader, names: list[str], advance: Advance, keys: Mapping[str, str] | None = None
     ) -> None:
         self._contents, self._advance = contents, advance
         self._names = keys or {name: name for name in names}
+        self.extra_state: dict[str, Any] = {}
 
     def __getitem__(self, key: str) -> NDArray:
         name = self._names[key]
@@ -93,21 +102,41 @@ def state_dict_keys(checkpoint: Checkpoint, pattern: str | None, suffix: str) ->
 
 def export(
     checkpoint: Checkpoint, names: list[str], file: Path, advance: Advance, keys: Mapping[str, str] | None = None
-) -> None:
+) -> list[str]:
     """Write the named arrays to `file` atomically and durably, in the format that its extension selects.
 
-    `keys`, if given, maps the names in the file to the names in the checkpoint.
+    `keys`, if given, maps the names in the file to the names in the checkpoint. What a trained model needs besides
+    its arrays is written next to `file`; see `companion`.
+
+    Returns:
+        Lines that tell the user what else the model's predictions need.
 
     Raises:
+        ValueError: The format cannot hold one of the names.
         DamagedCheckpoint: One of the arrays is damaged. `file` is unchanged.
         OSError: The file cannot be written.
     """
+    if file.suffix == SAFETENSORS and RESERVED in (keys or names):
+        raise ValueError(f"safetensors reserves the name {RESERVED}; use another format, or leave it out with --only")
+    is_module = bool(keys) and keys == checkpoint.facts.get(STATE_DICT)
+    extra = checkpoint.facts.get(EXTRA_STATE, {}) if is_module else {}
+    included = {key: each for key, each in extra.items() if file.suffix != SAFETENSORS or tensor_in(each)}
+    needed = companion.contents(checkpoint, names, included)
     with PieceReader(checkpoint) as contents, replacing(file) as draft:
+        arrays = Arrays(contents, names, advance, keys)
+        arrays.extra_state = included
         try:
-            WRITERS[file.suffix](draft, Arrays(contents, names, advance, keys))
+            WRITERS[file.suffix](draft, arrays)
         except OSError as error:
             error.filename = error.filename or str(file)  # Python omits the file name when the disk is full
             raise
+        companion.write(file, checkpoint.step, needed)
+    notes = [*companion.notes(file, needed)]
+    if not is_module and (missing := companion.left_out(checkpoint, names)):
+        listed = ", ".join(missing[:3]) + (f" and {len(missing) - 3} more" if missing[3:] else "")
+        other = f", or export to .pt or {SAFETENSORS} without --only" if STATE_DICT in checkpoint.facts else ""
+        notes.append(f"{file} lacks {listed}, which the predictions also need; add --only '*'{other}")
+    return notes
 
 
 def _write_hdf5(draft: Path, arrays: Arrays) -> None:
@@ -132,7 +161,7 @@ def _write_torch(draft: Path, arrays: Arrays) -> None:
     tensors = {name: torch.from_numpy(values) for name, values in _in_native_order(arrays).items()}
     tensors |= {name: tensors[name].view(getattr(torch, dtype)) for name, dtype in arrays.torch_dtypes().items()}
     try:
-        torch.save(tensors, draft)
+        torch.save(tensors | {key: decode(each) for key, each in arrays.extra_state.items()}, draft)
     except RuntimeError as error:  # torch reports a full disk as a RuntimeError
         raise OSError(errno.EIO, f"torch could not write the file: {error}") from error
 
@@ -142,12 +171,19 @@ def _write_safetensors(draft: Path, arrays: Arrays) -> None:
     from safetensors import SafetensorError
     from safetensors.numpy import save_file
 
-    values = _in_native_order(arrays)
-    values |= {name: values[name].view(getattr(ml_dtypes, kind, kind)) for name, kind in arrays.torch_dtypes().items()}
+    values, kinds = _in_native_order(arrays), arrays.torch_dtypes()
+    for key, each in arrays.extra_state.items():
+        if tensor := tensor_in(each):
+            values[key], kinds[key] = tensor
+    values |= {name: values[name].view(getattr(ml_dtypes, kind, kind)) for name, kind in kinds.items()}
+    draft.touch()
+    mode = draft.stat().st_mode  # follows the umask, whereas safetensors 0.8 replaces the file by a private one
     try:
         save_file(values, draft, {"format": "pt"})
     except SafetensorError as error:
         raise OSError(errno.EIO, f"safetensors could not write the file: {error}") from error
+    if draft.stat().st_mode != mode:
+        draft.chmod(mode)
 
 
 def _in_native_order(arrays: Arrays) -> dict[str, NDArray]:
