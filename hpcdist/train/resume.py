@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -14,14 +14,18 @@ from hpcdist.checkpoint.writer import set_aside
 from hpcdist.data.dataset import Dataset
 from hpcdist.data.sampler import Sampler
 from hpcdist.train import migration
-from hpcdist.train.config import AUTO, BEFORE_INTRODUCTION, Config, flag, launch_config
+from hpcdist.train.config import AUTO, BEFORE_INTRODUCTION, Config, ConfigError, flag, launch_config
+from hpcdist.train.earlier_run import EarlierRun
 from hpcdist.train.recovery import SurvivorState
 from hpcdist.train.trainer import Execution, Trainer
 
 Saved = Checkpoint | Recovery | SurvivorState  # a state on disk, in partner copies, or in a surviving rank's memory
 
 # Settings that define a run and must not change on resume.
-IMMUTABLE_SETTINGS = ("model", "experts", "top_k", "batch", "seed", "preset", "preprocess")
+IMMUTABLE_SETTINGS = (
+    *("model", "experts", "top_k", "batch", "drop_last", "seed", "preset"),
+    *("preprocess", "label", "validation"),
+)
 
 
 class ResumeError(ValueError):
@@ -54,24 +58,99 @@ def begin(settings: dict[str, Any], fence: Fence | None = None) -> Start:
     Args:
         settings: The `Config` fields that the user set.
         fence: This job's exclusive ownership of the checkpoint directory, which is needed to rename damaged
-            checkpoints. If None, nothing on disk is modified.
+            checkpoints and to move a finished run aside. If None, nothing on disk is modified.
 
     Raises:
-        ResumeError: The checkpoint cannot be resumed, or the checkpoint directory holds newer checkpoints of another
-            run.
+        ResumeError: The checkpoint cannot be resumed, or the output or checkpoint directory belongs to another run.
         DamagedCheckpoint: The checkpoint given as `--resume PATH` is damaged.
         ConfigError: A setting is invalid.
     """
     config = launch_config(settings)
     asked = None if config.resume in ("auto", "never") else open_requested_checkpoint(Path(config.resume))
-    check_no_newer_checkpoints(config, asked)
-    checkpoint, damaged = newest(config.checkpoints) if config.resume == "auto" else (asked, [])
+    earlier = EarlierRun.find(config)
+    if config.resume != AUTO:
+        start = continue_from(settings, asked, []) if asked else Start(Config(**settings), None, [])
+        finished = finished_run(earlier, asked)
+        if not (finished and finished.gives_up(config.checkpoints)):
+            check_no_newer_checkpoints(config, asked)
+        return replace(start, notes=[finished.move_aside(fence), *start.notes]) if finished else start
+    checkpoint, damaged = newest(config.checkpoints)
     if fence:
         for error in damaged:
             set_aside(fence, error.path)
     notes = [f"{error}; set aside" for error in damaged]
     check_not_all_damaged(config, checkpoint, damaged)
-    return continue_from(settings, checkpoint, notes) if checkpoint else Start(Config(**settings), None, notes)
+    if checkpoint is None:
+        return restart(settings, earlier, fence) if earlier else Start(Config(**settings), None, notes)
+    if earlier:
+        check_same_run(earlier, checkpoint)
+    return continue_from(settings, checkpoint, notes)
+
+
+def finished_run(earlier: EarlierRun | None, asked: Checkpoint | None = None) -> EarlierRun | None:
+    """Return `earlier` if a new run may move it aside: it is complete, had no checkpoint frequency, and is not resumed.
+
+    `asked` is the checkpoint given as `--resume PATH`.
+    """
+    if earlier is None or not earlier.is_complete or earlier.has_frequency:
+        return None
+    source = asked.path.resolve().parent if asked else None
+    return None if source and (earlier.saves_to(source) or source.parent == earlier.out.resolve()) else earlier
+
+
+def restart(settings: dict[str, Any], earlier: EarlierRun, fence: Fence | None) -> Start:
+    """Return the starting point for `--resume auto` of a run without a checkpoint: its own settings, from step 0.
+
+    Raises:
+        ResumeError: `settings` describe another run, or the run has checkpoints elsewhere.
+        ConfigError: Only the run's config.toml names a Python file.
+    """
+    launch, out = launch_config(settings), earlier.out
+    if committed(earlier.checkpoints):
+        raise ResumeError(
+            f"the checkpoints of the run in {out} are in {earlier.checkpoints}, not in {launch.checkpoints}; continue "
+            f"it with --checkpoint-dir {earlier.checkpoints}, or use another --out"
+        )
+    if (source := earlier.settings["resume"]) not in (AUTO, "never"):
+        raise ResumeError(f"the run in {out} has no checkpoint yet; start it again with --resume {source}")
+    different = earlier.differences(settings)
+    if earlier.settings["partner_every"] and not earlier.is_complete:  # it may continue from its in-memory checkpoint
+        different = {name: text for name, text in different.items() if name in IMMUTABLE_SETTINGS}
+    if different:
+        raise ResumeError(
+            f"{out} holds a run without a checkpoint that has other settings ({'; '.join(different.values())}); use "
+            "another --out, or start a new run there with --resume never"
+        )
+    if "device" not in settings and earlier.settings["device"] != launch.device:
+        raise ResumeError(f"the run in {out} used --device {earlier.settings['device']}: pass --device again")
+    config = Config.after(earlier.lasting, settings)
+    notes = [
+        f"no checkpoint in {launch.checkpoints}: starting from the beginning, with the settings of the run in {out}"
+    ]
+    return Start(config, None, [*notes, earlier.move_aside(fence)] if earlier.is_complete else notes)
+
+
+def check_same_run(earlier: EarlierRun, checkpoint: Checkpoint) -> None:
+    """Raise `ResumeError` if `checkpoint` does not belong to the run whose settings and log would be continued.
+
+    In the run's own checkpoint directory, mutable settings may differ: a launch can change them and then be killed.
+    Any other directory must be the run's own after a move.
+    """
+    stored, directory = stored_settings(checkpoint), checkpoint.path.parent
+    different = earlier.differences(stored)
+    if earlier.saves_to(directory):
+        is_moved = names_code(stored["model"]) and names_code(earlier.settings["model"])
+        fixed = set(IMMUTABLE_SETTINGS) - ({"model"} if is_moved else set())
+        reasons = [text for name, text in different.items() if name in fixed]
+    else:
+        reasons = [*different.values()]
+        if (own := committed(earlier.checkpoints)) and (reasons or own[-1].name > checkpoint.path.name):
+            reasons.append(f"its checkpoints are in {earlier.checkpoints}")
+    if reasons:
+        raise ResumeError(
+            f"{checkpoint.path} does not belong to the run in {earlier.out} ({'; '.join(reasons)}); give the --out and "
+            "--checkpoint-dir of one run, or a new --out"
+        )
 
 
 def continue_from(settings: dict[str, Any], checkpoint: Saved, notes: list[str]) -> Start:
@@ -121,11 +200,13 @@ def open_requested_checkpoint(path: Path) -> Checkpoint:
     """Open the checkpoint given as `--resume PATH`.
 
     Raises:
-        ResumeError: `path` is a directory of checkpoints rather than a single checkpoint.
+        ConfigError: `path` does not exist, or is a directory of checkpoints rather than a single checkpoint.
     """
+    if not path.exists():
+        raise ConfigError(f"--resume must be auto, never or the path of a checkpoint, but {path} does not exist")
     below = committed(path)
     if below:
-        raise ResumeError(
+        raise ConfigError(
             f"--resume {path} is a directory of checkpoints: give one of them, such as {below[-1]}, or "
             f"--resume auto with --checkpoint-dir {path}"
         )
@@ -134,7 +215,7 @@ def open_requested_checkpoint(path: Path) -> Checkpoint:
 
 def check_no_newer_checkpoints(config: Config, asked: Checkpoint | None) -> None:
     """Raise `ResumeError` if the checkpoint directory holds other checkpoints at or after the starting step."""
-    if config.resume == "auto":
+    if config.resume == AUTO:
         return
     done = asked.step if asked else 0
     others = [path for path in committed(config.checkpoints) if not asked or not path.samefile(asked.path)]
@@ -253,7 +334,9 @@ def check(trainer: Trainer, checkpoint: Checkpoint | Recovery, needed: Shapes | 
         )
 
 
-def placement_notes(checkpoint: Saved, used: Execution, found: tuple[int, ...]) -> list[str]:
+def placement_notes(
+    checkpoint: Saved, used: Execution, found: tuple[int, ...], depends_on_split: bool = False
+) -> list[str]:
     """Return a note for the user if the rank count, device, all-reduce or topology differs from the checkpoint's.
 
     Such a change can keep the resumed training run from being reproducible bit for bit.
@@ -262,11 +345,14 @@ def placement_notes(checkpoint: Saved, used: Execution, found: tuple[int, ...]) 
         checkpoint: The state that the run resumes from.
         used: The all-reduce configuration of the current job.
         found: The node of each rank in the current job.
+        depends_on_split: Whether the model's results depend on how a batch is split over the ranks.
     """
     before = stored_execution(checkpoint)
     inexact = "results match up to rounding, not bit for bit"
     if used.ranks != before.ranks:
-        return [f"the number of ranks changed from {before.ranks} to {used.ranks}: {inexact}"]
+        differing = "results will differ, because layers such as BatchNorm and dropout see each rank's part of a batch"
+        effect = differing if depends_on_split else inexact
+        return [f"the number of ranks changed from {before.ranks} to {used.ranks}: {effect}"]
     if used.device != before.device:
         return [f"the device changed from {before.device} to {used.device}: {inexact}"]
     if used != before:

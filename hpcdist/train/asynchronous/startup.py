@@ -12,7 +12,8 @@ from hpcdist.checkpoint.reader import check
 from hpcdist.checkpoint.writer import set_aside
 from hpcdist.train import resume
 from hpcdist.train.asynchronous.recorder import DECISIONS, MERGES
-from hpcdist.train.config import AUTO, Config, flag, launch_config
+from hpcdist.train.config import AUTO, Config, ConfigError, flag, launch_config
+from hpcdist.train.earlier_run import EarlierRun
 
 
 @dataclass(frozen=True)
@@ -40,7 +41,7 @@ def begin(settings: dict[str, Any], fence: Fence | None = None) -> Start:
     Args:
         settings: The `Config` fields that the user set.
         fence: This job's exclusive ownership of the checkpoint directory, which is needed to rename damaged
-            checkpoints. If None, nothing on disk is modified.
+            checkpoints and to move a finished run aside. If None, nothing on disk is modified.
 
     Raises:
         ValueError: The settings are invalid or do not match the checkpoint or the recorded run.
@@ -49,7 +50,10 @@ def begin(settings: dict[str, Any], fence: Fence | None = None) -> Start:
     """
     places = launch_config(settings)
     if places.replay:
-        return _start_replay(places, settings)
+        replay = _start_replay(places, settings)
+        if finished := resume.finished_run(EarlierRun.find(places)):
+            replay.notes.append(finished.move_aside(fence))
+        return replay
     start = resume.begin(settings, fence)
     checkpoint = start.checkpoint
     if checkpoint is None:
@@ -80,11 +84,11 @@ def _start_replay(places: Config, settings: dict[str, Any]) -> Start:
     """Return the starting point for `--replay`, after checking that the recorded training run can be reproduced."""
     record = read(Path(places.replay))
     if (Path(places.out) / DECISIONS).resolve() == Path(places.replay).resolve():
-        raise ValueError(f"--out {places.out} contains the run being replayed: choose another directory")
+        raise ConfigError(f"--out {places.out} contains the run being replayed: choose another directory")
     stored = record.heads[0]["settings"]
     config = Config.after(stored, settings)
     if changed := differing(stored, config.lasting()):
-        raise ValueError(f"--replay uses the settings of the recorded run: remove {', '.join(changed)}")
+        raise ConfigError(f"--replay uses the settings of the recorded run: remove {', '.join(changed)}")
     changed = sorted({name for head in record.heads for name in differing(stored, head["settings"])})
     if changed := changed + ["number of workers"] * (len({len(head["ranks"]) for head in record.heads}) > 1):
         raise ValueError(f"cannot replay {places.replay}: the run was resumed with a different {', '.join(changed)}")

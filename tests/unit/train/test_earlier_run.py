@@ -1,0 +1,133 @@
+"""A launch never replaces the settings or the log of another run in its output directory."""
+
+import json
+import shutil
+import tomllib
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+from click.testing import CliRunner
+from training import draw_nothing, rows
+
+from hpcdist.checkpoint import committed, inspect
+from hpcdist.cli.main import main
+from hpcdist.train import resume
+
+FIRST = "--data tiny.npz --model softmax --optimizer adam --batch 16 --epochs 1"
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    draw_nothing(monkeypatch)
+    np.savez("tiny.npz", x=np.random.default_rng(0).normal(size=(60, 3)), y=np.arange(60) % 2)
+
+
+def train(line, code=0):
+    result = CliRunner().invoke(main, ["train", *line.split()])
+    assert result.exit_code == code, (result.output, result.exception)
+    return result.output
+
+
+def files(folder="run"):
+    return {str(path.relative_to(folder)): path.read_bytes() for path in Path(folder).rglob("*") if path.is_file()}
+
+
+def without_checkpoint(is_complete):
+    """Leave a run that was killed before its first checkpoint, or one that a release has completed."""
+    train(FIRST)
+    shutil.rmtree("run/checkpoints")
+    if not is_complete:
+        Path("run/summary.json").unlink()
+
+
+@pytest.mark.parametrize("flags", [FIRST, "", "--checkpoint-every 3"])
+def test_killed_run_starts_again_with_its_own_settings(flags):
+    without_checkpoint(is_complete=False)
+    log = rows(Path("run"))
+    assert "starting from the beginning" in train(f"{flags} --resume auto")
+    assert rows(Path("run")) == log
+    assert not Path("run/previous-1").exists()
+
+
+@pytest.mark.parametrize("is_complete", [False, True])
+def test_other_settings_are_refused_without_a_checkpoint(is_complete):
+    without_checkpoint(is_complete)
+    before = files()
+    assert "(--epochs 1, not 2)" in train("--epochs 2 --resume auto", code=1)
+    assert "--preset '', not 'diloco'" in train(f"{FIRST} --preset diloco --resume auto", code=1)
+    assert files() == before
+
+
+def test_complete_run_without_a_checkpoint_keeps_its_log():
+    without_checkpoint(is_complete=True)
+    before = files()
+    assert "was moved to run/previous-1" in train(f"{FIRST} --resume auto")
+    assert files("run/previous-1") == before
+
+
+def test_code_that_only_the_stored_settings_name_is_not_run():
+    without_checkpoint(is_complete=False)
+    Path("trap.py").write_text("open('executed', 'w')")
+    settings = Path("run/config.toml")
+    settings.write_text(settings.read_text().replace('"softmax"', '"trap.py:make"'))
+    assert "add --model trap.py:make" in train("--resume auto", code=2)
+    assert not Path("executed").exists()
+
+
+@pytest.mark.parametrize("place", ["", "--checkpoint-dir saved"])
+def test_second_run_moves_a_complete_one_aside(place):
+    for seed in range(3):
+        train(f"{FIRST} {place} --seed {seed}")
+    before = files()
+    assert "would be moved to run/previous-3" in train(f"{FIRST} {place} --dry-run")
+    assert files() == before
+    for seed, run in enumerate(map(Path, ["run/previous-1", "run/previous-2"])):
+        (checkpoint,) = committed(run / "checkpoints")
+        assert inspect(checkpoint).facts["configuration"]["seed"] == seed
+        assert tomllib.loads((run / "config.toml").read_text())["seed"] == seed
+        assert json.loads((run / "summary.json").read_text())["steps"] == len(rows(run))
+
+
+def test_unfinished_run_and_run_with_a_frequency_are_not_moved():
+    train(FIRST)
+    Path("run/summary.json").unlink()
+    train(f"{FIRST} --out other --checkpoint-every 2")
+    for out in ("run", "other"):
+        assert "holds checkpoints of a run that went further" in train(f"{FIRST} --out {out}", code=1)
+
+
+def test_checkpoints_of_another_run_are_not_moved_with_a_complete_one():
+    without_checkpoint(is_complete=True)
+    train(f"{FIRST} --seed 1 --out other --checkpoint-dir run/checkpoints")
+    assert "holds checkpoints of a run that went further" in train(FIRST, code=1)
+
+
+def test_run_that_is_resumed_by_path_stays_in_place():
+    train(FIRST)
+    (last,) = committed(Path("run/checkpoints"))
+    for out in ("tuned", "tuned", "run"):
+        train(f"--epochs 2 --out {out} --resume {last}")
+    assert [str(path) for path in Path().glob("*/previous-*")] == ["tuned/previous-1"]
+
+
+def test_directories_of_two_runs_are_not_mixed():
+    train(FIRST)
+    train(f"{FIRST} --learning-rate 0.5 --out other")
+    before = files()
+    assert "does not belong to the run in run" in train("--resume auto --checkpoint-dir other/checkpoints", code=1)
+    assert "--checkpoint-dir run/checkpoints" in train("--resume auto --checkpoint-dir empty", code=1)
+    assert files() == before
+    shutil.move("run/checkpoints", "moved")
+    assert "resumed from moved/" in train("--resume auto --checkpoint-dir moved --epochs 2")
+
+
+def test_note_on_other_ranks_promises_equal_results_only_if_the_split_does_not_matter():
+    train(FIRST)
+    checkpoint = inspect(committed(Path("run/checkpoints"))[-1])
+    used = replace(resume.stored_execution(checkpoint), ranks=2)
+    assert "match up to rounding" in resume.placement_notes(checkpoint, used, (0, 0))[0]
+    assert "results will differ" in resume.placement_notes(checkpoint, used, (0, 0), True)[0]
