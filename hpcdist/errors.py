@@ -14,7 +14,14 @@ class GraphError(ValueError):
 
 
 class AgreedError(RuntimeError):
-    """An error raised identically on every rank of a communicator. The message names the ranks that failed."""
+    """An error raised identically on every rank of a communicator. The message names the ranks that failed.
+
+    Attributes:
+        problems: The message of each rank that took part, or None where it succeeded. Empty if the error does not come
+            from single ranks.
+    """
+
+    problems: tuple[str | None, ...] = ()
 
 
 class ArgumentError(AgreedError, ValueError):

@@ -15,6 +15,47 @@ from hpcdist.errors import AgreedError
 from hpcdist.util import watchdog
 
 T = TypeVar("T")
+# The messages of these exceptions, such as the key of a KeyError, mean little without the name of the class.
+TERSE = (LookupError, AttributeError, NameError, AssertionError, ArithmeticError)
+
+
+class Failure(str):
+    """An exception as the text "Class: message", which can be sent to other ranks even if the exception cannot.
+
+    Attributes:
+        plain: The message for users; see `plain_message`.
+        kinds: The names of the exception's class and its base classes.
+    """
+
+    plain: str
+    kinds: tuple[str, ...]
+
+    @classmethod
+    def of(cls, error: Exception) -> Failure:
+        """Return the description of `error`."""
+        failure = cls(f"{type(error).__name__}: {error}")
+        failure.plain, failure.kinds = plain_message(error), tuple(kind.__name__ for kind in type(error).__mro__)
+        return failure
+
+
+def plain_message(error: Exception) -> str:
+    """Return an error as one line for the user of a command: without class names, or a list of all ranks."""
+    if isinstance(error, AgreedError) and error.problems:
+        texts = [each.plain if isinstance(each, Failure) else each for each in error.problems]
+        text = texts[0] if texts[0] and len(set(texts)) == 1 else format_rank_messages(texts)
+    elif isinstance(error, TERSE) or not str(error):
+        text = f"{type(error).__name__}: {error}".removesuffix(": ")
+    else:
+        text = str(error)
+    return " ".join(line.strip() for line in text.splitlines() if line.strip())
+
+
+def is_caused_by(error: Exception, kind: type[Exception]) -> bool:
+    """Return whether `error` is a `kind`, or reports that one was raised on some rank in `on_all` or `on_root`."""
+    problems = error.problems if isinstance(error, AgreedError) else ()
+    return isinstance(error, kind) or any(
+        isinstance(each, Failure) and kind.__name__ in each.kinds for each in problems
+    )
 
 
 def on_all(comm: MPI.Intracomm, action: Callable[[], T]) -> T:
@@ -31,7 +72,7 @@ def on_all(comm: MPI.Intracomm, action: Callable[[], T]) -> T:
     except Exception as error:
         trouble = error
     try:
-        agree(comm, trouble is None, f"{type(trouble).__name__}: {trouble}" if trouble else "")
+        agree(comm, trouble is None, "" if trouble is None else Failure.of(trouble))
     except RuntimeError as agreed:
         raise agreed from trouble
     return result  # type: ignore[return-value]  # it is None only if `action` returns None
@@ -43,7 +84,11 @@ def on_root(comm: MPI.Intracomm, action: Callable[[], T]) -> T:
     Raises:
         AgreedError: On all ranks, if `action` raised.
     """
-    result = on_all(comm, action if comm.rank == 0 else lambda: None)
+    try:
+        result = on_all(comm, action if comm.rank == 0 else lambda: None)
+    except AgreedError as error:
+        error.problems = error.problems[:1]  # the other ranks did nothing, so the error is not particular to rank 0
+        raise
     return comm.bcast(result)
 
 
@@ -95,7 +140,9 @@ def raise_together(problems: Sequence[str | None], error: type[AgreedError] = Ag
     All ranks must pass the same list, so that all raise the same error. This function does not communicate.
     """
     if any(problem is not None for problem in problems):
-        raise error(format_rank_messages(problems))
+        agreed = error(format_rank_messages(problems))
+        agreed.problems = tuple(problems)
+        raise agreed
 
 
 def format_rank_messages(texts: Sequence[str | None]) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -47,8 +46,8 @@ def train(file: Path | None, explain: bool, dry_run: bool, **flags: Any) -> None
     config.toml, log.csv, training.png and summary.json. The run is complete only if summary.json exists.
 
     On SIGUSR1, SIGTERM or Ctrl-C, the run writes a checkpoint and stopped.json and exits with code 85; continue it with
-    --resume auto. A second Ctrl-C exits immediately. The launcher may report another exit code: Open MPI's mpirun
-    returns 1 if it received the SIGTERM itself, and srun -K may return the code of a rank that it killed.
+    --resume auto. A second Ctrl-C exits immediately. Unlike hpcdist run, Open MPI's own mpirun kills the ranks a
+    second after Ctrl-C or SIGTERM, and srun -K may return the exit code of a rank that it killed.
     """
     flags = without_old_flags(flags)
     with StopRequest() as stop:  # installed first, because a signal may arrive during MPI initialization
@@ -83,6 +82,8 @@ def _train(
         else:
             report_dry_run(comm, settings, dict.fromkeys(in_file, str(file)) | dict.fromkeys(given, "given"), Console())
         return 0, "nothing was started"
+    if comm.rank == 0:  # importing PyTorch or a table can take many seconds
+        click.echo("loading the data and the model")
     outcome = (
         driver.train(comm, settings, Console(), stop)
         if preset
@@ -105,8 +106,9 @@ def _read_config(file: Path | None) -> dict[str, Any] | ConfigError:
 def run_on_all_ranks(work: Callable[[MPI.Intracomm], Ending]) -> None:
     """Run `work` on the world communicator and exit with the same code on all ranks. Collective.
 
-    A `ConfigError` (exit code 2) or an `AgreedError` (exit code 1) is printed once, as a single line.
+    An invalid setting (exit code 2) or another `AgreedError` (exit code 1) is printed once, as a single line.
     """
+    from hpcdist.mpi.collective_errors import is_caused_by, plain_message
     from hpcdist.mpi.world import world
 
     try:
@@ -115,10 +117,8 @@ def run_on_all_ranks(work: Callable[[MPI.Intracomm], Ending]) -> None:
         raise click.ClickException(str(error)) from error
     try:
         ending = work(comm)
-    except ConfigError as error:
-        ending = 2, f"Error: {error}"
-    except AgreedError as error:
-        ending = 1, f"Error: {error}"
+    except (ConfigError, AgreedError) as error:
+        ending = 2 if is_caused_by(error, ConfigError) else 1, f"Error: {plain_message(error)}"
     exit_on_all_ranks(comm, *ending)
 
 
@@ -135,12 +135,10 @@ def choose_device(file: Path | None, flags: dict[str, Any]) -> None:
 
 
 def final_message(outcome: Outcome) -> str:
-    """Return the last line that `hpcdist train` prints: the test accuracy, or how to resume if training was stopped."""
-    if outcome.test_accuracy is None:
-        return f"stopped on request after {outcome.steps} steps, with a checkpoint; continue with --resume auto"
-    if math.isnan(outcome.test_accuracy):
-        return f"complete after {outcome.steps} steps: test loss {outcome.test_loss:.4f}"
-    return f"complete after {outcome.steps} steps: test accuracy {100 * outcome.test_accuracy:.2f} %"
+    """Return the last line that `hpcdist train` prints: the test result, or how to resume if training was stopped."""
+    if outcome.completed:
+        return outcome.describe()
+    return f"stopped on request after {outcome.steps} steps, with a checkpoint; continue with --resume auto"
 
 
 def exit_on_all_ranks(comm: MPI.Intracomm, code: int, words: str) -> None:
