@@ -1,79 +1,189 @@
-"""The losses of `hpcdist train --loss` for PyTorch models."""
+"""The losses of `hpcdist train --loss` for PyTorch models.
+
+Each loss is a mean, and comes with its denominator: the number of targets, or the sum of their class weights. Means of
+ranks and micro-batches are combined with these weights, which gives the mean of the whole batch.
+"""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
-from typing import Any, TypeAlias
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
+from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor
 from torch.nn import functional
+from torch.overrides import TorchFunctionMode
+from torch.utils._pytree import tree_leaves
 
+from hpcdist.adapters.torch_inputs import Call
 from hpcdist.adapters.torch_stage import main_output
-from hpcdist.data.from_code import LABELS
-from hpcdist.util.user_code import load_function, names_code
+from hpcdist.data.collating import IGNORED, LABELS, MASK, TOKENS
+from hpcdist.util.user_code import load_seeded, names_code
 
-IGNORED = -100  # a label that does not count, as in PyTorch and Transformers
+OWN_LOSS = "give --loss FILE.py:FUNCTION, which computes the loss from (output, target)"
+CLASS_LOSSES = (functional.cross_entropy, functional.nll_loss)
+ELEMENT_LOSSES = (
+    *(functional.mse_loss, functional.l1_loss, functional.smooth_l1_loss, functional.huber_loss),
+    *(functional.binary_cross_entropy, functional.binary_cross_entropy_with_logits),
+)
 
-Inputs: TypeAlias = Tensor | dict[str, Tensor]
-Loss = Callable[[Any, Inputs, Tensor], tuple[Tensor, float]]  # (result, x, y) -> (mean loss, accuracy or NaN)
+
+class Result(NamedTuple):
+    """The mean loss of a batch and its denominator, and how many of the `labelled` targets were predicted correctly."""
+
+    mean: Tensor
+    weight: float
+    correct: float = math.nan
+    labelled: float = 0
 
 
-def _cross_entropy(result: Any, x: Inputs, y: Tensor) -> tuple[Tensor, float]:
-    logits = main_output(result).float()
+class Denominators(TorchFunctionMode):
+    """A context that records the denominator of each of PyTorch's loss functions that is called in it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._found: list[float] = []
+
+    def __torch_function__(
+        self, function: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Any = None
+    ) -> Any:
+        options = kwargs or {}
+        result = function(*args, **options)
+        if function in CLASS_LOSSES:
+            self._found.append(_class_denominator(args[1], args[0], options))
+        elif function in ELEMENT_LOSSES:
+            self._found.append(args[1].numel())
+        return result
+
+    def weight(self, samples: int) -> float:
+        """Return the largest denominator, or the number of `samples` if no such function was called."""
+        return max(self._found, default=samples)
+
+
+def _class_denominator(target: Tensor, scores: Tensor, options: Mapping[str, Any]) -> float:
+    if target.is_floating_point():  # class probabilities
+        return target.numel() / scores.shape[min(1, scores.ndim - 1)]
+    counted = target[target != options.get("ignore_index", IGNORED)]
+    if options.get("weight") is None or options.get("reduction", "mean") != "mean":
+        return counted.numel()
+    return float(options["weight"][counted.long()].sum())
+
+
+def output_of(result: Any) -> Tensor:
+    """Return the predictions in a module's result: its logits or its only tensor. Raise ValueError otherwise."""
+    try:
+        return main_output(result)
+    except TypeError:
+        tensors = [each for each in tree_leaves(result) if isinstance(each, Tensor)]
+        raise ValueError(
+            f"the module returns a {type(result).__name__} of {len(tensors)} tensors; {OWN_LOSS}"
+        ) from None
+
+
+def predictions_in(result: Any) -> Tensor | None:
+    """Return the tensor of a module's result that accuracies and metrics judge: its logits, or its first array."""
+    if isinstance(result, Mapping) and isinstance(result.get("logits"), Tensor):
+        return result["logits"]
+    return next((each for each in tree_leaves(result) if isinstance(each, Tensor) and each.ndim), None)
+
+
+def _widened(output: Tensor) -> Tensor:
+    return output.to(torch.promote_types(output.dtype, torch.float32))
+
+
+def _target(call: Call) -> Tensor:
+    if not isinstance(call.target, Tensor):
+        raise ValueError(f"the samples have no target that is a tensor; return (x, y) from the data set, or {OWN_LOSS}")
+    return call.target
+
+
+def _classified(logits: Tensor, y: Tensor) -> Result:
     if logits.shape[:-1] == y.shape:  # sequences have the classes last, and images second
         logits, y = logits.reshape(-1, logits.shape[-1]), y.reshape(-1)
-    return functional.cross_entropy(logits, y.float() if y.is_floating_point() else y.long()), _accuracy(logits, y)
+    y = y.to(logits.dtype) if y.is_floating_point() else y.long()
+    return Result(functional.cross_entropy(logits, y), _class_denominator(y, logits, {}), *_correct(logits, y))
 
 
-def _next_token(result: Any, x: Inputs, y: Tensor) -> tuple[Tensor, float]:
-    tokens = x[LABELS if LABELS in x else "input_ids"] if isinstance(x, dict) else x
-    if isinstance(x, dict) and "attention_mask" in x:
-        tokens = tokens.masked_fill(x["attention_mask"] == 0, IGNORED)
-    return _cross_entropy(result, x, functional.pad(tokens[:, 1:].long(), (0, 1), value=IGNORED))
+def _cross_entropy(result: Any, call: Call) -> Result:
+    return _classified(_widened(output_of(result)), _target(call))
 
 
-def _mean_squared_error(result: Any, x: Inputs, y: Tensor) -> tuple[Tensor, float]:
-    output = main_output(result).float()
+def _next_token(result: Any, call: Call) -> Result:
+    fields = call.fields
+    tokens = fields[LABELS if LABELS in fields else TOKENS] if fields else call.args[0]
+    if MASK in fields:
+        tokens = tokens.long().masked_fill(fields[MASK] == 0, IGNORED)
+    return _classified(_widened(output_of(result)), functional.pad(tokens[:, 1:].long(), (0, 1), value=IGNORED))
+
+
+def _mean_squared_error(result: Any, call: Call) -> Result:
+    output, y = _widened(output_of(result)), _target(call)
     if output.numel() != y.numel():
         raise ValueError(f"the model's output has shape {list(output.shape)}, but the targets have {list(y.shape)}")
-    return functional.mse_loss(output, y.float().reshape(output.shape)), math.nan
+    return Result(functional.mse_loss(output, y.to(output.dtype).reshape(output.shape)), y.numel())
 
 
-def _automatic(result: Any, x: Inputs, y: Tensor) -> tuple[Tensor, float]:
+def _automatic(result: Any, call: Call) -> Result:
+    if call.target is not None:
+        return (_mean_squared_error if _target(call).is_floating_point() else _cross_entropy)(result, call)
+    inputs = call.fields.get(TOKENS) if call.fields else call.args[0]
+    if not isinstance(inputs, Tensor) or inputs.is_floating_point():
+        raise ValueError("the samples have no targets; return (x, y) from the data set, or choose a --loss")
+    return _next_token(result, call)
+
+
+def _correct(logits: Any, y: Any) -> tuple[float, float]:
+    """Count the labels that have the highest score, and all labels. Return NaN unless `logits` score classes."""
+    if not (isinstance(logits, Tensor) and isinstance(y, Tensor)) or logits.ndim < 2 or y.is_floating_point():
+        return math.nan, 0
+    axis = 1 if (len(logits), *logits.shape[2:]) == y.shape else -1 if logits.shape[:-1] == y.shape else None
+    if axis is None or logits.shape[axis] < 2:
+        return math.nan, 0
+    return int((logits.argmax(axis) == y).sum()), int((y.long() != IGNORED).sum())
+
+
+def _returned_loss(result: Any, call: Call) -> Tensor | None:
+    """Return the loss in a module's result. A scalar next to the output counts only if the module saw any targets."""
     if isinstance(result, Mapping) and isinstance(result.get("loss"), Tensor):
-        logits = result.get("logits")
-        return result["loss"].mean(), _accuracy(logits, y) if y.ndim == 1 else math.nan
-    if not y.numel():
-        if isinstance(x, Tensor) and x.is_floating_point():
-            raise ValueError("the samples have no targets; return (x, y) from the data set, or choose a --loss")
-        return _next_token(result, x, y)
-    return (_mean_squared_error if y.is_floating_point() else _cross_entropy)(result, x, y)
+        return result["loss"].mean()
+    scalars = [each for each in tree_leaves(result) if isinstance(each, Tensor) and not each.ndim]
+    return scalars[0] if len(scalars) == 1 and call.gives_target else None
 
 
-def _accuracy(logits: Any, y: Tensor) -> float:
-    """Return the fraction of labels that have the highest score, or NaN unless `logits` are scores of classes."""
-    has_classes = isinstance(logits, Tensor) and logits.ndim > 1 and logits.shape[1] > 1
-    if not has_classes or y.is_floating_point() or (len(logits), *logits.shape[2:]) != y.shape:
-        return math.nan
-    return float((logits.argmax(1) == y).sum()) / max(1, int((y != IGNORED).sum()))
+BUILT_IN = {"auto": _automatic, "cross_entropy": _cross_entropy, "mse": _mean_squared_error, "next_token": _next_token}
 
 
-def loss_of(name: str) -> Loss:
-    """Return the loss with a name of `hpcdist.train.config.LOSSES`, or the user's FILE.py:FUNCTION of (output, y)."""
-    if not names_code(name):
-        return {
-            "auto": _automatic,
-            "cross_entropy": _cross_entropy,
-            "mse": _mean_squared_error,
-            "next_token": _next_token,
-        }[name]
-    function = load_function(name)
+class Criterion:
+    """The loss with a name of `hpcdist.train.config.LOSSES`, or the user's FILE.py:FUNCTION of (output, target)."""
 
-    def custom(result: Any, x: Inputs, y: Tensor) -> tuple[Tensor, float]:
-        loss = function(result, y if y.is_floating_point() else y.long())
-        if not isinstance(loss, Tensor) or loss.numel() != 1:
-            raise ValueError(f"{name} must return the mean loss of the batch as a tensor with one element")
-        return loss.reshape(()), _accuracy(result, y)
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self._function = load_seeded(name) if names_code(name) else None
 
-    return custom
+    def run(self, module: Callable[..., Any], call: Call) -> tuple[Result, Any]:
+        """Call the module on a batch, and return its loss and the module's result."""
+        if self.name != "auto":
+            result = module(*call.args, **call.kwargs)
+            return self(result, call), result
+        denominators = Denominators()
+        with denominators if call.gives_target else nullcontext():
+            result = module(*call.args, **call.kwargs)
+        if (mean := _returned_loss(result, call)) is None:
+            return self(result, call), result
+        is_per_sample = isinstance(call.target, Tensor) and call.target.ndim == 1  # other labels may need a shift
+        correct = _correct(predictions_in(result), call.target) if is_per_sample else ()
+        return Result(mean, denominators.weight(call.samples), *correct), result
+
+    def __call__(self, result: Any, call: Call) -> Result:
+        """Return the loss of the `result` that the module gave for a batch."""
+        if not self._function:
+            return BUILT_IN[self.name](result, call)
+        target = torch.empty((call.samples, 0), dtype=torch.int64) if call.target is None else call.target
+        with Denominators() as denominators:
+            found = self._function(result, target)
+        mean, weight = found if isinstance(found, tuple) else (found, denominators.weight(call.samples))
+        if not isinstance(mean, Tensor) or mean.numel() != 1:
+            raise ValueError(f"{self.name} must return the mean loss of the batch as a tensor with one element")
+        return Result(mean.reshape(()), float(weight), *_correct(result, target))

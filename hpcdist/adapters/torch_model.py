@@ -1,13 +1,13 @@
 """A PyTorch module as a `Model`, so that hpcdist's trainers, optimizers, codecs and checkpoints work on it.
 
-The module's trained parameters become views of the caller's flat float32 vector. If that vector has half precision, the
-module runs under autocast on float32 copies of it.
+The module's trained parameters become views of the caller's flat vector. If that vector has half precision, the module
+runs under autocast on float32 copies of it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
@@ -15,12 +15,14 @@ import torch
 from torch import Tensor, nn
 
 from hpcdist.adapters.arrays import to_numpy, to_tensor
-from hpcdist.adapters.losses import Inputs, loss_of
+from hpcdist.adapters.losses import Criterion, Result, predictions_in
+from hpcdist.adapters.torch_inputs import Call, Feeder
 from hpcdist.adapters.torch_stage import gradients_of, has_reentrant_checkpoint, main_output
-from hpcdist.data.from_code import LABELS
+from hpcdist.adapters.torch_trial import Findings, parts_of
 from hpcdist.models.layers import Arrays, Intermediates, Layer, NameCallback, SavedActivations
-from hpcdist.models.model import AwaitedArrays, Model, Number, ignore_name, views
-from hpcdist.util.user_code import seed_generators
+from hpcdist.models.model import AwaitedArrays, Model, Tally, ignore_name, views
+
+NO_SAMPLES = np.empty(0, np.float32)  # passes through a pipeline in place of an empty batch, which many modules refuse
 
 
 class TorchLayer(Layer):
@@ -28,35 +30,48 @@ class TorchLayer(Layer):
 
     Args:
         module: The part.
-        names: The name of each trained parameter and untrained tensor in the whole module, by id.
-        takes_codes: Whether the whole module expects integers, such as token numbers.
+        names: By id, the state dict key of each tensor in the whole module, and of each submodule's extra state.
+        model: The model that the layer belongs to.
     """
 
-    def __init__(self, module: nn.Module, names: Mapping[int, str], takes_codes: bool) -> None:
-        self.module, self._takes_codes = module, takes_codes
+    def __init__(self, module: nn.Module, names: Mapping[int, str], model: TorchModel) -> None:
+        self.module, self._model = module, model
         self.trained = {names[id(each)]: each for each in module.parameters() if each.requires_grad}
         super().__init__({name: tuple(each.shape) for name, each in self.trained.items()})
-        tensors = (*module.parameters(), *module.buffers())
-        self.untrained = [names[id(each)] for each in tensors if id(each) in names and not each.requires_grad]
+        parts = (*module.parameters(), *module.buffers(), *module.modules())
+        self.untrained = [name for each in parts if (name := names.get(id(each))) and name not in self.trained]
 
     def accept(self, x: np.ndarray, dtype: np.dtype) -> np.ndarray:
-        """Convert samples to float32, or to int64 if the module expects integers."""
-        if x.dtype.names:
-            return x
-        return x.astype(np.int64 if self._takes_codes and x.dtype.kind in "iu" else np.float32, copy=False)
+        """Return the only input of the module."""
+        if not len(x):
+            return NO_SAMPLES
+        call = self._model.feeder(x)
+        return to_numpy(*call.args, *call.kwargs.values())
 
-    def bound(self, weights: Arrays) -> AbstractContextManager[Any]:
-        """Point the parameters at `weights`, and return the autocast context for their dtype."""
-        dtype = torch.float32
+    @contextmanager
+    def bound(self, weights: Arrays) -> Iterator[None]:
+        """Point the parameters at `weights` for a forward pass, under autocast if those have half precision."""
+        dtype, before = torch.float32, {}
         for name, parameter in self.trained.items():
             values = to_tensor(weights[name])
-            parameter.data, dtype = values.float(), values.dtype
-        return torch.autocast("cpu", dtype) if dtype != torch.float32 else torch.autocast("cpu", enabled=False)
+            dtype, parameter.data = values.dtype, values if values.itemsize >= 4 else values.float()
+            before[name] = parameter.data, parameter._version
+        with torch.autocast("cpu", dtype) if dtype.itemsize < 4 else torch.autocast("cpu", enabled=False):
+            yield
+        for name, (values, version) in before.items():
+            parameter = self.trained[name]
+            is_assigned = parameter.data_ptr() != values.data_ptr()  # as in weight.data = renorm(weight.data)
+            if is_assigned:
+                values.copy_(parameter.data)
+            if is_assigned or parameter._version != version:
+                self._model.rewritten.add(name)
 
     def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, SavedActivations]:
         """Run the module, and return its output and its autograd graph."""
+        if x.shape == NO_SAMPLES.shape:
+            return x, None
         given = to_tensor(x)
-        given.requires_grad_(given.is_floating_point())
+        given.requires_grad_(given.is_floating_point() or given.is_complex())
         with self.bound(weights):
             y = main_output(self.module(given.clone()))  # the module may work in place
         return to_numpy(y), (given, y)
@@ -65,16 +80,18 @@ class TorchLayer(Layer):
         self, weights: Arrays, kept: SavedActivations, delta: np.ndarray, wanted: bool = True
     ) -> tuple[np.ndarray, Intermediates]:
         """Return the input gradient, and the weight gradients, which autograd computes in the same call."""
+        if kept is None or delta.shape == NO_SAMPLES.shape:
+            return NO_SAMPLES, {}
         given, y = kept
         leaves = {**self.trained, **({"": given} if wanted and given.requires_grad else {})} if y.requires_grad else {}
         found = dict(zip(leaves, gradients_of(y, to_tensor(delta).to(y.dtype), [*leaves.values()]), strict=True))
         by_given = found.pop("", None)
-        return to_numpy(torch.zeros_like(given) if by_given is None else by_given), found
+        return NO_SAMPLES if by_given is None else to_numpy(by_given), found
 
     def by_weights(self, kept: SavedActivations, owed: Intermediates, gradients: Arrays, ready: NameCallback) -> None:
         """Write the weight gradients that `by_input` computed."""
         for name in self.trained:
-            _write(gradients[name], owed.get(name))
+            self._model.write_gradient(name, gradients[name], owed.get(name))
             ready(name)
 
 
@@ -82,60 +99,90 @@ class TorchModel(Model):
     """A `torch.nn.Module` on the CPU as a model of `hpcdist train`. An `nn.Sequential` has a layer for each child.
 
     Args:
-        make: Creates the module, with the same values at every call and on every rank.
-        loss: The name of the loss; see `losses.loss_of`.
-        test_batch: Samples per forward pass during evaluation.
-        module: A result of `make`, if the caller already has one.
-
-    Raises:
-        ValueError: The module has no trained parameters, or has some that are not supported.
+        make: Creates the module in training mode, with the same values at every call and on every rank. All its
+            trained parameters are float32, or all are float64.
+        module: A result of `make`.
+        criterion: The loss.
+        findings: The result of a trial of another result of `make`.
     """
 
+    weighs_targets = runs_user_code = True
+    rewritten: set[str]
+    used: set[str]
+
     def __init__(
-        self, make: Callable[[], nn.Module], loss: str = "auto", test_batch: int = 256, module: nn.Module | None = None
+        self, make: Callable[[], nn.Module], module: nn.Module, criterion: Criterion, findings: Findings
     ) -> None:
-        self.module = module = _prepared(make() if module is None else module)
-        self._make, self._loss, self.test_batch = make, loss_of(loss), test_batch
-        self._passes_labels, self._has_initial_values = loss == "auto", True
-        keys = {key: each for key, each in module.state_dict(keep_vars=True).items() if isinstance(each, Tensor)}
-        names = {id(each): key for key, each in reversed(keys.items())}  # a tied tensor has its first name
-        first = next(each for each in module.modules() if any(True for _ in each.parameters(recurse=False)))
-        takes_codes = isinstance(first, nn.Embedding | nn.EmbeddingBag)
-        self._whole = TorchLayer(module, names, takes_codes)
-        super().__init__(*(TorchLayer(each, names, takes_codes) for each in _parts_of(module)))
-        untrained = {name: keys[name] for name in self._whole.untrained}
-        self.frozen = {name: each.numpy() for name, each in untrained.items() if isinstance(each, nn.Parameter)}
-        self._buffers = {name: each for name, each in untrained.items() if not isinstance(each, nn.Parameter)}
+        self.module, self._make, self._criterion, self._has_initial_values = module, make, criterion, True
+        self.feeder = Feeder(module, criterion.name == "auto", findings.inputs, findings.targets)
+        self.least_batch, self.depends_on_split = findings.least_batch, findings.depends_on_split
+        self.pipeline_obstacle, self.notes = findings.pipeline_obstacle, findings.notes
+        self.rewritten, self.used = set(), set()
+        self._stateful = {
+            f"{path}._extra_state".lstrip("."): each
+            for path, each in module.named_modules(remove_duplicate=False)
+            if type(each).get_extra_state is not nn.Module.get_extra_state
+        }
+        state = module.state_dict(keep_vars=True)
+        keys = {key: each for key, each in state.items() if isinstance(each, Tensor) and key not in self._stateful}
+        names = {id(each): key for key, each in reversed((keys | self._stateful).items())}  # the first of tied ones
+        self._whole = TorchLayer(module, names, self)
+        super().__init__(*(TorchLayer(each, names, self) for each in parts_of(module)))
+        untrained = {name: keys[name] for name in self._whole.untrained if name in keys}
+        self._frozen = {name: (each, each.data) for name, each in untrained.items() if isinstance(each, nn.Parameter)}
+        self.frozen = {name: values.numpy() for name, (_, values) in self._frozen.items()}
+        self._buffers = {name: each for name, each in untrained.items() if name not in self._frozen}
+        self._arrays = {name: each.detach().numpy() for name, each in self._buffers.items()}
+        self._unset = [
+            (f"{path}.{name}".lstrip("."), each._buffers, name)
+            for path, each in module.named_modules()
+            for name, buffer in each._buffers.items()
+            if buffer is None and name not in each._non_persistent_buffers_set
+        ]
         self.state_dict_names = {key: names[id(each)] for key, each in keys.items()}
         self._modes = [(each, each.training) for each in module.modules()]
 
     @property
     def buffers(self) -> Arrays:
-        """The module's buffers, as arrays that share their memory."""
+        """The module's buffers, as arrays that share their memory. Raise ValueError if one has changed its shape."""
+        for name, owner, key in self._unset:
+            if owner[key] is not None:
+                raise ValueError(f"the buffer {name} was None at the start; register it with its final shape")
         for name, known in self._buffers.items():
-            if (now := self.module.get_buffer(name)) is not known:  # the module assigned a new tensor
+            now = self.module.get_buffer(name)
+            if now is not known or now.data_ptr() != self._arrays[name].ctypes.data:  # the module assigned a tensor
+                if now.shape != self._arrays[name].shape:
+                    raise ValueError(f"the buffer {name} has changed its shape; keep it in get_extra_state() instead")
+                known.data = torch.from_numpy(self._arrays[name]).copy_(now.detach())
                 owner, _, attribute = name.rpartition(".")
-                setattr(self.module.get_submodule(owner), attribute, known.copy_(now.detach()))
-        return {name: each.numpy() for name, each in self._buffers.items()}
+                setattr(self.module.get_submodule(owner), attribute, known)
+        return self._arrays
+
+    def extra_state(self) -> dict[str, Any]:
+        """Return the results of the submodules' `get_extra_state`, by their keys in the state dict."""
+        return {key: each.get_extra_state() for key, each in self._stateful.items()}
+
+    def load_extra_state(self, state: Mapping[str, Any]) -> None:
+        """Pass values of `extra_state` to `set_extra_state`."""
+        for key in sorted(state.keys() & self._stateful.keys()):
+            if type(each := self._stateful[key]).set_extra_state is not nn.Module.set_extra_state:
+                each.set_extra_state(state[key])
 
     def initialize(self, seed: int, elsewhere: Container[str] = ()) -> np.ndarray:
-        """Return the module's initial parameters as one float32 vector, and free the module's own copy of them."""
-        initial = self._whole.trained if self._has_initial_values else _prepared(self._make()).state_dict()
-        parameters = np.zeros(self.size, np.float32)
+        """Return the module's initial parameters as one vector, and free the module's own copy of them."""
+        initial = self._whole.trained if self._has_initial_values else self._make().state_dict()
+        dtype = next(iter(self._whole.trained.values())).dtype
+        parameters = np.zeros(self.size, np.float64 if dtype is torch.float64 else np.float32)
         for name, place in views(parameters, self.shapes).items():
             if name not in elsewhere:
-                _write(place, initial[name])
-            self._whole.trained[name].data = torch.zeros(()).expand(place.shape)
+                to_tensor(place).copy_(initial[name].detach())
+            self._whole.trained[name].data = torch.zeros((), dtype=dtype).expand(place.shape)
         self._has_initial_values = False
         return parameters
 
     def use_threads(self, count: int) -> None:
         """Set the number of PyTorch's threads."""
         torch.set_num_threads(count)
-
-    def begin(self, *key: int) -> None:
-        """Seed the generators that dropout and the like draw from."""
-        seed_generators(*key)
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:
@@ -145,41 +192,53 @@ class TorchModel(Model):
             with torch.no_grad():
                 yield
         finally:
+            self.module.train()
             for module, mode in self._modes:
                 module.training = mode
 
-    def _inputs(self, x: np.ndarray) -> Inputs:
-        if not x.dtype.names:
-            return to_tensor(self.accept(x, x.dtype)).clone()
-        fields = {name: to_tensor(x[name].copy()) for name in x.dtype.names}
-        return {name: each.float() if each.is_floating_point() else each.long() for name, each in fields.items()}
+    def _run(self, weights: Arrays, call: Call) -> tuple[Result, Any]:
+        with self._whole.bound(weights):
+            found = self._criterion.run(self.module, call)
+        for name, (parameter, values) in self._frozen.items():
+            if parameter.data_ptr() != values.data_ptr():
+                parameter.data = values.copy_(parameter.data)
+                self.rewritten.add(name)
+        return found
 
-    def _run(self, x: np.ndarray, y: np.ndarray) -> tuple[Tensor, float]:
-        """Return the mean loss and the accuracy of a batch."""
-        inputs = self._inputs(x)
-        if isinstance(inputs, Tensor):
-            return self._loss(self.module(inputs), inputs, to_tensor(y))
-        given = {name: each for name, each in inputs.items() if name != LABELS or self._passes_labels}
-        return self._loss(self.module(**given), inputs, to_tensor(y))
-
-    def loss(self, parameters: np.ndarray, x: np.ndarray, y: np.ndarray) -> tuple[Number, Number]:
-        """Return the sum of the losses of the samples and the number of correct predictions, which may be NaN."""
-        total = correct = 0.0
-        with self.evaluating(), self._whole.bound(views(parameters, self.shapes)):
-            for part in (slice(first, first + self.test_batch) for first in range(0, len(x), self.test_batch)):
-                loss, accuracy = self._run(x[part], y[part])
-                total, correct = total + loss.item() * len(x[part]), correct + accuracy * len(x[part])
-        return total, correct
-
-    def loss_of_output(self, output: np.ndarray, x: np.ndarray, y: np.ndarray) -> tuple[Number, Number, np.ndarray]:
-        """Return the sum of the losses, the number of correct predictions, and the gradient of that sum."""
+    def evaluate_batch(self, parameters: np.ndarray, x: np.ndarray, y: np.ndarray, keep: bool) -> tuple[Tally, Any]:
+        """Evaluate a batch in one forward pass; see `Model.evaluate_batch`."""
         if not len(x):
-            return 0.0, 0.0, output
-        with torch.enable_grad():
-            result = to_tensor(output).float().requires_grad_()
-            loss, accuracy = self._loss(result, self._inputs(x), to_tensor(y))
-            (loss * len(x)).backward()
-        return loss.item() * len(x), accuracy * len(x), to_numpy(result.grad)
+            return Tally(), None
+        with self.evaluating():
+            result, output = self._run(views(parameters, self.shapes), self.feeder(x, y))
+        return _tally(result), self.metric_arguments(output, x, y) if keep else None
+
+    def metric_arguments(self, output: Any, x: np.ndarray, y: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """Return the module's logits or first output, and the targets."""
+        predictions = to_tensor(output).float() if isinstance(output, np.ndarray) else predictions_in(output)
+        target = self.feeder(x, y).target
+        if predictions is None or not isinstance(target, Tensor | None):
+            raise ValueError("--metric FILE.py:FUNCTION needs a module's output and targets that are tensors")
+        return to_numpy(predictions), y if target is None else to_numpy(target)
+
+    def for_metric(self, values: np.ndarray) -> Tensor:
+        """Return the values as a tensor."""
+        return to_tensor(values)
+
+    def loss(self, parameters: np.ndarray, x: np.ndarray, y: np.ndarray) -> Tally:
+        """Evaluate a batch without computing gradients."""
+        return self.evaluate_batch(parameters, x, y, keep=False)[0]
+
+    def loss_of_output(self, output: np.ndarray, x: np.ndarray, y: np.ndarray) -> tuple[Any, ...]:
+        """Return the fields of a batch's `Tally`, and the gradient of its loss sum."""
+        if not len(x):
+            return *Tally(), NO_SAMPLES
+        given = to_tensor(output)
+        given = given.to(torch.promote_types(given.dtype, torch.float32)).requires_grad_()
+        result = self._criterion(given.clone(), self.feeder(x, y))
+        if result.weight:
+            (result.mean * result.weight).backward()
+        return *_tally(result), to_numpy(torch.zeros_like(given) if given.grad is None else given.grad)
 
     def loss_and_gradient(
         self,
@@ -191,35 +250,43 @@ class TorchModel(Model):
         need: NameCallback = ignore_name,
         ready: NameCallback = ignore_name,
         scale: float = 1.0,
-    ) -> tuple[Number, Number]:
+    ) -> Tally:
         """Run the forward and backward passes; see `Model.loss_and_gradient`. Unused parameters get zeros."""
         places, pending = views(gradient, self.shapes), dict(self._whole.trained)
 
         def hand_over(name: str) -> None:
             parameter = pending.pop(name)
-            _write(places[name], parameter.grad)
+            if parameter.grad is not None and result and not result.weight:  # it may be 0 / 0
+                parameter.grad.zero_()
+            self.write_gradient(name, places[name], parameter.grad)
             parameter.grad = None
             ready(name)
 
-        total = correct = 0.0
-        autocast = self._whole.bound(AwaitedArrays(views(parameters, self.shapes), need))
-        if len(x):
-            with autocast:
-                loss, accuracy = self._run(x, y)
-            early = {} if has_reentrant_checkpoint(loss) else pending  # nested passes may add to a gradient twice
+        awaited = AwaitedArrays(views(parameters, self.shapes), need)
+        weights = {name: awaited[name] for name in self.shapes}
+        result = self._run(weights, self.feeder(x, y))[0] if len(x) else None
+        if result and (result.weight or result.mean.requires_grad):
+            early = {} if has_reentrant_checkpoint(result.mean) else pending  # nested passes may add to one twice
             hooks = [
                 each.register_post_accumulate_grad_hook(lambda _, name=name: hand_over(name))
                 for name, each in early.items()
             ]
             try:
-                (loss * (scale * len(x))).backward()
+                (result.mean * (scale * result.weight)).backward()
             finally:
                 for hook in hooks:
                     hook.remove()
-            total, correct = loss.item() * len(x), accuracy * len(x)
         for name in reversed([*pending]):
             hand_over(name)
-        return total, correct
+        return _tally(result) if result else Tally()
+
+    def write_gradient(self, name: str, place: np.ndarray, values: Tensor | None) -> None:
+        """Write the gradient of a parameter to `place`, or zeros if it got none."""
+        if values is None:
+            place[...] = 0
+        else:
+            to_tensor(place).copy_(values.detach().to_dense())
+            self.used.add(name)
 
     def calibrate(self, parameters: np.ndarray, batches: Iterable[tuple[np.ndarray, np.ndarray]]) -> None:
         """Set the BatchNorm statistics to their mean over `batches`."""
@@ -228,34 +295,13 @@ class TorchModel(Model):
         for each in momenta:
             each.reset_running_stats()
             each.momentum = None
-        with torch.no_grad(), self._whole.bound(views(parameters, self.shapes)):
+        with torch.no_grad():
             for x, y in batches if momenta else ():
-                self._run(x, y)
+                self._run(views(parameters, self.shapes), self.feeder(x, y))
         for each, momentum in momenta.items():
             each.momentum = momentum
 
 
-def _prepared(module: nn.Module) -> nn.Module:
-    """Check a module, and put it in float32 and in training mode. Submodules that it set to evaluation stay so."""
-    for name, each in module.named_parameters():
-        if nn.parameter.is_lazy(each):
-            raise ValueError(f"{name} is not initialized; call the module once on a sample before you return it")
-        if each.is_complex() or not each.is_cpu:
-            raise ValueError(f"parameters must be real and on the CPU, but {name} is {each.dtype} on {each.device}")
-    if not any(each.requires_grad for each in module.parameters()):
-        raise ValueError("the module has no parameters to train")
-    return (module if module.training else module.train()).float()
-
-
-def _parts_of(module: nn.Module) -> list[nn.Module]:
-    is_chain = isinstance(module, nn.Sequential) and type(module).forward is nn.Sequential.forward
-    if not is_chain or module._parameters or module._buffers or module._forward_hooks or module._forward_pre_hooks:
-        return [module]
-    return [part for child in module for part in _parts_of(child)]
-
-
-def _write(place: np.ndarray, values: Tensor | None) -> None:
-    if values is None:
-        place[...] = 0
-    else:
-        to_tensor(place).copy_(values.detach().to_dense())
+def _tally(result: Result) -> Tally:
+    loss = result.mean.item() * result.weight if result.weight else 0.0  # a mean of no targets is NaN
+    return Tally(loss, result.correct, result.weight, result.labelled)

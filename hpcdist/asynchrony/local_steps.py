@@ -11,7 +11,7 @@ import numpy as np
 from hpcdist.asynchrony.fragment import StepStats
 from hpcdist.asynchrony.samples import Samples
 from hpcdist.data.prefetch import SampleCache
-from hpcdist.models.model import Model
+from hpcdist.models.model import Model, Tally, views
 from hpcdist.optim.optimizer import Optimizer, clip, norm_of
 from hpcdist.optim.policy import Policy
 from hpcdist.optim.precision import TYPES, LossScale
@@ -68,6 +68,7 @@ class LocalSteps:
     ) -> None:
         self.parameters = optimizer.parameters
         self.gradient = np.zeros_like(self.parameters)
+        self._statistics = [views(self.gradient, model.shapes)[name] for name in model.statistics]
         self._model, self._data, self._samples = model, data, samples
         self._optimizer, self._policy, self._delays = optimizer, policy, delays or Delays()
         self._options = options = options or StepOptions()
@@ -81,37 +82,45 @@ class LocalSteps:
         """
         began = time.perf_counter()
         mine = self._samples.of(worker, step)
-        if not len(mine):
+        if len(mine) < self._model.least_batch:
             self.gradient[...] = 0
             return StepStats(0, 0.0, 0.0)
         with np.errstate(all="ignore"):  # divergence is detected on the server
-            x, y = self._data.read(mine)
+            x, y = self._data.read(mine, step)
             self._model.begin(self._options.seed, step, worker)
-            loss, correct, counts = self._mean_gradient(x, y)
+            loss, accuracy, counts = self._mean_gradient(x, y)
             if moves and counts:
                 pace = self._policy.at(seen // self._policy.batch, seen)
+                self._model.adjust(self.parameters, self.gradient)
                 self._optimizer.step(self.gradient, pace.rate, pace.momentum)
         self._delays.step(time.perf_counter() - began)
-        return StepStats(len(mine), float(loss), float(correct))
+        return StepStats(len(mine), loss * len(mine), accuracy * len(mine))
 
     def _mean_gradient(self, x: np.ndarray, y: np.ndarray) -> tuple[float, float, bool]:
-        """Compute and clip `gradient`. Return the loss sum, the correct predictions, and whether nothing overflowed."""
+        """Compute and clip `gradient`. Return the mean loss, the accuracy, and whether nothing overflowed."""
         options, scaler = self._options, self._loss_scale
         if scaler is None:
-            loss, correct = self._model.loss_and_gradient(self.parameters, x, y, self.gradient)
-            self.gradient /= len(x)
+            tally = Tally.of(self._model.loss_and_gradient(self.parameters, x, y, self.gradient), len(x))
+            self.gradient /= tally.weight or 1
         else:
             low, scaled = self.parameters.astype(options.dtype), np.empty_like(self.gradient, options.dtype)
-            loss, correct = self._model.loss_and_gradient(low, x, y, scaled, scale=scaler.scale / len(x))
+            tally = Tally.of(self._model.loss_and_gradient(low, x, y, scaled, scale=scaler.scale / len(x)), len(x))
             self.gradient[...] = scaled
-            self.gradient /= scaler.scale
+            self.gradient /= scaler.scale * ((tally.weight or 1) / len(x))
+        loss, accuracy = tally.means()
+        statistics = [each.copy() for each in self._statistics]  # they are no part of the gradient's norm
+        for each in self._statistics:
+            each[...] = 0
         norm = norm_of(self._optimizer.norms(self.gradient)) if scaler or options.clip else 0.0
         try:
             counts = scaler is None or scaler.take(math.isfinite(norm))
         except OverflowError:  # the server reports this loss as divergence
-            return math.nan, correct, False
+            return math.nan, accuracy, False
         if not counts:
             self.gradient[...] = 0
-        elif options.clip:
+            return loss if math.isfinite(loss) else 0.0, accuracy, False
+        if options.clip:
             clip(self.gradient, norm, options.clip)
-        return loss if counts or math.isfinite(loss) else 0.0, correct, counts
+        for each, values in zip(self._statistics, statistics, strict=True):
+            each[...] = values
+        return loss, accuracy, True

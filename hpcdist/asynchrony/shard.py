@@ -7,7 +7,7 @@ copy and computes each delta against it, so the next delta corrects the error of
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import numpy as np
@@ -29,14 +29,22 @@ class Shard:
         ends: Range of the partition in the flat parameter vector.
         optimizer: Optimizer that applies merged updates. It must modify only this partition.
         codec: Name of the compression codec for messages, or "" for none.
+        adjust: Called with the flat parameters and a merged update before each optimizer step; see `Model.adjust`.
 
     Attributes:
         version: Number of merges so far.
         seen: Total number of samples in those merges.
     """
 
-    def __init__(self, number: int, ends: slice, optimizer: Optimizer, codec: str = "") -> None:
-        self.number, self.ends, self.optimizer = number, ends, optimizer
+    def __init__(
+        self,
+        number: int,
+        ends: slice,
+        optimizer: Optimizer,
+        codec: str = "",
+        adjust: Callable[[Floats, Floats], object] | None = None,
+    ) -> None:
+        self.number, self.ends, self.optimizer, self._adjust = number, ends, optimizer, adjust
         self.version = self.seen = 0
         self.values: Floats = optimizer.parameters[ends]
         self._change = np.zeros_like(optimizer.parameters)
@@ -52,6 +60,8 @@ class Shard:
         for _, (update, weight) in sorted(updates.items()):
             assert update.change is not None
             total += self._wire.unpack(update.change) * np.float32(weight)
+        if self._adjust:
+            self._adjust(self.optimizer.parameters, self._change)
         self.optimizer.step(self._change, rate, momentum)
         self.version += 1
         self.seen += sum(update.samples for update, _ in updates.values())

@@ -9,110 +9,132 @@ from typing import Any
 
 import numpy as np
 import xxhash
-from numpy.typing import NDArray
 
+from hpcdist.data.collating import Collated, arrays_in, from_collated, stacked
 from hpcdist.data.dataset import SPLITS, DataError, Dataset, Samples
-from hpcdist.device.host_arrays import as_numpy
-from hpcdist.util.user_code import call_seeded, seed_generators
+from hpcdist.util.user_code import call_seeded, describe_failure, load_seeded, names_code, seed_generators
 
 TEST_FRACTION = 0.1  # of a data set that has no test set
 DIGESTED = 16  # samples per split that identify the data set
-LABELS = "labels"  # the key of the targets in a sample that is a dict, as in Transformers
+VALIDATION_KEYS = ("validation", "val", "valid", "dev")
 
 
 class CodeDataset(Dataset):
     """The data of `--data FILE.py:FUNCTION`. Every rank calls the function, and reads only the samples that it needs.
 
-    The function returns (train, test), a dict with those keys, or one data set, of which a tenth is held out. A sample
-    is (x, y), x alone, or a dict of arrays. A batch of dicts is a structured array, and one without targets has y of
-    shape [n, 0].
+    The function returns (train, test), (train, validation, test), a dict with those keys, or one data set, of which a
+    tenth is held out for testing. `hpcdist.data.collating` describes the samples and batches.
 
     Args:
         name: FILE.py:FUNCTION.
-        seed: Makes the function and random augmentations reproducible.
+        seed: Makes random augmentations reproducible.
+        collate: "" to stack the samples, "pad", or the FILE.py:FUNCTION that builds a batch from a list of samples.
 
     Raises:
         ValueError: The function fails, or its result is not a data set.
     """
 
-    def __init__(self, name: str, seed: int) -> None:
-        self.path, self._seed, self.notes = Path(name), seed, []
+    def __init__(self, name: str, seed: int, collate: str = "") -> None:
+        self.path, self._seed, self._collate, self.notes = Path(name), seed, collate, []
+        self._collate_function = load_seeded(collate) if names_code(collate) else None
         self.block = self.window = 1
         self.scaling, self.names, self.columns, self.standardised = None, [], [], False
         self._splits = self._split(call_seeded(name, 0))
         self.sizes = {split: len(indices) for split, (_, indices) in self._splits.items()}
-        if empty := [split for split in SPLITS if not self.sizes[split]]:
+        if empty := [split for split, size in self.sizes.items() if not size]:
             raise self._wrong(f"the {empty[0]} set has no samples")
-        self._like = tuple(each[:0] for each in _stacked([self._sample("train", 0)]))
+        x, y = self.read("train", np.zeros(1, int))
+        self._like = np.empty(0) if isinstance(x, Collated) else x[:0], y[:0] if y.ndim else np.empty(0)
         self.sample_shape = self._like[0].shape[1:]
-        self.form = f"{self.sizes}, {[(each.dtype, each.shape[1:]) for each in self._like]}"
-        digest = xxhash.xxh64(self.form.encode())
-        for split, size in self.sizes.items():
-            for values in self.read(split, np.unique(np.linspace(0, size - 1, DIGESTED).astype(int))):
-                digest.update(values.tobytes())
-        self.digest = digest.hexdigest()
+        self.is_regression = self._like[1].ndim == 1 and self._like[1].dtype.kind == "f"
+        sizes = {split: self.sizes[split] for split in SPLITS}
+        self.form = f"{sizes}, {[(each.dtype, each.shape[1:]) for each in self._like]}"
+        self.digest = self._digest()
 
     def _split(self, result: Any) -> dict[str, tuple[Any, Sequence[int]]]:
         if isinstance(result, Mapping) and "train" in result:
-            result = result["train"], result.get("test", result.get("validation"))
-            result = result[0] if result[1] is None else result
-        parts = result if isinstance(result, tuple) and len(result) == 2 else [result]
+            validation = [result[key] for key in VALIDATION_KEYS if result.get(key) is not None][:1]
+            parts = [result["train"], *validation, *([] if result.get("test") is None else [result["test"]])]
+        else:
+            parts = [*result] if isinstance(result, tuple) and len(result) in (2, 3) else [result]
         if not all(hasattr(each, "__len__") and hasattr(each, "__getitem__") for each in parts):
             raise self._wrong(
-                f"the function must return (train, test) or one data set with len() and indexing, got {result!r:.80}"
+                "the function must return (train, test), (train, validation, test) or one data set, each with len() "
+                f"and indexing, got {result!r:.80}"
             )
-        if len(parts) == 2:
-            return {split: (each, range(len(each))) for split, each in zip(SPLITS, parts, strict=True)}
-        order = np.random.default_rng(0).permutation(len(result)).tolist()
+        if len(parts) > 1:
+            splits = SPLITS if len(parts) == 2 else ("train", "validation", "test")
+            return {split: (each, range(len(each))) for split, each in zip(splits, parts, strict=True)}
+        order = np.random.default_rng(0).permutation(len(parts[0])).tolist()
         held_out = max(1, round(TEST_FRACTION * len(order)))
         self.notes.append(f"{self.path} has no test set, so {held_out} of its {len(order)} samples are held out")
-        return {"train": (result, order[held_out:]), "test": (result, order[:held_out])}
+        return {"train": (parts[0], order[held_out:]), "test": (parts[0], order[:held_out])}
 
-    def _sample(self, split: str, index: int) -> tuple[NDArray, NDArray]:
+    def _digest(self) -> str:
+        """Hash a few samples of each split. Checkpoints store the result, so the samples and their seed are fixed."""
+        digest = xxhash.xxh64(self.form.encode())
+        for split in SPLITS:
+            indices = np.unique(np.linspace(0, self.sizes[split] - 1, DIGESTED).astype(int))
+            seed_generators(self._seed, indices.tobytes())
+            for values in arrays_in(self._batch(split, [self._sample(split, index) for index in indices.tolist()])):
+                digest.update(values.tobytes())
+        return digest.hexdigest()
+
+    def hold_out(self, fraction: float) -> None:
+        """Move a fixed random `fraction` of the training set to the validation set."""
+        super().hold_out(fraction)
+        source, indices = self._splits["train"]
+        self._splits |= {split: (source, np.asarray(indices)[rows].tolist()) for split, rows in self._held.items()}
+
+    def _sample(self, split: str, index: int) -> Any:
         source, indices = self._splits[split]
-        sample = source[indices[index]]
-        if isinstance(sample, Mapping):
-            fields = {LABELS if key == "label" else key: _array(each) for key, each in sample.items()}
-            fields = {key: each for key, each in fields.items() if each.dtype.kind in "biuf"}  # drops the raw text
-            x = np.array(tuple(fields.values()), [(key, each.dtype, each.shape) for key, each in fields.items()])
-            return x, fields.get(LABELS, np.empty(0, np.int64))
-        is_pair = isinstance(sample, tuple) or (isinstance(sample, list) and np.ndim(sample[0]) > 0)
-        parts = [_array(each) for each in (sample if is_pair else [sample])]
-        if len(parts) > 2 or any(each.dtype.kind not in "biuf" for each in parts):
-            raise self._wrong(
-                f"sample {index} of the {split} set must be numbers in the form (x, y), x or a dict, got {sample!r:.80}"
-            )
-        return parts[0], parts[1] if len(parts) == 2 else np.empty(0, np.int64)
+        try:
+            return source[indices[index]]
+        except Exception as error:
+            problem = describe_failure(error, str(self.path))
+            raise self._wrong(f"sample {indices[index]} of the {split} set cannot be read: {problem}") from error
 
-    def read(self, split: str, indices: np.ndarray) -> Samples:
-        """Return the samples at `indices` and their targets. Augmentations depend only on the seed and `indices`.
+    def _batch(self, split: str, samples: list[Any]) -> Samples:
+        if self._collate_function:
+            try:
+                return from_collated(self._collate_function(samples), len(samples))
+            except Exception as error:
+                raise DataError(
+                    f"--collate {self._collate} failed: {describe_failure(error, self._collate)}"
+                ) from error
+        try:
+            return stacked(samples, pad=bool(self._collate))
+        except ValueError as error:
+            raise self._wrong(f"in the {split} set, {error}") from None
+
+    def read(self, split: str, indices: np.ndarray, draw: int = 0) -> Samples:
+        """Return the batch of the samples at `indices`.
+
+        A sample's random augmentation depends only on the seed, its index and `draw`, such as the epoch.
 
         Raises:
-            DataError: A sample's shape differs from that of the first training sample.
+            DataError: The user's code fails, or the samples do not form a batch.
         """
-        seed_generators(self._seed, indices.tobytes())
-        samples = [self._sample(split, index) for index in indices.tolist()]
-        for index, sample in zip(indices, samples, strict=True):
-            for own, like in zip(sample, self._like, strict=True):
-                if own.shape != like.shape[1:] or (own.dtype != like.dtype and like.dtype.names):
-                    raise self._wrong(
-                        f"sample {index} of the {split} set has {own.dtype}{list(own.shape)} where the first has "
-                        f"{like.dtype}{list(like.shape[1:])}; pad or crop all samples to one shape"
-                    )
-        return _stacked(samples) if samples else (self._like[0], self._like[1])
+        if not len(indices):
+            return self._like
+        samples = []
+        for index in indices.tolist():
+            seed_generators(self._seed, split.encode(), draw, index)
+            samples.append(self._sample(split, index))
+        return self._batch(split, samples)
 
     @cached_property
     def classes(self) -> int:  # type: ignore[override]
-        """The number of classes. Unless the data set has the attribute `classes`, this reads all samples."""
+        """The number of classes, or 1 for regression. Unless the data set has `classes`, this reads all samples."""
         if stated := getattr(self._splits["train"][0], "classes", None):
             return stated if isinstance(stated, int) else len(stated)
-        return 1 + max(int(self.labels(split).max()) for split in SPLITS)
+        return 1 if self.is_regression else 1 + max(int(self.labels(split).max()) for split in self.sizes)
 
     def labels(self, split: str) -> np.ndarray:
-        """Return all labels of `split`, shape [n]. Raise DataError if the targets are not class numbers."""
-        if (like := self._like[1]).ndim != 1 or like.dtype.kind not in "iu":
+        """Return all labels of `split`, shape [n]. Raise DataError if the targets are not single numbers."""
+        if (like := self._like[1]).ndim != 1 or like.dtype.kind not in "iuf":
             raise DataError(f"the model needs class labels, but the targets of {self.path} are not single integers")
-        return np.array([self._sample(split, index)[1] for index in range(self.sizes[split])])
+        return np.concatenate([self.read(split, index)[1] for index in np.arange(self.sizes[split])[:, np.newaxis]])
 
     @property
     def nbytes(self) -> None:
@@ -123,10 +145,6 @@ class CodeDataset(Dataset):
         """Do nothing, because hpcdist has opened no file."""
 
 
-def _array(value: Any) -> NDArray:
-    return np.asarray(as_numpy(value) if hasattr(value, "detach") else value)
-
-
-def _stacked(samples: Sequence[tuple[NDArray, NDArray]]) -> Samples:
-    x, y = map(np.stack, zip(*samples, strict=True))
-    return x, y
+def read_drawn(data: Dataset, split: str, indices: np.ndarray, draw: int) -> Samples:
+    """Read samples with the random augmentation `draw`."""
+    return data.read(split, indices, draw) if isinstance(data, CodeDataset) else data.read(split, indices)

@@ -7,6 +7,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 import numpy as np
 
 from hpcdist.data.dataset import Dataset, Samples
+from hpcdist.data.from_code import read_drawn
 
 SMALL = 64 << 20  # a training set of up to this many bytes stays in the page cache and needs no prefetching
 
@@ -24,14 +25,14 @@ class Prefetcher:
         self.listens = self._thread is not None
         self._next: tuple[bytes, Future[Samples]] | None = None
 
-    def read(self, indices: np.ndarray) -> Samples:
-        """Return the training samples at `indices` and their labels, using the prefetched batch if it matches."""
+    def read(self, indices: np.ndarray, draw: int = 0) -> Samples:
+        """Return `Dataset.read` of these training samples, using the prefetched batch if it matches."""
         waiting, self._next = self._next, None
         if waiting:
             found = waiting[1].result()  # wait even for the wrong batch: the file allows one reader at a time
             if waiting[0] == indices.tobytes():
                 return found
-        return self._data.read("train", indices)
+        return read_drawn(self._data, "train", indices, draw)
 
     def announce(self, indices: np.ndarray) -> None:
         """Start prefetching the samples `indices`."""
@@ -56,9 +57,9 @@ class SampleCache:
         small = data.nbytes is not None and data.nbytes <= SMALL
         self._all = data.read("train", np.arange(data.sizes["train"])) if small else None
 
-    def read(self, indices: np.ndarray) -> Samples:
-        """Return the samples `indices` and their labels."""
+    def read(self, indices: np.ndarray, draw: int = 0) -> Samples:
+        """Return `Dataset.read` of these training samples."""
         if self._all is None:
-            return self._data.read("train", indices)
+            return read_drawn(self._data, "train", indices, draw)
         x, y = self._all
         return x[indices], y[indices]

@@ -35,12 +35,19 @@ class Sampler:
         seed: Seed of the shuffle.
         block: Number of adjacent samples that are stored in one compressed HDF5 chunk; 1 for a full shuffle.
         window: Number of such chunks whose samples are shuffled together. A group of these chunks is called a window.
+        dropped: Number of further samples in the training set. An epoch leaves out that many at the end of its order.
     """
 
     count: int
     seed: int
     block: int = 1
     window: int = 1
+    dropped: int = 0
+
+    @property
+    def size(self) -> int:
+        """The number of samples in the training set."""
+        return self.count + self.dropped
 
     def position(self, seen: int) -> tuple[int, int]:
         """Return the epoch and the position within it after `seen` samples. Both count from 0."""
@@ -52,10 +59,10 @@ class Sampler:
         The result has `batch` indices, or fewer at the end of an epoch.
         """
         epoch, place = self.position(seen)
-        if self.block == 1:
-            return permutation(self.count, self.seed, epoch)[place : place + batch]
-        found, ends = [], self._ends(epoch)
         stop = min(place + batch, self.count)
+        if self.block == 1:
+            return permutation(self.size, self.seed, epoch)[place:stop]
+        found, ends = [], self._ends(epoch)
         while place < stop:
             number = int(np.searchsorted(ends, place, "right"))
             begin = int(ends[number - 1]) if number else 0
@@ -65,16 +72,16 @@ class Sampler:
 
     def _ends(self, epoch: int) -> np.ndarray:
         """Return the position in the epoch at which each window (a group of chunks that are shuffled together) ends."""
-        blocks = permutation(-(-self.count // self.block), self.seed, epoch)
-        sizes = np.minimum(self.block, self.count - blocks * self.block)
+        blocks = permutation(-(-self.size // self.block), self.seed, epoch)
+        sizes = np.minimum(self.block, self.size - blocks * self.block)
         return np.cumsum(np.add.reduceat(sizes, np.arange(0, len(blocks), self.window)))
 
     def _mixed(self, epoch: int, number: int) -> np.ndarray:
         """Return the shuffled sample indices of window `number`, a group of HDF5 chunks that are shuffled together."""
-        blocks = permutation(-(-self.count // self.block), self.seed, epoch)
+        blocks = permutation(-(-self.size // self.block), self.seed, epoch)
         mine = blocks[number * self.window : (number + 1) * self.window, np.newaxis]
         samples = (mine * self.block + np.arange(self.block)).reshape(-1)
-        samples = samples[samples < self.count]
+        samples = samples[samples < self.size]
         return samples[permutation(len(samples), self.seed, epoch, number)]
 
     def random_state(self, seen: int) -> dict[str, int | str]:
@@ -84,5 +91,5 @@ class Sampler:
         differently.
         """
         epoch, _ = self.position(seen)
-        order = permutation(-(-self.count // self.block), self.seed, epoch)
+        order = permutation(-(-self.size // self.block), self.seed, epoch)
         return {"seed": self.seed, "epoch": epoch, "permutation": xxhash.xxh64_hexdigest(order.data)}

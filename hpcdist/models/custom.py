@@ -12,14 +12,13 @@ from hpcdist.device.transfers import on_host
 from hpcdist.kernels.bucket import Bucket
 from hpcdist.models.layers import Arrays, NameCallback
 from hpcdist.models.model import AwaitedArrays, Model, Number, ignore_name, views
-from hpcdist.util.user_code import seed_generators
 
 
 class ArrayModel(Protocol):
     """The interface of a model for `hpcdist train --model FILE.py:FUNCTION` that is not a `torch.nn.Module`.
 
     A classifier may also have the method `predict(weights, x)`, which returns one score per sample and class. It is
-    used for the test accuracy.
+    used for the test accuracy and for `--metric`.
 
     Attributes:
         parameters: The initial value of each parameter, by name.
@@ -34,6 +33,8 @@ class ArrayModel(Protocol):
 class CustomModel(Model):
     """Adapts an `ArrayModel` to the flat parameter vector and the summed losses that the trainers use."""
 
+    runs_user_code = True
+
     def __init__(self, model: ArrayModel) -> None:
         super().__init__()
         self._model = model
@@ -47,16 +48,20 @@ class CustomModel(Model):
     def check(self, x: np.ndarray) -> None:
         """Accept any samples, because only the model knows what it needs."""
 
-    def begin(self, *key: int) -> None:
-        """Seed the global random number generators."""
-        seed_generators(*key)
+    def output_for(self, parameters: np.ndarray, x: np.ndarray) -> Any:
+        """Return the result of the model's `predict`."""
+        if not (predict := getattr(self._model, "predict", None)):
+            raise ValueError("--metric FILE.py:FUNCTION needs a model with the method predict(weights, x)")
+        return predict(views(parameters, self.shapes), x)
 
     def loss(self, parameters: np.ndarray, x: np.ndarray, y: np.ndarray) -> tuple[Number, Number]:
         """Return the sum of a batch's losses and its number of correct predictions, which is NaN without `predict`."""
         if not len(x):
             return 0.0, 0.0
         weights, predict = views(parameters, self.shapes), getattr(self._model, "predict", None)
-        correct = np.count_nonzero(predict(weights, x).argmax(axis=-1) == y) if predict else math.nan
+        correct = math.nan
+        if predict and y.dtype.kind != "f":
+            correct = np.count_nonzero(predict(weights, x).argmax(axis=-1) == y) * len(x) / y.size
         return self._model.loss_and_gradients(weights, x, y)[0] * len(x), correct
 
     def loss_and_gradient(

@@ -1,4 +1,4 @@
-"""The `Model` base class: named views of a flat parameter vector, initialization, and the cross-entropy loss.
+"""The `Model` base class: named views of a flat parameter vector, initialization, and the losses.
 
 The same code runs on NumPy arrays and on device arrays that support NumPy's dispatch protocol, such as CuPy's.
 """
@@ -7,19 +7,50 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Container, Iterable, Mapping, Set
+from collections.abc import Container, Iterable, Mapping, Sequence, Set
 from contextlib import AbstractContextManager, nullcontext
 from itertools import accumulate
 from types import MappingProxyType
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from hpcdist.compat.deprecation import renamed_arguments
 from hpcdist.models import legacy
 from hpcdist.models.layers import Arrays, Chain, Layer, NameCallback, SavedActivations, Shape
+from hpcdist.util.user_code import seed_generators
 
 Number = Any  # a scalar, or a 0-d device array; reading the latter synchronizes with the device
+
+
+class Tally(NamedTuple):
+    """The sums over a batch from which the mean loss and the accuracy follow. The tallies of batches can be added.
+
+    Attributes:
+        loss: The sum of the losses.
+        correct: The number of correct predictions, or NaN if the model does not classify.
+        weight: The denominator of the mean loss: the number of samples, or of targets such as tokens.
+        labelled: The denominator of the accuracy.
+    """
+
+    loss: Number = 0.0
+    correct: Number = 0.0
+    weight: float = 0.0
+    labelled: float = 0.0
+
+    @classmethod
+    def of(cls, found: Sequence[Number], samples: int) -> Tally:
+        """Return a model's result as a tally. A pair (loss, correct) has one target for each of the `samples`."""
+        return cls(*found) if len(found) == len(cls._fields) else cls(found[0], found[1], samples, samples)
+
+    @classmethod
+    def total(cls, tallies: Iterable[Tally]) -> Tally:
+        """Return the sum of `tallies`."""
+        return cls(*map(sum, zip(*tallies, strict=True)))
+
+    def means(self) -> tuple[float, float]:
+        """Return the mean loss, which is 0 without targets, and the accuracy."""
+        return float(self.loss) / (self.weight or 1), float(self.correct) / self.labelled if self.labelled else math.nan
 
 
 def views(flat: np.ndarray, shapes: dict[str, Shape]) -> Arrays:
@@ -71,11 +102,25 @@ def cross_entropy(logits: np.ndarray, labels: np.ndarray) -> tuple[Number, Numbe
     return losses.sum(dtype=np.float64), correct, gradient
 
 
+def squared_error(output: np.ndarray, targets: np.ndarray) -> tuple[Number, Number, np.ndarray]:
+    """Return the sum of the squared errors of `output` [n, 1] and `targets` [n], NaN, and that sum's gradient."""
+    errors = output.astype(np.result_type(output, np.float32), copy=False) - targets[:, np.newaxis]
+    return np.square(errors).sum(dtype=np.float64), math.nan, 2 * errors
+
+
+def _loss_for(output: np.ndarray, y: np.ndarray) -> tuple[Number, Number, np.ndarray]:
+    return (squared_error if y.dtype.kind == "f" else cross_entropy)(output, y)
+
+
 class Model(Chain):
-    """A stateless classifier built from layers. The caller owns the parameters and passes them as a flat vector.
+    """A stateless model built from layers. The caller owns the parameters and passes them as a flat vector.
+
+    The loss is the cross-entropy for class labels, and the squared error for real targets.
 
     Losses and gradients are sums over the samples, not means. Summing them over all ranks and dividing by the global
-    batch size therefore gives the exact batch mean, even if the ranks' local batches are unequal or empty.
+    batch size therefore gives the exact batch mean, even if the ranks' local batches are unequal or empty. A model
+    whose samples have different numbers of targets sets `weighs_targets`, and returns a `Tally` in place of each pair
+    of loss sum and correct predictions.
 
     Args:
         *layers: The layers, in order from the input to the logits.
@@ -91,6 +136,14 @@ class Model(Chain):
         frozen: Constant arrays by name, which checkpoints store with the parameters.
         state_dict_names: For a PyTorch module, the parameter, buffer or frozen array behind each key of its state dict.
         test_batch: The most samples to evaluate at once, or 0 for any number.
+        least_batch: The fewest samples that a training pass can have, apart from none.
+        weighs_targets: Whether the mean loss may have another denominator than the number of samples.
+        depends_on_split: Whether results depend on how a batch is split among ranks, as with BatchNorm or dropout.
+        runs_user_code: Whether the passes may draw from the global random generators or write to the parameters.
+        rewritten: Names of the parameters that a forward pass is known to write to.
+        used: If the model tracks it, the names of the parameters that got a gradient since the caller cleared this set.
+        pipeline_obstacle: Why the model cannot be cut into pipeline stages, or "".
+        notes: Messages for the user.
     """
 
     experts: Set[str] = frozenset()
@@ -99,6 +152,12 @@ class Model(Chain):
     frozen: Mapping[str, np.ndarray] = MappingProxyType({})
     state_dict_names: Mapping[str, str] = MappingProxyType({})
     test_batch = 0
+    least_batch = 1
+    weighs_targets = depends_on_split = runs_user_code = False
+    rewritten: Set[str] = frozenset()
+    used: set[str] | None = None
+    pipeline_obstacle = ""
+    notes: Sequence[str] = ()
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
@@ -154,6 +213,13 @@ class Model(Chain):
         """The arrays that the forward pass updates, such as BatchNorm statistics. Writing to them changes the model."""
         return {}
 
+    def extra_state(self) -> dict[str, Any]:
+        """Return the state that is not in arrays, by the name under which a layer lists it as `untrained`."""
+        return {}
+
+    def load_extra_state(self, state: Mapping[str, Any]) -> None:
+        """Replace some or all of the values of `extra_state`."""
+
     def expert_holders(self) -> dict[str, tuple[int, ...]]:
         """Return, for each parameter in `experts`, the ranks of the expert-parallel group that hold it."""
         return {}
@@ -163,6 +229,8 @@ class Model(Chain):
 
     def begin(self, *key: int) -> None:
         """Seed any randomness of the next training passes, such as dropout, as a function of `key` alone."""
+        if self.runs_user_code:
+            seed_generators(*key)
 
     def evaluating(self) -> AbstractContextManager[None]:
         """Return a context in which the layers evaluate and do not train."""
@@ -171,14 +239,31 @@ class Model(Chain):
     def calibrate(self, parameters: np.ndarray, batches: Iterable[tuple[np.ndarray, np.ndarray]]) -> None:
         """Compute the `buffers` that belong to `parameters` from training batches, after asynchronous updates."""
 
-    def loss_of_output(self, output: np.ndarray, x: np.ndarray, y: np.ndarray) -> tuple[Number, Number, np.ndarray]:
+    def loss_of_output(self, output: np.ndarray, x: np.ndarray, y: np.ndarray) -> tuple[Any, ...]:
         """Return the loss sum, the correct predictions and the gradient, given the last layer's output for (x, y)."""
-        return cross_entropy(output, y)
+        return _loss_for(output, y)
+
+    def output_for(self, parameters: np.ndarray, x: np.ndarray) -> Any:
+        """Return the last layer's output for the samples `x`."""
+        return self._logits(views(parameters, self.shapes), self.accept(x, parameters.dtype))[0]
+
+    def evaluate_batch(self, parameters: np.ndarray, x: np.ndarray, y: np.ndarray, keep: bool) -> tuple[Tally, Any]:
+        """Evaluate a batch. Return its tally and, if `keep` is true, the `metric_arguments` of its output."""
+        kept = self.metric_arguments(self.output_for(parameters, x), x, y) if keep and len(x) else None
+        return Tally.of(self.loss(parameters, x, y), len(x)), kept
+
+    def metric_arguments(self, output: Any, x: np.ndarray, y: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """Return the predictions and the targets of a batch as arrays, given the model's output."""
+        return output, y
+
+    def for_metric(self, values: np.ndarray) -> Any:
+        """Convert host arrays of `metric_arguments` to the type that the user's metric expects."""
+        return values
 
     def close(self) -> None:
         """Free the model's MPI resources. Collective over the ranks across which the model is sharded."""
 
-    def loss(self, parameters: np.ndarray, x: np.ndarray, y: np.ndarray) -> tuple[Number, Number]:
+    def loss(self, parameters: np.ndarray, x: np.ndarray, y: np.ndarray) -> tuple[Number, ...]:
         """Evaluate a batch without computing gradients.
 
         Args:
@@ -190,7 +275,7 @@ class Model(Chain):
             The sum of the losses and the number of correct predictions.
         """
         logits, _ = self._logits(views(parameters, self.shapes), self.accept(x, parameters.dtype))
-        total, correct, _ = cross_entropy(logits, y)
+        total, correct, _ = _loss_for(logits, y)
         return total, correct
 
     def loss_and_gradient(
@@ -203,7 +288,7 @@ class Model(Chain):
         need: NameCallback = ignore_name,
         ready: NameCallback = ignore_name,
         scale: float = 1.0,
-    ) -> tuple[Number, Number]:
+    ) -> tuple[Number, ...]:
         """Run the forward and backward passes on a batch.
 
         Args:
@@ -220,7 +305,7 @@ class Model(Chain):
         """
         weights = AwaitedArrays(views(parameters, self.shapes), need)
         logits, kept = self._logits(weights, self.accept(x, parameters.dtype))
-        total, correct, delta = cross_entropy(logits, y)
+        total, correct, delta = _loss_for(logits, y)
         delta = (delta * scale).astype(parameters.dtype, copy=False)
         self.backward(weights, kept, delta, views(gradient, self.shapes), ready)
         return total, correct

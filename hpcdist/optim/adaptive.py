@@ -37,7 +37,7 @@ class Adam(Optimizer):
         """Update the moment estimates with gradient `g` and return the bias-corrected update direction."""
         m, v = kept
         one, two = self.betas[0] if momentum is None else momentum, self.betas[1]
-        step = int(self.steps[0])
+        step = self._layer_steps
         m += (g - m) * (1 - one)
         v += (g * g - v) * (1 - two)
         return m / (1 - one**step) / (np.sqrt(v / (1 - two**step)) + self.epsilon)
@@ -73,7 +73,7 @@ class LAMB(Adam):
     def step(self, gradient: Array, rate: float, momentum: float | None = None) -> None:
         """Apply one LAMB update with learning rate `rate`. If given, `momentum` replaces beta1 for this step."""
         self.steps += 1
-        for layer in self.layers:
+        for layer in self._updated_layers():
             decay = 0.0 if layer.plain else self.weight_decay
             for block, own in self._blocks(layer):
                 kept = [each[own] for each in self.kept.values()]

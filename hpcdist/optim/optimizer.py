@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, ClassVar
 
 import numpy as np
@@ -30,6 +32,9 @@ class Optimizer(ABC):
             the whole buffer.
         weight_decay: The weight decay coefficient. It does not apply to biases and other 1-D parameters.
         total: For a sharded optimizer, a function that sums a per-layer array over all ranks that own a shard.
+
+    Attributes:
+        missed: The number of steps that have left out each layer, by name.
     """
 
     memory: ClassVar[tuple[str, ...]] = ()  # names of the per-parameter state arrays
@@ -46,6 +51,8 @@ class Optimizer(ABC):
         self.parameters, self.weight_decay, self._total = parameters, weight_decay, total
         self.layers, self._count = layers if ranges is None else owned(layers, ranges), len(layers)
         self.steps = np.zeros(1, np.int64)
+        self.missed = Counter[str]()
+        self._layer_steps = 0  # of the layer that is being updated
         count = sum(layer.stop - layer.start for layer in self.layers)
         self.kept = {name: np.zeros_like(parameters, shape=count) for name in self.memory}
         self._block = BLOCK if accelerator_of(parameters) is None else max(1, parameters.size)
@@ -59,11 +66,28 @@ class Optimizer(ABC):
             momentum: Overrides the optimizer's momentum for this step, if it has one.
         """
         self.steps += 1
-        for layer in self.layers:
+        for layer in self._updated_layers():
             decay = 0.0 if layer.plain else self.weight_decay
             for block, own in self._blocks(layer):
                 kept = (each[own] for each in self.kept.values())
                 self._change(self.parameters[block], gradient[block], *kept, rate=rate, decay=decay, momentum=momentum)
+
+    def _updated_layers(self) -> Iterator[Layer]:
+        """Yield the layers, and set `_layer_steps` to the number of updates of each, including the present one."""
+        for layer in self.layers:
+            self._layer_steps = int(self.steps[0]) - self.missed[layer.name]
+            yield layer
+
+    @contextmanager
+    def leaving_out(self, names: Collection[str]) -> Iterator[None]:
+        """Leave these layers and their state unchanged in one step on the CPU, like PyTorch's without a gradient."""
+        layers = self.layers
+        self.missed.update(names)
+        self.layers = [layer for layer in layers if layer.name not in names] if names else layers
+        try:
+            yield
+        finally:
+            self.layers = layers
 
     @abstractmethod
     def _change(self, w: Array, g: Array, *kept: Array, rate: float, decay: float, momentum: float | None) -> None:

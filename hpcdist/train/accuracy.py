@@ -1,19 +1,161 @@
-"""Distributed evaluation of a model on the test set."""
+"""Distributed evaluation of a model on the test and validation sets: loss, accuracy and the user's metric."""
 
 from __future__ import annotations
 
 import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain, islice
+from typing import Any
 
 import numpy as np
 from mpi4py import MPI
 
-from hpcdist.data.dataset import Dataset
+from hpcdist.data.collating import IGNORED, padded
+from hpcdist.data.dataset import DataError, Dataset, Samples
 from hpcdist.data.sampler import part
+from hpcdist.device.host import Host
+from hpcdist.device.kinds import Device
+from hpcdist.device.transfers import on_host
 from hpcdist.errors import AgreedError
-from hpcdist.models import Model
-from hpcdist.mpi.collective_errors import on_all
+from hpcdist.models.model import Model, Tally
+from hpcdist.mpi.collective_errors import agree
+from hpcdist.train.batches import NO_INDICES, UserCodeError
+from hpcdist.train.config import Config
+from hpcdist.train.log import EVALUATED, Scores
+from hpcdist.util.user_code import describe_failure, load_seeded, names_code, seed_generators
 
-SAMPLES = 4096  # evaluation batch size per rank
+SAMPLES = 4096  # most samples per batch, for a model without a `test_batch`
+EVALUATION = -1  # takes the place of the step in the seed of a pass
+
+# Evaluates some batches, and returns what `Model.evaluate_batch` does for each; the flag is its `keep`.
+Pass = Callable[[Sequence[Samples], bool], Iterable[tuple[Tally, Any]]]
+
+
+def whole_model_pass(model: Model, parameters: np.ndarray) -> Pass:
+    """Return the `Pass` of a rank that holds all parameters."""
+    return lambda batches, keep: [model.evaluate_batch(parameters, x, y, keep) for x, y in batches]
+
+
+def rmse_of(data: Dataset, model: Model, loss: float) -> float | None:
+    """Return the root mean squared error in the targets' units, given the loss of a built-in regression model."""
+    if not data.is_regression or model.runs_user_code:
+        return None
+    return math.sqrt(loss) / (data.target_scaling.factor[0] if data.target_scaling else 1)
+
+
+class Evaluator:
+    """Evaluates a model on a split of the data set, which is sharded across ranks.
+
+    A model with a `test_batch` gets the same batches on any number of ranks, so that not even a loss that mixes the
+    samples of a batch depends on that number.
+
+    Args:
+        comm: All ranks.
+        config: The run's settings.
+        model: The model.
+        data: The data set, open on every rank.
+        place: This rank's shard of the samples, as (index, number of shards). Default: one shard per rank.
+        width: Batches per `Pass`.
+        device: Holds the samples of a data file between evaluations. Default: they are read each time, on the host.
+    """
+
+    def __init__(
+        self,
+        comm: MPI.Intracomm,
+        config: Config,
+        model: Model,
+        data: Dataset,
+        place: tuple[int, int] | None = None,
+        width: int = 1,
+        device: Device | None = None,
+    ) -> None:
+        self._comm, self._config, self._model, self._data = comm, config, model, data
+        self._place, self._width, self._device = place or (comm.rank, comm.size), width, device
+        self._kept: dict[str, list[tuple[int, Samples]]] = {}
+        self._error = ""
+        self.splits = [split for split in EVALUATED if split in data.sizes]
+
+    def _indices(self, split: str) -> list[np.ndarray]:
+        """Return this rank's batches. Their number is a multiple of the width."""
+        everything, most = np.arange(self._data.sizes[split]), self._model.test_batch
+        if most:
+            starts = everything[::most]
+            found = [everything[start : start + most] for start in starts[part(len(starts), *self._place)]]
+            return found + [NO_INDICES] * (-len(found) % self._width)
+        # Ranks that share experts must run the same number of passes.
+        count = self._width * math.ceil(len(everything) / (self._place[1] * self._width * SAMPLES))
+        mine = everything[part(len(everything), *self._place)]
+        return [mine[part(len(mine), number, count)] for number in range(count)]
+
+    def _read(self, split: str, indices: np.ndarray) -> tuple[int, Samples]:
+        try:
+            x, y = self._data.read(split, indices)
+        except DataError as error:  # the other stages of a pipeline still expect this batch
+            self._error = self._error or str(error)
+            x, y = self._data.read(split, NO_INDICES)
+        device = self._device or Host()
+        return int(indices[0]) if len(indices) else 0, (device.put(x), device.put(y))
+
+    def _batches(self, split: str) -> Iterator[tuple[int, Samples]]:
+        """Yield each batch with the index of its first sample."""
+        if split in self._kept:
+            return iter(self._kept[split])
+        batches = (self._read(split, indices) for indices in self._indices(split))
+        if self._device is None or self._data.nbytes is None:
+            return batches
+        return iter(self._kept.setdefault(split, list(batches)))
+
+    def check(self) -> None:
+        """Read this rank's samples and load the metric. Raise `ValueError` if that fails or the model refuses them."""
+        if names_code(self._config.metric):
+            load_seeded(self._config.metric)
+        for _, (x, _) in chain.from_iterable(map(self._batches, self.splits)):
+            if self._error:
+                raise DataError(self._error)
+            self._model.check(x)
+
+    def __call__(self, split: str, run: Pass) -> Scores:
+        """Return the scores on `split`. Collective.
+
+        Raises:
+            UserCodeError: On all ranks, if the samples cannot be read or the metric fails.
+        """
+        batches, tallies, kept = self._batches(split), [Tally()], []
+        with np.errstate(all="ignore"):  # the caller reports a loss that is not finite
+            while group := list(islice(batches, self._width)):
+                self._model.begin(self._config.seed, EVALUATION, group[0][0])
+                for tally, arguments in run([batch for _, batch in group], names_code(self._config.metric)):
+                    tallies.append(tally)
+                    kept += [tuple(map(on_host, arguments))] if arguments else []
+        agree(self._comm, not self._error, self._error, UserCodeError)
+        total = Tally(*self._comm.allreduce(np.array([*map(float, Tally.total(tallies))])).tolist())
+        return Scores(*total.means(), self._metric(kept) if names_code(self._config.metric) else None)
+
+    def _metric(self, kept: list[tuple[np.ndarray, ...]]) -> float:
+        """Call the user's metric on rank 0, with the outputs and targets of all samples in their order."""
+        name, value, error = self._config.metric, math.nan, ""
+        if shards := self._comm.gather((self._place[0], kept)):
+            batches = chain.from_iterable(each for _, each in sorted(shards, key=lambda shard: shard[0]))
+            try:
+                outputs, targets = zip(*batches, strict=True)
+                arguments = [_concatenated(outputs, 0), _concatenated(targets, IGNORED)]
+                if scaling := self._data.target_scaling:
+                    arguments = [each / scaling.factor[0] + scaling.offset[0] for each in arguments]
+                function = load_seeded(name)
+                seed_generators(self._config.seed)
+                value = float(function(*map(self._model.for_metric, arguments)))
+            except Exception as failure:
+                error = f"--metric {name} must return a number, but failed: {describe_failure(failure, name)}"
+        value, error = self._comm.bcast((value, error))
+        if error:
+            raise UserCodeError(error)
+        return value
+
+
+def _concatenated(batches: Sequence[np.ndarray], padding: int) -> np.ndarray:
+    if len({each.shape[1:] for each in batches}) == 1:
+        return np.concatenate(batches)
+    return padded([*chain.from_iterable(batches)], padding)
 
 
 def evaluate_test_set(comm: MPI.Intracomm, model: Model, parameters: np.ndarray, data: Dataset) -> tuple[float, float]:
@@ -22,15 +164,7 @@ def evaluate_test_set(comm: MPI.Intracomm, model: Model, parameters: np.ndarray,
     Raises:
         AgreedError: On all ranks, if the loss is not finite.
     """
-    count = data.sizes["test"]
-    mine = np.arange(count)[part(count, comm.rank, comm.size)]
-
-    def scores() -> np.ndarray:
-        blocks = (mine[first : first + SAMPLES] for first in range(0, len(mine), SAMPLES))
-        with np.errstate(all="ignore"):  # a non-finite loss is reported below
-            return sum((np.array(model.loss(parameters, *data.read("test", each))) for each in blocks), np.zeros(2))
-
-    loss, correct = np.sum(comm.allgather(on_all(comm, scores)), axis=0).tolist()
+    loss, accuracy, _ = Evaluator(comm, Config(), model, data)("test", whole_model_pass(model, parameters))
     if not math.isfinite(loss):
         raise AgreedError(f"the test loss is {loss}")
-    return loss / count, correct / count
+    return loss, accuracy

@@ -73,7 +73,7 @@ _MODEL_PARALLEL = (*_all("pp", "ep"), _EXPERTS)
 _COLLECTIVE = (_only("checkpoint_layout", "collective"),)
 _SYNCHRONOUS_ONLY = (
     *_all("pp", "ep", "dp", "split", "shadow", "accumulate", "device", "path", "algorithm", "segment", "selection"),
-    *_all("bucket_bytes", "profile", "checkpoint_budget", "checkpoint_mtbf", "partner_every"),
+    *_all("bucket_bytes", "profile", "checkpoint_budget", "checkpoint_mtbf", "partner_every", "drop_last"),
     _only("policy", *dict.fromkeys((*GROWTHS, NOISE_SCALE_POLICY))),
     Feature("codec", "without error feedback, dgc, powersgd, signsgd", _lacks_feedback),
     Feature("optimizer", "lars, lamb, if the preset sends gradients", _scales_gradients_by_layer),

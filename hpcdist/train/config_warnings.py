@@ -9,7 +9,7 @@ from typing import Any
 from hpcdist.data.dataset import Dataset
 from hpcdist.optim.choice import NORMALIZING
 from hpcdist.optim.policy import NOISE_SCALE_POLICY
-from hpcdist.train.config import AUTO, CODE_SETTINGS, FREQUENCIES, Config, flag
+from hpcdist.train.config import AUTO, CODE_SETTINGS, Config
 from hpcdist.util.user_code import names_code
 
 JUMP = 1.5  # warn if resuming raises or lowers the learning rate by more than this factor
@@ -53,12 +53,6 @@ def setting_warnings(config: Config, total: int, samples: int, messages: bool = 
         yield f"--batch {config.batch} exceeds the training set of {samples} samples: each step uses all {samples}"
     if config.selection and config.algorithm != AUTO:
         yield f"--selection {config.selection} has no effect, because --algorithm {config.algorithm} is set"
-    if config.checkpoint_compression != "none" and not any(getattr(config, name) for name in FREQUENCIES):
-        flags = ", ".join(map(flag, FREQUENCIES))
-        yield (
-            f"--checkpoint-compression {config.checkpoint_compression} is set, but no checkpoint is written unless "
-            f"the run is stopped by a signal; set one of {flags}"
-        )
 
 
 def learning_rate_jump_warnings(

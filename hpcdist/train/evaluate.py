@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
-from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 import numpy as np
@@ -34,77 +32,57 @@ LAYERS = f"{PARAMETERS}/"  # prefix of the per-layer arrays
 )
 @click.option("--model", help="FILE.py:FUNCTION of the model, if it was trained from a Python file.")
 @click.option("--loss", help="Loss of a PyTorch model, as for hpcdist train. Default: the one it was trained with.")
-def evaluate(path: Path, data: str | None, model: str | None, loss: str | None) -> None:
+@click.option("--collate", help="FILE.py:FUNCTION that builds the batches, if the model was trained with one.")
+@click.option("--metric", help="Also compute this FILE.py:FUNCTION of (outputs, targets).")
+def evaluate(path: Path, data: str | None, **code: str | None) -> None:
     """Compute the test loss and accuracy of the model in the checkpoint PATH.
 
     If PATH is a directory of checkpoints or a run's --out directory, the newest checkpoint is used. The test set is
     sharded across any number of ranks.
     """
-    run_on_all_ranks(partial(_evaluate, path, data, model=model, loss=loss))
+    run_on_all_ranks(lambda comm: _evaluate(path, data, comm, **code))
 
 
 def _evaluate(path: Path, data: str | None, comm: MPI.Intracomm, **code: str | None) -> Ending:
     from threadpoolctl import threadpool_limits
 
     from hpcdist.mpi.collective_errors import on_all, on_root
-    from hpcdist.train.accuracy import evaluate_test_set
-    from hpcdist.train.inputs import open_data
+    from hpcdist.train.accuracy import Evaluator, rmse_of, whole_model_pass
+    from hpcdist.train.inputs import open_for_evaluation
     from hpcdist.train.migration import was_trained_on
+    from hpcdist.train.state import load_model_facts
     from hpcdist.train.threads import threads_per_rank
 
     found, weights, untrained = on_root(comm, lambda: _read(path))
     given = {name: each for name, each in {"data": data, **code}.items() if each}
-    # Evaluation needs no all-reduce algorithm, so the stored one, which may name a Python file, is left out.
-    config = Config.after(found.facts["configuration"], {"algorithm": AUTO} | given)
+    # Stored settings that may name a Python file are left out if evaluation does not need them.
+    unneeded = {"algorithm": AUTO, "metric": AUTO, "minimize": False}
+    if data and not names_code(data):
+        unneeded["collate"] = ""
+    config = Config.after(found.facts["configuration"], unneeded | given)
     if data is None:
         on_root(comm, lambda: _require_data(config.data))
-    with open_data(comm, config, stored=found.facts) as opened, threadpool_limits(threads_per_rank(comm), "blas"):
+    opened, notes = open_for_evaluation(comm, config, found.facts, data is not None)
+    with opened, threadpool_limits(threads_per_rank(comm), "blas"):
         if data is None and not on_root(comm, lambda: was_trained_on(found, opened)):
             raise AgreedError(
                 f"{config.data} has changed since {found.path} was trained on it; to evaluate on the current data, "
                 f"pass --data {config.data}"
             )
-        warnings = (
-            [] if data is None or names_code(data) else on_all(comm, lambda: _match(opened, found.facts["data"], data))
-        )
         model = on_all(comm, lambda: _model(config, opened, weights, untrained))
+        on_all(comm, lambda: load_model_facts(model, found.facts))
         model.use_threads(threads_per_rank(comm))
         parameters = [weights[name] for name in ([PARAMETERS] if [*weights] == [PARAMETERS] else model.shapes)]
-        loss, accuracy = evaluate_test_set(
-            comm, model, np.concatenate([each.reshape(-1) for each in parameters]), opened
-        )
-        count = opened.sizes["test"]
-    where = f"{config.model} of step {found.step} on {count} samples of {config.data}"
-    scores = f"test loss {loss:.4f}" + ("" if math.isnan(accuracy) else f", test accuracy {100 * accuracy:.2f} %")
-    return 0, "\n".join([*warnings, f"{where}: {scores}"])
-
-
-def _match(data: Dataset, trained: Mapping[str, Any], name: str) -> list[str]:
-    """Match the classes and feature columns of `data` to those of the training data, and return any warnings.
-
-    Args:
-        data: The data set to evaluate on.
-        trained: The checkpoint's description of the training data.
-        name: What the user called `data`, for messages.
-    """
-    from hpcdist.data.dataset import COLUMNS, STANDARDISED
-
-    if classes := trained.get("classes"):
-        data.use_classes([*map(str, range(classes))] if isinstance(classes, int) else classes)
-    warnings = []
-    columns = trained.get(COLUMNS, [])
-    if len(columns) == len(data.columns) and not data.use_columns(columns):
-        expected, found = next(pair for pair in zip(columns, data.columns, strict=True) if pair[0] != pair[1])
-        warnings.append(
-            f"warning: {name} has the column {found!r} where the training data had {expected!r}; "
-            "the columns are used in the file's order"
-        )
-    if (trained.get(STANDARDISED) or data.standardised) and trained["digest"] != data.digest:
-        warnings.append(
-            f"warning: {name} and the training data are scaled differently, because `data import --standardise` uses "
-            "each file's own statistics; import both without it, and let `train` scale the features"
-        )
-    return warnings
+        run = whole_model_pass(model, np.concatenate([each.reshape(-1) for each in parameters]))
+        evaluator = Evaluator(comm, config, model, opened)
+        scores = {split: evaluator(split, run) for split in evaluator.splits}
+    test = scores.pop("test")
+    if not math.isfinite(test.loss):
+        raise AgreedError(f"the test loss is {test.loss}")
+    rmse = rmse_of(opened, model, test.loss)
+    where = f"{config.model} of step {found.step} on {opened.sizes['test']} samples of {config.data}"
+    last = f"{where}: {test.describe('test')}" + ("" if rmse is None else f", test RMSE {rmse:.6g}")
+    return 0, "\n".join([*notes, *(each.describe(split) for split, each in scores.items()), last])
 
 
 def _require_data(data: str) -> None:
@@ -123,7 +101,7 @@ def _checkpoints_at(path: Path) -> Path:
     if committed(path) or not (run / SETTINGS).is_file():
         return path
     if not committed(run / CHECKPOINTS):
-        raise ValueError(f"{run} has no checkpoint; train with --checkpoint-every, or give the run's --checkpoint-dir")
+        raise ValueError(f"{run} has no checkpoint; give the run's --checkpoint-dir if it had one")
     return run / CHECKPOINTS
 
 

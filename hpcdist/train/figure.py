@@ -10,7 +10,7 @@ from matplotlib import rc_context
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 
-from hpcdist.train.log import Row
+from hpcdist.train.log import EVALUATED, Row
 from hpcdist.util.atomic_files import replacing
 
 
@@ -21,14 +21,13 @@ def draw(rows: Sequence[Row], path: Path, *, title: str, samples: int) -> None:
     figure.suptitle(title, parse_math=False)  # a path may hold a $
     losses, accuracies = figure.subplots(1, 2)
     epochs = [seen / samples for seen in accumulate(row.batch for row in rows)]
-    tested = [row for row in rows if row.test_loss is not None]
-    at = [epoch for epoch, row in zip(epochs, rows, strict=True) if row.test_loss is not None]
-
     losses.plot(epochs, [row.loss for row in rows], linewidth=0.7, label="batch")
-    losses.plot(at, [row.test_loss for row in tested], "o-", label="test set")
-    losses.set(xlabel="epoch", ylabel="loss [nats]", yscale="log")
     accuracies.plot(epochs, [100 * row.accuracy for row in rows], linewidth=0.7, label="batch")
-    accuracies.plot(at, [100 * (row.test_accuracy or 0) for row in tested], "o-", label="test set")
+    for split in reversed(EVALUATED):
+        if found := {epoch: row.scores[split] for epoch, row in zip(epochs, rows, strict=True) if split in row.scores}:
+            losses.plot([*found], [each.loss for each in found.values()], "o-", label=f"{split} set")
+            accuracies.plot([*found], [100 * each.accuracy for each in found.values()], "o-", label=f"{split} set")
+    losses.set(xlabel="epoch", ylabel="loss", yscale="log" if any(row.loss > 0 for row in rows) else "linear")
     accuracies.set(xlabel="epoch", ylabel="accuracy [%]", ylim=(None, 100.5))
     for axes in (losses, accuracies):
         axes.grid(alpha=0.3)

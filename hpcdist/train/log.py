@@ -3,15 +3,33 @@
 from __future__ import annotations
 
 import csv
+import math
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, fields, replace
 from itertools import takewhile
 from pathlib import Path
+from typing import NamedTuple
 
 from hpcdist.util.atomic_files import replacing
+
+EVALUATED = ("validation", "test")  # the splits that are evaluated after each epoch
+
+
+class Scores(NamedTuple):
+    """The mean loss and the accuracy (NaN without classes) on a set of samples, and the user's metric, if any."""
+
+    loss: float
+    accuracy: float
+    metric: float | None = None
+
+    def describe(self, split: str, separator: str = ", ") -> str:
+        """Return a text such as "test loss 0.1874, test accuracy 96.10 %"."""
+        texts = [f"{split} loss {self.loss:.4f}"]
+        texts += [] if math.isnan(self.accuracy) else [f"{split} accuracy {100 * self.accuracy:.2f} %"]
+        return separator.join(texts + ([] if self.metric is None else [f"{split} metric {self.metric:.6g}"]))
 
 
 @dataclass(frozen=True)
@@ -32,6 +50,10 @@ class Row:
             checkpointing.
         elapsed: Wall time of the run so far in seconds, excluding the time between a stop and a resume.
         left: Estimated remaining time in seconds, at the current throughput.
+        test_metric: The value of `--metric FILE.py:FUNCTION` on the test set, if that is given.
+        validation_loss: Like `test_loss`, on the validation set if there is one.
+        validation_accuracy: Like `test_accuracy`, on the validation set.
+        validation_metric: Like `test_metric`, on the validation set.
     """
 
     step: int
@@ -46,6 +68,21 @@ class Row:
     samples_per_second: float | None = None
     elapsed: float | None = None
     left: float | None = None
+    test_metric: float | None = None
+    validation_loss: float | None = None
+    validation_accuracy: float | None = None
+    validation_metric: float | None = None
+
+    def with_scores(self, scores: Mapping[str, Scores]) -> Row:
+        """Return this row with the results of an evaluation, which are given by split."""
+        named = {f"{split}_{name}": value for split, each in scores.items() for name, value in each._asdict().items()}
+        return replace(self, **named)
+
+    @property
+    def scores(self) -> dict[str, Scores]:
+        """The results of the evaluation after this step by split, if there was one."""
+        found = {split: [getattr(self, f"{split}_{name}") for name in Scores._fields] for split in EVALUATED}
+        return {split: Scores(*values) for split, values in found.items() if values[0] is not None}
 
 
 COLUMNS = [item.name for item in fields(Row)]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
@@ -13,9 +13,12 @@ from threadpoolctl import threadpool_limits
 
 from hpcdist.checkpoint.writer import claim
 from hpcdist.mpi.collective_errors import on_all, on_root
+from hpcdist.train.accuracy import rmse_of
+from hpcdist.train.batches import UserCodeError
+from hpcdist.train.best import BestCheckpoint
 from hpcdist.train.config import launch_config
 from hpcdist.train.config_warnings import outcome_warnings
-from hpcdist.train.log import Row
+from hpcdist.train.log import Row, Scores
 from hpcdist.train.recovery import RecoveryState, train_with_recovery
 from hpcdist.train.results import Results
 from hpcdist.train.saver import Saver
@@ -32,6 +35,19 @@ class Outcome:
     steps: int
     test_loss: float | None = None
     test_accuracy: float | None = None
+    test_metric: float | None = None
+    test_rmse: float | None = None
+
+    def describe(self) -> str:
+        """Return the line that reports a completed run."""
+        if self.test_rmse is not None:
+            result = f"test RMSE {self.test_rmse:.6g}"
+        elif self.test_accuracy is None or math.isnan(self.test_accuracy):
+            result = f"test loss {self.test_loss:.4f}"
+        else:
+            result = f"test accuracy {100 * self.test_accuracy:.2f} %"
+        metric = "" if self.test_metric is None else f", test metric {self.test_metric:.6g}"
+        return f"complete after {self.steps} steps: {result}{metric}"
 
 
 def train(
@@ -94,22 +110,76 @@ def _train(
 def steps(run: Run, results: Results | None, stop: StopRequest) -> Outcome:
     """Run training steps until the last epoch ends or any rank is asked to stop. Collective.
 
-    If a checkpoint frequency is set, checkpoints are written at that frequency and after the last step. A checkpoint is
-    always written before an early stop.
+    Checkpoints are written at their frequency, after the last step, before an early stop, and if the user's data set
+    or metric fails.
     """
     trainer, saver, before = run.trainer, Saver(run, results), interfaces.traffic()
-    tested = None
+    best = BestCheckpoint(trainer.comm, trainer.config, "validation" in trainer.data.sizes, trainer.done > 0)
+    try:
+        scores = _run_steps(run, results, stop, saver, best)
+    except UserCodeError as error:
+        saver.finish()
+        if not trainer.done:
+            raise
+        raise UserCodeError(f"{error}; step {trainer.done} is saved for --resume auto") from None
+    saver.finish()
+    if trainer.seen < trainer.samples:
+        stopped = Outcome(False, trainer.done)
+        on_all(trainer.comm, lambda: results.stop(asdict(stopped)) if results else None)
+        return stopped
+    trainer.check_progress()
+    test = (scores or trainer.evaluate_splits())["test"]
+    outcome = Outcome(True, trainer.done, *test, rmse_of(trainer.data, trainer.model, test.loss))
+    if results and best.record:
+        results.note(best.describe())
+    if results and trainer.left_out:
+        results.note(f"{trainer.left_out} of {trainer.done} steps were skipped because their gradients overflowed")
+    if results:
+        for warning in outcome_warnings(trainer.config, trainer.data, test.loss, test.accuracy):
+            results.note(warning)
+    if results and trainer.rebalancer and trainer.done >= trainer.config.rebalance_every:
+        results.note(f"in the last interval, the busiest rank had {trainer.rebalancer.imbalance:.2f} x the mean load")
+    if trainer.profile:
+        breakdown = trainer.profile.write(Path(trainer.config.out))
+        if results:
+            results.note(breakdown)
+    if results and trainer.noise and math.isfinite(trainer.noise.samples):
+        results.note(
+            f"the gradient noise scale was {trainer.noise.samples:.3g} samples in the last steps: much larger batches "
+            "give diminishing returns"
+        )
+    payload = sum(each.payload for each in trainer.reducer.sums)
+    numbers = {**asdict(outcome), "best": best.record, "payload_bytes": payload, "network": interfaces.since(before)}
+    on_all(
+        trainer.comm, lambda: results.finish(numbers, trainer.metadata(), trainer.sampler.count) if results else None
+    )
+    if run.copies:  # deleted last, because they may be the only saved state until the summary is written
+        run.copies.forget()
+    return outcome
+
+
+def _run_steps(
+    run: Run, results: Results | None, stop: StopRequest, saver: Saver, best: BestCheckpoint
+) -> dict[str, Scores]:
+    """Step, evaluate, log and save. Return the scores of the last evaluation, if there was one."""
+    trainer, scores = run.trainer, dict[str, Scores]()
 
     def log(row: Row) -> None:
-        nonlocal tested
         trainer.last = row
-        if trainer.seen % trainer.sampler.count == 0:
-            tested = trainer.evaluate()
-            trainer.last = row = replace(row, test_loss=tested[0], test_accuracy=tested[1])
-            if (slow := trainer.waits.remark()) and results:
-                results.note(slow)
+        try:
+            if trainer.seen % trainer.sampler.count == 0:
+                scores.update(trainer.evaluate_splits())
+                trainer.last = row.with_scores(scores)
+                if (slow := trainer.waits.remark()) and results:
+                    results.note(slow)
+        except UserCodeError:
+            if results:  # the checkpoint that follows must not be ahead of the log
+                results.add(row)
+            raise
         if results:
-            results.add(row)
+            results.add(trainer.last)
+        if trainer.last is not row:
+            best.consider(trainer.done, scores, lambda: (trainer.shards(), trainer.metadata()))
 
     if run.unlogged:
         log(run.unlogged)
@@ -125,36 +195,4 @@ def steps(run: Run, results: Results | None, stop: StopRequest) -> Outcome:
             saver.save(last=stopping)
         if stopping:
             break
-
-    saver.wait()
-    if trainer.seen < trainer.samples:
-        stopped = Outcome(False, trainer.done)
-        on_all(trainer.comm, lambda: results.stop(asdict(stopped)) if results else None)
-        return stopped
-    trainer.check_progress()
-    tested = tested or trainer.evaluate()
-    outcome = Outcome(True, trainer.done, *tested)
-    if results and trainer.left_out:
-        results.note(f"{trainer.left_out} of {trainer.done} steps were skipped because their gradients overflowed")
-    if results:
-        for warning in outcome_warnings(trainer.config, trainer.data, *tested):
-            results.note(warning)
-    if results and trainer.rebalancer and trainer.done >= trainer.config.rebalance_every:
-        results.note(f"in the last interval, the busiest rank had {trainer.rebalancer.imbalance:.2f} x the mean load")
-    if trainer.profile:
-        breakdown = trainer.profile.write(Path(trainer.config.out))
-        if results:
-            results.note(breakdown)
-    if results and trainer.noise and math.isfinite(trainer.noise.samples):
-        results.note(
-            f"the gradient noise scale was {trainer.noise.samples:.3g} samples in the last steps: much larger batches "
-            "give diminishing returns"
-        )
-    payload = sum(each.payload for each in trainer.reducer.sums)
-    numbers = {**asdict(outcome), "payload_bytes": payload, "network": interfaces.since(before)}
-    on_all(
-        trainer.comm, lambda: results.finish(numbers, trainer.metadata(), trainer.sampler.count) if results else None
-    )
-    if run.copies:  # deleted last, because they may be the only saved state until the summary is written
-        run.copies.forget()
-    return outcome
+    return scores

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import reduce
-from math import fsum
 from typing import Any
 
 import numpy as np
@@ -19,7 +18,7 @@ from hpcdist.data.dataset import Dataset
 from hpcdist.device.kinds import Device
 from hpcdist.gradients.buckets import buckets_of
 from hpcdist.models.layers import NameCallback
-from hpcdist.models.model import views
+from hpcdist.models.model import Tally, views
 from hpcdist.mpi.collective_errors import on_all
 from hpcdist.mpi.failures import revoke_with_parent
 from hpcdist.optim.layers import Layer
@@ -27,9 +26,9 @@ from hpcdist.parallel.mesh import Mesh
 from hpcdist.parallel.pipeline.order import KIND_LABELS, Cell, Order
 from hpcdist.parallel.pipeline.run import Pipeline
 from hpcdist.parallel.pipeline.stage import parts_of, stages_of
-from hpcdist.schedule.layout import part
 from hpcdist.simulate.timeline import COMPUTES
-from hpcdist.train.config import Config
+from hpcdist.train.accuracy import Pass
+from hpcdist.train.config import Config, ConfigError
 from hpcdist.train.models import model_of
 from hpcdist.train.profile import Profile
 from hpcdist.train.strategy import DataParallel, Group, StepBuffers
@@ -58,7 +57,9 @@ class ModelParallel(DataParallel):
         self._line, self._sharers = mesh.split(comm, "copy", "sharer"), mesh.split(comm, "copy", "stage")
         super().__init__(comm, config, on_all(comm, lambda: model_of(config, data, self._sharers)))
         self.mesh, self._order, self.place, self.replicas = mesh, order, mesh.samples, mesh.split(comm, "stage")
-        model = self.model
+        model, self.pass_width = self.model, config.parts
+        if model.pipeline_obstacle:
+            raise ConfigError(f"--pp cannot cut {config.model} into stages: {model.pipeline_obstacle}")
         parts = on_all(comm, lambda: parts_of(model, order, mesh.stage))
         self._layers = [layer for own in parts.values() for layer in model.layers[own]]
         self._in_stages = {name for layer in self._layers for name in layer.shapes}
@@ -80,7 +81,7 @@ class ModelParallel(DataParallel):
 
     @property
     def untrained(self) -> Collection[str]:
-        """The names of the buffers and frozen parameters of this rank's stages."""
+        """The names of the buffers, frozen parameters and extra state of this rank's stages."""
         return {name for layer in self._layers for name in layer.untrained}
 
     def allocate(
@@ -135,8 +136,8 @@ class ModelParallel(DataParallel):
 
     def train(
         self, buffers: StepBuffers, micro_batches: Iterable[tuple[np.ndarray, np.ndarray]], scale: float
-    ) -> tuple[float, float]:
-        """Run the micro-batches through the pipeline. Return this rank's loss sum and correct predictions."""
+    ) -> Tally:
+        """Run the micro-batches through the pipeline. Return their tally on the last stage, and zeros elsewhere."""
         places = views(buffers.gradient, self.model.shapes)
 
         def hand_over(name: str) -> None:
@@ -148,10 +149,10 @@ class ModelParallel(DataParallel):
         self._hand_over, self._pending = hand_over, dict.fromkeys(self._held(), self.config.parts)
         for name in self._pending:
             buffers.need(name)
-        scores = self._pass(self.pipeline, list(micro_batches), scale)
+        found = self._pass(self.pipeline, list(micro_batches), scale)
         for name in self._repeats:  # the pipeline has now summed these over its stages
             hand_over(name)
-        return scores
+        return Tally.total(tally for tally, _ in found)
 
     def _added(self, name: str) -> None:
         """Count one micro-batch's contribution to a gradient, and start its all-reduce after the last one."""
@@ -159,26 +160,31 @@ class ModelParallel(DataParallel):
         if not self._pending[name] and name not in self._repeats:
             self._hand_over(name)
 
-    def _pass(self, run: Callable[..., dict[int, float]], batches: Batches, scale: float = 1.0) -> tuple[float, float]:
-        right = []
+    def _pass(
+        self, run: Callable[..., object], batches: Batches, scale: float = 1.0, keep: bool = False
+    ) -> list[tuple[Tally, Any]]:
+        results = {}
 
         def loss(number: int, output: NDArray) -> tuple[float, NDArray]:
-            total, correct, delta = self.model.loss_of_output(output, *batches[number])
-            right.append(correct)
-            return float(total), delta * scale
+            x, y = batches[number]
+            *found, delta = self.model.loss_of_output(output, x, y)
+            tally = Tally.of([*map(float, found)], len(x))
+            results[number] = tally, self.model.metric_arguments(output, x, y) if keep and len(x) else None
+            return tally.loss, delta * scale
 
-        return fsum(run(lambda number: batches[number][0], loss).values()), fsum(map(float, right))
+        run(lambda number: batches[number][0], loss)
+        return [results[number] for number in sorted(results)]
 
-    def test(self, parameters: np.ndarray, need: NameCallback, x: np.ndarray, y: np.ndarray) -> tuple[float, float]:
-        """Run this rank's test samples through the pipeline. Return its loss sum and correct predictions."""
+    def evaluation_pass(self, parameters: np.ndarray, need: NameCallback) -> Pass:
+        """Return the function that runs `pass_width` batches through the pipeline."""
         for name in self._held():
             need(name)
-        parts, most = self.config.parts, self.model.test_batch
-        count = parts * (max(1, -(-len(x) // (most * parts))) if most else 1)
-        batches = [(x[each], y[each]) for each in (part(len(x), number, count) for number in range(count))]
-        with self.model.evaluating():
-            scores = [self._pass(self.pipeline.evaluate, batches[at : at + parts]) for at in range(0, count, parts)]
-        return fsum(loss for loss, _ in scores), sum(correct for _, correct in scores)
+
+        def run(batches: Batches, keep: bool) -> list[tuple[Tally, Any]]:
+            with self.model.evaluating():
+                return self._pass(self.pipeline.evaluate, batches, keep=keep)
+
+        return run
 
     def _free_expert_comms(self) -> None:
         for members in sorted(self._expert_comms):

@@ -8,18 +8,22 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+import numpy as np
 from mpi4py import MPI
 
-from hpcdist.data.dataset import Dataset
+from hpcdist.data.collating import Collated
+from hpcdist.data.dataset import DataError, Dataset
 from hpcdist.device.host import CPU
+from hpcdist.device.kinds import Device
 from hpcdist.models import MODELS
 from hpcdist.models.custom import CustomModel
 from hpcdist.models.layers import Shape
 from hpcdist.models.model import Model
 from hpcdist.optim.precision import TYPES
 from hpcdist.parallel.experts.model import MixtureOfExperts
-from hpcdist.train.config import AUTO, MOE, Config
-from hpcdist.util.user_code import call_seeded, load_function, names_code
+from hpcdist.train.combinations import Feature
+from hpcdist.train.config import AUTO, MOE, Config, flag
+from hpcdist.util.user_code import call_seeded, describe_failure, load_seeded, names_code
 
 
 def model_of(config: Config, data: Dataset, comm: MPI.Intracomm = MPI.COMM_SELF) -> Model:
@@ -29,10 +33,13 @@ def model_of(config: Config, data: Dataset, comm: MPI.Intracomm = MPI.COMM_SELF)
         ValueError: The model does not support the data, or the user's function fails or returns something else.
     """
     if not names_code(config.model):
+        _check_has_arrays(config, data)
         return model_for(config, data.sample_shape, data.classes, comm)
-    wanted = inspect.signature(load_function(config.model)).parameters
+    wanted = inspect.signature(load_seeded(config.model)).parameters
     arguments = {name: getattr(data, name) for name in ("sample_shape", "classes") if name in wanted}
-    return _adapted(config, partial(call_seeded, config.model, config.seed, **arguments))
+    model = _adapted(config, data, partial(call_seeded, config.model, config.seed, **arguments))
+    model.runs_user_code, model.test_batch = True, model.test_batch or config.batch
+    return model
 
 
 def model_for(config: Config, sample_shape: Shape, classes: int, comm: MPI.Intracomm = MPI.COMM_SELF) -> Model:
@@ -43,15 +50,47 @@ def model_for(config: Config, sample_shape: Shape, classes: int, comm: MPI.Intra
     return MODELS[config.model](sample_shape, classes)
 
 
-def _adapted(config: Config, make: Callable[[], Any]) -> Model:
-    had_torch, made = "torch" in sys.modules, make()
-    if "torch" in sys.modules and isinstance(made, sys.modules["torch"].nn.Module):
-        from hpcdist.adapters.torch_model import TorchModel
+def check_on_samples(config: Config, model: Model, data: Dataset, parameters: np.ndarray, device: Device) -> None:
+    """Raise `ValueError` if a user's NumPy or CuPy model fails on two test samples."""
+    if model.state_dict_names or model.elsewhere:  # a module has had its trial; a stage cannot run alone
+        return
+    x, y = data.read("test", np.arange(min(2, data.sizes["test"])))
+    try:
+        model.evaluate_batch(parameters, device.put(x), device.put(y), names_code(config.metric))
+    except Exception as error:
+        raise _failure_on_samples(config, data, error) from error
 
-        if config.device != CPU:
-            raise ValueError(f"a PyTorch model supports only --device {CPU}, got --device {config.device}")
-        # If the function itself imported PyTorch, its generator could not be seeded before that call.
-        return TorchModel(make, config.loss, config.batch, made if had_torch else None)
+
+def _failure_on_samples(config: Config, data: Dataset, error: BaseException) -> ValueError:
+    """Return the error for a user's model or loss that has raised `error` on the first samples."""
+    shape = f", of shape {list(data.sample_shape)}" if data.sample_shape else ""
+    where = describe_failure(error, config.model, config.loss)
+    return ValueError(f"{config.model} fails on the samples of {config.data}{shape}: {where}")
+
+
+def _check_has_arrays(config: Config, data: Dataset) -> None:
+    if names_code(config.collate) and isinstance(data.read("train", np.zeros(1, int))[0], Collated):
+        raise ValueError(f"--collate {config.collate} must return two arrays (x, y), unless the model is PyTorch's")
+
+
+def _torch_model(config: Config, data: Dataset, make: Callable[[], Any], made: Any) -> Model:
+    from hpcdist.adapters.torch_loading import TrialError, load_model
+
+    if config.device != CPU:
+        raise ValueError(f"a PyTorch model supports only --device {CPU}, got --device {config.device}")
+    needs_float32 = (flag(name) for name in ("codec", "preset", "precision") if Feature(name).is_used_by(config))
+    try:
+        return load_model(make, made, config.loss, data, config.batch, "" if config.cast else next(needs_float32, None))
+    except TrialError as error:
+        cause = error.__cause__ or error
+        raise cause if isinstance(cause, DataError) else _failure_on_samples(config, data, cause) from None
+
+
+def _adapted(config: Config, data: Dataset, make: Callable[[], Any]) -> Model:
+    made = make()
+    if "torch" in sys.modules and isinstance(made, sys.modules["torch"].nn.Module):
+        return _torch_model(config, data, make, made)
+    _check_has_arrays(config, data)
     if config.loss != AUTO:
         raise ValueError(f"--loss {config.loss} needs a PyTorch model; any other model computes its loss itself")
     if isinstance(made, Model):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import os
 from datetime import timedelta
 
@@ -46,11 +45,9 @@ class Display:
     def show(self, row: Row) -> None:
         """Advance the progress bar, and print a summary line if `row` ends an epoch."""
         self._bar.update(self._task, completed=row.step, loss=f"{row.loss:.4f}")
-        if row.test_accuracy is not None:
-            accuracy = "" if math.isnan(row.test_accuracy) else f"test accuracy {100 * row.test_accuracy:.2f} %  "
+        if scores := "  ".join(each.describe(split, "  ") for split, each in row.scores.items()):
             self._console.print(
-                f"epoch {row.epoch:3d}  step {row.step:6d}  loss {row.loss:.4f}  "
-                f"test loss {row.test_loss:.4f}  {accuracy}"
+                f"epoch {row.epoch:3d}  step {row.step:6d}  loss {row.loss:.4f}  {scores}  "
                 f"{row.samples_per_second:.0f} samples/s  {clock(row.elapsed)} elapsed, {clock(row.left)} left",
                 highlight=False,
                 soft_wrap=True,

@@ -22,6 +22,7 @@ from hpcdist.checkpoint import Fence
 from hpcdist.train.config import Config
 from hpcdist.train.log import Log, Row, Stopwatch, fixed_batch, read
 from hpcdist.train.progress import Display
+from hpcdist.train.tensorboard import Curves
 from hpcdist.util import typed_json
 from hpcdist.util.atomic_files import drafts_of, write_text
 
@@ -67,6 +68,7 @@ class Results:
                     draft.unlink(missing_ok=True)
             write_text(self.directory / SETTINGS, config.to_toml())
             self.log = Log(self.directory / LOG, done, partial(fixed_batch, config.batch, epoch_samples))
+        self._curves = Curves(self.directory, read(self.directory / LOG)) if config.tensorboard else None
         self._stopwatch = Stopwatch(samples, self.log.elapsed)
         self._display = Display(console, total, done)
         self._notes: deque[str] = deque(maxlen=100)
@@ -76,6 +78,8 @@ class Results:
         row = self._stopwatch.timed(row)
         self.log.append(row)
         self._display.show(row)
+        if self._curves:
+            self._curves.add(row)
 
     def note(self, text: str) -> None:
         """Print a message for the user and keep it for `summary.json`, which stores the last 100 messages."""
@@ -86,6 +90,8 @@ class Results:
         """Close the log and remove the progress bar."""
         self._display.close()
         self.log.close()
+        if self._curves:
+            self._curves.close()
 
     def stop(self, outcome: dict[str, Any]) -> None:
         """Write `stopped.json`, which tells job scripts that the run stopped early and can be resumed."""

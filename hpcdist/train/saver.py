@@ -9,8 +9,9 @@ from dataclasses import asdict
 from mpi4py import MPI
 
 from hpcdist.checkpoint.frequency import Frequency
+from hpcdist.checkpoint.layout import directory_name
 from hpcdist.errors import AgreedError, ArgumentError
-from hpcdist.mpi.collective_errors import on_all
+from hpcdist.mpi.collective_errors import on_all, on_root
 from hpcdist.train.log import LAST
 from hpcdist.train.results import Results
 from hpcdist.train.setup import Run, open_store
@@ -47,11 +48,20 @@ class Saver:
         return self._store.failed or self._trouble is not None or bool(self._results and self._results.log.failed)
 
     def due(self, finished: bool) -> bool:
-        """Return whether a checkpoint should be written after the current step.
+        """Return whether a checkpoint is due after the current step. One always is if training has `finished`."""
+        return finished or self._frequency.due(self._trainer.done)
 
-        If any checkpoint frequency is set, one is also due when training has `finished`.
+    def finish(self) -> None:
+        """Wait for the most recent checkpoint, and save the current state unless that checkpoint holds it.
+
+        Raises:
+            AgreedError: On all ranks, if a save failed on any rank.
         """
-        return self._frequency.on and (finished or self._frequency.due(self._trainer.done))
+        self.wait()
+        trainer, directory = self._trainer, self._store.directory
+        if trainer.done and not on_root(trainer.comm, (directory / directory_name(trainer.done)).exists):
+            self.save()
+            self.wait()
 
     def save(self, last: bool = False) -> None:
         """Flush the training log to disk, then save a checkpoint.
@@ -81,10 +91,10 @@ class Saver:
         """
         trainer = self._trainer
         self._frequency.saved(trainer.done)
-        if self._writes and trainer.last and not self._trouble:
+        if self._writes and not self._trouble:
             try:
                 trainer.check_parameters()
-                facts = {**trainer.metadata(), LAST: asdict(trainer.last)}
+                facts = trainer.metadata() | ({LAST: asdict(trainer.last)} if trainer.last else {})
                 self._store.save(trainer.done, trainer.state_dict(), facts)
             except AgreedError as error:
                 self._trouble = error
@@ -129,9 +139,10 @@ class Saver:
                     self._results.note(f"partner copies of step {trainer.done} failed: {error}")
 
     def _prepare(self) -> None:
-        """Check that the parameters are finite, and flush the training log so that it covers the step to be saved."""
+        """Check that the parameters are finite and equal on all ranks, and flush the log up to this step."""
         results = self._results
         self._trainer.check_parameters()  # a diverged state is useless for resuming
+        self._trainer.check_replicas()
         on_all(self._trainer.comm, lambda: results.log.sync() if results else None)
 
     def _measure(self, began: float) -> None:

@@ -34,13 +34,13 @@ from hpcdist.optim.policy import NOISE_SCALE_POLICY
 from hpcdist.parallel.mesh import Mesh
 from hpcdist.parallel.pipeline.order import Order
 from hpcdist.parallel.pipeline.schedules import make
-from hpcdist.train import migration, resume, state
+from hpcdist.train import migration, resume, state, tensorboard
 from hpcdist.train.config import AUTO, BACKGROUND, Config, flag
 from hpcdist.train.config_warnings import learning_rate_jump_warnings, setting_warnings
 from hpcdist.train.inputs import open_data
 from hpcdist.train.log import LAST, Row
 from hpcdist.train.mesh_trainer import MeshTrainer
-from hpcdist.train.models import model_of
+from hpcdist.train.models import check_on_samples, model_of
 from hpcdist.train.progress import say
 from hpcdist.train.recovery import RecoveryState, SurvivorState, newest
 from hpcdist.train.results import Results
@@ -48,7 +48,7 @@ from hpcdist.train.threads import threads_per_rank
 from hpcdist.train.trainer import Trainer
 from hpcdist.util.cgroups import available_memory
 from hpcdist.util.sizes import format_bytes
-from hpcdist.util.user_code import describe_error, names_code
+from hpcdist.util.user_code import names_code
 
 
 @dataclass(frozen=True)
@@ -243,10 +243,10 @@ def prepare(comm: MPI.Intracomm, start: resume.Start, data: Dataset) -> Trainer:
         model = on_all(comm, lambda: model_of(config, data))
         on_all(comm, lambda: check_model_fits(model, data))
         trainer = Trainer(comm, config, model, data, how, device)
-    on_all(comm, lambda: trainer.model.check(trainer.test[0]))
+    on_all(comm, trainer.evaluator.check)
     if names_code(config.model):
         check_own_model(trainer)
-    trainer.notes += [*data.notes, *notes]
+    trainer.notes += [*data.notes, *trainer.model.notes, *notes]
     checkpoint = start.checkpoint
     if checkpoint and not isinstance(checkpoint, SurvivorState):  # a survivor's state needs no check
         shapes = dict(chain.from_iterable(comm.allgather([*shapes_of(trainer.shards()).items()])))
@@ -255,24 +255,14 @@ def prepare(comm: MPI.Intracomm, start: resume.Start, data: Dataset) -> Trainer:
 
 
 def check_own_model(trainer: Trainer) -> None:
-    """Check that the user's model starts equal on all ranks, and accepts the samples. Collective."""
+    """Check that the user's model starts equal on all ranks, can be saved, and accepts the samples. Collective."""
     config, model, replicas = trainer.config, trainer.model, trainer.strategy.replicas
     arrays = [each.values if isinstance(each, Shard) else each for each in state.of_model(trainer).values()]
     is_equal = len({*replicas.allgather(tuple(digest(in_host(each)) for each in arrays))}) == 1
     agree(trainer.comm, is_equal, f"{config.model} gives the ranks different initial values; seed its own generators")
 
-    def evaluate_a_few() -> None:
-        try:
-            model.loss(trainer.parameters, *(each[:2] for each in trainer.test))
-        except Exception as error:
-            where = describe_error(error, Path(config.model.rpartition(":")[0]).resolve())
-            shape = list(trainer.data.sample_shape)
-            raise ValueError(
-                f"{config.model} fails on the samples of {config.data}, of shape {shape}: {where}"
-            ) from error
-
-    if trainer.strategy.holds_all:
-        on_all(trainer.comm, evaluate_a_few)
+    on_all(trainer.comm, lambda: state.model_facts(model))
+    on_all(trainer.comm, lambda: check_on_samples(config, model, trainer.data, trainer.parameters, trainer.device))
 
 
 def check_model_fits(model: Model, data: Dataset) -> None:
@@ -337,8 +327,10 @@ def check_folders(config: Config) -> None:
     """Check that the output and checkpoint directories are writable or can be created.
 
     Raises:
-        ValueError: One of them is not writable.
+        ValueError: One of them is not writable, or a library that writes to them is missing.
     """
+    if config.tensorboard:
+        tensorboard.check_installed()
     for name, folder in (("out", Path(config.out)), ("checkpoint_dir", config.checkpoints)):
         there = next(each for each in (folder.absolute(), *folder.absolute().parents) if each.exists())
         if not (there.is_dir() and os.access(there, os.W_OK | os.X_OK)):
@@ -367,7 +359,9 @@ def describe(trainer: Trainer, start: resume.Start, console: Console, notes: lis
         stored = start.checkpoint.facts["configuration"]
         notes += learning_rate_jump_warnings(config, stored, trainer.done, trainer.seen, trainer.sampler.count)
         notes += [f"resumed from {start.checkpoint.path} after {start.checkpoint.step} of {trainer.total} steps"]
-        notes += resume.placement_notes(start.checkpoint, how, topology_of(trainer.comm))
+        notes += resume.placement_notes(
+            start.checkpoint, how, topology_of(trainer.comm), trainer.model.depends_on_split
+        )
     spread = "" if trainer.strategy.holds_all else f", {trainer.strategy}"
     most = "up to " if config.policy == NOISE_SCALE_POLICY else ""
     say(

@@ -7,6 +7,7 @@ from typing import Any, Protocol
 
 import numpy as np
 
+from hpcdist.checkpoint.extra_state import EXTRA_STATE, decode, encode
 from hpcdist.checkpoint.layout import STATE_DICT
 from hpcdist.checkpoint.shards import Shard
 from hpcdist.gradients import codec_state
@@ -44,11 +45,21 @@ def untrained_arrays(model: Model) -> dict[str, np.ndarray]:
 
 
 def model_facts(model: Model) -> dict[str, Any]:
-    """Return the checkpoint metadata from which `hpcdist checkpoint export` rebuilds a PyTorch state dict."""
+    """Return the checkpoint metadata from which `hpcdist checkpoint export` rebuilds a PyTorch state dict.
+
+    Raises:
+        ValueError: The model's extra state has a type that cannot be stored.
+    """
     names = {
         key: f"{PARAMETERS if name in model.shapes else BUFFERS}{name}" for key, name in model.state_dict_names.items()
     }
-    return {STATE_DICT: names} if names else {}
+    extra = {key: encode(each) for key, each in model.extra_state().items()}
+    return {key: each for key, each in {STATE_DICT: names, EXTRA_STATE: extra}.items() if each}
+
+
+def load_model_facts(model: Model, facts: Mapping[str, Any]) -> None:
+    """Restore the state that `model_facts` has stored."""
+    model.load_extra_state({key: decode(each) for key, each in facts.get(EXTRA_STATE, {}).items()})
 
 
 def of_model(trainer: Holder) -> dict[str, Any]:

@@ -12,8 +12,9 @@ from numpy.typing import DTypeLike
 from hpcdist.device.kinds import Device
 from hpcdist.gradients.buckets import Bucket, buckets_of
 from hpcdist.models.layers import NameCallback
-from hpcdist.models.model import Model, ignore_name, views
+from hpcdist.models.model import Model, Tally, ignore_name, views
 from hpcdist.optim.layers import Layer
+from hpcdist.train.accuracy import Pass, whole_model_pass
 from hpcdist.train.config import Config
 from hpcdist.train.grad_buffers import allocate_buffers
 from hpcdist.train.profile import Profile
@@ -58,6 +59,7 @@ class DataParallel:
         place: This rank's shard of each global batch, as (index, number of shards). The rank that `--shadow` reserves
             for checkpoints has an index equal to the number of shards, so no samples.
         replicas: The ranks that hold the same layers as this one. The last one with a shard always has samples.
+        pass_width: Number of batches that an evaluation pass takes.
     """
 
     holds_all = True
@@ -65,6 +67,7 @@ class DataParallel:
     def __init__(self, comm: MPI.Intracomm, config: Config, model: Model) -> None:
         self.comm, self.replicas, self.config, self.model = comm, comm, config, model
         self.place = comm.rank, comm.size - (config.shadow and comm.size > 1)
+        self.pass_width = 1
         self._so_far: Any = None  # the sum of the earlier micro-batches' gradients
 
     def __str__(self) -> str:
@@ -72,8 +75,8 @@ class DataParallel:
 
     @property
     def untrained(self) -> Collection[str]:
-        """The names of the model's buffers and frozen parameters that this rank holds."""
-        return {*self.model.buffers, *self.model.frozen}
+        """The names of the model's buffers, frozen parameters and extra state that this rank holds."""
+        return {*self.model.buffers, *self.model.frozen, *self.model.extra_state()}
 
     def allocate(
         self, device: Device, algorithm: str, wanted: Sequence[tuple[int, DTypeLike]]
@@ -90,12 +93,12 @@ class DataParallel:
 
     def train(
         self, buffers: StepBuffers, micro_batches: Iterable[tuple[np.ndarray, np.ndarray]], scale: float
-    ) -> tuple[Any, Any]:
-        """Run the forward and backward passes of a step. Return this rank's loss sum and correct predictions."""
+    ) -> Tally:
+        """Run the forward and backward passes of a step, and return the tally of this rank's samples."""
         parameters, gradient, need, ready = buffers
-        loss, correct, last = 0.0, 0.0, self.config.parts - 1
+        tallies, last = [], self.config.parts - 1
         if last and self._so_far is None:
-            self._so_far = np.empty_like(gradient, dtype=np.float32)
+            self._so_far = np.empty_like(gradient, dtype=np.float64 if gradient.itemsize == 8 else np.float32)
         own, earlier = (views(each, self.model.shapes) for each in (gradient, self._so_far)) if last else ({}, {})
 
         def finish(name: str) -> None:
@@ -106,14 +109,14 @@ class DataParallel:
         for number, (x, y) in enumerate(micro_batches):
             done = finish if number == last else ignore_name
             found = self.model.loss_and_gradient(parameters, x, y, gradient, need=need, ready=done, scale=scale)
-            loss, correct = loss + found[0], correct + found[1]
+            tallies.append(Tally.of(found, len(x)))
             if number < last:
                 self._so_far[...] = gradient + (self._so_far if number else 0)
-        return loss, correct
+        return Tally.total(tallies) if last else tallies[0]
 
-    def test(self, parameters: np.ndarray, need: NameCallback, x: np.ndarray, y: np.ndarray) -> tuple[Any, Any]:
-        """Return the loss sum and the correct predictions of this rank's test samples, given the float32 parameters."""
-        return self.model.loss(parameters, x, y)
+    def evaluation_pass(self, parameters: np.ndarray, need: NameCallback) -> Pass:
+        """Return the function that evaluates batches, given the parameters in full precision."""
+        return whole_model_pass(self.model, parameters)
 
     def close(self) -> None:
         """Free the strategy's MPI resources. Collective."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 import time
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import asdict, dataclass, replace
@@ -24,14 +25,13 @@ from hpcdist.collectives import calls
 from hpcdist.collectives.decide import is_shared
 from hpcdist.compat.deprecation import Renamed
 from hpcdist.data.dataset import Dataset
-from hpcdist.data.prefetch import Prefetcher
-from hpcdist.data.sampler import Sampler, part
 from hpcdist.device.host import CPU, Host
 from hpcdist.device.kinds import Device
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.gradients.methods import compression_ratio, method_of
 from hpcdist.gradients.reducer import Reducer
-from hpcdist.models import Model
+from hpcdist.models.model import Model, Tally
+from hpcdist.mpi.collective_errors import agree
 from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.layers import layers_of
 from hpcdist.optim.noise import NoiseScale
@@ -42,18 +42,23 @@ from hpcdist.optim.sgd import LARS, Momentum
 from hpcdist.parallel.experts.model import MixtureOfExperts
 from hpcdist.simulate.timeline import COMPUTES, WAITS
 from hpcdist.train import state
+from hpcdist.train.accuracy import Evaluator
+from hpcdist.train.batches import MicroBatches, UserCodeError, check_batch_size, sampler_for
 from hpcdist.train.config import AUTO, Config
 from hpcdist.train.inputs import data_facts
-from hpcdist.train.log import Row
+from hpcdist.train.log import Row, Scores
 from hpcdist.train.profile import FORWARD, Profile
 from hpcdist.train.rebalancing import Rebalancer, migrating
+from hpcdist.train.replicas import Replicas
 from hpcdist.train.stragglers import StragglerDetector
 from hpcdist.train.strategy import DataParallel, StepBuffers
 from hpcdist.transport.mpi import transport_of
 
-LOSS, CORRECT, STOP, SQUARES, SCORES = 0, 1, 2, 3, 4  # indices into the all-reduced `scores`, and its length
+# Indices into the all-reduced `scores`, which begin with a `Tally`. After `SCORES` entries may come a flag per layer.
+LOSS, CORRECT, WEIGHT, LABELLED, STOP, SQUARES, FAILED, SCORES = range(8)
 CODEC = "codec/"  # prefix of the checkpoint arrays that hold codec state
 EXPERTS = "experts"  # the checkpoint metadata with the placement of rebalanced experts
+MISSED = "missed_steps"  # the checkpoint metadata with the number of steps in which a layer had no gradient
 
 
 @dataclass(frozen=True)
@@ -112,9 +117,10 @@ class Trainer:
         self.strategy = strategy = strategy or DataParallel(comm, config, model)
         self.place = strategy.place
         model.use_threads(execution.threads)
-        self.sampler = Sampler(data.sizes["train"], config.seed, data.block, data.window)
-        self.ahead = Prefetcher(data)
-        self.policy = config.policy_for(data.sizes["train"])
+        check_batch_size(config, data.sizes["train"], model.least_batch)
+        self.sampler = sampler_for(config, data)
+        self.batches = MicroBatches(data, self.place, config.parts, model.least_batch)
+        self.policy = config.policy_for(self.sampler.count)
         self.parameters = device.put(self.model.initialize(config.seed, model.elsewhere))
         self.done = self.seen = 0
         self.last: Row | None = None
@@ -122,10 +128,12 @@ class Trainer:
         self.waits = StragglerDetector(comm)
         self.profile = Profile(comm) if config.profile else None
 
-        dtype = TYPES[config.precision]
+        dtype = self.parameters.dtype if self.parameters.itemsize == 8 else TYPES[config.precision]
         self.layers = layers_of(model.shapes)
         self._layer = {layer.name: layer for layer in self.layers}
-        wanted: Any = [(model.size, dtype), (SCORES, np.float64)]
+        # A codec may send what is left of a layer's earlier gradients, so the optimizer must not skip that layer.
+        self._tracks_use = model.used is not None and not config.codec
+        wanted: Any = [(model.size, dtype), (SCORES + self._tracks_use * len(self.layers), np.float64)]
         (self.gradient, self.scores), reason = strategy.allocate(device, execution.algorithm, wanted)
         if reason:
             self.notes.append(f"gradients are not reduced in shared memory: {reason}")
@@ -141,15 +149,15 @@ class Trainer:
         self.rebalancer = Rebalancer(comm, cast(MixtureOfExperts, model), config.ep) if config.rebalance_every else None
         self._squares: Any = 0.0  # squared norm of this rank's local gradient
         self._fresh: set[str] = set()  # layers whose copy in `low` is up to date
-        self._taken = 0  # global batch size of the current step
         self._factor = 1.0  # converts the summed, loss-scaled gradient to the batch mean
+        self._held_back: list[str] | None = None  # layers whose gradient cannot be compressed before that is known
         how = tuple((plan.algorithm, plan.segment_nbytes) for plan in (each.plan for each in self.reducer.sums))
         names = ", ".join(dict.fromkeys(algorithm for algorithm, _ in how))
         self.execution = replace(
             execution, algorithm=names, plans=how, topology=tuple(self.score_plan.topology), device=device.kind
         )
-        tested = np.arange(data.sizes["test"])
-        self.test = self._read("test", tested[part(len(tested), *self.place)])
+        self.replicas = Replicas(strategy, self.parameters)
+        self.evaluator = Evaluator(comm, config, model, data, self.place, strategy.pass_width, device)
 
     def _partition(self, execution: Execution) -> None:
         """Create the reducer and the optimizer for the layers that the strategy gives this rank. Collective."""
@@ -212,7 +220,7 @@ class Trainer:
     def _score_plan(self) -> calls.Plan:
         """Create the plan that all-reduces each step's scalars. Collective.
 
-        They are the loss, the number of correct predictions, the stop request and the squared gradient norm.
+        They are the batch's tally, the stop request, the squared gradient norm, and which layers got a gradient.
         """
         if not self.strategy.holds_all:
             return calls.plan(self.comm, self.scores)
@@ -220,11 +228,6 @@ class Trainer:
         return calls.plan(
             self.comm, self.scores, algorithm=first.algorithm, topology=first.topology, path=self.config.path
         )
-
-    def _read(self, split: str, indices: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """Read samples and labels and move them to the compute device."""
-        x, y = self.data.read(split, indices)
-        return self.device.put(x), self.device.put(y)
 
     @property
     def is_sharded(self) -> bool:
@@ -288,44 +291,41 @@ class Trainer:
 
         Raises:
             AgreedError: On all ranks, if training has diverged.
+            UserCodeError: On all ranks, if samples cannot be read. The parameters are then unchanged.
         """
         began = time.perf_counter()
         if self.profile:
             self.profile.begin()
         pace = self._step_params(self.done, self.seen)
         batch = self.sampler.indices(self.seen, pace.batch)
-        self._taken = len(batch)
         with np.errstate(all="ignore"):  # non-finite results are detected below
             scale = self.loss_scale.scale / len(batch) if self.loss_scale else 1.0  # a mean is less likely to overflow
             self._factor, momentum = 1 / (len(batch) * scale), self._prepare(pace.momentum)
-            loss, correct = self._backward(batch[part(len(batch), *self.place)], scale)
-            self.scores[LOSS], self.scores[CORRECT], self.scores[STOP] = loss, correct, stop
-            self.scores[SQUARES] = self._squares
-            self.score_plan.start()
+            self.replicas.watch(self.reducer.need, self.batches.leaves_a_rank_idle(batch) or self.config.shadow)
+            self._start_scores(self._backward(batch, scale), stop)
             with self._span("waiting for gradients", WAITS):
                 computed = time.perf_counter()
                 self.reducer.wait()  # from here on, the buffer holds the sums over all ranks
                 self.score_plan.wait()
                 waited = time.perf_counter() - computed
-                # here the host waits for the device
-                loss, correct, stops, squares = self.device.get(self.scores).tolist()
-            if not (math.isfinite(loss) or self.loss_scale):
-                raise self._diverged(f"the loss became {loss} in step {self.done + 1}")
+                scores = self.device.get(self.scores).tolist()  # here the host waits for the device
+            tally = Tally(*scores[:STOP])
             self._update_untrained()
+            if scores[FAILED]:
+                agree(self.comm, not self.batches.error, self.batches.error, UserCodeError)
+            if not (math.isfinite(tally.loss) or self.loss_scale):
+                raise self._diverged(f"the loss became {tally.loss} in step {self.done + 1}")
+            self._factor = 1 / ((tally.weight or 1) * scale)
             norm = self._average()
             counts = self.loss_scale is None or self._counts(norm)
             if not counts:
                 self.reducer.forget()
-            if counts and self.noise:
-                parts = [part(len(batch), rank, self.comm.size) for rank in range(self.comm.size)]
-                self.noise.add(squares / scale**2, (norm * len(batch)) ** 2, [each.stop - each.start for each in parts])
+            if counts and self.noise and tally.weight:
+                squares = scores[SQUARES] * (self._factor * len(batch)) ** 2
+                self.noise.add(squares, (norm * len(batch)) ** 2, self.batches.sizes(batch, self.comm.size))
             if counts:
-                if isinstance(self.optimizer, LARS):
-                    self.optimizer.slopes = self._norms_before_compression()
-                with self._span("optimizer"):
-                    self.optimizer.step(self.mean, pace.rate, momentum)
-                if self.config.split:
-                    self.reducer.share()
+                unused = [layer.name for layer, used in zip(self.layers, scores[SCORES:], strict=False) if not used]
+                self._update(pace.rate, momentum, unused)
         epoch, _ = self.sampler.position(self.seen)
         self.done, self.seen = self.done + 1, self.seen + len(batch)
         if self.rebalancer:
@@ -334,10 +334,26 @@ class Trainer:
                 self._place_experts(self.rebalancer.next_placement())
         seconds = time.perf_counter() - began
         self.waits.add(waited, seconds)
-        row = Row(
-            self.done, epoch + 1, loss / len(batch), correct / len(batch), pace.rate * counts, len(batch), seconds
-        )
-        return row, stops > 0
+        return Row(self.done, epoch + 1, *tally.means(), pace.rate * counts, len(batch), seconds), scores[STOP] > 0
+
+    def _start_scores(self, tally: Tally, stop: bool) -> None:
+        """Start the all-reduce of this rank's scalars of the step."""
+        self.scores[LOSS], self.scores[CORRECT], self.scores[SQUARES] = tally.loss, tally.correct, self._squares
+        self.scores[WEIGHT], self.scores[LABELLED] = tally.weight, tally.labelled
+        self.scores[STOP], self.scores[FAILED] = stop, bool(self.batches.error)
+        if self._tracks_use and (used := self.model.used) is not None:
+            self.scores[SCORES:] = [layer.name in used for layer in self.layers]
+            used.clear()
+        self.score_plan.start()
+
+    def _update(self, rate: float, momentum: float | None, unused: list[str]) -> None:
+        """Apply the mean gradient to all layers but those that no rank has used, as PyTorch's optimizers do."""
+        if isinstance(self.optimizer, LARS):
+            self.optimizer.slopes = self._norms_before_compression()
+        with self._span("optimizer"), self.optimizer.leaving_out(unused):
+            self.optimizer.step(self.mean, rate, momentum)
+        if self.config.split:
+            self.reducer.share()
 
     def _prepare(self, momentum: float | None) -> float | None:
         """Prepare gradient compression for the next step, and return the momentum that the optimizer should use.
@@ -352,13 +368,8 @@ class Trainer:
         return 0.0 if own is not None and self.reducer.sums[0].corrects else momentum
 
     def _update_untrained(self) -> None:
-        """Update what the optimizer does not: the buffers, which one replica sends to all, and routing biases."""
-        replicas, held = self.strategy.replicas, self.strategy.untrained
-        buffers = [each.reshape(-1).view(np.uint8) for name, each in self.model.buffers.items() if name in held]
-        if buffers and replicas.size > 1:
-            joined = calls.bcast(replicas, np.concatenate(buffers), self.place[1] - 1)  # the last shard is never empty
-            for each, values in zip(buffers, np.split(joined, np.cumsum([*map(len, buffers)])[:-1]), strict=True):
-                each[...] = values
+        """Update what the optimizer does not: the state that the forward pass changes, and routing biases."""
+        self.replicas.unify()
         for (comm, bucket, _), (start, stop) in zip(self.groups, self.reducer.own_ranges, strict=True):
             for layer in bucket.layers if self.config.split else ():
                 if layer.name in self.model.statistics:  # the reduce-scatter gave this rank only its shard of them
@@ -387,36 +398,35 @@ class Trainer:
         """Return a context manager that times its block if profiling is enabled."""
         return self.profile.span(name, lane) if self.profile else nullcontext()
 
-    def _backward(self, mine: np.ndarray, scale: float) -> tuple[float, float]:
-        """Compute the gradient of the samples with indices `mine`, in micro-batches.
-
-        Return the sum of their losses and the number of correct predictions.
-        """
+    def _backward(self, batch: np.ndarray, scale: float) -> Tally:
+        """Compute the gradient of this rank's part of the global `batch`, in micro-batches, and return its tally."""
         self._fresh.clear()
         self._squares = 0.0
+        if self.config.codec and self.model.weighs_targets:
+            self._held_back = []
         buffers = StepBuffers(self.low, self.gradient, self._need, self._ready)
         with self._span(FORWARD) if self.strategy.holds_all else nullcontext():  # a pipeline times its own passes
-            return self.strategy.train(buffers, self._micro_batches(mine), scale)
+            tally = self.strategy.train(buffers, self._micro_batches(batch), scale)
+        if (held_back := self._held_back) is not None:
+            self._held_back, self._factor = None, 1 / ((self.comm.allreduce(tally.weight) or 1) * scale)
+            for name in held_back:
+                self._ready(name)
+        return tally
 
-    def _micro_batches(self, mine: np.ndarray) -> Iterator[tuple[np.ndarray, np.ndarray]]:
+    def _micro_batches(self, batch: np.ndarray) -> Iterator[tuple[np.ndarray, np.ndarray]]:
         for number in range(self.config.parts):
-            x, y = self.ahead.read(mine[part(len(mine), number, self.config.parts)])
-            if self.ahead.listens:
-                self._announce(mine, number + 1)
+            x, y = self.batches.read(batch, number, self.sampler.position(self.seen)[0])
+            if self.batches.ahead.listens:
+                self._announce(batch, number + 1)
             self.model.begin(self.config.seed, self.done, self.comm.rank, number)
             yield self.device.put(x), self.device.put(y)
 
-    def _announce(self, mine: np.ndarray, number: int) -> None:
-        """Start prefetching the samples of micro-batch `number` of the current step.
-
-        If the step has no more micro-batches, prefetch the first one of the next step.
-        """
-        parts = self.config.parts
-        if number == parts:
-            number, seen = 0, self.seen + self._taken
+    def _announce(self, batch: np.ndarray, number: int) -> None:
+        """Start prefetching micro-batch `number` of the current step, or else the first one of the next step."""
+        if number == self.config.parts:
+            number, seen = 0, self.seen + len(batch)
             batch = self.sampler.indices(seen, self._step_params(self.done + 1, seen).batch)
-            mine = batch[part(len(batch), *self.place)]
-        self.ahead.announce(mine[part(len(mine), number, parts)])
+        self.batches.ahead.announce(self.batches.indices(batch, number))
 
     def _need(self, name: str) -> None:
         """Wait for a layer's updated parameters and, in mixed precision, refresh its half-precision copy."""
@@ -428,6 +438,9 @@ class Trainer:
 
     def _ready(self, name: str) -> None:
         """Mark a layer's gradient ready for the all-reduce."""
+        if self._held_back is not None:
+            self._held_back.append(name)
+            return
         layer = self._layer[name]
         gradient = self.gradient[layer.start : layer.stop]
         if self.noise:
@@ -505,21 +518,32 @@ class Trainer:
             f"--warmup ({self.config.warmup} steps), or normalize the data"
         )
 
-    def evaluate(self) -> tuple[float, float]:
-        """Return the mean loss and the accuracy on the test set, which is sharded across ranks. Collective.
+    def check_replicas(self) -> None:
+        """Raise `AgreedError` on all ranks if their parameters have drifted apart. Collective."""
+        self.reducer.settle()
+        self.replicas.check(self.done)
+
+    def evaluate_splits(self) -> dict[str, Scores]:
+        """Return the scores on the test set and any validation set, which are sharded across ranks. Collective.
 
         Raises:
-            AgreedError: On all ranks, if the loss is not finite.
+            AgreedError: On all ranks, if a loss is not finite or the replicas differ.
+            UserCodeError: On all ranks, if the samples cannot be read or the metric fails.
         """
-        self.reducer.settle()
+        self.check_replicas()
         self._fresh.clear()
-        with np.errstate(all="ignore"):
-            self.scores[LOSS], self.scores[CORRECT] = self.strategy.test(self.parameters, self._need, *self.test)
-        self.score_plan()
-        loss, correct, *_ = self.device.get(self.scores).tolist()
-        if not math.isfinite(loss):
-            raise self._diverged(f"the test loss became {loss} after step {self.done}")
-        return loss / self.data.sizes["test"], correct / self.data.sizes["test"]
+        self.replicas.watch(self.reducer.need, everything=True)
+        run = self.strategy.evaluation_pass(self.parameters, self._need)
+        found = {split: self.evaluator(split, run) for split in self.evaluator.splits}
+        self.replicas.unify()
+        for split, scores in found.items():
+            if not math.isfinite(scores.loss):
+                raise self._diverged(f"the {split} loss became {scores.loss} after step {self.done}")
+        return found
+
+    def evaluate(self) -> tuple[float, float]:
+        """Return the mean loss and the accuracy on the test set; see `evaluate_splits`."""
+        return self.evaluate_splits()["test"][:2]
 
     # --- checkpoint state ---
 
@@ -552,6 +576,7 @@ class Trainer:
             "configuration": self.config.lasting(),
             "execution": asdict(self.execution),
             **state.model_facts(self.model),
+            **({MISSED: dict(self.optimizer.missed)} if self.optimizer.missed else {}),
             **({EXPERTS: self.rebalancer.state()} if self.rebalancer else {}),
         }
 
@@ -572,6 +597,8 @@ class Trainer:
         """
         self.done, self.seen = step, self.seen_at(facts)
         self.__dict__.pop("total", None)
+        self.optimizer.missed = Counter(facts.get(MISSED, {}))
+        state.load_model_facts(self.model, facts)
         if self.loss_scale:
             self.loss_scale.restore()
         for name, shard in (state.of_model(self) | state.of_optimizer(self)).items():
@@ -585,7 +612,7 @@ class Trainer:
 
     def close(self) -> None:
         """Stop prefetching, and free the all-reduce plans, the model's resources and shared memory. Collective."""
-        self.ahead.close()
+        self.batches.ahead.close()
         shared = self.plan.in_shared_memory
         self.score_plan.close()
         self.reducer.close()

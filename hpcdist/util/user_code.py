@@ -18,6 +18,10 @@ from typing import Any
 import numpy as np
 import xxhash
 
+from hpcdist.util.import_hooks import after_import
+
+_torch_seed: list[int] = []  # the latest seed, which PyTorch gets if the user's code imports it later
+
 
 def names_code(name: str) -> bool:
     """Return whether `name` has the form FILE.py:FUNCTION. No file is opened."""
@@ -59,31 +63,50 @@ def _module(path: Path, _changed: int) -> Any:
     return module
 
 
+def load_seeded(name: str) -> Callable[..., Any]:
+    """Return the result of `load_function`. Random values that the file draws as it runs are equal on all ranks."""
+    seed_generators(0)
+    return load_function(name)
+
+
 def call_seeded(name: str, seed: int, **arguments: Any) -> Any:
     """Call FILE.py:FUNCTION with seeded random number generators, so that all ranks get the same result.
 
     Raises:
         ValueError: If the function cannot be loaded or raises an exception. The message has the line number.
     """
-    function = load_function(name)
+    function = load_seeded(name)
     seed_generators(seed)
     try:
         return function(**arguments)
     except Exception as error:
-        raise ValueError(f"{name} failed: {describe_error(error, Path(name.rpartition(':')[0]).resolve())}") from error
+        raise ValueError(f"{name} failed: {describe_failure(error, name)}") from error
 
 
 def seed_generators(*key: int | bytes) -> None:
-    """Seed the global generators of Python, NumPy and, if it is loaded, PyTorch, as a function of `key`."""
+    """Seed the global generators of Python, NumPy and PyTorch as a function of `key`, without importing PyTorch."""
     seed = xxhash.xxh32_intdigest(b" ".join(each if isinstance(each, bytes) else b"%d" % each for each in key))
     random.seed(seed)
     np.random.seed(seed)  # noqa: NPY002, the user's code may draw from the global generator
-    if torch := sys.modules.get("torch"):
-        torch.default_generator.manual_seed(seed)
+    is_first = not _torch_seed
+    _torch_seed[:] = [seed]
+    if is_first:
+        after_import("torch", _seed_torch)
+    elif sys.modules.get("torch"):
+        _seed_torch()
 
 
-def describe_error(error: Exception, path: Path) -> str:
-    """Format an exception from the user's file, including the line number where it was raised."""
-    lines = [frame.lineno for frame in traceback.extract_tb(error.__traceback__) if Path(frame.filename) == path]
-    where = f"{path}, line {lines[-1]}: " if lines else ""
+def _seed_torch() -> None:
+    sys.modules["torch"].default_generator.manual_seed(_torch_seed[0])
+
+
+def describe_failure(error: BaseException, *names: str) -> str:
+    """Format an exception that one of these FILE.py:FUNCTION raised, in one line; see `describe_error`."""
+    return " ".join(describe_error(error, *(Path(name.rpartition(":")[0]).resolve() for name in names)).split())
+
+
+def describe_error(error: BaseException, *paths: Path) -> str:
+    """Format an exception from the user's files, including the line number where it was raised."""
+    frames = [frame for frame in traceback.extract_tb(error.__traceback__) if Path(frame.filename) in paths]
+    where = f"{frames[-1].filename}, line {frames[-1].lineno}: " if frames else ""
     return f"{where}{type(error).__name__}: {error}"

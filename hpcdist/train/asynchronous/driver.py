@@ -23,8 +23,10 @@ from hpcdist.checkpoint.writer import claim
 from hpcdist.data.dataset import Dataset, as_note
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.faults.resilient import Resilient
+from hpcdist.models import Model
 from hpcdist.mpi.collective_errors import format_ranks, on_all, on_root
 from hpcdist.mpi.failures import survives
+from hpcdist.train.accuracy import Evaluator
 from hpcdist.train.asynchronous.recorder import LINES, MERGES, RunRecorder
 from hpcdist.train.asynchronous.roles import RoleAssignment, RoleFactory
 from hpcdist.train.asynchronous.startup import Start, begin
@@ -35,8 +37,9 @@ from hpcdist.train.loop import Outcome
 from hpcdist.train.models import model_of
 from hpcdist.train.progress import say
 from hpcdist.train.results import Results
-from hpcdist.train.setup import open_store
+from hpcdist.train.setup import check_folders, open_store
 from hpcdist.train.signals import StopRequest
+from hpcdist.train.state import load_model_facts, model_facts
 from hpcdist.train.threads import threads_per_rank
 from hpcdist.train.trainer import Execution
 from hpcdist.transport.messenger import MpiMessenger
@@ -176,7 +179,9 @@ def prepare(comm: MPI.Intracomm, settings: dict[str, Any], console: Console, del
     on_all(comm, lambda: RoleAssignment.of(begun.config, comm.size))  # validate before modifying any files
     if begun.config.spares and not survives():
         raise ArgumentError("--spares requires a fault-tolerant job; launch it with hpcdist run --survive")
-    with open_data(comm, begun.config) as examined:
+    on_root(comm, lambda: check_folders(begun.config))
+    with open_data(comm, begun.config, stored=begun.checkpoint.facts if begun.checkpoint else None) as examined:
+        model = on_all(comm, lambda: _checked_model(begun.config, examined, comm.size))
         fence = on_root(comm, lambda: claim(begun.config.checkpoints))
     start = on_root(comm, lambda: begin(settings, fence))
     config = start.config
@@ -189,7 +194,8 @@ def prepare(comm: MPI.Intracomm, settings: dict[str, Any], console: Console, del
     cast = RoleAssignment.of(config, comm.size, comm.bcast(first))
     if start.record:  # a replay keeps the recorded worker count, which determines the data shards
         cast = replace(cast, workers=len(start.record.heads[0]["ranks"]))
-    model = on_all(comm, lambda: model_of(config, data))
+    if start.checkpoint:
+        load_model_facts(model, start.checkpoint.facts)
     model.use_threads(threads)
     transport_of(comm)  # lets the watchdog ask other ranks which one is causing a stall
     messenger = MpiMessenger(comm)
@@ -207,6 +213,15 @@ def prepare(comm: MPI.Intracomm, settings: dict[str, Any], console: Console, del
     return on_all(comm, serve)
 
 
+def _checked_model(config: Config, data: Dataset, ranks: int) -> Model:
+    """Build the model, and raise `ValueError` if it cannot be trained, evaluated or saved with these settings."""
+    model = model_of(config, data)
+    RoleFactory(RoleAssignment.of(config, ranks), config, model, data, lambda rank, message: None).check()
+    Evaluator(MPI.COMM_SELF, config, model, data).check()
+    model_facts(model)
+    return model
+
+
 def report_dry_run(comm: MPI.Intracomm, settings: dict[str, Any], console: Console) -> None:
     """Print the settings and the server and worker ranks of asynchronous training, without training. Collective."""
     start = on_root(comm, lambda: begin(settings))
@@ -216,7 +231,7 @@ def report_dry_run(comm: MPI.Intracomm, settings: dict[str, Any], console: Conso
         def describe() -> None:
             cast, model = (
                 RoleAssignment.of(start.config, comm.size),
-                model_of(start.config, data),
+                _checked_model(start.config, data, comm.size),
             )
             _describe(RoleFactory(cast, start.config, model, data, lambda rank, message: None), start, console, threads)
             for line in start.config.to_toml().split("\n"):
@@ -258,7 +273,9 @@ def _describe(factory: RoleFactory, start: Start, console: Console, threads: int
     config, cast, count = factory.config, factory.cast, factory.data.sizes["train"]
     steps = -(-config.epochs * count // config.batch)
     servers = format_ranks(range(cast.servers))
-    notes = [*start.notes, *factory.data.notes, *setting_warnings(config, steps, count)]
+    notes = [*start.notes, *factory.data.notes, *factory.model.notes, *setting_warnings(config, steps, count)]
+    if factory.model.extra_state():
+        notes.append("warning: the workers' extra state is not merged, so checkpoints hold the module's initial one")
     notes.append(
         f"{servers} {'serves' if cast.servers == 1 else 'serve'} the parameters, and a server failure ends the run; "
         + ("worker failures are tolerated" if survives() else "use hpcdist run --survive to tolerate worker failures")

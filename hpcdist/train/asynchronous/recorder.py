@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Sequence
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from typing import Any
 
 import numpy as np
@@ -19,17 +19,19 @@ from numpy.typing import NDArray
 
 from hpcdist.asynchrony.messages import Line, Snapshot, Update
 from hpcdist.asynchrony.shard import PARAMETERS
-from hpcdist.checkpoint import Store
+from hpcdist.checkpoint import Store, committed
+from hpcdist.checkpoint.layout import step_of
 from hpcdist.data.dataset import Dataset
 from hpcdist.errors import AgreedError
 from hpcdist.models import Model
 from hpcdist.models.model import views
-from hpcdist.train.accuracy import evaluate_test_set
+from hpcdist.train.accuracy import Evaluator, rmse_of, whole_model_pass
 from hpcdist.train.asynchronous.roles import stored_name
+from hpcdist.train.best import BestCheckpoint
 from hpcdist.train.config import Config
 from hpcdist.train.config_warnings import outcome_warnings
 from hpcdist.train.inputs import data_facts
-from hpcdist.train.log import Row
+from hpcdist.train.log import Row, Scores
 from hpcdist.train.loop import Outcome
 from hpcdist.train.results import Results
 from hpcdist.train.state import model_facts, untrained_arrays
@@ -61,7 +63,7 @@ class RunRecorder:
     Attributes:
         parts: The latest snapshot of each partition.
         trouble: The error that should end the run, or "".
-        tested: The test loss and accuracy of the latest evaluation.
+        tested: The test scores of the latest evaluation.
     """
 
     def __init__(
@@ -80,7 +82,9 @@ class RunRecorder:
         self._results, self._store, self._count = results, store, parts
         self.parts: dict[int, Snapshot] = {}
         self.trouble = ""
-        self.tested = (math.nan, math.nan)
+        self.tested = Scores(math.nan, math.nan)
+        self._evaluator = Evaluator(MPI.COMM_SELF, config, model, data)
+        self._best = BestCheckpoint(MPI.COMM_SELF, config, "validation" in data.sizes, seen > 0)
         self._file = open(results.directory / DECISIONS, "w", encoding="utf-8", buffering=1)  # noqa: SIM115, kept open
         self._file.write(text)
         self._lines = [text]
@@ -160,15 +164,20 @@ class RunRecorder:
         if self.complete or seen // epoch > self._tested // epoch:
             self._tested = seen
             self._calibrate()
-            self.tested = evaluate_test_set(MPI.COMM_SELF, self._model, self.whole(PARAMETERS), self._data)
+            run = whole_model_pass(self._model, self.whole(PARAMETERS))
+            scores = {split: self._evaluator(split, run) for split in self._evaluator.splits}
+            self.tested = scores["test"]
+            if not math.isfinite(self.tested.loss):
+                raise AgreedError(f"the test loss is {self.tested.loss}")
+            self._best.consider(seen // self._config.batch, scores, lambda: (self.state_dict(), self.metadata()))
             if self._sums[0]:
                 self._log()
                 self._row = self._new_row()
             if self._row:
-                self._row = replace(self._row, test_loss=self.tested[0], test_accuracy=self.tested[1])
+                self._row = self._row.with_scores(scores)
             self._log()
         every = self._config.checkpoint_every * self._config.batch
-        if every and (self.complete or seen // every > self._saved // every) and seen > self._saved:
+        if (self.complete or (every and seen // every > self._saved // every)) and seen > self._saved:
             self.save()
 
     def _calibrate(self) -> None:
@@ -189,7 +198,9 @@ class RunRecorder:
         self._saved = seen
         self._calibrate()
         self._results.log.sync()
-        self._store.save(seen // self._config.batch, self.state_dict(), self.metadata())
+        self._store.wait()
+        taken = [step_of(path.name) for path in committed(self._store.directory)]  # the run may end within a step
+        self._store.save(max(seen // self._config.batch, 1 + max(taken, default=0)), self.state_dict(), self.metadata())
 
     def whole(self, name: str) -> NDArray[Any]:
         """Return the state array `name` for the full model, by concatenating the slices that the servers have sent."""
@@ -230,7 +241,7 @@ class RunRecorder:
         return xxhash.xxh64_hexdigest(self.whole(PARAMETERS).data)
 
     def end(self, found: dict[str, Any]) -> Outcome:
-        """Write `summary.json` or, if the run stopped early, a checkpoint and `stopped.json`.
+        """Wait for the final checkpoint, and write `summary.json` or, if the run stopped early, `stopped.json`.
 
         Args:
             found: Additional entries for the summary.
@@ -240,14 +251,15 @@ class RunRecorder:
         """
         seen, whole = min(part.seen for part in self.parts.values()), self._data.sizes["train"]
         finished = seen >= self._config.epochs * whole
-        if not finished and seen > self._saved:
-            self.save()
         self._store.wait()
-        outcome = Outcome(finished, self.step, *(self.tested if finished else ()))
+        results = (*self.tested, rmse_of(self._data, self._model, self.tested.loss)) if finished else ()
+        outcome = Outcome(finished, self.step, *results)
         if finished:
-            for warning in outcome_warnings(self._config, self._data, *self.tested):
+            for warning in outcome_warnings(self._config, self._data, self.tested.loss, self.tested.accuracy):
                 self._results.note(warning)
-            numbers = {**asdict(outcome), **found, "digest": self.digest}
+            if self._best.record:
+                self._results.note(self._best.describe())
+            numbers = {**asdict(outcome), "best": self._best.record, **found, "digest": self.digest}
             self._results.finish(numbers, self.metadata(), whole)
         else:
             self._results.stop(asdict(outcome))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from itertools import pairwise
 from typing import Any
 
 import numpy as np
@@ -27,7 +28,7 @@ from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.layers import layers_of
 from hpcdist.optim.optimizer import Optimizer
 from hpcdist.optim.precision import TYPES
-from hpcdist.train.config import Config
+from hpcdist.train.config import Config, ConfigError
 
 
 @dataclass(frozen=True)
@@ -113,7 +114,11 @@ class RoleFactory:
     def parts(self) -> list[slice]:
         """The slices (partitions) into which the flat parameter vector is divided. Servers own them round-robin."""
         count = self.config.waits.fragments * self.cast.servers
-        return [part(self.model.size, number, count) for number in range(count)]
+        ends = [part(self.model.size, number, count).stop for number in range(count)]
+        for layer in layers_of(self.model.shapes):  # one server must see all the statistics that adjust a layer
+            if layer.name in self.model.statistics:
+                ends = [layer.stop if layer.start < end < layer.stop else end for end in ends]
+        return [slice(*pair) for pair in pairwise([0, *ends])]
 
     @property
     def marks(self) -> list[int]:
@@ -121,6 +126,15 @@ class RoleFactory:
         epoch, end = self.data.sizes["train"], self.config.epochs * self.data.sizes["train"]
         every = self.config.checkpoint_every * self.config.batch
         return sorted({*range(epoch, end + 1, epoch), *(range(every, end, every) if every else ())})
+
+    def check(self) -> None:
+        """Raise `ConfigError` if the workers' batches would be too small for the model."""
+        config, least, samples = self.config, self.model.least_batch, self.data.sizes["train"]
+        if least > 1 and min(config.batch // self.cast.workers, samples // (config.waits.clients or 1)) < least:
+            raise ConfigError(
+                f"{config.model} cannot train on fewer than {least} samples, for example because of BatchNorm; raise "
+                f"--batch ({config.batch}), or use fewer workers ({self.cast.workers}) or clients"
+            )
 
     def server(
         self, rank: int, keeper: Recorder, arrays: Mapping[str, NDArray[Any]], merges: list[list[int]]
@@ -137,7 +151,8 @@ class RoleFactory:
         values, shards = self.model.initialize(self.config.seed), []
         for number in range(rank, len(self.parts), self.cast.servers):
             ends = self.parts[number]
-            shard = Shard(number, ends, self._server_optimizer(values, ends), self.config.codec)
+            adjust = self.model.adjust if self.config.waits.sends == GRADIENTS else None  # else the workers do that
+            shard = Shard(number, ends, self._server_optimizer(values, ends), self.config.codec, adjust)
             if arrays:
                 self._restore(shard, arrays, merges)
             decided = self.record.decisions.get(number, []) if self.record else None
@@ -223,7 +238,10 @@ class RoleFactory:
         if not rules.clients:
             sampler = Sampler(sizes["train"], config.seed, self.data.block, self.data.window)
             return GlobalBatchSamples(sampler, config.batch, self.cast.workers)
-        owned = dirichlet_partition(self.data.labels("train"), rules.clients, rules.skew, config.seed)
+        labels = self.data.labels("train")
+        if self.data.is_regression:  # clients then differ in the deciles of their targets
+            labels = np.searchsorted(np.quantile(labels, np.arange(1, 10) / 10), labels)
+        owned = dirichlet_partition(labels, rules.clients, rules.skew, config.seed)
         return FederatedSamples(owned, config.batch, self.cast.workers, rules.steps, config.seed)
 
 

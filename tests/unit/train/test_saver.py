@@ -35,7 +35,13 @@ def run_whose_saves_take(seconds, clock):
     waits = []
     config = SimpleNamespace(checkpoint_every=0, checkpoint_budget=0.5, checkpoint_mtbf=0.0, shadow=False)
     trainer = SimpleNamespace(
-        config=config, done=0, comm=MPI.COMM_SELF, shards=dict, metadata=dict, check_parameters=lambda: None
+        config=config,
+        done=0,
+        comm=MPI.COMM_SELF,
+        shards=dict,
+        metadata=dict,
+        check_parameters=tuple,
+        check_replicas=tuple,
     )
     store = SimpleNamespace(save=save, last=None, wait=lambda: waits.append(trainer.done), waits=waits)
     return SimpleNamespace(trainer=trainer, store=store, copies=None)

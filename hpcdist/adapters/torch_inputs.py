@@ -1,0 +1,128 @@
+"""Turn a batch into the arguments of a PyTorch module and the target of its loss."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping
+from enum import Enum
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.utils._pytree import tree_map_only
+
+from hpcdist.adapters.arrays import to_tensor
+from hpcdist.data.collating import LABELS, MASK, Collated
+
+LABEL_KEYS = (LABELS, "label")
+OTHER_TARGET_KEYS = ("target", "targets", "y")  # these are the target only if the module does not take them
+
+
+class Conversion(Enum):
+    """A change of dtypes, for a module or loss that fails without it. The value describes it to the user."""
+
+    NONE = "as they are"
+    USUAL = "integers to int64 and real numbers to the module's dtype"
+    REAL = "all numbers to the module's dtype"
+    CLASSES = "integers and booleans to int64"
+
+    def apply(self, values: Tensor, real: torch.dtype) -> Tensor:
+        """Convert a tensor. `real` is the dtype of the module's parameters."""
+        if self is Conversion.NONE or values.is_complex():
+            return values
+        if values.is_floating_point():
+            return values if self is Conversion.CLASSES else values.to(real)
+        if self is Conversion.USUAL and values.dtype is torch.bool:
+            return values
+        return values.to(real if self is Conversion.REAL else torch.int64)
+
+
+class Call(NamedTuple):
+    """A batch as PyTorch tensors.
+
+    Attributes:
+        samples: Number of samples.
+        args: The module's positional arguments.
+        kwargs: Its keyword arguments.
+        target: The target for the loss, or None.
+        fields: All entries of a dict batch, including those that the module does not take.
+        gives_target: Whether the module gets everything, so that it can compute the loss itself.
+    """
+
+    samples: int
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+    target: Any
+    fields: Mapping[str, Any]
+    gives_target: bool
+
+
+class Feeder:
+    """Builds the `Call` of each batch. The entries of a dict go to the parameters of `forward` with their names.
+
+    Args:
+        module: The module to call.
+        offers_labels: Whether a `forward` that can do without the labels gets them.
+        inputs: The conversion of the inputs.
+        targets: The conversion of the targets.
+
+    Attributes:
+        left_out: The keys that dict batches had and that the module does not take.
+    """
+
+    def __init__(
+        self,
+        module: nn.Module,
+        offers_labels: bool,
+        inputs: Conversion = Conversion.NONE,
+        targets: Conversion = Conversion.NONE,
+    ) -> None:
+        self._offers_labels, self._inputs, self._targets = offers_labels, inputs, targets
+        self._real = next(each.dtype for each in module.parameters() if each.requires_grad)
+        parameters = inspect.signature(module.forward).parameters.values()
+        named = [each for each in parameters if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)]
+        self._named = [each.name for each in named]
+        self._required = [each.name for each in named if each.default is each.empty]
+        self._takes_any = any(each.kind is each.VAR_KEYWORD for each in parameters)
+        self.left_out: set[str] = set()
+
+    def __call__(self, x: Any, y: np.ndarray | None = None) -> Call:
+        """Return the call for the batch (x, y). The module gets copies of arrays, which it may change."""
+        if isinstance(x, Collated):
+            inputs, target = x.inputs, x.target
+        elif x.dtype.names:
+            inputs, target = {name: to_tensor(x[name].copy()) for name in x.dtype.names}, None
+        else:
+            inputs, target = (to_tensor(x.copy()),), None if y is None or y.shape[1:] == (0,) else to_tensor(y.copy())
+        if isinstance(inputs, Mapping):
+            return self._by_name(len(x), dict(inputs), target)
+        args, target = self._converted(self._inputs, inputs), self._converted(self._targets, target)
+        return Call(len(x), args, {}, target, {}, target is None)
+
+    def _converted(self, conversion: Conversion, values: Any) -> Any:
+        if conversion is Conversion.NONE:
+            return values
+        return tree_map_only(Tensor, lambda each: conversion.apply(each, self._real), values)
+
+    def _by_name(self, samples: int, fields: dict[str, Any], target: Any) -> Call:
+        keys = (*LABEL_KEYS, *(key for key in OTHER_TARGET_KEYS if not self._takes(key)))
+        key = next((each for each in keys if each in fields), None)
+        labels = self._converted(self._targets, fields.pop(key) if key else target)
+        fields = self._converted(self._inputs, fields)
+        kwargs = {name: each for name, each in fields.items() if self._takes(name)}
+        others, args = [name for name in fields if name not in kwargs and name != MASK], tuple[Any, ...]()
+        if len(others) == 1 and self._required and self._required[0] not in (*kwargs, *LABEL_KEYS):
+            args = (fields[others.pop()],)  # such as "image" for an nn.Sequential
+        self.left_out.update(others)
+        name = next((each for each in LABEL_KEYS if each in self._named), LABELS if self._takes_any else None)
+        if key and name and (self._offers_labels or name in self._required):
+            kwargs[name] = labels
+        if key:
+            fields[LABELS] = labels
+        return Call(
+            samples, args, kwargs, labels if target is None else target, fields, labels is None or name in kwargs
+        )
+
+    def _takes(self, name: str) -> bool:
+        return self._takes_any or name in self._named

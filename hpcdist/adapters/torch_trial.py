@@ -1,0 +1,167 @@
+"""Try a PyTorch module on a few samples before training, to learn how to feed it and how to split its batches."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from itertools import product
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _BatchNorm
+from torch.nn.modules.dropout import _DropoutNd
+from torch.utils._pytree import tree_leaves
+
+from hpcdist.adapters.losses import BUILT_IN, Criterion, Result
+from hpcdist.adapters.torch_inputs import Conversion, Feeder
+from hpcdist.data.dataset import Dataset
+from hpcdist.data.from_code import read_drawn
+from hpcdist.util.user_code import seed_generators
+
+SAMPLES = 4
+TOLERANCE = 1e-3  # relative difference between losses that is not rounding
+
+
+@dataclass(frozen=True)
+class Findings:
+    """What a trial has shown.
+
+    Attributes:
+        inputs: The conversion that the inputs need.
+        targets: The conversion that the targets need.
+        least_batch: 2 if the module cannot train on one sample alone, and otherwise 1.
+        depends_on_split: Whether the losses depend on how a batch is split among ranks and micro-batches.
+        pipeline_obstacle: Why the module cannot be cut into pipeline stages, or "".
+        notes: Messages for the user.
+    """
+
+    inputs: Conversion = Conversion.NONE
+    targets: Conversion = Conversion.NONE
+    least_batch: int = 1
+    depends_on_split: bool = False
+    pipeline_obstacle: str = ""
+    notes: list[str] = field(default_factory=list)
+
+
+def parts_of(module: nn.Module) -> list[nn.Module]:
+    """Return the modules that run one after another in a plain `nn.Sequential`, or else the module itself."""
+    is_chain = isinstance(module, nn.Sequential) and type(module).forward is nn.Sequential.forward
+    if not is_chain or module._parameters or module._buffers or module._forward_hooks or module._forward_pre_hooks:
+        return [module]
+    return [part for child in module for part in parts_of(child)]
+
+
+class Trial:
+    """Runs a module in evaluation mode, which may change it. Do not train the same object afterwards.
+
+    Args:
+        module: The module, in training mode.
+        criterion: Its loss.
+        data: The data set.
+        batch: The global batch size.
+    """
+
+    def __init__(self, module: nn.Module, criterion: Criterion, data: Dataset, batch: int) -> None:
+        self._module, self._criterion, self._data = module, criterion, data
+        self._split = "train" if data.sizes["train"] else "test"
+        self._indices = np.arange(min(SAMPLES, batch, data.sizes[self._split]))
+        self._training = [each for each in module.modules() if each.training]
+        self._feeder = Feeder(module, criterion.name == "auto")
+        module.eval()
+
+    def _loss(self, indices: np.ndarray, draw: int = 0) -> Result:
+        x, y = read_drawn(self._data, self._split, indices, draw)
+        seed_generators(draw)
+        with torch.no_grad():
+            return self._criterion.run(self._module, self._feeder(x, y))[0]
+
+    def run(self) -> Findings:
+        """Return the findings. If the module fails with every conversion, raise its error with the usual dtypes."""
+        found, whole = self._convert()
+        if self._feeder.left_out:
+            found.notes.append(f"the module does not take {', '.join(sorted(self._feeder.left_out))} of the samples")
+        least = 2 if self._needs_two() else 1
+        is_split_dependent = any(
+            isinstance(each, _BatchNorm) or (isinstance(each, _DropoutNd) and each.p > 0) for each in self._training
+        )
+        if len(self._indices) >= 2 * least and (warning := self._compare_split(whole, least)):
+            found.notes.append(warning)
+            is_split_dependent = True
+        return replace(
+            found, least_batch=least, depends_on_split=is_split_dependent, pipeline_obstacle=self._pipeline_obstacle()
+        )
+
+    def _conversions(self) -> Iterator[tuple[Conversion, Conversion]]:
+        """Yield the conversions of inputs and targets to try. The dtypes in a file only say how it is stored."""
+        kept = (Conversion.NONE,) if self._data.nbytes is None else ()
+        targets = (*kept, Conversion.CLASSES, Conversion.REAL)
+        return product((*kept, Conversion.USUAL, Conversion.REAL), targets)
+
+    def _convert(self) -> tuple[Findings, Result]:
+        errors = {}
+        for inputs, targets in self._conversions():
+            self._feeder = Feeder(self._module, self._criterion.name == "auto", inputs, targets)
+            try:
+                whole = self._loss(self._indices)
+            except Exception as error:
+                errors[inputs, targets] = error
+                continue
+            notes = [
+                f"the {name} of {self._data.path} are converted, {each.value}, because their own dtypes fail"
+                for name, each in {"inputs": inputs, "targets": targets}.items()
+                if each is not Conversion.NONE and self._data.nbytes is None
+            ]
+            return Findings(inputs, targets, notes=notes), whole
+        raise errors[Conversion.USUAL, Conversion.CLASSES]
+
+    def _needs_two(self) -> bool:
+        """Return whether one sample makes the module fail, or leaves a BatchNorm layer one value per channel."""
+        values: list[int] = []
+        hooks = [
+            each.register_forward_pre_hook(lambda _, given: values.append(given[0].numel() // given[0].shape[1]))
+            for each in self._training
+            if isinstance(each, _BatchNorm)
+        ]
+        try:
+            self._loss(self._indices[:1])
+        except Exception:  # for example after squeeze()
+            return True
+        finally:
+            for hook in hooks:
+                hook.remove()
+        return 1 in values
+
+    def _compare_split(self, whole: Result, first: int) -> str:
+        """Return a warning if the loss of a batch is not the weighted mean of the losses of two parts of it."""
+        parts = [each for each in map(self._loss, np.split(self._indices, [first])) if each.weight]
+        if not parts:
+            return ""
+        loss = whole.mean.item()
+        joined = sum(each.mean.item() * each.weight for each in parts) / sum(each.weight for each in parts)
+        if math.isclose(loss, joined, rel_tol=TOLERANCE) or self._loss(self._indices, 1).mean.item() != loss:
+            return ""  # equal, or random
+        return (
+            f"warning: {len(self._indices)} samples have the loss {loss:.5g} as one batch and {joined:.5g} as two, so "
+            "training depends on the numbers of ranks and micro-batches; if the loss is a mean over something other "
+            "than the samples, return (mean, count) from --loss FILE.py:FUNCTION"
+        )
+
+    def _pipeline_obstacle(self) -> str:
+        parts = parts_of(self._module)
+        if len(parts) == 1:
+            return "the module is not a plain nn.Sequential of several modules"
+        call = self._feeder(*self._data.read(self._split, self._indices))
+        values: Any = [*call.args, *call.kwargs.values()]
+        if len(values) != 1 or not isinstance(values := values[0], Tensor):
+            return "the module's input is not one tensor"
+        for part in parts:
+            with torch.no_grad():
+                values = part(values)
+            if not isinstance(values, Tensor):
+                is_last = part is parts[-1] and self._criterion.name in BUILT_IN
+                if not (is_last and sum(isinstance(each, Tensor) for each in tree_leaves(values)) == 1):
+                    return f"its {type(part).__name__} returns a {type(values).__name__} and not one tensor"
+        return ""

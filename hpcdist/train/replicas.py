@@ -1,0 +1,109 @@
+"""Keep the replicas of a model equal where the optimizer does not, and notice if they drift apart all the same."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+from mpi4py import MPI
+from xxhash import xxh3_64_intdigest
+
+from hpcdist.checkpoint.extra_state import decode, encode
+from hpcdist.checkpoint.host import in_host
+from hpcdist.collectives import calls
+from hpcdist.errors import AgreedError
+from hpcdist.models.layers import Arrays, NameCallback
+from hpcdist.models.model import views
+from hpcdist.train.strategy import DataParallel
+
+
+class Replicas:
+    """Spreads what the passes of each rank change besides the gradient. Call `watch` before them, and `unify` after.
+
+    Buffers and extra state are copied from one replica. Some modules also write to their parameters, as an embedding
+    with `max_norm` does to the rows that it looks up. Every replica then gets the elements that any of them changed.
+
+    Args:
+        strategy: Says which ranks are replicas, and what this rank holds.
+        parameters: The flat parameters.
+    """
+
+    def __init__(self, strategy: DataParallel, parameters: np.ndarray) -> None:
+        self._strategy, self._model, self._parameters = strategy, strategy.model, parameters
+        self._is_needed = self._model.runs_user_code and isinstance(parameters, np.ndarray)
+        self._has_extra_state = bool(self._model.extra_state())
+        self._written: set[str] | None = None  # the parameters that passes write to, once one has shown that
+        self._before: Arrays = {}
+
+    def _held(self) -> Arrays:
+        model, untrained = self._model, self._strategy.untrained
+        trained = {
+            name: each for name, each in views(self._parameters, model.shapes).items() if name not in model.elsewhere
+        }
+        return trained | {name: each for name, each in model.frozen.items() if name in untrained}
+
+    def watch(self, need: NameCallback, everything: bool) -> None:
+        """Copy the parameters that the next passes are known to write to, or all of them.
+
+        Args:
+            need: Waits until a trained parameter is up to date.
+            everything: Whether to copy all. That is also done at the first call.
+        """
+        everything = everything or self._written is None
+        if not (self._is_needed and self._strategy.replicas.size > 1 and (everything or self._written)):
+            return
+        for name, values in self._held().items():
+            if everything or name in (self._written or ()):
+                if name in self._model.shapes:
+                    need(name)
+                self._before[name] = values.copy()
+
+    def unify(self) -> None:
+        """Give all replicas the same parameters, buffers and extra state. Collective."""
+        if self._before:
+            self._merge_parameters()
+        strategy = self._strategy
+        held, source = strategy.untrained, strategy.place[1] - 1  # the last shard of a batch is never empty
+        buffers = [each for name, each in self._model.buffers.items() if name in held]
+        if buffers and strategy.replicas.size > 1:
+            parts = [each.ravel().view(np.uint8) for each in buffers]
+            joined = calls.bcast(strategy.replicas, np.concatenate(parts), source)
+            for each, values in zip(buffers, np.split(joined, np.cumsum([*map(len, parts)])[:-1]), strict=True):
+                each[...] = values.view(each.dtype).reshape(each.shape)
+        if self._has_extra_state and strategy.comm.size > 1:
+            own = {key: encode(each) for key, each in self._model.extra_state().items()}
+            sent = {key: each for key, each in own.items() if key in held and strategy.replicas.rank == source}
+            found = {key: each for part in strategy.comm.allgather(sent) for key, each in part.items()}
+            self._model.load_extra_state({key: decode(each) for key, each in found.items() if each != own[key]})
+
+    def _merge_parameters(self) -> None:
+        held, changes = self._held(), dict[str, Any]()
+        while self._before:
+            name, before = self._before.popitem()
+            changed = np.flatnonzero(before != held[name])
+            if changed.size or name in self._model.rewritten:
+                changes[name] = changed, held[name].flat[changed]
+        self._written = self._written or set()
+        for found in self._strategy.replicas.allgather(changes):
+            for name, (changed, values) in found.items():
+                held[name].flat[changed] = values
+                self._written.add(name)
+
+    def differing(self) -> list[str]:
+        """Return the names of the parameters whose values differ between the ranks that hold them. Collective."""
+        comm, names, held = self._strategy.comm, [*self._model.shapes, *self._model.frozen], self._held()
+        extremes = np.full((len(names), 2), -(2**62))  # the largest digest, and the negated smallest
+        for row, name in zip(extremes, names, strict=True):
+            if name in held:
+                digest = xxh3_64_intdigest(np.ascontiguousarray(in_host(held[name])).data) >> 2
+                row[:] = digest, -digest
+        comm.Allreduce(MPI.IN_PLACE, extremes, MPI.MAX)
+        return [name for name, total in zip(names, extremes.sum(1), strict=True) if total > 0]
+
+    def check(self, step: int) -> None:
+        """Raise `AgreedError` on all ranks if the replicas of a user's model have drifted apart. Collective."""
+        if self._model.runs_user_code and self._strategy.comm.size > 1 and (names := self.differing()):
+            raise AgreedError(
+                f"{names[0]} differs between the ranks after step {step}, because the model writes to it in a way "
+                "that depends on a rank's samples; keep such values in a buffer, or train on one rank"
+            )
