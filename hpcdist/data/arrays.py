@@ -9,6 +9,8 @@ import zipfile
 import zlib
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
+from itertools import islice
 from pathlib import Path
 from typing import IO
 
@@ -16,7 +18,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.data import labels
-from hpcdist.data.dataset import SPLITS, DataError, check_size
+from hpcdist.data.dataset import LARGEST_FLOAT, SPLITS, VALIDATION, DataError, check_size
+from hpcdist.data.labels import CLASSIFICATION, REGRESSION, Task
 from hpcdist.data.source import ALL, Source, blocks_of
 from hpcdist.util import text_files
 from hpcdist.util.cgroups import available_memory
@@ -28,6 +31,8 @@ IDX_TYPES = {0x08: ">u1", 0x09: ">i1", 0x0B: ">i2", 0x0C: ">i4", 0x0D: ">f4", 0x
 ROLES = dict.fromkeys(("x", "image", "images", "data", "features", "inputs"), "x")
 ROLES |= dict.fromkeys(("y", "label", "labels", "target", "targets"), "y")
 PARTS = {"train": "train", "training": "train", "test": "test", "testing": "test", "t10k": "test"}
+PARTS |= dict.fromkeys(("val", "valid", "validation", "dev"), VALIDATION)
+IMAGES = (".png", ".jpg", ".jpeg", ".bmp", ".gif", ".tif", ".tiff", ".webp", ".ppm", ".pgm")
 EXPECTED = "x and y, or x_train, y_train, x_test and y_test"
 
 Key = tuple[str, str]  # the part, and "x" or "y"
@@ -40,37 +45,81 @@ def is_array_file(start: bytes) -> bool:
     )
 
 
-def read_npz(path: Path) -> Source:
+def read_npz(path: Path, task: Task | None = None) -> Source:
     """Read the samples and labels in an .npz file. Other arrays in the file are not loaded."""
     with _readable(path), zipfile.ZipFile(path) as archive:
         members = {name.removesuffix(".npy"): name for name in archive.namelist() if name.endswith(".npy")}
         if not members and "[Content_Types].xml" in archive.namelist():
             raise DataError(f"{path} is a spreadsheet; save the sheet as CSV")
-        chosen, notes = _choose(path, list(members))
-        arrays = {}
-        for key, name in chosen.items():
+
+        def load(name: str) -> NDArray:
             with archive.open(members[name]) as file:
                 _check_npy(f"{path}: {name}", file, archive.getinfo(members[name]).file_size)
                 file.seek(0)
-                arrays[key] = np.lib.format.read_array(file, allow_pickle=False)
-    return _source(path, arrays, notes)
+                return np.lib.format.read_array(file, allow_pickle=False)
+
+        if len(members) in (2, 4) and set(members) == {f"arr_{number}" for number in range(len(members))}:
+            arrays, notes = _by_shape(path, [load(name) for name in sorted(members)])
+        else:
+            chosen, notes = _choose(path, list(members))
+            arrays = {key: load(name) for key, name in chosen.items()}
+    return _source(path, arrays, notes, task)
 
 
-def read_pair(samples: Path, label_file: Path) -> Source:
+def read_pair(samples: Path, label_file: Path, task: Task | None = None) -> Source:
     """Read samples and labels from two .npy or IDX files."""
-    return _source(samples, {(ALL, "x"): _read_file(samples), (ALL, "y"): _read_file(label_file)}, [])
+    return _source(samples, {(ALL, "x"): _read_file(samples), (ALL, "y"): _read_file(label_file)}, [], task)
 
 
-def read_folder(folder: Path) -> Source:
+def read_folder(folder: Path, task: Task | None = None) -> Source:
     """Read a folder of IDX or .npy files with names such as train-images-idx3-ubyte.gz or x_train.npy."""
-    chosen, notes = _choose(folder, [path.name for path in files_in(folder)])
-    return _source(folder, {key: _read_file(folder / name) for key, name in chosen.items()}, notes)
+    if not (files := files_in(folder)):
+        raise DataError(f"{folder} {_folder_advice(folder)}")
+    chosen, notes = _choose(folder, [path.name for path in files])
+    return _source(folder, {key: _read_file(folder / name) for key, name in chosen.items()}, notes, task)
+
+
+def _folder_advice(folder: Path) -> str:
+    """Return what a folder without array files holds, and how to train on that."""
+    for path in islice(folder.rglob("*"), 10_000):
+        if path.suffix.lower() in IMAGES:
+            return (
+                "holds image files, which hpcdist does not decode; write a function that returns a data set of them, "
+                "such as torchvision's ImageFolder, and train with --data FILE.py:FUNCTION"
+            )
+    tables = [
+        path for path in sorted(folder.iterdir()) if text_files.suffix_of(path) in (".csv", ".tsv", ".parquet", ".npz")
+    ]
+    if tables:
+        return f"is a folder; name one of its files, such as {text_files.printable(tables[0])}"
+    return f"has no .npy or IDX files; it must have {EXPECTED}"
 
 
 def files_in(folder: Path) -> list[Path]:
     """Return the IDX and .npy files of a folder. If both NAME and NAME.gz exist, only NAME is listed."""
     found = [path for path in sorted(folder.iterdir()) if path.is_file() and re.search(r"idx\d|\.npy", path.name, re.I)]
     return [path for path in found if not (path.suffix.lower() == ".gz" and path.with_suffix("") in found)]
+
+
+def _by_shape(path: Path, arrays: list[NDArray]) -> tuple[dict[Key, NDArray], list[str]]:
+    """Return the role of each of the two or four unnamed arrays of `np.savez(file, x, y, ...)`, and a note."""
+    train_x, train_y, test_x, test_y = [(part, role) for part in SPLITS for role in "xy"]
+    orders = [[(ALL, "x"), (ALL, "y")], [(ALL, "y"), (ALL, "x")]]
+    if len(arrays) == 4:  # as Keras and as scikit-learn return them
+        orders = [[train_x, train_y, test_x, test_y], [train_x, test_x, train_y, test_y]]
+    for order in orders:
+        found = dict(zip(order, arrays, strict=True))
+        pairs = [(found[part, "x"], found[part, "y"]) for part, role in order if role == "x"]
+        if all(
+            x.ndim > 1
+            and x.shape[:1] == y.shape[:1]
+            and (x.shape[1:], y.shape[1:]) == (pairs[0][0].shape[1:], pairs[0][1].shape[1:])
+            for x, y in pairs
+        ):
+            roles = (role if part == ALL else f"{role}_{part}" for part, role in order)
+            return found, ["read " + ", ".join(f"arr_{number} as {role}" for number, role in enumerate(roles))]
+    shapes = ", ".join(str(each.shape) for each in arrays)
+    raise DataError(f"{path} has unnamed arrays of shapes {shapes}; name them, as in np.savez(file, x=x, y=y)")
 
 
 def _choose(path: Path, names: list[str]) -> tuple[dict[Key, str], list[str]]:
@@ -92,13 +141,15 @@ def _choose(path: Path, names: list[str]) -> tuple[dict[Key, str], list[str]]:
     else:
         there = text_files.printable(", ".join(names[:20])) or "no arrays"
         raise DataError(f"{path} has {there}; it must have {EXPECTED}")
+    if all((VALIDATION, role) in found for role in "xy"):
+        keys += [(VALIDATION, role) for role in "xy"]
     chosen = {}
     for part, role in keys:
         candidates = [name for name in found[part, role] if re.search(rf"(\b|_){role}(\b|_)", name, re.I)]
         first, *others = candidates or found[part, role]
         if others:
             raise DataError(f"{path} has both {first} and {others[0]}; keep only one of them")
-        chosen[part if len(parts) > 1 else ALL, role] = first
+        chosen[part if len(parts) > 1 or part == VALIDATION else ALL, role] = first
     unused = [name for name in names if name not in chosen.values()]
     notes = [f"read {', '.join(chosen.values())}" + (f"; not used: {', '.join(unused[:20])}" if unused else "")]
     return chosen, notes
@@ -170,8 +221,30 @@ def _read_idx(path: Path, file: IO[bytes]) -> NDArray:
     return np.frombuffer(content, dtype).reshape(shape).astype(dtype.newbyteorder("="), copy=False)
 
 
-def _source(path: Path, arrays: Mapping[Key, NDArray], notes: list[str]) -> Source:
-    """Validate the sample and label arrays, and convert the labels to class numbers common to all splits."""
+def _source(path: Path, arrays: Mapping[Key, NDArray], notes: list[str], task: Task | None) -> Source:
+    """Validate the arrays, and return them as a source. An unusable validation set is left out with a warning.
+
+    It is no error because training does not need it, and it never changes the training or the test set.
+    """
+    source = _combined(path, {key: each for key, each in arrays.items() if key[0] != VALIDATION}, notes, task)
+    if (VALIDATION, "x") not in arrays:
+        return source
+    y = next(iter(source.parts.values()))[1]
+    try:
+        whole = _combined(path, arrays, notes, REGRESSION if y.dtype.kind == "f" else CLASSIFICATION)
+        if y.dtype.kind != "f" and _classes(whole) != _classes(source):
+            raise DataError("it has labels that the training and test sets lack")
+    except DataError as error:
+        return replace(source, notes=[*source.notes, f"warning: the validation set is not used: {error}"])
+    return replace(whole, notes=source.notes)
+
+
+def _classes(source: Source) -> tuple[list[str], int]:
+    return source.names, max(int(each.max()) for _, y in source.parts.values() for each in blocks_of(y))
+
+
+def _combined(path: Path, arrays: Mapping[Key, NDArray], notes: list[str], task: Task | None) -> Source:
+    """Validate the sample and label arrays, and convert the labels to targets or to classes common to all splits."""
     parts = list(dict.fromkeys(part for part, _ in arrays))
     what = {part: str(path) if part == ALL else f"{path}: {part}" for part in parts}
     samples = {part: _samples(what[part], arrays[part, "x"]) for part in parts}
@@ -181,9 +254,20 @@ def _source(path: Path, arrays: Mapping[Key, NDArray], notes: list[str]) -> Sour
     given = [_labels(what[part], arrays[part, "y"], samples[part]) for part in parts]
     if any(arrays[part, "y"].size > len(samples[part]) for part in parts):
         notes = [*notes, "the labels are one-hot; the position of the 1 is the class"]
-    classes, names = labels.classes_of(np.concatenate(given))
-    by_part = np.split(classes, np.cumsum([len(each) for each in given])[:-1])
-    notes = [*notes, *labels.warnings("y", classes, names, "check that y holds the classes")]
+    y, names = np.concatenate(given), list[str]()
+    are_whole = y.dtype.kind != "f" or labels.is_class_number(y).all()
+    if task == REGRESSION or not (task or are_whole):
+        if y.dtype.kind in "SU":
+            raise DataError(f"{path}: y is text, but regression needs numbers")
+        y = y.astype(np.float64)
+        notes = [
+            *notes,
+            f"y is a target for regression, {'as requested' if task else 'because it has fractions'} (--task)",
+        ]
+    else:
+        y, names = labels.classes_of(y.astype(np.int64) if y.dtype.kind == "f" and are_whole else y)
+        notes = [*notes, *labels.warnings("y", y, names, f"check that y holds classes, or give --task {REGRESSION}")]
+    by_part = np.split(y, np.cumsum([len(each) for each in given])[:-1])
     return Source({part: (samples[part], y) for part, y in zip(parts, by_part, strict=True)}, names, notes)
 
 
@@ -204,7 +288,7 @@ def _samples(what: str, x: NDArray) -> NDArray:
 
 
 def _labels(what: str, y: NDArray, x: NDArray) -> NDArray:
-    """Return labels [n] as integers, booleans or text. A column [n, 1] and one-hot rows [n, classes] are accepted."""
+    """Return labels [n] as numbers, booleans or text. A column [n, 1] and one-hot rows [n, classes] are accepted."""
     if y.shape == (len(x), 1):
         y = y[:, 0]
     elif y.ndim == 2 and y.dtype.kind in "bfiu" and np.isin(y, (0, 1)).all() and (y.sum(1) == 1).all():
@@ -212,12 +296,7 @@ def _labels(what: str, y: NDArray, x: NDArray) -> NDArray:
     if y.shape != x.shape[:1]:
         raise DataError(f"{what}: y is {y.shape}, but x is {x.shape}; there must be one label for each sample")
     if y.dtype.kind not in "bfiuSU":
-        raise DataError(f"{what}: y is {y.dtype}; labels must be integers or text")
-    if y.dtype.kind != "f":
-        return y
-    odd = np.flatnonzero(~labels.is_class_number(y))
-    if odd.size:
-        raise DataError(
-            f"{what}: y[{odd[0]}] is {y[odd[0]]}; labels must be integers or text, as hpcdist only classifies"
-        )
-    return y.astype(np.int64)
+        raise DataError(f"{what}: y is {y.dtype}; labels must be numbers or text")
+    if y.dtype.kind == "f" and (odd := np.flatnonzero(~(np.abs(y) <= LARGEST_FLOAT))).size:
+        raise DataError(f"{what}: y[{odd[0]}] is {y[odd[0]]}; labels must be finite in float32")
+    return y.astype(np.int64) if y.dtype.kind == "f" and labels.is_class_number(y).all() else y

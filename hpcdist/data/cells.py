@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
-
-import numpy as np
-from numpy.typing import NDArray
+from functools import lru_cache
 
 MISSING = frozenset(("", "na", "n/a", "#n/a", "<na>", "nan", "null", "?", "\\n"))
+# These stand for a missing number or date, but may be a category in a text column.
+PLACEHOLDERS = frozenset(("-", "--", "\u2013", "\u2014", ".", "..", "none", "nat", "n.a.", "missing", "unknown"))
+# The usual spellings of both, for matching whole columns at once.
+MISSING_SPELLINGS = frozenset(spell(each) for each in MISSING for spell in (str, str.upper, str.title)) | {"NaN"}
+NO_NUMBER = (
+    MISSING_SPELLINGS | {spell(each) for each in PLACEHOLDERS for spell in (str, str.upper, str.title)} | {"NaT"}
+)
+UNITS = "$\u20ac\u00a3\u00a5% \u00a0\u202f"  # signs around a number that are ignored, and the spaces next to them
 BOOLEANS = {"true": 1.0, "false": 0.0}
 
 _SPACES = " '\u2019"  # group digits in France and Switzerland
@@ -49,28 +55,28 @@ class NumberFormat:
         except ValueError:
             return BOOLEANS.get(text.lower())
 
-    def parse_all(self, cells: Sequence[str]) -> NDArray[np.float64]:
-        """Return the numbers in a sequence of table cells, with NaN for each cell that is not a number."""
-        plain = self.decimal == "." or "." not in "".join(cells)
-        try:
-            if plain:
-                return np.array(
-                    cells if self.decimal == "." else [each.replace(",", ".") for each in cells], np.float64
-                )
-        except ValueError:
-            pass
-        values = {cell: self.parse(cell) for cell in set(cells)}
-        return np.array([values[cell] for cell in cells], np.float64)
-
 
 POINT, COMMA = NumberFormat(".", certain=True), NumberFormat(",", certain=True)
 
 
+@lru_cache(4096)
 def is_missing(cell: str) -> bool:
     """Return whether a table cell is empty or marks a missing value, such as NA."""
     return cell.strip().lower() in MISSING
 
 
+@lru_cache(4096)
+def lacks_number(cell: str) -> bool:
+    """Return whether a cell in a column of numbers or dates has no value."""
+    return is_missing(cell) or cell.strip().lower() in PLACEHOLDERS
+
+
+def without_unit(cell: str) -> str:
+    """Return a table cell without a currency or percent sign."""
+    return "-" + cell[1:].strip(UNITS) if cell.startswith("-") else cell.strip(UNITS)
+
+
+@lru_cache(4096)
 def is_number(cell: str) -> bool:
     """Return whether a table cell holds a boolean or a number, written with a decimal point or a decimal comma."""
     return not is_missing(cell) and (POINT.parse(cell) is not None or COMMA.parse(cell) is not None)

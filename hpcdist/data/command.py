@@ -12,9 +12,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.data import importing
-from hpcdist.data.dataset import MAX_CLASSES, MAX_SAMPLE_SIZE, MAX_SAMPLES, SPLITS, Dataset, as_note
+from hpcdist.data.dataset import MAX_CLASSES, MAX_SAMPLE_SIZE, MAX_SAMPLES, Dataset, as_note
+from hpcdist.data.labels import CLASSIFICATION, REGRESSION
 from hpcdist.data.source import ALL, Source, Stream, rows_per_block, split, standardised
-from hpcdist.data.table_layout import MISSING_LABELS, REFUSE, TableOptions
+from hpcdist.data.table_options import DATE_ORDERS, MISSING_LABELS, SKIP, TableOptions
 from hpcdist.util.cgroups import available_memory
 from hpcdist.util.parameters import Listed, Parsed, options, reported
 from hpcdist.util.sizes import format_bytes
@@ -43,6 +44,17 @@ def _encoding(name: str) -> str:
     return codecs.lookup(name).name
 
 
+def _columns(flag: str, purpose: str) -> Any:
+    """Return an option for a list of table columns that may be given several times."""
+    return click.option(
+        flag,
+        type=COLUMNS,
+        multiple=True,
+        callback=lambda context, option, lists: tuple(column for each in lists for column in each),
+        help=f"Comma-separated names or numbers of table columns {purpose}. May be repeated.",
+    )
+
+
 _output = options(
     click.option(
         "-o", "--out", type=click.Path(dir_okay=False, path_type=Path), required=True, help="The HDF5 file to write."
@@ -66,14 +78,14 @@ _output = options(
 _table = options(
     click.option("--label", metavar="COLUMN", help="Name or number (from 0) of a table's label column."),
     click.option(
-        "--drop", type=COLUMNS, default=(), help="Comma-separated names or numbers of table columns to leave out."
+        "--task",
+        type=click.Choice([CLASSIFICATION, REGRESSION]),
+        help="Whether the labels are classes or a real-valued target. Default: detected.",
     ),
-    click.option(
-        "--keep",
-        type=COLUMNS,
-        default=(),
-        help="Comma-separated table columns to use as features even if they look like a row index or an ID.",
-    ),
+    _columns("--drop", "to leave out"),
+    _columns("--keep", "to use as features even if they look like a row index, an ID or a name"),
+    _columns("--categorical", "whose cells are categories, even if they look like numbers or dates"),
+    click.option("--dates", type=click.Choice(DATE_ORDERS), help="How to read 01/02/2024. Default: detected."),
     click.option(
         "--header/--no-header", default=None, help="Whether the table has a row of column names. Default: detected."
     ),
@@ -87,7 +99,7 @@ _table = options(
     click.option(
         "--missing-labels",
         type=click.Choice(MISSING_LABELS),
-        default=REFUSE,
+        default=SKIP,
         show_default=True,
         help="What to do if a row's label is empty or NA: skip the row, treat NA as a class, or refuse the table.",
     ),
@@ -99,7 +111,7 @@ def data() -> None:
     """Import, check and generate data sets for `hpcdist train`.
 
     A data set is an HDF5 file with the samples train/x and test/x, shape [n, ...], and their labels train/y and test/y,
-    integers from 0. The optional attribute `classes` gives the number of classes.
+    integers from 0 or real-valued targets. The optional attribute `classes` gives the number of classes.
     """
 
 
@@ -126,16 +138,17 @@ def import_(
 ) -> None:
     """Convert SOURCE into an HDF5 data set for `hpcdist train`.
 
-    SOURCE is a text table (CSV, TSV, also gzipped) with one sample per row; an .npz file with x and y, or with x_train,
-    y_train, x_test and y_test; a folder of IDX files, as MNIST has; or an .npy or IDX file, with the labels in the
-    separate file LABELS.
+    SOURCE is a table (CSV, TSV, also gzipped, or Parquet) with one sample per row; an .npz file with x and y, or with
+    x_train, y_train, x_test and y_test; a folder of IDX files, as MNIST has; or an .npy or IDX file, with the labels in
+    the separate file LABELS.
 
-    A table's format, header, label column and index columns are detected. The command prints what it decided, with the
-    flag that overrides each decision.
+    A table's format, header, label column and index columns are detected. Text and dates are encoded as numbers, and
+    missing values are filled. The command prints what it decided, with the flag that overrides each decision.
     """
     _refuse_if_there(out, force)
     scratch = importing.nearest_folder(out)
-    found = split(importing.read(source, labels, options=TableOptions(**table), scratch=scratch), source, test, seed)
+    found = importing.read(source, labels, options=TableOptions(**table), scratch=scratch, test=test, seed=seed)
+    found = split(found, source, test, seed)
     importing.store(out, standardised(found) if standardise else found)
     _summarise(out)
     if found.names:
@@ -200,9 +213,17 @@ def _summarise(path: Path) -> None:
     with Dataset(path) as found:
         found.validate_all()
         size = format_bytes(path.stat().st_size)
-        click.echo(printable(f"{path}: {size}, {found.classes} classes, digest {found.digest}"))
-        for part in SPLITS:
-            counts, shape = found.counts(part), list(found.sample_shape)
-            click.echo(f"{part}: {found.sizes[part]} samples of {shape}, {counts.min()} to {counts.max()} per class")
+        task = REGRESSION if found.is_regression else f"{found.classes} classes"
+        click.echo(printable(f"{path}: {size}, {task}, digest {found.digest}"))
+        for part, samples in found.sizes.items():
+            if found.is_regression:
+                ends = [end for y in found.label_blocks(part) for end in (y.min(), y.max())]
+                labels = f"targets from {min(ends):g} to {max(ends):g}"
+            else:
+                counts = np.zeros(found.classes, np.int64)
+                for y in found.label_blocks(part):
+                    counts += np.bincount(y, minlength=found.classes)
+                labels = f"{counts.min()} to {counts.max()} per class"
+            click.echo(f"{part}: {samples} samples of {list(found.sample_shape)}, {labels}")
         for note in found.notes:
             click.echo(printable(as_note(note)))

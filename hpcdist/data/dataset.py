@@ -137,6 +137,7 @@ class Dataset:
         found: The validation result of each block of samples; empty until `apply_summaries` records the results.
         digest: Digest of the contents, dtypes and shapes; empty until the samples have been validated.
         notes: Messages for the user about the file and how it was imported.
+        import_notes: Those of `notes` that the import stored in the file.
         block: Training samples per compressed HDF5 chunk. It is 1 unless the decompressed samples exceed the chunk
             cache.
         window: Number of HDF5 chunks whose samples are shuffled together, chosen to fit into the chunk cache.
@@ -195,7 +196,8 @@ class Dataset:
             self.classes = 1
         if ENCODING in self._file.attrs:
             self.encoding = Encoding.from_text(str(self._file.attrs[ENCODING]), f"{self.path}: {ENCODING}")
-        self.notes += self._texts(NOTES)
+        self.import_notes = self._texts(NOTES)
+        self.notes += self.import_notes
         self.names = self._texts("names")
         columns = self._texts(COLUMNS)
         self.columns = columns if self.sample_shape == (len(columns),) else []

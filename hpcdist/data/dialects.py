@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import csv
+import io
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from hpcdist.data.cells import is_missing, is_number
 from hpcdist.data.dataset import DataError
+from hpcdist.data.table_options import TableOptions
 from hpcdist.util import text_files
 
 SAMPLE_LINES, SAMPLE_CHARACTERS = 1000, 2 << 20  # the start of the file, from which everything is detected
 SNIFFED_LINES, SNIFFED_CHARACTERS = 40, 16 << 10  # the part of the sample on which separators are tried
 USUAL = ",;\t| "
 WINDOWS = "cp1252"  # what Excel writes as plain "CSV" in Western locales
+ADVICE = "if it is a text table, give its --encoding"
 NAMES = {",": "commas", ";": "semicolons", "\t": "tabs", " ": "spaces"}
 
 Row = tuple[int, list[str]]  # the line number and the cells
@@ -36,33 +41,81 @@ class Dialect:
         encoding = self.encoding.upper().removesuffix("-SIG")
         return f"{encoding} text, separated by {NAMES.get(self.separator, repr(self.separator))}"
 
-    def split(self, path: Path, lines: Iterable[str]) -> Iterator[Row]:
-        """Split text lines into fields, and yield (line number, fields) for each non-empty row."""
+    def split(self, path: Path, lines: Iterable[str], before: int = 0) -> Iterator[Row]:
+        """Split the lines that follow line `before`, and yield (line number, fields) for each non-empty row."""
         if self.separator == " ":
             lines = (line.replace("\t", " ").strip(" \n") + "\n" for line in lines)
         reader = csv.reader(lines, delimiter=self.separator, quotechar=self.quote, skipinitialspace=True)
         try:
             for cells in reader:
                 if any(map(str.strip, cells)):
-                    yield reader.line_num, cells
+                    yield before + reader.line_num, cells
         except csv.Error as error:
-            raise DataError(f"{path}, line {reader.line_num}: {error}; is a quote not closed?") from None
-
-    def rows(self, path: Path) -> Iterator[Row]:
-        """Read the table file `path`, and yield (line number, fields) for each non-empty row."""
-        return self.split(path, _lines(path, self.encoding))
+            raise DataError(f"{path}, line {before + reader.line_num}: {error}; is a quote not closed?") from None
 
 
-def detect(path: Path, encoding: str | None, separator: str | None) -> tuple[Dialect, list[Row]]:
-    """Return the CSV dialect (encoding, separator and quote character) of a table file, and its first rows.
+class TextReader:
+    """Reads a text file as `text_files.lines` does, but also many lines at a time, which is much faster.
 
-    The encoding and the separator are detected if they are None.
+    Attributes:
+        line: The number of lines that have been read.
     """
+
+    def __init__(self, path: Path, encoding: str) -> None:
+        self._path, self._encoding, self.line = path, encoding, 0
+        self._stack = ExitStack()
+
+    def __enter__(self) -> TextReader:
+        binary = self._stack.enter_context(text_files.open_bytes(self._path))
+        self._file = io.TextIOWrapper(binary, self._encoding, errors="surrogateescape")
+        return self
+
+    def __exit__(self, *exception: Any) -> None:
+        self._stack.__exit__(*exception)
+
+    def read(self, characters: int) -> str:
+        """Return the next `characters` and the rest of their last line, ending with a newline; "" at the end."""
+        name = self._encoding.upper().removesuffix("-SIG")
+        try:
+            text, rest = self._file.read(characters), self._file.readline(text_files.MAX_LINE + 1)
+        except UnicodeError as error:
+            raise DataError(
+                f"{self._path}, after line {self.line}: this is not {name} text ({error}); {ADVICE}"
+            ) from None
+        if len(rest) > text_files.MAX_LINE:
+            raise self._error(text, f"longer than the limit of {text_files.MAX_LINE >> 20} MiB")
+        text += rest
+        if "\0" in text:
+            raise self._error(text.partition("\0")[0], f"this is not {name} text; {ADVICE}")
+        if not text.isascii():
+            try:
+                text.encode()
+            except UnicodeEncodeError as error:
+                raise self._error(text[: error.start], f"this is not {name} text; {ADVICE}") from None
+            text = text.removeprefix("\ufeff").replace("\n\ufeff", "\n")  # concatenated files have a mark at each seam
+        if text and not text.endswith("\n"):
+            text = text.removesuffix("\x1a") + "\n"  # DOS programs end a file with Ctrl-Z
+        self.line += text.count("\n")
+        return text
+
+    def lines(self) -> Iterator[str]:
+        """Yield the next lines, without reading ahead."""
+        return iter(lambda: self.read(0), "")
+
+    def _error(self, before: str, problem: str) -> DataError:
+        line = self.line + before.count("\n") + 1
+        return DataError(f"{self._path}, line {line}: {problem}")
+
+
+def detect(path: Path, options: TableOptions) -> tuple[Dialect, list[Row]]:
+    """Return the CSV dialect (encoding, separator and quote character) of a table file, and its first rows."""
+    encoding, separator = options.encoding, options.separator
     if encoding is None:
+        fallback = (options.trained and options.trained.text_encoding) or WINDOWS
         with text_files.open_bytes(path) as file:
-            encoding = text_files.detect_encoding(file.read(text_files.SNIFFED), WINDOWS)
+            encoding = text_files.detect_encoding(file.read(text_files.SNIFFED), fallback)
     sample, characters = list[str](), 0
-    for line in _lines(path, encoding):
+    for line in text_files.lines(path, encoding, ADVICE):
         sample.append(line)
         characters += len(line)
         if len(sample) >= SAMPLE_LINES or (characters > SAMPLE_CHARACTERS and len(sample) >= 4):
@@ -72,16 +125,40 @@ def detect(path: Path, encoding: str | None, separator: str | None) -> tuple[Dia
     guess = _sniff("".join(sniffed)[-SNIFFED_CHARACTERS:], encoding, separator)
     others = [Dialect(encoding, each) for each in separator or USUAL]
     dialect = max([*others, *filter(None, [guess])], key=lambda each: _score(each, path, sniffed))
+    if not (separator or options.plain):
+        dialect = next((each for each in others if _is_better_for_text(each, dialect, path, sniffed)), dialect)
     return dialect, list(dialect.split(path, sample))
 
 
-def _lines(path: Path, encoding: str) -> Iterator[str]:
-    return text_files.lines(path, encoding, "if it is a text table, give its --encoding")
+def _is_better_for_text(rival: Dialect, best: Dialect, path: Path, lines: list[str]) -> bool:
+    """Return whether `rival` is the true dialect, although `best` finds more numbers by splitting text cells.
+
+    That is so if the rival's separator is less common inside text, splits the lines evenly, and would be left in the
+    text cells of every row.
+    """
+    rank = "\t;|,".find
+    if rank(rival.separator) < 0 or 0 <= rank(best.separator) <= rank(rival.separator):
+        return False
+    if rival.separator == "|" and best.separator == ",":  # lists inside cells are often written a|b
+        return False
+    try:
+        theirs, ours = ([cells for _, cells in each.split(path, lines)] for each in (rival, best))
+    except DataError:
+        return False
+    width = usual_width(theirs)
+    if width < 2 or sum(len(cells) == width for cells in theirs) < 0.9 * len(theirs):
+        return False
+    texts = [[cell for cell in cells if not is_number(cell.strip()) or cell.endswith(",")] for cells in ours]
+    if rival.separator == "\t" and best.separator == " ":  # splitting at spaces also splits at tabs
+        return usual_width(texts) > 1 or len(set(map(len, ours))) > 1
+    return sum(rival.separator in "".join(cells) for cells in texts) >= 0.9 * len(texts)
 
 
 def _sniff(text: str, encoding: str, separator: str | None) -> Dialect | None:
     """Guess the separator and the quote character of `text` with the CleverCSV library. Return None if that fails."""
-    import clevercsv  # slow to import, and only tables need it
+    if all(each.isalnum() or each in f'{USUAL}\n."+-' for each in set(text)):
+        return None  # `USUAL` has all candidates
+    import clevercsv  # slow to import
 
     found = clevercsv.Detector().detect(text, delimiters=[separator] if separator else None) if text else None
     if found is None or not found.delimiter or found.delimiter in ".-+\"'":

@@ -11,6 +11,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from hpcdist.data.labels import Task
 from hpcdist.util import text_files, typed_json
 
 Kind = Literal["number", "date", "category"]
@@ -84,7 +85,7 @@ class Label(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     name: str
     position: int
-    task: Literal["classification", "regression"]
+    task: Task
     missing: Literal["skip", "class", "refuse"]
 
 

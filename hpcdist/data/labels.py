@@ -5,11 +5,16 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from typing import Final, Literal
 
 import numpy as np
 from numpy.typing import NDArray
 
+Task = Literal["classification", "regression"]
+CLASSIFICATION: Final = "classification"
+REGRESSION: Final = "regression"
+FEW = 20  # this many different numbers or texts may always be classes or categories
 LARGEST = 2**63  # integer labels must be smaller in magnitude
 SHOWN = 5  # labels that a note quotes
 
@@ -24,7 +29,7 @@ def classes_of(labels: NDArray) -> tuple[NDArray[np.int64], list[str]]:
     """Convert labels to class numbers 0, 1, 2, ..., assigned in the sorted order of the distinct labels.
 
     Args:
-        labels: Integers, booleans or text.
+        labels: Numbers, booleans or text.
 
     Returns:
         The class of each label, and the name of each class. The list of names is empty if the labels already are 0, 1,
@@ -49,20 +54,32 @@ def warnings(what: str, classes: NDArray, names: list[str], fix: str) -> Iterato
     count, samples = int(classes.max()) + 1, len(classes)
     numbers = [name for name in names if name.lstrip("-").isdecimal()]
     with_gaps = bool(names) and len(numbers) == count and int(names[-1]) - int(names[0]) >= count
-    if count > max(3, samples / 2) or (count > 20 and samples < 5 * count) or (count > 50 and with_gaps):
+    if is_quantity(count, samples, with_gaps):
         yield (
             f"warning: {what} has {count} different values in {samples} samples, so it looks like a quantity or an "
-            f"identifier. hpcdist only classifies, and treats each value as a class; {fix}"
+            f"identifier, but each value is a class; {fix}"
         )
     if count / 2 < len(numbers) < count:
         text = sorted(set(names) - set(numbers))
-        yield f"warning: {what} mixes numbers with text, which becomes classes too: {_quoted(text)}"
+        yield f"warning: {what} mixes numbers with text, which becomes classes too: {quoted(text)}"
+    if alike := look_alikes(names):
+        yield f"warning: separate classes differ only in case, spacing or punctuation: {quoted(alike)}"
+
+
+def is_quantity(count: int, samples: int, with_gaps: bool) -> bool:
+    """Return whether `count` different labels are too many to be the classes of `samples` samples."""
+    return count > max(3, samples / 2) or (count > FEW and samples < 5 * count) or (count > 50 and with_gaps)
+
+
+def look_alikes(names: Sequence[str]) -> list[str]:
+    """Return the names that differ from another one only in case, spacing or final punctuation."""
     spellings = defaultdict(list)
     for name in names:
         spellings[re.sub(r"[\s_]+", " ", unicodedata.normalize("NFKC", name).casefold()).rstrip(".,;: ")].append(name)
-    if alike := [name for each in spellings.values() if len(each) > 1 for name in each]:
-        yield f"warning: separate classes differ only in case, spacing or punctuation: {_quoted(alike)}"
+    return [name for each in spellings.values() if len(each) > 1 for name in each]
 
 
-def _quoted(names: list[str]) -> str:
-    return ", ".join(map(repr, names[:SHOWN])) + (", ..." if len(names) > SHOWN else "")
+def quoted(names: Sequence[str]) -> str:
+    """Return the first few names as a list for a message."""
+    more = f" and {len(names) - SHOWN} more" if len(names) > SHOWN else ""
+    return ", ".join(repr(name[:60]) for name in names[:SHOWN]) + more

@@ -3,27 +3,73 @@
 from __future__ import annotations
 
 import math
+import os
+import tempfile
+import weakref
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.data.dataset import DataError
+from hpcdist.data.encoding import Encoding
 
 ALL = "all"  # name of the only part of a source that is not yet split
+TEST = 0.2  # fraction of the samples that form the test set, where the file has none
+SEED = 1
 BLOCK = 8 << 20  # bytes of samples that are in memory at a time
 
 
 @dataclass(frozen=True)
 class Stream:
-    """An array that is never in memory as a whole. Each call of `blocks` yields all its rows, a few at a time."""
+    """An array that is never in memory as a whole. Each call of `blocks` yields all its rows, a few at a time.
+
+    `select`, if given, does the same for the rows that a mask chooses, without computing the others.
+    """
 
     shape: tuple[int, ...]
     dtype: np.dtype
     blocks: Callable[[], Iterator[NDArray]]
+    select: Callable[[NDArray[np.bool_]], Iterator[NDArray]] | None = None
+
+
+class Spool:
+    """Blocks of float64 values [..., rows] in a temporary file without a name, which disappears with this object.
+
+    Attributes:
+        rows: The number of rows in all blocks.
+        missing: The number of NaN values in all rows, shape [...].
+    """
+
+    def __init__(self, folder: Path | None) -> None:
+        self._file = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115, closed by the finalizer
+        weakref.finalize(self, self._file.raw.close)
+        self._blocks: list[tuple[int, tuple[int, ...], np.dtype]] = []
+        self.rows, self.missing = 0, np.zeros((), np.int64)
+
+    def append(self, values: NDArray[np.float64]) -> None:
+        """Add a block. It is kept as float32 if that is exact."""
+        narrow, missing = values.astype(np.float32), np.isnan(values)
+        kept = narrow if ((narrow == values) | missing).all() else np.ascontiguousarray(values)
+        self._blocks.append((self._file.seek(0, os.SEEK_END), kept.shape, kept.dtype))
+        self._file.write(kept.reshape(-1).data)
+        self._file.flush()
+        self.rows += values.shape[-1]
+        self.missing = self.missing + (missing.sum(-1) if missing.any() else np.zeros(values.shape[:-1], np.int64))
+
+    def blocks(self, chosen: NDArray[np.bool_] | None = None) -> Iterator[NDArray]:
+        """Yield the blocks as float32 or float64, with only the `chosen` rows."""
+        first = 0
+        for offset, shape, dtype in self._blocks:
+            self._file.seek(offset)
+            values = np.frombuffer(self._file.read(math.prod(shape) * dtype.itemsize), dtype).reshape(shape)
+            yield values if chosen is None else values.compress(chosen[first : first + shape[-1]], -1)
+            first += shape[-1]
 
 
 @dataclass(frozen=True)
@@ -31,19 +77,21 @@ class Source:
     """The samples and labels that were read from a user's file, before they are written to HDF5.
 
     Attributes:
-        parts: Samples [n, ...] and labels [n] (integers from 0), keyed by "train" and "test". The only key is "all" if
-            no test set has been split off yet.
+        parts: Samples [n, ...] and labels [n] (integers from 0, or real-valued targets), keyed by "train", "test" and
+            optionally "validation". The key "all" replaces the first two until a test set has been split off.
         names: The original label of each class; empty if the labels were 0, 1, 2, ... already.
         notes: What the import decided and what the user should check, one sentence each.
         columns: The name of each feature, if the file is a table with a header.
         standardised: Whether the import has scaled the features with the statistics of this file.
+        encoding: How the columns of a table became the features.
     """
 
-    parts: dict[str, tuple[NDArray | Stream, NDArray]]
+    parts: dict[str, tuple[NDArray | Stream, NDArray | Stream]]
     names: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     columns: list[str] = field(default_factory=list)
     standardised: bool = False
+    encoding: Encoding | None = None
 
 
 def rows_per_block(shape: tuple[int, ...], dtype: Any) -> int:
@@ -74,33 +122,58 @@ def split(source: Source, path: Path, test: float, seed: int) -> Source:
     if ALL not in source.parts:
         return source
     x, y = source.parts[ALL]
-    count = round(test * len(y))
-    if not 0 < count < len(y):
+    tested = tested_rows(y.shape[0], test, seed)
+    if not tested.any():
         raise DataError(
-            f"{path}: a test fraction of {test:g} of {len(y)} samples leaves the training or the test set empty; "
+            f"{path}: a test fraction of {test:g} of {len(tested)} samples leaves the training or the test set empty; "
             "use more samples or another --test"
         )
-    tested = np.zeros(len(y), bool)
-    tested[np.random.default_rng(seed).permutation(len(y))[:count]] = True
-    parts = {name: (_selected(x, chosen), y[chosen]) for name, chosen in (("train", ~tested), ("test", tested))}
-    return replace(source, parts=dict(parts))
+    parts = {
+        name: (_selected(x, chosen), _selected(y, chosen) if isinstance(y, Stream) else y[chosen])
+        for name, chosen in (("train", ~tested), ("test", tested))
+    }
+    return replace(source, parts=parts | {name: part for name, part in source.parts.items() if name != ALL})
+
+
+def unsplit(source: Source) -> Source:
+    """Return a source that has not been split with all its samples as the test set, and an empty training set."""
+    x, y = source.parts[ALL]
+    return replace(
+        source, parts={"train": (np.empty((0, *x.shape[1:]), x.dtype), np.empty(0, y.dtype)), "test": (x, y)}
+    )
+
+
+@lru_cache(1)
+def tested_rows(rows: int, test: float, seed: int) -> NDArray[np.bool_]:
+    """Return for each of `rows` samples whether it is in the test set; see `split`."""
+    count = round(test * rows) % rows  # `split` refuses an empty training set
+    order = np.arange(rows, dtype=np.min_scalar_type(rows))  # the result of `permutation`, in half the memory
+    np.random.default_rng(seed).shuffle(order)
+    tested = np.zeros(rows, bool)
+    tested[order[:count]] = True
+    tested.flags.writeable = False
+    return tested
 
 
 def _selected(x: NDArray | Stream, chosen: NDArray[np.bool_]) -> Stream:
+    shape = int(chosen.sum()), *x.shape[1:]
+    if isinstance(x, Stream) and x.select:
+        return Stream(shape, x.dtype, partial(x.select, chosen))
+
     def blocks() -> Iterator[NDArray]:
         first = 0
         for block in blocks_of(x):
             yield block[chosen[first : first + len(block)]]
             first += len(block)
 
-    return Stream((int(chosen.sum()), *x.shape[1:]), x.dtype, blocks)
+    return Stream(shape, x.dtype, blocks)
 
 
 def standardised(source: Source) -> Source:
     """Scale every feature to mean 0 and variance 1 over the training set. A constant feature becomes 0."""
-    x, y = source.parts["train"]
-    mean = sum(block.sum(0, np.float64) for block in blocks_of(x)) / len(y)
-    spread = np.sqrt(sum(np.square(block - mean).sum(0) for block in blocks_of(x)) / len(y))
+    x, _ = source.parts["train"]
+    mean = np.asarray(sum(block.sum(0, np.float64) for block in blocks_of(x))) / x.shape[0]
+    spread = np.sqrt(sum(np.square(block - mean).sum(0) for block in blocks_of(x)) / x.shape[0])
     scale = np.divide(1, spread, out=np.zeros_like(spread), where=spread > 0)
 
     def scaled(x: NDArray | Stream) -> Stream:
@@ -108,4 +181,8 @@ def standardised(source: Source) -> Source:
             x.shape, np.dtype(np.float32), lambda: (((each - mean) * scale).astype(np.float32) for each in blocks_of(x))
         )
 
-    return replace(source, parts={name: (scaled(x), y) for name, (x, y) in source.parts.items()}, standardised=True)
+    parts: dict[str, Any] = {name: (scaled(x), y) for name, (x, y) in source.parts.items()}
+    encoding = source.encoding and msgspec.structs.replace(
+        source.encoding, mean=tuple(mean.tolist()), scale=tuple(scale.tolist())
+    )
+    return replace(source, parts=parts, standardised=True, encoding=encoding)

@@ -3,54 +3,37 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, field
+from collections import Counter, defaultdict
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from pathlib import Path
 
-from hpcdist.data.cells import NumberFormat, detect_format, has_fraction, is_missing, is_number
+from hpcdist.data import dates, labels
+from hpcdist.data.cells import (
+    NumberFormat,
+    detect_format,
+    has_fraction,
+    is_missing,
+    is_number,
+    lacks_number,
+    without_unit,
+)
 from hpcdist.data.dataset import DataError
 from hpcdist.data.dialects import Row, usual_width
+from hpcdist.data.encoding import Column, Encoding, Label
+from hpcdist.data.table_options import TableOptions
 from hpcdist.util.text_files import printable, suggestion
 
 LABEL_NAME = re.compile(r"(class|target)?[ _]?(labels?|class|target|outcome|category|y)", re.IGNORECASE)
 INDEX_NAME = re.compile(r"|#|Unnamed: \d+|\.\.\.1")  # as pandas, spreadsheets and R name an index
 ID_NAME = re.compile(r"(?i:(.*[ _.-])?(id|uuid)|index|idx|row|no\.?|nr\.?)|.*[a-z](Id|ID)")
-SKIP, CLASS, REFUSE = MISSING_LABELS = ("skip", "class", "refuse")
 LEAST_COUNTED = 5  # rows that must count up before a column is taken for a row number
 DETECTED_CELLS = 100_000  # cells from which the number format is detected
 
 
-@dataclass(frozen=True)
-class TableOptions:
-    """The user's options for reading a CSV-like table. An option that is None is detected from the file.
-
-    Attributes:
-        label: Name or number of the label column.
-        drop: Names or numbers of columns to leave out.
-        keep: Names or numbers of columns to use as features even if they look like identifiers.
-        header: Whether the table has a header row.
-        separator: The character between cells.
-        decimal: The decimal mark, "." or ",".
-        encoding: The text encoding.
-        missing_labels: What to do with a row without a label: "refuse" the table, "skip" the row, or treat a marker
-            such as NA as a "class".
-        literal: Use every column, the last as the label, and read label text exactly as it is written.
-    """
-
-    label: str | None = None
-    drop: tuple[str, ...] = ()
-    keep: tuple[str, ...] = ()
-    header: bool | None = None
-    separator: str | None = None
-    decimal: str | None = None
-    encoding: str | None = None
-    missing_labels: str = REFUSE
-    literal: bool = False
-
-
 @dataclass
 class TableLayout:
-    """The structure of a CSV-like table: where its samples start, and the role of each column (numbered from 0).
+    """The structure of a table: where its samples start, and the role of each column (numbered from 0).
 
     Attributes:
         path: The file, for messages.
@@ -61,6 +44,8 @@ class TableLayout:
         label: The label column.
         features: The feature columns.
         notes: Messages that tell the user what was detected, each with the command-line flag that overrides it.
+        hash_width: If the first column has text, the table's width: such a row may start with a word like #1001.
+        unit: What messages count: a "line" of text, or a "row" of a Parquet file.
     """
 
     path: Path
@@ -71,6 +56,16 @@ class TableLayout:
     label: int = 0
     features: list[int] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
+    hash_width: int = 0
+    unit: str = "line"
+
+    def at(self, line: int) -> str:
+        """Return how messages refer to a line of the file."""
+        return f"{self.path}, {self.unit} {line}"
+
+    def name(self, column: int) -> str:
+        """Return a column's name, or "" if it has none."""
+        return self.header[column] if self.header else ""
 
     def describe(self, column: int) -> str:
         """Return how messages refer to a column: by its name, as in "column 'price'", or else as in "column 3"."""
@@ -100,27 +95,43 @@ class TableLayout:
         raise DataError(f"{self.path} has no column {column!r} for {flag}; {hint}")
 
 
-def detect(path: Path, rows: list[Row], options: TableOptions) -> TableLayout:
-    """Detect the header, the label and feature columns and the number format of a table from its first `rows`.
+def detect(path: Path, rows: list[Row], options: TableOptions) -> tuple[TableLayout, list[list[str]]]:
+    """Detect the header, the label and feature columns and the number format of a text table from its first `rows`.
+
+    Return the layout, and the cells of each column in those rows.
 
     Raises:
         DataError: The file is not a table of features and labels, or is ambiguous.
     """
+    names = {each.name.casefold() for each in options.trained.columns} if options.trained else {""}
+    if rows and names != {""} and names <= {cell.strip().casefold() for cell in rows[0][1]}:
+        options = replace(options, header=True)
     layout = _find_header(path, rows, options)
     body = [cells for line, cells in rows if line >= layout.first_line and len(cells) == layout.width]
-    body = [cells for cells in body if not is_comment(cells)] or body
+    body = [cells for cells in body if not is_comment(cells, layout.hash_width)] or body
     columns = [[cell.strip() for cell in column] for column in zip(*body, strict=True)]
-    _choose_columns(layout, columns, options)
+    if layout.header and not options.plain and layout.header in map(list, zip(*columns, strict=True)):
+        kept = [row for row in zip(*columns, strict=True) if list(row) != layout.header]
+        columns = [list(column) for column in zip(*kept, strict=True)] or columns
+    assign_columns(layout, columns, options)
     step = max(1, len(body) * len(layout.features) // DETECTED_CELLS)
-    cells = (cell for column in (*layout.features, layout.label) for cell in columns[column][::step])
+    cells = (
+        cell if options.plain else without_unit(cell)
+        for column in (*layout.features, layout.label)
+        for cell in columns[column][::step]
+    )
     layout.numbers = NumberFormat(options.decimal, certain=True) if options.decimal else detect_format(cells)
+    if options.trained and options.trained.decimal and not layout.numbers.certain:
+        layout.numbers = NumberFormat(options.trained.decimal, certain=True)
     if layout.numbers.decimal == ",":
         layout.notes.append("numbers have a decimal comma (--decimal)")
-    return layout
+    return layout, columns
 
 
-def is_comment(cells: list[str]) -> bool:
-    """Return whether a row is a `#` comment, as opposed to a sample whose first cell starts with `#`."""
+def is_comment(cells: list[str], hash_width: int = 0) -> bool:
+    """Return whether a row is a `#` comment, not a sample whose first cell starts with `#`; see `TableLayout`."""
+    if len(cells) == hash_width and re.match(r"#[^\s#]", cells[0]):
+        return False
     return cells[0].lstrip().startswith("#") and not (len(cells) > 1 and _is_word_then_numbers(cells))
 
 
@@ -135,10 +146,20 @@ def _find_header(path: Path, rows: list[Row], options: TableOptions) -> TableLay
     """Return a table layout with the line of the first sample and the column names, skipping any title lines."""
     if not rows:
         raise DataError(f"{path} is empty")
-    content = [row for row in rows if not is_comment(row[1])]
+    last = [cells for _, cells in rows[-100:]]
+    starts_with_text = 2 * sum(not (is_number(cells[0]) or is_missing(cells[0])) for cells in last) > len(last)
+    hash_width = usual_width(last) if starts_with_text and not options.plain else 0
+    content = [row for row in rows if not is_comment(row[1], hash_width)]
     samples = [cells for _, cells in content if any(map(is_number, cells))]
-    if not samples:
-        raise DataError(f"{path} has no rows with numbers" + (" below its header" if len(content) == 1 else ""))
+    if 2 * len(samples) < len(content) - 1 and not options.plain:
+        width = usual_width([cells for _, cells in content])
+        if width > 1 and 2 * sum(len(cells) == width for cells in samples) < sum(
+            len(cells) == width for _, cells in content
+        ):
+            samples = []
+    if len(content) <= 1 and not samples:
+        raise DataError(f"{path} has no rows" + (" below its header" if content else ""))
+    samples = samples or [cells for _, cells in content]
     width = usual_width(samples)
     if width < 2:
         raise DataError(f"{path} has one column, but needs features and a label; if it has more, give the --separator")
@@ -146,16 +167,27 @@ def _find_header(path: Path, rows: list[Row], options: TableOptions) -> TableLay
     typical = typical[len(typical) // 2 :][:100]
     numeric = [column for column in range(width) if 2 * sum(is_number(row[column]) for row in typical) > len(typical)]
 
+    full = [cells for _, cells in content if len(cells) == width]
+    named = next((cells for cells in full if 2 * sum(map(bool, cells)) >= width), None)  # where a header would be
+
     def is_sample(cells: list[str]) -> bool:
         if len(cells) != width:
             return False
-        return 2 * sum(is_number(cells[column]) for column in numeric) > len(numeric) or not numeric
+        if 2 * sum(is_number(cells[column]) for column in numeric) > len(numeric):
+            return True
+        if options.plain:
+            return not numeric
+        return _recurs(cells, full, numeric) or (not numeric and cells is not named and any(cells[1:]))
 
-    start = next(place for place, (_, cells) in enumerate(content) if is_sample(cells) or cells is typical[0])
+    start = next(
+        (place for place, (_, cells) in enumerate(content) if is_sample(cells) or (numeric and cells is typical[0])), 0
+    )
     above = [row for row in rows if row[0] < content[start][0]]
     if not any(row[-1].strip() for row in typical):  # the samples end with a separator, which the header may lack
         above = [(line, cells + [""] * (len(cells) == width - 1)) for line, cells in above]
     header = _header_among(above, width)
+    if not (header or options.plain) and above and _names_no_index(above[-1][1], full[1:]) and above[-1][1] is full[0]:
+        header = above[-1]
     notes: list[str] = []
     if options.header is False:
         start -= header in content[:start]  # it is a sample after all, and reading it reports what is wrong with it
@@ -163,7 +195,7 @@ def _find_header(path: Path, rows: list[Row], options: TableOptions) -> TableLay
     elif (header is None or is_comment(header[1])) and start + 1 < len(content):
         later = [cells for _, cells in content[start + 1 :] if len(cells) == width]
         numbered = not options.literal and _is_numbered_header(content[start][1], later, numeric, notes)
-        if options.header or numbered:
+        if options.header or numbered or (not options.plain and _names_no_index(content[start][1], later)):
             header, start = content[start], start + 1
     first_line = content[start][0]
     skipped = [row for row in rows if row[0] < first_line and row[0] != (header or [0])[0]]
@@ -175,7 +207,17 @@ def _find_header(path: Path, rows: list[Row], options: TableOptions) -> TableLay
     if lines := [str(line) for line, _ in skipped if line < first_line]:
         notes.append(f"skipped title or comment lines: {', '.join(lines[:10])}")
     notes.append(f"line {header[0]} is the header (--no-header)" if header else "there is no header (--header)")
-    return TableLayout(path, first_line, width, _names(header[1], width) if header else None, notes=notes)
+    return TableLayout(
+        path, first_line, width, _names(header[1], width) if header else None, notes=notes, hash_width=hash_width
+    )
+
+
+def _recurs(cells: list[str], rows: list[list[str]], numeric: list[int]) -> bool:
+    """Return whether a row with few numbers is a sample, because other rows have the same texts in the same columns."""
+    texts = [column for column, cell in enumerate(cells) if not (is_number(cell) or lacks_number(cell))]
+    others = [row for row in rows if row != cells]
+    common = sum(any(row[column] == cells[column] for row in others) for column in texts)
+    return 2 * common > len(texts) or (common > 0 and bool(numeric) and not set(numeric) & set(texts))
 
 
 def _is_broken_sample(cells: list[str]) -> bool:
@@ -221,6 +263,13 @@ def _names(cells: list[str], width: int) -> list[str]:
     return ["", *names] if len(names) == width - 1 else names
 
 
+def _names_no_index(first: list[str], later: list[list[str]]) -> bool:
+    """Return whether a row is a header as pandas and R write it: empty above a column of different row names."""
+    index = {cells[0].strip() for cells in later} - {""}
+    are_names = not first[0].strip() and all(first[1:]) and len(set(first)) == len(first)
+    return are_names and len(index) == len(later) and not any(map(has_fraction, [*index, *first]))
+
+
 def _counts_up(cells: list[str]) -> bool:
     """Return whether the table cells hold consecutive integers that start at 0 or 1."""
     return any(cells == [str(start + each) for each in range(len(cells))] for start in (0, 1))
@@ -256,11 +305,50 @@ def _is_numbered_header(first: list[str], later: list[list[str]], numeric: list[
 # --- columns ---
 
 
+def assign_columns(layout: TableLayout, columns: list[list[str]], options: TableOptions) -> None:
+    """Store in `layout` which columns are the label and the features. `columns` has the first cells of each."""
+    if options.trained:
+        _match_columns(layout, options.trained)
+    else:
+        _choose_columns(layout, columns, options)
+
+
+def _match_columns(layout: TableLayout, trained: Encoding) -> None:
+    """Find the columns of the training table: by name, or else by position if the tables are equally wide."""
+    wanted: list[Column | Label] = [trained.label, *trained.columns]
+    exact, folded = defaultdict(list), defaultdict(list)
+    for number, name in enumerate(layout.header or []):
+        exact[name].append(number)
+        folded[name.casefold()].append(number)
+    candidates = [(exact[each.name] or folded[each.name.casefold()]) if each.name else [] for each in wanted]
+    taken = Counter(found[0] for found in candidates if len(found) == 1)
+    numbers = []
+    for each, found in zip(wanted, candidates, strict=True):
+        if len(found) == 1 and taken[found[0]] == 1:
+            numbers.append(found[0])
+            continue
+        what = repr(each.name) if each.name else str(each.position)
+        if layout.width != trained.width or taken[each.position] == 1:
+            role = "label" if each is trained.label else "feature"
+            raise DataError(
+                f"{layout.path} has no column that matches the {role} column {what} of the training table; it has "
+                f"{layout.width} columns" + (f": {labels.quoted(layout.header)}" if layout.header else " and no header")
+            )
+        numbers.append(each.position)
+        if each.name and layout.header and each.position not in found:
+            layout.notes.append(
+                f"warning: {layout.path} has the column {layout.name(each.position)!r} where the training data had "
+                f"{what}; it is used in its place"
+            )
+    layout.label, *layout.features = numbers
+
+
 def _choose_columns(layout: TableLayout, columns: list[list[str]], options: TableOptions) -> None:
     """Choose a table's label and feature columns and store them in `layout`. Identifier columns are left out."""
     names = layout.header or [""] * layout.width
     dropped = {layout.find(each, "--drop") for each in options.drop}
     kept = {layout.find(each, "--keep") for each in options.keep}
+    kept |= {layout.find(each, "--categorical") for each in options.categorical}
     label = None if options.label is None else layout.find(options.label, "--label")
     used = [
         column for column in range(layout.width) if column not in dropped and (names[column] or any(columns[column]))
@@ -272,7 +360,7 @@ def _choose_columns(layout: TableLayout, columns: list[list[str]], options: Tabl
             layout.notes.append(f"left out {layout.describe(column)}, which {reason} (--keep {column})")
     if len({*used, label} - {None}) < 2:
         raise DataError(f"{layout.path} has one usable column, but needs features and a label")
-    layout.label = _find_label(layout, columns, used, options.literal) if label is None else label
+    layout.label = _find_label(layout, columns, used, options) if label is None else label
     last = used[-1]
     if not options.literal and last not in (layout.label, *kept) and ID_NAME.fullmatch(names[last]):
         used.remove(last)
@@ -295,31 +383,57 @@ def _why_identifier(cells: list[str], name: str | None, first: bool) -> str:
     return ""
 
 
-def _find_label(layout: TableLayout, columns: list[list[str]], used: list[int], literal: bool) -> int:
+def _find_label(layout: TableLayout, columns: list[list[str]], used: list[int], options: TableOptions) -> int:
     """Return the index of the table column that most likely holds the labels.
 
     That is the column with a name such as "label", "class" or "target", or else the only text column, or else the last
-    column.
+    column. Dates, names and free text are labels only by their column's name.
     """
-    names, last = layout.header or [""] * layout.width, used[-1]
+    names = layout.header or [""] * layout.width
     coordinates = any(name.lower() == "x" for name in names)
     named = [each for each in used if LABEL_NAME.fullmatch(names[each]) and not (coordinates and names[each] in "yY")]
-    text = [each for each in used if 2 * sum(is_number(c) or is_missing(c) for c in columns[each]) < len(columns[each])]
-    if literal or (last in named and text in ([], [last])) or (text == [last] and not ID_NAME.fullmatch(names[last])):
-        label, reason = last, "the last column"
+    text = [each for each in used if _is_text(columns[each])]
+    unfit = (
+        []
+        if options.literal or options.plain
+        else [each for each in text if each not in named and _is_no_label(columns[each])]
+    )
+    last = next((each for each in reversed(used) if each not in unfit), used[-1])
+    as_last = "the last column" if last == used[-1] else "the last column without dates or names"
+    text = [each for each in text if each not in unfit]
+    if (
+        options.literal
+        or (last in named and text in ([], [last]))
+        or (text == [last] and not ID_NAME.fullmatch(names[last]) and (last == used[-1] or not named))
+    ):
+        label, reason = last, as_last
     elif len(named) > 1:
         candidates = " and ".join(layout.describe(each) for each in named[:3])
         raise DataError(f"{layout.path}: {candidates} are all named like labels; choose one with --label")
     elif named:
         label, reason = named[0], "named like a label"
-    elif len(text) == 1:
+    elif len(text) == 1 and not unfit:
         label, reason = text[0], "the only column with text"
     else:
-        label, reason = last, "the last column"
-        if _looks_like_classes(columns[used[0]]) and not _looks_like_classes(columns[last]):
+        label, reason = last, as_last
+        if last not in text and _looks_like_classes(columns[used[0]]) and not _looks_like_classes(columns[last]):
             layout.notes.append(f"warning: {layout.describe(used[0])} looks more like the labels (--label {used[0]})")
     layout.notes.append(f"the labels are in {layout.describe(label)}, {reason} (--label)")
     return label
+
+
+def is_mostly_distinct(distinct: int, cells: int) -> bool:
+    """Return whether a text column with so many different values is made of names, identifiers or free text."""
+    return distinct > max(labels.FEW, cells / 2)
+
+
+def _is_text(cells: list[str]) -> bool:
+    return 2 * sum(count for cell, count in Counter(cells).items() if is_number(cell) or is_missing(cell)) < len(cells)
+
+
+def _is_no_label(cells: list[str]) -> bool:
+    present = [cell for cell in cells if not lacks_number(cell)]
+    return is_mostly_distinct(len(set(present)), len(present)) or dates.are_dates(present)
 
 
 def _looks_like_classes(cells: list[str]) -> bool:

@@ -1,188 +1,202 @@
-"""Read a text table of samples and labels, such as a CSV file, in bounded memory."""
+"""Turn a CSV-like table or a Parquet file into samples and labels, in bounded memory.
+
+The table is parsed once, into a temporary file with one number per cell. The encoding of each column is then chosen
+from the training rows, and applied while the samples are written.
+"""
 
 from __future__ import annotations
 
-import tempfile
-import unicodedata
-import weakref
-from array import array
-from collections.abc import Iterator
-from itertools import islice
-from operator import itemgetter
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import accumulate, groupby
 from pathlib import Path
 
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.data import dialects, labels, table_layout
-from hpcdist.data.cells import BOOLEANS, is_missing, is_number
 from hpcdist.data.dataset import DataError
-from hpcdist.data.dialects import Row
-from hpcdist.data.source import ALL, Source, Stream, rows_per_block
-from hpcdist.data.table_layout import CLASS, SKIP, TableLayout, TableOptions, is_comment
+from hpcdist.data.encoding import OTHER, Column, Encoding, Kind, Label, Split
+from hpcdist.data.labels import CLASSIFICATION, REGRESSION
+from hpcdist.data.source import ALL, SEED, TEST, Source, Spool, Stream, rows_per_block, tested_rows
+from hpcdist.data.table_columns import ColumnReader, WrongDateOrder, check_finite, kind_of, statistics
+from hpcdist.data.table_files import ParquetTable, TextTable, open_table
+from hpcdist.data.table_labels import LabelReader
+from hpcdist.data.table_layout import TableLayout
+from hpcdist.data.table_options import TableOptions
 
-CELLS = 1 << 18  # cells that are converted at a time
-MAX_LABELS = 1_000_000  # different labels in a table
 MAX_NAMED = 4096  # the column names of a wider table are not stored, which keeps checkpoints small
+MAX_NOTES = 200  # about columns
 
 
-def read(path: Path, options: TableOptions, scratch: Path | None = None) -> Source:
-    """Read a CSV-like table. Its samples are kept as float32 in a temporary file, and only its labels in memory.
+def read(
+    path: Path, options: TableOptions, scratch: Path | None = None, test: float = TEST, seed: int = SEED
+) -> Source:
+    """Read a table. Its samples stay in a temporary file until they are used.
 
     Args:
         path: The table.
         options: The user's options for reading the table. Options that are not set are detected.
         scratch: Folder for the temporary file. Default: the system's temporary folder.
+        test: The fraction of the rows that `source.split` will draw as the test set. They influence no encoding.
+        seed: The seed with which it will draw them.
 
     Raises:
         OSError: The table cannot be read, or the temporary file cannot be written.
         ValueError: The table is not usable; the message names the line and the column.
     """
-    dialect, sample = dialects.detect(path, options.encoding, options.separator)
-    layout = table_layout.detect(path, sample, options)
-    spool, found = _Spool(len(layout.features), scratch), _Labels(layout, options)
-    rows = (row for row in _samples(dialect.rows(path), layout) if found.add(*row))
-    while block := list(islice(rows, max(1, CELLS // layout.width))):
-        spool.append(_features(block, layout))
+    if trained := options.trained:
+        options = replace(
+            options, task=trained.label.task, missing_labels=trained.label.missing, literal=trained.literal
+        )
+    table = open_table(path, options)
+    layout = table.layout
+    readers, spool, label_reader = _parse(table, options, scratch)
     if not spool.rows:
         raise DataError(f"{path} has no rows with a label")
-    classes, names = found.classes()
-    notes = [f"{dialect} (--encoding, --separator)", *layout.notes]
-    if found.skipped:
-        notes.append(f"skipped {found.skipped} rows without a label")
-    notes += labels.warnings(layout.describe(layout.label), classes, names, "choose another column with --label")
-    header = layout.header if len(layout.features) <= MAX_NAMED else None
-    columns = [header[column] for column in layout.features] if header else []
-    return Source({ALL: (spool.stream(), classes)}, names, notes, columns)
-
-
-def _samples(rows: Iterator[Row], layout: TableLayout) -> Iterator[Row]:
-    """Yield the table rows that are samples, skipping comments and repeated headers.
-
-    Raise `DataError` if a row has the wrong number of columns.
-    """
-    width, header, last_used = layout.width, layout.header, max(layout.label, *layout.features)
-    for line, cells in rows:
-        if line < layout.first_line or ("#" in cells[0] and is_comment(cells)):
-            continue
-        if header and cells[0].strip() == header[0] and [cell.strip() for cell in cells] == header:
-            continue
-        if len(cells) != width and (len(cells) != last_used + 1 or header) and not _only_padding(cells, width):
-            raise DataError(f"{layout.path}, line {line}: {len(cells)} columns, but the table has {width}")
-        yield line, cells
-
-
-def _only_padding(cells: list[str], width: int) -> bool:
-    return len(cells) > width and not any(map(str.strip, cells[width:]))
-
-
-def _features(block: list[Row], layout: TableLayout) -> NDArray[np.float32]:
-    """Parse the feature columns of the table rows in `block`, and return them as an array [rows, features]."""
-    x = np.empty((len(block), len(layout.features)), np.float32)
-    rows = [cells for _, cells in block]
-    with np.errstate(over="ignore"):
-        if len(rows) >= len(layout.features):  # by columns, so that one column of booleans does not slow down all
-            for place, column in enumerate(layout.features):
-                x[:, place] = layout.numbers.parse_all(list(map(itemgetter(column), rows)))
-        else:
-            for place, cells in enumerate(rows):
-                x[place] = layout.numbers.parse_all([cells[column] for column in layout.features])
-    if np.isfinite(x).all():
-        return x
-    row, place = np.argwhere(~np.isfinite(x))[0]
-    (line, cells), column = block[row], layout.features[place]
-    cell, drop = cells[column].strip(), f"or leave the column out with --drop {layout.argument(column)}"
-    if is_missing(cell):
-        problem = f"the value is missing; fill it in, remove the row, {drop}"
-    elif layout.numbers.parse(cell) is not None:
-        problem = "features must be finite in float32"
-    elif is_number(cell):
-        problem = "it is unclear which mark is the decimal mark; give --decimal , or --decimal ."
+    y, names, label_notes = label_reader.finish()
+    encoding: Encoding | None = trained
+    if trained:
+        columns = dict(enumerate(trained.columns))
+        found = statistics(readers, spool.blocks())
+        notes = [note for reader, each in zip(readers, found, strict=True) for note in reader.differences(each)]
+        notes = [note for note in layout.notes if note.startswith(("warning", "skipped"))] + label_notes + notes
     else:
-        problem = f"features must be numbers; encode the column as numbers, make it the --label, {drop}"
-    raise DataError(f"{layout.path}, line {line}: {cell[:60]!r} in {layout.describe(column)}: {problem}")
+        columns, notes = _decide(layout, readers, spool, ~tested_rows(spool.rows, test, seed), options)
+        notes = [*layout.notes, *label_notes, *notes]
+        label = Label(
+            layout.name(layout.label),
+            layout.label,
+            REGRESSION if y.dtype.kind == "f" else CLASSIFICATION,
+            options.missing_labels,
+        )
+        encoding = Encoding(
+            tuple(columns.values()),
+            label,
+            layout.width,
+            Split(spool.rows, test, seed),
+            decimal="" if not layout.numbers.certain else "," if layout.numbers.decimal == "," else ".",
+            text_encoding=options.encoding or "",
+            literal=options.literal,
+        )
+        # A checkpoint without an encoding gets the same samples again through `options.plain`.
+        if options.plain or (len(columns) > MAX_NAMED and encoding.is_plain and label.task == CLASSIFICATION):
+            encoding = None
+    features = [name for column in columns.values() for name, _ in column.features()]
+    x = _Encoder(readers, columns, trained).stream(spool)
+    return Source(
+        {ALL: (x, y)},
+        names,
+        notes,
+        features if layout.header and len(features) <= MAX_NAMED else [],
+        bool(trained and trained.mean),
+        encoding,
+    )
 
 
-class _Spool:
-    """Rows of float32 features in a temporary file without a name, which disappears with this object."""
+def _parse(
+    table: TextTable | ParquetTable, options: TableOptions, scratch: Path | None
+) -> tuple[list[ColumnReader], Spool, LabelReader]:
+    """Read all rows. Return the reader of each feature column, their values [columns, rows], and the labels."""
+    layout, swapped = table.layout, set[int]()
+    trained: Sequence[Column | None] = options.trained.columns if options.trained else [None] * len(layout.features)
+    categorical = {layout.find(each, "--categorical") for each in options.categorical}
 
-    def __init__(self, features: int, folder: Path | None) -> None:
-        self._file = tempfile.TemporaryFile(dir=folder, buffering=0)  # noqa: SIM115, closed by the finalizer
-        weakref.finalize(self, self._file.close)
-        self._features, self.rows = features, 0
+    def kind(column: int) -> Kind | None:
+        return "number" if options.plain else "category" if column in categorical else kind_of(table.sample[column])
 
-    def append(self, x: NDArray[np.float32]) -> None:
-        x.tofile(self._file)
-        self.rows += len(x)
-
-    def stream(self) -> Stream:
-        return Stream((self.rows, self._features), np.dtype(np.float32), self._blocks)
-
-    def _blocks(self) -> Iterator[NDArray]:
-        rows = rows_per_block((self.rows, self._features), np.float32)
-        for first in range(0, self.rows, rows):
-            self._file.seek(4 * first * self._features)
-            yield np.fromfile(self._file, np.float32, rows * self._features).reshape(-1, self._features)
-
-
-class _Labels:
-    """A compact store of a table's label column: each distinct label once, and an integer code for each row.
-
-    The line on which each label first appears is kept for error messages.
-    """
-
-    def __init__(self, layout: TableLayout, options: TableOptions) -> None:
-        self._layout, self._options = layout, options
-        self._codes: dict[str, int] = {}
-        self._lines: list[int] = []
-        self._rows = array("i")
-        self.skipped = 0
-
-    def add(self, line: int, cells: list[str]) -> bool:
-        """Record a row's label. Return False if the row has none and is to be skipped."""
-        text = cells[self._layout.label].strip()
-        if text not in self._codes:
-            as_class = text and (self._options.literal or self._options.missing_labels == CLASS)
-            if is_missing(text) and not as_class:
-                if self._options.missing_labels == SKIP:
-                    self.skipped += 1
-                    return False
-                also = f", or --missing-labels class if {text!r} is a class" if text else ""
-                raise self._error(line, f"the label is missing; give --missing-labels skip to skip such rows{also}")
-            if len(self._codes) == MAX_LABELS:
-                raise self._error(line, f"more than {MAX_LABELS:,} different labels; choose the classes with --label")
-            self._codes[text] = len(self._codes)
-            self._lines.append(line)
-        self._rows.append(self._codes[text])
-        return True
-
-    def classes(self) -> tuple[NDArray[np.int64], list[str]]:
-        """Return the class number of each recorded table row, and the original label of each class."""
-        texts = list(self._codes)
-        numbers = [None if text.lower() in BOOLEANS else self._layout.numbers.parse(text) for text in texts]
-        if all(number is not None and number == number for number in numbers):
-            values = np.array(
-                [self._integer(*each) for each in zip(texts, numbers, self._lines, strict=True)], np.int64
-            )
+    kinds = [each.kind if each else kind(column) for column, each in zip(layout.features, trained, strict=True)]
+    while True:
+        readers = [
+            ColumnReader(layout, column, own, options, column in swapped, each)
+            for column, own, each in zip(layout.features, kinds, trained, strict=True)
+        ]
+        spool, labels = Spool(scratch), LabelReader(layout, options, table.sample[layout.label], scratch)
+        try:
+            for block in map(labels.add, table.blocks([each.position for each in readers if each.kind == "number"])):
+                values = np.stack([reader.read(block) for reader in readers])
+                check_finite(values, block, layout.features, layout)
+                spool.append(values)
+        except WrongDateOrder as found:
+            swapped.add(found.position)
         else:
-            values = np.array(texts if self._options.literal else [_normalised(text) for text in texts], object)
-        classes, names = labels.classes_of(values)
-        return classes[np.frombuffer(self._rows, np.intc)], names
+            return readers, spool, labels
 
-    def _integer(self, text: str, number: float | None, line: int) -> int:
-        exact = int(text) if text.lstrip("-").isdecimal() and len(text) < 100 else number
-        if exact is None or not abs(exact) < labels.LARGEST or exact != int(exact):
-            raise self._error(
-                line,
-                f"{text[:60]} is not a class. Labels must be text or integers of at most 18 digits, as hpcdist only "
-                "classifies; choose another column with --label",
+
+def _decide(
+    layout: TableLayout,
+    readers: Sequence[ColumnReader],
+    spool: Spool,
+    training: NDArray[np.bool_],
+    options: TableOptions,
+) -> tuple[dict[int, Column], list[str]]:
+    """Return the encoding of each column that is used, by its place among `readers`, and notes that state them."""
+    kept = {layout.find(each, "--keep") for each in (*options.keep, *options.categorical)}
+    columns, notes = {}, []
+    found = statistics(readers, spool.blocks(training))
+    for place, (reader, own) in enumerate(zip(readers, found, strict=True)):
+        column, decisions = reader.decide(own, options.literal or reader.position in kept)
+        if not own.missing and (missing := int(spool.missing[place])):
+            given = "no category" if reader.kind == "category" else "the mean of the training rows"
+            decisions.append(f"{layout.describe(reader.position)} is missing in {missing} test rows; they get {given}")
+        if options.plain and spool.missing[place]:
+            raise DataError(
+                f"{layout.path}: {layout.describe(reader.position)} has missing values, but training had none"
             )
-        return int(exact)
+        if column:
+            columns[place] = column
+        notes += decisions
+    if not columns:
+        raise DataError(f"{layout.path} has no usable feature column: {notes[0]}")
+    if len(notes) > MAX_NOTES:
+        notes[MAX_NOTES:] = [f"{len(notes) - MAX_NOTES} more decisions about columns are stored, but not listed"]
+    return columns, notes
 
-    def _error(self, line: int, problem: str) -> DataError:
-        return DataError(f"{self._layout.path}, line {line}, {self._layout.describe(self._layout.label)}: {problem}")
 
+class _Encoder:
+    """Applies the encodings `columns`, keyed by their place among `readers`, to blocks of values [columns, rows]."""
 
-def _normalised(text: str) -> str:
-    """Normalize a label, so that look-alike spellings form one class: Unicode NFC, and `True` for TRUE or true."""
-    return text.capitalize() if text.lower() in BOOLEANS else unicodedata.normalize("NFC", text)
+    def __init__(self, readers: Sequence[ColumnReader], columns: dict[int, Column], trained: Encoding | None) -> None:
+        self._columns = columns
+        self._lookups = {
+            place: readers[place].texts.lookup(each.categories)
+            for place, each in columns.items()
+            if each.kind == "category"
+        }
+        *starts, self._width = accumulate((len(list(each.features())) for each in columns.values()), initial=0)
+        self._starts = dict(zip(columns, starts, strict=True))
+        self._ends = dict(zip(columns, [*starts[1:], self._width], strict=True))
+        self._fills = np.array([columns[place].fill if place in columns else 0 for place in range(len(readers))])
+        self._standardised = (np.array(trained.mean), np.array(trained.scale)) if trained and trained.mean else None
+        # Neighbouring plain columns are copied together, which matters for tables with thousands of them.
+        plain = [place for place, column in columns.items() if column.is_plain]
+        runs = ([place for _, place in run] for _, run in groupby(enumerate(plain), lambda pair: pair[1] - pair[0]))
+        self._runs = [(run[0], run[-1]) for run in runs]
+        self._others = [place for place, column in columns.items() if not column.is_plain]
+
+    def stream(self, spool: Spool) -> Stream:
+        """Return the features [rows, features] of the values in `spool`."""
+        shape = spool.rows, self._width
+        rows = rows_per_block(shape, np.float32)
+
+        def blocks(chosen: NDArray[np.bool_] | None = None) -> Iterator[NDArray]:
+            for values in spool.blocks(chosen):
+                yield from (self._encode(values[:, first : first + rows]) for first in range(0, values.shape[1], rows))
+
+        return Stream(shape, np.dtype(np.float32), blocks, blocks)
+
+    def _encode(self, values: NDArray) -> NDArray[np.float32]:
+        x = np.zeros((values.shape[1], self._width), np.float32)
+        for first, last in self._runs:
+            run = values[first : last + 1]
+            if (missing := np.isnan(run)).any():
+                run = np.where(missing, self._fills[first : last + 1, np.newaxis], run)
+            x[:, self._starts[first] : self._ends[last]] = run.T
+        for place in self._others:
+            own = values[place]
+            if place in self._lookups:
+                missing = np.isnan(own)
+                own = np.where(missing, np.nan, self._lookups[place][np.where(missing, OTHER, own).astype(np.intp)])
+            self._columns[place].encode(own, x[:, self._starts[place] : self._ends[place]])
+        if self._standardised:
+            return ((x - self._standardised[0]) * self._standardised[1]).astype(np.float32)
+        return x

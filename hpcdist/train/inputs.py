@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict, replace
@@ -12,7 +13,8 @@ from mpi4py import MPI
 
 from hpcdist.checkpoint.layout import INPUT_SCALING, TARGET_SCALING
 from hpcdist.data import digits, importing, scaling, teacher, text
-from hpcdist.data.dataset import COLUMNS, STANDARDISED, DataError, Dataset
+from hpcdist.data.dataset import COLUMNS, STANDARDISED, DataError, Dataset, as_note
+from hpcdist.data.encoding import Encoding
 from hpcdist.data.from_code import CodeDataset
 from hpcdist.data.scaling import Scaling
 from hpcdist.doctor.mounts import mount_of
@@ -21,6 +23,7 @@ from hpcdist.mpi.collective_errors import agree_on, on_all, on_root
 from hpcdist.train.config import AUTO, MOE, Config, flag
 from hpcdist.train.validate_data import validate_dataset
 from hpcdist.util import interfaces
+from hpcdist.util.text_files import printable
 from hpcdist.util.user_code import names_code
 
 BUILTIN_DATASETS = {"digits": digits, "teacher": teacher, "text": text}
@@ -41,9 +44,11 @@ def open_data(
         stored: The metadata of the checkpoint being resumed or evaluated, if any. Features and targets are then scaled
             exactly as they were when that checkpoint was written.
     """
+    if config.label and stored is None:
+        on_root(comm, lambda: _require_table(config.data))
     if names_code(config.data):
         return _open_code(comm, config, stored)
-    return _open_file(comm, config, on_root(comm, lambda: _file_of(config)), before, stored)
+    return _open_file(comm, config, on_root(comm, lambda: _file_of(config, stored)), before, stored)
 
 
 def open_for_evaluation(
@@ -63,9 +68,18 @@ def open_for_evaluation(
     config = replace(config, validation=0.0)
     if names_code(config.data):
         return _open_code(comm, config, facts), []
-    data = _open_file(comm, config, on_root(comm, lambda: _file_of(config)), None, facts)
+    trained, source = facts["data"], Path(config.data)
+    is_reencoded = ENCODING in trained and on_root(comm, lambda: _is_table(config.data))
+    if is_reencoded:
+        path = on_root(comm, lambda: importing.cached_for_evaluation(source, _encoding_of(trained), trained["digest"]))
+    else:
+        path = on_root(comm, lambda: _file_of(config, facts))
+    data = _open_file(comm, config, path, None, facts, test_only=is_reencoded)
     with _closed_on_error(data):
-        return data, on_all(comm, lambda: _match(data, facts["data"], config.data))
+        on_all(comm, lambda: _match_labels(data, trained, config.data))
+        if is_reencoded:
+            return data, [printable(as_note(note)) for note in data.import_notes]
+        return data, on_all(comm, lambda: _match_features(data, trained, config.data))
 
 
 def data_facts(data: Dataset) -> dict[str, Any]:
@@ -108,6 +122,8 @@ def _open_file(
         on_all(comm, lambda: check_back_end_unused(config.back_end, {"data": path, "out": Path(config.out)}))
     data = on_all(comm, lambda: Dataset(path, test_only))
     with _closed_on_error(data):
+        if stored:
+            on_all(comm, lambda: _check_same_encoding(data, stored["data"], config.data))
         validate_dataset(comm, data, before)
         if config.validation > 0:
             on_all(comm, lambda: data.hold_out(config.validation))
@@ -133,14 +149,8 @@ def _closed_on_error(data: Dataset) -> Iterator[None]:
         raise
 
 
-def _match(data: Dataset, trained: Mapping[str, Any], name: str) -> list[str]:
-    """Match the classes and feature columns of `data` to those of the training data, and return any warnings.
-
-    Args:
-        data: The data set to evaluate on.
-        trained: The checkpoint's description of the training data.
-        name: What the user called `data`, for messages.
-    """
+def _match_labels(data: Dataset, trained: Mapping[str, Any], name: str) -> None:
+    """Number the classes of `data`, which the user called `name`, as in the checkpoint's description `trained`."""
     classes = trained.get("classes")
     if data.is_regression != (classes == 1):
         kinds = "real-valued targets", "classes"
@@ -149,6 +159,10 @@ def _match(data: Dataset, trained: Mapping[str, Any], name: str) -> list[str]:
         )
     if classes and not data.is_regression:
         data.use_classes([*map(str, range(classes))] if isinstance(classes, int) else classes)
+
+
+def _match_features(data: Dataset, trained: Mapping[str, Any], name: str) -> list[str]:
+    """Order the columns of `data` as those of the training data, and return any warnings."""
     warnings = []
     columns = trained.get(COLUMNS, [])
     if len(columns) == len(data.columns) and not data.use_columns(columns):
@@ -165,20 +179,46 @@ def _match(data: Dataset, trained: Mapping[str, Any], name: str) -> list[str]:
     return warnings
 
 
-def _file_of(config: Config) -> Path:
+def _encoding_of(trained: Mapping[str, Any]) -> Encoding:
+    return Encoding.from_json(trained[ENCODING], "the checkpoint's table encoding")
+
+
+def _check_same_encoding(data: Dataset, trained: Mapping[str, Any], name: str) -> None:
+    """Refuse a data set whose features mean something else than those of the checkpoint's training table."""
+    theirs, ours = _encoding_of(trained) if ENCODING in trained else None, data.encoding
+    if theirs and ours and not (theirs.is_plain and ours.is_plain) and theirs.columns != ours.columns:
+        raise DataError(
+            f"the checkpoint was trained on other data: {name} has other columns, categories or fill values. To "
+            "evaluate on another table, give the table itself to --data, not its import"
+        )
+
+
+def _is_table(data: str) -> bool:
+    path = Path(data)
+    return data not in BUILTIN_DATASETS and importing.needs_import(path) and importing.is_table(path)
+
+
+def _require_table(data: str) -> None:
+    if (data in BUILTIN_DATASETS or names_code(data) or Path(data).exists()) and not _is_table(data):
+        raise DataError(f"--label chooses a column of a table, but {data} has its labels already")
+
+
+def _file_of(config: Config, stored: Mapping[str, Any] | None) -> Path:
     """Return the HDF5 file of the run's data set, generating or importing it on first use."""
     if config.data in BUILTIN_DATASETS:
         return BUILTIN_DATASETS[config.data].cached()
     path = Path(config.data)
+    if not importing.needs_import(path):
+        return path
+    plain = stored is not None and ENCODING not in stored["data"]
     try:
-        return importing.cached(path, literal=config.preprocess != AUTO) if importing.needs_import(path) else path
+        return importing.cached(path, config.preprocess != AUTO, config.label or None, plain)
     except ValueError as error:
-        hint = (
-            " (these flags belong to hpcdist data import; run it first, and pass its output to --data)"
-            if " --" in str(error)
-            else ""
-        )
-        raise ValueError(f"{error}{hint}") from None
+        if set(re.findall(r" (--[a-z-]+)", str(error))) <= {"--label", "--data"}:
+            raise
+        raise ValueError(
+            f"{error} (for these flags, run hpcdist data import first, and pass its output to --data)"
+        ) from None
 
 
 def _scaling_for(config: Config, data: Dataset, stored: Mapping[str, Any] | None) -> Scaling | None:

@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 from click.testing import CliRunner
 
-from hpcdist.data import dialects, importing, tables
+from hpcdist.data import dialects, importing, table_files
 from hpcdist.data.command import data
 from hpcdist.data.source import ALL, blocks_of
-from hpcdist.data.table_layout import TableOptions
+from hpcdist.data.table_options import TableOptions
 
 BODY = ["5.1,3.5,0", "4.9,3,0", "4.7,3.2,0", "7,3.2,1", "6.4,3.1,1", "6.9,2.8,1"]
 X = np.array([row.split(",")[:2] for row in BODY], np.float32)
@@ -121,21 +121,18 @@ def test_the_first_sample(read, text, options, first):
     ("text", "message"),
     [
         ("1,234;7;0\n2,500;8;1\n", r"line 1: '1,234' in column 0: .* give --decimal"),
-        (table(tail="5.5,3.3,NA"), r"line 8, column 'label': the label is missing; give --missing-labels skip"),
-        (table("a,b,price", "{a},{b},{m}.5"), r"line 2, column 'price': 1.5 is not a class.*--label"),
         (table(tail="1,2," + "9" * 30), r"line 8, column 'label': 9+ is not a class"),
-        (table("a,b,label\nNA,NA,1"), r"line 2: 'NA' in column 'a': the value is missing"),
         (table("a,b,label\nx,y,1"), r"line 2: 'x' in column 'a'"),
         (table("5.1,#DIV/0!,0"), r"line 1: '#DIV/0!' in column 1"),
         (table("about 5,3.5,0"), r"line 1: 'about 5' in column 0"),
         (table("1,2"), r"line 1: 2 columns, but the table has 3"),
-        (table("1,,0"), r"line 1: '' in column 1: the value is missing"),
-        (table("a,sex,b,label", "{a},{word},{b},{y}"), r"line 2: 'no' in column 'sex': .*--drop sex"),
+        (table(tail="1,2,inf"), r"line 8, column 'label': inf is not finite"),
+        (table(tail="1,two,0"), r"line 8: 'two' in column 'b': .*--categorical b or --drop b"),
         (table("class,target,a", "{y},{y},{a}"), r"column 'class' and column 'target' are all named like labels"),
         (table(tail="Total,35,3"), r"line 8: 'Total' in column 'a'"),
         (table(tail='1,"2,0\n3,4,1'), r"line 9: 2 columns"),
         (gzip.compress(table().encode(), mtime=0)[:-12], r"t\.csv: the gzip data is damaged"),
-        (b"PAR1\0\0", r"is a Parquet file"),
+        (b"PAR1\0\0", r"cannot be read as a Parquet file"),
     ],
 )
 def test_refusals_name_the_place_and_the_fix(read, text, message):
@@ -154,11 +151,13 @@ def test_what_follows_the_detected_rows_is_not_read_by_guess(read, monkeypatch):
     assert read((start + "1;2;é\n").encode("cp1252"), encoding="cp1252")[2].names == ["0", "1", "é"]
 
 
-def test_missing_labels_are_skipped_or_kept_on_request(read):
+def test_rows_without_a_label_are_skipped_unless_a_flag_says_otherwise(read):
     text = table(row="{a},{b},{word}", tail="1,2,NA")
-    x, y, source = read(text + "3,4,\n", missing_labels="skip")
+    x, y, source = read(text + "3,4,\n")
     assert (len(x), y) == (6, Y)
-    assert "skipped 2 rows without a label" in source.notes
+    assert "skipped 2 rows without a label (--missing-labels)" in source.notes
+    with pytest.raises(ValueError, match="line 8, column 'label': the label is missing; give --missing-labels skip"):
+        read(text, missing_labels="refuse")
     assert read(text, missing_labels="class")[2].names == ["NA", "no", "yes"]
 
 
@@ -236,7 +235,7 @@ def random_table(seed):
 
 @pytest.mark.parametrize("seeds", [range(150), pytest.param(range(150, 5000), marks=pytest.mark.soak)])
 def test_random_tables_in_random_dialects_are_read_back(read, monkeypatch, seeds):
-    monkeypatch.setattr(tables, "CELLS", 100)  # several blocks per table
+    monkeypatch.setattr(table_files, "CHARACTERS", 2000)  # several blocks per table
     wrong = {}
     for seed in seeds:
         raw, x, y = random_table(seed)

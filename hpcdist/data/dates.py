@@ -1,0 +1,107 @@
+"""Parse the dates and times in a table's cells into seconds since 1970, in UTC."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import lru_cache
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from numpy.typing import NDArray
+
+EARLIEST = datetime(1000, 1, 1, tzinfo=UTC).timestamp()  # strptime would take 01/02/03 for a day in the year 1
+TRIED = 20  # cells that show whether a column holds dates
+
+_SHAPE = re.compile(r"\d+[-/:]\d.*|\d\d?\.\d\d?\.\d{4}.*|\d\d\.\d\d\.\d\d\b.*|(\d\d?[ -])?[A-Za-z]{3,9}[ -]\d\d?.*")
+_CLOCKS = ("%H:%M:%S", "%H:%M", "%I:%M:%S %p", "%I:%M %p")
+_TIMES = ("", *(f" {clock}" for clock in _CLOCKS), " %H:%M:%S UTC")
+_CERTAIN = ("%Y/%m/%d", "%Y-%m-%d", "%d.%m.%Y", "%d.%m.%y", "%d %b %Y", "%d-%b-%Y", "%d-%b-%y", "%b %d %Y", "%b %d, %Y")
+_UNAMBIGUOUS = (*(day + time for day in _CERTAIN for time in _TIMES), *_CLOCKS, "%Y-%m", "%Y/%m", "%m/%Y", "%b %Y")
+# By whether the day comes first.
+_AMBIGUOUS = {
+    day_first: tuple(mark.join((*order, year)) + time for mark in "/-" for year in ("%Y", "%y") for time in _TIMES)
+    for day_first, order in ((True, ("%d", "%m")), (False, ("%m", "%d")))
+}
+
+
+class Dates:
+    """A parser of one column's dates, which notices whether they show the order of day and month.
+
+    Attributes:
+        day_first: Whether 01/02/2024 is read as a day in February.
+        example: A cell that would be another date in the other order, or "".
+        is_proven: Whether a cell was valid only in this order.
+    """
+
+    def __init__(self, day_first: bool) -> None:
+        self.day_first, self.example, self.is_proven = day_first, "", False
+
+    def parse(self, cells: pa.Array) -> NDArray[np.float64]:
+        """Return the seconds of each text cell. Null cells give NaN, and so does the first cell that is no date."""
+        for zone in (None, "UTC"):  # ISO 8601, without and with a zone
+            with suppress(pa.ArrowInvalid):
+                cells[:TRIED].cast(pa.timestamp("us", zone))  # failing on all cells is slow
+                return _as_floats(cells.cast(pa.timestamp("us", zone))) / 1e6
+        coded = cells.dictionary_encode()
+        texts = coded.dictionary
+        seconds, pending = np.full(len(texts) + 1, np.nan), np.arange(len(texts))
+        while pending.size:
+            rest = texts.take(pending)
+            form = _form_of(rest[0].as_py(), self.day_first)
+            seconds[pending] = _strptime(rest, form) if form else [_iso(text) for text in rest.to_pylist()]
+            if np.isnan(seconds[pending[0]]):
+                break
+            if form in _AMBIGUOUS[self.day_first] and not self.is_proven:
+                self._compare_orders(rest, seconds[pending], form)
+            pending = pending[np.isnan(seconds[pending])]
+        return seconds[coded.indices.fill_null(len(texts)).to_numpy()]
+
+    def _compare_orders(self, texts: pa.Array, seconds: NDArray, form: str) -> None:
+        swapped = _strptime(texts, _AMBIGUOUS[not self.day_first][_AMBIGUOUS[self.day_first].index(form)])
+        differing = np.flatnonzero(~np.isnan(seconds) & (swapped != seconds))
+        if differing.size:
+            self.example = self.example or texts[differing[0]].as_py()
+            self.is_proven = bool(np.isnan(swapped[differing]).any())
+
+
+def is_date(cell: str, day_first: bool) -> bool:
+    """Return whether a table cell holds a date, a time of day, or both."""
+    return bool(_SHAPE.fullmatch(cell)) and (not np.isnan(_iso(cell)) or bool(_form_of(cell, day_first)))
+
+
+def are_dates(cells: Iterable[str]) -> bool:
+    """Return whether most of a column's cells, none of which is missing, are dates."""
+    distinct = list(dict.fromkeys(cells))
+    tried = distinct[:: 1 + len(distinct) // TRIED]
+    return 2 * sum(is_date(cell, True) or is_date(cell, False) for cell in tried) > len(tried)
+
+
+@lru_cache(256)
+def _form_of(text: str, day_first: bool) -> str:
+    cell = pa.array([text])
+    return next(
+        (form for form in (*_AMBIGUOUS[day_first], *_UNAMBIGUOUS) if not np.isnan(_strptime(cell, form)[0])), ""
+    )
+
+
+def _strptime(cells: pa.Array, form: str) -> NDArray[np.float64]:
+    seconds = _as_floats(pc.strptime(cells, form, "s", error_is_null=True))
+    if form in _CLOCKS:
+        return seconds % 86_400
+    return np.where(seconds >= EARLIEST, seconds, np.nan)
+
+
+def _iso(text: str) -> float:
+    try:
+        moment = datetime.fromisoformat(text)
+    except ValueError:
+        return np.nan
+    return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()
+
+
+def _as_floats(timestamps: pa.Array) -> NDArray[np.float64]:
+    return timestamps.cast(pa.int64()).to_numpy(zero_copy_only=False).astype(np.float64)

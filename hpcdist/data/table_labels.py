@@ -1,0 +1,190 @@
+"""Read a table's label column, and decide whether it holds classes or a real-valued target."""
+
+from __future__ import annotations
+
+import math
+import re
+import unicodedata
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+from numpy.typing import NDArray
+
+from hpcdist.data import labels
+from hpcdist.data.cells import BOOLEANS, POINT, has_fraction, is_missing, without_unit
+from hpcdist.data.dataset import DataError
+from hpcdist.data.labels import CLASSIFICATION, REGRESSION
+from hpcdist.data.source import Spool, Stream
+from hpcdist.data.table_columns import FLOAT32_OVERFLOW, check_finite, kind_of, numbers_in
+from hpcdist.data.table_files import Block
+from hpcdist.data.table_layout import TableLayout
+from hpcdist.data.table_options import CLASS, REFUSE, TableOptions
+
+MAX_LABELS = 1_000_000  # different classes in a table
+MANY_INTEGERS = 200  # different labels in the first rows from which a column is read as numbers, not as texts
+EXACT = 2**53  # float64 holds all integers below this
+CLASS_NAME = re.compile(r".*(class|label|category|id)e?s?", re.IGNORECASE)
+
+Labelled = tuple[NDArray | Stream, list[str], list[str]]  # the labels, the names of the classes, and notes
+
+
+class LabelReader:
+    """Collects a table's labels in a temporary file: as codes of their texts, or as numbers if there are many.
+
+    Args:
+        layout: The table's layout.
+        options: The user's options.
+        sample: The first cells of the label column.
+        scratch: Folder for the temporary file.
+    """
+
+    def __init__(self, layout: TableLayout, options: TableOptions, sample: Sequence[str], scratch: Path | None) -> None:
+        self._layout, self._options, self._what = layout, options, layout.describe(layout.label)
+        self._as_numbers = options.task == REGRESSION or (
+            not (options.task or options.plain) and _has_many_numbers(sample)
+        )
+        self._spool, self._skipped = Spool(scratch), 0
+        self._codes: dict[str, int] = {}
+        self._lines: list[int] = []  # where each text first appears
+
+    def add(self, block: Block) -> Block:
+        """Record the labels of `block`, and return its samples that have one."""
+        column = self._layout.label
+        if self._as_numbers:
+            advice = "correct the cell" + ("" if self._options.task else f", or give --task {CLASSIFICATION}")
+            values = numbers_in(block, column, self._layout, advice)
+            check_finite(values[np.newaxis], block, [column], self._layout)
+        else:
+            values = self._coded(block)
+        present = ~np.isnan(values)
+        if self._options.missing_labels == REFUSE and not present.all():
+            row = int(present.argmin())
+            text = block.columns[column][row].as_py().strip()
+            also = f", or --missing-labels class if {text!r} is a class" if text else ""
+            raise self._error(
+                block.lines[row], f"the label is missing; give --missing-labels skip to skip such rows{also}"
+            )
+        self._skipped += int((~present).sum())
+        self._spool.append(values[present])
+        return block.select(present)
+
+    def _coded(self, block: Block) -> NDArray[np.float64]:
+        coded = block.columns[self._layout.label].dictionary_encode()
+        indices, texts = coded.indices.to_numpy(), [text.strip() for text in coded.dictionary.to_pylist()]
+        markers_are_classes = self._options.literal or self._options.missing_labels == CLASS
+        if any(text not in self._codes for text in texts):
+            for text, line in zip(texts, block.lines[np.unique(indices, return_index=True)[1]].tolist(), strict=True):
+                if text in self._codes or (is_missing(text) and not (text and markers_are_classes)):
+                    continue
+                if len(self._codes) == MAX_LABELS:
+                    raise self._error(
+                        line, f"more than {MAX_LABELS:,} different labels; give --label or --task {REGRESSION}"
+                    )
+                self._codes[text] = len(self._codes)
+                self._lines.append(line)
+        return np.array([self._codes.get(text, math.nan) for text in texts], np.float64)[indices]
+
+    def finish(self) -> Labelled:
+        """Return the class numbers or the float64 targets of all samples, the names of the classes, and notes."""
+        y, names, notes = self._from_numbers() if self._as_numbers else self._from_texts()
+        if isinstance(y, np.ndarray) and not self._options.trained:
+            notes += labels.warnings(
+                self._what, y, names, f"choose another column with --label, or give --task {REGRESSION}"
+            )
+        if self._skipped:
+            notes.insert(0, f"skipped {self._skipped} rows without a label (--missing-labels)")
+        return y, names, notes
+
+    def _from_numbers(self) -> Labelled:
+        distinct = np.empty(0)
+        for values in () if self._options.task else self._spool.blocks():
+            distinct = np.union1d(distinct, values)
+            if len(distinct) > MAX_LABELS or (distinct % 1).any():
+                break
+        if reason := self._why_regression(distinct):
+            return self._targets(None, reason)
+        if np.abs(distinct).max() >= EXACT:
+            raise DataError(f"{self._layout.path}: {self._what} has labels of over 15 digits; give --task")
+        names = labels.classes_of(distinct.astype(np.int64))[1]
+        kind = np.min_scalar_type(len(distinct))
+        return (
+            np.concatenate([np.searchsorted(distinct, each).astype(kind) for each in self._spool.blocks()]),
+            names,
+            [],
+        )
+
+    def _from_texts(self) -> Labelled:
+        texts = list(self._codes)
+        numbers = np.array(
+            [None if text.lower() in BOOLEANS else self._layout.numbers.parse(text) for text in texts], float
+        )
+        are_numbers = not np.isnan(numbers).any()
+        if are_numbers and (huge := np.flatnonzero(np.abs(numbers) >= FLOAT32_OVERFLOW)).size:
+            raise self._error(self._lines[huge[0]], f"{texts[huge[0]][:60]} is not finite in float32")
+        if are_numbers and (reason := self._why_regression(np.unique(numbers))):
+            return self._targets(numbers, reason)
+        if are_numbers and not (numbers % 1).any():
+            values = np.array(
+                [self._integer(*each) for each in zip(texts, numbers, self._lines, strict=True)], np.int64
+            )
+        elif are_numbers:
+            values = numbers
+        else:
+            values = np.array(texts if self._options.literal else [_normalised(text) for text in texts], object)
+        classes, names = labels.classes_of(values)
+        classes = classes.astype(np.min_scalar_type(len(classes)))
+        return np.concatenate([classes[each.astype(np.intp)] for each in self._spool.blocks()]), names, []
+
+    def _why_regression(self, distinct: NDArray) -> str:
+        """Return why labels with these sorted values are a real-valued target, or "" if they are classes."""
+        if self._options.task:
+            return "as requested" if self._options.task == REGRESSION else ""
+        if (distinct % 1).any():
+            return "because it has fractions"
+        count, name = len(distinct), self._layout.header[self._layout.label] if self._layout.header else ""
+        has_gaps = distinct[-1] - distinct[0] >= count
+        may_be = (
+            count > labels.FEW
+            and has_gaps
+            and not (self._options.plain or self._options.literal or CLASS_NAME.fullmatch(name))
+        )
+        if count > MAX_LABELS or (may_be and labels.is_quantity(count, self._spool.rows, has_gaps)):
+            return "because its many different integers look like a quantity"
+        return ""
+
+    def _targets(self, value_of_code: NDArray | None, reason: str) -> Labelled:
+        spool = self._spool
+        y = Stream(
+            (spool.rows,),
+            np.dtype(np.float64),
+            lambda: (
+                each.astype(np.float64) if value_of_code is None else value_of_code[each.astype(np.intp)]
+                for each in spool.blocks()
+            ),
+        )
+        return y, [], [] if self._options.trained else [f"{self._what} is a target for regression, {reason} (--task)"]
+
+    def _integer(self, text: str, number: float, line: int) -> int:
+        exact = int(text) if text.lstrip("-").isdecimal() and len(text) < 100 else int(number)
+        if not abs(exact) < labels.LARGEST:
+            raise self._error(
+                line, f"{text[:60]} is not a class, which has at most 18 digits; give --label or --task {REGRESSION}"
+            )
+        return exact
+
+    def _error(self, line: int, problem: str) -> DataError:
+        return DataError(f"{self._layout.at(line)}, {self._what}: {problem}")
+
+
+def _has_many_numbers(cells: Sequence[str]) -> bool:
+    """Return whether the first labels are so many different numbers that keeping all their texts would be wasteful."""
+    distinct = {without_unit(cell) for cell in cells}
+    least = labels.FEW if any(map(has_fraction, distinct)) else MANY_INTEGERS
+    is_exact = not any(abs(POINT.parse(cell) or 0) >= EXACT for cell in distinct)
+    return len(distinct) > least and is_exact and kind_of(cells) == "number"
+
+
+def _normalised(text: str) -> str:
+    """Normalize a label, so that look-alike spellings form one class: Unicode NFC, and `True` for TRUE or true."""
+    return text.capitalize() if text.lower() in BOOLEANS else unicodedata.normalize("NFC", text)
