@@ -118,7 +118,10 @@ def run_on_all_ranks(work: Callable[[MPI.Intracomm], Ending]) -> None:
     try:
         ending = work(comm)
     except (ConfigError, AgreedError) as error:
-        ending = 2 if is_caused_by(error, ConfigError) else 1, f"Error: {plain_message(error)}"
+        message = plain_message(error)
+        # The layers below `train` have no ConfigError, but their errors about a setting begin with its flag.
+        is_setting = is_caused_by(error, ConfigError) or (is_caused_by(error, ValueError) and message[:2] == "--")
+        ending = 2 if is_setting else 1, f"Error: {message}"
     exit_on_all_ranks(comm, *ending)
 
 

@@ -95,11 +95,10 @@ def test_ctrl_c_saves_a_checkpoint_and_the_run_resumes(
     process = start(tmp_path, environment, "never")
     wait_for_step(process, tmp_path, 50)
     os.killpg(process.pid, signal.SIGINT)  # like a terminal, signal the launcher and its ranks
-    assert process.wait(PATIENCE) != 0
-    # Open MPI's launcher kills the ranks after a second or two, so a busy machine may not have saved the last step.
+    assert process.wait(PATIENCE) == 85
     steps, newest = len(log(tmp_path)), inspect(committed(tmp_path / "checkpoints")[-1]).step
     assert steps < STEPS
-    assert newest in (steps, (steps - 1) // EVERY * EVERY)
+    assert newest == steps
 
     finish(tmp_path, environment, "auto")
     assert log(tmp_path) == uninterrupted

@@ -19,7 +19,8 @@ CASES = {
     "one": (lambda comm: on_all(comm, lambda: comm.rank == 1 and fail(OSError("disk full"))), 1, "rank 1: disk full"),
     "agree": (lambda comm: agree(comm, False, "differs"), 1, "differs"),
     "terse": (lambda comm: on_all(comm, lambda: {}["label"]), 1, "KeyError: 'label'"),
-    "setting": (lambda comm: on_root(comm, lambda: fail(ConfigError("--pp is wrong"))), 2, "--pp is wrong"),
+    "setting": (lambda comm: on_root(comm, lambda: fail(ConfigError("too many stages"))), 2, "too many stages"),
+    "flag": (lambda comm: on_all(comm, lambda: fail(ValueError("--pp is wrong"))), 2, "--pp is wrong"),
 }
 
 

@@ -189,7 +189,7 @@ def test_a_checkpoint_that_names_a_python_file_does_not_run_it(trained):
     edit_facts(trained, lambda facts: facts["configuration"].update(algorithm="trap.py:mine"))
     hpcdist("evaluate run/checkpoints")
     for flags in ("", "--dry-run"):
-        assert "add --algorithm trap.py:mine" in hpcdist(f"train --resume auto --epochs 2 {flags}", code=1)
+        assert "add --algorithm trap.py:mine" in hpcdist(f"train --resume auto --epochs 2 {flags}", code=2)
     hpcdist("train --resume auto --epochs 2 --algorithm tree --dry-run")
     assert not Path("executed").exists()
     hpcdist("train --resume auto --epochs 2 --algorithm trap.py:mine")
@@ -206,7 +206,7 @@ def test_a_replay_log_that_names_a_python_file_does_not_run_it():
     Path("trap.py").write_text(TRAP)
     head, *rest = (RELEASED / "runs/diloco/decisions.jsonl").read_text().splitlines()
     Path("log.jsonl").write_text("\n".join([head.replace('"algorithm": "auto"', '"algorithm": "trap.py:mine"'), *rest]))
-    assert "never runs code that only a data file names" in hpcdist("train --replay log.jsonl", code=1)
+    assert "never runs code that only a data file names" in hpcdist("train --replay log.jsonl", code=2)
     assert not Path("executed").exists()
 
 
