@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import lru_cache
@@ -73,10 +73,9 @@ def is_date(cell: str, day_first: bool) -> bool:
     return bool(_SHAPE.fullmatch(cell)) and (not np.isnan(_iso(cell)) or bool(_form_of(cell, day_first)))
 
 
-def are_dates(cells: Iterable[str]) -> bool:
+def are_dates(cells: Sequence[str]) -> bool:
     """Return whether most of a column's cells, none of which is missing, are dates."""
-    distinct = list(dict.fromkeys(cells))
-    tried = distinct[:: 1 + len(distinct) // TRIED]
+    tried = cells[:: 1 + len(cells) // TRIED]
     return 2 * sum(is_date(cell, True) or is_date(cell, False) for cell in tried) > len(tried)
 
 

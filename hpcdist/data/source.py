@@ -66,8 +66,8 @@ class Spool:
         """Yield the blocks as float32 or float64, with only the `chosen` rows."""
         first = 0
         for offset, shape, dtype in self._blocks:
-            self._file.seek(offset)
-            values = np.frombuffer(self._file.read(math.prod(shape) * dtype.itemsize), dtype).reshape(shape)
+            raw = os.pread(self._file.fileno(), math.prod(shape) * dtype.itemsize, offset)
+            values = np.frombuffer(raw, dtype).reshape(shape)
             yield values if chosen is None else values.compress(chosen[first : first + shape[-1]], -1)
             first += shape[-1]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import unicodedata
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -34,6 +35,7 @@ from hpcdist.data.table_options import DAY_FIRST, TableOptions
 MAX_CATEGORIES = 64  # features per text column
 MAX_TEXTS, MAX_TEXT_BYTES = 20_000, 2 << 20  # of the different texts that are counted per column
 FEW = 12  # different values of a column such as 0, 1, 2, 3+
+MEASURE = re.compile(r"[-+(]?\d[\d.,]*( \D{1,10}|[a-z)\u00b0]\D{0,5})")  # such as 12.5 kg
 ROUNDING = 1e-4  # the part of a column's range that float32 may lose without an offset
 FLOAT32_OVERFLOW = 2.0**128 - 2.0**103  # the smallest number that rounds to infinity
 
@@ -59,7 +61,7 @@ def kind_of(cells: Sequence[str]) -> Kind | None:
         return "number"
     total, text = sum(values.values()), sum(texts.values())
     if 2 * text > total or not values:
-        return "date" if dates.are_dates(texts) else "category"
+        return "date" if dates.are_dates([cell for cell in cells if cell in texts]) else "category"
     are_levels = len(values) <= FEW and text >= 3
     are_codes = len(texts) >= 5 and 10 * text >= total and not any(map(has_fraction, values))
     return "category" if are_levels or are_codes else "number"
@@ -259,6 +261,9 @@ class ColumnReader:
         missing = f"is missing in {found.missing} of {found.rows} training rows"
         if self.kind == "category":
             categories, notes = self._categories(found, keep)
+            texts = self.texts.texts
+            if not keep and len(texts) > FEW and 2 * sum(bool(MEASURE.fullmatch(text)) for text in texts) > len(texts):
+                notes.append(f"warning: {self._what} is read as text; if {texts[0]!r} is a number, remove the unit")
             if found.missing:
                 notes.append(f"{self._what} {missing}; an added feature marks them")
             column = Column(*common, categories=categories, flag=bool(found.missing))
@@ -299,10 +304,8 @@ class ColumnReader:
         present = found.rows - found.missing
         distinct = f"{'over ' * bool(uncounted)}{len(counts)} different values"
         if not keep and is_mostly_distinct(len(counts) + uncounted, present):
-            are_quantities = 2 * sum(text.lstrip("+-")[:1].isdigit() and " " in text for text in counts) > len(counts)
-            start = "warning: " if are_quantities else ""
             return (), [
-                f"{start}left out the text of {self._what}, which has {distinct} in {present} training rows, as names "
+                f"left out the text of {self._what}, which has {distinct} in {present} training rows, as names "
                 f"and identifiers do (--keep {self._layout.argument(self.position)})"
             ]
         if len(counts) == 1 and not keep:

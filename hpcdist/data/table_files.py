@@ -6,7 +6,7 @@ import csv
 import io
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
 
@@ -27,6 +27,7 @@ CHARACTERS = 4 << 20  # of a text table that are parsed at a time
 PER_THREAD = 1 << 20  # bytes of those that one of pyarrow's threads parses; they fit into a core's cache
 CELLS = 1 << 18  # of a Parquet file that are read at a time
 PARQUET = b"PAR1"
+PANDAS_INDEX = "__index_level_"
 
 
 @dataclass(frozen=True)
@@ -206,9 +207,11 @@ class ParquetTable:
                 raise DataError(f"{path} is empty")
             self._types = first.schema.types
             self.sample = [_text(cells).to_pylist() if _is_flat(cells.type) else [""] * len(cells) for cells in first]
-        names = ["#" if name.startswith("__index_level_") else name.strip() for name in first.schema.names]
+        names = [name.strip() for name in first.schema.names]
         self.layout = TableLayout(path, 1, len(names), names, unit="row")
-        table_layout.assign_columns(self.layout, self.sample, options)
+        index = [name for name in names if name.startswith(PANDAS_INDEX) and name not in (*options.keep, options.label)]
+        self.layout.notes += [f"left out column {name!r}, which is an unnamed index (--keep {name})" for name in index]
+        table_layout.assign_columns(self.layout, self.sample, replace(options, drop=(*options.drop, *index)))
         self.layout.numbers = POINT
         for column in (self.layout.label, *self.layout.features):
             if not _is_flat(self._types[column]):
@@ -244,7 +247,8 @@ class ParquetTable:
 
 
 def _is_flat(kind: pa.DataType) -> bool:
-    return not (pa.types.is_nested(kind) or isinstance(kind, pa.BaseExtensionType))
+    others = pa.types.is_nested, pa.types.is_binary, pa.types.is_large_binary, pa.types.is_fixed_size_binary
+    return not (any(check(kind) for check in others) or isinstance(kind, pa.BaseExtensionType))
 
 
 def _text(cells: pa.Array) -> pa.Array:

@@ -6,10 +6,13 @@ from the training rows, and applied while the samples are written.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import replace
 from itertools import accumulate, groupby
 from pathlib import Path
+from typing import TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,7 +27,10 @@ from hpcdist.data.table_labels import LabelReader
 from hpcdist.data.table_layout import TableLayout
 from hpcdist.data.table_options import TableOptions
 
-MAX_NAMED = 4096  # the column names of a wider table are not stored, which keeps checkpoints small
+T = TypeVar("T")
+
+MAX_NAMED = 4096  # the column names of a wider table are stored only in its encoding
+ENCODED_ROWS = 8192  # at a time, so that the features stay in the cache while each column is written
 MAX_NOTES = 200  # about columns
 
 
@@ -78,8 +84,7 @@ def read(
             text_encoding=options.encoding or "",
             literal=options.literal,
         )
-        # A checkpoint without an encoding gets the same samples again through `options.plain`.
-        if options.plain or (len(columns) > MAX_NAMED and encoding.is_plain and label.task == CLASSIFICATION):
+        if options.plain:  # the run's later checkpoints must lack an encoding too, to be read in the same way
             encoding = None
     features = [name for column in columns.values() for name, _ in column.features()]
     x = _Encoder(readers, columns, trained).stream(spool)
@@ -112,14 +117,24 @@ def _parse(
         ]
         spool, labels = Spool(scratch), LabelReader(layout, options, table.sample[layout.label], scratch)
         try:
-            for block in map(labels.add, table.blocks([each.position for each in readers if each.kind == "number"])):
-                values = np.stack([reader.read(block) for reader in readers])
-                check_finite(values, block, layout.features, layout)
-                spool.append(values)
+            with closing(_ahead(table.blocks([each.position for each in readers if each.kind == "number"]))) as blocks:
+                for block in map(labels.add, blocks):
+                    values = np.stack([reader.read(block) for reader in readers])
+                    check_finite(values, block, layout.features, layout)
+                    spool.append(values)
         except WrongDateOrder as found:
             swapped.add(found.position)
         else:
             return readers, spool, labels
+
+
+def _ahead(items: Iterator[T]) -> Generator[T, None, None]:
+    """Yield `items`, while a thread computes the next one. pyarrow and NumPy release the GIL."""
+    with ThreadPoolExecutor(1) as thread:
+        coming = thread.submit(next, items, None)
+        while (item := coming.result()) is not None:
+            coming = thread.submit(next, items, None)
+            yield item
 
 
 def _decide(
@@ -176,11 +191,15 @@ class _Encoder:
     def stream(self, spool: Spool) -> Stream:
         """Return the features [rows, features] of the values in `spool`."""
         shape = spool.rows, self._width
-        rows = rows_per_block(shape, np.float32)
+        rows = min(rows_per_block(shape, np.float32), ENCODED_ROWS)
 
         def blocks(chosen: NDArray[np.bool_] | None = None) -> Iterator[NDArray]:
-            for values in spool.blocks(chosen):
-                yield from (self._encode(values[:, first : first + rows]) for first in range(0, values.shape[1], rows))
+            parts = (
+                each[:, first : first + rows]
+                for each in spool.blocks(chosen)
+                for first in range(0, each.shape[1], rows)
+            )
+            return _ahead(map(self._encode, parts))
 
         return Stream(shape, np.dtype(np.float32), blocks, blocks)
 

@@ -103,6 +103,7 @@ def test_a_run_of_an_earlier_release_keeps_its_columns_and_stays_unscaled():
     hpcdist(train, "--epochs", "2", "--preprocess", "none", "--out", "straight")
     hpcdist(train, "--epochs", "1", "--preprocess", "none")
     edit_facts(Path("run/checkpoints/step-00000003"), lambda facts: facts["configuration"].pop("preprocess"))
+    edit_facts(Path("run/checkpoints/step-00000003"), lambda facts: facts["data"].pop("encoding"))
     shutil.rmtree("cache")
     assert "is scaled" not in hpcdist(train, "--epochs", "2")
     hpcdist("checkpoint compare straight/checkpoints run/checkpoints")
@@ -143,14 +144,17 @@ def test_evaluate_warns_if_the_import_has_scaled_the_files_differently():
     hpcdist("data import raw.csv -o scaled.h5 --standardise")
     hpcdist("train --data scaled.h5 --epochs 2 --warmup 2 --checkpoint-every 999")
     assert "warning" not in hpcdist("evaluate run --data scaled.h5")
-    assert "are scaled differently" in hpcdist("evaluate run --data raw.csv")
+    assert hpcdist("evaluate run --data raw.csv") == hpcdist("evaluate run").replace("scaled.h5", "raw.csv")
+    hpcdist("data import raw.csv -o raw.h5")
+    assert "are scaled differently" in hpcdist("evaluate run --data raw.h5")
 
 
 @pytest.mark.parametrize("path", ["run", "run/checkpoints"])
-def test_evaluate_says_how_to_get_a_checkpoint(path):
+def test_evaluate_says_that_a_run_has_no_checkpoint(path):
     write_two_columns("train.csv", "u,v,label")
     hpcdist("train --data train.csv --epochs 2 --warmup 2")
-    assert "train with --checkpoint-every" in hpcdist("evaluate", path, code=1)
+    shutil.rmtree("run/checkpoints")
+    assert "run has no checkpoint" in hpcdist("evaluate", path, code=1)
 
 
 def test_a_refused_table_leaves_nothing_behind():
